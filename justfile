@@ -27,25 +27,25 @@ demo *args:
 cluster nodes="3":
     cargo run --release -- cluster --nodes {{nodes}} --chaos
 
-# Measure the speed on this machine.
+# Measure the core and local clusters, and show the targets. `cargo bench` times the hot paths with criterion.
 bench *args:
-    cargo run --release -- bench {{args}}
+    cargo run --release --bin folkmoot-bench -- {{args}}
 
 # Compare with etcd, Redis and NATS, and check all targets (Debian: etcd-server, redis-server, nats-server).
 bench-peers out="docs" *args:
-    cargo run --release -- bench peers --out {{out}} {{args}}
+    cargo run --release --bin folkmoot-bench -- peers --out {{out}} {{args}}
 
 # Plot the costs of up to 5 million cells, and of up to 1,000 simulated nodes. Needs 7 GB of memory.
 bench-growth out="docs" *args:
-    cargo run --release -- bench growth --out {{out}} {{args}}
+    cargo run --release --bin folkmoot-bench -- growth --out {{out}} {{args}}
 
 # Hold 80 % of the maximum rate of writes on three nodes, then overload them. Needs an idle machine.
 load *args:
-    cargo run --release -- bench load --out target/load {{args}}
+    cargo run --release --bin folkmoot-bench -- load --out target/load {{args}}
 
 # Run three real nodes for two hours, with partitions, crashes and clock steps.
 soak-nodes *args:
-    cargo run --release -- bench soak --out target/soak {{args}}
+    cargo run --release --bin folkmoot-bench -- soak --out target/soak {{args}}
 
 # Count the instructions of the hot paths, and store the counts as the baseline for CI. Needs valgrind.
 instructions-baseline:

@@ -1,15 +1,8 @@
 //! The `folkmoot` command.
 
-use mimalloc::{MiMalloc, option_set, sys};
-
-/// With the allocator of glibc, a busy node spends a fifth of its time on allocations.
-#[global_allocator]
-static ALLOCATOR: MiMalloc = MiMalloc;
+mod allocator;
 
 fn main() -> std::process::ExitCode {
-    // With the defaults of mimalloc, the heap of a lightly loaded node slowly doubles, although its data does not grow.
-    // So each thread looks for its unused pages more often, and free ranges of 64 KiB or more go back to the system.
-    option_set(sys::mi_option_generic_collect, 1_000);
-    option_set(sys::mi_option_arena_purge_min_size, 64);
+    allocator::configure();
     folkmoot_cli::main()
 }

@@ -1,4 +1,4 @@
-//! `bench cache`: replays the workload in `benches/cache.toml`, and measures the hit rate and the time of a hit.
+//! `folkmoot-bench cache`: replays `benches/cache.toml`, and measures the hit rate and the time of a hit.
 
 use std::convert::Infallible;
 use std::time::Instant;
@@ -33,8 +33,8 @@ type Measured<T> = Result<T, Box<dyn std::error::Error>>;
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot bench cache
-  folkmoot bench cache --requests 10000 --json > figures.json")]
+  folkmoot-bench cache
+  folkmoot-bench cache --requests 10000 --json > figures.json")]
 pub struct CacheArgs {
     /// The number of requests for each exponent [default: 100000]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(100..=10_000_000))]

@@ -1,10 +1,14 @@
-//! Runs all measurements in turn.
+//! The command line. Without a subcommand, it runs the main measurements in turn.
 
-use clap::{Args, Subcommand};
+use std::process::ExitCode;
+
+use clap::{Parser, Subcommand};
 use folkmoot_lab::processes::until_signal;
+use folkmoot_node::runtime::huge_pages;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output};
 use serde_json::json;
+use tokio::runtime::Runtime;
 
 use crate::figure::{Figure, table};
 use crate::{cache, cluster, core, find, growth, history, load, locks, nearest, part, peers, sockets, writes};
@@ -14,30 +18,35 @@ use crate::{cache, cluster, core, find, growth, history, load, locks, nearest, p
 /// The first part measures the core in this process: clocks, ops, reads, writes, memory, catch-up and disks. Each
 /// result is shown next to its target. The second part measures local clusters of 3 and 5 processes over HTTP. It
 /// reports the replication delay, durable writes per second, network traffic, and the time to recover from a partition.
-/// The third part is `folkmoot bench writes`. It is left out if you use `--only` or `--store`.
+/// The third part is `folkmoot-bench writes`. It is left out if you use `--only` or `--store`.
 /// Use a release build. Compare results only if they come from the same run on the same machine.
-#[derive(Debug, Clone, Args)]
+#[derive(Debug, Clone, Parser)]
 #[command(
-    args_conflicts_with_subcommands = true,
+    name = "folkmoot-bench",
+    version,
+    max_term_width = 110,
     after_long_help = "\
 Examples:
-  folkmoot bench --quick
-  folkmoot bench --only core
-  folkmoot bench peers --out results
-  folkmoot bench growth --out results
-  folkmoot bench locks
-  folkmoot bench writes
-  folkmoot bench history
-  folkmoot bench find
-  folkmoot bench nearest
-  folkmoot bench sockets
-  folkmoot bench cache
-  folkmoot bench metrics
-  folkmoot bench load --out load
-  folkmoot bench soak --out soak
-  folkmoot bench --store redb --json > figures.json"
+  folkmoot-bench --quick
+  folkmoot-bench --only core
+  folkmoot-bench peers --out results
+  folkmoot-bench growth --out results
+  folkmoot-bench locks
+  folkmoot-bench writes
+  folkmoot-bench history
+  folkmoot-bench find
+  folkmoot-bench nearest
+  folkmoot-bench sockets
+  folkmoot-bench cache
+  folkmoot-bench metrics
+  folkmoot-bench load --out load
+  folkmoot-bench soak --out soak
+  folkmoot-bench --store redb --json > figures.json"
 )]
-pub struct BenchArgs {
+struct BenchArgs {
+    /// Print data as JSON
+    #[arg(long, global = true)]
+    json: bool,
     /// Take fewer samples
     #[arg(long)]
     quick: bool,
@@ -69,7 +78,30 @@ enum What {
     Soak(load::SoakArgs),
 }
 
-pub async fn bench(args: BenchArgs, output: Output) -> Result<(), Error> {
+/// Parses the command line, runs the benchmark, and prints errors to stderr.
+pub fn main() -> ExitCode {
+    // Some benchmarks measure this process, so it uses huge pages as a node does.
+    huge_pages::suspend();
+    let args = BenchArgs::parse();
+    let output = Output { json: args.json };
+    let Err(error) = run(args, output) else { return ExitCode::SUCCESS };
+    if !matches!(error, Error::PipeClosed) {
+        output.say(error.told());
+    }
+    ExitCode::from(error.code())
+}
+
+fn run(args: BenchArgs, output: Output) -> Result<(), Error> {
+    // clap's `args_conflicts_with_subcommands` would also refuse `--json` before a subcommand.
+    if args.what.is_some() && (args.quick || args.store.is_some() || args.only.is_some()) {
+        return Err(Error::Usage("put the options after the name of the benchmark. Its --help lists them".to_owned()));
+    }
+    let runtime = Runtime::new().map_err(|error| Error::Failed(format!("cannot start the runtime: {error}")))?;
+    runtime.spawn(huge_pages::resume_when_large());
+    runtime.block_on(bench(args, output))
+}
+
+async fn bench(args: BenchArgs, output: Output) -> Result<(), Error> {
     match &args.what {
         Some(What::Peers(args)) => return Box::pin(peers::peers(args, output)).await,
         Some(What::Growth(args)) => return Box::pin(growth::growth(args, output)).await,
@@ -123,4 +155,22 @@ pub(super) fn profile(output: Output) -> &'static str {
     }
     output.say("This is a debug build, which is much slower than a release build. Build with --release.");
     "debug"
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::CommandFactory;
+
+    use super::*;
+
+    #[test]
+    fn each_example_of_the_help_is_valid() {
+        let program = BenchArgs::command();
+        for command in program.get_subcommands().chain([&program]).filter(|command| !command.is_hide_set()) {
+            for example in command.get_after_long_help().unwrap().to_string().lines().skip(1) {
+                let parsed = BenchArgs::try_parse_from(example.split_whitespace().take_while(|word| *word != ">"));
+                assert!(parsed.is_ok(), "{example}: {parsed:?}");
+            }
+        }
+    }
 }

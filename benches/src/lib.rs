@@ -1,4 +1,5 @@
-//! `folkmoot bench`: measures this build on this machine, and prints the results as a table.
+//! `folkmoot-bench`: measures this build on this machine, and prints the results as a table.
+//! `cargo bench` gives the cases of [`hot_paths`] to criterion.
 //!
 //! `figure` defines a row of the table. `core` measures the core in this process. `cluster` measures clusters of real
 //! processes over HTTP. `command` runs both. `locks` is a subcommand that compares Folkmoot's locks with etcd's.
@@ -11,6 +12,8 @@
 //! use `run` to run their parts, `page` to write the results, and `plot` to draw them. `part` takes one measurement in
 //! a new process. `metrics` measures the cost of metrics and alerts. `scratch` removes the data of a run.
 
+#[path = "../../src/allocator.rs"]
+pub mod allocator;
 mod cache;
 mod cluster;
 mod command;
@@ -34,4 +37,6 @@ mod sync;
 mod systems;
 mod writes;
 
-pub use command::{BenchArgs, bench};
+pub use crate::command::main;
+pub use crate::core::{BATCH_LEN_MAX, Harness, hot_paths};
+pub use crate::figure::Target;

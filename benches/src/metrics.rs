@@ -1,4 +1,4 @@
-//! `folkmoot bench metrics`: the share of a node's processor time that metrics and alerts take.
+//! `folkmoot-bench metrics`: the share of a node's processor time that metrics and alerts take.
 //!
 //! A comparison of two throughputs cannot show a difference of 1 %, because two equal runs differ by more. So this
 //! measures each cost on its own, and adds the costs up.
@@ -39,8 +39,8 @@ const SCRAPES_PER_S: f64 = 1.0 / 15.0 + 1.0 / 10.0;
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot bench metrics
-  folkmoot bench metrics --documents 1000000 --json")]
+  folkmoot-bench metrics
+  folkmoot-bench metrics --documents 1000000 --json")]
 pub struct MetricsArgs {
     /// The number of documents in the node. A scrape visits each of them
     #[arg(long, value_name = "N", default_value_t = 100_000)]

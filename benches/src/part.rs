@@ -1,4 +1,4 @@
-//! `folkmoot bench part`: takes one measurement for `bench peers` or `bench growth`, and prints it as JSON.
+//! `folkmoot-bench part`: takes one measurement for `peers` or `growth`, and prints it as JSON.
 
 use std::path::PathBuf;
 
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use crate::{core, growth, history};
 
-/// Take one measurement in this process. `bench peers` and `bench growth` run this command.
+/// Take one measurement in this process. `peers` and `growth` run this command.
 #[derive(Debug, Clone, Args)]
 pub struct PartArgs {
     part: Part,

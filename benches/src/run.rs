@@ -71,13 +71,13 @@ impl Run {
         result.map_err(record).ok()
     }
 
-    /// Runs `folkmoot bench part` in a new process. So the part does not reuse memory that other parts have freed, and
+    /// Runs `folkmoot-bench part` in a new process. So the part does not reuse memory that other parts have freed, and
     /// its crash does not end the run.
     pub async fn part<T: DeserializeOwned>(&self, part: &str, size: usize) -> Option<T> {
         let measure = async {
             let (dir, _) = directory(Some(self.dir().join(format!("{part}-{size}"))))?;
             let (mut command, log) = (Command::new(program()?), dir.join("part.log"));
-            command.args(["bench", "part", part, &size.to_string()]).arg(&dir).stdout(Stdio::piped());
+            command.args(["part", part, &size.to_string()]).arg(&dir).stdout(Stdio::piped());
             let ended = tokio::time::timeout(PART_TIMEOUT, spawn(command, "FOLKMOOT_", &log)?.wait_with_output()).await;
             let failed = |cause: String| Error::Failed(format!("{cause}. The end of its log:\n{}", log_tail(&log)));
             let result = match ended {
@@ -107,7 +107,7 @@ impl Run {
         }
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         page.paragraph(&format!(
-            "`folkmoot bench {command}` wrote this page. All figures are from one run of {} s, with a {} build of \
+            "`folkmoot-bench {command}` wrote this page. All figures are from one run of {} s, with a {} build of \
              Folkmoot {} on a machine with {}. Your figures will differ.",
             self.start.elapsed().as_secs(),
             self.profile,

@@ -1,4 +1,4 @@
-//! Experiments: clusters of real processes on this machine, the simulator, and measurements.
+//! Experiments: clusters of real processes on this machine, and the simulator.
 //!
 //! | | |
 //! |---|---|

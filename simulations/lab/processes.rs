@@ -1,4 +1,4 @@
-//! Starts nodes as child processes of this executable. `cluster`, `demo` and `bench` run them on the loopback
+//! Starts nodes as child processes of this executable. `cluster`, `demo` and the benchmarks run them on the loopback
 //! interface. `chaos` runs them in network namespaces.
 //!
 //! Each node watches its stdin. When this process ends, the kernel closes that pipe, and the node ends too. Each node

@@ -141,7 +141,6 @@ Examples:
     ChaosWorker(chaos::WorkerArgs),
     #[command(hide = true)]
     Guard(job::GuardArgs),
-    Bench(folkmoot_bench::BenchArgs),
     #[command(subcommand)]
     Config(about::ConfigCommand),
     Completions(about::CompletionsArgs),
@@ -199,7 +198,6 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
             | Command::Top(_)
             | Command::Chaos(_)
             | Command::Sim(_)
-            | Command::Bench(_)
             | Command::Lock(Ask { command: lock::LockCommand::Run(_), .. })
             | Command::Queue(Ask { command: task::QueueCommand::Work(_), .. })
     ) {
@@ -262,7 +260,6 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::ChaosWorker(args) => chaos::worker(args).await,
         Command::Guard(args) => job::guard(args).await,
         Command::Sim(args) => sim::sim(args, output).await,
-        Command::Bench(args) => folkmoot_bench::bench(args, output).await,
         Command::Config(command) => about::config(command, output),
         Command::Completions(args) => about::completions(&args, output),
         Command::Man(args) => man::man(&args, output),

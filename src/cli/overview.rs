@@ -33,7 +33,7 @@ const GROUPS: [(&str, &[&str]); 10] = [
             "checkpoint",
         ],
     ),
-    ("Try, test and measure", &["demo", "cluster", "sim", "chaos", "replay", "bench"]),
+    ("Try and test", &["demo", "cluster", "sim", "chaos", "replay"]),
     ("Set up this command", &["completions", "man", "version"]),
 ];
 

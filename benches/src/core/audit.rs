@@ -11,7 +11,7 @@ use folkmoot_core::history::audit::{
 };
 use serde_json::json;
 
-use super::meter::{Meter, timed};
+use super::harness::{Harness, timed};
 use crate::figure::Target;
 
 /// The number of records in the chain. Their rows take 14 MB. The time of a query grows linearly with this number.
@@ -26,9 +26,9 @@ struct Audit {
     anchors: Vec<Anchor>,
 }
 
-pub fn measure(meter: &mut Meter) {
+pub fn measure(harness: &mut impl Harness) {
     let entries: Vec<Entry> = (0..DOCUMENTS).map(entry).collect();
-    meter.time("append a record", Target::None, |n| {
+    harness.time("append a record", Target::None, |n| {
         let mut chain = Chain::new(NodeId([1; 32]));
         timed(|| {
             for (at, entry) in (0..n).zip(entries.iter().cycle()) {
@@ -38,39 +38,39 @@ pub fn measure(meter: &mut Meter) {
         })
     });
     let audit = Audit::of(&entries);
-    verifying(meter, &audit);
-    asking(meter, &audit);
+    verifying(harness, &audit);
+    asking(harness, &audit);
 }
 
 /// Measures one pass over all records.
-fn pass(meter: &mut Meter, name: &str, run: impl FnOnce()) {
-    meter.value(name, Target::None, "records/s", RECORDS as f64 / timed(run).as_secs_f64());
+fn pass(harness: &mut impl Harness, name: &str, run: impl FnOnce()) {
+    harness.value(name, Target::None, "records/s", RECORDS as f64 / timed(run).as_secs_f64());
 }
 
-fn verifying(meter: &mut Meter, audit: &Audit) {
+fn verifying(harness: &mut impl Harness, audit: &Audit) {
     let check = |node: &NodeId, message: &[u8; 32], signature: &[u8; 64]| audit.keys.verify(node, message, signature);
     let (node, rows) = (audit.keys.node(), || audit.rows.iter().map(|row| (&row.key, &row.bytes)));
-    pass(meter, "verify a chain", || drop(black_box(verify(node, rows(), &[], &check))));
-    pass(meter, "verify it against an anchor every 256", || {
+    pass(harness, "verify a chain", || drop(black_box(verify(node, rows(), &[], &check))));
+    pass(harness, "verify it against an anchor every 256", || {
         drop(black_box(verify(node, rows(), &audit.anchors, &check)));
     });
     let mut lines: Vec<String> = Vec::with_capacity(RECORDS);
-    pass(meter, "export", || lines.extend(export(node, rows(), &audit.anchors).filter_map(Result::ok)));
-    pass(meter, "import", || drop(black_box(import(&lines, &[], &check, &mut |row| drop(black_box(row))))));
+    pass(harness, "export", || lines.extend(export(node, rows(), &audit.anchors).filter_map(Result::ok)));
+    pass(harness, "import", || drop(black_box(import(&lines, &[], &check, &mut |row| drop(black_box(row))))));
 }
 
-fn asking(meter: &mut Meter, audit: &Audit) {
+fn asking(harness: &mut impl Harness, audit: &Audit) {
     let records = || audit.rows.iter().filter_map(|row| RecordRef::decode(&row.bytes).ok());
     let mut index = Index::default();
-    pass(meter, "index", || records().for_each(|record| index.insert(&record)));
+    pass(harness, "index", || records().for_each(|record| index.insert(&record)));
     let read = |at: u64| audit.rows.get(at as usize).map(|row| row.bytes.clone());
     let newest = Query { document: Some("vms/vm-7".into()), limit: 50, newest_first: true, ..Query::default() };
     let none = Query { document: Some("vms/none".into()), ..Query::default() };
     for (name, query) in [("newest 50 of a document", newest), ("query without a match", none)] {
-        meter.each(name, Target::None, || query.page(audit.chain.span(), &index, &read));
+        harness.each(name, Target::None, || query.page(audit.chain.span(), &index, &read));
     }
     let mut survey = Survey::new(Window::new(0, u64::MAX));
-    pass(meter, "survey of patterns", || records().for_each(|record| survey.add(&record)));
+    pass(harness, "survey of patterns", || records().for_each(|record| survey.add(&record)));
     black_box(survey.finish());
 }
 

@@ -9,29 +9,29 @@ use folkmoot_core::engine::limits::GROUP_BYTES_MAX;
 use folkmoot_core::engine::message::Message;
 
 use super::fixture::{document, field_key, value};
-use super::meter::{Meter, timed};
+use super::harness::{Harness, timed};
 use crate::figure::Target;
 
 /// The number of fields that change in each document. A worker's report changes the same number of fields.
 const FIELDS: usize = 4;
 
 /// Measures clocks of different sizes. Every slot is used.
-pub fn clocks(meter: &mut Meter) {
+pub fn clocks(harness: &mut impl Harness) {
     for (replicas, target) in [(8, 4.0), (64, 15.0), (1024, 200.0)] {
         let older: Clock = (0..replicas).map(|n| (Slot(n), 1_000 + u64::from(n) * 7)).collect();
         let mut newer = older.clone();
         newer.set(Slot(replicas - 1), u64::from(u32::MAX));
-        meter.each(format!("clock compare, {replicas} replicas"), Target::AtMost(target), || {
+        harness.each(format!("clock compare, {replicas} replicas"), Target::AtMost(target), || {
             black_box(&older).compare(black_box(&newer))
         });
         let mut joined = older.clone();
-        meter.each(format!("clock join, {replicas} replicas"), Target::None, || {
+        harness.each(format!("clock join, {replicas} replicas"), Target::None, || {
             black_box(&mut joined).join(black_box(&newer));
         });
     }
 }
 
-pub fn ops(meter: &mut Meter) {
+pub fn ops(harness: &mut impl Harness) {
     let texts: Vec<(String, Vec<u8>, Vec<u8>)> =
         (0..4_096).map(|n| (document(n / FIELDS), field_key(n % FIELDS), value(n))).collect();
     let ops: Vec<OpRef<'_>> =
@@ -44,7 +44,7 @@ pub fn ops(meter: &mut Meter) {
     }
     let bytes = writer.into_bytes();
     let payload: usize = texts.iter().take(count).map(|(_, _, value)| value.len()).sum();
-    meter.time("encode one op of a full frame", Target::AtMost(20.0), |n| {
+    harness.time("encode one op of a full frame", Target::AtMost(20.0), |n| {
         in_frames(n, count, |now| {
             let mut writer = OpWriter::new(Slot(0), OwnSlots);
             ops.iter().zip(first..).take(now).for_each(|(op, seq)| writer.push(seq, black_box(op)));
@@ -52,7 +52,7 @@ pub fn ops(meter: &mut Meter) {
         })
     });
     let batch = Batch { replica: Slot(0), first, count, signature: [0; 64], ops: &bytes };
-    meter.time("decode one op of a full frame", Target::AtMost(40.0), |n| {
+    harness.time("decode one op of a full frame", Target::AtMost(40.0), |n| {
         in_frames(n, count, |now| {
             OpReader::new(black_box(&batch), OwnSlots).take(now).for_each(|op| _ = black_box(op));
         })
@@ -60,7 +60,7 @@ pub fn ops(meter: &mut Meter) {
     let frame = Message::Batch { batch, prompt: false }.encode().len();
     let beside = (frame - payload) as f64 / count as f64;
     let name = format!("bytes per op without its value, {count} ops per frame");
-    meter.value(name, Target::AtMost(28.0), "B", beside);
+    harness.value(name, Target::AtMost(28.0), "B", beside);
 }
 
 /// Measures the time for `n` ops. Each frame has at most `count` ops.

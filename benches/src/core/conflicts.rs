@@ -12,30 +12,35 @@ use folkmoot_core::conflict::{CustomResolvers, Judge, Policies, Policy};
 use folkmoot_core::document::{DocumentView, Schema, Sibling};
 use serde_json::{Map, Value as Json, json};
 
-use super::meeting;
-use super::meter::Meter;
+use super::harness::Harness;
 use crate::figure::Target;
 
 const RESOLVERS: &str = "last_writer first_writer keep_all max min union priority prioritize discard rollback \
                          deep_merge text expr";
 
 /// Measures each resolver, and one policy.
-pub fn resolvers(meter: &mut Meter) {
+pub fn resolvers(harness: &mut impl Harness) {
     let mut policies = Policies::default();
     for resolver in RESOLVERS.split(' ') {
         let (settings, values) = case(resolver);
         let judge = judge(&format!("[fields.f]\ntype = 'contested'\nresolver = '{resolver}'\n{settings}"));
         let target = if resolver == "last_writer" { Target::AtMost(5.0) } else { Target::None };
-        settle(meter, &format!("settle two siblings by {resolver}"), target, &judge, &policies, &values);
+        settle(harness, &format!("settle two siblings by {resolver}"), target, &judge, &policies, &values);
     }
     let text = "[[rules]]\nname = 'r'\nwhen = \"size(siblings) > 1 && doc.f != 'x'\"\nresolver = 'min'";
     if let Ok(policy) = Policy::parse(text) {
         policies.put("p", policy);
     }
     let judge = judge("[fields.f]\ntype = 'contested'\nresolver = 'max'");
-    settle(meter, "… by a policy with one condition", Target::None, &judge, &policies, &case("max").1);
-    list(meter, &judge);
-    meeting::conflicts(meter);
+    settle(
+        harness,
+        "settle two siblings by a policy with one condition",
+        Target::None,
+        &judge,
+        &policies,
+        &case("max").1,
+    );
+    list(harness, &judge);
 }
 
 fn judge(schema: &str) -> Judge {
@@ -75,18 +80,18 @@ fn view(values: &[Json]) -> DocumentView {
     }
 }
 
-fn settle(meter: &mut Meter, name: &str, target: Target, judge: &Judge, policies: &Policies, values: &[Json]) {
+fn settle(harness: &mut impl Harness, name: &str, target: Target, judge: &Judge, policies: &Policies, values: &[Json]) {
     let (custom_resolvers, view) = (CustomResolvers::default(), view(values));
     let in_force = InForce { policies, custom_resolvers: &custom_resolvers, advisor: None, spent: None };
-    meter.over(name, target, |_| view.clone(), |view| judge.settle("things/1", view, in_force));
+    harness.over(name, target, |_| view.clone(), |view| judge.settle("things/1", view, in_force));
 }
 
 /// Measures how long it takes to find, resolve and list one conflict.
-fn list(meter: &mut Meter, judge: &Judge) {
+fn list(harness: &mut impl Harness, judge: &Judge) {
     let (policies, custom_resolvers, view) = (Policies::default(), CustomResolvers::default(), view(&case("max").1));
     let in_force = InForce { policies: &policies, custom_resolvers: &custom_resolvers, advisor: None, spent: None };
     let name = "detect, settle and list one conflict";
-    meter.over(
+    harness.over(
         name,
         Target::AtMost(1_000.0),
         |_| view.clone(),
@@ -98,15 +103,15 @@ fn list(meter: &mut Meter, judge: &Judge) {
 }
 
 /// Measures three-way merges of siblings, including all checks.
-pub fn merges(meter: &mut Meter) {
+pub fn merges(harness: &mut impl Harness) {
     let base = flat(20);
     let one_each = [with(&base, &[(3, 1)]), with(&base, &[(11, 2)])];
     let target = Target::AtMost(2_000.0);
-    merge_one(meter, "three-way merge, 20 fields, a change on each side", target, &base, &one_each);
+    merge_one(harness, "three-way merge, 20 fields, a change on each side", target, &base, &one_each);
     let contested = [with(&base, &[(3, 1), (7, 1)]), with(&base, &[(11, 2), (7, 2)])];
-    merge_one(meter, "… and one contested", Target::None, &base, &contested);
+    merge_one(harness, "three-way merge, 20 fields, one of them contested", Target::None, &base, &contested);
     let four: Vec<Json> = (0..4).map(|n| with(&base, &[(n, 1)])).collect();
-    merge_one(meter, "… of four sides, a change on each", Target::None, &base, &four);
+    merge_one(harness, "merge of four sides, 20 fields, a change on each side", Target::None, &base, &four);
     let nested = |third: i64, eighth: i64| {
         let to = |n| match n {
             3 => third,
@@ -116,15 +121,15 @@ pub fn merges(meter: &mut Meter) {
         Json::Object((0..10).map(|n| (format!("group_{n}"), with(&flat(10), &[(5, to(n))]))).collect())
     };
     let name = "three-way merge, 100 fields in 10 nested objects, a change on each side";
-    merge_one(meter, name, Target::None, &nested(0, 0), &[nested(1, 0), nested(0, 1)]);
+    merge_one(harness, name, Target::None, &nested(0, 0), &[nested(1, 0), nested(0, 1)]);
     let value = nested(0, 0);
-    meter.each("… for comparison: copy this value once", Target::None, || value.clone());
+    harness.each("for comparison: copy 100 nested fields once", Target::None, || value.clone());
 }
 
-fn merge_one(meter: &mut Meter, name: &str, target: Target, base: &Json, sides: &[Json]) {
+fn merge_one(harness: &mut impl Harness, name: &str, target: Target, base: &Json, sides: &[Json]) {
     let rules = Rules::default();
     let sides: Vec<Side<'_>> = sides.iter().zip(1..).map(|(value, rank)| Side { value, rank }).collect();
-    meter.each(name, target, || merge(Some(black_box(base)), black_box(&sides), &rules, &|_| Ok(())));
+    harness.each(name, target, || merge(Some(black_box(base)), black_box(&sides), &rules, &|_| Ok(())));
 }
 
 /// Creates an object that resembles the document of a machine. Half of its fields are texts, and the others are
@@ -142,13 +147,13 @@ fn with(json: &Json, changes: &[(usize, i64)]) -> Json {
 }
 
 /// Measures the training of the advisor, and its advice on a new conflict.
-pub fn advice(meter: &mut Meter) {
+pub fn advice(harness: &mut impl Harness) {
     for count in [100, 1_000, 10_000] {
         let decisions = simulated::mixed(true, count, 0.1, 1);
-        meter.each(format!("train on {count} simulated decisions"), Target::None, || train(black_box(&decisions)));
+        harness.each(format!("train on {count} simulated decisions"), Target::None, || train(black_box(&decisions)));
     }
     let decisions = simulated::mixed(true, 1_000, 0.1, 1);
     let Ok(model) = train(&decisions) else { return };
-    meter.each("advise on a conflict", Target::None, || model.advise(black_box(&decisions[0].case)));
-    meter.each("explain an advice", Target::None, || explain(&model, black_box(&decisions[0].case)));
+    harness.each("advise on a conflict", Target::None, || model.advise(black_box(&decisions[0].case)));
+    harness.each("explain an advice", Target::None, || explain(&model, black_box(&decisions[0].case)));
 }

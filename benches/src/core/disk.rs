@@ -15,7 +15,7 @@ use folkmoot_node::{DocumentWrite, Missing, Node, WriteBody, store};
 use folkmoot_terminal::exit::Error;
 
 use super::fixture;
-use super::meter::Meter;
+use super::harness::Harness;
 use crate::figure::Target;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
@@ -25,16 +25,16 @@ const KINDS: [StoreKind; 2] = [StoreKind::Sled, StoreKind::Redb];
 const DOCUMENTS: usize = 50_000;
 const WRITING: Duration = Duration::from_secs(3);
 
-pub fn measure(meter: &mut Meter) {
+pub fn measure(harness: &mut impl Harness) {
     let Ok(runtime) = tokio::runtime::Builder::new_multi_thread().enable_all().build() else { return };
-    runtime.block_on(on_disks(meter)).unwrap_or_else(|error| panic!("the measurement of disks failed: {error}"));
+    runtime.block_on(on_disks(harness)).unwrap_or_else(|error| panic!("the measurement of disks failed: {error}"));
 }
 
-async fn on_disks(meter: &mut Meter) -> Result<()> {
+async fn on_disks(harness: &mut impl Harness) -> Result<()> {
     for kind in KINDS {
         for (writers, target) in [(1, Target::None), (8, Target::None), (64, Target::AtLeast(20_000.0))] {
             let name = format!("durable writes in process, {kind}, {writers} at once");
-            meter.value(name, target, "/s", durable_writes(kind, writers).await?);
+            harness.value(name, target, "/s", durable_writes(kind, writers).await?);
         }
     }
     for kind in KINDS {
@@ -42,7 +42,7 @@ async fn on_disks(meter: &mut Meter) -> Result<()> {
             let dir = tempfile::tempdir()?;
             fill(dir.path(), kind, DOCUMENTS, with_log)?;
             let name = format!("start a node on 1 M cells{what}, {kind}");
-            meter.value(name, Target::AtMost(1.0), "s", restart(dir.path(), kind, DOCUMENTS).await?);
+            harness.value(name, Target::AtMost(1.0), "s", restart(dir.path(), kind, DOCUMENTS).await?);
         }
     }
     Ok(())

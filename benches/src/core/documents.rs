@@ -9,19 +9,19 @@ use folkmoot_sim::rng::Rng;
 use serde_json::json;
 
 use super::fixture::{self, Disk, document, field, field_key, now};
-use super::meter::Meter;
+use super::harness::Harness;
 use crate::figure::Target;
 use crate::plot::short;
 
 pub const FIELDS: usize = 20;
 
-pub fn memory(meter: &mut Meter) {
+pub fn memory(harness: &mut impl Harness) {
     const DOCUMENTS: usize = 100_000;
     let before = allocated_bytes(std::process::id());
     let state = fixture::state(DOCUMENTS, FIELDS);
     let after = allocated_bytes(std::process::id());
     let mut each = |name: &str, bytes: u64| {
-        meter.value(name, Target::AtMost(1_200.0), "B", bytes as f64 / DOCUMENTS as f64);
+        harness.value(name, Target::AtMost(1_200.0), "B", bytes as f64 / DOCUMENTS as f64);
     };
     each("memory per document of 20 fields, as the node reports it", state.bytes() as u64);
     // The process may reuse memory that was freed earlier. So its growth can be smaller than the size of the state.
@@ -30,20 +30,20 @@ pub fn memory(meter: &mut Meter) {
     }
 }
 
-pub fn reads(meter: &mut Meter) {
+pub fn reads(harness: &mut impl Harness) {
     const DOCUMENTS: usize = 1_000_000;
     let replica = fixture::replica(1, fixture::state(DOCUMENTS, 1));
-    read_field(meter, &replica, DOCUMENTS);
+    read_field(harness, &replica, DOCUMENTS);
     let (mut rng, target) = (Rng::default(), Target::AtMost(150.0));
     let any = |_| document(rng.index(DOCUMENTS));
-    meter.over("read one of 1 M documents as JSON (1 field)", target, any, |name| replica.view(name));
+    harness.over("read one of 1 M documents as JSON (1 field)", target, any, |name| replica.view(name));
     drop(replica);
-    read_json(meter, &fixture::replica(1, fixture::state(DOCUMENTS / FIELDS, FIELDS)), DOCUMENTS / FIELDS);
+    read_json(harness, &fixture::replica(1, fixture::state(DOCUMENTS / FIELDS, FIELDS)), DOCUMENTS / FIELDS);
 }
 
-pub fn read_field(meter: &mut Meter, replica: &Replica, documents: usize) {
+pub fn read_field(harness: &mut impl Harness, replica: &Replica, documents: usize) {
     let (mut rng, key) = (Rng::default(), field_key(0));
-    meter.over(
+    harness.over(
         format!("read one field of one of {} documents", short(documents as f64)),
         Target::AtMost(150.0),
         |_| document(rng.index(documents)),
@@ -55,20 +55,20 @@ pub fn read_field(meter: &mut Meter, replica: &Replica, documents: usize) {
     );
 }
 
-pub fn read_json(meter: &mut Meter, replica: &Replica, documents: usize) {
+pub fn read_json(harness: &mut impl Harness, replica: &Replica, documents: usize) {
     let name = format!("read one of {} documents as JSON (20 fields)", short(documents as f64));
     let mut rng = Rng::default();
-    meter.over(name, Target::None, |_| document(rng.index(documents)), |name| replica.view(name));
+    harness.over(name, Target::None, |_| document(rng.index(documents)), |name| replica.view(name));
 }
 
-pub fn writes(meter: &mut Meter) {
+pub fn writes(harness: &mut impl Harness) {
     const DOCUMENTS: usize = 50_000;
-    write_to(meter, fixture::replica(1, fixture::state(DOCUMENTS, FIELDS)), DOCUMENTS);
+    write_to(harness, fixture::replica(1, fixture::state(DOCUMENTS, FIELDS)), DOCUMENTS);
 }
 
 /// Measures local writes. The disk answers after a millisecond. The time includes everything until the batch is handed
 /// to the disk.
-pub fn write_to(meter: &mut Meter, mut replica: Replica, documents: usize) {
+pub fn write_to(harness: &mut impl Harness, mut replica: Replica, documents: usize) {
     let (mut disk, mut rng) = (Disk::default(), Rng::default());
     let set = |rng: &mut Rng, n: u64| {
         let edit = Edit::Set { field: field(rng.index(FIELDS)), value: json!(format!("stopped-{n:06}")) };
@@ -91,15 +91,15 @@ pub fn write_to(meter: &mut Meter, mut replica: Replica, documents: usize) {
         set(&mut rng, count)
     };
     let name = format!("write `memory`: set one field of one of {} documents", short(documents as f64));
-    meter.over(name, target, next, &mut write);
+    harness.over(name, target, next, &mut write);
     let increment = |_| {
         let edit = Edit::Incr { field: "restarts".to_owned(), by: 1 };
         (address(&document(rng.index(documents))), Write::Upsert(vec![edit]))
     };
-    meter.over("write `memory`: increment a counter", target, increment, &mut write);
+    harness.over("write `memory`: increment a counter", target, increment, &mut write);
     let new = |n| {
         let name = format!("bench/new-{n}-{}", rng.bits());
         put(&name, json!({ "state": "running", "side": "west", "n": n }))
     };
-    meter.over("write `memory`: put a new document of 3 fields", Target::None, new, &mut write);
+    harness.over("write `memory`: put a new document of 3 fields", Target::None, new, &mut write);
 }

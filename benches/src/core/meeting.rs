@@ -11,14 +11,14 @@ use folkmoot_lab::documents::address;
 use serde_json::json;
 
 use super::fixture::{document, field, field_key, now, replica, state};
-use super::meter::{Meter, timed};
+use super::harness::{Harness, timed};
 use crate::figure::{Target, median};
 
 const FIELDS: usize = 20;
 const RUNS: usize = 3;
 
 /// Measures the time and the bytes of a catch-up.
-pub fn catch_up(meter: &mut Meter) {
+pub fn catch_up(harness: &mut impl Harness) {
     for (cells, differ, target) in [
         (100_000, 1_000, Target::None),
         (100_000, 10_000, Target::AtMost(300.0)),
@@ -27,18 +27,18 @@ pub fn catch_up(meter: &mut Meter) {
         let healed: Vec<(f64, f64, f64)> = (0..RUNS).map(|_| heal(cells, differ)).collect();
         let what = format!("catch-up: {} k cells, {} k differ", cells / 1_000, differ / 1_000);
         let (_, sent, packed) = healed[0];
-        meter.value(what, target, "ms", median(healed.into_iter().map(|(ms, ..)| ms).collect()));
+        harness.value(what, target, "ms", median(healed.into_iter().map(|(ms, ..)| ms).collect()));
         let bytes = "… bytes sent, relative to the size of these cells";
-        meter.value(bytes, Target::AtMost(1.2), "×", sent / packed);
-        meter.value("… bytes sent per cell that differs", Target::None, "B", sent / differ as f64);
+        harness.value(bytes, Target::AtMost(1.2), "×", sent / packed);
+        harness.value("… bytes sent per cell that differs", Target::None, "B", sent / differ as f64);
     }
     let mut pair = Pair::apart(100_000 / FIELDS, FIELDS);
     let ms = timed(|| pair.meet()).as_secs_f64() * 1e3;
     assert!(pair.agree());
     let digests = "… bytes sent to detect this, in both directions";
-    meter.value("catch-up: 100 k cells, none differs", Target::AtMost(1.0), "ms", ms);
-    meter.value(digests, Target::AtMost(200.0), "B", pair.heartbeat_bytes as f64);
-    meter.value("… bytes sent in total, with the greeting", Target::None, "B", pair.bytes as f64);
+    harness.value("catch-up: 100 k cells, none differs", Target::AtMost(1.0), "ms", ms);
+    harness.value(digests, Target::AtMost(200.0), "B", pair.heartbeat_bytes as f64);
+    harness.value("… bytes sent in total, with the greeting", Target::None, "B", pair.bytes as f64);
 }
 
 /// Overwrites `differ` cells on one replica, and then connects the two replicas. The cells are spread evenly over the
@@ -66,15 +66,15 @@ const CONTESTED: usize = 10_000;
 /// Two disconnected replicas write the same field of every document, and then reconnect. Measures the time until both
 /// have listed and resolved all conflicts. Also measures the time to overwrite the conflicting values. For comparison,
 /// another run writes different fields, which causes no conflicts.
-pub fn conflicts(meter: &mut Meter) {
+pub fn conflicts(harness: &mut impl Harness) {
     let runs: Vec<[f64; 3]> = (0..RUNS).map(|_| [meeting(1).0, meeting(0).0, meeting(0).1]).collect();
     let of = |at: usize| median(runs.iter().map(|run| run[at]).collect());
     let (peaceful, contested, written_over) = (of(0), of(1), of(2));
     let rate = |ms: f64| CONTESTED as f64 / ms * 1e3;
     let found = "10 k conflicts after a partition: detect, resolve and list them";
-    meter.value(found, Target::None, "conflicts/s", rate(contested));
-    meter.value("… time relative to a partition without conflicts", Target::None, "×", contested / peaceful);
-    meter.value("… overwrite them until no node lists a conflict", Target::None, "conflicts/s", rate(written_over));
+    harness.value(found, Target::None, "conflicts/s", rate(contested));
+    harness.value("… time relative to a partition without conflicts", Target::None, "×", contested / peaceful);
+    harness.value("… overwrite them until no node lists a conflict", Target::None, "conflicts/s", rate(written_over));
 }
 
 /// Returns two durations in ms. The first covers the catch-up and the conflict detection. The second covers overwriting

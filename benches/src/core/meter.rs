@@ -1,11 +1,11 @@
 //! Measures the time of a benchmark case. After a warm-up, the case runs in a few batches, and the result is the
 //! median. Each batch is long enough for an accurate measurement.
 
-use std::hint::black_box;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use folkmoot_terminal::output::Output;
 
+use super::harness::{BATCH_LEN_MAX, Harness};
 use crate::figure::{Figure, Target, median};
 
 /// Measures cases one after another, and collects their figures.
@@ -15,12 +15,9 @@ pub struct Meter {
     batches: usize,
     batch_min: Duration,
     output: Output,
-    pub group: &'static str,
+    group: &'static str,
     pub figures: Vec<Figure>,
 }
-
-/// A batch repeats its case at most this many times, so that all its inputs fit in memory.
-const BATCH_LEN_MAX: u64 = 1 << 18;
 
 impl Meter {
     pub fn new(quick: bool, output: Output) -> Self {
@@ -28,28 +25,18 @@ impl Meter {
         Self { batches, batch_min: Duration::from_millis(batch_ms), output, group: "", figures: Vec::new() }
     }
 
-    /// Measures a case that can be repeated without preparation. The result is in nanoseconds.
-    pub fn each<T>(&mut self, name: impl Into<String>, target: Target, mut run: impl FnMut() -> T) {
-        self.time(name, target, |n| timed(|| (0..n).for_each(|_| drop(black_box(run())))));
+    fn add(&mut self, figure: Figure) {
+        self.output.say(format!("{}: {}", self.group, figure.name));
+        self.figures.push(figure);
+    }
+}
+
+impl Harness for Meter {
+    fn group(&mut self, name: &'static str) {
+        self.group = name;
     }
 
-    /// Measures a case whose inputs are prepared in advance. `prepare` gets the index of the input in its batch.
-    pub fn over<I, T>(
-        &mut self,
-        name: impl Into<String>,
-        target: Target,
-        mut prepare: impl FnMut(u64) -> I,
-        mut run: impl FnMut(&mut I) -> T,
-    ) {
-        self.time(name, target, |n| {
-            let mut inputs: Vec<I> = (0..n).map(&mut prepare).collect();
-            timed(|| inputs.iter_mut().for_each(|input| drop(black_box(run(input)))))
-        });
-    }
-
-    /// Measures a case that has its own timer. `run(n)` runs the case `n` times. It returns the elapsed time, excluding
-    /// any preparation.
-    pub fn time(&mut self, name: impl Into<String>, target: Target, mut run: impl FnMut(u64) -> Duration) {
+    fn time(&mut self, name: impl Into<String>, target: Target, mut run: impl FnMut(u64) -> Duration) {
         // Double the batch until it takes long enough. This is also the warm-up.
         let mut len = 1;
         while run(len) < self.batch_min && len < BATCH_LEN_MAX {
@@ -60,21 +47,9 @@ impl Meter {
         self.add(Figure { samples, ..Figure::once(name, median(times), "ns") }.with_target(target));
     }
 
-    /// Adds a figure that the caller has measured, such as a size or the time of one long run.
-    pub fn value(&mut self, name: impl Into<String>, target: Target, unit: &'static str, value: f64) {
+    fn value(&mut self, name: impl Into<String>, target: Target, unit: &'static str, value: f64) {
         self.add(Figure::once(name, value, unit).with_target(target));
     }
-
-    fn add(&mut self, figure: Figure) {
-        self.output.say(format!("{}: {}", self.group, figure.name));
-        self.figures.push(figure);
-    }
-}
-
-pub fn timed(run: impl FnOnce()) -> Duration {
-    let start = Instant::now();
-    run();
-    start.elapsed()
 }
 
 #[cfg(test)]

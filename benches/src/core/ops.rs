@@ -17,18 +17,19 @@ use folkmoot_core::engine::{Input, LinkId, Replica};
 use folkmoot_sim::rng::Rng;
 
 use super::fixture::{self, Disk, document, field_key, now, value};
-use super::meter::{Meter, timed};
+use super::harness::{Harness, timed};
 use crate::figure::Target;
 
 const DOCUMENTS: usize = 50_000;
 const FIELDS: usize = 20;
 const LINK: LinkId = LinkId(1);
 
-pub fn measure(meter: &mut Meter) {
-    apply_alone(meter, DOCUMENTS, "apply one remote op directly to a state of 1 M cells", Target::AtMost(100.0));
-    apply_alone(meter, 50, "… to 1 k cells, which fit into the CPU's cache", Target::None);
-    apply_messages(meter);
-    change_set(meter);
+pub fn measure(harness: &mut impl Harness) {
+    apply_alone(harness, DOCUMENTS, "apply one remote op directly to a state of 1 M cells", Target::AtMost(100.0));
+    // This state fits into the cache of the processor.
+    apply_alone(harness, 50, "apply one remote op directly to a state of 1 k cells", Target::None);
+    apply_messages(harness);
+    change_set(harness);
 }
 
 /// A remote writer that overwrites random cells.
@@ -81,11 +82,11 @@ impl Writer {
     }
 }
 
-fn apply_alone(meter: &mut Meter, documents: usize, name: &str, target: Target) {
+fn apply_alone(harness: &mut impl Harness, documents: usize, name: &str, target: Target) {
     let mut state = fixture::state(documents, FIELDS);
     let Some(slot) = state.intern(writer_id()) else { return };
     let mut writer = Writer::new(slot, documents);
-    meter.time(name, target, |n| {
+    harness.time(name, target, |n| {
         let (first, count, bytes) = writer.ops(n as usize, usize::MAX);
         let batch = Batch { replica: slot, first, count, signature: [0; 64], ops: &bytes };
         let ops: Vec<OpRef<'_>> = OpReader::new(&batch, OwnSlots).filter_map(Result::ok).collect();
@@ -126,7 +127,7 @@ fn receiver(disk: &mut Disk) -> Replica {
     replica
 }
 
-fn apply_messages(meter: &mut Meter) {
+fn apply_messages(harness: &mut impl Harness) {
     let mut disk = Disk::default();
     let mut replica = receiver(&mut disk);
     // The writer is the second replica in the `Announce` message of its node, so it has slot 1.
@@ -141,11 +142,11 @@ fn apply_messages(meter: &mut Meter) {
         }
         start.elapsed()
     };
-    meter.time("… with message handling, one op per message", Target::None, |n| {
+    harness.time("apply one remote op with message handling, one op per message", Target::None, |n| {
         let messages = (0..n).map(|_| writer.frame(1)).collect();
         deliver(messages, &mut replica)
     });
-    meter.time("… with message handling, 16 KB per message", Target::None, |n| {
+    harness.time("apply one remote op with message handling, 16 KB per message", Target::None, |n| {
         let (mut messages, mut ops) = (Vec::new(), 0);
         while ops < n {
             let before = writer.seq;
@@ -158,7 +159,7 @@ fn apply_messages(meter: &mut Meter) {
     assert_eq!(applied, writer.seq, "every op was applied");
     let again = writer.frame(1);
     deliver(vec![again.clone()], &mut replica);
-    meter.time("ignore a duplicate batch", Target::AtMost(20.0), |n| {
+    harness.time("ignore a duplicate batch", Target::AtMost(20.0), |n| {
         let inputs: Vec<Input> = (0..n).map(|_| Input::Message { peer, link: LINK, bytes: again.clone() }).collect();
         let now = now();
         timed(|| inputs.into_iter().for_each(|input| replica.handle(input, now)))
@@ -167,12 +168,12 @@ fn apply_messages(meter: &mut Meter) {
 }
 
 /// Measures adding and removing one element in a set of 1,000 elements.
-fn change_set(meter: &mut Meter) {
+fn change_set(harness: &mut impl Harness) {
     const ELEMENTS: usize = 1_000;
     let mut set = Set::new();
     (0..ELEMENTS).for_each(|n| set.change(n, true));
     let mut rng = Rng::default();
-    meter.time("OR-set of 1,000: apply one change", Target::AtMost(50.0), |n| {
+    harness.time("OR-set of 1,000: apply one change", Target::AtMost(50.0), |n| {
         let mut took = Duration::ZERO;
         for _ in 0..n {
             let element = rng.index(ELEMENTS);
@@ -183,7 +184,7 @@ fn change_set(meter: &mut Meter) {
         }
         took
     });
-    meter.time("OR-set of 1,000: plan and apply one change", Target::None, |n| {
+    harness.time("OR-set of 1,000: plan and apply one change", Target::None, |n| {
         let elements: Vec<usize> = (0..n / 2 + 1).map(|_| rng.index(ELEMENTS)).collect();
         let start = Instant::now();
         for at in 0..n as usize {

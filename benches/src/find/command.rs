@@ -27,8 +27,8 @@ const DURABLE_DOCUMENTS_MAX: u64 = 50_000;
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot bench find
-  folkmoot bench find --documents 100000 --json > figures.json")]
+  folkmoot-bench find
+  folkmoot-bench find --documents 100000 --json > figures.json")]
 pub struct FindArgs {
     /// The number of documents
     #[arg(long, value_name = "N", default_value_t = 1_000_000)]

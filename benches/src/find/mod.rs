@@ -1,4 +1,4 @@
-//! `folkmoot bench find`: measures searches and the cost of indexes.
+//! `folkmoot-bench find`: measures searches and the cost of indexes.
 //!
 //! `data` makes the documents. `searches` runs the same queries on a node and in `sqlite`. `writes` compares writes with
 //! and without indexes. `command` runs both.

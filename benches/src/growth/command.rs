@@ -18,8 +18,8 @@ use crate::run::{Run, RunArgs};
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot bench growth --out results
-  folkmoot bench growth --out results --nodes 3,30,300 --json > figures.json")]
+  folkmoot-bench growth --out results
+  folkmoot-bench growth --out results --nodes 3,30,300 --json > figures.json")]
 pub struct GrowthArgs {
     #[command(flatten)]
     run: RunArgs,

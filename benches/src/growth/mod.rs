@@ -1,4 +1,4 @@
-//! `folkmoot bench growth`: measures how the costs grow with the data, and with the cluster.
+//! `folkmoot-bench growth`: measures how the costs grow with the data, and with the cluster.
 //!
 //! `command` runs each size in its own process. `nodes` simulates a cluster. `report` writes the page.
 

@@ -20,8 +20,8 @@ use crate::figure::{Figure, table};
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot bench history
-  folkmoot bench history --dir /var/tmp --json > figures.json")]
+  folkmoot-bench history
+  folkmoot-bench history --dir /var/tmp --json > figures.json")]
 pub struct HistoryArgs {
     /// The number of rounds
     #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u64).range(1..=100))]

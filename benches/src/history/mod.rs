@@ -1,4 +1,4 @@
-//! `folkmoot bench history`: measures the cost of history and checkpoints.
+//! `folkmoot-bench history`: measures the cost of history and checkpoints.
 //!
 //! `writes` compares a process that keeps history with one that does not. `embedded` measures reads of the past and
 //! checkpoints on a node in this process. `command` runs both.

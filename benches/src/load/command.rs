@@ -1,4 +1,4 @@
-//! `folkmoot bench load`: finds the maximum rate of writes, holds 80 % of it, and then overloads the nodes.
+//! `folkmoot-bench load`: finds the maximum rate of writes, holds 80 % of it, and then overloads the nodes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -30,9 +30,9 @@ use crate::plot::{Axis, Lines};
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot bench load --out load
-  folkmoot bench load --out load --minutes 1 --json
-  folkmoot bench load --out load --dir /var/tmp --program /usr/bin/folkmoot")]
+  folkmoot-bench load --out load
+  folkmoot-bench load --out load --minutes 1 --json
+  folkmoot-bench load --out load --dir /var/tmp --program /usr/bin/folkmoot")]
 pub struct LoadArgs {
     #[command(flatten)]
     nodes: NodesArgs,

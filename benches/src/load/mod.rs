@@ -1,11 +1,11 @@
-//! Long runs of three node processes: `folkmoot bench load` and `folkmoot bench soak`. `docs/load.md` defines their
+//! Long runs of three node processes: `folkmoot-bench load` and `folkmoot-bench soak`. `docs/load.md` defines their
 //! criteria.
 //!
 //! | | |
 //! |---|---|
-//! | `command` | the phases of `bench load`. Start reading here |
+//! | `command` | the phases of `load`. Start reading here |
 //! | `generator`, `wire` | its requests |
-//! | `soak` | `bench soak`: a light load with faults |
+//! | `soak` | `soak`: a light load with faults |
 //! | `nodes` | the processes |
 //! | `latency`, `sampler` | measurements, their plots, and the check that they level off |
 //! | `ledger` | the check that no acknowledged write is lost |

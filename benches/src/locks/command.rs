@@ -26,8 +26,8 @@ use crate::writes::Protocol;
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot bench locks --quick
-  folkmoot bench locks --json > figures.json")]
+  folkmoot-bench locks --quick
+  folkmoot-bench locks --json > figures.json")]
 pub struct LocksArgs {
     /// Run fewer rounds, with fewer samples
     #[arg(long)]

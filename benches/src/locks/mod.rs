@@ -1,4 +1,4 @@
-//! `folkmoot bench locks`: measures how long a quorum takes to decide. The result is compared with etcd, and with the
+//! `folkmoot-bench locks`: measures how long a quorum takes to decide. The result is compared with etcd, and with the
 //! time of one disk sync.
 //!
 //! `service` sends the same requests to Folkmoot and to etcd. `speed` measures both systems and the disk.

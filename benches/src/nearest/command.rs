@@ -44,9 +44,9 @@ const CASES: [Case; 4] = [
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot bench nearest
-  folkmoot bench nearest --documents 20000 --dimensions 1536
-  folkmoot bench nearest --vectors sentences.fvecs --json > figures.json")]
+  folkmoot-bench nearest
+  folkmoot-bench nearest --documents 20000 --dimensions 1536
+  folkmoot-bench nearest --vectors sentences.fvecs --json > figures.json")]
 pub struct NearestArgs {
     /// The number of documents. With --vectors, the maximum number
     #[arg(long, value_name = "N", default_value_t = 100_000)]

@@ -1,4 +1,4 @@
-//! `folkmoot bench nearest`: measures the search by embeddings.
+//! `folkmoot-bench nearest`: measures the search by embeddings.
 //!
 //! `vectors` makes or reads the vectors, and finds their neighbours by brute force. `command` compares a node with it.
 

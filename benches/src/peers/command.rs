@@ -26,8 +26,8 @@ use crate::writes::Protocol;
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot bench peers --out results
-  folkmoot bench peers --out results --dir /var/tmp --json > figures.json")]
+  folkmoot-bench peers --out results
+  folkmoot-bench peers --out results --dir /var/tmp --json > figures.json")]
 pub struct PeersArgs {
     #[command(flatten)]
     run: RunArgs,

@@ -12,7 +12,7 @@ const CAVEATS: [&str; 3] = [
     "**etcd is at a disadvantage.** It gets JSON through its gateway, which translates each request to gRPC. Its \
      usual clients use gRPC directly, and avoid this cost. The local read of etcd shows how large the cost can be.",
     "**The rates are those of short bursts.** A system can postpone work, such as a flush or a compaction, until the \
-     turn of another system. Folkmoot does so: it flushes its log to the store later. `folkmoot bench load` measures \
+     turn of another system. Folkmoot does so: it flushes its log to the store later. `folkmoot-bench load` measures \
      a sustained rate.",
     "**A p99 is rough.** With one client, it can depend on a few requests of a turn.",
 ];

@@ -32,8 +32,8 @@ const AGREE_TIME_MAX: Duration = Duration::from_secs(120);
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot bench sockets --quick
-  folkmoot bench sockets --json > figures.json")]
+  folkmoot-bench sockets --quick
+  folkmoot-bench sockets --json > figures.json")]
 pub struct SocketsArgs {
     /// Use a tenth of the idle connections, changes and documents
     #[arg(long)]

@@ -1,4 +1,4 @@
-//! `folkmoot bench sockets`: measures the delay of WebSocket events, with and without idle and hostile clients.
+//! `folkmoot-bench sockets`: measures the delay of WebSocket events, with and without idle and hostile clients.
 //!
 //! `peer` is a small WebSocket client. `audience` measures the delay. `hostile` has the clients that misbehave.
 //! `command` runs them in turn.

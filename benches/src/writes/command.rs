@@ -25,9 +25,9 @@ use crate::systems::{Servers, version};
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot bench writes
-  folkmoot bench writes --rounds 3 --seconds 15
-  folkmoot bench writes --dir /var/tmp --json > figures.json")]
+  folkmoot-bench writes
+  folkmoot-bench writes --rounds 3 --seconds 15
+  folkmoot-bench writes --dir /var/tmp --json > figures.json")]
 pub struct WritesArgs {
     /// The number of rounds
     #[arg(long, value_name = "N", default_value_t = ROUNDS, value_parser = clap::value_parser!(u32).range(1..=100))]

@@ -1,17 +1,18 @@
-//! The tiny forms of `bench load` and `bench soak`. They are too short to judge speed or growth. `just load` and
+//! The tiny forms of `load` and `soak`. They are too short to judge speed or growth. `just load` and
 //! `just soak-nodes` run the long forms.
 
+use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
+use folkmoot_client::Client;
+use folkmoot_lab::processes::signal;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+use tokio::time::timeout;
 
-use crate::harness::{Cluster, Http, Reaped, program, run, until};
-
-const LIMIT: Duration = Duration::from_secs(120);
+use crate::harness::{LIMIT, RUNNING, program, run};
 
 /// Returns whether a criterion of the saved report held, and what the run found.
 fn criterion(out: &Path, name: &str) -> (bool, String) {
@@ -23,18 +24,21 @@ fn criterion(out: &Path, name: &str) -> (bool, String) {
 
 #[tokio::test]
 async fn the_load_test_finds_exactly_the_one_write_that_was_taken_away() {
-    let place = Cluster::empty().await;
-    let out = place.dir().join("out");
+    let dir = tempfile::tempdir().unwrap();
+    let out = dir.path().join("out");
     let mut command = program();
-    command.args(["bench", "load", "--minutes=0.02", "--documents=5", "--connections=8", "--out"]).arg(&out);
-    let mut bench = Reaped(command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap());
-    let mut messages = BufReader::new(bench.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+    command.args(["load", "--minutes=0.02", "--documents=5", "--connections=8", "--out"]).arg(&out);
+    let _permit = RUNNING.acquire().await.unwrap();
+    let mut bench = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let stderr = File::from(bench.stderr.take().unwrap().into_owned_fd().unwrap());
+    let mut messages = BufReader::new(stderr).lines().map(Result::unwrap);
     let api = messages.find_map(|line| line.strip_prefix("the first node serves ").map(str::to_owned)).unwrap();
     // The command is paused, so it cannot end before this write. The nodes keep running.
-    kill_process(Pid::from_child(&bench.0), Signal::STOP).unwrap();
-    Http::new(&api).incr("load/0", "n", -1).await.ok();
-    kill_process(Pid::from_child(&bench.0), Signal::CONT).unwrap();
-    let ended = until("the end of the command", LIMIT, async || bench.0.try_wait().unwrap().ok_or(String::new())).await;
+    signal(&bench, Signal::STOP);
+    let decrement = json!([{ "field": "n", "incr": -1 }]);
+    Client::new(&api).unwrap().post("/v1/docs/load/0/ops", decrement).await.unwrap();
+    signal(&bench, Signal::CONT);
+    let ended = timeout(LIMIT, bench.wait()).await.unwrap().unwrap();
     assert_eq!(ended.code(), Some(9), "{:?}", messages.collect::<Vec<_>>());
     for name in ["no acknowledged write is lost", "no acknowledged write is lost after kill -9 of all"] {
         let (held, found) = criterion(&out, name);
@@ -49,12 +53,11 @@ async fn the_load_test_finds_exactly_the_one_write_that_was_taken_away() {
 
 #[tokio::test]
 async fn a_tiny_soak_loses_nothing_in_a_partition_a_crash_and_a_clock_step() {
-    let place = Cluster::empty().await;
-    let out = place.dir().join("out");
+    let dir = tempfile::tempdir().unwrap();
+    let out = dir.path().join("out");
     let earlier = out.join("latency-by-load.svg");
     std::fs::create_dir(&out).and_then(|()| std::fs::write(&earlier, "")).unwrap();
-    let ended =
-        run(&["bench", "soak", "--minutes=0.06", "--fault-every=0.02", "--out", out.to_str().unwrap()], LIMIT).await;
+    let ended = run(&["soak", "--minutes=0.06", "--fault-every=0.02", "--out", out.to_str().unwrap()], &[]).await;
     assert!(matches!(ended.code, Some(0 | 9)) && ended.stderr.contains("fault 3 of 3: clock step"), "{ended:?}");
     for name in [
         "the nodes become equal",

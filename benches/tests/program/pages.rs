@@ -3,18 +3,16 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, Ended, run_with_input};
+use crate::harness::{Ended, run};
 
 /// Runs a benchmark with its page in `dir/out`. Checks that it leaves no data behind.
 async fn bench(name: &str, dir: &Path, variables: &[(&str, &str)]) -> Ended {
-    let _room = Cluster::empty().await;
     let (out, data) = (format!("--out={}/out", dir.display()), format!("--dir={}/data", dir.display()));
-    let args = ["--json", "bench", name, "--tiny", &out, &data];
-    let ended = run_with_input(&args, variables, "", Duration::from_secs(180)).await;
+    let args = ["--json", name, "--tiny", &out, &data];
+    let ended = run(&args, variables).await;
     assert_eq!(fs::read_dir(dir.join("data")).unwrap().count(), 0, "{ended:?}");
     ended
 }
@@ -54,7 +52,7 @@ async fn the_comparison_measures_every_target_and_names_a_broken_peer() {
 #[tokio::test]
 async fn an_interrupted_run_keeps_the_earlier_page() {
     let dir = tempfile::tempdir().unwrap();
-    // `bench peers` asks etcd for its version first. This fake etcd then sends it SIGINT, like Ctrl-C.
+    // `peers` asks etcd for its version first. This fake etcd then sends it SIGINT, like Ctrl-C.
     let etcd = dir.path().join("etcd");
     fs::write(&etcd, "#!/bin/sh\nkill -INT $PPID\nexec sleep 60\n").unwrap();
     fs::set_permissions(&etcd, fs::Permissions::from_mode(0o755)).unwrap();

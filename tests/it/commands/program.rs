@@ -235,7 +235,7 @@ async fn version_completions_and_help_need_no_node() {
     assert_eq!((&version["name"], &version["version"]), (&json!("folkmoot"), &json!(env!("CARGO_PKG_VERSION"))));
     assert!(run(&["completions", "bash"], LIMIT).await.ok().contains("folkmoot"));
     let help = run(&["--help"], LIMIT).await;
-    for command in ["run", "demo", "cluster", "replay", "status", "get", "put", "watch", "export", "bench"] {
+    for command in ["run", "demo", "cluster", "replay", "status", "get", "put", "watch", "export"] {
         assert!(help.ok().contains(&format!("\n  {command} ")), "{command} is missing in:\n{}", help.stdout);
     }
     assert_eq!(run(&[], LIMIT).await.code, Some(2));

@@ -1,10 +1,8 @@
 //! `ls` finds documents, with indexes that follow a catch-up and a restart.
 
-use std::time::Duration;
-
 use serde_json::json;
 
-use crate::harness::{Cluster, LIMIT, Node, run};
+use crate::harness::{Cluster, LIMIT, Node};
 
 /// Repeats a search until it uses an index, and returns its lines.
 async fn with_index(node: &Node, collection: &str, args: &[&str]) -> String {
@@ -70,18 +68,6 @@ async fn the_memory_of_a_vm_can_be_named_like_a_field() {
     assert_eq!(node.cli(&["ls", "other", "--where", "doc.memory_mb == 1"]).await.ok(), "");
     let misspelt = node.cli(&["ls", "vm", "--where", "cpus == 2"]).await;
     assert!(misspelt.ok().is_empty() && misspelt.stderr.contains("`vm` has no documents"), "{misspelt:?}");
-}
-
-#[tokio::test]
-async fn the_benchmark_measures_every_target() {
-    let _room = Cluster::empty().await;
-    let ended = run(&["--json", "bench", "find", "--rounds=1", "--documents=200"], Duration::from_secs(60)).await;
-    let report = ended.json();
-    let figures = report["figures"].as_array().unwrap();
-    assert_eq!(figures.iter().filter(|figure| figure["target"].is_string()).count(), 10, "{report}");
-    if figures.iter().all(|figure| figure["name"] != "  SQLite") {
-        eprintln!("skipped the comparison with SQLite: sqlite3 is not installed");
-    }
 }
 
 #[tokio::test]

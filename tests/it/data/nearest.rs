@@ -1,14 +1,13 @@
 //! The search by embeddings is exact, and follows writes, catch-ups, conflicts and expiry.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use folkmoot_client::{Client, SessionOptions};
 use folkmoot_contract::{Durability, Embedding, NearestQuery};
 use folkmoot_node::{DocumentWrite, WriteBody};
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Node, eventually, run};
+use crate::harness::{Cluster, Node, eventually};
 
 const PATH: &str = "/v1/nearest/notes";
 
@@ -142,12 +141,4 @@ async fn wrong_vectors_are_refused_and_wrong_documents_are_named() {
 
     node.http.delete("notes/bad").await.ok();
     assert_eq!(node.http.post(PATH, json!({ "vector": [1, 2] })).await.ok()["warning"], Value::Null);
-}
-
-#[tokio::test]
-async fn the_benchmark_reports_the_recall_of_each_case() {
-    let args = ["--json", "bench", "nearest", "--documents=200", "--dimensions=16", "--queries=3"];
-    let report = run(&args, Duration::from_secs(60)).await.json();
-    let recalls = report["figures"].as_array().unwrap().iter().filter(|figure| figure["name"] == "  recall");
-    assert_eq!(recalls.map(|figure| figure["value"].as_f64().unwrap()).collect::<Vec<_>>(), [100.0; 4], "{report}");
 }

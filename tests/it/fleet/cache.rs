@@ -10,7 +10,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Http, LIMIT, Reply, eventually, run, run_with_input};
+use crate::harness::{Cluster, Http, LIMIT, Reply, eventually, run_with_input};
 
 async fn look_up(http: &Http, request: Value) -> Value {
     http.post("/v1/cache/search/lookup", request).await.ok()
@@ -253,18 +253,6 @@ async fn concurrent_commands_run_once_and_a_failure_is_not_cached() {
     assert_eq!(node.cli(&["cache", "run", "echo", "--key", "b", "--", "false"]).await.ok(), "b\n");
     let alone = run(&["cache", "run", "echo", "--api", "127.0.0.1:1", "--", "echo", "c"], LIMIT).await;
     assert!(alone.ok() == "c\n" && alone.stderr.contains("without the cache"), "{alone:?}");
-}
-
-#[tokio::test]
-async fn the_benchmark_has_the_same_hits_over_http_and_in_the_library() {
-    let answer = run(&["--json", "bench", "cache", "--requests", "1500"], Duration::from_secs(60)).await.json();
-    let value = |name: &str| {
-        let figure = answer["figures"].as_array().unwrap().iter().find(|figure| figure["name"] == name);
-        figure.unwrap()["value"].as_f64().unwrap()
-    };
-    let rate = value("hits over HTTP, exponent 1.2");
-    assert!(rate > 70.0 && rate == value("hits in this process, exponent 1.2"), "{answer}");
-    assert!(value("hits in this process, exponent 0.6") < rate / 2.0, "{answer}");
 }
 
 #[tokio::test]

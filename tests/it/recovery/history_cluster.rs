@@ -10,7 +10,7 @@ use folkmoot_core::clock::HybridTime;
 use folkmoot_sim::rng::Rng;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, LIMIT, Node, eventually, run, until};
+use crate::harness::{Cluster, LIMIT, Node, eventually, until};
 
 /// A write, and the collection `notes` after it. The stamp of the write is between the two times.
 struct Step {
@@ -189,14 +189,4 @@ async fn a_kill_during_archiving_leaves_at_most_a_known_gap() {
         (coverage["complete"] == true).then(|| assert_eq!(notes, journal.last().notes)).ok_or(coverage.to_string())
     })
     .await;
-}
-
-#[tokio::test]
-async fn the_benchmark_measures_every_target() {
-    let _room = Cluster::empty().await;
-    let args = ["--json", "bench", "history", "--rounds=1", "--writes=1", "--documents=50"];
-    let report = run(&args, Duration::from_secs(60)).await.json();
-    let figures = report["figures"].as_array().unwrap();
-    assert_eq!(figures.iter().filter(|figure| figure["target"].is_string()).count(), 6, "{report}");
-    assert!(figures.iter().all(|figure| figure["unit"] == "%" || figure["value"].as_f64() > Some(0.0)), "{report}");
 }

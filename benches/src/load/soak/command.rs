@@ -32,8 +32,8 @@ use crate::load::sampler::{DESCRIPTORS, DISK, MEMORY, P50, P99, Sampler};
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot bench soak --out soak
-  folkmoot bench soak --out soak --minutes 30 --fault-every 1.5 --json")]
+  folkmoot-bench soak --out soak
+  folkmoot-bench soak --out soak --minutes 30 --fault-every 1.5 --json")]
 pub struct SoakArgs {
     #[command(flatten)]
     nodes: NodesArgs,

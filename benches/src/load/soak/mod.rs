@@ -1,4 +1,4 @@
-//! `folkmoot bench soak`. `command` runs the `workload` and the `watches` beside the `faults`. `alerts` compares the
+//! `folkmoot-bench soak`. `command` runs the `workload` and the `watches` beside the `faults`. `alerts` compares the
 //! alerts of the nodes with these faults. `requests` does the same for the failed requests.
 
 mod alerts;

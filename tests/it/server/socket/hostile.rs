@@ -8,7 +8,7 @@ use tokio::io::AsyncWriteExt;
 use tokio_tungstenite::tungstenite::Message;
 
 use super::peer::{Peer, docs, fill, summary_shows};
-use crate::harness::{Cluster, LIMIT, run};
+use crate::harness::{Cluster, LIMIT};
 
 const WINDOW_BYTES: usize = 65_536;
 
@@ -136,13 +136,4 @@ async fn a_wrong_subscription_gets_an_error_and_the_connection_stays() {
     assert!(refusal["problem"]["detail"].as_str().unwrap().contains("64 subscriptions"), "{refusal}");
     assert_eq!(peer.try_subscribe(json!({ "sub": "0", "kind": "alerts" })).await["type"], "error");
     assert_eq!(peer.frame().await, json!({ "closed": 4400 }), "the name is in use");
-}
-
-#[tokio::test]
-async fn the_benchmark_measures_every_target() {
-    let _room = Cluster::empty().await;
-    let args = ["--json", "bench", "sockets", "--idle=20", "--subscribers=3", "--changes=2", "--documents=100"];
-    let report = run(&args, Duration::from_secs(60)).await.json();
-    let figures = report["figures"].as_array().unwrap();
-    assert_eq!(figures.iter().filter(|figure| figure["target"].is_string()).count(), 6, "{report}");
 }

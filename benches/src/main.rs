@@ -1,0 +1,11 @@
+//! The `folkmoot-bench` command.
+
+fn main() -> std::process::ExitCode {
+    folkmoot_bench::allocator::configure();
+    // The lab starts a node by calling this executable with `run`. So the nodes always come from the same build as the
+    // benchmark. A program `folkmoot` in the same directory could be missing or outdated.
+    match std::env::args_os().nth(1) {
+        Some(command) if command == "run" => folkmoot_cli::main(),
+        _ => folkmoot_bench::main(),
+    }
+}

@@ -1,0 +1,6 @@
+//! Runs each benchmark of `folkmoot-bench` with tiny sizes.
+
+mod harness;
+mod load;
+mod pages;
+mod tables;

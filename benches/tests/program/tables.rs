@@ -1,0 +1,51 @@
+//! The benchmarks that print one table.
+
+use crate::harness::run;
+
+#[tokio::test]
+async fn find_measures_every_target() {
+    let ended = run(&["--json", "find", "--rounds=1", "--documents=200"], &[]).await;
+    let report = ended.json();
+    let figures = report["figures"].as_array().unwrap();
+    assert_eq!(figures.iter().filter(|figure| figure["target"].is_string()).count(), 10, "{report}");
+    if figures.iter().all(|figure| figure["name"] != "  SQLite") {
+        eprintln!("skipped the comparison with SQLite: sqlite3 is not installed");
+    }
+}
+
+#[tokio::test]
+async fn nearest_reports_the_recall_of_each_case() {
+    let args = ["--json", "nearest", "--documents=200", "--dimensions=16", "--queries=3"];
+    let report = run(&args, &[]).await.json();
+    let recalls = report["figures"].as_array().unwrap().iter().filter(|figure| figure["name"] == "  recall");
+    assert_eq!(recalls.map(|figure| figure["value"].as_f64().unwrap()).collect::<Vec<_>>(), [100.0; 4], "{report}");
+}
+
+#[tokio::test]
+async fn cache_has_the_same_hits_over_http_and_in_the_library() {
+    let answer = run(&["--json", "cache", "--requests", "1500"], &[]).await.json();
+    let value = |name: &str| {
+        let figure = answer["figures"].as_array().unwrap().iter().find(|figure| figure["name"] == name);
+        figure.unwrap()["value"].as_f64().unwrap()
+    };
+    let rate = value("hits over HTTP, exponent 1.2");
+    assert!(rate > 70.0 && rate == value("hits in this process, exponent 1.2"), "{answer}");
+    assert!(value("hits in this process, exponent 0.6") < rate / 2.0, "{answer}");
+}
+
+#[tokio::test]
+async fn history_measures_every_target() {
+    let args = ["--json", "history", "--rounds=1", "--writes=1", "--documents=50"];
+    let report = run(&args, &[]).await.json();
+    let figures = report["figures"].as_array().unwrap();
+    assert_eq!(figures.iter().filter(|figure| figure["target"].is_string()).count(), 6, "{report}");
+    assert!(figures.iter().all(|figure| figure["unit"] == "%" || figure["value"].as_f64() > Some(0.0)), "{report}");
+}
+
+#[tokio::test]
+async fn sockets_measures_every_target() {
+    let args = ["--json", "sockets", "--idle=20", "--subscribers=3", "--changes=2", "--documents=100"];
+    let report = run(&args, &[]).await.json();
+    let figures = report["figures"].as_array().unwrap();
+    assert_eq!(figures.iter().filter(|figure| figure["target"].is_string()).count(), 6, "{report}");
+}
