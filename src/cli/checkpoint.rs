@@ -134,41 +134,42 @@ pub async fn checkpoint(Ask { api, command }: Ask<CheckpointCommand>, output: Ou
         CheckpointCommand::Show(Named { checkpoint, key }) => {
             let view = match is_id(&checkpoint) {
                 true => api.client()?.checkpoints().get(&checkpoint).await?,
-                false => source(&checkpoint, key.read()?)?.describe().await?,
+                false => source(&checkpoint, key.read()?.as_deref())?.describe().await?,
             };
             show(&view, output)
         }
         CheckpointCommand::Verify(Named { checkpoint, key }) => {
             let view = match is_id(&checkpoint) {
                 true => api.client()?.checkpoints().verify(&checkpoint).await?,
-                false => source(&checkpoint, key.read()?)?.load().await?.0,
+                false => source(&checkpoint, key.read()?.as_deref())?.load().await?.0,
             };
             output.answer(view, |view| format!("intact: {}", summary(view)))
         }
         CheckpointCommand::Diff { from, to, prefix, key } => {
             let key = key.read()?;
+            let key = key.as_deref();
             let (from, to) =
                 (load(&api, &from, key).await?.into_contents(), load(&api, &to, key).await?.into_contents());
             diff(&from, &to, &prefix.unwrap_or_default(), output)
         }
         CheckpointCommand::Forget(args) => forget(&api, args, output).await,
         CheckpointCommand::Export { named, file } => export(&api, &named, &file, output).await,
-        CheckpointCommand::Rescue { store, file, key } => rescue(&store, &file, key.read()?, output),
+        CheckpointCommand::Rescue { store, file, key } => rescue(&store, &file, key.read()?.as_deref(), output),
     }
 }
 
 /// Reads and verifies the files for `folkmoot run --restore`.
-pub async fn read_chain(location: &str, key: Option<[u8; 32]>, output: Output) -> Result<Vec<Vec<u8>>, Error> {
+pub async fn read_chain(location: &str, key: Option<&[u8; 32]>, output: Output) -> Result<Vec<Vec<u8>>, Error> {
     let (view, chain) = source(location, key)?.chain().await?;
     output.say(format!("--restore uses {}", summary(&view)));
     Ok(chain)
 }
 
-fn source(location: &str, key: Option<[u8; 32]>) -> Result<Source, Error> {
+fn source(location: &str, key: Option<&[u8; 32]>) -> Result<Source, Error> {
     Ok(key.into_iter().fold(Source::open(location)?, Source::encryption_key))
 }
 
-async fn load(api: &ApiArg, checkpoint: &str, key: Option<[u8; 32]>) -> Result<Checkpoint, Error> {
+async fn load(api: &ApiArg, checkpoint: &str, key: Option<&[u8; 32]>) -> Result<Checkpoint, Error> {
     if !is_id(checkpoint) {
         return Ok(source(checkpoint, key)?.load().await?.1);
     }
@@ -189,7 +190,7 @@ async fn list(api: &ApiArg, location: Option<String>, key: &KeyArg, output: Outp
         output.row(&mut table, &view, cells)
     };
     if let Some(location) = location {
-        source(&location, key.read()?)?.list().await?.into_iter().try_for_each(add)?;
+        source(&location, key.read()?.as_deref())?.list().await?.into_iter().try_for_each(add)?;
     } else {
         let client = api.client()?;
         each(async |after| client.checkpoints().list(after).await, add).await?;
@@ -238,14 +239,14 @@ async fn forget(api: &ApiArg, args: ForgetArgs, output: Output) -> Result<(), Er
 
 async fn export(api: &ApiArg, named: &Named, path: &Path, output: Output) -> Result<(), Error> {
     let (checkpoint, key) = (&named.checkpoint, named.key.read()?);
-    let snapshot = load(api, checkpoint, key).await?.fold();
+    let snapshot = load(api, checkpoint, key.as_deref()).await?.fold();
     if key.is_none() && is_id(checkpoint) && api.client()?.checkpoints().get(checkpoint).await?.encrypted {
         output.say("the checkpoint is encrypted, but this copy is not. To encrypt it, add --encryption-key-file");
     }
-    save(&snapshot, path, key, output)
+    save(&snapshot, path, key.as_deref(), output)
 }
 
-fn rescue(store: &Path, path: &Path, key: Option<[u8; 32]>, output: Output) -> Result<(), Error> {
+fn rescue(store: &Path, path: &Path, key: Option<&[u8; 32]>, output: Output) -> Result<(), Error> {
     let Rescued { snapshot, lost_commits, has_data, replaced } = checkpoints::rescue(store, key)?;
     save(&snapshot, path, key, output)?;
     let advice = "A checkpoint of the node may be newer: compare them with `folkmoot checkpoint diff`";
@@ -264,9 +265,9 @@ fn rescue(store: &Path, path: &Path, key: Option<[u8; 32]>, output: Output) -> R
     Ok(())
 }
 
-fn save(snapshot: &Snapshot, path: &Path, key: Option<[u8; 32]>, output: Output) -> Result<(), Error> {
+fn save(snapshot: &Snapshot, path: &Path, key: Option<&[u8; 32]>, output: Output) -> Result<(), Error> {
     let file = path.display().to_string();
-    let content = CheckpointKeys::new(key.as_ref().map(Cipher::new), None).encrypt(snapshot.to_bytes());
+    let content = CheckpointKeys::new(key.map(Cipher::new), None).encrypt(snapshot.to_bytes());
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let save = || -> io::Result<()> {
         let mut partial = tempfile::NamedTempFile::new_in(dir)?;

@@ -12,6 +12,7 @@ use folkmoot_core::history::archive::Retention;
 use folkmoot_fleet::cache::CacheLimits;
 use folkmoot_node::net::is_open;
 use folkmoot_node::recovery::checkpoints::Schedule;
+use folkmoot_node::secret::Secret;
 use folkmoot_node::{AlertSettings, Builder, CheckSettings, Join, KeyRetention, Node, NodeSettings, Ready, RunError};
 use folkmoot_terminal::local::socket_path;
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
@@ -41,7 +42,7 @@ pub struct Orders {
 /// the API accepts requests. `restore` has the files of a checkpoint, if the node starts from one.
 pub async fn run(
     Config { settings, given }: Config,
-    encryption_key: Option<[u8; 32]>,
+    encryption_key: Option<Secret>,
     restore: Option<Vec<Vec<u8>>>,
     ready: impl FnOnce(&Ready, &Node) + Send,
     mut orders: watch::Receiver<Orders>,
@@ -67,7 +68,7 @@ pub async fn run(
     })?;
     let address = listener.local_addr().map_err(|error| RunError::Failed(error.to_string()))?;
     let builder = builder(&settings)?.checks(check_settings(&settings)).alerts(alert_settings(&settings)?);
-    let builder = encryption_key.into_iter().fold(builder, Builder::encryption_key);
+    let builder = encryption_key.as_deref().into_iter().fold(builder, Builder::encryption_key);
     let node = restore.into_iter().fold(builder, Builder::restore).start().await?;
     if encryption_key.is_some() {
         tracing::info!("the data directory and the checkpoints are encrypted");
@@ -266,7 +267,7 @@ fn builder(settings: &NodeSettings) -> Result<Builder, RunError> {
         Join::String(string) => builder.join(string.reveal()),
     });
     if let Some(key) = settings.psk.as_deref().map(read_swarm_key).transpose()? {
-        builder = builder.pre_shared_key(key);
+        builder = builder.pre_shared_key(&key);
     }
     if let Some(nodes) = allowed(settings)? {
         builder = builder.allow(nodes);

@@ -8,12 +8,14 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use folkmoot_node::secret::Secret;
 use folkmoot_node::store::{Cipher, DataDir, durable};
 use folkmoot_node::{NodeSettings, RunError};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::variable;
 use folkmoot_terminal::output::Output;
 use folkmoot_terminal::private;
+use zeroize::Zeroizing;
 
 use crate::run::{SettingArgs, hide_most_settings};
 
@@ -34,14 +36,14 @@ pub struct KeyArg {
 }
 
 impl KeyArg {
-    pub fn read(&self) -> Result<Option<[u8; 32]>, Error> {
+    pub fn read(&self) -> Result<Option<Secret>, Error> {
         let file = self.encryption_key_file.clone().or_else(|| variable(FILE_VARIABLE));
         find(file.as_deref().map(key_path).transpose().map_err(Error::Usage)?.as_deref())
     }
 }
 
 /// The key of a node. `None` if the node has none.
-pub fn node_key(settings: &NodeSettings) -> Result<Option<[u8; 32]>, Error> {
+pub fn node_key(settings: &NodeSettings) -> Result<Option<Secret>, Error> {
     settings.encryption_key_file.iter().try_for_each(|file| refuse_inside(&settings.data_dir, file))?;
     find(settings.encryption_key_file.as_deref())
 }
@@ -57,14 +59,14 @@ pub fn key_path(text: &str) -> Result<PathBuf, String> {
 }
 
 /// Reads the key from the file or from the variable. Without both, it uses the systemd credential if there is one.
-fn find(file: Option<&Path>) -> Result<Option<[u8; 32]>, Error> {
-    match (file, std::env::var_os(KEY_VARIABLE)) {
+fn find(file: Option<&Path>) -> Result<Option<Secret>, Error> {
+    match (file, std::env::var_os(KEY_VARIABLE).map(|text| Zeroizing::new(text.into_encoded_bytes()))) {
         (Some(_), Some(_)) => {
             Err(Error::Usage(format!("give either encryption_key_file or ${KEY_VARIABLE}, not both")))
         }
         (Some(file), None) => read_file(file).map(Some),
         // An empty variable is an error too. Otherwise a broken script would create an unencrypted directory.
-        (None, Some(text)) => parse(text.as_encoded_bytes(), &format!("${KEY_VARIABLE}")).map(Some),
+        (None, Some(text)) => parse(&text, &format!("${KEY_VARIABLE}")).map(Some),
         (None, None) => {
             let credential = private::credentials_dir().map(|dir| dir.join(CREDENTIAL));
             credential.filter(|file| !matches!(file.try_exists(), Ok(false))).as_deref().map(read_file).transpose()
@@ -72,14 +74,13 @@ fn find(file: Option<&Path>) -> Result<Option<[u8; 32]>, Error> {
     }
 }
 
-fn read_file(path: &Path) -> Result<[u8; 32], Error> {
+fn read_file(path: &Path) -> Result<Secret, Error> {
     let text = private::read(path, "encryption key", None, FILE_BYTES_MAX)?;
     parse(text.as_bytes(), &path.display().to_string())
 }
 
-fn parse(text: &[u8], source: &str) -> Result<[u8; 32], Error> {
-    // The parser of hashes reads exactly 64 hex digits. Its error would show a character of the key.
-    blake3::Hash::from_hex(text.trim_ascii()).map(Into::into).map_err(|_| {
+fn parse(text: &[u8], source: &str) -> Result<Secret, Error> {
+    Secret::from_hex(text.trim_ascii()).ok_or_else(|| {
         Error::Usage(format!(
             "{source} does not contain an encryption key. A key is 64 hex digits, not a passphrase. Make one with \
              `folkmoot config new-key FILE`"
@@ -122,8 +123,8 @@ pub fn new_key(args: &NewKeyArgs, output: Output) -> Result<(), Error> {
 /// Never replaces a file, because it may contain the only copy of a key.
 fn write_new(path: &Path) -> io::Result<()> {
     let mut file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    let text = format!("{}\n", blake3::Hash::from(Cipher::random_key()).to_hex());
-    file.write_all(text.as_bytes()).and_then(|()| file.sync_all()).inspect_err(|_| drop(fs::remove_file(path)))?;
+    let text = Zeroizing::new([Secret::random().to_hex().as_slice(), b"\n"].concat());
+    file.write_all(&text).and_then(|()| file.sync_all()).inspect_err(|_| drop(fs::remove_file(path)))?;
     durable::sync_dir(path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")))
 }
 

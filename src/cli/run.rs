@@ -327,7 +327,7 @@ async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
     let restore = match &args.restore {
         // The node ignores the files, and they may be gone.
         Some(_) if was_restored(&config.settings.data_dir) => Some(Vec::new()),
-        Some(location) => Some(read_chain(location, key, output).await?),
+        Some(location) => Some(read_chain(location, key.as_deref(), output).await?),
         None => None,
     };
     // Create the receiver before a thread reads stdin, because stdin may close at once. A receiver that is created

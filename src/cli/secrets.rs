@@ -7,8 +7,10 @@ use std::process::Command;
 
 use folkmoot_node::net::parse_swarm_key;
 use folkmoot_node::runtime::huge_pages;
+use folkmoot_node::secret::Secret;
 use folkmoot_node::{JoinString, RunError};
 use folkmoot_terminal::private;
+use zeroize::Zeroizing;
 
 /// Enough for the longest join string.
 const FILE_BYTES_MAX: u64 = 16 << 10;
@@ -26,12 +28,12 @@ pub fn read_join_file(path: &Path) -> Result<JoinString, RunError> {
     text.parse().map_err(|error| RunError::Settings(format!("{}: {error}", path.display())))
 }
 
-pub fn read_swarm_key(path: &Path) -> Result<[u8; 32], RunError> {
+pub fn read_swarm_key(path: &Path) -> Result<Secret, RunError> {
     let text = read_private(path, "pre-shared key")?;
     parse_swarm_key(&text).map_err(|error| RunError::Settings(format!("{}: {error}", path.display())))
 }
 
-fn read_private(path: &Path, what: &str) -> Result<String, RunError> {
+fn read_private(path: &Path, what: &str) -> Result<Zeroizing<String>, RunError> {
     private::read(path, what, Some("folkmoot keys rotate --ca"), FILE_BYTES_MAX)
 }
 

@@ -35,6 +35,7 @@ pub mod fleet;
 pub mod net;
 pub mod recovery;
 pub mod runtime;
+pub mod secret;
 pub mod store;
 
 pub use cluster::access::{AccessTokens, TokenRefusal, TokensError};

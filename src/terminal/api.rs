@@ -8,6 +8,7 @@ use clap::Args;
 use folkmoot_client::{API_DEFAULT, Client, Target, Trust};
 use folkmoot_contract::{CLIENT_STRING_BYTES_MAX, ClientString, has_secret};
 use folkmoot_node::RunError;
+use zeroize::Zeroizing;
 
 use crate::exit::Error;
 use crate::local::{LocalNode, variable};
@@ -103,7 +104,7 @@ impl ApiArg {
     fn client_string(&self) -> Result<Option<ClientString>, Error> {
         let (origin, text) = match (&self.connect_file, credential("FOLKMOOT_CONNECT")) {
             (Some(path), _) => (public("--connect-file", &path.to_string_lossy())?.to_owned(), read(path)?),
-            (None, Ok(Some(text))) => ("FOLKMOOT_CONNECT".to_owned(), text),
+            (None, Ok(Some(text))) => ("FOLKMOOT_CONNECT".to_owned(), Zeroizing::new(text)),
             (None, Ok(None)) => return Ok(None),
             (None, Err(error)) => return Err(error),
         };
@@ -155,7 +156,7 @@ fn public<'a>(place: &str, value: &'a str) -> Result<&'a str, Error> {
     }
 }
 
-fn read(path: &Path) -> Result<String, Error> {
+fn read(path: &Path) -> Result<Zeroizing<String>, Error> {
     let limit = CLIENT_STRING_BYTES_MAX as u64 + 1;
     private::read(path, "client string in", Some("folkmoot token revoke NAME"), limit).map_err(Error::Node)
 }

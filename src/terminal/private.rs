@@ -1,17 +1,17 @@
 //! Reads a file that contains a secret.
 
 use std::fs::File;
-use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use folkmoot_node::RunError;
+use folkmoot_node::{RunError, secret};
+use zeroize::Zeroizing;
 
 use super::local::variable;
 
 /// Reads up to `bytes_max` bytes. Refuses a file that other users can read. In an error, `what` comes before the path,
 /// and `revoke` is the command that makes a leaked secret useless, if there is one.
-pub fn read(path: &Path, what: &str, revoke: Option<&str>, bytes_max: u64) -> Result<String, RunError> {
+pub fn read(path: &Path, what: &str, revoke: Option<&str>, bytes_max: u64) -> Result<Zeroizing<String>, RunError> {
     let shown = path.display();
     let unread =
         |error| RunError::Settings(format!("cannot read the {what} {shown}: {error}. Check its path and its owner"));
@@ -26,10 +26,9 @@ pub fn read(path: &Path, what: &str, revoke: Option<&str>, bytes_max: u64) -> Re
             advice.unwrap_or_default()
         )));
     }
-    let mut bytes = Vec::new();
-    file.take(bytes_max).read_to_end(&mut bytes).map_err(unread)?;
+    let bytes = secret::read(file, bytes_max).map_err(unread)?;
     // Some editors on Windows begin a file with an invisible byte order mark.
-    Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned())
+    Ok(Zeroizing::new(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').to_owned()))
 }
 
 /// The directory in which systemd puts the credentials of a service.
@@ -43,6 +42,6 @@ mod tests {
     fn a_byte_order_mark_is_not_part_of_the_secret() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "\u{feff}fm1").unwrap();
-        assert_eq!(super::read(file.path(), "", None, 9).unwrap(), "fm1");
+        assert_eq!(*super::read(file.path(), "", None, 9).unwrap(), "fm1");
     }
 }

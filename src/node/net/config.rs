@@ -7,12 +7,13 @@ use std::time::Duration;
 use folkmoot_core::clock::NodeId;
 
 use super::network_keys::NetworkKeys;
+use crate::secret::Secret;
 
 /// The settings of one transport.
 #[derive(Clone)]
 pub struct Config {
     /// The ed25519 seed. Its public key is this node's [`NodeId`].
-    pub secret_key: [u8; 32],
+    pub secret_key: Secret,
     /// Multiaddrs to listen on, e.g. `/ip4/0.0.0.0/tcp/7700`. With port 0, the transport picks a free port and keeps it
     /// when the transport restarts. If the list is empty, this node only makes outgoing connections.
     pub listen: Vec<String>,
@@ -35,7 +36,7 @@ pub struct Config {
 
 impl Config {
     /// The settings for a node that listens on a free loopback port. It has no seeds, and discovery is off.
-    pub fn loopback(secret_key: [u8; 32]) -> Self {
+    pub fn loopback(secret_key: Secret) -> Self {
         Self {
             secret_key,
             listen: vec!["/ip4/127.0.0.1/tcp/0".to_owned()],

@@ -4,6 +4,8 @@ use folkmoot_core::clock::NodeId;
 use libp2p::PeerId;
 use libp2p::identity::{Keypair, PublicKey, ed25519};
 
+use crate::secret::Secret;
+
 /// `None` for a peer whose key is not ed25519.
 pub(super) fn node_id(peer: &PeerId) -> Option<NodeId> {
     peer.to_base58().parse().ok()
@@ -35,7 +37,7 @@ pub enum SwarmKeyError {
 }
 
 /// Reads a libp2p swarm key. Its three lines are `/key/swarm/psk/1.0.0/`, `/base16/`, and 32 bytes in hex.
-pub fn parse_swarm_key(text: &str) -> Result<[u8; 32], SwarmKeyError> {
+pub fn parse_swarm_key(text: &str) -> Result<Secret, SwarmKeyError> {
     let mut lines = text.lines().map(str::trim_end);
     let header = lines.next().unwrap_or_default();
     if header != "/key/swarm/psk/1.0.0/" {
@@ -52,20 +54,12 @@ pub fn parse_swarm_key(text: &str) -> Result<[u8; 32], SwarmKeyError> {
     }
 }
 
-fn parse_hex(line: &str) -> Result<[u8; 32], SwarmKeyError> {
-    let length = line.chars().count();
+fn parse_hex(line: &str) -> Result<Secret, SwarmKeyError> {
     // Errors end up in logs. So show only the invalid character, and never the rest of the key.
     if let Some((at, found)) = line.chars().enumerate().find(|(_, c)| !c.is_ascii_hexdigit()) {
         return Err(SwarmKeyError::Digit { found, column: at + 1 });
     }
-    if length != 64 {
-        return Err(SwarmKeyError::Length { digits: length });
-    }
-    let mut key = [0u8; 32];
-    for (at, digit) in line.chars().enumerate() {
-        key[at / 2] = key[at / 2] << 4 | digit.to_digit(16).unwrap_or_default() as u8;
-    }
-    Ok(key)
+    Secret::from_hex(line.as_bytes()).ok_or(SwarmKeyError::Length { digits: line.len() })
 }
 
 #[cfg(test)]
@@ -85,14 +79,14 @@ mod tests {
     fn a_swarm_key_round_trips_through_its_file_format() {
         let key: [u8; 32] = std::array::from_fn(|i| i as u8 * 7);
         let file = libp2p::pnet::PreSharedKey::new(key).to_key_file();
-        assert_eq!(parse_swarm_key(&file), Ok(key));
-        assert_eq!(parse_swarm_key(file.trim_end()), Ok(key));
-        assert_eq!(parse_swarm_key(&file.replace('\n', "\r\n")), Ok(key));
+        assert_eq!(parse_swarm_key(&file), Ok(Secret::new(&key)));
+        assert_eq!(parse_swarm_key(file.trim_end()), Ok(Secret::new(&key)));
+        assert_eq!(parse_swarm_key(&file.replace('\n', "\r\n")), Ok(Secret::new(&key)));
         assert_eq!(
             parse_swarm_key(
                 &file.to_uppercase().replace("/KEY/SWARM/PSK/", "/key/swarm/psk/").replace("/BASE", "/base")
             ),
-            Ok(key)
+            Ok(Secret::new(&key))
         );
     }
 

@@ -49,6 +49,6 @@ pub use event::{Event, LinkId, PeerInfo, PeerState};
 pub use handle::{Handle, SendError};
 pub use inbox::Events;
 pub use key::{SwarmKeyError, parse_swarm_key};
-pub use network_keys::{NetworkKeys, Secret};
+pub use network_keys::NetworkKeys;
 pub use statistics::Statistics;
 pub use supervisor::start;

@@ -7,13 +7,13 @@ use std::time::{Duration, Instant};
 use folkmoot_core::clock::NodeId;
 use parking_lot::Mutex;
 
+use crate::secret::Secret;
+
 /// A notice that the key is retired counts for this long. That is twice the longest wait between two dials.
 const NOTICE_LIFETIME: Duration = Duration::from_secs(60);
 
-pub type Secret = [u8; 32];
-
 /// The pre-shared keys of a private network.
-#[derive(Clone, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct NetworkKeys {
     /// The node dials with this key, and accepts it.
     pub current: Secret,
@@ -21,13 +21,6 @@ pub struct NetworkKeys {
     pub next: Vec<Secret>,
     /// A peer with one of these keys gets only a notice that its key is retired.
     pub retired: Vec<Secret>,
-}
-
-/// Does not print the keys, so that they cannot get into a log.
-impl std::fmt::Debug for NetworkKeys {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("NetworkKeys").finish_non_exhaustive()
-    }
 }
 
 #[derive(Clone)]
@@ -67,7 +60,7 @@ impl SharedKeys {
     pub fn for_dial(&self) -> Secret {
         let NetworkKeys { current, next, .. } = self.get();
         let chosen = self.is_retired().then(|| next.get(rand::random_range(0..=next.len()))).flatten();
-        chosen.copied().unwrap_or(current)
+        chosen.cloned().unwrap_or(current)
     }
 
     /// A peer said that `key` is retired.

@@ -14,7 +14,8 @@ use futures::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use salsa20::XSalsa20;
 use salsa20::cipher::{KeyIvInit, StreamCipher};
 
-use super::network_keys::{Secret, SharedKeys};
+use super::network_keys::SharedKeys;
+use crate::secret::Secret;
 
 /// The first bytes of every libp2p connection.
 const OPENING: [u8; 20] = *b"\x13/multistream/1.0.0\n";
@@ -52,8 +53,9 @@ struct NoticeWatch {
 pub(super) async fn dial<S: AsyncRead + AsyncWrite + Unpin>(mut socket: S, keys: SharedKeys) -> io::Result<Private<S>> {
     let (ours, theirs) = exchange_nonces(&mut socket).await?;
     let key = keys.for_dial();
+    let private = Private::new(socket, cipher(&key, &theirs), cipher(&key, &ours));
     let watch = Some(NoticeWatch { keys, key, missing: &NOTICE });
-    Ok(Private { watch, ..Private::new(socket, cipher(&key, &theirs), cipher(&key, &ours)) })
+    Ok(Private { watch, ..private })
 }
 
 pub(super) async fn accept<S: AsyncRead + AsyncWrite + Unpin>(
@@ -92,8 +94,8 @@ async fn exchange_nonces<S: AsyncRead + AsyncWrite + Unpin>(socket: &mut S) -> i
     Ok((ours, theirs))
 }
 
-fn cipher(key: &Secret, nonce: &Nonce) -> XSalsa20 {
-    XSalsa20::new(&(*key).into(), &(*nonce).into())
+fn cipher(key: &[u8; 32], nonce: &Nonce) -> XSalsa20 {
+    XSalsa20::new(key.into(), nonce.into())
 }
 
 impl<S: AsyncWrite + Unpin> Private<S> {
@@ -175,12 +177,16 @@ mod tests {
     }
 
     fn keys() -> SharedKeys {
-        SharedKeys::new(NetworkKeys { current: [2; 32], next: vec![[3; 32]], retired: vec![[1; 32]] })
+        SharedKeys::new(NetworkKeys {
+            current: Secret::new(&[2; 32]),
+            next: vec![Secret::new(&[3; 32])],
+            retired: vec![Secret::new(&[1; 32])],
+        })
     }
 
     /// Dials with libp2p's own code, and sends `request`. Returns all that a listener with [`keys`] sends back. If the
     /// listener accepts the key, it echoes the request.
-    async fn answer_to(key: Secret, request: &[u8]) -> Vec<u8> {
+    async fn answer_to(key: [u8; 32], request: &[u8]) -> Vec<u8> {
         let (dialler, listener) = sockets().await;
         let echo = async {
             let Ok(mut accepted) = accept(listener, keys()).await else { return };
@@ -215,8 +221,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_dialler_tries_its_next_key_only_after_a_notice() {
-        let own = SharedKeys::new(NetworkKeys { current: [1; 32], next: vec![[2; 32]], retired: Vec::new() });
-        let dials_with = |key: Secret| (0..100).any(|_| own.for_dial() == key);
+        let own = SharedKeys::new(NetworkKeys {
+            current: Secret::new(&[1; 32]),
+            next: vec![Secret::new(&[2; 32])],
+            retired: Vec::new(),
+        });
+        let dials_with = |key: [u8; 32]| (0..100).any(|_| *own.for_dial() == key);
         assert!(!dials_with([2; 32]));
         let (dialler, listener) = sockets().await;
         let ask = async {

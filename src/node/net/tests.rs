@@ -10,6 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use super::{Config, Error, Event, Events, Handle, Limits, LinkId, NetworkKeys, PeerState, SendError, start};
+use crate::secret::Secret;
 
 /// The time limit for each wait. It is long enough for a busy machine. Each wait ends as soon as its condition holds.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -103,11 +104,11 @@ impl Node {
 }
 
 fn config(seed: u8) -> Config {
-    Config::loopback([seed; 32])
+    Config::loopback(Secret::new(&[seed; 32]))
 }
 
 fn key(byte: u8) -> NetworkKeys {
-    NetworkKeys { current: [byte; 32], ..NetworkKeys::default() }
+    NetworkKeys { current: Secret::new(&[byte; 32]), ..NetworkKeys::default() }
 }
 
 fn with_seed(seed: u8, of: &Node) -> Config {
@@ -247,7 +248,7 @@ async fn a_new_key_closes_only_the_links_of_peers_that_are_not_kept() {
     let mut other = Node::start(Config { keys: Some(key(1)), ..with_seed(3, &alice) }).await;
     other.link_up(alice.id).await;
     other.handle.set_blocked(BTreeSet::from([kept.id]));
-    alice.handle.set_keys(NetworkKeys { retired: vec![[1; 32]], ..key(2) }, BTreeSet::from([kept.id]));
+    alice.handle.set_keys(NetworkKeys { retired: vec![Secret::new(&[1; 32])], ..key(2) }, BTreeSet::from([kept.id]));
     other.link_down(alice.id).await;
     wait_until(|| other.handle.is_key_retired()).await;
     alice.handle.send(kept.id, link, vec![7]).unwrap();

@@ -14,6 +14,7 @@ use folkmoot_core::engine::{Config, Limits, Loaded, Now, Replica};
 use folkmoot_core::history::archive::Retention;
 use folkmoot_fleet::cache::{CacheLimits, CacheMemory};
 use rand::random;
+use zeroize::Zeroizing;
 
 use super::driver::{Effects, run_network};
 use super::handle::{Inner, Node, wall_ms};
@@ -27,6 +28,7 @@ use crate::net;
 use crate::recovery::archive::History;
 use crate::recovery::checkpoints::{Schedule, Writer};
 use crate::recovery::disaster;
+use crate::secret::Secret;
 use crate::store::{CheckpointKeys, Cipher, DataDir, StoreKind, disk_id};
 
 /// The settings of a node. The defaults are safe on a laptop: a store in memory, and no network.
@@ -40,7 +42,7 @@ pub struct Builder {
     /// [`Builder::start`] fills in the keys and the addresses to join.
     network: net::Config,
     join: Vec<Result<Join, String>>,
-    swarm_key: Option<SwarmKey>,
+    swarm_key: Option<Secret>,
     insecure: bool,
     trust_loopback: bool,
     chaos: bool,
@@ -57,16 +59,6 @@ pub struct Builder {
     restore: Option<Vec<Vec<u8>>>,
 }
 
-#[derive(Clone, Copy)]
-struct SwarmKey(net::Secret);
-
-/// Does not print the key, so that it cannot get into a log.
-impl std::fmt::Debug for SwarmKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("SwarmKey")
-    }
-}
-
 impl Node {
     pub fn builder() -> Builder {
         let limits = net::Limits { message_bytes_max: MESSAGE_BYTES_MAX, ..net::Limits::default() };
@@ -76,7 +68,12 @@ impl Node {
             store: StoreKind::Sled,
             encryption_key: None,
             history: Some(Retention::default()),
-            network: net::Config { listen: Vec::new(), kademlia: true, limits, ..net::Config::loopback([0; 32]) },
+            network: net::Config {
+                listen: Vec::new(),
+                kademlia: true,
+                limits,
+                ..net::Config::loopback(Secret::default())
+            },
             join: Vec::new(),
             swarm_key: None,
             insecure: false,
@@ -120,8 +117,8 @@ impl Builder {
 
     /// Encrypts the data directory and the checkpoints. Use 32 random bytes, not a passphrase. The directory must be
     /// new, or encrypted with this key. Otherwise [`Builder::start`] fails, and changes nothing.
-    pub fn encryption_key(mut self, key: [u8; 32]) -> Self {
-        self.encryption_key = Some(Cipher::new(&key));
+    pub fn encryption_key(mut self, key: &[u8; 32]) -> Self {
+        self.encryption_key = Some(Cipher::new(key));
         self
     }
 
@@ -142,14 +139,14 @@ impl Builder {
     /// Joins a cluster with a join string from [`Node::invite`], or through the node at a multiaddr. If all nodes are
     /// new and have the same list of multiaddrs, they create one cluster.
     pub fn join(mut self, string_or_address: impl Into<String>) -> Self {
-        self.join.push(string_or_address.into().parse());
+        self.join.push(Zeroizing::new(string_or_address.into()).parse());
         self
     }
 
     /// Imports the key of a cluster that was set up with a libp2p swarm key. It becomes the cluster key with the number
     /// 1. It is ignored if the node has a join string or a newer key.
-    pub fn pre_shared_key(mut self, key: [u8; 32]) -> Self {
-        self.swarm_key = Some(SwarmKey(key));
+    pub fn pre_shared_key(mut self, key: &[u8; 32]) -> Self {
+        self.swarm_key = Some(Secret::new(key));
         self
     }
 
@@ -288,7 +285,7 @@ impl Builder {
             CheckpointKeys::new(self.encryption_key.clone(), dir.as_deref().and_then(DataDir::cipher));
         let seed = match &dir {
             Some(dir) => dir.node_key()?,
-            None => random(),
+            None => Secret::random(),
         };
         let mut start = Start::read(dir.as_deref(), sources)?;
         let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&seed));
@@ -429,7 +426,7 @@ impl Builder {
         let open = self.network.listen.iter().find(|address| net::is_open(address));
         let exposed = open.or(self.network.listen.first().filter(|_| !self.trust_loopback));
         let exposed = exposed.filter(|_| needs_key).cloned();
-        let swarm_key = self.swarm_key.map(|key| key.0);
+        let swarm_key = self.swarm_key.take();
         Ok(Sources { string, swarm_key, exposed, joins: !self.network.seeds.is_empty() })
     }
 

@@ -13,6 +13,7 @@ use folkmoot_core::engine::keys::Keys;
 use folkmoot_core::engine::{Event, Input, Output, Replica};
 use folkmoot_fleet::vms::ONE_HOST;
 use tokio::sync::watch;
+use zeroize::Zeroize;
 
 use super::disk::{Disk, DiskThreads};
 use super::handle::{Inner, Node};
@@ -112,8 +113,11 @@ pub(crate) async fn run_network(inner: Arc<Inner>, mut events: net::Events) {
                 tracing::info!(peer = %peer.short(), reason, "link down");
                 inner.input(Input::LinkDown { peer, link });
             }
-            net::Event::Message { peer, link, bytes } => {
-                if !inner.intercept(peer, link, &bytes) {
+            net::Event::Message { peer, link, mut bytes } => {
+                if inner.intercept(peer, link, &bytes) {
+                    // The message can contain a cluster key.
+                    bytes.zeroize();
+                } else {
                     inner.input(Input::Message { peer, link, bytes });
                 }
             }

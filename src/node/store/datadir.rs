@@ -6,12 +6,12 @@ use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use folkmoot_core::clock::id::parse_hex;
-use rand::TryRng;
 use xxhash_rust::xxh3::xxh3_64;
+use zeroize::Zeroizing;
 
 use super::durable;
 use super::encryption::{Cipher, KeyError, Place, data_key};
+use crate::secret::{self, Secret};
 
 pub(super) const NODE_KEY: &str = "node.key";
 /// An encrypted secret file begins with these bytes. One message follows.
@@ -35,6 +35,7 @@ impl DataDir {
     /// encrypted. Fails if the key does not fit an existing directory.
     pub fn lock(path: &Path, key: Option<&Cipher>) -> Result<Self, DataDirError> {
         let io = |what: &'static str| move |cause| DataDirError::Io { what, path: path.to_owned(), cause };
+        data_key::check_format(path)?;
         durable::create_dir(path, 0o700).map_err(io("create"))?;
         let mut lock = File::options()
             .read(true)
@@ -80,13 +81,12 @@ impl DataDir {
     /// The file has mode 0600 and contains one line:
     /// `folkmoot-node-key 1 <64 hex digits: seed> <16 hex digits: xxh3-64 of the seed>`. A damaged key is an error. It
     /// is never replaced, because a node with a new key is a new node.
-    pub fn node_key(&self) -> Result<[u8; 32], DataDirError> {
+    pub fn node_key(&self) -> Result<Secret, DataDirError> {
         if let Some(text) = self.read_secret(NODE_KEY)? {
             return parse_key(&text).ok_or_else(|| DataDirError::KeyIsDamaged { path: self.path.join(NODE_KEY) });
         }
-        let mut seed = [0; 32];
-        rand::rngs::SysRng.try_fill_bytes(&mut seed).map_err(|error| DataDirError::NoRandomness(error.to_string()))?;
-        self.write_secret(NODE_KEY, print_key(&seed).as_bytes())?;
+        let seed = Secret::try_random().map_err(|error| DataDirError::NoRandomness(error.to_string()))?;
+        self.write_secret(NODE_KEY, &print_key(&seed))?;
         Ok(seed)
     }
 
@@ -107,7 +107,7 @@ impl DataDir {
 
     /// The content of the file `ages`, which `ttl_delete` uses. `None` if there is no such file.
     pub fn ages(&self) -> Result<Option<Vec<u8>>, DataDirError> {
-        self.read_secret(AGES)
+        Ok(self.read_secret(AGES)?.map(|content| content.to_vec()))
     }
 
     /// Replaces the file `ages`.
@@ -117,38 +117,38 @@ impl DataDir {
 
     /// Replaces `cluster.keys`. After a power cut, the file has its old body or its new body.
     pub fn save_cluster_keys(&self, body: &[u8]) -> Result<(), DataDirError> {
-        let bytes = [CLUSTER_KEYS_MAGIC, body, &xxh3_64(body).to_le_bytes()].concat();
+        let bytes = Zeroizing::new([CLUSTER_KEYS_MAGIC, body, &xxh3_64(body).to_le_bytes()].concat());
         self.write_secret(CLUSTER_KEYS, &bytes)
     }
 
     /// Returns `None` if the file does not exist. Refuses a file that other users can read.
-    fn read_secret(&self, name: &str) -> Result<Option<Vec<u8>>, DataDirError> {
+    fn read_secret(&self, name: &str) -> Result<Option<Zeroizing<Vec<u8>>>, DataDirError> {
         let path = self.path.join(name);
         let unread = |cause| DataDirError::Io { what: "read", path: self.path.join(name), cause };
         let file = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             file => file.map_err(unread)?,
         };
-        let mode = file.metadata().map_err(unread)?.permissions().mode() & 0o777;
+        let metadata = file.metadata().map_err(unread)?;
+        let mode = metadata.permissions().mode() & 0o777;
         if mode & 0o077 != 0 {
             return Err(DataDirError::KeyIsOpen { path, mode });
         }
-        let mut bytes = Vec::new();
-        file.take(SECRET_BYTES_MAX).read_to_end(&mut bytes).map_err(unread)?;
+        let bytes = secret::read(file, metadata.len().min(SECRET_BYTES_MAX)).map_err(unread)?;
         let Some(cipher) = &self.cipher else { return Ok(Some(bytes)) };
         let content =
             bytes.strip_prefix(ENCRYPTED_MAGIC).and_then(|rest| cipher.decrypt(Place::SecretFile(name), rest));
-        content.map(Some).ok_or(DataDirError::Undecryptable { path })
+        content.map(Zeroizing::new).map(Some).ok_or(DataDirError::Undecryptable { path })
     }
 
     /// Replaces a small file that contains a secret. It has mode 0600, and is encrypted if the directory is.
     fn write_secret(&self, name: &str, content: &[u8]) -> Result<(), DataDirError> {
         let bytes = match &self.cipher {
-            Some(cipher) => [ENCRYPTED_MAGIC, &cipher.encrypt(Place::SecretFile(name), content)].concat(),
-            None => content.to_vec(),
+            Some(cipher) => &[ENCRYPTED_MAGIC, &cipher.encrypt(Place::SecretFile(name), content)].concat(),
+            None => content,
         };
         let path = self.path.join(name);
-        durable::write_file(&path, &bytes, 0o600).map_err(|cause| DataDirError::Io { what: "write", path, cause })
+        durable::write_file(&path, bytes, 0o600).map_err(|cause| DataDirError::Io { what: "write", path, cause })
     }
 }
 
@@ -194,20 +194,17 @@ fn holder(lock: &mut File) -> String {
     }
 }
 
-const KEY_MAGIC: &str = "folkmoot-node-key 1";
+const KEY_MAGIC: &[u8] = b"folkmoot-node-key 1 ";
 
-fn print_key(seed: &[u8; 32]) -> String {
-    let hex: String = seed.iter().map(|byte| format!("{byte:02x}")).collect();
-    format!("{KEY_MAGIC} {hex} {:016x}\n", xxh3_64(seed))
+fn print_key(seed: &Secret) -> Zeroizing<Vec<u8>> {
+    let checksum = format!(" {:016x}\n", xxh3_64(seed.as_slice()));
+    Zeroizing::new([KEY_MAGIC, &seed.to_hex(), checksum.as_bytes()].concat())
 }
 
-fn parse_key(text: &[u8]) -> Option<[u8; 32]> {
-    let text = std::str::from_utf8(text).ok()?;
-    let (hex, _) = text.strip_prefix(KEY_MAGIC)?.strip_prefix(' ')?.split_once(' ')?;
-    let (first, second) = hex.split_at_checked(32)?;
-    let seed = [parse_hex(first)?, parse_hex(second)?].concat().try_into().ok()?;
+fn parse_key(text: &[u8]) -> Option<Secret> {
+    let seed = Secret::from_hex(text.strip_prefix(KEY_MAGIC)?.get(..64)?)?;
     // Only one text is valid for a seed, so this detects every changed bit.
-    (print_key(&seed) == text).then_some(seed)
+    (*print_key(&seed) == text).then_some(seed)
 }
 
 #[cfg(test)]
@@ -287,7 +284,7 @@ mod tests {
         assert_eq!(lock().node_key().unwrap(), seed);
         assert_eq!(lock().cluster_keys(|body| Some(body.to_vec())).unwrap().unwrap(), b"the cluster keys");
         let files = [NODE_KEY, CLUSTER_KEYS].map(|name| fs::read(dir.path().join(name)).unwrap()).concat();
-        for secret in [&seed[..16], &print_key(&seed).as_bytes()[24..40], b"the cluster keys"] {
+        for secret in [&seed[..16], &print_key(&seed)[24..40], b"the cluster keys"] {
             assert!(!files.windows(16).any(|bytes| bytes == secret));
         }
     }

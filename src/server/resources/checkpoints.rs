@@ -96,9 +96,10 @@ impl From<CheckpointsError> for Problem {
         let kind = match error {
             CheckpointsError::NotFound(_) => Kind::NotFound,
             CheckpointsError::NotReady(_) => Kind::NotReady,
-            CheckpointsError::Refused(_) | CheckpointsError::Location(_) | CheckpointsError::NeedsKey(_) => {
-                Kind::WrongState
-            }
+            CheckpointsError::Refused(_)
+            | CheckpointsError::Location(_)
+            | CheckpointsError::NeedsKey(_)
+            | CheckpointsError::OlderEncryption(_) => Kind::WrongState,
             CheckpointsError::Unusable(_) => Kind::CheckpointUnusable,
             CheckpointsError::Broken(_) => Kind::Internal,
             CheckpointsError::Full(_) => Kind::StorageFull,

@@ -8,7 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The folders that may import only lower folders of their crate, with their heights.
-const LAYERS: [(&str, u8); 9] = [
+const LAYERS: [(&str, u8); 10] = [
     ("core/clock/", 0),
     ("core/crdt/", 1),
     ("core/document/", 2),
@@ -16,8 +16,9 @@ const LAYERS: [(&str, u8); 9] = [
     ("core/history/", 4),
     ("core/query/", 4),
     ("core/engine/", 5),
-    ("node/net/", 0),
-    ("node/store/", 0),
+    ("node/secret/", 0),
+    ("node/net/", 1),
+    ("node/store/", 1),
 ];
 
 /// Names that the core must not use, and the alternatives.

@@ -6,6 +6,7 @@ use folkmoot_core::clock::{ClusterId, Incarnation, NodeId, ReplicaId};
 use folkmoot_core::engine::consensus::StoreId;
 use folkmoot_core::engine::message::{Founding, Hello, Message};
 use folkmoot_node::net;
+use folkmoot_node::secret::Secret;
 use futures::future::join_all;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -117,7 +118,7 @@ async fn garbage_from_a_peer_is_counted_and_closes_its_link() {
 async fn liar(n: u8, cluster: ClusterId, target: NodeId, address: String) -> usize {
     let mut dice = StdRng::seed_from_u64(SEED + u64::from(n));
     let (mut sent, mut links, mut early_ends) = (0, 0, 0);
-    let mut config = net::Config { seeds: vec![address], ..net::Config::loopback([n + 1; 32]) };
+    let mut config = net::Config { seeds: vec![address], ..net::Config::loopback(Secret::new(&[n + 1; 32])) };
     config.limits.backoff_ms_min = 10;
     config.limits.backoff_ms_max = 20;
     let (handle, mut events) = net::start(config).unwrap();

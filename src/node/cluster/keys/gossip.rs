@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::document::codec::{decode_serde, encode_serde};
+use folkmoot_core::document::codec::decode_serde;
 use serde::{Deserialize, Serialize};
 
 use super::key::{Key, KeyId};
 use super::keyring::{Keyring, NEXT_MAX};
 use crate::net::LinkId;
+use crate::secret;
 
 /// The first byte of a message about keys. A message of the engine begins with its format version.
 const MARK: u8 = 0xff;
@@ -57,7 +58,7 @@ impl Message {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        [vec![MARK], encode_serde(self)].concat()
+        [&[MARK], secret::encode(self).as_slice()].concat()
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
@@ -169,6 +170,7 @@ impl Gossip {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::secret::Secret;
 
     /// Nodes in a row. Each has links only with its two neighbours.
     struct Row(Vec<(Keyring, Gossip)>);
@@ -182,7 +184,7 @@ mod tests {
     impl Row {
         fn new(nodes: usize) -> Self {
             let mut ring = Keyring::new();
-            ring.take(Key::generate([0; 32]));
+            ring.take(Key::generate(Secret::default()));
             Self((0..nodes).map(|_| (ring.clone(), Gossip::default())).collect())
         }
 
@@ -206,7 +208,7 @@ mod tests {
 
         fn offer(&mut self, recipients: usize) -> KeyId {
             let number = self.0[0].1.number_max().max(1) + 1;
-            let key = Key { number, recipients: (0..recipients).map(id).collect(), ..Key::generate([0; 32]) };
+            let key = Key { number, recipients: (0..recipients).map(id).collect(), ..Key::generate(Secret::default()) };
             self.0[0].0.add_next(key.clone());
             self.settle();
             key.id()
@@ -232,14 +234,14 @@ mod tests {
     #[test]
     fn a_forged_key_number_does_not_use_up_the_numbers() {
         let mut row = Row::new(2);
-        row.0[1].0.take(Key { number: u64::MAX, recipients: vec![id(0)], ..Key::generate([0; 32]) });
+        row.0[1].0.take(Key { number: u64::MAX, recipients: vec![id(0)], ..Key::generate(Secret::default()) });
         row.settle();
         assert_eq!((row.0[0].1.number_max(), row.numbers()[0]), (1, (1, 1)));
     }
 
     #[test]
     fn no_forged_message_blocks_a_later_rotation() {
-        let (old, highest) = (Key::generate([0; 32]), (NOW_MS - 1_000) / 1_000 + NUMBERS_AHEAD_MAX);
+        let (old, highest) = (Key::generate(Secret::default()), (NOW_MS - 1_000) / 1_000 + NUMBERS_AHEAD_MAX);
         let forged = |number| Key { number, ..old.clone() };
         let row_of = |current, newest| Message::Holdings(vec![(id(1), Holding { current, newest })]);
         for messages in [
@@ -248,7 +250,7 @@ mod tests {
             (500..).take(NEXT_MAX).map(|number| Message::Key(forged(number))).collect(),
         ] {
             let mut row = Row::new(3);
-            let current = Key { number: 2, ..Key::generate([0; 32]) };
+            let current = Key { number: 2, ..Key::generate(Secret::default()) };
             for (ring, _) in &mut row.0 {
                 ring.current = Some(old.clone());
                 ring.take(current.clone());

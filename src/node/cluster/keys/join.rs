@@ -12,9 +12,11 @@ use folkmoot_core::clock::ClusterId;
 use folkmoot_core::document::codec::{Reader, Writer};
 use libp2p::Multiaddr;
 use serde::{Deserialize, Serialize};
+use zeroize::Zeroizing;
 
 use super::key::Key;
 use crate::net;
+use crate::secret::Secret;
 
 const PREFIX: &str = "fm1";
 pub(super) const ADDRESSES_MAX: usize = 16;
@@ -66,7 +68,7 @@ impl JoinString {
             return Err(JoinStringError::AddressCount);
         }
         let target = Target { cluster: ClusterId(rand::random()), is_new: true, addresses: checked };
-        Ok(Self { target, key: Key::generate(rand::random()) })
+        Ok(Self { target, key: Key::generate(Secret::random()) })
     }
 
     pub fn addresses(&self) -> &[String] {
@@ -84,26 +86,29 @@ impl JoinString {
 
     /// The text for `folkmoot run --join`. Keep it out of logs.
     pub fn reveal(&self) -> String {
-        let mut writer = Writer::new();
+        // A buffer that grows would leave a copy of the key behind.
+        let mut writer = Writer { bytes: Vec::with_capacity(TEXT_BYTES_MAX) };
         writer.u8(u8::from(self.target.is_new));
         writer.raw(&self.target.cluster.0);
         writer.varint(self.key.number);
-        writer.raw(&self.key.secret);
-        writer.raw(&self.key.ca_seed);
+        writer.raw(self.key.secret.as_slice());
+        writer.raw(self.key.ca_seed.as_slice());
         for address in self.addresses().iter().filter_map(|text| text.parse::<Multiaddr>().ok()) {
             writer.slice(address.as_ref());
         }
-        let mut bytes = writer.bytes;
-        bytes.extend(checksum(&bytes));
-        format!("{PREFIX}{}", URL_SAFE_NO_PAD.encode(bytes))
+        writer.raw(&checksum(&writer.bytes));
+        let body = Zeroizing::new(URL_SAFE_NO_PAD.encode(Zeroizing::new(writer.bytes)));
+        [PREFIX, &body].concat()
     }
 
     fn decode(text: &str) -> Option<Self> {
-        let bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+        let mut bytes = Zeroizing::new(Vec::new());
+        URL_SAFE_NO_PAD.decode_vec(text, &mut bytes).ok()?;
         let (body, _) = bytes.split_last_chunk().filter(|(body, sum)| checksum(body) == **sum)?;
         let mut reader = Reader::new(body);
         let (is_new, cluster) = (reader.u8().ok()? == 1, ClusterId(reader.array().ok()?));
-        let (number, secret, ca_seed) = (reader.varint().ok()?, reader.array().ok()?, reader.array().ok()?);
+        let number = reader.varint().ok()?;
+        let (secret, ca_seed) = (Secret::from_slice(reader.raw(32).ok()?)?, Secret::from_slice(reader.raw(32).ok()?)?);
         let mut addresses = Vec::new();
         while !reader.is_empty() {
             addresses.push(Multiaddr::try_from(reader.slice().ok()?.to_vec()).ok()?.to_string());

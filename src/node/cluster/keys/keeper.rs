@@ -17,6 +17,7 @@ use super::{KeysError, ROTATED};
 use crate::net::LinkId;
 use crate::runtime::handle::{Inner, Node, wall_ms};
 use crate::runtime::supervisor::run_blocking;
+use crate::secret::Secret;
 use crate::store::DataDir;
 
 /// The interval for finding new links, and for retrying a failed write.
@@ -73,7 +74,7 @@ pub(crate) async fn keep(node: Node) {
 impl Node {
     /// The secret from which the API derives its certificate authority. All members of a cluster with a key have the
     /// same seed. A node without a key has its own. This call is cheap.
-    pub fn ca_seed(&self) -> [u8; 32] {
+    pub fn ca_seed(&self) -> Secret {
         self.inner.keeper.ring.read().ca_seed()
     }
 

@@ -5,7 +5,7 @@ use std::fmt;
 use folkmoot_core::clock::NodeId;
 use serde::{Deserialize, Serialize};
 
-use crate::net::Secret;
+use crate::secret::Secret;
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Key {
@@ -29,16 +29,17 @@ pub(super) struct KeyId {
 impl Key {
     /// The first key of a cluster.
     pub fn generate(ca_seed: Secret) -> Self {
-        Self { number: 1, secret: rand::random(), ca_seed, recipients: Vec::new() }
+        Self { number: 1, secret: Secret::random(), ca_seed, recipients: Vec::new() }
     }
 
     /// The first key of a cluster that was set up with a swarm key file. All its nodes derive the same CA seed.
     pub fn import(secret: Secret) -> Self {
-        Self { secret, ..Self::generate(blake3::derive_key("folkmoot 1 CA seed of a swarm key", &secret)) }
+        let ca_seed = Secret::derive("folkmoot 1 CA seed of a swarm key", &secret);
+        Self { secret, ..Self::generate(ca_seed) }
     }
 
     pub fn id(&self) -> KeyId {
-        let hash = blake3::derive_key("folkmoot 1 fingerprint of a cluster key", &self.secret);
+        let hash = blake3::derive_key("folkmoot 1 fingerprint of a cluster key", self.secret.as_slice());
         KeyId { number: self.number, fingerprint: std::array::from_fn(|index| hash[index]) }
     }
 
@@ -56,6 +57,6 @@ impl fmt::Debug for Key {
 
 impl KeyId {
     pub fn fingerprint(&self) -> String {
-        format!("{:016x}", u64::from_be_bytes(self.fingerprint))
+        hex::encode(self.fingerprint)
     }
 }

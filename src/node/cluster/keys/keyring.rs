@@ -1,12 +1,13 @@
 //! All that a node stores in `cluster.keys`.
 
 use folkmoot_core::clock::ClusterId;
-use folkmoot_core::document::codec::{decode_serde, encode_serde};
+use folkmoot_core::document::codec::decode_serde;
 use serde::{Deserialize, Serialize};
 
 use super::join::Target;
 use super::key::{Key, KeyId};
-use crate::net::{NetworkKeys, Secret};
+use crate::net::NetworkKeys;
+use crate::secret::{self, Secret};
 use crate::store::{DataDir, DataDirError};
 
 /// Each interrupted rotation leaves one next key, until a later rotation succeeds.
@@ -32,7 +33,7 @@ pub(super) struct Keyring {
 impl Keyring {
     pub fn new() -> Self {
         let (next, retired) = (Vec::new(), Vec::new());
-        Self { own_ca_seed: rand::random(), current: None, next, retired, target: None, cluster: None }
+        Self { own_ca_seed: Secret::random(), current: None, next, retired, target: None, cluster: None }
     }
 
     pub fn load(dir: &DataDir) -> Result<Option<Self>, DataDirError> {
@@ -40,11 +41,11 @@ impl Keyring {
     }
 
     pub fn save(&self, dir: &DataDir) -> Result<(), DataDirError> {
-        dir.save_cluster_keys(&encode_serde(self))
+        dir.save_cluster_keys(&secret::encode(self))
     }
 
     pub fn ca_seed(&self) -> Secret {
-        self.current.as_ref().map_or(self.own_ca_seed, |key| key.ca_seed)
+        self.current.as_ref().map_or(&self.own_ca_seed, |key| &key.ca_seed).clone()
     }
 
     /// The current key, and then the next keys.
@@ -53,8 +54,8 @@ impl Keyring {
     }
 
     pub fn for_network(&self) -> Option<NetworkKeys> {
-        let next = self.next.iter().map(|key| key.secret).collect();
-        Some(NetworkKeys { current: self.current.as_ref()?.secret, next, retired: self.retired.clone() })
+        let next = self.next.iter().map(|key| key.secret.clone()).collect();
+        Some(NetworkKeys { current: self.current.as_ref()?.secret.clone(), next, retired: self.retired.clone() })
     }
 
     /// Takes the key that the operator gave at the start, unless it is older than the current key.
@@ -104,7 +105,7 @@ impl Keyring {
     }
 
     fn retire(&mut self, key: &Key) {
-        self.retired.push(key.secret);
+        self.retired.push(key.secret.clone());
         if self.retired.len() > RETIRED_MAX {
             self.retired.remove(0);
         }
@@ -116,7 +117,7 @@ mod tests {
     use super::*;
 
     fn key(number: u64) -> Key {
-        Key { number, ..Key::generate([0; 32]) }
+        Key { number, ..Key::generate(Secret::default()) }
     }
 
     fn ring(current: &Key) -> Keyring {

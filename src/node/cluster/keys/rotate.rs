@@ -23,6 +23,7 @@ use super::key::{Key, KeyId};
 use crate::cluster::lock::LockError;
 use crate::cluster::membership::{EvictError, names_of};
 use crate::runtime::handle::Node;
+use crate::secret::Secret;
 
 const LOCK: &str = "members/cluster-key";
 /// If a node crashes during its rotation, the next rotation waits this long.
@@ -135,7 +136,7 @@ impl Node {
     fn next_key(&self, kind: Rotate, recipients: Vec<NodeId>) -> Key {
         let own = self.inner.keeper.ring.read().keys().last().map_or(0, |key| key.number);
         let number = own.max(self.inner.keeper.gossip.lock().number_max()).saturating_add(1);
-        let ca_seed = if kind == Rotate::KeyAndCa { rand::random() } else { self.ca_seed() };
+        let ca_seed = if kind == Rotate::KeyAndCa { Secret::random() } else { self.ca_seed() };
         Key { number, recipients, ..Key::generate(ca_seed) }
     }
 

@@ -7,8 +7,9 @@ use folkmoot_core::clock::ClusterId;
 use super::join::{JoinString, Target};
 use super::key::Key;
 use super::keyring::Keyring;
-use crate::net::{NetworkKeys, Secret, is_open};
+use crate::net::{NetworkKeys, is_open};
 use crate::runtime::settings::RunError;
+use crate::secret::Secret;
 use crate::store::{DataDir, durable};
 
 /// The default of `listen` for a node that has peers on other hosts.
@@ -86,7 +87,7 @@ impl Start {
             self.target = Some(target);
             return Ok(());
         }
-        if let Some(secret) = self.sources.swarm_key {
+        if let Some(secret) = self.sources.swarm_key.clone() {
             self.ring.take(Key::import(secret));
         }
         if cluster.is_none() && !self.sources.joins {

@@ -126,8 +126,11 @@ impl Destination {
     pub async fn verify(&self, name: &str) -> Result<Verified> {
         let view = self.describe(name).await?;
         let unusable = |reason| CheckpointsError::Unusable(format!("{} cannot be restored: {reason}", view.file));
-        // If only the key is missing, the next step reports that.
-        if let Some(reason) = view.unreadable.clone().filter(|_| !view.needs_key) {
+        if let Some(reason) = view.unreadable.clone() {
+            // A missing key or an older cipher is no damage. The decryption reports them with their own errors.
+            if view.encrypted {
+                self.content(name).await?;
+            }
             return Err(unusable(reason));
         }
         let (mut chain, mut parent) = (vec![self.content(name).await?], view.parent.clone());

@@ -24,6 +24,9 @@ pub enum CheckpointsError {
     /// A file is encrypted, and the key is missing or wrong.
     #[error("{0}")]
     NeedsKey(String),
+    /// An older version has encrypted a file, and only that version can read it.
+    #[error("{0}")]
+    OlderEncryption(String),
     #[error("{0}; free some space, for example with `folkmoot checkpoint forget`, or change --checkpoint-to")]
     Full(String),
     #[error("cannot write to {0}: it is read-only for the node; {READ_ONLY_ADVICE}")]
@@ -42,6 +45,7 @@ impl CheckpointsError {
     pub(crate) fn undecrypted(file: &str, error: EnvelopeError) -> Self {
         match error {
             EnvelopeError::Damaged => Self::Unusable(format!("{file} cannot be restored: {error}")),
+            EnvelopeError::OlderFormat => Self::OlderEncryption(format!("{file}: {error}")),
             EnvelopeError::NoKey | EnvelopeError::WrongKey => Self::NeedsKey(format!("{file}: {error}")),
         }
     }
@@ -58,7 +62,7 @@ impl From<CheckpointsError> for RunError {
         match error {
             CheckpointsError::Location(text) | CheckpointsError::NotFound(text) => Self::Settings(text),
             CheckpointsError::Unusable(text) => Self::Integrity(text),
-            CheckpointsError::NeedsKey(text) => Self::Denied(text),
+            CheckpointsError::NeedsKey(text) | CheckpointsError::OlderEncryption(text) => Self::Denied(text),
             error => Self::Failed(error.to_string()),
         }
     }

@@ -28,7 +28,7 @@ pub struct Rescued {
 
 /// Reads the store in `dir`, and its log up to the first damage that cannot be corrected. Changes nothing in `dir`.
 /// The parent of `dir` must be the data directory. `key` is the encryption key of the node.
-pub fn rescue(dir: &Path, key: Option<[u8; 32]>) -> Result<Rescued, RunError> {
+pub fn rescue(dir: &Path, key: Option<&[u8; 32]>) -> Result<Rescued, RunError> {
     let shown = dir.display();
     let unusable = |cause: &dyn std::fmt::Display| {
         RunError::Integrity(format!("{shown} cannot be rescued ({cause}): restore the last checkpoint instead"))
@@ -41,7 +41,7 @@ pub fn rescue(dir: &Path, key: Option<[u8; 32]>) -> Result<Rescued, RunError> {
         || RunError::Settings(format!("{shown} is not a store: name DATA_DIR/store or DATA_DIR/store.damaged-…"));
     let dir = dir.canonicalize().ok().filter(|dir| dir.join("FORMAT").exists()).ok_or_else(no_store)?;
     let kind = store::read_format(&dir).map_err(unopened)?.ok_or_else(no_store)?.kind;
-    let data_dir = DataDir::lock(dir.parent().ok_or_else(no_store)?, key.as_ref().map(Cipher::new).as_ref())?;
+    let data_dir = DataDir::lock(dir.parent().ok_or_else(no_store)?, key.map(Cipher::new).as_ref())?;
     let copy = store::open_copy(&dir, kind, data_dir.cipher()).map_err(unopened)?;
     let mut replay = read_store(&copy.0).map_err(|error| unopened(error.into()))?;
     let (log, flushed) = (LogDir::of(&dir, data_dir.cipher()), replay.needed_from().saturating_sub(1));

@@ -31,8 +31,8 @@ impl Source {
     }
 
     /// Sets the key for encrypted checkpoints. Unencrypted ones can still be read.
-    pub fn encryption_key(mut self, key: [u8; 32]) -> Self {
-        self.destination.keys = CheckpointKeys::new(Some(Cipher::new(&key)), None);
+    pub fn encryption_key(mut self, key: &[u8; 32]) -> Self {
+        self.destination.keys = CheckpointKeys::new(Some(Cipher::new(key)), None);
         self
     }
 

@@ -1,29 +1,33 @@
-//! Encrypts one message with ChaCha20-Poly1305 (RFC 8439).
+//! Encrypts one message with XChaCha20-Poly1305 (draft-irtf-cfrg-xchacha).
 //!
 //! ```text
-//! message   salt 24 | ciphertext | tag 16
+//! message   nonce 24 | ciphertext | tag 16
 //! ```
 //!
-//! Each message has its own key: the keyed BLAKE3 hash of a random salt. So the nonce can be constant, and there is no
-//! counter that a crash, a retry or a copy of the directory could repeat.
+//! The nonce is long enough to be random. So there is no counter that a crash, a retry or a copy of the directory could
+//! repeat.
 
 use std::fmt;
 
+use chacha20poly1305::aead::{Aead, Payload};
+use chacha20poly1305::{KeyInit, XChaCha20Poly1305};
 use folkmoot_core::engine::disk::log::RecordCipher;
 use folkmoot_core::engine::disk::persist::Tree;
 use rand::TryRng;
-use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use zeroize::Zeroizing;
 
-const SALT_BYTES: usize = 24;
+use crate::secret::Secret;
+
+const NONCE_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
 /// A message is this much longer than its content.
-pub(super) const OVERHEAD_BYTES: usize = SALT_BYTES + TAG_BYTES;
+pub(super) const OVERHEAD_BYTES: usize = NONCE_BYTES + TAG_BYTES;
 
 /// A key of 256 bits, ready for use.
 #[derive(Clone)]
 pub struct Cipher {
-    messages: [u8; 32],
-    names: [u8; 32],
+    messages: Secret,
+    names: Secret,
 }
 
 /// The place where a message is stored. A message cannot be decrypted in another place.
@@ -48,33 +52,28 @@ pub(in crate::store) enum Place<'a> {
 impl Cipher {
     pub fn new(key: &[u8; 32]) -> Self {
         Self {
-            messages: blake3::derive_key("folkmoot 2026-12-25 encryption at rest: messages", key),
-            names: blake3::derive_key("folkmoot 2026-12-25 encryption at rest: names", key),
+            messages: Secret::derive("folkmoot 2026-12-28 encryption at rest: XChaCha20-Poly1305", key),
+            names: Secret::derive("folkmoot 2026-12-25 encryption at rest: names", key),
         }
     }
 
-    pub fn random_key() -> [u8; 32] {
-        random()
-    }
-
     pub(in crate::store) fn encrypt(&self, place: Place<'_>, content: &[u8]) -> Vec<u8> {
-        let salt: [u8; SALT_BYTES] = random();
-        let mut message = Vec::with_capacity(content.len() + OVERHEAD_BYTES);
-        message.extend_from_slice(&salt);
-        message.extend_from_slice(content);
-        let (key, nonce) = self.message_key(&salt);
-        let tag = key.seal_in_place_separate_tag(nonce, place.aad(), &mut message[SALT_BYTES..]);
-        message.extend_from_slice(tag.expect("a message is far below the limit of 256 GiB").as_ref());
-        message
+        // Ask the kernel each time. A generator inside the process would repeat itself in a clone of a virtual machine.
+        let mut nonce = [0; NONCE_BYTES];
+        rand::rngs::SysRng.try_fill_bytes(&mut nonce).expect("the kernel provides random bytes");
+        let sealed = self.aead().encrypt(&nonce.into(), Payload { msg: content, aad: &place.aad() });
+        [&nonce[..], &sealed.expect("a message is far below the limit of 256 GiB")].concat()
     }
 
     /// Returns `None` if the message was changed, or was encrypted with another key or for another place.
     pub(in crate::store) fn decrypt(&self, place: Place<'_>, message: &[u8]) -> Option<Vec<u8>> {
-        let (salt, rest) = message.split_first_chunk()?;
-        let ((key, nonce), mut content) = (self.message_key(salt), rest.to_vec());
-        let len = key.open_in_place(nonce, place.aad(), &mut content).ok()?.len();
-        content.truncate(len);
-        Some(content)
+        let (nonce, sealed) = message.split_first_chunk::<NONCE_BYTES>()?;
+        self.aead().decrypt(nonce.into(), Payload { msg: sealed, aad: &place.aad() }).ok()
+    }
+
+    /// Like [`Cipher::decrypt`], for a message that contains a key.
+    pub(super) fn decrypt_key(&self, place: Place<'_>, message: &[u8]) -> Option<Secret> {
+        Secret::from_slice(&Zeroizing::new(self.decrypt(place, message)?))
     }
 
     /// A substitute for a name. It is always the same, and says nothing about the name without the key.
@@ -84,12 +83,11 @@ impl Cipher {
 
     /// Identifies the key. It is not secret.
     pub(in crate::store) fn fingerprint(&self) -> String {
-        blake3::Hash::from(self.hide(b"")).to_hex()[..16].to_owned()
+        hex::encode(&self.hide(b"")[..8])
     }
 
-    fn message_key(&self, salt: &[u8; SALT_BYTES]) -> (LessSafeKey, Nonce) {
-        let key = UnboundKey::new(&CHACHA20_POLY1305, blake3::keyed_hash(&self.messages, salt).as_bytes());
-        (LessSafeKey::new(key.expect("the key has 32 bytes")), Nonce::assume_unique_for_key([0; 12]))
+    fn aead(&self) -> XChaCha20Poly1305 {
+        XChaCha20Poly1305::new((&*self.messages).into())
     }
 }
 
@@ -111,8 +109,8 @@ impl fmt::Debug for Cipher {
 
 impl Place<'_> {
     /// These bytes are part of the format on disk. Never change them.
-    fn aad(self) -> Aad<Vec<u8>> {
-        Aad::from(match self {
+    fn aad(self) -> Vec<u8> {
+        match self {
             Self::DataKey => vec![1],
             Self::FileKey => vec![2],
             Self::SecretFile(name) => [&[3], name.as_bytes()].concat(),
@@ -121,15 +119,8 @@ impl Place<'_> {
             Self::Chunk { file, index, file_bytes } => {
                 [&[6], [file, index, file_bytes].map(u64::to_le_bytes).as_flattened()].concat()
             }
-        })
+        }
     }
-}
-
-/// Asks the kernel each time. A generator inside the process would repeat itself in a clone of a virtual machine.
-fn random<const N: usize>() -> [u8; N] {
-    let mut bytes = [0; N];
-    rand::rngs::SysRng.try_fill_bytes(&mut bytes).expect("the kernel provides random bytes");
-    bytes
 }
 
 #[cfg(test)]
@@ -183,15 +174,14 @@ mod tests {
     #[test]
     fn the_same_content_in_the_same_place_gets_another_ciphertext() {
         let [one, other] = [(); 2].map(|()| cipher().encrypt(Place::DataKey, &[0; 32]));
-        assert_ne!(one[SALT_BYTES..][..32], other[SALT_BYTES..][..32]);
+        assert_ne!(one[NONCE_BYTES..][..32], other[NONCE_BYTES..][..32]);
     }
 
-    /// Other libraries computed these bytes from the description in ARCHITECTURE.md.
+    /// libsodium computed this message, with `crypto_aead_xchacha20poly1305_ietf_encrypt`.
     #[test]
     fn the_format_does_not_change() {
-        let hex = "000102030405060708090a0b0c0d0e0f101112131415161769301fee4239f1d4093a814d2159140ca16423af";
-        let message: Vec<u8> =
-            (0..hex.len() / 2).map(|at| u8::from_str_radix(&hex[2 * at..][..2], 16).unwrap()).collect();
+        let text = "000102030405060708090a0b0c0d0e0f101112131415161717db377b6af884590e08a5af2cc6c25a22790156";
+        let message = hex::decode(text).unwrap();
         assert_eq!(cipher().decrypt_record(1, 2, &message).unwrap(), b"text");
         assert_eq!(cipher().fingerprint(), "6fe1f651e79fbd66");
     }

@@ -1,25 +1,29 @@
 //! The file `data.key`. It contains the data key, encrypted with the user's key. Only an encrypted directory has it.
 //!
 //! ```text
-//! "folkmoot-data-key 1\n" | message with the data key | xxh3-64 of all before
+//! "folkmoot-data-key 2\n" | message with the data key | xxh3-64 of all before
 //! ```
 //!
 //! The checksum distinguishes damage from a wrong key. The first start writes this file before any other data, in one
 //! atomic step. So a crash never leaves a directory that is encrypted only in part.
 
 use std::fs::{self, File};
-use std::io::{self, Read};
+use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use xxhash_rust::xxh3::xxh3_64;
+use zeroize::Zeroizing;
 
 use super::cipher::{Cipher, Place};
+use crate::secret::{self, Secret};
 use crate::store::datadir::{DataDirError, ENCRYPTED_MAGIC, NODE_KEY};
 use crate::store::{durable, open};
 
 const NAME: &str = "data.key";
-const MAGIC: &[u8] = b"folkmoot-data-key 1\n";
+const MAGIC: &[u8] = b"folkmoot-data-key 2\n";
+/// Such a directory was encrypted with another cipher.
+const OLDER_MAGIC: &[u8] = b"folkmoot-data-key 1\n";
 /// The file has 100 bytes.
 const FILE_BYTES_MAX: u64 = 256;
 
@@ -48,6 +52,20 @@ pub enum KeyError {
          from a backup, or start with an empty --data-dir and --join"
     )]
     Lost(PathBuf),
+    /// An older version has encrypted the directory.
+    #[error(
+        "{0} is encrypted in an older format; nothing was changed. Start the older version, and save the data with \
+         `folkmoot export`. Then start this version with an empty --data-dir, and run `folkmoot import`"
+    )]
+    OlderFormat(PathBuf),
+}
+
+/// Refuses a directory of an older version. It only reads, so it needs no lock. [`unlock`] reports all other problems.
+pub(in crate::store) fn check_format(dir: &Path) -> Result<(), DataDirError> {
+    match read(dir) {
+        Err(error @ DataDirError::Encryption(KeyError::OlderFormat(_))) => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// Returns the data key of a directory, or `None` if the directory is not encrypted. A new directory gets a data key
@@ -59,7 +77,7 @@ pub(in crate::store) fn unlock(dir: &Path, user: Option<&Cipher>) -> Result<Opti
         (Some(message), Some(user)) => decrypt(dir, &message, user)?,
         (None, Some(_)) if has_data(dir)? => return Err(KeyError::NotEncrypted(dir.into()).into()),
         (None, Some(user)) => {
-            let key = Cipher::random_key();
+            let key = Secret::random();
             write(dir, &key, user).map_err(failed("write", dir))?;
             key
         }
@@ -95,17 +113,18 @@ fn read(dir: &Path) -> Result<Option<Vec<u8>>, DataDirError> {
         file => file.map_err(failed("read", dir))?,
     };
     let intact = file.split_last_chunk().filter(|(body, checksum)| **checksum == xxh3_64(body).to_le_bytes());
+    if intact.is_some_and(|(body, _)| body.starts_with(OLDER_MAGIC)) {
+        return Err(KeyError::OlderFormat(dir.into()).into());
+    }
     intact.and_then(|(body, _)| body.strip_prefix(MAGIC)).map(|message| Some(message.to_vec())).ok_or_else(lost)
 }
 
-fn read_start(path: &Path) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
-    Ok(bytes)
+fn read_start(path: &Path) -> io::Result<Zeroizing<Vec<u8>>> {
+    secret::read(File::open(path)?, FILE_BYTES_MAX)
 }
 
-fn decrypt(dir: &Path, message: &[u8], user: &Cipher) -> Result<[u8; 32], KeyError> {
-    user.decrypt(Place::DataKey, message).and_then(|key| key.try_into().ok()).ok_or_else(|| KeyError::Wrong(dir.into()))
+fn decrypt(dir: &Path, message: &[u8], user: &Cipher) -> Result<Secret, KeyError> {
+    user.decrypt_key(Place::DataKey, message).ok_or_else(|| KeyError::Wrong(dir.into()))
 }
 
 fn write(dir: &Path, key: &[u8; 32], user: &Cipher) -> io::Result<()> {
@@ -162,6 +181,19 @@ mod tests {
                 assert!(matches!(refusal(dir.path(), Some(&user)), KeyError::Lost(_)), "byte {at}");
             }
         }
+    }
+
+    #[test]
+    fn an_older_directory_is_refused_and_left_untouched() {
+        let (dir, user) = (tempfile::tempdir().unwrap(), Cipher::new(&[1; 32]));
+        let mut file = [&b"folkmoot-data-key 1\n"[..], &[9; 72]].concat();
+        file.extend(xxh3_64(&file).to_le_bytes());
+        fs::write(dir.path().join(NAME), &file).unwrap();
+        let lock = |user| DataDir::lock(dir.path(), user).map(drop);
+        for result in [lock(Some(&user)), lock(None), DataDir::change_key(dir.path(), &user, &user)] {
+            assert!(matches!(result, Err(DataDirError::Encryption(KeyError::OlderFormat(_)))), "{result:?}");
+        }
+        assert_eq!((fs::read_dir(dir.path()).unwrap().count(), fs::read(dir.path().join(NAME)).unwrap()), (1, file));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Encrypts a checkpoint, so that the user's key alone opens it after the data directory is lost.
 //!
 //! ```text
-//! file   "fkcp" | 128 | message for the user's key | message for the data key | xxh3-64 of all before | chunk…
+//! file   "fkcp" | 129 | message for the user's key | message for the data key | xxh3-64 of all before | chunk…
 //! ```
 //!
 //! Both messages contain the random key of this file. With the second one, a node can still read and expire its own
@@ -11,9 +11,12 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::chunks;
 use super::cipher::{Cipher, OVERHEAD_BYTES, Place};
+use crate::secret::Secret;
 
 /// A version without encryption treats such a file as a checkpoint with a newer format.
-const MAGIC: &[u8] = b"fkcp\x80";
+const MAGIC: &[u8] = b"fkcp\x81";
+/// Such a file was encrypted with another cipher. Its checksum is in the same place.
+const OLDER_MAGIC: &[u8] = b"fkcp\x80";
 const SLOT_BYTES: usize = 32 + OVERHEAD_BYTES;
 const HEAD_BYTES: usize = MAGIC.len() + 2 * SLOT_BYTES + 8;
 
@@ -33,6 +36,12 @@ pub enum EnvelopeError {
     WrongKey,
     #[error("the encrypted file is damaged or was changed: use an earlier checkpoint, or another copy of this one")]
     Damaged,
+    /// An older version has encrypted the file.
+    #[error(
+        "the file is encrypted in an older format: restore it with the version of folkmoot that wrote it, and save the \
+         data with `folkmoot export`. Then run `folkmoot import` with this version"
+    )]
+    OlderFormat,
 }
 
 impl CheckpointKeys {
@@ -42,7 +51,7 @@ impl CheckpointKeys {
     }
 
     pub fn is_encrypted(start: &[u8]) -> bool {
-        start.starts_with(MAGIC)
+        start.starts_with(MAGIC) || start.starts_with(OLDER_MAGIC)
     }
 
     /// To get the first `len` bytes of the content, read this many bytes of the file.
@@ -52,9 +61,9 @@ impl CheckpointKeys {
 
     pub fn encrypt(&self, content: Vec<u8>) -> Vec<u8> {
         let Some(user) = &self.user else { return content };
-        let (key, mut file) = (Cipher::random_key(), MAGIC.to_vec());
+        let (key, mut file) = (Secret::random(), MAGIC.to_vec());
         for cipher in [user, self.data.as_ref().unwrap_or(user)] {
-            file.extend(cipher.encrypt(Place::FileKey, &key));
+            file.extend(cipher.encrypt(Place::FileKey, key.as_slice()));
         }
         file.extend(xxh3_64(&file).to_le_bytes());
         chunks::encrypt(&Cipher::new(&key), 0, &content, &mut file);
@@ -77,8 +86,11 @@ impl CheckpointKeys {
         if checksum != xxh3_64(head).to_le_bytes() || stored.is_empty() {
             return Err(EnvelopeError::Damaged);
         }
+        if head.starts_with(OLDER_MAGIC) {
+            return Err(EnvelopeError::OlderFormat);
+        }
         let mut slots = head[MAGIC.len()..].chunks(SLOT_BYTES).zip([&self.user, &self.data]);
-        let key = slots.find_map(|(slot, cipher)| cipher.as_ref()?.decrypt(Place::FileKey, slot)?.try_into().ok());
+        let key = slots.find_map(|(slot, cipher)| cipher.as_ref()?.decrypt_key(Place::FileKey, slot));
         let key = key.ok_or(if self.user.is_some() { EnvelopeError::WrongKey } else { EnvelopeError::NoKey })?;
         let stored_bytes = file_bytes.saturating_sub(HEAD_BYTES);
         chunks::decrypt(&Cipher::new(&key), 0, stored_bytes, 0, stored).ok_or(EnvelopeError::Damaged)
@@ -104,6 +116,18 @@ mod tests {
         }
         assert_eq!(checkpoint_keys(3, Some(4)).decrypt(file.clone()), Err(EnvelopeError::WrongKey));
         assert_eq!(CheckpointKeys::default().decrypt(file), Err(EnvelopeError::NoKey));
+    }
+
+    #[test]
+    fn only_an_intact_head_shows_an_older_format() {
+        let mut file = checkpoint_keys(1, None).encrypt(vec![5; 100]);
+        file[4] = 128;
+        assert_eq!(checkpoint_keys(1, None).decrypt(file.clone()), Err(EnvelopeError::Damaged));
+        let checksum = xxh3_64(&file[..HEAD_BYTES - 8]).to_le_bytes();
+        file[HEAD_BYTES - 8..HEAD_BYTES].copy_from_slice(&checksum);
+        for keys in [checkpoint_keys(1, None), checkpoint_keys(2, None), CheckpointKeys::default()] {
+            assert_eq!(keys.decrypt(file.clone()), Err(EnvelopeError::OlderFormat));
+        }
     }
 
     #[test]

@@ -12,6 +12,7 @@ use rcgen::{
 use ring::digest::{SHA256, digest};
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::sign::CertifiedKey;
+use zeroize::Zeroizing;
 
 /// Changing this text changes the CA of every cluster, and breaks all client strings.
 const KEY_CONTEXT: &str = "folkmoot 2026 API certificate authority P-256 key";
@@ -91,9 +92,9 @@ fn key_of(seed: &[u8; 32]) -> Result<KeyPair, IssueError> {
     let mut candidates = blake3::Hasher::new_derive_key(KEY_CONTEXT).update(seed).finalize_xof();
     // One of 2^32 candidates is not a valid P-256 key.
     let secret = loop {
-        let mut candidate = [0; 32];
-        candidates.fill(&mut candidate);
-        if let Ok(secret) = p256::SecretKey::from_slice(&candidate) {
+        let mut candidate = Zeroizing::new([0; 32]);
+        candidates.fill(candidate.as_mut_slice());
+        if let Ok(secret) = p256::SecretKey::from_slice(candidate.as_slice()) {
             break secret;
         }
     };

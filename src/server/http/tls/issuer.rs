@@ -8,6 +8,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use folkmoot_node::secret::Secret;
 use parking_lot::Mutex;
 
 use super::authority::{Authority, Certificate, IssueError};
@@ -28,7 +29,7 @@ pub struct Issuer {
 }
 
 struct State {
-    seed: [u8; 32],
+    seed: Secret,
     authority: Arc<Authority>,
     /// The certificate of each local address, and the time at which it was issued.
     issued: HashMap<IpAddr, (Certificate, u64)>,
@@ -75,9 +76,11 @@ impl fmt::Debug for Issuer {
 impl State {
     /// Returns the state for `seed`. A new seed drops the old CA and all its certificates.
     fn of<'a>(slot: &'a mut Option<Self>, seed: &[u8; 32]) -> Result<&'a mut Self, IssueError> {
-        let state = match slot.take().filter(|state| state.seed == *seed) {
+        let state = match slot.take().filter(|state| *state.seed == *seed) {
             Some(state) => state,
-            None => Self { seed: *seed, authority: Arc::new(Authority::derive(seed)?), issued: HashMap::new() },
+            None => {
+                Self { seed: Secret::new(seed), authority: Arc::new(Authority::derive(seed)?), issued: HashMap::new() }
+            }
         };
         Ok(slot.insert(state))
     }

@@ -204,7 +204,7 @@ async fn members_share_the_ca_seed_and_only_a_rotation_with_ca_replaces_it() {
     eventually("two members", async || first.cluster().members.len(), |members| *members == 2).await;
 
     assert_eq!(first.rotate_key(Rotate::Key).await.unwrap().missed, [""; 0]);
-    assert_eq!((first.ca_seed(), second.ca_seed()), (seed, seed));
+    assert_eq!((first.ca_seed(), second.ca_seed()), (seed.clone(), seed.clone()));
     first.rotate_key(Rotate::KeyAndCa).await.unwrap();
     assert!(first.ca_seed() != seed && first.ca_seed() == second.ca_seed());
     tokio::join!(first.shutdown(), second.shutdown());
