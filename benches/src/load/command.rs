@@ -138,7 +138,7 @@ impl Run<'_> {
             let outcome = self.phase(&name, Pace::Closed, writers, self.args.minutes / 20).await?;
             let ended = Instant::now();
             self.nodes.wait_equal().await?;
-            let (writes, took) = (outcome.latencies.of(WRITE).count, outcome.took + ended.elapsed());
+            let (writes, took) = (outcome.latencies.of(WRITE).count(), outcome.took + ended.elapsed());
             let rate = Figure::rate(format!("{name}: writes"), writes, took);
             maximum = maximum.max(rate.value);
             self.report.figures.push(rate);
@@ -156,7 +156,7 @@ impl Run<'_> {
     async fn open_loop(&mut self, name: &str, per_s: f64, length: Duration) -> Result<f64, Error> {
         let outcome = self.phase(name, Pace::Open(per_s), OPEN_CONNECTIONS, length).await?;
         let writes = outcome.latencies.of(WRITE);
-        self.report.figures.push(Figure::rate(format!("{name}: writes"), writes.count, outcome.took.max(length)));
+        self.report.figures.push(Figure::rate(format!("{name}: writes"), writes.count(), outcome.took.max(length)));
         self.add_latencies(name, &outcome);
         self.curve.push((per_s, outcome));
         Ok(writes.percentile_ms(99))
@@ -164,7 +164,7 @@ impl Run<'_> {
 
     async fn steady(&mut self, per_s: f64, unloaded_ms: f64) -> Result<(), Error> {
         let p99_ms = self.open_loop(STEADY, per_s, self.args.minutes).await?;
-        let succeeded = self.curve.last().map_or(0, |(_, outcome)| outcome.latencies.of(WRITE).count);
+        let succeeded = self.curve.last().map_or(0, |(_, outcome)| outcome.latencies.of(WRITE).count());
         let sent = self.curve.last().map_or(0, |(_, outcome)| outcome.writes_sent);
         // The product is rounded down, so the generator may have sent one more.
         let (due, factor) = (sent.max((per_s * self.args.minutes.as_secs_f64()) as u64), p99_ms / unloaded_ms);
@@ -197,28 +197,28 @@ impl Run<'_> {
             Figure::once("overload: writes due", per_s, "/s"),
             sent,
             reached,
-            Figure::rate("overload: writes", writes.count, outcome.took),
+            Figure::rate("overload: writes", writes.count(), outcome.took),
         ]);
         self.add_latencies("overload", &outcome);
         let Outcome { failed_writes, failed_reads, first_failure, .. } = outcome;
         let first = first_failure.map(|failure| format!("; first failure: {failure}")).unwrap_or_default();
-        let untested = if refused.count == 0 { "; so refusals were not tested" } else { "" };
-        let (slowest, read_ms) = (writes.max.max(refused.max), reads.percentile_ms(99));
+        let untested = if refused.count() == 0 { "; so refusals were not tested" } else { "" };
+        let (slowest, read_ms) = (writes.max().max(refused.max()), reads.percentile_ms(99));
         self.report.criteria.extend([
             Criterion::new(
                 format!("overload: each write succeeds or gets `busy` within {} s", ANSWER_TIME_MAX.as_secs()),
-                writes.count > 0 && failed_writes == 0 && slowest <= ANSWER_TIME_MAX,
+                writes.count() > 0 && failed_writes == 0 && slowest <= ANSWER_TIME_MAX,
                 format!(
                     "{} succeeded, {} busy{untested}; {failed_writes} unclear; slowest {} ms{first}",
-                    writes.count,
-                    refused.count,
+                    writes.count(),
+                    refused.count(),
                     slowest.as_millis()
                 ),
             ),
             Criterion::new(
                 format!("overload: all reads succeed, with a p99 of at most {READ_P99_MS_MAX} ms"),
                 failed_reads == 0 && read_ms <= READ_P99_MS_MAX,
-                format!("p99 {} ms; {} succeeded, {failed_reads} failed", round(read_ms), reads.count),
+                format!("p99 {} ms; {} succeeded, {failed_reads} failed", round(read_ms), reads.count()),
             ),
         ]);
         Ok(())

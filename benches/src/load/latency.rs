@@ -7,40 +7,41 @@ use parking_lot::Mutex;
 
 use crate::figure::Figure;
 
-/// Each bucket is 1 % wider than the previous one.
-const BUCKETS_PER_E: f64 = 100.0;
-/// The last bucket begins at e^21 µs, which is 22 minutes.
-const BUCKETS: usize = 2_100;
+/// A longer latency counts as one hour.
+const LATENCY_US_MAX: u64 = 3_600_000_000;
+const SIGNIFICANT_DIGITS: u8 = 2;
 
-#[derive(Debug, Clone, Default)]
-pub struct Histogram {
-    buckets: Vec<u64>,
-    pub count: u64,
-    pub max: Duration,
-}
+#[derive(Debug, Clone)]
+pub struct Histogram(hdrhistogram::Histogram<u64>);
 
 impl Histogram {
     fn add(&mut self, latency: Duration) {
-        self.buckets.resize(BUCKETS, 0);
-        let bucket = ((latency.as_micros() as f64).ln() * BUCKETS_PER_E) as usize;
-        self.buckets[bucket.min(BUCKETS - 1)] += 1;
-        self.count += 1;
-        self.max = self.max.max(latency);
+        self.0.saturating_record(latency.as_micros() as u64);
+    }
+
+    pub fn count(&self) -> u64 {
+        self.0.len()
+    }
+
+    /// The result is at most 1 % too high.
+    pub fn max(&self) -> Duration {
+        Duration::from_micros(self.0.max())
     }
 
     /// The result is at most 1 % too high. An empty histogram gives NaN, so every comparison fails.
     pub fn percentile_ms(&self, percent: u64) -> f64 {
-        let (rank, mut seen) = ((self.count * percent).div_ceil(100), 0);
-        let bucket = self.buckets.iter().position(|count| {
-            seen += count;
-            seen >= rank
-        });
-        bucket.map_or(f64::NAN, |bucket| ((bucket + 1) as f64 / BUCKETS_PER_E).exp() / 1e3)
+        if self.0.is_empty() { f64::NAN } else { self.0.value_at_percentile(percent as f64) as f64 / 1e3 }
     }
 
     pub fn figure(&self, name: String) -> Figure {
         let median = Figure::once(name, self.percentile_ms(50), "ms p50");
-        Figure { p99: Some(self.percentile_ms(99)), samples: self.count, ..median }
+        Figure { p99: Some(self.percentile_ms(99)), samples: self.count(), ..median }
+    }
+}
+
+impl Default for Histogram {
+    fn default() -> Self {
+        Self(hdrhistogram::Histogram::new_with_max(LATENCY_US_MAX, SIGNIFICANT_DIGITS).expect("the bounds are valid"))
     }
 }
 

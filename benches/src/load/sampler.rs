@@ -136,7 +136,7 @@ impl Sampler {
         let mut sample = Sample { at_s, phase: phase.to_owned(), ..Sample::default() };
         let seconds = std::mem::replace(&mut self.sampled, Instant::now()).elapsed().as_secs_f64();
         for (kind, times) in std::mem::take(&mut self.recent.lock().0) {
-            sample.set(RATE, kind, Some(times.count as f64 / seconds));
+            sample.set(RATE, kind, Some(times.count() as f64 / seconds));
             sample.set(P50, kind, Some(times.percentile_ms(50)));
             sample.set(P99, kind, Some(times.percentile_ms(99)));
         }
