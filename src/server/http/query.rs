@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use folkmoot_contract::Durability;
 use folkmoot_core::engine::consensus::lock::NAME_MAX;
+use percent_encoding::percent_decode_str;
 
 use super::problem::{Kind, Problem};
 
@@ -153,25 +154,13 @@ fn undecodable(name: &str) -> Problem {
 
 /// Decodes percent-encoded text. Returns `None` if an escape is invalid or the bytes are not UTF-8.
 pub(crate) fn decoded(text: &str, plus_is_space: bool) -> Option<String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&first, tail)) = rest.split_first() {
-        rest = tail;
-        match first {
-            b'%' => {
-                let (high, low) = (hex(*rest.first()?)?, hex(*rest.get(1)?)?);
-                bytes.push(high << 4 | low);
-                rest = &rest[2..];
-            }
-            b'+' if plus_is_space => bytes.push(b' '),
-            other => bytes.push(other),
-        }
+    // The library keeps an invalid escape as it is.
+    let is_escape = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
+    if !text.split('%').skip(1).all(is_escape) {
+        return None;
     }
-    String::from_utf8(bytes).ok()
-}
-
-fn hex(digit: u8) -> Option<u8> {
-    (digit as char).to_digit(16).map(|value| value as u8)
+    let text = if plus_is_space { &text.replace('+', " ") } else { text };
+    percent_decode_str(text).decode_utf8().ok().map(String::from)
 }
 
 #[cfg(test)]
@@ -183,6 +172,15 @@ mod tests {
     fn parse(query: &str) -> Result<Params, String> {
         Params::parse(Some(query), &[&LIMIT, &PREFIX])
             .map_err(|problem| String::from_utf8_lossy(format!("{problem:?}").as_bytes()).into_owned())
+    }
+
+    #[test]
+    fn only_complete_escapes_of_utf8_are_decoded() {
+        assert_eq!(decoded("%c3%BC+%2B%2541", true).unwrap(), "ü +%41");
+        assert_eq!(decoded("a+b", false).unwrap(), "a+b");
+        for text in ["%", "%4", "%4g", "%%41", "%+1", "%ü", "%ff"] {
+            assert_eq!(decoded(text, true), None, "{text}");
+        }
     }
 
     #[test]

@@ -39,7 +39,7 @@ impl Outputs {
     /// The places that contain a piece of `secret`: as bytes, in hex, as a list of numbers, or in base64.
     fn with(&self, secret: &[u8]) -> Vec<&str> {
         let piece = &secret[8..8 + PIECE_BYTES];
-        let hex: String = piece.iter().map(|byte| format!("{byte:02x}")).collect();
+        let hex = hex::encode(piece);
         let listed = format!("{piece:?}").trim_matches(['[', ']']).to_owned();
         let base64 = (0..3).map(|shift| URL_SAFE_NO_PAD.encode(&secret[8 + shift..][..PIECE_BYTES]));
         let texts = base64.chain([hex, listed.replace(' ', ""), listed]);

@@ -50,7 +50,7 @@ impl Authority {
         let mut key_hash = [0; 32];
         key_hash.copy_from_slice(digest(&SHA256, &key.subject_public_key_info()).as_ref());
         // A trust store finds a CA by its name, so two clusters need different names.
-        let suffix: String = key_hash[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+        let suffix = hex::encode(&key_hash[..4]);
         let mut params = named(CertificateParams::default(), &format!("Folkmoot CA {suffix}"));
         (params.not_before, params.not_after) = (date_time_ymd(2000, 1, 1), date_time_ymd(2200, 1, 1));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

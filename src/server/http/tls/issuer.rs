@@ -154,7 +154,7 @@ mod tests {
     fn the_key_of_a_seed_never_changes() {
         let hash = Authority::derive(&SEED).unwrap().key_hash;
         let expected = "0f4dfbe41bfcbfdb1bc82b126e6f8b371f39067122be7467e7d87c32b660a637";
-        assert_eq!(hash.map(|byte| format!("{byte:02x}")).concat(), expected);
+        assert_eq!(hex::encode(hash), expected);
     }
 
     #[test]
