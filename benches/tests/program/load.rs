@@ -6,8 +6,9 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::Stdio;
 
-use folkmoot_client::Client;
+use folkmoot_client::{Body, Client, Terms};
 use folkmoot_lab::processes::signal;
+use reqwest::Method;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -35,8 +36,9 @@ async fn the_load_test_finds_exactly_the_one_write_that_was_taken_away() {
     let api = messages.find_map(|line| line.strip_prefix("the first node serves ").map(str::to_owned)).unwrap();
     // The command is paused, so it cannot end before this write. The nodes keep running.
     signal(&bench, Signal::STOP);
-    let decrement = json!([{ "field": "n", "incr": -1 }]);
-    Client::new(&api).unwrap().post("/v1/docs/load/0/ops", decrement).await.unwrap();
+    let decrement = Body::operations(json!([{ "field": "n", "incr": -1 }]));
+    let client = Client::new(&api).unwrap();
+    client.send(Method::PATCH, "/v1/docs/load/0?upsert=true", Some(decrement), &Terms::default()).await.unwrap();
     signal(&bench, Signal::CONT);
     let ended = timeout(LIMIT, bench.wait()).await.unwrap().unwrap();
     assert_eq!(ended.code(), Some(9), "{:?}", messages.collect::<Vec<_>>());
