@@ -169,6 +169,8 @@ impl Gossip {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::document::codec::encode_serde;
+
     use super::*;
     use crate::secret::Secret;
 
