@@ -1,19 +1,15 @@
 //! Encodes names and parameters for the URL of a request.
 
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde_json::{Value, json};
 
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const ENCODED_IN_PATH: &AsciiSet = &ENCODED.remove(b'/');
+
 /// Percent-encodes all bytes except the unreserved characters of RFC 3986. With `keep_slash`, `/` is not encoded.
 pub fn encode(text: &str, keep_slash: bool) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        match byte {
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => out.push(byte as char),
-            b'/' if keep_slash => out.push('/'),
-            _ => out.push_str(&format!("%{byte:02X}")),
-        }
-    }
-    out
+    utf8_percent_encode(text, if keep_slash { ENCODED_IN_PATH } else { ENCODED }).to_string()
 }
 
 /// Formats a request as a query string, such as `?a=b&c=d`. Fields that are null or false are left out. If no field

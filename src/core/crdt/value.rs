@@ -160,7 +160,7 @@ impl Value {
             Value::Float(float) => Json::from(*float),
             Value::Str(text) => Json::String(text.clone()),
             Value::Bytes(raw) => {
-                serde_json::json!({ "base16": raw.iter().map(|b| format!("{b:02x}")).collect::<String>() })
+                serde_json::json!({ "base16": hex::encode(raw) })
             }
             Value::Json(text) => serde_json::from_str(text).unwrap_or_else(|_| Json::String(text.clone())),
             Value::Count { up, down } => integer_to_json(i128::from(*up) - i128::from(*down)),
@@ -328,9 +328,10 @@ fn push_canonical(json: &Json, text: &mut String) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
     use serde_json::json;
+
+    use super::*;
 
     pub(crate) fn any_json() -> impl Strategy<Value = Json> {
         let leaf = prop_oneof![

@@ -1,4 +1,7 @@
 //! A histogram of durations. Its memory use is small and constant.
+//!
+//! The metrics need the exact count at each bound. `hdrhistogram` chooses its own bounds, and the histogram of
+//! `prometheus-client` does not return its counts.
 
 /// The upper bounds of the ranges, in microseconds. The ranges cover both fast decisions in memory and the longest
 /// waits. Six ranges lie between 0.5 and 10 ms, because a quorum needs about that long to write a decision to disk.

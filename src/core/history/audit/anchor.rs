@@ -8,7 +8,7 @@
 //! Other nodes store the anchor. So they can detect if the signer changes its chain later. This module does not
 //! distribute anchors.
 
-use super::hash::{Hash, Tag, from_hex, to_hex};
+use super::hash::{Hash, Tag, from_hex};
 use super::row::INDEX_MAX;
 use crate::clock::NodeId;
 use crate::document::codec::{DecodeError, Reader, Writer};
@@ -82,7 +82,7 @@ impl Anchor {
 
     /// The encoded anchor in hex, for documents, files and people.
     pub fn to_hex(&self) -> String {
-        to_hex(&self.encode())
+        hex::encode(self.encode())
     }
 
     pub fn from_hex(text: &str) -> Result<Self, DecodeError> {

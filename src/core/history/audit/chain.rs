@@ -11,7 +11,7 @@ use serde_json::json;
 use super::anchor::{Anchor, Check, Sign};
 use super::detail::INCARNATION;
 use super::finding::Report;
-use super::hash::{Hash, Tag, genesis, to_hex};
+use super::hash::{Hash, Tag, genesis};
 use super::kind::Kind;
 use super::record::{Entry, RecordRef};
 use super::retention::Base;
@@ -171,7 +171,7 @@ impl Chain {
 
     /// Appends the record of a process start.
     pub fn start(&mut self, incarnation: &Incarnation, at_ms: u64) -> Appended {
-        let detail = json!({ INCARNATION: to_hex(&incarnation.0), "resumed_at": self.span().1 });
+        let detail = json!({ INCARNATION: hex::encode(incarnation.0), "resumed_at": self.span().1 });
         self.append(&Entry::new(Kind::Started, self.node.to_string(), at_ms).detail(detail))
     }
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::iter::Peekable;
 
 use super::anchor::Anchor;
-use super::hash::{Hash, to_hex};
+use super::hash::Hash;
 use super::line::{End, FORMAT, Header, Line, RecordLine};
 use super::record::{Record, RecordError};
 use super::row::{BASE_KEY, index_of};
@@ -69,7 +69,7 @@ impl<K: AsRef<[u8]>, V: AsRef<[u8]>, I: Iterator<Item = (K, V)>> Iterator for Ex
         if let Some((key, bytes)) = self.rows.next() {
             return Some(self.record(key.as_ref(), bytes.as_ref()));
         }
-        let end = End { records: self.records, hash: self.last.map(|hash| to_hex(&hash)) };
+        let end = End { records: self.records, hash: self.last.map(hex::encode) };
         (!std::mem::replace(&mut self.ended, true)).then(|| Ok(text_of(&Line::End(end))))
     }
 }
@@ -77,7 +77,7 @@ impl<K: AsRef<[u8]>, V: AsRef<[u8]>, I: Iterator<Item = (K, V)>> Iterator for Ex
 impl<K: AsRef<[u8]>, V: AsRef<[u8]>, I: Iterator<Item = (K, V)>> Export<'_, I> {
     fn header(&mut self) -> String {
         let base = self.rows.next_if(|(key, _)| key.as_ref() == BASE_KEY);
-        let base = base.map(|(_, bytes)| to_hex(bytes.as_ref()));
+        let base = base.map(|(_, bytes)| hex::encode(bytes.as_ref()));
         text_of(&Line::Header(Header { format: FORMAT, node: self.node.to_string(), base }))
     }
 

@@ -40,17 +40,9 @@ pub(super) fn genesis(node: &NodeId) -> Hash {
     Tag::Genesis.hash(&node.0)
 }
 
-const DIGITS: &[u8; 16] = b"0123456789abcdef";
-
-pub(super) fn to_hex(bytes: &[u8]) -> String {
-    bytes.iter().flat_map(|b| [b >> 4, b & 15]).map(|nibble| char::from(DIGITS[usize::from(nibble)])).collect()
-}
-
 /// Decodes lower-case hex. Returns `None` for any other text, so that each value has exactly one text.
 pub(super) fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let nibble = |digit: u8| DIGITS.iter().position(|d| *d == digit).map(|at| at as u8);
-    let pairs = text.as_bytes().chunks(2);
-    pairs.map(|pair| Some(nibble(pair[0])? << 4 | nibble(*pair.get(1)?)?)).collect()
+    hex::decode(text).ok().filter(|_| !text.bytes().any(|digit| digit.is_ascii_uppercase()))
 }
 
 pub(super) fn hash_from_hex(text: &str) -> Option<Hash> {
@@ -67,7 +59,7 @@ mod tests {
     #[test]
     fn hex_has_one_text_for_each_value() {
         let bytes: Vec<u8> = (0..=255).collect();
-        assert_eq!(from_hex(&to_hex(&bytes)), Some(bytes));
+        assert_eq!(from_hex(&hex::encode(&bytes)), Some(bytes));
         for text in ["0", "0g", "AB", "é", " 0"] {
             assert_eq!(from_hex(text), None, "{text}");
         }

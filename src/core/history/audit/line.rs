@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::hash::{hash_from_hex, to_hex};
+use super::hash::hash_from_hex;
 use super::record::{Entry, Record};
 use super::{Hash, Kind};
 
@@ -79,8 +79,8 @@ impl RecordLine {
             document: record.document,
             field: record.field,
             detail: record.detail,
-            previous: to_hex(&record.previous),
-            hash: to_hex(&record.hash),
+            previous: hex::encode(record.previous),
+            hash: hex::encode(record.hash),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::anchor::{Anchor, Check};
 use super::chain::Head;
-use super::hash::{Hash, from_hex, to_hex};
+use super::hash::{Hash, from_hex};
 use super::import::{ANCHORS_MAX, ImportError, Imported};
 use super::line::{End, FORMAT, Header, LINE_BYTES_MAX, Line, RecordLine};
 use super::row::{BASE_KEY, Row, imported_key, key_of};
@@ -146,7 +146,7 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
     }
 
     fn end(&mut self, end: &End, records: u64, last: Option<Hash>) -> Result<(), ImportError> {
-        if end.records != records || end.hash != last.map(|hash| to_hex(&hash)) {
+        if end.records != records || end.hash != last.map(hex::encode) {
             return Err(ImportError::WrongEnd { line: self.line });
         }
         match self.lines.next() {

@@ -7,7 +7,7 @@
 use super::anchor::{Anchor, Check};
 use super::chain::{Head, debris};
 use super::finding::{FINDINGS_MAX, Finding, Report, Span};
-use super::hash::{Hash, genesis, to_hex};
+use super::hash::{Hash, genesis};
 use super::kind::Kind;
 use super::record::RecordRef;
 use super::retention::Base;
@@ -109,7 +109,7 @@ impl<'a> Walk<'a> {
             return None;
         }
         let Some(index) = index_of(key) else {
-            let key = to_hex(&key[..key.len().min(64)]);
+            let key = hex::encode(&key[..key.len().min(64)]);
             self.report.note(Finding::Foreign { key });
             return None;
         };
