@@ -1,11 +1,13 @@
 //! The entries in the memory of one node, in the order of their last use.
 
-use std::collections::BTreeMap;
+use std::hash::{BuildHasherDefault, DefaultHasher};
 use std::sync::Arc;
+
+use lru::LruCache;
 
 use super::request::{CacheLimits, Hit, Key};
 
-/// The approximate size of an entry without its texts: its fields, and its overhead in two maps.
+/// The approximate size of an entry without its texts: its fields, and its overhead in the map and the list.
 const ENTRY_BYTES: usize = 256;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,18 +49,23 @@ impl Entry {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Entries {
-    /// Each entry comes with the value of `uses` at its last use.
-    by_key: BTreeMap<Key, (u64, Entry)>,
-    by_use: BTreeMap<u64, Key>,
-    uses: u64,
+    /// The hasher has no random seed. Iteration and eviction follow the order of use, and never depend on the hashes.
+    lru: LruCache<Key, Entry, BuildHasherDefault<DefaultHasher>>,
     bytes: usize,
+}
+
+impl Default for Entries {
+    fn default() -> Self {
+        // `insert` applies the limits, because the library cannot count bytes.
+        Self { lru: LruCache::unbounded_with_hasher(BuildHasherDefault::new()), bytes: 0 }
+    }
 }
 
 impl Entries {
     pub fn len(&self) -> usize {
-        self.by_key.len()
+        self.lru.len()
     }
 
     pub fn bytes(&self) -> usize {
@@ -67,17 +74,12 @@ impl Entries {
 
     /// True if another value has replaced `entry`.
     pub fn has_replaced(&self, key: &Key, entry: &Entry) -> bool {
-        self.by_key.get(key).is_some_and(|(_, present)| !Arc::ptr_eq(&present.json, &entry.json))
+        self.lru.peek(key).is_some_and(|present| !Arc::ptr_eq(&present.json, &entry.json))
     }
 
     /// Returns an entry, and makes it the most recently used one.
     pub fn touch(&mut self, key: &Key) -> Option<&mut Entry> {
-        let (used, entry) = self.by_key.get_mut(key)?;
-        self.uses += 1;
-        if let Some(key) = self.by_use.remove(&std::mem::replace(used, self.uses)) {
-            self.by_use.insert(self.uses, key);
-        }
-        Some(entry)
+        self.lru.get_mut(key)
     }
 
     /// Adds or replaces an entry. Returns the number of entries that were evicted to make room. An entry above the
@@ -87,35 +89,33 @@ impl Entries {
         if entry.bytes(key) > limits.bytes {
             return 0;
         }
-        self.uses += 1;
         self.bytes += entry.bytes(key);
-        self.by_use.insert(self.uses, key.clone());
-        self.by_key.insert(key.clone(), (self.uses, entry));
+        self.lru.put(key.clone(), entry);
         let mut evicted = 0;
         while (self.len() > limits.entries || self.bytes > limits.bytes)
-            && let Some((_, oldest)) = self.by_use.pop_first()
+            && let Some((key, oldest)) = self.lru.pop_lru()
         {
-            evicted += u64::from(self.remove(&oldest));
+            self.bytes -= oldest.bytes(&key);
+            evicted += 1;
         }
         evicted
     }
 
     pub fn remove(&mut self, key: &Key) -> bool {
-        let Some((used, entry)) = self.by_key.remove(key) else { return false };
-        self.by_use.remove(&used);
+        let Some(entry) = self.lru.pop(key) else { return false };
         self.bytes -= entry.bytes(key);
         true
     }
 
     /// Removes the entries that `is_selected` selects, and returns their number.
     pub fn remove_all(&mut self, is_selected: impl Fn(&Key, &Entry) -> bool) -> u64 {
-        let selected = self.by_key.iter().filter(|(key, (_, entry))| is_selected(key, entry));
+        let selected = self.lru.iter().filter(|(key, entry)| is_selected(key, entry));
         let keys: Vec<Key> = selected.map(|(key, _)| key.clone()).collect();
         keys.iter().map(|key| u64::from(self.remove(key))).sum()
     }
 
     /// The entries, with the most recently used one first.
     pub fn recent(&self) -> impl Iterator<Item = (&Key, &Entry)> {
-        self.by_use.values().rev().filter_map(|key| Some((key, &self.by_key.get(key)?.1)))
+        self.lru.iter()
     }
 }

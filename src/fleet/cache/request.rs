@@ -26,7 +26,7 @@ impl Default for CacheLimits {
 }
 
 /// The name of an entry: a tool, and a text that stands for the arguments of the call.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Key {
     tool: Arc<str>,
     text: Arc<str>,
