@@ -10,7 +10,7 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Http, LIMIT, Reply, eventually, run_with_input};
+use crate::harness::{Cluster, Http, LIMIT, Reply, eventually, run, run_with_input};
 
 async fn look_up(http: &Http, request: Value) -> Value {
     http.post("/v1/cache/search/lookup", request).await.ok()

@@ -3,7 +3,7 @@
 //! The expected answers come from a journal that the test keeps. All nodes use the clock of this host.
 
 use std::path::Path;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 use folkmoot_contract::Time;
 use folkmoot_core::clock::HybridTime;
