@@ -12,6 +12,7 @@ use folkmoot_core::engine::io::Signed;
 use folkmoot_core::engine::keys::Keys;
 use folkmoot_core::engine::{Event, Input, Output, Replica};
 use tokio::sync::watch;
+use zeroize::Zeroize;
 
 use super::disk::{Disk, DiskThreads};
 use super::handle::{Inner, Node};
@@ -111,8 +112,11 @@ pub(crate) async fn run_network(inner: Arc<Inner>, mut events: net::Events) {
                 tracing::info!(peer = %peer.short(), reason, "link down");
                 inner.input(Input::LinkDown { peer, link });
             }
-            net::Event::Message { peer, link, bytes } => {
-                if !inner.intercept(peer, link, &bytes) {
+            net::Event::Message { peer, link, mut bytes } => {
+                if inner.intercept(peer, link, &bytes) {
+                    // The message can contain a cluster key.
+                    bytes.zeroize();
+                } else {
                     inner.input(Input::Message { peer, link, bytes });
                 }
             }

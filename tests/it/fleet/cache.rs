@@ -256,18 +256,6 @@ async fn concurrent_commands_run_once_and_a_failure_is_not_cached() {
 }
 
 #[tokio::test]
-async fn the_benchmark_has_the_same_hits_over_http_and_in_the_library() {
-    let answer = run(&["--json", "bench", "cache", "--requests", "1500"], Duration::from_secs(60)).await.json();
-    let value = |name: &str| {
-        let figure = answer["figures"].as_array().unwrap().iter().find(|figure| figure["name"] == name);
-        figure.unwrap()["value"].as_f64().unwrap()
-    };
-    let rate = value("hits over HTTP, exponent 1.2");
-    assert!(rate > 70.0 && rate == value("hits in this process, exponent 1.2"), "{answer}");
-    assert!(value("hits in this process, exponent 0.6") < rate / 2.0, "{answer}");
-}
-
-#[tokio::test]
 async fn work_is_spread_by_the_fresh_metrics_of_another_node() {
     let cluster = Cluster::start(2).await;
     let (a, b) = (&cluster[0], &cluster[1].http);

@@ -18,6 +18,7 @@ use crate::Keys;
 use crate::net::LinkId;
 use crate::runtime::handle::{Inner, Node, wall_ms};
 use crate::runtime::supervisor::run_blocking;
+use crate::secret::Secret;
 use crate::store::DataDir;
 
 /// The interval for finding new links, and for retrying a failed write.

@@ -24,6 +24,7 @@ use super::key::{Key, KeyId};
 use crate::cluster::lock::LockError;
 use crate::cluster::membership::{EvictError, names_of};
 use crate::{Cluster, Keys};
+use crate::secret::Secret;
 
 const LOCK: &str = "members/cluster-key";
 /// If a node crashes during its rotation, the next rotation waits this long.
@@ -144,7 +145,7 @@ impl Keys {
     fn next_key(&self, kind: Rotate, recipients: Vec<NodeId>) -> Key {
         let own = self.node.inner.apps.keeper.ring.read().keys().last().map_or(0, |key| key.number);
         let number = own.max(self.node.inner.apps.keeper.gossip.lock().number_max()).saturating_add(1);
-        let ca_seed = if kind == Rotate::KeyAndCa { rand::random() } else { ca_seed(&self.node) };
+        let ca_seed = if kind == Rotate::KeyAndCa { Secret::random() } else { ca_seed(&self.node) };
         Key { number, recipients, ..Key::generate(ca_seed) }
     }
 

@@ -27,6 +27,9 @@ pub enum CheckpointsError {
     /// A file is encrypted, and the key is missing or wrong.
     #[error("{0}")]
     NeedsKey(String),
+    /// An older version has encrypted a file, and only that version can read it.
+    #[error("{0}")]
+    OlderEncryption(String),
     /// The destination has no free space.
     #[error("{0}; free some space, for example with `folkmoot checkpoint forget`, or change --checkpoint-to")]
     Full(String),
@@ -57,6 +60,7 @@ impl CheckpointsError {
     pub(crate) fn undecrypted(file: &str, error: EnvelopeError) -> Self {
         match error {
             EnvelopeError::Damaged => Self::Unusable(format!("{file} cannot be restored: {error}")),
+            EnvelopeError::OlderFormat => Self::OlderEncryption(format!("{file}: {error}")),
             EnvelopeError::NoKey | EnvelopeError::WrongKey => Self::NeedsKey(format!("{file}: {error}")),
         }
     }
@@ -73,7 +77,7 @@ impl From<CheckpointsError> for RunError {
         match error {
             CheckpointsError::Location(text) | CheckpointsError::NotFound(text) => Self::Settings(text),
             CheckpointsError::Unusable(text) => Self::Integrity(text),
-            CheckpointsError::NeedsKey(text) => Self::Denied(text),
+            CheckpointsError::NeedsKey(text) | CheckpointsError::OlderEncryption(text) => Self::Denied(text),
             error => Self::Failed(error.to_string()),
         }
     }

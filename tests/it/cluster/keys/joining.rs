@@ -205,7 +205,7 @@ async fn members_share_the_ca_seed_and_only_a_rotation_with_ca_replaces_it() {
     eventually("two members", async || first.cluster().status().members.len(), |members| *members == 2).await;
 
     assert_eq!(first.keys().rotate(Rotate::Key).await.unwrap().missed, [""; 0]);
-    assert_eq!((ca_seed(&first), ca_seed(&second)), (seed, seed));
+    assert_eq!((ca_seed(&first), ca_seed(&second)), (seed.clone(), seed.clone()));
     first.keys().rotate(Rotate::KeyAndCa).await.unwrap();
     assert!(ca_seed(&first) != seed && ca_seed(&first) == ca_seed(&second));
     tokio::join!(first.shutdown(), second.shutdown());
