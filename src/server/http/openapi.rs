@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_contract::Role;
 use schemars::generate::{SchemaGenerator, SchemaSettings};
 use schemars::{JsonSchema, Schema, json_schema};
 use serde_json::{Map, Value, json};
 
 use super::operation::{Ask, Operation, Operations, Outcome, answer};
-use super::permission::Permission;
+use super::permission::{Permission, Subject};
 use super::problem::{Kind, MEDIA_TYPE};
 use super::query::{Parameter, Takes};
 use super::routes;
@@ -33,7 +34,7 @@ fn named(schema: &str) -> Schema {
 }
 
 pub(crate) fn operations(api: &mut Operations) {
-    api.on("GET /openapi.json", "describe", describe).says("This description.");
+    api.on("GET /openapi.json", "describe", describe).needs(Role::Read, Subject::Nothing).says("This description.");
 }
 
 async fn describe(ask: Ask) -> Outcome {

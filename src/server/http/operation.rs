@@ -23,7 +23,7 @@ use super::body::{self, Accepted, JSON, Received};
 use super::caller::Caller;
 use super::idempotency::{self, KeyUse};
 use super::openapi::{self, OBJECT, SCHEMA_TEXT, Shape};
-use super::permission::Permission;
+use super::permission::{Permission, Subject};
 use super::problem::{ANY, Kind, OF_BODIES, OF_DURABLE_WRITES, OF_WRITES, Problem};
 use super::query::{Parameter, Params, Takes, decoded};
 use super::room::{RequestLimits, RequestPermit, Share, is_small_write};
@@ -98,8 +98,8 @@ impl Operations {
         route: &'static str,
         id: &'static str,
         handler: H,
-    ) -> &mut Operation {
-        self.add(route, id, H::BODY, T::SHAPE, Box::new(move |ask| handler.handle(ask)))
+    ) -> NewOperation<'_> {
+        NewOperation(self.add(route, id, H::BODY, T::SHAPE, Box::new(move |ask| handler.handle(ask))))
     }
 
     fn add(
@@ -114,7 +114,7 @@ impl Operations {
         let method = Method::from_bytes(method.as_bytes()).unwrap_or_default();
         self.all.push(Operation {
             key_use: KeyUse::default_of(method.as_str()),
-            permission: Permission::of(&method, path),
+            permission: Permission::ADMIN,
             method,
             path,
             id,
@@ -130,6 +130,28 @@ impl Operations {
         });
         let last = self.all.len() - 1;
         &mut self.all[last]
+    }
+}
+
+/// An operation that must declare its permission before anything else. Until then, only admins may call it.
+#[must_use = "say who may call the operation: `needs`, `for_admins` or `public`"]
+pub(crate) struct NewOperation<'a>(&'a mut Operation);
+
+impl<'a> NewOperation<'a> {
+    /// The caller needs at least this role, and access to the documents of `subject`.
+    pub fn needs(self, role: Role, subject: Subject) -> &'a mut Operation {
+        self.0.permission = Permission::Needs(role, subject);
+        self.0
+    }
+
+    pub fn for_admins(self) -> &'a mut Operation {
+        self.0
+    }
+
+    /// Anybody may call the operation, even without a token.
+    pub fn public(self) -> &'a mut Operation {
+        self.0.permission = Permission::Public;
+        self.0
     }
 }
 

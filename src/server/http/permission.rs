@@ -1,16 +1,13 @@
 //! Decides who may call each operation, and on which documents.
 //!
-//! [`Permission::of`] has the whole table. An operation that the table does not name is only for admins. So a new
-//! operation is closed until somebody opens it.
+//! Each operation declares its [`Permission`] beside its route. This module checks it.
 
-use axum::http::Method;
 use folkmoot_contract::{Role, Scope};
 use folkmoot_core::document::Address;
 use folkmoot_core::history::archive::Selection;
-use folkmoot_fleet::{cache, capacity, services, tasks, vms, workers};
+use folkmoot_fleet::cache;
 use folkmoot_node::DataSources;
 use folkmoot_node::cluster::access::is_system;
-use folkmoot_node::fleet::knowledge;
 
 use super::caller::{Caller, needs_token, no_token};
 use super::problem::{Kind, Problem};
@@ -44,42 +41,7 @@ pub(crate) enum Subject {
 }
 
 impl Permission {
-    pub fn of(method: &Method, path: &str) -> Self {
-        use Subject::{Collection, Document, Handler, Item, Lock, Nothing};
-        let by_method = if method == Method::GET { Role::Read } else { Role::Write };
-        let segments: Vec<&str> = path.trim_start_matches("/v1").split('/').skip(1).collect();
-        let (role, subject) = match segments[..] {
-            ["healthz" | "readyz" | "ca"] => return Self::Public,
-            ["login"] if method == Method::DELETE => return Self::Public,
-            ["metrics" | "openapi.json" | "login"] => (Role::Read, Nothing),
-            // A tool calls other operations, and they check their own permissions.
-            ["mcp"] => (Role::Read, Handler),
-            ["docs" | "history", _, _] => (by_method, Document),
-            ["docs", _] | ["batch" | "import" | "diff" | "restore" | "watch" | "ws"] => (by_method, Handler),
-            ["conflicts" | "ledger" | "locks"] | ["conflicts", _] | ["conflicts", _, "resolve"] => (by_method, Handler),
-            ["nearest", _] => (Role::Read, Handler),
-            ["messages"] | ["inboxes", ..] => (by_method, Handler),
-            ["locks", _] => (by_method, Lock),
-            ["vms"] => (by_method, Collection(vms::COLLECTION)),
-            ["vms", ..] => (by_method, Item(vms::COLLECTION)),
-            ["tasks"] | ["queues", ..] => (by_method, Collection(tasks::COLLECTION)),
-            ["tasks", ..] => (by_method, Item(tasks::COLLECTION)),
-            ["workers" | "assign" | "worker-metrics"] => (Role::Read, Collection(workers::COLLECTION)),
-            ["workers", ..] => (by_method, Item(workers::COLLECTION)),
-            ["services"] => (by_method, Collection(services::COLLECTION)),
-            ["services", ..] => (by_method, Item(services::COLLECTION)),
-            ["capacity"] => (by_method, Collection(capacity::COLLECTION)),
-            ["capacity", _] | ["capacity", _, "placements" | "give-back", ..] => {
-                (by_method, Item(capacity::COLLECTION))
-            }
-            ["cache"] => (by_method, Collection(cache::COLLECTION)),
-            ["cache", ..] => (by_method, Subject::Tool),
-            ["knowledge", "similar"] => (Role::Read, Collection(knowledge::COLLECTION)),
-            ["knowledge", ..] => (by_method, Collection(knowledge::COLLECTION)),
-            _ => (Role::Admin, Nothing),
-        };
-        Self::Needs(role, subject)
-    }
+    pub const ADMIN: Self = Self::Needs(Role::Admin, Subject::Nothing);
 
     /// `names` are the decoded names in the path.
     pub fn check(self, caller: &Caller, names: &[String]) -> Result<(), Problem> {

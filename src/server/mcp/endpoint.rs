@@ -22,7 +22,7 @@ use super::server::{MEMORY_DEFAULT, Server};
 use crate::http::body::{BODY_BYTES_MAX, JSON};
 use crate::http::openapi::OBJECT;
 use crate::http::operation::{Ask, CLOCK, OnlyRead, Operations, Outcome, Raw, clock_of, with_clock};
-use crate::http::permission::Permission;
+use crate::http::permission::{Permission, Subject};
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::Parameter;
 use crate::http::routes::Route;
@@ -36,6 +36,8 @@ static MEMORY: Parameter =
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /mcp", "mcp", serve)
+        // A tool calls other operations, and they check their own permissions.
+        .needs(Role::Read, Subject::Handler)
         .says(
             "Serves tools for AI agents with the Model Context Protocol. That protocol defines the headers, the bodies \
              and further errors. A tool can do only what the request's token allows.",

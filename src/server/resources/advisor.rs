@@ -11,11 +11,12 @@ use crate::http::operation::{Ask, Operations, Outcome};
 use crate::http::problem::{Kind, Problem};
 
 pub(crate) fn operations(api: &mut Operations) {
-    api.on("GET /v1/advisor", "readAdvisor", read).says(
+    api.on("GET /v1/advisor", "readAdvisor", read).for_admins().says(
         "Shows the advisor's state, model and accuracy. The accuracy is measured on decisions that were not used for \
          training. If the advisor is off, the answer says why.",
     );
     api.on("POST /v1/advisor/train", "trainAdvisor", train)
+        .for_admins()
         .says(
             "Trains a model on all recorded decisions on conflicts, and activates it on all nodes. With too few \
              decisions nothing changes, and the answer is 422.",
@@ -24,6 +25,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .gives::<AdvisorTrained>()
         .problems(&[Kind::TooFewDecisions]);
     api.on("POST /v1/advisor/explain", "explainAdvice", explain)
+        .for_admins()
         .needs_no_key()
         .says(
             "Shows the advice on a current conflict, the features that the advisor considered, and the reasons for \

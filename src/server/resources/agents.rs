@@ -1,13 +1,14 @@
 //! `/v1/tasks/{id}/agents` and `/v1/tasks/{id}/messages`: the agents of a task, and their messages.
 
-use folkmoot_contract::{AgentRole, Letter, Message, Messages, Sent};
+use folkmoot_contract::{AgentRole, Letter, Message, Messages, Role, Sent};
 use folkmoot_fleet::agents::{Agent, AgentChange, AgentError};
-use folkmoot_fleet::messages;
 use folkmoot_fleet::messages::{Delivery, MessageError, Page};
+use folkmoot_fleet::{messages, tasks};
 use folkmoot_node::{Agents, AgentsError, MessagesError, Receipt};
 
 use super::messages::{SINCE, check_position_fits, for_caller, sent, since, token_name};
 use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_WRITES, Problem};
 use crate::http::query::{LIMIT, Parameter};
 
@@ -17,11 +18,14 @@ static FORGET: Parameter = Parameter::flag("forget", "Also delete the agent and 
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/tasks/{id}/agents", "listAgents", list)
+        .needs(Role::Read, Subject::Item(tasks::COLLECTION))
         .says("Lists the agents of a task, in order of their names. Agents that left are included.");
     api.on("GET /v1/tasks/{id}/agents/{agent}", "readAgent", read)
+        .needs(Role::Read, Subject::Item(tasks::COLLECTION))
         .says("Shows an agent of a task, and whether it is alive by this node's clock.")
         .problems(&[Kind::NotFound, Kind::BadAgent]);
     api.on("PUT /v1/tasks/{id}/agents/{agent}", "joinAgent", join)
+        .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .honours_key()
         .says(
             "Adds an agent to a task, or brings it back. Every write of an agent is also a heartbeat. An agent that \
@@ -29,6 +33,7 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems_of(WRITES);
     api.on("PATCH /v1/tasks/{id}/agents/{agent}", "changeAgent", change)
+        .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .honours_key()
         .says(
             "Changes the role, the state or the data of an agent. Missing fields do not change. An empty body is only \
@@ -36,11 +41,13 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems_of(WRITES);
     api.on("DELETE /v1/tasks/{id}/agents/{agent}", "leaveAgent", leave)
+        .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .honours_key()
         .says("Removes an agent from the task. Its messages stay, unless you set `forget`.")
         .takes(&[&FORGET])
         .problems_of(WRITES);
     api.on("POST /v1/tasks/{id}/agents/{agent}/messages", "sendMessage", send)
+        .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .honours_key_with(|ask, first| Box::pin(async move { Ok(sent(&ask, first.into())) }))
         .says(
             "Sends a message to another agent, or to all agents of the task. If you choose an `id`, you can safely \
@@ -49,6 +56,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .gives::<Sent>()
         .problems_of(WRITES);
     api.on("GET /v1/tasks/{id}/agents/{agent}/messages", "readInbox", inbox)
+        .needs(Role::Read, Subject::Item(tasks::COLLECTION))
         .says(
             "Lists the messages that were sent to this agent. Broadcasts from other agents are included. The order \
              is the same on every node.",
@@ -56,6 +64,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .takes(&[&SINCE, &LIMIT])
         .problems(&[Kind::BadAgent]);
     api.on("GET /v1/tasks/{id}/messages", "listMessages", messages)
+        .needs(Role::Read, Subject::Item(tasks::COLLECTION))
         .says("Lists all messages of a task. The order is the same on every node.")
         .takes(&[&SINCE, &LIMIT]);
 }

@@ -7,8 +7,10 @@ use crate::http::operation::{Ask, Operations, Outcome};
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/alerts", "listAlerts", list)
+        .for_admins()
         .says("Lists the firing, pending and resolved alerts of this node, and shows its health score.");
     api.on("GET /v1/alerts/rules", "listAlertRules", rules)
+        .for_admins()
         .says("Lists the built-in alerts and your own rules, each with its settings and its status.");
 }
 

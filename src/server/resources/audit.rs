@@ -35,10 +35,12 @@ static QUERY: &[&Parameter] =
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/audit", "readAudit", read)
+        .for_admins()
         .says("Lists audit records, in the order in which this node wrote them.")
         .takes(QUERY)
         .problems(&[Kind::NotFound]);
     api.on("GET /v1/audit/verify", "verifyAudit", verify)
+        .for_admins()
         .says(
             "Checks the audit against all anchors that this node knows: were records deleted, edited, reordered or \
              cut off? An imported audit may be older than the newest anchor. This is not an error. In that case, \
@@ -47,26 +49,31 @@ pub(crate) fn operations(api: &mut Operations) {
         .takes(&[&NODE])
         .problems(&[Kind::NotFound]);
     api.on("GET /v1/audit/anchors", "listAuditAnchors", anchors)
+        .for_admins()
         .says(
             "Lists anchors: signed heads of audits. They prove later that nobody changed an audit. Ask several nodes.",
         )
         .takes(&[&NODE])
         .problems(&[Kind::NotFound]);
     api.on("GET /v1/audit/patterns", "auditPatterns", patterns)
+        .for_admins()
         .says(
             "Shows the fields with the most conflicts, recurring conflicts, flapping values, and who resolves \
              conflicts.",
         )
         .takes(&[&SINCE, &UNTIL]);
     api.on("GET /v1/audit/rollback-points", "listRollbackPoints", points)
+        .for_admins()
         .says("Lists rollback points, the newest first. Each point is a change whose previous state is in the audit.")
         .takes(&[&AFTER, &LIMIT]);
     api.on("GET /v1/audit/export", "exportAudit", export)
+        .for_admins()
         .says("Exports the whole audit as JSON lines. The export includes all known anchors of this audit.")
         .takes(&[&NODE])
         .gives_as(JSON_LINES, TEXT)
         .problems(&[Kind::NotFound, Kind::BadAudit]);
     api.on("POST /v1/audit/import", "importAudit", import)
+        .for_admins()
         .says(
             "Imports the exported audit of another node. It is refused if a line is invalid or an anchor contradicts \
              it.",

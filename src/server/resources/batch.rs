@@ -1,15 +1,17 @@
 //! `POST /v1/batch`: writes several documents, all or none.
 
-use folkmoot_contract::Batch;
+use folkmoot_contract::{Batch, Role};
 use folkmoot_node::{Receipt, WriteError};
 
 use super::docs::{DURABILITY, UPSERT};
 use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::wire;
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/batch", "writeBatch", write)
+        .needs(Role::Write, Subject::Handler)
         .honours_key()
         .says(
             "Writes up to 1,000 documents, all or none. No reader sees a part of the batch. If a write fails, the \

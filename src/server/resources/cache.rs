@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use folkmoot_contract::{
     CacheAnswer, CacheEntry, CacheHit, CacheInvalidated, CacheKey, CacheKeys, CacheLease, CacheLeaseState, CacheLookup,
-    CacheSelection, CacheStored, WAIT_MS_MAX,
+    CacheSelection, CacheStored, Role, WAIT_MS_MAX,
 };
+use folkmoot_fleet::cache;
 use folkmoot_fleet::cache::{
     CacheError, CacheStatistics, EntryOptions, Hit, Invalidation, KEY_BYTES_MAX, Key, LEASE_MAX, Lookup, check_tool,
 };
 
 use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_WRITES, Problem};
 use crate::http::query::{LIMIT, Parameter};
 
@@ -21,16 +23,20 @@ const BAD: &[Kind] = &[Kind::BadEntry];
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/cache", "readCacheStatistics", statistics)
+        .needs(Role::Read, Subject::Collection(cache::COLLECTION))
         .says("Shows the size of this node's cache, and counts its hits and misses since the node started.");
     api.on("DELETE /v1/cache", "invalidateCache", invalidate_all)
+        .needs(Role::Write, Subject::Collection(cache::COLLECTION))
         .needs_no_key()
         .says("Invalidates the entries of all tools on all nodes: those with a tag, or all of them.")
         .problems_of(&[BAD, OF_WRITES]);
     api.on("GET /v1/cache/{tool}", "listCacheKeys", list)
+        .needs(Role::Read, Subject::Tool)
         .says("Lists the most recently used entries of a tool in this node's memory, without their values.")
         .takes(&[&LIMIT])
         .problems(BAD);
     api.on("DELETE /v1/cache/{tool}", "invalidateTool", invalidate_tool)
+        .needs(Role::Write, Subject::Tool)
         .needs_no_key()
         .says(
             "Invalidates entries of a tool on all nodes: one key, those with a tag, or all of them. Values that are \
@@ -38,14 +44,17 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems_of(&[BAD, OF_WRITES]);
     api.on("GET /v1/cache/{tool}/entry", "readCacheEntry", read)
+        .needs(Role::Read, Subject::Tool)
         .says("Returns a cached value. It does not wait for a running computation.")
         .takes(&[&KEY])
         .problems_of(&[BAD, &[Kind::NotFound]]);
     api.on("PUT /v1/cache/{tool}/entry", "storeCacheEntry", store)
+        .needs(Role::Write, Subject::Tool)
         .needs_no_key()
         .says("Stores a value, and ends the lease for its computation. `outcome` says whether the node kept the value.")
         .problems(BAD);
     api.on("POST /v1/cache/{tool}/lookup", "lookUpCacheEntry", lookup)
+        .needs(Role::Write, Subject::Tool)
         .needs_no_key()
         .says(
             "Returns a cached value, or a lease to compute it. While one caller has the lease, other callers at this \
@@ -53,10 +62,12 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems(BAD);
     api.on("PUT /v1/cache/{tool}/lease", "renewCacheLease", renew)
+        .needs(Role::Write, Subject::Tool)
         .needs_no_key()
         .says("Renews the lease for a computation.")
         .problems(BAD);
     api.on("DELETE /v1/cache/{tool}/lease", "releaseCacheLease", release)
+        .needs(Role::Write, Subject::Tool)
         .needs_no_key()
         .says("Gives a lease back without a value, so that a waiting caller takes over at once.")
         .problems(BAD);

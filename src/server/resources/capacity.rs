@@ -1,10 +1,12 @@
 //! `/v1/capacity`: the capacity limits of workers, and the reservations on these workers.
 
-use folkmoot_contract::{Capacities, Capacity, CapacityReclaim, GivenBack, Reclaimed, Released};
+use folkmoot_contract::{Capacities, Capacity, CapacityReclaim, GivenBack, Reclaimed, Released, Role};
+use folkmoot_fleet::capacity;
 use folkmoot_fleet::capacity::{Amounts, CapacityError, Placed};
 use folkmoot_node::EscrowError;
 
 use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT};
 
@@ -16,21 +18,25 @@ const PROBLEMS: &[&[Kind]] = &[
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/capacity", "listCapacity", list)
+        .needs(Role::Read, Subject::Collection(capacity::COLLECTION))
         .says("Lists the workers that have limits, in order of their names.")
         .takes(&[&AFTER, &LIMIT]);
     api.on("GET /v1/capacity/{name}", "readCapacity", read)
+        .needs(Role::Read, Subject::Item(capacity::COLLECTION))
         .says(
             "Shows a worker's limits, rights and placements. A right is one replica's share of the limits. Placements \
              under `void` do not count: do not start them.",
         )
         .problems(&[Kind::NotFound, Kind::TooNew]);
     api.on("PUT /v1/capacity/{name}", "setCapacity", set)
+        .needs(Role::Write, Subject::Item(capacity::COLLECTION))
         .says(
             "Sets the limits of a worker, by resource. A quorum decides. The limits cannot be lower than the rights \
              that replicas already have.",
         )
         .problems_of(PROBLEMS);
     api.on("PUT /v1/capacity/{name}/placements/{*id}", "place", place)
+        .needs(Role::Write, Subject::Item(capacity::COLLECTION))
         .says(
             "Reserves capacity on a worker, or changes a reservation. This node decides alone if its share of the \
              limits is large enough. Otherwise it asks a quorum for more. The answer comes after the reservation is on \
@@ -38,15 +44,18 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems_of(PROBLEMS);
     api.on("DELETE /v1/capacity/{name}/placements/{*id}", "releasePlacement", release)
+        .needs(Role::Write, Subject::Item(capacity::COLLECTION))
         .says(
             "Releases a reservation. If another replica made it, `released` is `asked`: that replica or a quorum \
              releases it later. Repeating the request is safe.",
         )
         .problems_of(PROBLEMS);
     api.on("POST /v1/capacity/{name}/give-back", "giveBackCapacity", give_back)
+        .needs(Role::Write, Subject::Item(capacity::COLLECTION))
         .says("Gives back the unused part of this node's right (its share of the worker's limits).")
         .problems_of(PROBLEMS);
     api.on("POST /v1/capacity/{name}/reclaim", "reclaimCapacity", reclaim)
+        .for_admins()
         .says(
             "Takes back the right of a replica that is gone. A quorum decides. The replica's reservations stay valid \
              if this node knows them. All others become void.",

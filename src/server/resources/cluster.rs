@@ -32,12 +32,17 @@ static WRITERS: Parameter = Parameter::number(
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/cluster", "readCluster", cluster)
+        .for_admins()
         .says("Shows the cluster as this node sees it: members, unreachable members, digests, counts and alerts.");
     api.on("GET /v1/lag", "readLag", lag)
+        .for_admins()
         .says("Shows how many writes of each member every other member lacks.")
         .takes(&[&WRITERS]);
-    api.on("GET /v1/peers", "listPeers", peers).says("Lists the peers of this node, and the state of each connection.");
+    api.on("GET /v1/peers", "listPeers", peers)
+        .for_admins()
+        .says("Lists the peers of this node, and the state of each connection.");
     api.on("DELETE /v1/peers/{id}", "evictPeer", evict)
+        .for_admins()
         .says(
             "Removes a lost member from the cluster, so that the others stop waiting for it. A quorum decides. Then \
              rotates the cluster key, unless another member would miss the rotation.",
@@ -47,6 +52,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotFound, Kind::NotLost, Kind::Held, Kind::Storage, Kind::ShuttingDown])
         .problems(&[Kind::WrongState]);
     api.on("POST /v1/leave", "leave", leave)
+        .for_admins()
         .says(
             "Removes this node from the cluster permanently. The others stop waiting for it. Its data stays on its \
              disk. A voter first hands its vote over. The node stops only after another member has saved all \
@@ -54,13 +60,16 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems(&[Kind::Storage, Kind::Fenced, Kind::NoQuorum, Kind::ShuttingDown]);
     api.on("POST /v1/chaos/block", "block", block)
+        .for_admins()
         .says("Blocks the connections to exactly these peers, and unblocks all others. Needs `--chaos`.")
         .body::<Block>()
         .problems(&[Kind::ChaosDisabled]);
     api.on("DELETE /v1/chaos/block", "unblock", unblock)
+        .for_admins()
         .says("Unblocks all peers. Needs `--chaos`.")
         .problems(&[Kind::ChaosDisabled]);
     api.on("POST /v1/chaos/clock", "shiftClock", shift_clock)
+        .for_admins()
         .says(
             "Makes the wall clock of this node wrong, until the next call or restart. This clock also decides when \
              access tokens expire. Needs `--chaos`.",

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use folkmoot_contract::ConflictFilter;
+use folkmoot_contract::{ConflictFilter, Role};
 use folkmoot_core::conflict::{Conflict, Status};
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::rule::Severity;
@@ -11,6 +11,7 @@ use folkmoot_node::{Resolution, ResolveError, Resolved};
 
 use super::docs::DURABILITY;
 use crate::http::operation::{Ask, Operations, Outcome, Raw, answer};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{AFTER, BEFORE, LIMIT, Parameter};
 use crate::http::wire;
@@ -38,25 +39,30 @@ const SETTLES: &[Kind] = &[Kind::NoSuchConflict, Kind::NotFound, Kind::NotSettle
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/conflicts", "listConflicts", list)
+        .needs(Role::Read, Subject::Handler)
         .says("Lists conflicts, in the order of their ids. Nodes with the same state give the same list.")
         .takes(&[&STATUS, &SEVERITY, &COLLECTION, &OLDER, &AFTER, &LIMIT]);
     api.on("GET /v1/conflicts/{id}", "readConflict", read)
+        .needs(Role::Read, Subject::Handler)
         .says(
             "Shows a conflict: its siblings, its resolver, and the value that readers see. If the conflict is over, \
              the error says how it ended. The document `conflicts/{id}` has the details.",
         )
         .problems(&[Kind::NoSuchConflict]);
     api.on("POST /v1/conflicts/{id}/resolve", "resolveConflict", resolve)
+        .needs(Role::Write, Subject::Handler)
         .says("Resolves a conflict: writes one of its siblings, a new value, or the result of a resolver.")
         .takes(&[&DRY_RUN, &DURABILITY])
         .gives::<folkmoot_contract::Resolved>()
         .problems(SETTLES);
     api.on("POST /v1/conflicts/{id}/reopen", "reopenConflict", reopen)
+        .for_admins()
         .says("Undoes a decision, so that the conflict is open again with all its siblings.")
         .takes(&[&DURABILITY])
         .gives::<folkmoot_contract::Reopened>()
         .problems(SETTLES);
     api.on("POST /v1/conflicts/{id}/undo", "undoConflict", undo)
+        .for_admins()
         .says(
             "Restores an overruled value, as a new write. `id` is the conflict's id, or the dot of a value in the \
              ledger.",
@@ -65,6 +71,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .gives::<folkmoot_contract::Resolved>()
         .problems(SETTLES);
     api.on("GET /v1/ledger", "readLedger", ledger)
+        .needs(Role::Read, Subject::Handler)
         .says("Lists concurrent values that this node saw, and the outcome of each, the newest first.")
         .takes(&[&DOCUMENT, &BEFORE, &LIMIT])
         .gives::<folkmoot_contract::Ledger>()

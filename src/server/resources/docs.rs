@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
-use folkmoot_contract::{Coverage, Document, Durability, Findings, Indexed, Listing, Op, PATCH_OPS_MAX};
+use folkmoot_contract::{Coverage, Document, Durability, Findings, Indexed, Listing, Op, PATCH_OPS_MAX, Role};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::address::{ID_BYTES_MAX, check_collection};
 use folkmoot_node::{Decision, DocumentWrite, IfMatch, Missing, Read, Receipt, SessionToken, Shown, WriteBody};
@@ -17,6 +17,7 @@ use super::history::{self, AT, OF_THE_PAST};
 use crate::http::body::JSON;
 use crate::http::condition::quoted;
 use crate::http::operation::{Ask, CONSISTENCY, Operations, Outcome, Raw, answer};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter, Takes};
 use crate::http::room::Share;
@@ -67,6 +68,7 @@ const IF_CHANGED: (&str, &str) = ("If-None-Match", "If the document still has on
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/docs/{collection}/{*id}", "readDocument", read)
+        .needs(Role::Read, Subject::Document)
         .says(
             "Reads a document from this node. `stale` lists fields of the type `quorum` that may be out of date, \
              because this node reaches no quorum.",
@@ -77,6 +79,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(&[OF_QUORUMS, OF_THE_PAST])
         .problems(&[Kind::NotFound, Kind::PreconditionFailed]);
     api.on("PUT /v1/docs/{collection}/{*id}", "putDocument", put)
+        .needs(Role::Write, Subject::Document)
         .honours_key()
         .says(
             "Creates or replaces a document. Fields that are not in the body are removed. For a counter, the node \
@@ -86,6 +89,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .headers(&[IF_MATCH, IF_NONE_MATCH])
         .problems(&[Kind::Frozen, Kind::DoesNotFit, Kind::BadSchema, Kind::BadPolicy, Kind::BadModel]);
     api.on("PATCH /v1/docs/{collection}/{*id}", "patchDocument", patch)
+        .needs(Role::Write, Subject::Document)
         .honours_key()
         .says("Changes fields of a document. A body of the type `application/json` is a merge patch.")
         .takes(&[&DURABILITY, &UPSERT, &TOKEN])
@@ -99,12 +103,14 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(&[OF_QUORUMS])
         .problems(&[Kind::NotFound, Kind::PatchConflict, Kind::Frozen, Kind::DoesNotFit, Kind::NotHolder]);
     api.on("DELETE /v1/docs/{collection}/{*id}", "deleteDocument", delete)
+        .needs(Role::Write, Subject::Document)
         .honours_key()
         .says("Deletes a document. A concurrent patch on another node does not bring it back.")
         .takes(&[&DURABILITY])
         .headers(&[IF_MATCH])
         .problems(&[Kind::NotFound, Kind::Frozen, Kind::DoesNotFit, Kind::BadModel]);
     api.on("GET /v1/docs/{collection}", "listDocuments", list)
+        .needs(Role::Read, Subject::Handler)
         .says(
             "Lists, finds or counts the documents of a collection. No document is on two pages, and a document that \
              matches all the time is on one page, even while documents change.",

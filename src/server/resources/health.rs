@@ -3,12 +3,13 @@
 use axum::body::Body;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
-use folkmoot_contract::{Health, Ready};
+use folkmoot_contract::{Health, Ready, Role};
 use folkmoot_node::runtime::metrics::Metrics;
 
 use crate::http::caller::Caller;
 use crate::http::openapi::TEXT;
 use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 
 /// The thread that accepts connections answers this path itself, even if the node is busy. See `front.rs`.
@@ -20,11 +21,15 @@ pub(crate) fn is_check(path: &str) -> bool {
 }
 
 pub(crate) fn operations(api: &mut Operations) {
-    api.on("GET /healthz", "health", healthy).says("Checks that the process is alive. Restart it if this fails.");
+    api.on("GET /healthz", "health", healthy)
+        .public()
+        .says("Checks that the process is alive. Restart it if this fails.");
     api.on("GET /readyz", "readiness", ready)
+        .public()
         .says("Checks that the node is ready for requests. If it is not, the answer is 503 with the `reasons`.")
         .problems(&[Kind::NotReady]);
     api.on("GET /metrics", "metrics", metrics)
+        .needs(Role::Read, Subject::Nothing)
         .says("Returns metrics for Prometheus, in the OpenMetrics text format.")
         .gives_as(Metrics::MEDIA_TYPE, TEXT);
 }

@@ -1,12 +1,13 @@
 //! `/v1/history`, `/v1/diff`, `/v1/restore` and the parameter `at`: past states of documents.
 
-use folkmoot_contract::{Diff, Document, Findings, History, Listing, RestoreReport, RestoreRequest, Time};
+use folkmoot_contract::{Diff, Document, Findings, History, Listing, RestoreReport, RestoreRequest, Role, Time};
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 use folkmoot_core::history::archive::Selection;
 use folkmoot_node::recovery::past::{Moment, PastError, PastPage, selection};
 use serde_json::json;
 
 use crate::http::operation::{Ask, Operations, Outcome, answer};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_WRITES, Problem};
 use crate::http::query::{LIMIT, Parameter};
 use crate::http::wire;
@@ -38,14 +39,17 @@ pub(crate) const OF_THE_PAST: &[Kind] = &[Kind::BadName, Kind::BadTime, Kind::No
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/history/{collection}/{*id}", "listVersions", history)
+        .needs(Role::Read, Subject::Document)
         .says("Lists the versions of a document, the newest first. It also works for a deleted document.")
         .takes(&[&BEFORE, &LIMIT])
         .problems(OF_THE_PAST);
     api.on("GET /v1/diff", "diffDocuments", diff)
+        .needs(Role::Read, Subject::Handler)
         .says("Lists the documents and fields that differ between two times.")
         .takes(&[&DOCUMENTS, &FROM, &TO, &AFTER, &LIMIT])
         .problems(OF_THE_PAST);
     api.on("POST /v1/restore", "restoreDocuments", restore)
+        .needs(Role::Write, Subject::Handler)
         .says(
             "Writes the past values of documents again, and deletes documents that were created since. The writes are \
              ordinary writes, in batches. The restore continues if the client disconnects. `left_alone` lists \

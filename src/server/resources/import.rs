@@ -1,6 +1,6 @@
 //! `POST /v1/import`: restores documents from a backup. Each document is restored independently.
 
-use folkmoot_contract::{Durability, Exported, Import, Imported, KeptFields, RefusedDocument, WRITES_MAX};
+use folkmoot_contract::{Durability, Exported, Import, Imported, KeptFields, RefusedDocument, Role, WRITES_MAX};
 use folkmoot_core::document::Address;
 use folkmoot_node::ImportError;
 use futures::{StreamExt, stream};
@@ -10,6 +10,7 @@ use crate::http::body::{JSON, JSON_LINES, Received};
 use crate::http::openapi;
 use crate::http::openapi::TEXT;
 use crate::http::operation::{Ask, Operations, Outcome, answer};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 
 /// The maximum number of documents that wait for a quorum at the same time.
@@ -21,6 +22,7 @@ pub(crate) const PARTIAL: &str = "partial";
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/import", "importDocuments", import)
+        .needs(Role::Write, Subject::Handler)
         .says(
             "Restores up to 1,000 documents from a backup. Each document succeeds or fails separately. `refused` \
              lists the documents that were not written, or only partly (`partial`). The voters decide all quorum \

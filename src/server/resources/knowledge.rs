@@ -3,18 +3,20 @@
 
 use folkmoot_contract::{
     KnowledgeAdded, KnowledgeFilter, KnowledgeFindings, KnowledgeItem, KnowledgeListing, KnowledgeQuestion,
-    KnowledgeSimilar,
+    KnowledgeSimilar, Role,
 };
 use folkmoot_fleet::knowledge::item::NAME_BYTES_MAX;
 use folkmoot_fleet::knowledge::{Item, Options};
 use folkmoot_fleet::messages::Recipient;
 use folkmoot_node::data::idempotency::Replay;
+use folkmoot_node::fleet::knowledge;
 use folkmoot_node::{Added, KnowledgeError};
 use serde_json::{Map, Value, json};
 
 use super::docs::DURABILITY;
 use super::messages::{check_sender, token_name};
 use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{AFTER, BEFORE, LIMIT, Parameter};
 
@@ -26,6 +28,7 @@ static CLASS: Parameter =
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/knowledge", "addKnowledge", add)
+        .needs(Role::Write, Subject::Collection(knowledge::COLLECTION))
         .honours_key_with(|ask, first| Box::pin(add_again(ask, first)))
         .says("Adds an item, and reports the items that it repeats or contradicts. The item is added anyway.")
         .takes(&[&DURABILITY])
@@ -33,10 +36,12 @@ pub(crate) fn operations(api: &mut Operations) {
         .gives::<KnowledgeAdded>()
         .problems(&[Kind::BadItem, Kind::BadMessage, Kind::DoesNotFit]);
     api.on("GET /v1/knowledge", "listKnowledge", list)
+        .needs(Role::Read, Subject::Collection(knowledge::COLLECTION))
         .says("Lists items, in the order of their ids.")
         .takes(&[&TYPE, &SOURCE, &TEXT, &AFTER, &LIMIT])
         .gives::<KnowledgeListing>();
     api.on("POST /v1/knowledge/similar", "similarKnowledge", similar)
+        .needs(Role::Read, Subject::Collection(knowledge::COLLECTION))
         .needs_no_key()
         .says(
             "Compares a stored item or a new text with the items of the same type. Reports duplicates, contradictions \
@@ -44,6 +49,7 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems(&[Kind::NotFound, Kind::BadItem]);
     api.on("GET /v1/knowledge/findings", "listFindings", findings)
+        .needs(Role::Read, Subject::Collection(knowledge::COLLECTION))
         .says(
             "Lists the duplicates, contradictions and overlaps that this node has found since its start, the newest \
              first.",

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use folkmoot_contract::{LockGrant, LockReleased, LockRequest, Locks, Token, Voters, VotersVersion};
+use folkmoot_contract::{LockGrant, LockReleased, LockRequest, Locks, Role, Token, Voters, VotersVersion};
 use folkmoot_core::engine::consensus::AskError;
 use folkmoot_core::engine::consensus::lock::RequestId;
 use folkmoot_node::{Grant, LockError};
 
 use crate::http::operation::{Ask, Operations, Outcome};
-use crate::http::permission::document_of_lock;
+use crate::http::permission::{Subject, document_of_lock};
 use crate::http::problem::{Kind, OF_QUORUMS, Problem};
 use crate::http::query::{AFTER, LIMIT};
 
@@ -16,6 +16,7 @@ pub(crate) const HELD_ADVICE: &str = "to wait for it, use `--wait` (`wait_ms`). 
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/locks/{*id}", "acquireLock", acquire)
+        .needs(Role::Write, Subject::Lock)
         .says(
             "Acquires a lock for a lease. If another holder has it, the request waits in the queue, for at most \
              `wait_ms`. Pass the token to the resource that the lock protects. The resource must reject any token \
@@ -24,26 +25,32 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(&[OF_QUORUMS])
         .problems(&[Kind::Held]);
     api.on("PUT /v1/locks/{*id}", "renewLock", renew)
+        .needs(Role::Write, Subject::Lock)
         .says("Renews the lease. This needs the token that the holder got.")
         .problems_of(&[OF_QUORUMS])
         .problems(&[Kind::NotHolder]);
     api.on("DELETE /v1/locks/{*id}", "releaseLock", release)
+        .needs(Role::Write, Subject::Lock)
         .needs_no_key()
         .says("Releases the lock. The next holder in the queue gets it. Repeating the request is safe.")
         .problems_of(&[OF_QUORUMS])
         .problems(&[Kind::NotHolder]);
     api.on("GET /v1/locks/{*id}", "readLock", read)
+        .needs(Role::Read, Subject::Lock)
         .says("Shows a lock, as a quorum knows it. A lock that nobody ever held has the token 0.")
         .problems_of(&[OF_QUORUMS]);
     api.on("GET /v1/locks", "listLocks", list)
+        .needs(Role::Read, Subject::Handler)
         .says(
             "Lists the locks that have a holder, in order of their names. The node must be a voter. It does not ask \
              the other voters, so the list may be out of date.",
         )
         .takes(&[&AFTER, &LIMIT]);
     api.on("GET /v1/voters", "readVoters", voters)
+        .for_admins()
         .says("Lists the voters, and shows whether this node reaches a majority of them.");
     api.on("POST /v1/voters/recover", "recoverVoters", recover)
+        .for_admins()
         .says(
             "Declares that a majority of the voters is lost. From then on this node decides alone, until other nodes \
              become voters. If the lost voters are still running, both sides decide independently.",

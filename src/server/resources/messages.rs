@@ -1,6 +1,6 @@
 //! `/v1/messages` and `/v1/inboxes`: messages between workers and agents.
 
-use folkmoot_contract::{Acknowledgement, InboxItem, InboxPage, NewMessage};
+use folkmoot_contract::{Acknowledgement, InboxItem, InboxPage, NewMessage, Role};
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::messages::{GROUPS_MAX, Inbox, Letter, MessageError, Page, Position, Recipient};
 use folkmoot_fleet::name::NAME_MAX;
@@ -10,6 +10,7 @@ use folkmoot_node::{Messages, MessagesError, Node, Receipt, Sent};
 use super::docs::DURABILITY;
 use crate::http::caller::Caller;
 use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{LIMIT, Parameter};
 
@@ -33,6 +34,7 @@ static TASK: Parameter = Parameter::text("task", ID_BYTES_MAX, "Read the message
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/messages", "postMessage", send)
+        .needs(Role::Write, Subject::Handler)
         .honours_key_with(|ask, first| Box::pin(async move { Ok(sent(&ask, first.into())) }))
         .says(
             "Sends a message to one receiver, to a group, or to all. A mailbox keeps 1,000 messages of each priority. \
@@ -42,6 +44,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .gives::<folkmoot_contract::Sent>()
         .problems(&[Kind::BadMessage, Kind::DoesNotFit]);
     api.on("GET /v1/inboxes/{name}", "listInbox", read)
+        .needs(Role::Read, Subject::Handler)
         .says(
             "Lists the messages that a receiver has not acknowledged: its own, those to its groups, and those to all. \
              A page has at most 256 items.",
@@ -49,6 +52,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .takes(&[&GROUPS, &TASK, &SINCE, &LIMIT])
         .problems(&[Kind::BadMessage]);
     api.on("POST /v1/inboxes/{name}/acknowledge", "acknowledgeMessages", acknowledge)
+        .needs(Role::Write, Subject::Handler)
         .needs_no_key()
         .says("Stores in the cluster that a receiver has handled all messages up to a position.")
         .takes(&[&DURABILITY])

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::body::HttpBody;
-use folkmoot_contract::{Document, NearestQuery, Neighbour, Neighbours};
+use folkmoot_contract::{Document, NearestQuery, Neighbour, Neighbours, Role};
 use folkmoot_core::document::address::check_collection;
 use folkmoot_node::Shown;
 use folkmoot_node::data::find::Nearest;
@@ -11,11 +11,13 @@ use serde_json::{Map, Value};
 
 use super::find;
 use crate::http::operation::{Ask, Operations, Outcome, answer};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::{condition, wire};
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/nearest/{collection}", "findNearest", nearest)
+        .needs(Role::Read, Subject::Handler)
         .needs_no_key()
         .says(
             "Finds the documents whose embeddings have the highest cosine similarity to a vector. The result is exact. \

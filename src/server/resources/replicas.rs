@@ -16,15 +16,18 @@ const REASON_BYTES_MAX: usize = 1_024;
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/replicas", "listReplicas", list)
+        .for_admins()
         .says("Lists all replicas that this node knows, in order of their ids. Each start of a node creates a replica.")
         .takes(&[&OF, &AFTER, &LIMIT]);
     api.on("GET /v1/replicas/{id}", "readReplica", read)
+        .for_admins()
         .says(
             "Shows a replica, its fence, and the number of its quarantined writes. Also shows the last write that \
              this node has from the replica. `id` can be the first part of the id.",
         )
         .problems(&[Kind::NotFound]);
     api.on("POST /v1/replicas/{id}/fence", "fenceReplica", fence)
+        .for_admins()
         .says(
             "Fences a replica: every node quarantines its writes after `seq`, until you release or discard them. \
              Without `seq`, the writes that this node has are accepted, and all later ones are quarantined. Do not \
@@ -34,11 +37,13 @@ pub(crate) fn operations(api: &mut Operations) {
         .body::<NewFence>()
         .problems_of(DECIDES);
     api.on("POST /v1/replicas/{id}/release", "releaseReplica", release)
+        .for_admins()
         .says("Applies the quarantined writes, and lets the replica continue.")
         .takes(&[&BY])
         .body::<FenceReason>()
         .problems_of(DECIDES);
     api.on("POST /v1/replicas/{id}/discard", "discardReplica", discard)
+        .for_admins()
         .says(
             "Discards the quarantined writes permanently. At its next start, the replica's node sets its store aside \
              and copies the state of the other nodes.",

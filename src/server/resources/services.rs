@@ -1,10 +1,12 @@
 //! `/v1/services`: defines the health checks of services, and shows their results.
 
-use folkmoot_contract::{ServiceEvents, ServiceStatus, Services};
+use folkmoot_contract::{Role, ServiceEvents, ServiceStatus, Services};
+use folkmoot_fleet::services;
 use folkmoot_fleet::services::{ServiceError, ServiceSpec};
 use folkmoot_node::{Receipt, ServicesError};
 
 use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT};
 
@@ -12,12 +14,15 @@ const WRITES: &[&[Kind]] = &[OF_WRITES, &[Kind::NotFound, Kind::BadService, Kind
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/services", "listServices", list)
+        .needs(Role::Read, Subject::Collection(services::COLLECTION))
         .says("Lists the services with their health and their circuit breakers, in the order of their names.")
         .takes(&[&AFTER, &LIMIT]);
     api.on("GET /v1/services/{name}", "readService", read)
+        .needs(Role::Read, Subject::Item(services::COLLECTION))
         .says("Shows a service: its definition, its last check and its circuit breaker. `stale` marks an old status.")
         .problems(&[Kind::NotFound, Kind::BadService]);
     api.on("PUT /v1/services/{name}", "addService", add)
+        .needs(Role::Write, Subject::Item(services::COLLECTION))
         .honours_key()
         .says(
             "Defines a service, or replaces its definition. Its owner checks it from now on. The settings of the owner \
@@ -25,10 +30,12 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems_of(WRITES);
     api.on("DELETE /v1/services/{name}", "removeService", remove)
+        .needs(Role::Write, Subject::Item(services::COLLECTION))
         .honours_key()
         .says("Deletes the document of a service. This ends its checks.")
         .problems_of(WRITES);
     api.on("GET /v1/services/{name}/events", "listServiceEvents", events)
+        .needs(Role::Read, Subject::Item(services::COLLECTION))
         .says("Lists the last 32 changes of a service, oldest first.")
         .problems(&[Kind::NotFound, Kind::BadService]);
 }

@@ -3,16 +3,18 @@
 use std::time::Duration;
 
 use folkmoot_contract::{
-    Queue, QueueClaim, QueueClaimRequest, Queues, TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack,
+    Queue, QueueClaim, QueueClaimRequest, Queues, Role, TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack,
     TaskProgress, TaskPushed, TaskRenewed, TaskResult, Tasks, Token,
 };
 use folkmoot_fleet::leases::LockError;
+use folkmoot_fleet::tasks;
 use folkmoot_fleet::tasks::working::address;
 use folkmoot_fleet::tasks::{Ended, NAME_MAX, QUEUE_DEFAULT, Task, TaskError, TaskSpec, TaskState};
 use folkmoot_node::{Claim, DecideError, Depth, Receipt, TasksError};
 
 use super::locks::left_ms;
 use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter};
 
@@ -33,12 +35,15 @@ static STATE: Parameter = Parameter::one_of(
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/tasks", "listTasks", list)
+        .needs(Role::Read, Subject::Collection(tasks::COLLECTION))
         .says("Lists tasks, in the order of their ids.")
         .takes(&[&QUEUE, &STATE, &AFTER, &LIMIT]);
     api.on("GET /v1/tasks/{id}", "readTask", read)
+        .needs(Role::Read, Subject::Item(tasks::COLLECTION))
         .says("Shows a task: its state, as a quorum decided it, and its data.")
         .problems(&[Kind::NotFound]);
     api.on("POST /v1/tasks/{id}", "createTask", create)
+        .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .honours_key()
         .says(
             "Creates a task. This needs no quorum. During a network partition, the side without a quorum can create \
@@ -46,6 +51,7 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems_of(WRITES);
     api.on("POST /v1/tasks/{id}/claim", "claimTask", claim)
+        .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .says(
             "Claims a task for a worker, for a lease. A quorum decides. Start the work after the answer, and stop \
              before the lease ends unless you renew it. Pass the token to every system that the work writes to. \
@@ -53,18 +59,22 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems_of(DECIDES);
     api.on("PUT /v1/tasks/{id}/claim", "renewTask", renew)
+        .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .says("Renews the lease of a claimed task. If `cancel` is true, the worker must stop.")
         .problems_of(DECIDES);
     api.on("DELETE /v1/tasks/{id}/claim", "giveTaskBack", give_back)
+        .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .says(
             "Gives a task back, as if nobody had claimed it. If the worker stopped because the task has to be \
              cancelled, set `cancelled`.",
         )
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/start", "startTask", start)
+        .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .says("Reports that the worker has started.")
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/progress", "progressTask", progress)
+        .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .honours_key()
         .says(
             "Reports the worker's progress, as any JSON value. This needs no quorum and no token, so a worker that has \
@@ -72,34 +82,42 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems_of(WRITES);
     api.on("POST /v1/tasks/{id}/complete", "completeTask", complete)
+        .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .needs_no_key()
         .says("Reports that the task is done. Repeating the request with the same token is safe.")
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/fail", "failTask", fail)
+        .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .says(
             "Reports that the attempt failed. If attempts are left, the task is handed out again after a pause. If \
              none is left, or `retry` is false, the task fails permanently and waits for an operator.",
         )
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/cancel", "cancelTask", cancel)
+        .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .says(
             "Cancels a task. A worker that has it is told to stop. If no worker has it and a quorum is reachable, the \
              task is cancelled at once.",
         )
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/retry", "retryTask", retry)
+        .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .says("Puts a failed task back into its queue.")
         .problems_of(DECIDES);
     api.on("GET /v1/queues", "listQueues", queues)
+        .needs(Role::Read, Subject::Collection(tasks::COLLECTION))
         .says("Lists the queues that have tasks, in the order of their names.");
     api.on("GET /v1/queues/{queue}", "readQueue", queue)
+        .needs(Role::Read, Subject::Collection(tasks::COLLECTION))
         .says("Counts the tasks of a queue in each state, as this node knows them.");
     api.on("POST /v1/queues/{queue}", "pushTask", push)
+        .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
         .honours_key_with(|ask, first| Box::pin(async move { Ok(pushed(&ask, first.created_id, first.receipt)) }))
         .says("Creates a task in this queue, with a generated id.")
         .gives::<TaskPushed>()
         .problems_of(WRITES);
     api.on("POST /v1/queues/{queue}/claim", "claimFromQueue", claim_next)
+        .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
         .says(
             "Claims the next task of a queue for a worker, for a lease. High priorities come first, then old tasks. \
              The request waits for at most `wait_ms`. If there is no task, `task` is null.",

@@ -1,11 +1,12 @@
 //! `/v1/tokens` and `/v1/login`: access tokens, and the cookie in which a browser keeps one.
 
 use axum::http::{HeaderValue, header};
-use folkmoot_contract::{AccessToken, CreatedToken, Login, NewToken, Page, RevokedTokens};
+use folkmoot_contract::{AccessToken, CreatedToken, Login, NewToken, Page, RevokedTokens, Role};
 use folkmoot_node::cluster::access::{Issued, TokenRefusal, TokensError};
 
 use crate::http::caller::{COOKIE, no_token, secret};
 use crate::http::operation::{Ask, Operations, Outcome, Raw, answer};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT};
 
@@ -14,18 +15,25 @@ const COOKIE_TERMS: &str = "Path=/; HttpOnly; Secure; SameSite=Strict";
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/tokens", "createToken", create)
+        .for_admins()
         .says("Creates a token. Only this answer contains the secret. This needs no quorum.")
         .problems_of(&[OF_WRITES, &[Kind::BadGrant, Kind::WrongState]]);
     api.on("GET /v1/tokens", "listTokens", list)
+        .for_admins()
         .says("Lists the tokens in the order of their ids, including expired and revoked ones.")
         .takes(&[&AFTER, &LIMIT]);
     api.on("DELETE /v1/tokens/{id}", "revokeToken", revoke)
+        .for_admins()
         .says("Revokes the token with this id, or all tokens with this name. This needs no quorum.")
         .problems_of(&[OF_WRITES, &[Kind::NotFound]]);
     api.on("POST /v1/login", "logIn", log_in)
+        .needs(Role::Read, Subject::Nothing)
         .says("Stores the request's token in a cookie. A browser then sends the token with each request.")
         .gives::<Login>();
-    api.on("DELETE /v1/login", "logOut", log_out).says("Deletes the cookie. The token stays valid.").gives::<Login>();
+    api.on("DELETE /v1/login", "logOut", log_out)
+        .public()
+        .says("Deletes the cookie. The token stays valid.")
+        .gives::<Login>();
 }
 
 async fn create(ask: Ask, request: NewToken) -> Outcome<CreatedToken> {

@@ -3,13 +3,15 @@
 use std::time::Duration;
 
 use folkmoot_contract::{
-    Token, Vm, VmDisk, VmMigration, VmRun, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped, Vms,
+    Role, Token, Vm, VmDisk, VmMigration, VmRun, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped, Vms,
 };
+use folkmoot_fleet::vms;
 use folkmoot_fleet::vms::{Migration, VmSpec};
 use folkmoot_node::{Grant, Receipt, VmsError};
 
 use super::locks::left_ms;
 use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT};
 
@@ -18,18 +20,24 @@ const DECIDES: &[&[Kind]] =
     &[OF_WRITES, OF_QUORUMS, &[Kind::NotFound, Kind::BadVm, Kind::Held, Kind::NotHolder, Kind::Frozen]];
 
 pub(crate) fn operations(api: &mut Operations) {
-    api.on("GET /v1/vms", "listVms", list).says("Lists the VMs, in the order of their ids.").takes(&[&AFTER, &LIMIT]);
+    api.on("GET /v1/vms", "listVms", list)
+        .needs(Role::Read, Subject::Collection(vms::COLLECTION))
+        .says("Lists the VMs, in the order of their ids.")
+        .takes(&[&AFTER, &LIMIT]);
     api.on("GET /v1/vms/{id}", "readVm", read)
+        .needs(Role::Read, Subject::Item(vms::COLLECTION))
         .says(
             "Shows a VM, its configuration, and the host that a quorum assigned. Also lists each worker that \
              reports the VM as running.",
         )
         .problems(&[Kind::NotFound]);
     api.on("POST /v1/vms/{id}", "createVm", create)
+        .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .honours_key()
         .says("Creates a stopped VM.")
         .problems_of(&[OF_WRITES, &[Kind::BadVm, Kind::PreconditionFailed, Kind::DoesNotFit]]);
     api.on("POST /v1/vms/{id}/run", "runVm", run)
+        .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .says(
             "Lets a worker run the VM, for a lease. A quorum decides. If another worker runs it, the request waits \
              for at most `wait_ms`. Start the VM after the answer, and stop it before the lease ends unless you \
@@ -38,8 +46,12 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems_of(DECIDES)
         .problems(&[Kind::BadCapacity, Kind::NoRoom]);
-    api.on("PUT /v1/vms/{id}/run", "renewVm", renew).says("Renews the lease of a running VM.").problems_of(DECIDES);
+    api.on("PUT /v1/vms/{id}/run", "renewVm", renew)
+        .needs(Role::Write, Subject::Item(vms::COLLECTION))
+        .says("Renews the lease of a running VM.")
+        .problems_of(DECIDES);
     api.on("DELETE /v1/vms/{id}/run", "stopVm", stop)
+        .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .says(
             "Reports that the worker has stopped the VM, so that another worker can run it. `token` is the one that \
              this worker got, even if another worker runs the VM by now. Without a quorum, `released` is false and \
@@ -47,16 +59,19 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems_of(DECIDES);
     api.on("POST /v1/vms/{id}/migrate", "migrateVm", migrate)
+        .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .says(
             "Sets the migration target. The target can start the VM after the current host has stopped it. A quorum \
              decides.",
         )
         .problems_of(DECIDES);
     api.on("POST /v1/vms/{id}/disks", "growVmDisk", grow)
+        .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .honours_key()
         .says("Adds a disk, or makes one larger. A disk never shrinks.")
         .problems_of(WRITES);
     api.on("POST /v1/vms/{id}/snapshots", "snapshotVm", snapshot)
+        .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .honours_key()
         .says("Adds a snapshot, or hides one. A hidden snapshot is not listed, and its name cannot be used again.")
         .problems_of(WRITES);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::response::Response;
-use folkmoot_contract::{DocumentDeleted, DocumentLeft, DocumentPut, Event, Replay, Synced, Time};
+use folkmoot_contract::{DocumentDeleted, DocumentLeft, DocumentPut, Event, Replay, Role, Synced, Time};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX, collection_of};
 use folkmoot_core::query::{FILTER_BYTES_MAX, Filter};
@@ -28,6 +28,7 @@ use tokio::sync::watch::Receiver;
 use super::history::{OF_THE_PAST, TIME_BYTES_MAX, moment};
 use crate::http::caller::Caller;
 use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem, RESYNC};
 use crate::http::query::Parameter;
 use crate::http::room::{AnswerRoom, Share};
@@ -78,6 +79,7 @@ const ROOM_PAUSE: Duration = Duration::from_millis(250);
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/watch", "watch", watch)
+        .needs(Role::Read, Subject::Handler)
         .says(
             "Sends changes as server-sent events: first `ready`, then a `put` or `delete` for each change that \
              becomes visible on this node. A client that is too slow gets `gap` and must resync: open a new watch \

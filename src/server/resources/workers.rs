@@ -1,11 +1,13 @@
 //! `/v1/workers` and `/v1/assign`: manages workers, and finds suitable workers for a piece of work.
 
-use folkmoot_contract::{PublishedMetrics, WorkNeeds, Worker, WorkerHeartbeat, WorkerMetrics, Workers};
+use folkmoot_contract::{PublishedMetrics, Role, WorkNeeds, Worker, WorkerHeartbeat, WorkerMetrics, Workers};
 use folkmoot_fleet::name::NAME_MAX;
+use folkmoot_fleet::workers;
 use folkmoot_fleet::workers::{Assignment, Needs, Status, WorkerSpec};
 use folkmoot_node::{Receipt, WorkerFilter, WorkersError};
 
 use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter};
 
@@ -25,15 +27,18 @@ const CANDIDATES_MAX: usize = 1_000;
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/workers", "listWorkers", list)
+        .needs(Role::Read, Subject::Collection(workers::COLLECTION))
         .says("Lists workers, in the order of their ids. A page can be short, or empty, and still have a `next`.")
         .takes(&[&STATUS, &ACTIVE, &LABELS, &AFTER, &LIMIT])
         .problems(&[Kind::BadWorker]);
     api.on("GET /v1/workers/{id}", "readWorker", read)
+        .needs(Role::Read, Subject::Item(workers::COLLECTION))
         .says(
             "Shows a worker: its status, its capacity, its tasks and VMs, and whether it is alive by this node's clock."
         )
         .problems(&[Kind::NotFound]);
     api.on("PUT /v1/workers/{id}", "registerWorker", register)
+        .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .honours_key()
         .says(
             "Registers a worker with its capacity and labels, or brings it back. It gets work unless it is drained. \
@@ -41,14 +46,17 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems_of(WRITES);
     api.on("PATCH /v1/workers/{id}", "updateWorker", update)
+        .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .honours_key()
         .says("Changes the capacity and labels of a worker. This is not a heartbeat.")
         .problems_of(WRITES);
     api.on("DELETE /v1/workers/{id}", "leaveWorker", leave)
+        .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .honours_key()
         .says("Marks a worker as gone, until it registers again. Its document stays.")
         .problems_of(WRITES);
     api.on("POST /v1/workers/{id}/heartbeat", "heartbeatWorker", heartbeat)
+        .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .honours_key()
         .says(
             "Sends a heartbeat. `running_tasks` lists all tasks that the worker runs: new ones count as started, \
@@ -56,6 +64,7 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems_of(WRITES);
     api.on("POST /v1/workers/{id}/metrics", "publishWorkerMetrics", publish)
+        .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .needs_no_key()
         .says(
             "Publishes metrics of a worker. A value is stale after 15 s, so publish it again even if it is unchanged. \
@@ -63,18 +72,22 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .problems_of(WRITES);
     api.on("GET /v1/worker-metrics", "listWorkerMetrics", metrics)
+        .needs(Role::Read, Subject::Collection(workers::COLLECTION))
         .says("Shows each metric of the workers: the values with their ages, and their sum, mean and extremes.")
         .takes(&[&NAME, &LABELS])
         .problems(&[Kind::BadWorker]);
     api.on("POST /v1/workers/{id}/drain", "drainWorker", drain)
+        .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .honours_key()
         .says("Drains a worker: it gets no new work until it is undrained, even if it registers again.")
         .problems_of(WRITES);
     api.on("DELETE /v1/workers/{id}/drain", "undrainWorker", undrain)
+        .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .honours_key()
         .says("Lets a drained worker get work again.")
         .problems_of(WRITES);
     api.on("POST /v1/assign", "assignWork", assign)
+        .needs(Role::Read, Subject::Collection(workers::COLLECTION))
         .needs_no_key()
         .says(
             "Lists the active workers that can take a piece of work, the best first. Workers are ranked by how many \

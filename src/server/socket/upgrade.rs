@@ -4,13 +4,14 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::Request;
-use folkmoot_contract::SocketSummary;
+use folkmoot_contract::{Role, SocketSummary};
 use tokio_tungstenite::tungstenite::handshake::server::create_response;
 
 use super::link::Link;
 use super::session::Session;
 use crate::http::connection::take_over;
 use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{Parameter, Takes};
 
@@ -27,9 +28,11 @@ static TIMEOUT_MS: Parameter = Parameter {
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/ws", OPEN, open)
+        .needs(Role::Read, Subject::Handler)
         .says("Opens a WebSocket with subscriptions to documents, conflicts and alerts. See docs/websocket.md.")
         .takes(&[&TIMEOUT_MS]);
     api.on("GET /v1/ws/connections", "summarizeSockets", summary)
+        .for_admins()
         .says("Counts the WebSocket connections and subscriptions of this node, in total and for each token.");
 }
 

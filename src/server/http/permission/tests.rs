@@ -1,4 +1,4 @@
-//! Calls every operation as every kind of caller. The expected roles are listed here, independently of the table.
+//! Calls every operation as every kind of caller. The expected roles are listed here, independently of the routes.
 
 use std::time::Duration;
 
@@ -32,6 +32,11 @@ const WRITE: &str = "addService removeService \
     createTask claimTask renewTask giveTaskBack startTask progressTask completeTask failTask cancelTask retryTask \
     pushTask claimFromQueue joinAgent changeAgent leaveAgent sendMessage registerWorker updateWorker leaveWorker \
     heartbeatWorker drainWorker undrainWorker setCapacity place releasePlacement giveBackCapacity addKnowledge";
+
+/// These operations use no documents, or their handlers check the documents.
+const ANY_SCOPE: &str = "metrics describe logIn mcp openSocket watch listDocuments findNearest writeBatch \
+    importDocuments diffDocuments restoreDocuments listConflicts readConflict resolveConflict readLedger listLocks \
+    postMessage listInbox acknowledgeMessages";
 
 /// The lowest role that may call an operation. `None` if it is public.
 fn lowest_role(operation: &Operation) -> Option<Role> {
@@ -107,7 +112,7 @@ fn text(answer: &Answer) -> String {
 
 #[test]
 fn the_expected_operations_exist() {
-    for id in [PUBLIC, READ, WRITE].into_iter().flat_map(str::split_whitespace) {
+    for id in [PUBLIC, READ, WRITE, ANY_SCOPE].into_iter().flat_map(str::split_whitespace) {
         assert!(operations().any(|operation| operation.id == id), "{id}");
     }
 }
@@ -163,6 +168,30 @@ async fn every_operation_refuses_missing_and_invalid_tokens_and_foreign_pages() 
     }
     server.get("/v1/nothing").await.problem("no-token");
     assert_eq!(server.node.cluster().collections, before.collections);
+}
+
+#[tokio::test]
+async fn every_operation_needs_the_collection_of_its_path() {
+    let server = Server::with_tokens().await;
+    let holder = server.holder(json!({ "name": "t", "role": "write", "collections": ["other"] })).await;
+    for operation in operations().filter(|operation| matches!(lowest_role(operation), Some(Role::Read | Role::Write))) {
+        if ANY_SCOPE.split_whitespace().any(|id| id == operation.id) {
+            continue;
+        }
+        let path = path(operation, "things", "a");
+        let documents = match path.split('/').skip(2).collect::<Vec<_>>()[..] {
+            ["docs" | "history", ..] => "things/a".to_owned(),
+            ["queues", ..] => "tasks/*".to_owned(),
+            ["assign" | "worker-metrics"] => "workers/*".to_owned(),
+            ["cache", "a", ..] => "cache/a/*".to_owned(),
+            [collection, "a", ..] => format!("{collection}/a"),
+            [collection, ..] => format!("{collection}/*"),
+            [] => panic!("{operation:?} names no collection: add it to ANY_SCOPE"),
+        };
+        let answer = holder.ask(operation.method.as_str(), &path, json!({})).await;
+        assert_eq!(answer.status, 403, "{operation:?} must check `{documents}`, or be in ANY_SCOPE");
+        assert!(text(&answer).contains(&format!("no access to `{documents}`")), "{operation:?}: {}", text(&answer));
+    }
 }
 
 /// Tries every way to read and write the document `name`.
