@@ -248,7 +248,7 @@ mod tests {
     fn lists_come_from_every_source() {
         let file = "join = [\"/ip4/10.0.0.1/tcp/1\", \"/ip4/10.0.0.2/tcp/1\"]\n";
         assert_eq!(config(file, &[], Layer::new()).unwrap().settings.join.len(), 2);
-        let variables = [("FOLKMOOT_JOIN", "/ip4/10.0.0.1/tcp/1, /dns4/a/tcp/2,")];
+        let variables = [("FOLKMOOT_JOIN", "10.0.0.1:1, /dns4/a/tcp/2,")];
         let settings = config(file, &variables, Layer::new()).unwrap().settings;
         assert_eq!(settings.join, ["/ip4/10.0.0.1/tcp/1", "/dns4/a/tcp/2"].map(|text| Join::Address(text.to_owned())));
     }

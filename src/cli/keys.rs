@@ -19,11 +19,11 @@ use crate::ask::Ask;
 Examples:
   folkmoot invite                      # then on the new host: folkmoot run --join fm1…
   (umask 077; folkmoot invite > join)  # then on the new host: folkmoot run --join-file join
-  folkmoot invite --new /ip4/10.0.0.5/tcp/7118 /ip4/10.0.0.6/tcp/7118 /ip4/10.0.0.7/tcp/7118")]
+  folkmoot invite --new 10.0.0.5:7118 10.0.0.6:7118 10.0.0.7:7118")]
 pub struct InviteArgs {
     /// Make a string for a new cluster, without asking a node. Give the address of each host. The hosts create the
     /// cluster as soon as all of them run with the string
-    #[arg(long, value_name = "MULTIADDR", num_args = 1..)]
+    #[arg(long, value_name = "HOST:PORT", num_args = 1..)]
     new: Vec<String>,
     #[command(flatten)]
     api: ApiArg,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Arg, Args};
+use folkmoot_node::net::peer_address;
 use folkmoot_node::runtime::supervisor::Ends;
 use folkmoot_node::{Node, Ready, was_restored};
 use folkmoot_terminal::exit::Error;
@@ -24,10 +25,10 @@ use crate::{config, daemon, encryption, secrets, systemd};
 const EXAMPLES: &str = "\
 Examples:
   folkmoot run                                 # create a cluster; the API is on 127.0.0.1:7117
-  folkmoot run --listen /ip4/0.0.0.0/tcp/7118  # also accept other hosts, and print how they join
+  folkmoot run --listen 0.0.0.0:7118           # also accept other hosts, and print how they join
   folkmoot run --join fm1…                     # join with the string that `folkmoot invite` prints
-  folkmoot run --api 127.0.0.1:7127 --listen /ip4/127.0.0.1/tcp/7128 --data-dir ./second \\
-               --join /ip4/127.0.0.1/tcp/7118 --name second
+  folkmoot run --api 127.0.0.1:7127 --listen 127.0.0.1:7128 --data-dir ./second \\
+               --join 127.0.0.1:7118 --name second
   FOLKMOOT_STORE=redb folkmoot run --config /etc/folkmoot/folkmoot.toml
   folkmoot run --restore /mnt/backup/folkmoot  # bring back a cluster whose hosts were all lost
 
@@ -87,9 +88,9 @@ pub struct SettingArgs {
     /// addresses [default: auto]
     #[arg(long, value_name = "on|off|auto")]
     mdns: Option<String>,
-    /// Listen for peers on this address. You can repeat this option [default: /ip4/127.0.0.1/tcp/7118, or
-    /// /ip4/0.0.0.0/tcp/7118 if the node has joined other hosts with a join string]
-    #[arg(long, value_name = "MULTIADDR")]
+    /// Listen for peers on this address. You can repeat this option [default: 127.0.0.1:7118, or
+    /// 0.0.0.0:7118 if the node has joined other hosts with a join string]
+    #[arg(long, value_name = "HOST:PORT")]
     listen: Vec<String>,
     /// Serve the HTTP API on this address. Clients on other hosts need TLS and a token [default: 127.0.0.1:7117]
     #[arg(long, value_name = "ADDR")]
@@ -114,7 +115,7 @@ pub struct SettingArgs {
     tls_key: Option<String>,
     /// Join a cluster with the string that `folkmoot invite` prints. For a cluster without a key, give the address of a
     /// node. You can repeat this option with more addresses
-    #[arg(long, value_name = "STRING|MULTIADDR")]
+    #[arg(long, value_name = "STRING|HOST:PORT")]
     join: Vec<String>,
     /// Read the join string from this file. Other users must not be able to read the file
     #[arg(long, value_name = "FILE")]
@@ -237,7 +238,7 @@ impl std::fmt::Debug for SettingArgs {
 impl SettingArgs {
     /// If an argument is a join string, starts the program again without this argument.
     pub fn hide_from_process_list(&self) -> Result<(), Error> {
-        if self.join.iter().all(|join| join.starts_with('/')) {
+        if self.join.iter().all(|join| peer_address(join).is_ok()) {
             return Ok(());
         }
         // Check the settings first, so that an error names the flag and not the variable.

@@ -62,7 +62,7 @@ pub(super) fn node_flags(Config { settings, given }: &Config) -> Vec<&'static st
     }
     // A node with peers on other hosts has another default, and must keep its port.
     if is_default("listen") && settings.listen == given["listen"].texts && is_taken(PEER_PORT_DEFAULT) {
-        flags.push("--listen=/ip4/127.0.0.1/tcp/0");
+        flags.push("--listen=127.0.0.1:0");
     }
     flags
 }

@@ -9,13 +9,13 @@ use std::path::PathBuf;
 use folkmoot_contract::has_secret;
 use folkmoot_core::clock::{Millis, NodeId};
 use folkmoot_fleet::cache::TTL_MAX;
+use folkmoot_node::NodeSettings;
+use folkmoot_node::net::listen_address;
 use folkmoot_node::store::StoreKind;
-use folkmoot_node::{Join, NodeSettings};
 use folkmoot_server::ApiName;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::on_off;
 pub use folkmoot_terminal::settings::{DEFAULTS, keys};
-use libp2p::Multiaddr;
 use tracing_subscriber::filter::Targets;
 
 use crate::encryption::key_path;
@@ -45,14 +45,14 @@ pub fn read(given: &Layer) -> Result<NodeSettings, Error> {
         name: one(given, "name", name)?,
         host_report: one(given, "host_report", on_off)?,
         mdns: one(given, "mdns", on_off_auto)?,
-        listen: list(given, "listen", multiaddr)?,
+        listen: list(given, "listen", listen)?,
         api: one(given, "api", socket)?,
         api_names: list(given, "api_names", |text| text.parse::<ApiName>().map(|name| name.to_string()))?,
         socket: list(given, "socket", |text| path(text).map(|_| text.to_owned()))?.pop(),
         trust_loopback: one(given, "trust_loopback", on_off)?,
         tls_cert: list(given, "tls_cert", pem_path)?.pop(),
         tls_key: list(given, "tls_key", pem_path)?.pop(),
-        join: list(given, "join", join)?,
+        join: list(given, "join", str::parse)?,
         join_file: list(given, "join_file", path)?.pop(),
         psk: list(given, "psk", path)?.pop(),
         allow: list(given, "allow", node_id)?,
@@ -155,16 +155,8 @@ fn on_off_auto(text: &str) -> Result<Option<bool>, String> {
     }
 }
 
-fn multiaddr(text: &str) -> Result<String, String> {
-    let wrong = |error| format!("`{text}` is not a multiaddr ({error}); write it as /ip4/10.0.0.5/tcp/7118");
-    text.parse::<Multiaddr>().map(|_| text.to_owned()).map_err(wrong)
-}
-
-fn join(text: &str) -> Result<Join, String> {
-    match text.parse()? {
-        Join::Address(address) => multiaddr(&address).map(Join::Address),
-        string => Ok(string),
-    }
+fn listen(text: &str) -> Result<String, String> {
+    listen_address(text).map_err(|error| error.to_string())
 }
 
 /// Accepts the same address formats as the client. So `run` and the other commands can share FOLKMOOT_API.
@@ -262,8 +254,8 @@ mod tests {
         assert!(on_off("maybe").is_err());
         assert_eq!(on_off_auto("auto"), Ok(None));
         assert_eq!(on_off_auto("off"), Ok(Some(false)));
-        assert!(multiaddr("10.0.0.5:7118").is_err());
-        assert!(multiaddr("/ip4/10.0.0.5/tcp/7118").is_ok());
+        assert!(listen("10.0.0.5").is_err());
+        assert_eq!(listen("10.0.0.5:7118").unwrap(), "/ip4/10.0.0.5/tcp/7118");
         assert!(node_id("12D3").is_err());
         assert!(name("a b").is_err() && name("").is_err() && name("a/b").is_err() && name("worker-1.eu").is_ok());
         assert!(skew("500").is_err() && skew("2d").is_err() && skew("500ms").is_ok());

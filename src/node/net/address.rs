@@ -1,6 +1,6 @@
-//! Multiaddrs: adds and removes the id of a peer, and finds the addresses that are worth dialling.
+//! The addresses of peers: parses them, adds and removes the id of a peer, and finds those that are worth dialling.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use folkmoot_core::clock::NodeId;
 use libp2p::Multiaddr;
@@ -17,11 +17,36 @@ pub const OWN_ADDRESSES_MAX: usize = 2 * ADDRESSES_MAX;
 /// The maximum length of an address.
 const ADDRESS_BYTES_MAX: usize = 512;
 
-/// Splits `/ip4/…/tcp/…/p2p/<id>` into the address and the id.
+/// Checks the address of a peer, and returns it as a multiaddr. Accepts `10.0.0.5:7118`, `[fd00::5]:7118`, `name:7118`
+/// and multiaddrs.
+pub fn peer_address(text: &str) -> Result<String, Error> {
+    let (address, peer) = parse(text)?;
+    Ok(peer.map_or_else(|| address.to_string(), |peer| with_peer(&address, &peer)))
+}
+
+/// Like [`peer_address`], for an address to listen on. The only valid name is `localhost`. Many systems resolve their
+/// own name to a loopback address, and no other host could then connect.
+pub fn listen_address(text: &str) -> Result<String, Error> {
+    let (address, _) = parse(text)?;
+    match address.iter().next() {
+        Some(Protocol::Dns(name)) if name == "localhost" => {
+            Ok(address.replace(0, |_| Some(Ipv4Addr::LOCALHOST.into())).unwrap_or(address.clone()).to_string())
+        }
+        Some(Protocol::Dns(name) | Protocol::Dns4(name) | Protocol::Dns6(name)) => {
+            Err(Error::ListenOnName { name: name.into_owned() })
+        }
+        _ => Ok(address.to_string()),
+    }
+}
+
+/// Parses `host:port` or a multiaddr. Splits `/ip4/…/tcp/…/p2p/<id>` into the address and the id.
 pub(super) fn parse(text: &str) -> Result<(Multiaddr, Option<NodeId>), Error> {
     let refuse = |reason: String| Error::Address { address: text.chars().take(80).collect(), reason };
     if text.len() > ADDRESS_BYTES_MAX {
         return Err(refuse(format!("longer than {ADDRESS_BYTES_MAX} bytes")));
+    }
+    if !text.trim().starts_with('/') {
+        return Ok((from_host_and_port(text.trim()).map_err(|reason| refuse(reason.to_owned()))?, None));
     }
     let address: Multiaddr =
         text.trim().parse().map_err(|error: libp2p::multiaddr::Error| refuse(error.to_string()))?;
@@ -36,6 +61,30 @@ pub(super) fn parse(text: &str) -> Result<(Multiaddr, Option<NodeId>), Error> {
             None => Err(refuse("its peer id does not come from an ed25519 key".to_owned())),
         },
     }
+}
+
+fn from_host_and_port(text: &str) -> Result<Multiaddr, &'static str> {
+    if text.contains("://") {
+        return Err("it is a URL");
+    }
+    let (host, port) = text.rsplit_once(':').filter(|_| !text.ends_with(']')).ok_or("it has no port")?;
+    let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(ip) => Protocol::Ip6(ip.parse().map_err(|_| "the brackets contain no IPv6 address")?),
+        None if host.contains(':') => return Err("an IPv6 address needs brackets, as in [fd00::5]:7118"),
+        None if is_host_name(host) => Protocol::Dns(host.to_ascii_lowercase().into()),
+        None => Protocol::Ip4(host.parse().map_err(|_| "the host is neither an IP address nor a name")?),
+    };
+    let port = port.parse().map_err(|_| "the port is not a number from 0 to 65535")?;
+    Ok(Multiaddr::from(host).with(Protocol::Tcp(port)))
+}
+
+/// Follows RFC 1123, but allows `_` for the names of containers. A text of only digits and dots is no name, so that a
+/// mistyped IP address is an error.
+fn is_host_name(host: &str) -> bool {
+    const LABEL_BYTES_MAX: usize = 63;
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+    let is_label = |label: &str| (1..=LABEL_BYTES_MAX).contains(&label.len()) && label.bytes().all(is_allowed);
+    host.split_terminator('.').all(is_label) && host.bytes().any(|byte| byte.is_ascii_alphabetic())
 }
 
 fn split(mut address: Multiaddr) -> (Multiaddr, Option<libp2p::PeerId>) {
@@ -158,9 +207,41 @@ mod tests {
     }
 
     #[test]
+    fn host_and_port_mean_a_tcp_multiaddr() {
+        for (short, long) in [
+            ("10.0.0.7:7118", "/ip4/10.0.0.7/tcp/7118"),
+            ("[fd00::5]:0", "/ip6/fd00::5/tcp/0"),
+            ("H1.example.:1", "/dns/h1.example./tcp/1"),
+        ] {
+            assert_eq!([short, long].map(|text| peer_address(text).unwrap()), [long; 2]);
+        }
+        assert_eq!(listen_address("localhost:1").unwrap(), "/ip4/127.0.0.1/tcp/1");
+        assert!(matches!(listen_address("h1:1"), Err(Error::ListenOnName { .. })));
+        assert!(is_open("0.0.0.0:1") && is_open("[::]:1") && !is_open("127.0.0.1:1") && !is_open("[::1]:1"));
+    }
+
+    #[test]
+    fn the_error_says_what_is_wrong_with_host_and_port() {
+        for (text, reason) in [
+            ("h1", "no port"),
+            ("[::1]", "no port"),
+            ("h1:65536", "not a number"),
+            ("fd00::5:7118", "needs brackets"),
+            ("[h1]:1", "no IPv6 address"),
+            ("http://h1:7117", "URL"),
+            ("10.0.0.256:1", "nor a name"),
+            (":7118", "nor a name"),
+            ("a/tcp/1:2", "nor a name"),
+        ] {
+            let error = parse(text).unwrap_err().to_string();
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+
+    #[test]
     fn invalid_addresses_are_refused() {
         let only_peer = format!("/p2p/{}", libp2p::PeerId::random());
-        for text in ["", "10.0.0.7:7700", "/ip4/10.0.0.256/tcp/1", only_peer.as_str(), &"/ip4/1.2.3.4".repeat(50)] {
+        for text in ["", "10.0.0.7", "/ip4/10.0.0.256/tcp/1", only_peer.as_str(), &"/ip4/1.2.3.4".repeat(50)] {
             assert!(matches!(parse(text), Err(Error::Address { .. })), "{text}");
         }
     }

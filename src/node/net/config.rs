@@ -115,8 +115,10 @@ impl Default for Limits {
 /// The reason why the transport did not start. No part of the transport is left running.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    #[error("`{address}` is not a multiaddr ({reason}); write it like /ip4/10.0.0.7/tcp/7700")]
+    #[error("`{address}` is neither host:port nor a multiaddr ({reason}); write it as 10.0.0.5:7118")]
     Address { address: String, reason: String },
+    #[error("cannot listen on the name `{name}`: give an IP address of this host, or 0.0.0.0 for all its addresses")]
+    ListenOnName { name: String },
     #[error("cannot listen on {address}: {reason}. Check that the port is free and that this host has the address")]
     Listen { address: String, reason: String },
     #[error("cannot listen on {address}: this host does not have the address. Start its interface, or use another one")]

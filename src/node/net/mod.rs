@@ -42,7 +42,7 @@ mod transport;
 #[cfg(test)]
 mod tests;
 
-pub use address::{OWN_ADDRESSES_MAX, dialable, has_fixed_port, is_open};
+pub use address::{OWN_ADDRESSES_MAX, dialable, has_fixed_port, is_open, listen_address, peer_address};
 pub use claim::{Claim, Claimed};
 pub use config::{Config, Error, Limits};
 pub use event::{Event, LinkId, PeerInfo, PeerState};

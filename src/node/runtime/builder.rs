@@ -131,7 +131,8 @@ impl Builder {
         self
     }
 
-    /// Adds a multiaddr to listen on. If you call neither `listen` nor `join`, the node has no network.
+    /// Adds an address to listen on: `0.0.0.0:7118`, `[::]:7118` or a multiaddr. If you call neither `listen` nor
+    /// `join`, the node has no network.
     ///
     /// If other hosts can reach the address, a node without a cluster key creates one. See [`Node::invite`].
     pub fn listen(mut self, address: impl Into<String>) -> Self {
@@ -139,8 +140,8 @@ impl Builder {
         self
     }
 
-    /// Joins a cluster with a join string from [`Node::invite`], or through the node at a multiaddr. If all nodes are
-    /// new and have the same list of multiaddrs, they create one cluster.
+    /// Joins a cluster with a join string from [`Node::invite`], or through the node at `host:port` or a multiaddr.
+    /// If all nodes are new and have the same list of addresses, they create one cluster.
     pub fn join(mut self, string_or_address: impl Into<String>) -> Self {
         self.join.push(string_or_address.into().parse());
         self
@@ -271,6 +272,9 @@ impl Builder {
 
     /// Opens the store, and starts the network and the node. Needs a tokio runtime.
     pub async fn start(mut self) -> Result<Node, RunError> {
+        for address in &mut self.network.listen {
+            *address = net::listen_address(address)?;
+        }
         let sources = self.key_sources()?;
         let checkpoints = Writer::new(&self.checkpoints, self.data_dir.as_deref(), self.store == StoreKind::Memory)?;
         let was_restored = self.data_dir.as_deref().is_some_and(disaster::was_restored);

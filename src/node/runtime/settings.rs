@@ -108,14 +108,15 @@ impl std::str::FromStr for Join {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        if text.starts_with('/') {
-            return Ok(Self::Address(text.to_owned()));
+        let address = crate::net::peer_address(text);
+        if address.is_ok() || text.starts_with('/') {
+            return address.map(Self::Address).map_err(|error| error.to_string());
         }
         // Never quote the text, because it may be a damaged join string.
         text.parse().map(Self::String).map_err(|error| match error {
             JoinStringError::Prefix => {
-                "give the join string that `folkmoot invite` prints (fm1…), or a multiaddr such \
-                                        as /ip4/10.0.0.5/tcp/7118"
+                "give the join string that `folkmoot invite` prints (fm1…), or the address of a node: \
+                 10.0.0.5:7118, [fd00::5]:7118, name:7118 or a multiaddr"
                     .to_owned()
             }
             error => error.to_string(),

@@ -169,7 +169,8 @@ async fn a_busy_port_or_a_bad_key_file_is_a_clear_usage_error() {
 async fn invalid_settings_are_usage_errors() {
     for (args, word) in [
         (["run", "--store=rocksdb"], "is not a store"),
-        (["run", "--listen=10.0.0.5:7118"], "multiaddr"),
+        (["run", "--listen=10.0.0.5"], "it has no port"),
+        (["run", "--listen=h1:7118"], "give an IP address"),
         (["run", "--api=localhost"], "not an address with a port"),
         (["run", "--join=nonsense"], "multiaddr"),
         (["run", "--name=a/b"], "not a valid name"),

@@ -1,8 +1,8 @@
 //! Checks the ports of this host, and the connections to other hosts.
 
 use folkmoot_contract::{ClusterView, MemberView};
+use folkmoot_node::NodeSettings;
 use folkmoot_node::net::is_open;
-use folkmoot_node::{LISTEN_FOR_OTHER_HOSTS, NodeSettings};
 use folkmoot_terminal::output::many;
 
 use super::{AS_NODE_USER, NEW_JOIN_STRING};
@@ -41,7 +41,7 @@ pub fn loopback(settings: &NodeSettings, view: Option<&ClusterView>) -> Option<F
     (!addresses.iter().any(|address| is_open(address))).then(|| {
         Check("ports.loopback").warning(
             "the node listens only on loopback, so other hosts cannot connect to it",
-            format!("For a cluster of several hosts, set listen = [\"{LISTEN_FOR_OTHER_HOSTS}\"]"),
+            "For a cluster of several hosts, set listen = [\"0.0.0.0:7118\"]",
         )
     })
 }
@@ -119,7 +119,7 @@ mod tests {
 
     #[test]
     fn the_addresses_of_a_running_node_override_the_setting() {
-        loopback(&config("").settings, None).unwrap().assert(Level::Warning, &["/ip4/0.0.0.0/tcp/7118"]);
+        loopback(&config("").settings, None).unwrap().assert(Level::Warning, &["0.0.0.0:7118"]);
         assert!(loopback(&config("listen = '/ip4/0.0.0.0/tcp/1'").settings, None).is_none());
         let open = live(json!([{ "self": true, "addresses": ["/ip4/10.0.0.5/tcp/1"] }]), json!([]));
         assert!(loopback(&config("").settings, Some(&open.view)).is_none());

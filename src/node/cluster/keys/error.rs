@@ -12,7 +12,7 @@ pub(super) const ROTATED: &str = "the cluster key was rotated, and this node has
 pub enum KeysError {
     #[error(
         "this node has no cluster key, so other nodes join with its address. To create a key, restart it with --listen \
-         /ip4/0.0.0.0/tcp/7118, and without --join, --allow and --insecure"
+         0.0.0.0:7118, and without --join, --allow and --insecure"
     )]
     NoKey,
     #[error("this node has not joined its cluster yet. Run the command on a member")]

@@ -47,7 +47,7 @@ pub enum JoinStringError {
     Damaged,
     #[error("give 2 to {ADDRESSES_MAX} different addresses. A single host needs no join string to create a cluster")]
     AddressCount,
-    #[error("address {0} is not valid: write it as /ip4/10.0.0.5/tcp/7118 or /dns/host/tcp/7118")]
+    #[error("address {0} is not valid: write it as 10.0.0.5:7118, [fd00::5]:7118 or name:7118")]
     Address(usize),
 }
 

@@ -40,7 +40,7 @@ async fn a_second_host_joins_with_the_printed_command_and_a_third_reads_with_a_t
     let (terminal, log) = (dir.join("terminal"), dir.join("log"));
 
     // `script` gives the node a terminal. The node stops when this terminal closes, even under `nohup`.
-    let line = format!("exec {PROGRAM} run --exit-with-parent --listen /ip4/0.0.0.0/tcp/7118 --api 0.0.0.0:7117");
+    let line = format!("exec {PROGRAM} run --exit-with-parent --listen 0.0.0.0:7118 --api 0.0.0.0:7117");
     let _first = start(on(first, dir, &["script", "-qfc", &line, "/dev/null"]), &terminal);
     let string = until("the printed command", LIMIT, async || {
         let text = fs::read_to_string(&terminal).unwrap();
