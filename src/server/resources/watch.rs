@@ -28,11 +28,10 @@ use tokio::sync::watch::Receiver;
 use super::history::{OF_THE_PAST, TIME_BYTES_MAX, moment};
 use crate::http::caller::Caller;
 use crate::http::operation::{Ask, Operations, Outcome, Raw};
-use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem, RESYNC};
 use crate::http::query::Parameter;
 use crate::http::room::{AnswerRoom, Share};
-use crate::http::{openapi, wire};
+use crate::http::{openapi, permission, wire};
 
 pub(crate) const PREFIX_BYTES_MAX: usize = COLLECTION_BYTES_MAX + 1 + ID_BYTES_MAX;
 
@@ -79,7 +78,7 @@ const ROOM_PAUSE: Duration = Duration::from_millis(250);
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/watch", "watch", watch)
-        .needs(Role::Read, Subject::Handler)
+        .needs(Role::Read, permission::Subject::Handler)
         .says(
             "Sends changes as server-sent events: first `ready`, then a `put` or `delete` for each change that \
              becomes visible on this node. A client that is too slow gets `gap` and must resync: open a new watch \
