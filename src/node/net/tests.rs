@@ -507,8 +507,8 @@ async fn an_invalid_configuration_fails_at_the_start() {
     let taken = Node::start(config(1)).await;
     let taken = taken.address.split("/p2p").next().unwrap().to_owned();
     let cases = [
-        (Config { listen: vec!["127.0.0.1:80".into()], ..config(1) }, "is not a multiaddr"),
-        (Config { seeds: vec!["seed".into()], ..config(1) }, "is not a multiaddr"),
+        (Config { listen: vec!["127.0.0.1".into()], ..config(1) }, "neither host:port nor a multiaddr"),
+        (Config { seeds: vec!["seed".into()], ..config(1) }, "neither host:port nor a multiaddr"),
         (Config { listen: vec![taken], ..config(2) }, "the port is free"),
     ];
     for (config, expected) in cases {
