@@ -10,8 +10,7 @@ use serde_json::{Map, Value, json};
 use crate::args::Cli;
 use crate::encryption;
 use crate::encryption::{ChangeKeyArgs, NewKeyArgs};
-use crate::run::{SettingArgs, hide_most_settings};
-use crate::settings::keys;
+use crate::settings::{SETTINGS, Setting, SettingArgs, hide_most_settings, keys};
 
 /// Show the settings of `run`, and manage the encryption key.
 #[derive(Debug, Subcommand)]
@@ -61,8 +60,8 @@ fn show(args: &ShowArgs, output: Output) -> Result<(), Error> {
         return output.compact(&keys().map(one).collect::<Map<_, _>>());
     }
     let mut table = Table::new([""; 0]);
-    for key in keys() {
-        let mut row = vec![key.to_owned(), plain(key, &values[key])];
+    for &Setting { key, none, .. } in SETTINGS {
+        let mut row = vec![key.to_owned(), plain(none, &values[key])];
         if args.origin {
             row.push(origin(key).to_owned());
         }
@@ -71,16 +70,12 @@ fn show(args: &ShowArgs, output: Output) -> Result<(), Error> {
     output.table(table)
 }
 
-fn plain(key: &str, value: &Value) -> String {
+fn plain(none: &str, value: &Value) -> String {
     match value {
-        Value::Null if key == "mdns" => String::from("auto"),
-        Value::Null if key == "checkpoint_every" => String::from("off"),
-        Value::Null if key == "checkpoint_to" => String::from("<data_dir>/checkpoints"),
-        Value::Null if key == "socket" => String::from("<data_dir>/api.sock"),
-        Value::Null => String::from("none"),
+        Value::Null => none.to_owned(),
         Value::String(text) => text.clone(),
         Value::Array(items) if items.is_empty() => String::from("none"),
-        Value::Array(items) => items.iter().map(|item| plain(key, item)).collect::<Vec<_>>().join(" "),
+        Value::Array(items) => items.iter().map(|item| plain(none, item)).collect::<Vec<_>>().join(" "),
         Value::Bool(flag) => String::from(if *flag { "on" } else { "off" }),
         other => other.to_string(),
     }

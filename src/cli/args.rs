@@ -153,6 +153,7 @@ Examples:
 /// Runs the program: parses the command line, runs the command, and prints errors to stderr.
 pub fn main() -> ExitCode {
     huge_pages::suspend();
+    folkmoot_terminal::local::set_setting_keys(crate::settings::keys());
     let output = Output { json: false };
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,

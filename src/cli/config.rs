@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use folkmoot_node::{Join, LISTEN_FOR_OTHER_HOSTS, NodeSettings, has_remote_peers};
+use folkmoot_node::{Join, LISTEN_FOR_OTHER_HOSTS, has_remote_peers};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::{
     CONFIG_FILE_DEFAULT, check_node_path, data_dir_default, named_config, read_default_config, socket_path,
@@ -15,8 +15,7 @@ use toml::de::{DeTable, DeValue};
 
 use crate::encryption::KEY_VARIABLE;
 use crate::secrets::read_join_file;
-use crate::settings;
-use crate::settings::{DEFAULTS, Given, Layer, keys};
+use crate::settings::{Given, Layer, NodeSettings, SETTINGS, Setting, Shape, keys};
 
 const VARIABLE_PREFIX: &str = "FOLKMOOT_";
 /// This program uses these environment variables, but they are not settings of a node.
@@ -79,7 +78,7 @@ fn read_sources(flags: &Layer, file: Option<&Path>, ignored_variable: Option<&st
 /// Merges the sources. A later source overrides an earlier one.
 pub fn resolve(defaults: Layer, file: Layer, variables: Layer, flags: Layer) -> Result<Config, Error> {
     let given: Layer = [defaults, file, variables, flags].into_iter().flatten().collect();
-    let mut settings = settings::read(&given)?;
+    let mut settings = NodeSettings::read(&given)?;
     settings.join.extend(settings.join_file.as_deref().map(read_join_file).transpose()?.map(Join::String));
     // The daemon reads the file again. This check lets `config show` and a reload refuse a bad file.
     let alerts = settings.alerts_file.as_deref().map(folkmoot_node::AlertSettings::read).transpose();
@@ -98,11 +97,11 @@ pub fn defaults(host_name: &str, data_dir: &Path) -> Layer {
         "name" => Some(host_name.to_owned()),
         _ => None,
     };
-    let given = |(key, default): (&'static str, Option<&str>)| {
+    let given = |&Setting { key, default, .. }: &Setting| {
         let texts = default.map(str::to_owned).or_else(|| of_host(key)).into_iter().collect();
         (key, Given { texts, origin: String::from("default") })
     };
-    DEFAULTS.into_iter().map(given).collect()
+    SETTINGS.iter().map(given).collect()
 }
 
 /// Reads the `FOLKMOOT_*` variables. Commas separate the items of a list. An empty variable counts as not set.
@@ -171,7 +170,7 @@ fn known_keys() -> String {
 }
 
 fn is_list(key: &str) -> bool {
-    matches!(key, "listen" | "join" | "allow" | "api_names" | "check_targets" | "check_commands" | "recovery_commands")
+    SETTINGS.iter().any(|setting| setting.key == key && setting.shape == Shape::List)
 }
 
 fn split(value: &str) -> Vec<String> {
@@ -205,7 +204,7 @@ mod tests {
         let file = "store = \"redb\"\nname = \"from-file\"\nlog = \"warn\"\n";
         let flags = Layer::from([("store", Given { texts: vec!["memory".into()], origin: "--store".into() })]);
         let config = config(file, &[("FOLKMOOT_STORE", "sled"), ("FOLKMOOT_NAME", "from-env")], flags).unwrap();
-        assert_eq!(config.settings.store, "memory");
+        assert_eq!(config.settings.store.name(), "memory");
         assert_eq!(config.settings.name, "from-env");
         assert_eq!(config.settings.log, "warn");
         assert_eq!(config.settings.max_clock_skew.0, 500);
@@ -241,7 +240,7 @@ mod tests {
             ],
             Layer::new(),
         );
-        assert_eq!(config.unwrap().settings.store, "sled");
+        assert_eq!(config.unwrap().settings.store.name(), "sled");
     }
 
     #[test]

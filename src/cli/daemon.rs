@@ -1,26 +1,18 @@
 //! Runs a node and its API server.
 
-use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
-use folkmoot_contract::KeepCheckpoints;
-use folkmoot_core::clock::NodeId;
-use folkmoot_core::history::archive::Retention;
-use folkmoot_fleet::cache::CacheLimits;
 use folkmoot_node::net::is_open;
-use folkmoot_node::recovery::checkpoints::Schedule;
-use folkmoot_node::{AlertSettings, Builder, CheckSettings, Join, KeyRetention, Node, NodeSettings, Ready, RunError};
+use folkmoot_node::{Builder, Node, Ready, RunError};
 use folkmoot_terminal::local::socket_path;
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::watch;
 
 use crate::config::Config;
-use crate::secrets::read_swarm_key;
-use crate::settings::{age_ms, keys, size_bytes};
+use crate::settings::{NodeSettings, keys};
 use crate::systemd::Reporter;
 
 /// The time to wait for the cluster to accept or refuse this node. After the wait, the node reports that it is ready.
@@ -46,7 +38,8 @@ pub async fn run(
     ready: impl FnOnce(&Ready, &Node) + Send,
     mut orders: watch::Receiver<Orders>,
 ) -> Result<(), RunError> {
-    let options = api_options(&settings)?;
+    let setup = settings.setup();
+    let options = setup.api_options()?;
     check_owner(&settings.data_dir)?;
     raise_descriptor_limit();
     let listener = TcpListener::bind(settings.api).await.map_err(|error| {
@@ -66,7 +59,7 @@ pub async fn run(
         ))
     })?;
     let address = listener.local_addr().map_err(|error| RunError::Failed(error.to_string()))?;
-    let builder = builder(&settings)?.checks(check_settings(&settings)).alerts(alert_settings(&settings)?);
+    let builder = setup.into_builder()?;
     let builder = encryption_key.into_iter().fold(builder, Builder::encryption_key);
     let node = restore.into_iter().fold(builder, Builder::restore).start().await?;
     if encryption_key.is_some() {
@@ -148,23 +141,6 @@ pub(super) fn check_owner(data_dir: &Path) -> Result<(), RunError> {
     )))
 }
 
-fn api_options(settings: &NodeSettings) -> Result<folkmoot_server::Options, RunError> {
-    let certificate = match (&settings.tls_cert, &settings.tls_key) {
-        (Some(chain), Some(key)) => {
-            Some(folkmoot_server::CertificateFiles::load(chain, key).map_err(|error| wrong(&error))?)
-        }
-        (None, None) => None,
-        _ => return Err(wrong(&"--tls-cert and --tls-key belong together: give both, or none")),
-    };
-    let names = settings.api_names.iter().map(|name| name.parse().map_err(RunError::Settings));
-    Ok(folkmoot_server::Options {
-        insecure: settings.insecure,
-        loopback_needs_token: !settings.trust_loopback,
-        names: names.collect::<Result<_, _>>()?,
-        certificate: certificate.map(Arc::new),
-    })
-}
-
 /// The start of the warning of a node that runs without its socket.
 pub(super) const NO_SOCKET: &str = "cannot serve the API on the socket";
 
@@ -193,21 +169,18 @@ fn raise_descriptor_limit() {
 /// Applies the new list of allowed nodes, and the new settings of checks. Logs which settings now apply, and which need
 /// a restart. `started` contains the settings from the start of the node.
 fn reload(node: &Node, started: &NodeSettings, new: &NodeSettings) {
-    let allowed = match allowed(new) {
-        Ok(allowed) => allowed,
-        Err(error) => return tracing::error!(%error, "reload failed: allow was not changed"),
-    };
+    let setup = new.setup();
     let (mut taken, mut waiting) = (vec!["log"], changed(started, new));
-    match allowed.map(|nodes| node.set_allowed(nodes)) {
+    match setup.allowed().map(|nodes| node.set_allowed(nodes)) {
         Some(true) => taken.push("allow"),
         None if started.allow.is_empty() => {}
         _ => waiting.push("allow".to_owned()),
     }
-    let checks = check_settings(new);
+    let checks = setup.checks();
     if node.services().configure(checks.clone()) != checks {
         taken.extend(CHECK_KEYS);
     }
-    match alert_settings(new) {
+    match setup.alerts() {
         Ok(alerts) => {
             node.alerts().configure(alerts);
             taken.extend(new.alerts_file.as_ref().map(|_| "alerts_file"));
@@ -226,80 +199,4 @@ fn changed(started: &NodeSettings, new: &NodeSettings) -> Vec<String> {
     let (started, new) = (values(started), values(new));
     let fixed = keys().filter(|key| !["log", "allow", "alerts_file"].contains(key) && !CHECK_KEYS.contains(key));
     fixed.filter(|key| started[key] != new[key]).map(str::to_owned).collect()
-}
-
-fn builder(settings: &NodeSettings) -> Result<Builder, RunError> {
-    let mut builder = Node::builder()
-        .name(&settings.name)
-        .data_dir(&settings.data_dir)
-        .store(settings.store.parse().map_err(|error: String| wrong(&error))?)
-        .history(history_retention(settings).map_err(RunError::Settings)?)
-        .idempotency(KeyRetention {
-            age: Duration::from_millis(settings.idempotency_age.0),
-            keys_max: settings.idempotency_keys,
-        })
-        .cache(CacheLimits {
-            entries: settings.cache_entries,
-            bytes: size_bytes(&settings.cache_size).map_err(RunError::Settings)?.try_into().unwrap_or(usize::MAX),
-            ttl: Duration::from_millis(settings.cache_ttl.0),
-        })
-        .chaos(settings.chaos)
-        .host_report(settings.host_report)
-        .insecure(settings.insecure)
-        .trust_loopback(settings.trust_loopback)
-        .mdns(settings.mdns.unwrap_or_else(|| settings.listen.iter().any(|address| is_open(address))))
-        .region(&settings.region)
-        .checkpoints(Schedule {
-            destination: settings.checkpoint_to.clone(),
-            every: settings.checkpoint_every.map(|every| Duration::from_millis(every.0)),
-            keep: KeepCheckpoints {
-                last: settings.keep_last,
-                hourly: settings.keep_hourly,
-                daily: settings.keep_daily,
-            },
-        })
-        .max_clock_skew(Duration::from_millis(settings.max_clock_skew.0))
-        .replace_voters_after(Duration::from_millis(settings.replace_voters_after.0));
-    builder = settings.listen.iter().fold(builder, Builder::listen);
-    builder = settings.join.iter().fold(builder, |builder, join| match join {
-        Join::Address(address) => builder.join(address),
-        Join::String(string) => builder.join(string.reveal()),
-    });
-    if let Some(key) = settings.psk.as_deref().map(read_swarm_key).transpose()? {
-        builder = builder.pre_shared_key(key);
-    }
-    if let Some(nodes) = allowed(settings)? {
-        builder = builder.allow(nodes);
-    }
-    Ok(builder)
-}
-
-fn alert_settings(settings: &NodeSettings) -> Result<AlertSettings, RunError> {
-    let read = settings.alerts_file.as_deref().map(AlertSettings::read).transpose();
-    Ok(read.map_err(|error| wrong(&error))?.unwrap_or_default())
-}
-
-fn check_settings(settings: &NodeSettings) -> CheckSettings {
-    CheckSettings {
-        targets: settings.check_targets.clone(),
-        check_commands: settings.check_commands.clone(),
-        recovery_commands: settings.recovery_commands.clone(),
-    }
-}
-
-fn history_retention(settings: &NodeSettings) -> Result<Option<Retention>, String> {
-    let (age_ms, bytes) = (age_ms(&settings.history_age)?, size_bytes(&settings.history_size)?);
-    // Old history is deleted only up to a base. So a short history needs frequent bases.
-    let base_ms = (age_ms / 4).clamp(1_000, Retention::default().base_ms);
-    Ok(settings.history.then_some(Retention { age_ms, bytes, base_ms }))
-}
-
-/// Returns the nodes that may connect. `None` means that every node with the key may connect.
-fn allowed(settings: &NodeSettings) -> Result<Option<BTreeSet<NodeId>>, RunError> {
-    let nodes = settings.allow.iter().map(|text| text.parse::<NodeId>().map_err(|error| wrong(&error)));
-    Ok(Some(nodes.collect::<Result<BTreeSet<NodeId>, _>>()?).filter(|nodes| !nodes.is_empty()))
-}
-
-fn wrong(error: &dyn std::fmt::Display) -> RunError {
-    RunError::Settings(error.to_string())
 }

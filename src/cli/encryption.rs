@@ -8,14 +8,14 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use folkmoot_node::RunError;
 use folkmoot_node::store::{Cipher, DataDir, durable};
-use folkmoot_node::{NodeSettings, RunError};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::variable;
 use folkmoot_terminal::output::Output;
 use folkmoot_terminal::private;
 
-use crate::run::{SettingArgs, hide_most_settings};
+use crate::settings::{NodeSettings, SettingArgs, hide_most_settings};
 
 /// This variable is not a setting, so that `config show` cannot print it.
 pub const KEY_VARIABLE: &str = "FOLKMOOT_ENCRYPTION_KEY";

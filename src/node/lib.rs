@@ -77,5 +77,5 @@ pub use runtime::builder::Builder;
 pub use runtime::driver::FREE_BYTES_MIN;
 pub use runtime::figures::{Figure, FigureKind};
 pub use runtime::handle::{Node, StorageTrouble};
-pub use runtime::settings::{Join, NodeSettings, Ready, RunError};
+pub use runtime::settings::{Join, Ready, RunError};
 pub use runtime::status::Partitions;

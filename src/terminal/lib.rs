@@ -11,7 +11,6 @@ pub mod output;
 pub mod private;
 pub mod screen;
 mod scrub;
-pub mod settings;
 pub mod signals;
 mod stderr;
 

@@ -4,11 +4,11 @@ use std::fs::{File, Metadata};
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use rustix::fs::OFlags;
 
 use crate::exit::Error;
-use crate::settings::keys;
 
 /// The settings file, unless `--config` or `FOLKMOOT_CONFIG` names another.
 pub const CONFIG_FILE_DEFAULT: &str = "folkmoot.toml";
@@ -19,6 +19,14 @@ const SERVICE_DATA_DIR: &str = "/var/lib/folkmoot";
 /// With these values of the setting `api`, a node listens on 127.0.0.1:7117.
 const DEFAULT_APIS: [&str; 4] = ["7117", "127.0.0.1:7117", "localhost:7117", "0.0.0.0:7117"];
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
+
+static SETTING_KEYS: OnceLock<Vec<&str>> = OnceLock::new();
+
+/// Makes [`node`] refuse a settings file with any other key. The program calls this at its start, because the table of
+/// settings is in a higher layer.
+pub fn set_setting_keys(keys: impl Iterator<Item = &'static str>) {
+    SETTING_KEYS.get_or_init(|| keys.collect());
+}
 
 /// The value of an environment variable. An empty variable counts as not set.
 pub fn variable(name: &str) -> Option<String> {
@@ -177,7 +185,7 @@ fn named_node(path: &str) -> Result<LocalNode, Error> {
     let text = std::fs::read_to_string(path)
         .map_err(|error| Error::Usage(format!("cannot read {path}, which FOLKMOOT_CONFIG names: {error}")))?;
     let file = text.parse::<toml::Table>().unwrap_or_default();
-    if let Some(key) = file.keys().find(|key| !keys().any(|known| known == key.as_str())) {
+    if let Some(key) = SETTING_KEYS.get().and_then(|known| file.keys().find(|key| !known.contains(&key.as_str()))) {
         return Err(Error::Usage(format!("{path}: there is no setting `{key}`; repair the file, or use --api")));
     }
     node_in(path, Ok(text), data_dir_default())

@@ -12,7 +12,7 @@ use super::archive::{Archive, pack};
 use super::{log, parts};
 use crate::doctor::gather::Facts;
 use crate::doctor::say_if_string_unused;
-use crate::run::{SettingArgs, hide_most_settings};
+use crate::settings::{SettingArgs, hide_most_settings};
 
 const CONTENT: &str = "It has no keys, tokens or contents of documents. It has names and addresses of hosts, and the \
                        log can name documents. Read it before you send it";

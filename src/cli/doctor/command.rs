@@ -8,7 +8,7 @@ use folkmoot_terminal::output::{Block, Output, many};
 use super::finding::Level;
 use super::gather::Facts;
 use super::judge::judge;
-use crate::run::{SettingArgs, hide_most_settings};
+use crate::settings::{SettingArgs, hide_most_settings};
 
 /// Check this host and its node, and say how to fix each problem.
 ///

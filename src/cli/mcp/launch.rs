@@ -25,7 +25,7 @@ use tokio::process::{Child, Command};
 use super::privacy::{check_working_dir, local_client, node_flags};
 use crate::config;
 use crate::daemon::{NO_SOCKET, check_owner};
-use crate::run::SettingArgs;
+use crate::settings::SettingArgs;
 
 const PID_FILE: &str = "mcp.pid";
 /// Each start appends to this file, so the cause of a crash survives the next start. The node limits its size.

@@ -6,6 +6,7 @@
 use std::path::Path;
 
 use folkmoot_client::Client;
+use folkmoot_node::LISTEN_FOR_OTHER_HOSTS;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::listeners::{Listener, listeners};
@@ -61,7 +62,7 @@ pub(super) fn node_flags(Config { settings, given }: &Config) -> Vec<&'static st
         flags.push("--api=127.0.0.1:0");
     }
     // A node with peers on other hosts has another default, and must keep its port.
-    if is_default("listen") && settings.listen == given["listen"].texts && is_taken(PEER_PORT_DEFAULT) {
+    if is_default("listen") && settings.listen != [LISTEN_FOR_OTHER_HOSTS] && is_taken(PEER_PORT_DEFAULT) {
         flags.push("--listen=127.0.0.1:0");
     }
     flags

@@ -1,117 +1,53 @@
-//! The settings of a node: their keys, their defaults, and how text becomes a value.
+//! Turns the text of a setting into its value.
 //!
 //! Every source (flag, variable or file) provides a string or a list of strings. So all sources use the same parsers.
 
-use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::str::FromStr;
 
 use folkmoot_contract::has_secret;
-use folkmoot_core::clock::{Millis, NodeId};
+use folkmoot_core::clock::Millis;
 use folkmoot_fleet::cache::TTL_MAX;
-use folkmoot_node::NodeSettings;
 use folkmoot_node::net::listen_address;
-use folkmoot_node::store::StoreKind;
-use folkmoot_server::ApiName;
-use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::on_off;
-pub use folkmoot_terminal::settings::{DEFAULTS, keys};
+use serde::Serialize;
 use tracing_subscriber::filter::Targets;
 
-use crate::encryption::key_path;
-
-/// The unparsed values of a setting, and their source. The source is `default`, a flag, a variable, or a line of a
-/// file.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Given {
-    pub texts: Vec<String>,
-    pub origin: String,
+/// A value, and the text that `config show` prints for it.
+#[derive(Debug, Clone, Serialize)]
+#[serde(transparent)]
+pub struct Parsed<T> {
+    text: String,
+    #[serde(skip)]
+    pub value: T,
 }
 
-/// Does not print the values, because one may be a secret.
-impl std::fmt::Debug for Given {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Given").field("origin", &self.origin).finish_non_exhaustive()
-    }
+/// Parses a type that has its own text form.
+pub fn displayed<T: FromStr<Err: Display> + Display>(text: &str) -> Result<Parsed<T>, String> {
+    let value = text.parse::<T>().map_err(|error| error.to_string())?;
+    Ok(Parsed { text: value.to_string(), value })
 }
 
-/// The settings from one source, or the merged settings from all sources.
-pub type Layer = BTreeMap<&'static str, Given>;
-
-/// Parses the settings. `given` must contain every key, so it should include the defaults.
-pub fn read(given: &Layer) -> Result<NodeSettings, Error> {
-    Ok(NodeSettings {
-        data_dir: one(given, "data_dir", path)?,
-        name: one(given, "name", name)?,
-        host_report: one(given, "host_report", on_off)?,
-        mdns: one(given, "mdns", on_off_auto)?,
-        listen: list(given, "listen", listen)?,
-        api: one(given, "api", socket)?,
-        api_names: list(given, "api_names", |text| text.parse::<ApiName>().map(|name| name.to_string()))?,
-        socket: list(given, "socket", |text| path(text).map(|_| text.to_owned()))?.pop(),
-        trust_loopback: one(given, "trust_loopback", on_off)?,
-        tls_cert: list(given, "tls_cert", pem_path)?.pop(),
-        tls_key: list(given, "tls_key", pem_path)?.pop(),
-        join: list(given, "join", str::parse)?,
-        join_file: list(given, "join_file", path)?.pop(),
-        psk: list(given, "psk", path)?.pop(),
-        allow: list(given, "allow", node_id)?,
-        store: one(given, "store", store)?,
-        encryption_key_file: list(given, "encryption_key_file", key_path)?.pop(),
-        history: one(given, "history", on_off)?,
-        history_age: one(given, "history_age", |text| age_ms(text).map(|_| text.to_owned()))?,
-        history_size: one(given, "history_size", |text| size_bytes(text).map(|_| text.to_owned()))?,
-        idempotency_age: one(given, "idempotency_age", key_age)?,
-        idempotency_keys: one(given, "idempotency_keys", key_count)?,
-        cache_entries: one(given, "cache_entries", cache_entries)?,
-        cache_size: one(given, "cache_size", |text| size_bytes(text).map(|_| text.to_owned()))?,
-        cache_ttl: one(given, "cache_ttl", cache_ttl)?,
-        check_targets: list(given, "check_targets", str::parse)?,
-        check_commands: list(given, "check_commands", str::parse)?,
-        recovery_commands: list(given, "recovery_commands", folkmoot_node::NamedCommand::parse_recovery)?,
-        region: one(given, "region", region)?,
-        chaos: one(given, "chaos", on_off)?,
-        insecure: one(given, "insecure", on_off)?,
-        max_clock_skew: one(given, "max_clock_skew", skew)?,
-        replace_voters_after: one(given, "replace_voters_after", patience)?,
-        checkpoint_to: list(given, "checkpoint_to", |text| path(text).map(|_| text.to_owned()))?.pop(),
-        checkpoint_every: one(given, "checkpoint_every", interval)?,
-        keep_last: one(given, "keep_last", kept)?,
-        keep_hourly: one(given, "keep_hourly", kept)?,
-        keep_daily: one(given, "keep_daily", kept)?,
-        alerts_file: list(given, "alerts_file", path)?.pop(),
-        log: one(given, "log", log)?,
-    })
+/// A path, or a word or a URL in its place.
+pub fn location(text: &str) -> Result<String, String> {
+    path(text).map(|_| text.to_owned())
 }
 
-fn one<T>(given: &Layer, key: &str, parse: fn(&str) -> Result<T, String>) -> Result<T, Error> {
-    list(given, key, parse)?.pop().ok_or_else(|| Error::Usage(format!("{key}: give one value")))
-}
-
-/// Parses each value of a setting. An error names the source of the value.
-fn list<T>(given: &Layer, key: &str, parse: fn(&str) -> Result<T, String>) -> Result<Vec<T>, Error> {
-    let Some(Given { texts, origin }) = given.get(key) else { return Ok(Vec::new()) };
-    // A secret in another setting would get into documents or file names. The parser of `api` has its own message.
-    let parse = |text: &String| match !matches!(key, "join" | "api") && has_secret(text) {
-        true => Err("this setting takes no secret. If the value is a join string, give it to --join".to_owned()),
-        false => parse(text),
-    };
-    texts.iter().map(parse).collect::<Result<_, _>>().map_err(|cause| Error::Usage(format!("{origin}: {key}: {cause}")))
-}
-
-fn path(text: &str) -> Result<PathBuf, String> {
+pub fn path(text: &str) -> Result<PathBuf, String> {
     if text.is_empty() { Err(String::from("the path is empty")) } else { Ok(PathBuf::from(text)) }
 }
 
 /// The error does not quote the text, because it may be a private key.
-fn pem_path(text: &str) -> Result<PathBuf, String> {
+pub fn pem_path(text: &str) -> Result<PathBuf, String> {
     if text.contains("-----") { Err(String::from("give the path of a PEM file, not its content")) } else { path(text) }
 }
 
 const NAME_BYTES_MAX: usize = 128;
 
 /// A name must be a valid id in `workers/`, and a single word in tables and logs.
-fn name(text: &str) -> Result<String, String> {
+pub fn name(text: &str) -> Result<String, String> {
     let is_bad = |c: char| c.is_control() || c.is_whitespace() || c == '/';
     if text.len() > NAME_BYTES_MAX || text.contains(is_bad) || ["", ".", ".."].contains(&text) {
         return Err(format!("`{text}` is not a valid name: use 1 to {NAME_BYTES_MAX} bytes without spaces and `/`"));
@@ -119,43 +55,43 @@ fn name(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-fn region(text: &str) -> Result<String, String> {
+pub fn region(text: &str) -> Result<String, String> {
     if text.len() > NAME_BYTES_MAX || text.contains(char::is_control) {
         return Err(format!("`{text}` is not a valid region: use at most {NAME_BYTES_MAX} bytes"));
     }
     Ok(text.to_owned())
 }
 
-fn key_age(text: &str) -> Result<Millis, String> {
+pub fn key_age(text: &str) -> Result<Millis, String> {
     let age = text.parse::<Millis>().ok().filter(|age| age.0 >= 1_000);
     age.ok_or_else(|| format!("`{text}` is not a time of at least 1s: write it like 30m or 24h"))
 }
 
-fn key_count(text: &str) -> Result<usize, String> {
+pub fn key_count(text: &str) -> Result<usize, String> {
     text.parse().ok().filter(|count| *count > 0).ok_or_else(|| format!("`{text}` is not a whole number above 0"))
 }
 
 /// A cleanup reads all entries, and so does the invalidation of a tag. Lookups must wait meanwhile.
 const CACHE_ENTRIES_MAX: usize = 100_000;
 
-fn cache_entries(text: &str) -> Result<usize, String> {
+pub fn cache_entries(text: &str) -> Result<usize, String> {
     let count = text.parse().ok().filter(|count| (1..=CACHE_ENTRIES_MAX).contains(count));
     count.ok_or_else(|| format!("`{text}` is not a number from 1 to {CACHE_ENTRIES_MAX}"))
 }
 
-fn cache_ttl(text: &str) -> Result<Millis, String> {
+pub fn cache_ttl(text: &str) -> Result<Millis, String> {
     let ttl = text.parse::<Millis>().ok().filter(|ttl| (1..=TTL_MAX.as_millis()).contains(&u128::from(ttl.0)));
     ttl.ok_or_else(|| format!("`{text}` is not a time from 1ms to 7d: write it like 30s or 5m"))
 }
 
-fn on_off_auto(text: &str) -> Result<Option<bool>, String> {
+pub fn on_off_auto(text: &str) -> Result<Option<bool>, String> {
     match text {
         "auto" => Ok(None),
         _ => on_off(text).map(Some).map_err(|error| format!("{error} nor `auto`")),
     }
 }
 
-fn listen(text: &str) -> Result<String, String> {
+pub fn listen(text: &str) -> Result<String, String> {
     listen_address(text).map_err(|error| error.to_string())
 }
 
@@ -172,12 +108,12 @@ pub fn socket(text: &str) -> Result<SocketAddr, String> {
     bare.parse().map_err(|_| format!("`{text}` is not an address with a port; write it as 127.0.0.1:7117"))
 }
 
-fn node_id(text: &str) -> Result<String, String> {
-    text.parse::<NodeId>().map(|id| id.to_string()).map_err(|error| error.to_string())
+pub fn age(text: &str) -> Result<Parsed<u64>, String> {
+    Ok(Parsed { text: text.to_owned(), value: age_ms(text)? })
 }
 
-fn store(text: &str) -> Result<String, String> {
-    text.parse::<StoreKind>().map(|kind| kind.to_string())
+pub fn size(text: &str) -> Result<Parsed<u64>, String> {
+    Ok(Parsed { text: text.to_owned(), value: size_bytes(text)? })
 }
 
 pub fn age_ms(text: &str) -> Result<u64, String> {
@@ -187,7 +123,7 @@ pub fn age_ms(text: &str) -> Result<u64, String> {
     }
 }
 
-pub fn size_bytes(text: &str) -> Result<u64, String> {
+fn size_bytes(text: &str) -> Result<u64, String> {
     let units = [("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("MB", 1_000_000), ("GB", 1_000_000_000)];
     let in_unit = |(unit, bytes): (&str, u64)| text.strip_suffix(unit)?.trim().parse::<u64>().ok()?.checked_mul(bytes);
     let bytes = units.into_iter().find_map(in_unit).filter(|bytes| *bytes > 0);
@@ -197,7 +133,7 @@ pub fn size_bytes(text: &str) -> Result<u64, String> {
 /// The limit is one day. A larger value is probably a typing error.
 const CLOCK_SKEW_MS_MAX: u64 = 86_400_000;
 
-fn skew(text: &str) -> Result<Millis, String> {
+pub fn skew(text: &str) -> Result<Millis, String> {
     match text.parse() {
         Ok(time @ Millis(..=CLOCK_SKEW_MS_MAX)) => Ok(time),
         _ => Err(format!("`{text}` is not valid: give a time of 1d or less, such as 500ms")),
@@ -207,14 +143,14 @@ fn skew(text: &str) -> Result<Millis, String> {
 /// With a shorter time, the cluster would replace a voter during an ordinary restart.
 const REPLACE_AFTER_MS_MIN: u64 = 5_000;
 
-fn patience(text: &str) -> Result<Millis, String> {
+pub fn patience(text: &str) -> Result<Millis, String> {
     match text.parse() {
         Ok(time @ Millis(REPLACE_AFTER_MS_MIN..)) => Ok(time),
         _ => Err(format!("`{text}` is not valid: give a time of {} or more, such as 2m", Millis(REPLACE_AFTER_MS_MIN))),
     }
 }
 
-fn interval(text: &str) -> Result<Option<Millis>, String> {
+pub fn interval(text: &str) -> Result<Option<Millis>, String> {
     match text.parse() {
         _ if text == "off" => Ok(None),
         Ok(time @ Millis(1_000..)) => Ok(Some(time)),
@@ -222,17 +158,20 @@ fn interval(text: &str) -> Result<Option<Millis>, String> {
     }
 }
 
-fn kept(text: &str) -> Result<usize, String> {
+pub fn kept(text: &str) -> Result<usize, String> {
     text.parse::<u16>().map(usize::from).map_err(|_| format!("`{text}` is not a number from 0 to {}", u16::MAX))
 }
 
-fn log(text: &str) -> Result<String, String> {
+pub fn log(text: &str) -> Result<String, String> {
     let wrong = |error| format!("`{text}` is not a log filter ({error}); write it as info,folkmoot=debug");
     text.parse::<Targets>().map(|_| text.to_owned()).map_err(wrong)
 }
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_core::clock::NodeId;
+    use folkmoot_node::store::StoreKind;
+
     use super::*;
 
     #[test]
@@ -247,7 +186,7 @@ mod tests {
 
     #[test]
     fn invalid_values_are_refused() {
-        assert!(store("rocksdb").is_err());
+        assert!("rocksdb".parse::<StoreKind>().is_err());
         assert_eq!((age_ms("7d"), size_bytes("2GiB")), (Ok(604_800_000), Ok(2 << 30)));
         assert!(age_ms("7").is_err() && size_bytes("2").is_err() && size_bytes("0GiB").is_err());
         assert_eq!((key_age("2d"), interval("1d")), (Ok(Millis(172_800_000)), Ok(Some(Millis(86_400_000)))));
@@ -256,7 +195,7 @@ mod tests {
         assert_eq!(on_off_auto("off"), Ok(Some(false)));
         assert!(listen("10.0.0.5").is_err());
         assert_eq!(listen("10.0.0.5:7118").unwrap(), "/ip4/10.0.0.5/tcp/7118");
-        assert!(node_id("12D3").is_err());
+        assert!(displayed::<NodeId>("12D3").is_err());
         assert!(name("a b").is_err() && name("").is_err() && name("a/b").is_err() && name("worker-1.eu").is_ok());
         assert!(skew("500").is_err() && skew("2d").is_err() && skew("500ms").is_ok());
         assert!(log("info,folkmoot=loudly").is_err() && log("info,folkmoot=debug").is_ok());

@@ -52,7 +52,12 @@ impl Config {
 /// Does not print the keys, so that they cannot get into a log.
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Config").field("listen", &self.listen).field("seeds", &self.seeds).finish_non_exhaustive()
+        f.debug_struct("Config")
+            .field("listen", &self.listen)
+            .field("seeds", &self.seeds)
+            .field("allow", &self.allow)
+            .field("mdns", &self.mdns)
+            .finish_non_exhaustive()
     }
 }
 

@@ -1,7 +1,6 @@
 //! All facts about a host and its node, and the order in which the doctor reads them.
 
 use folkmoot_client::Client;
-use folkmoot_node::NodeSettings;
 use folkmoot_server::CertificateFiles;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::local::{socket_path, variable};
@@ -16,9 +15,8 @@ use super::process::{Presence, Process};
 use super::service;
 use crate::config::Config;
 use crate::encryption::node_key;
-use crate::run::SettingArgs;
 use crate::secrets::read_swarm_key;
-use crate::settings::socket;
+use crate::settings::{NodeSettings, SettingArgs, socket};
 
 #[derive(Debug)]
 pub struct Facts {

@@ -8,12 +8,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use folkmoot_node::store;
 use folkmoot_node::store::{OpenError, StoreFormat};
-use folkmoot_node::{NodeSettings, store};
 use rustix::fs::{Access, Mode, OFlags};
 use serde::Serialize;
 
 use super::bounded::Probe;
+use crate::settings::NodeSettings;
 
 /// A node has a few hundred files. The limit matters if the setting names a wrong directory.
 const ENTRIES_MAX: usize = 10_000;

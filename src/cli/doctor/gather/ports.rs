@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs};
 use std::time::Duration;
 
-use folkmoot_node::{Join, NodeSettings};
+use folkmoot_node::Join;
 use futures::future::join_all;
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
@@ -12,6 +12,7 @@ use tokio::net::TcpSocket;
 
 use super::bounded::{Probe, bounded};
 use super::process::{Presence, Process};
+use crate::settings::NodeSettings;
 
 /// Each address needs a thread. A join string has fewer addresses.
 const SEEDS_MAX: usize = 64;

@@ -30,7 +30,7 @@ fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
     match files {
         Ok(files) => {
             findings.push(disk::space(&files.mount, settings.checkpoint_to.is_none() || files.shares_mount()));
-            findings.push(disk::file_system(&files.mount, &settings.store));
+            findings.push(disk::file_system(&files.mount, settings.store.name()));
             findings.extend(owners::judge(files));
             findings.extend([disk::sync(sync_ms), disk::checkpoints(settings, files, facts.has_read_only_checkpoints)]);
             findings.extend(disk::damaged_stores(files));
@@ -48,7 +48,7 @@ fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
     findings.extend(view.map(|view| versions::node(&view.version)));
     findings.extend((!presence.is_absent()).then(|| versions::program(process)));
     findings.extend(live.iter().flat_map(versions::members));
-    findings.extend(files.iter().map(|files| versions::store(&files.format, &settings.store, has_key, presence)));
+    findings.extend(files.iter().map(|files| versions::store(&files.format, settings.store.name(), has_key, presence)));
     findings.extend(of_cluster(live));
     findings
 }

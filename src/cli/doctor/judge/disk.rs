@@ -1,10 +1,11 @@
 //! Checks the file system of the data directory, and the place of the checkpoints.
 
-use folkmoot_node::{FREE_BYTES_MIN, NodeSettings};
+use folkmoot_node::FREE_BYTES_MIN;
 
 use super::AS_NODE_USER;
 use crate::doctor::finding::{Check, Finding, Level, size};
 use crate::doctor::gather::{Entry, Files, Mount, Probe};
+use crate::settings::NodeSettings;
 
 /// The history and the checkpoints stop at less than 200 MiB. This limit leaves some time to act.
 const FREE_BYTES_LOW: u64 = 1 << 30;

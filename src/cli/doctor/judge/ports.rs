@@ -1,13 +1,13 @@
 //! Checks the ports of this host, and the connections to other hosts.
 
 use folkmoot_contract::{ClusterView, MemberView};
-use folkmoot_node::NodeSettings;
 use folkmoot_node::net::is_open;
 use folkmoot_terminal::output::many;
 
 use super::{AS_NODE_USER, NEW_JOIN_STRING};
 use crate::doctor::finding::{Check, Finding};
 use crate::doctor::gather::{Live, Port, PortState, Presence, Seed};
+use crate::settings::NodeSettings;
 
 const OPEN_THE_PORT: &str =
     "Start the node on that host, with the same version. Check its setting listen, and open its port in the firewalls";
