@@ -5,8 +5,7 @@
 use folkmoot_core::document::{Document, Edit};
 use folkmoot_core::engine::state::State;
 use folkmoot_fleet::agents::{
-    AGENTS_MAX, Agent, AgentChange, AgentError, COLLECTION, OLD_MESSAGES, address, agent_of, join, leave, old_messages,
-    prefix,
+    AGENTS_MAX, Agent, AgentChange, AgentError, COLLECTION, address, agent_of, join, leave, prefix,
 };
 use folkmoot_fleet::messages::{Inbox, Letter, Recipient, sent_by};
 use serde_json::Value as Json;
@@ -76,26 +75,6 @@ impl Agents {
         let heartbeat = self.get(&letter.from)?.change(&AgentChange::default(), self.node.wall_ms())?;
         let heartbeat = DocumentWrite::edit(address(&self.task, &letter.from)?, heartbeat);
         Ok(self.node.messages().send_with(letter, vec![heartbeat], None, Durability::Local).await?)
-    }
-
-    /// Moves the messages that an earlier build has stored in the agents' documents to the mailboxes. They keep their
-    /// ids, so several nodes can do this at the same time.
-    pub async fn move_old_messages(&self) {
-        let mut old = Vec::new();
-        for (agent, _, document) in self.documents(self.node.inner.replica.read().state()) {
-            old.extend(old_messages(document).map(|(at, id, value)| (at, id, agent.to_owned(), value)));
-        }
-        old.sort_by_key(|(at, _, _, value)| (*at, value["number"].as_u64()));
-        for (_, id, agent, value) in old {
-            let Ok(address) = address(&self.task, &agent) else { continue };
-            let letter = self.letter(&agent, value["to"].as_str(), value["body"].clone());
-            let letter = Letter { id: Some(id.clone()), ..letter };
-            let removal = DocumentWrite::edit(address, vec![Edit::UnsetKey { field: OLD_MESSAGES.into(), key: id }]);
-            if let Err(error) = self.node.messages().send_with(&letter, vec![removal], None, Durability::Memory).await {
-                tracing::debug!(%error, agent, "an old message stays in the document of its sender");
-            }
-            tokio::task::coop::consume_budget().await;
-        }
     }
 
     /// The inbox of an agent. Pass it to the methods of [`Node::messages`].

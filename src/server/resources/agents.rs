@@ -105,7 +105,6 @@ async fn send(ask: Ask, Letter { to, body, id }: Letter) -> Outcome {
 }
 
 async fn inbox(ask: Ask) -> Outcome<Messages> {
-    agents(&ask).move_old_messages().await;
     let inbox = agents(&ask).inbox(ask.second_name());
     let page = for_caller(&ask.node, &ask.caller).read(&inbox, &since(&ask)?, ask.params.limit()).await;
     let page = page.map_err(AgentsError::from)?;
@@ -114,7 +113,6 @@ async fn inbox(ask: Ask) -> Outcome<Messages> {
 }
 
 async fn messages(ask: Ask) -> Outcome<Messages> {
-    agents(&ask).move_old_messages().await;
     Ok(shown(&for_caller(&ask.node, &ask.caller).read_task(ask.name(), &since(&ask)?, ask.params.limit())?))
 }
 
