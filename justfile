@@ -159,9 +159,9 @@ doc:
 package *kinds:
     packaging/build {{kinds}}
 
-# Install, upgrade and run these packages in a chroot. `old` is an older package or program. Needs root.
-package-test *old:
-    packaging/test {{old}}
+# Install, upgrade and run these packages in a chroot. Needs root.
+package-test:
+    packaging/test
 
 # Before a release: everything of `just check`, and the features that CI does not build.
 release-check: check s3 fuzz-api

@@ -2,7 +2,7 @@
 //! every field that a built-in workflow (task queues, VMs, workers, …) reads or writes.
 //!
 //! A user's schema for such a collection can add fields, and change how conflicts are settled. If it gives a field a
-//! type that would break a built-in workflow, [`check`] refuses the schema. If an older version accepted such a type,
+//! type that would break a built-in workflow, [`check`] refuses the schema. If such a schema is stored anyway,
 //! [`in_force`] ignores the type.
 
 use std::collections::BTreeMap;

@@ -225,8 +225,8 @@ impl Vm {
         if self.is_expired() { EXPIRED } else { self.power.name() }
     }
 
-    /// True if this host runs the VM under this token. Only such a host may report a stop. Returns `None` if an older
-    /// version of Folkmoot started the VM and recorded no token.
+    /// True if this host runs the VM under this token. Only such a host may report a stop. Returns `None` if the host
+    /// has no recorded token, as after a direct write to `running_on`.
     pub fn runs_under(&self, host: &str, token: u64) -> Option<bool> {
         match self.running_under.get(host) {
             _ if !self.running_on.contains(host) => Some(false),
@@ -432,7 +432,7 @@ mod tests {
         let vm = vm(json!({ "running_on": ["ash", "old"], "running_under": { "ash": 3 } }));
         assert_eq!([3, 2, 99].map(|token| vm.runs_under("ash", token)), [true, false, false].map(Some));
         assert_eq!(vm.runs_under("oak", 3), Some(false));
-        assert_eq!(vm.runs_under("old", 3), None, "an older version recorded no token");
+        assert_eq!(vm.runs_under("old", 3), None, "a direct write records no token");
         assert_eq!(stopped(&vm, "ash").len(), 2);
     }
 

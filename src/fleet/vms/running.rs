@@ -248,7 +248,7 @@ impl<H: Host> Vms<H> {
         let may_stop = match (&lock, vm.runs_under(worker, token)) {
             (Ok(lock), _) if holder(lock).as_deref() == Some(worker) => lock.token == token,
             (_, Some(is_so)) => is_so,
-            // An older version recorded no token. Accept any token that was issued before.
+            // A direct write to `running_on` records no token. Accept any token that was issued before.
             (Ok(lock), None) => (1..lock.token + u64::from(lock.held.is_none())).contains(&token),
             (Err(error), None) => return Err(error.clone().into()),
         };

@@ -10,13 +10,11 @@ use crate::doctor::gather::{Live, Presence, Probe, Process};
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 const RESTART: &str = "Restart the node, for example with `sudo systemctl restart folkmoot`";
 
-/// `version` is empty if the node is too old to report it.
 pub fn node(version: &str) -> Finding {
     let check = Check("versions.node");
     let fix = format!("{RESTART}. If that does not help, look for a second installation: `which -a folkmoot`");
     match version {
         VERSION => check.ok(format!("the node and this command have the version {VERSION}")),
-        "" => check.warning(format!("the node is older than this command ({VERSION})"), fix),
         _ => check.warning(format!("the node has the version {version}, and this command has {VERSION}"), fix),
     }
 }
@@ -107,7 +105,6 @@ mod tests {
     fn a_node_with_another_version_or_an_old_file_needs_a_restart() {
         node(VERSION).assert(Level::Ok, &[]);
         node("0.0.1").assert(Level::Warning, &["0.0.1", "restart"]);
-        node("").assert(Level::Warning, &["older"]);
         program(&Ok(Process::default())).assert(Level::Ok, &[]);
         program(&Ok(Process { is_replaced: true, ..Process::default() })).assert(Level::Warning, &["restart"]);
     }

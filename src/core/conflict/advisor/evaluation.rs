@@ -21,10 +21,8 @@ pub struct Evaluation {
     pub answered: usize,
     pub right: usize,
     /// The number of correct predictions of a simple baseline, which always suggests the most frequent earlier choice
-    /// on the field. Decisions without advice from the model are left out. `None` if an older version wrote the
-    /// evaluation.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub right_by_frequency: Option<usize>,
+    /// on the field. Decisions without advice from the model are left out.
+    pub right_by_frequency: usize,
     pub per_strategy: BTreeMap<Resolver, OfStrategy>,
     pub calibration: Reliability,
 }
@@ -67,7 +65,7 @@ impl Evaluation {
 
     /// The accuracy of the baseline. Decisions without advice from the model are left out.
     pub fn accuracy_by_frequency(&self) -> Option<f64> {
-        self.right_by_frequency.filter(|_| self.answered > 0).map(|right| right as f64 / self.answered as f64)
+        (self.answered > 0).then(|| self.right_by_frequency as f64 / self.answered as f64)
     }
 
     /// The share of decisions for which the model gave advice.
@@ -109,7 +107,6 @@ pub fn evaluate(model: &Model, decisions: &[Decision]) -> Evaluation {
     }
     let calibration = reliability(&guesses);
     let (decisions, not_later) = (later.len(), decisions.len() - later.len());
-    let right_by_frequency = Some(right_by_frequency);
     Evaluation { decisions, not_later, answered, right, right_by_frequency, per_strategy, calibration }
 }
 

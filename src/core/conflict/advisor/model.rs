@@ -63,7 +63,7 @@ pub struct Origin {
     pub held_out: usize,
     /// The time of the last decision. A fair evaluation looks at later ones only.
     pub until_ms: u64,
-    /// Always 0. Older versions chose the held-out decisions at random, and need this field to read a model.
+    /// Always 0, because training draws no random numbers.
     pub seed: u64,
 }
 

@@ -39,7 +39,7 @@ fn line(name: &str, noise: f64, decisions: impl Fn(u64) -> Vec<Decision>) {
         noise * 100.0,
         mean(&|e| e.coverage()) * 100.0,
         share(runs.iter().map(|(_, e)| e.right).sum()),
-        share(runs.iter().filter_map(|(_, e)| e.right_by_frequency).sum()),
+        share(runs.iter().map(|(_, e)| e.right_by_frequency).sum()),
         mean(&|e| e.calibration.expected_error),
         mean(&|e| e.calibration.expected_error_answered),
     );

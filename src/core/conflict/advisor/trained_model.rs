@@ -98,17 +98,6 @@ mod tests {
     }
 
     #[test]
-    fn a_model_of_an_older_version_stays_in_force() {
-        let mut json = serde_json::to_value(trained_model()).unwrap();
-        json["model"]["origin"]["seed"] = 7.into();
-        let calibration = serde_json::json!({"expected_error": 0.1, "expected_error_answered": 0.1, "bins": []});
-        json["evaluation"] = serde_json::json!({"decisions": 9, "not_later": 0, "answered": 5, "right": 4,
-            "per_strategy": {}, "calibration": calibration});
-        let evaluation = TrainedModel::parse(&json.to_string()).unwrap().evaluation.unwrap();
-        assert_eq!((evaluation.accuracy(), evaluation.accuracy_by_frequency()), (Some(0.8), None));
-    }
-
-    #[test]
     fn an_invalid_model_text_is_refused() {
         let says = |spoil: fn(&mut serde_json::Value)| {
             let mut json = serde_json::to_value(trained_model()).unwrap();

@@ -16,7 +16,7 @@ use super::hash::{Hash, Tag};
 use super::kind::Kind;
 use crate::document::codec::{DecodeError, Reader, Writer};
 
-/// The version of a record's layout. Older versions must stay readable.
+/// The version of a record's layout. A reader refuses any other version.
 const VERSION: u8 = 1;
 
 /// The maximum length of an actor, conflict id, document name or field. A document's name has up to 577 bytes.
@@ -217,9 +217,10 @@ fn optional<'a>(reader: &mut Reader<'a>) -> Result<Option<&'a str>, DecodeError>
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
     use serde_json::json;
+
+    use super::*;
 
     fn entry() -> Entry {
         Entry::new(Kind::Resolved, "alice", 1_700_000_000_000)

@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::chunks;
 use super::cipher::{Cipher, OVERHEAD_BYTES, Place};
 
-/// A version without encryption treats such a file as a checkpoint with a newer format.
+/// Starts like a plain checkpoint, with a format number that no plain checkpoint has.
 const MAGIC: &[u8] = b"fkcp\x80";
 const SLOT_BYTES: usize = 32 + OVERHEAD_BYTES;
 const HEAD_BYTES: usize = MAGIC.len() + 2 * SLOT_BYTES + 8;
