@@ -47,6 +47,8 @@ mod settings;
 mod status;
 mod systemd;
 mod task;
+#[cfg(test)]
+mod test_answers;
 mod time;
 mod token;
 mod top;

@@ -237,6 +237,7 @@ pub async fn leave(args: LeaveArgs, output: Output) -> Result<(), Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_answers::{answer, answers};
 
     #[test]
     fn a_member_that_lacks_writes_shows_how_many_it_has() {
@@ -246,7 +247,7 @@ mod tests {
             { "node": "x", "name": "elm", "state": "down", "has_of_us": 7, "lacks_of_us": 2 },
             { "node": "y", "name": "yew", "state": "left", "lacks_of_us": 9 },
         ]);
-        let text = members(&serde_json::from_value::<Vec<_>>(all).unwrap()).to_string();
+        let text = members(&answers(all)).to_string();
         let rows: Vec<String> =
             text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         assert_eq!(
@@ -261,7 +262,7 @@ mod tests {
             "node": "n", "name": "oak", "clock_digest": "c", "state_digest": "s", "partitioned": true, "cluster_id": "x",
             "members": [{ "node": "n", "name": "oak", "state": "alive" }, { "node": "e", "name": "elm", "state": "down" }],
         });
-        let mut view: ClusterView = serde_json::from_value(view).unwrap();
+        let mut view: ClusterView = answer(view);
         assert!(headline(&view).starts_with("oak (n) cannot reach elm: down or cut off\n"));
         view.members[1].name = "oak".to_owned();
         assert!(headline(&view).starts_with("oak (n) cannot reach the other oak (e): "));
@@ -273,7 +274,7 @@ mod tests {
             "node": "n", "name": "oak", "clock_digest": "c", "state_digest": "s", "partitioned": false, "cluster_id": null,
             "joining": [{ "address": "/ip4/10.0.0.9/tcp/7118", "last_error": "Connection refused" }],
         });
-        let told = headline(&serde_json::from_value(view).unwrap());
+        let told = headline(&answer(view));
         assert!(told.starts_with("oak (n) has NO CLUSTER yet"), "{told}");
         assert!(told.contains("\n  cannot join at /ip4/10.0.0.9/tcp/7118: Connection refused\n"), "{told}");
         assert!(!told.contains("reaches all"), "{told}");

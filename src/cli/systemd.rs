@@ -102,6 +102,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::test_answers::answer;
 
     #[test]
     fn the_status_counts_members_and_names_what_is_wrong() {
@@ -110,7 +111,7 @@ mod tests {
             "members": [{ "state": "alive" }, { "state": "down" }, { "state": "left" }],
             "alerts": [{ "at": 1, "text": "voter elm is unreachable" }],
         });
-        let view = serde_json::from_value(view).unwrap();
+        let view = answer(view);
         let told = "ready; 1 of 2 members alive; no majority of the voters; 1 alert: see `folkmoot alerts`";
         assert_eq!(describe(&[], &view, false), told);
         assert!(describe(&["disk full".to_owned()], &view, true).starts_with("not ready: disk full; 1 of 2 "));

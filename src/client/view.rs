@@ -42,8 +42,7 @@ mod tests {
     use super::*;
 
     fn view(clock: &str, state: &str) -> ClusterView {
-        let value = serde_json::json!({ "node": "n", "clock_digest": clock, "state_digest": state });
-        serde_json::from_value(value).unwrap()
+        ClusterView { clock_digest: clock.to_owned(), state_digest: state.to_owned(), ..ClusterView::default() }
     }
 
     #[test]

@@ -7,7 +7,6 @@ use serde_json::{Map, Value};
 
 /// The alerts of one node. Each node has its own alerts.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub struct AlertList {
     /// The name of the node.
     pub name: String,
@@ -22,7 +21,6 @@ pub struct AlertList {
 
 /// Counts the notifications since the node started.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub struct WebhookStatus {
     pub delivered: u64,
     pub waiting: u64,
@@ -36,7 +34,6 @@ pub struct WebhookStatus {
 
 /// A problem that an operator should look at.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub struct AlertView {
     /// The name of the built-in alert, or of your rule.
     pub kind: String,
@@ -61,7 +58,6 @@ pub struct AlertView {
 
 /// The health of a node. Only firing alerts lower it.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub struct HealthScore {
     /// The sum of the points of all parts, from 0 to 100.
     pub score: u32,
@@ -70,7 +66,6 @@ pub struct HealthScore {
 
 /// A part of the health score. A warning costs half of its points, and a critical alert costs all.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub struct HealthScorePart {
     pub name: String,
     pub points: u32,
@@ -81,14 +76,12 @@ pub struct HealthScorePart {
 
 /// The rules of a node, sorted by `kind`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub struct AlertRules {
     pub rules: Vec<AlertRuleView>,
 }
 
 /// A built-in alert with its settings, or a rule over a metric.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub struct AlertRuleView {
     pub kind: String,
     pub built_in: bool,
@@ -112,7 +105,6 @@ pub struct AlertRuleView {
 
 /// The body that a node posts to the webhook when an alert begins to fire, and when it is resolved.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub struct AlertNotification {
     /// Stays the same if the node repeats the request.
     pub id: String,

@@ -15,10 +15,8 @@ pub struct CheckpointView {
     pub file: String,
     /// The size of the file.
     pub bytes: u64,
-    #[serde(default)]
     pub encrypted: bool,
     /// True if the file is encrypted, and the reader does not have its key. `unreadable` is then set too.
-    #[serde(default)]
     pub needs_key: bool,
     /// The reason why the header cannot be read. If it is set, the following fields are empty.
     pub unreadable: Option<String>,
@@ -92,7 +90,6 @@ pub struct ForgottenCheckpoints {
 
 /// The state of a node's own checkpoints.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub struct CheckpointStatus {
     /// The directory or the S3 URL.
     pub destination: String,

@@ -5,70 +5,45 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-// A node of another version may leave out some fields. Missing fields get their default values.
 /// A cluster as one node sees it.
-#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Cluster")]
 pub struct ClusterView {
     pub node: String,
-    #[serde(default)]
     pub replica: String,
-    #[serde(default)]
     pub name: String,
     /// The version of the node's program.
-    #[serde(default)]
     pub version: String,
     /// Null until the node creates or joins a cluster.
-    #[serde(default)]
     pub cluster_id: Option<String>,
     /// The addresses that the node contacts while it tries to join a cluster.
-    #[serde(default)]
     pub joining: Vec<JoiningView>,
     /// True if any current member is unreachable from this node.
-    #[serde(default)]
     pub partitioned: bool,
-    #[serde(default)]
     pub unreachable: Vec<String>,
     pub clock_digest: String,
     pub state_digest: String,
-    #[serde(default)]
     pub members: Vec<MemberView>,
     /// The number of visible documents in each collection.
-    #[serde(default)]
     pub collections: BTreeMap<String, u64>,
-    #[serde(default)]
     pub documents: u64,
-    #[serde(default)]
     pub cells: u64,
-    #[serde(default)]
     pub entries: u64,
-    #[serde(default)]
     pub removal_records: u64,
     /// The estimated size of the state in memory.
-    #[serde(default)]
     pub bytes: u64,
-    #[serde(default)]
     pub parked_batches: u64,
     /// The number of replicas in the clock. Each start of a node creates a new replica.
-    #[serde(default)]
     pub replicas: u64,
     /// True until a new or rebuilt node has received the data of its cluster.
-    #[serde(default)]
     pub lacks_data: bool,
-    #[serde(default)]
     pub pulling: bool,
-    #[serde(default)]
     pub serving: u64,
-    #[serde(default)]
     pub storage_failed: bool,
     /// Null if the node has no place for checkpoints.
-    #[serde(default)]
     pub checkpoints: Option<super::CheckpointStatus>,
     /// The firing alerts, as in `/v1/alerts`.
-    // Older nodes use the alias.
-    #[serde(default, alias = "alarms")]
     pub alerts: Vec<super::AlertView>,
-    #[serde(default)]
     pub uptime_ms: u64,
 }
 
@@ -94,7 +69,6 @@ impl ClusterView {
 
 /// An address that a node contacts to join a cluster.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub struct JoiningView {
     pub address: String,
     /// The error of the last attempt, if it failed.
@@ -103,7 +77,6 @@ pub struct JoiningView {
 
 /// A member as one node sees it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub struct MemberView {
     pub node: String,
     pub name: String,
@@ -127,10 +100,8 @@ pub struct Lag {
     /// The current members, in the order of their ids.
     pub members: Vec<MemberLag>,
     /// The columns of `lacks`. Each is an index into `members`.
-    #[serde(default)]
     pub writers: Vec<usize>,
     /// The reasons why this node is not ready, as in `/readyz`. If there is one, `members` may be incomplete or old.
-    #[serde(default)]
     pub not_ready: Vec<String>,
 }
 
@@ -144,13 +115,10 @@ pub struct MemberLag {
     #[serde(rename = "self")]
     pub is_self: bool,
     /// The number of writes that this member has made.
-    #[serde(default)]
     pub written: u64,
     /// The number of all writes that it lacks. Null if this node has no report of the member.
-    #[serde(default)]
     pub missing: Option<u64>,
     /// True if it lacks a write that is 3 s old or older. Newer writes may still be in transit.
-    #[serde(default)]
     pub behind: bool,
     /// The missing writes of each of the `writers`. Null if this node has no report of the member.
     pub lacks: Option<Vec<u64>>,
@@ -166,7 +134,6 @@ pub struct Peers {
 
 /// A peer as the transport sees it.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default)]
 pub struct PeerView {
     pub node: String,
     pub name: String,
@@ -192,10 +159,8 @@ pub struct PeerView {
 pub struct Evicted {
     pub evicted: String,
     /// The rotation of the cluster key that followed the eviction.
-    #[serde(default)]
     pub rotation: Option<super::Rotation>,
     /// Why the rotation failed. The evicted member can then still connect.
-    #[serde(default)]
     pub rotation_error: Option<String>,
 }
 

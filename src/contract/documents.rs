@@ -175,7 +175,6 @@ pub struct RefusedDocument {
     pub document: String,
     pub cause: String,
     /// True if only a part of the document was written. It then has old and new values.
-    #[serde(default)]
     pub partial: bool,
 }
 

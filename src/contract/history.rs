@@ -28,7 +28,6 @@ pub struct Coverage {
     pub future: bool,
     /// True if a selected document has writes with a time in the future. The answer lacks these writes, even if they
     /// were really made before `at`. `complete` is then false.
-    #[serde(default)]
     pub clock_ahead: bool,
 }
 
@@ -193,7 +192,6 @@ pub struct RestoreReport {
     /// Restore the same documents to this time to undo the restore. Null for a dry run.
     pub undo_at: Option<Time>,
     /// The members that did not answer. Do not run the same restore on them: counters and texts would change twice.
-    #[serde(default)]
     pub unreached_members: Vec<String>,
     pub coverage: Coverage,
 }
@@ -206,6 +204,5 @@ pub struct LeftAlone {
     pub fields: Vec<String>,
     pub reason: String,
     /// True if only a part of the document was written. It then has old and new values.
-    #[serde(default)]
     pub partial: bool,
 }

@@ -40,7 +40,6 @@ pub struct KnowledgeAdded {
     pub id: String,
     pub findings: Vec<Finding>,
     /// The ids of the messages that a broadcast has dropped from its full mailbox.
-    #[serde(default)]
     pub dropped: Vec<String>,
     pub receipt: Receipt,
 }

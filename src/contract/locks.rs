@@ -91,7 +91,6 @@ pub struct Voters {
     /// Node ids.
     pub voters: Vec<String>,
     /// The name of each voter, by its id. A voter is missing until this node knows it as a member.
-    #[serde(default)]
     pub names: BTreeMap<String, String>,
     pub changing: bool,
     pub is_voter: bool,

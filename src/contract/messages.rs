@@ -40,7 +40,6 @@ impl NewMessage {
 pub struct Sent {
     pub id: String,
     /// The ids of older messages that the full mailbox has dropped, although a receiver may not have them yet.
-    #[serde(default)]
     pub dropped: Vec<String>,
     pub receipt: Receipt,
 }

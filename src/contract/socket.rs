@@ -120,8 +120,6 @@ pub enum SubscriptionEvent {
     Dropped(DroppedMessages),
     /// All firing alerts of the node.
     Alerts {
-        // Older nodes use the alias.
-        #[serde(alias = "alarms")]
         alerts: Vec<AlertView>,
         position: String,
     },

@@ -206,7 +206,6 @@ pub struct Worker {
     /// The measurements of the worker's host, such as `cpu_percent` and `memory_used_bytes`.
     pub figures: Map<String, Json>,
     /// The metrics that the worker published and the measurements of its host, each with its age.
-    #[serde(default)]
     pub metrics: BTreeMap<String, Metric>,
 }
 

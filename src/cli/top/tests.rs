@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::state::{Snapshot, State};
 use super::view::View;
+use crate::test_answers::answer;
 
 fn member(name: &str, state: &str, written: u64, lacks: [u64; 3]) -> Value {
     let missing: u64 = lacks.iter().sum();
@@ -19,8 +20,9 @@ fn member(name: &str, state: &str, written: u64, lacks: [u64; 3]) -> Value {
 
 fn snapshot(members: Vec<Value>, alerts: Value, conflicts: Value) -> Snapshot {
     let writes: u64 = members.iter().filter_map(|member| member["written"].as_u64()).sum();
-    let lag = serde_json::from_value(json!({ "writes": writes, "members": members, "writers": [0, 1, 2] })).unwrap();
-    let (alerts, conflicts) = (serde_json::from_value(alerts).unwrap(), serde_json::from_value(conflicts).unwrap());
+    let lag = json!({ "writes": writes, "members": members, "writers": [0, 1, 2], "not_ready": [] });
+    let lag = serde_json::from_value(lag).unwrap();
+    let (alerts, conflicts) = (answer(alerts), serde_json::from_value(conflicts).unwrap());
     let api = "here".to_owned();
     Snapshot { api, findings: Vec::new(), lag, quorum: true, alerts, conflicts, more_conflicts: false }.judged()
 }

@@ -188,6 +188,7 @@ pub(super) mod tests {
     use super::*;
     use crate::config::{defaults, from_file, resolve};
     use crate::settings::Layer;
+    use crate::test_answers::{answer, answers};
 
     pub fn config(file: &str) -> Config {
         let file = from_file(Path::new("f.toml"), file).unwrap();
@@ -199,7 +200,7 @@ pub(super) mod tests {
             "node": "me", "cluster_id": "c", "version": "1.0.0", "members": members,
             "clock_digest": "", "state_digest": "",
         });
-        let (view, peers) = (from_value(view).unwrap(), Ok(from_value(peers).unwrap()));
+        let (view, peers) = (answer(view), Ok(answers(peers)));
         Live { view, peers, voters: Err(String::new()), key: None, not_ready: Ok(None), offsets: Vec::new() }
     }
 
@@ -229,7 +230,7 @@ pub(super) mod tests {
     fn a_node_with_an_old_key_is_not_told_to_evict_or_to_recover() {
         let mut live = live(json!([{ "node": "a", "name": "a", "state": "down" }]), json!([]));
         assert!(quorum_of(&live).is_some() && !members(&live).is_empty());
-        live.view.alerts = vec![from_value(json!({ "kind": "key_rotated", "text": "" })).unwrap()];
+        live.view.alerts = vec![answer(json!({ "kind": "key_rotated", "text": "" }))];
         assert!(quorum_of(&live).is_none() && members(&live).is_empty());
         alerts(&live.view.alerts)[0].assert(Level::Failure, &["/etc/folkmoot/join"]);
     }
@@ -269,8 +270,10 @@ pub(super) mod tests {
     #[test]
     fn a_node_without_a_quorum_or_that_is_not_ready_is_a_failure() {
         let judge = |has: bool, count: usize| {
-            let voters =
-                json!({ "version": 1, "voters": vec!["n"; count], "changing": false, "is_voter": true, "quorum": has });
+            let voters = json!({
+                "version": 1, "voters": vec!["n"; count], "names": {},
+                "changing": false, "is_voter": true, "quorum": has,
+            });
             quorum(&Ok(from_value(voters).unwrap()))
         };
         judge(false, 3).assert(Level::Failure, &["cluster recover"]);
@@ -291,7 +294,7 @@ pub(super) mod tests {
     #[test]
     fn the_latest_alert_of_each_kind_is_reported() {
         let raised = [("skewed", "old"), ("cloned", "twice"), ("skewed", "new")];
-        let findings = alerts(&raised.map(|(kind, text)| from_value(json!({ "kind": kind, "text": text })).unwrap()));
+        let findings = alerts(&raised.map(|(kind, text)| answer(json!({ "kind": kind, "text": text }))));
         assert_eq!(findings.len(), 2);
         findings[0].assert(Level::Failure, &["twice", "Stop one"]);
         findings[1].assert(Level::Warning, &["new", "time service"]);

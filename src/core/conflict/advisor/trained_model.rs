@@ -27,10 +27,8 @@ pub struct TrainedModel {
     pub model: Model,
     /// The result of [`Habits::before`] at the time of training, for each field that the model knows. The key is
     /// `collection.field`.
-    #[serde(default)]
     pub habits: BTreeMap<String, BTreeMap<Resolver, f64>>,
     /// The evaluation of another model, which was trained on the earlier decisions only and tested on the later ones.
-    #[serde(default)]
     pub evaluation: Option<Evaluation>,
 }
 

@@ -38,20 +38,14 @@ pub struct Observation {
     /// The number of documents that both sides changed.
     pub both: u64,
     /// Some names of documents that both sides had changed.
-    #[serde(default)]
     pub diverged: Vec<String>,
     /// The number of changed work documents, such as tasks and jobs. A work document has fields that a quorum decides.
-    #[serde(default)]
     pub work: u64,
-    #[serde(default)]
     pub work_names: Vec<String>,
     /// The locks that got a new holder during the partition. Only a voter knows about them.
-    #[serde(default)]
     pub locks: Vec<Moved>,
     /// The number of conflicts between the writes of the two sides.
-    #[serde(default)]
     pub conflicts: u64,
-    #[serde(default)]
     pub disputed: Vec<Disputed>,
 }
 
