@@ -76,5 +76,5 @@ pub use runtime::chaos::Chaos;
 pub use runtime::driver::FREE_BYTES_MIN;
 pub use runtime::figures::{Figure, FigureKind};
 pub use runtime::handle::{Node, StorageTrouble};
-pub use runtime::settings::{Join, NodeSettings, Ready, RunError};
+pub use runtime::settings::{Join, Ready, RunError};
 pub use runtime::status::Partitions;

@@ -54,7 +54,12 @@ impl Config {
 /// Does not print the keys, so that they cannot get into a log.
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Config").field("listen", &self.listen).field("seeds", &self.seeds).finish_non_exhaustive()
+        f.debug_struct("Config")
+            .field("listen", &self.listen)
+            .field("seeds", &self.seeds)
+            .field("allow", &self.allow)
+            .field("mdns", &self.mdns)
+            .finish_non_exhaustive()
     }
 }
 
@@ -118,12 +123,18 @@ impl Default for Limits {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// An address cannot be parsed.
-    #[error("`{address}` is not a multiaddr ({reason}); write it like /ip4/10.0.0.7/tcp/7700")]
+    #[error("`{address}` is neither host:port nor a multiaddr ({reason}); write it as 10.0.0.5:7118")]
     Address {
         /// The address in the settings.
         address: String,
         /// What went wrong.
         reason: String,
+    },
+    /// An address to listen on has a host name.
+    #[error("cannot listen on the name `{name}`: give an IP address of this host, or 0.0.0.0 for all its addresses")]
+    ListenOnName {
+        /// The host name.
+        name: String,
     },
     /// A port cannot be opened.
     #[error("cannot listen on {address}: {reason}. Check that the port is free and that this host has the address")]

@@ -27,10 +27,8 @@ pub struct TrainedModel {
     pub model: Model,
     /// The result of [`Habits::before`] at the time of training, for each field that the model knows. The key is
     /// `collection.field`.
-    #[serde(default)]
     pub habits: BTreeMap<String, BTreeMap<Resolver, f64>>,
     /// The evaluation of another model, which was trained on the earlier decisions only and tested on the later ones.
-    #[serde(default)]
     pub evaluation: Option<Evaluation>,
 }
 
@@ -95,17 +93,6 @@ mod tests {
         assert_eq!(TrainedModel::parse(&text), Ok(trained_model.clone()));
         assert_eq!(trained_model.habits.keys().collect::<Vec<_>>(), ["vms.memory_mb"]);
         assert_eq!(trained_model.habit(&simulated::case()), BTreeMap::from([(Resolver::Max, 1.0)]));
-    }
-
-    #[test]
-    fn a_model_of_an_older_version_stays_in_force() {
-        let mut json = serde_json::to_value(trained_model()).unwrap();
-        json["model"]["origin"]["seed"] = 7.into();
-        let calibration = serde_json::json!({"expected_error": 0.1, "expected_error_answered": 0.1, "bins": []});
-        json["evaluation"] = serde_json::json!({"decisions": 9, "not_later": 0, "answered": 5, "right": 4,
-            "per_strategy": {}, "calibration": calibration});
-        let evaluation = TrainedModel::parse(&json.to_string()).unwrap().evaluation.unwrap();
-        assert_eq!((evaluation.accuracy(), evaluation.accuracy_by_frequency()), (Some(0.8), None));
     }
 
     #[test]

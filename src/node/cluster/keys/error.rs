@@ -14,7 +14,7 @@ pub enum KeysError {
     /// The cluster runs without a key.
     #[error(
         "this node has no cluster key, so other nodes join with its address. To create a key, restart it with --listen \
-         /ip4/0.0.0.0/tcp/7118, and without --join, --allow and --insecure"
+         0.0.0.0:7118, and without --join, --allow and --insecure"
     )]
     NoKey,
     /// The node has not joined its cluster yet.

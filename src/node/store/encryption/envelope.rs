@@ -13,7 +13,7 @@ use super::chunks;
 use super::cipher::{Cipher, OVERHEAD_BYTES, Place};
 use crate::secret::Secret;
 
-/// A version without encryption treats such a file as a checkpoint with a newer format.
+/// Starts like a plain checkpoint, with a format number that no plain checkpoint has.
 const MAGIC: &[u8] = b"fkcp\x81";
 /// Such a file was encrypted with another cipher. Its checksum is in the same place.
 const OLDER_MAGIC: &[u8] = b"fkcp\x80";
