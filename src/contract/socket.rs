@@ -6,7 +6,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{AlertView, ConflictNote, DocumentLeft, DocumentPut, DroppedMessages, InboxMessage};
+use super::{
+    AlertView, ConflictNote, DocumentDeleted, DocumentLeft, DocumentPut, DroppedMessages, InboxMessage, Replay,
+};
 
 /// The close code after an invalid frame.
 pub const CLOSE_BAD_FRAME: u16 = 4400;
@@ -36,7 +38,7 @@ pub enum ClientFrame {
 pub struct Subscribe {
     /// The name of the subscription on this connection. The client chooses it.
     pub sub: String,
-    /// `docs`, `changes`, `conflicts`, `alerts` or `messages`.
+    /// `docs`, `watch`, `changes`, `conflicts`, `alerts` or `messages`.
     pub kind: String,
     /// The start of `collection/id`. For `docs`, it must name a collection.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -44,6 +46,12 @@ pub struct Subscribe {
     /// Only for `docs`: a filter, as in `host == "ash"`.
     #[serde(rename = "where", skip_serializing_if = "Option::is_none")]
     pub filter: Option<String>,
+    /// Only for `watch`: first replay the changes from this time on. `since` has priority.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub from: Option<String>,
+    /// Only for `watch`: also report when conflicts begin and end.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub conflicts: bool,
     /// Only for `messages`: the receiver.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
@@ -109,6 +117,12 @@ pub enum SubscriptionEvent {
     Enter(DocumentPut),
     Update(DocumentPut),
     Leave(DocumentLeft),
+    /// A document of a `watch` was created or changed.
+    Put(DocumentPut),
+    /// A document of a `watch` was deleted.
+    Delete(DocumentDeleted),
+    /// The first event of a `watch` with `from`.
+    Replay(Replay),
     /// At least one document has changed. The event does not say which.
     Changed {
         position: String,
@@ -128,6 +142,9 @@ pub enum SubscriptionEvent {
     /// The subscription has sent the current state.
     Synced {
         position: String,
+        /// Only for `docs`: the number of documents that have entered and not left.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        documents: Option<u64>,
     },
     /// The subscription cannot continue. It now sends the current state and `synced` again.
     Gap {
@@ -137,16 +154,23 @@ pub enum SubscriptionEvent {
 }
 
 impl SubscriptionEvent {
+    /// The event `synced` of a subscription that counts no documents.
+    pub fn synced(position: String) -> Self {
+        Self::Synced { position, documents: None }
+    }
+
     /// The value of `since` that continues after this event.
     pub fn position(&self) -> &str {
         match self {
-            Self::Enter(put) | Self::Update(put) => &put.position,
+            Self::Enter(put) | Self::Update(put) | Self::Put(put) => &put.position,
+            Self::Delete(deleted) => &deleted.position,
+            Self::Replay(replay) => &replay.position,
             Self::Leave(left) => &left.position,
             Self::Conflict(note) | Self::ConflictEnded(note) => &note.position,
             Self::Changed { position } => position,
             Self::Message(message) => &message.position,
             Self::Dropped(dropped) => &dropped.position,
-            Self::Alerts { position, .. } | Self::Synced { position } | Self::Gap { position, .. } => position,
+            Self::Alerts { position, .. } | Self::Synced { position, .. } | Self::Gap { position, .. } => position,
         }
     }
 }

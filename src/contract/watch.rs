@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Coverage, Document, Time};
 
-/// The largest event of a WebSocket, and of a watch of the client. A document can be larger. Keep this below 32 MiB:
+/// The largest event of a WebSocket. A document can be larger. Keep this below 32 MiB:
 /// Python's library `websockets` accepts only 4,096 fragments.
 pub const EVENT_BYTES_MAX: usize = 16 << 20;
 
@@ -66,7 +66,7 @@ pub struct Synced {
 pub struct Replay {
     #[serde(flatten)]
     pub coverage: Coverage,
-    /// The live changes after the replay begin at this position. To resume the replay, send it as `live_since`.
+    /// To resume the replay, send this position: as `live_since` to `/v1/watch`, or as `since` over the WebSocket.
     pub position: String,
 }
 
@@ -76,7 +76,7 @@ pub struct DocumentPut {
     pub collection: String,
     #[serde(flatten)]
     pub document: Document,
-    /// The time of a replayed change. Such a change has an empty position: resume with this time as `from`.
+    /// The time of a replayed change. In `/v1/watch`, it has an empty position: resume with this time as `from`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<Time>,
     /// The position of this event. Use it to resume a watch.
@@ -87,7 +87,7 @@ pub struct DocumentPut {
 pub struct DocumentDeleted {
     pub collection: String,
     pub id: String,
-    /// The time of a replayed change. Such a change has an empty position: resume with this time as `from`.
+    /// The time of a replayed change. In `/v1/watch`, it has an empty position: resume with this time as `from`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub at: Option<Time>,
     /// The position of this event. Use it to resume a watch.

@@ -70,7 +70,7 @@ static WHERE: Parameter = Parameter::text(
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 /// If nothing changes for this long, the stream sends a comment. The comment keeps proxies from closing the stream. It
 /// also lets the server detect dead clients.
-const KEEP_ALIVE: Duration = Duration::from_secs(10);
+pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// A stream without events checks its token this often. A replay can work for a long time without an event.
 const TOKEN_CHECK_PAUSE: Duration = Duration::from_secs(5);
 /// If no memory is free for a large event, the stream waits this long and then tries again.

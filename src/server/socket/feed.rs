@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::watch::Watch;
 use crate::http::caller::Caller;
 use crate::http::permission::{Permission, Subject};
 use crate::http::problem::{Kind, Problem};
@@ -42,6 +43,7 @@ pub(super) type Events = BoxStream<'static, Result<SubscriptionEvent, Problem>>;
 
 pub(super) enum Feed {
     Docs(Interest),
+    Watch(Watch),
     Changes { prefix: String },
     Conflicts { prefix: String },
     Messages(Inbox),
@@ -55,6 +57,9 @@ impl Feed {
         let prefix = request.prefix.as_deref().unwrap_or_default();
         match (request.kind.as_str(), &request.filter) {
             _ if prefix.len() > PREFIX_BYTES_MAX => refuse("`prefix` is longer than any name of a document"),
+            (kind, _) if kind != "watch" && (request.from.is_some() || request.conflicts) => {
+                refuse("only a `watch` without a filter takes `from` and `conflicts`: leave them out")
+            }
             ("messages", None) if prefix.is_empty() => {
                 let Some(name) = request.name.clone() else {
                     return refuse("`messages` needs the `name` of a receiver");
@@ -69,6 +74,7 @@ impl Feed {
                 refuse("only `messages` takes `name`, `groups` and `task`: leave them out")
             }
             ("docs", _) => Self::of_docs(api, caller, request).await,
+            ("watch", None) => caller.check_any(prefix).map(|()| Self::Watch(Watch::of(request))),
             ("changes", None) => caller.check_any(prefix).map(|()| Self::Changes { prefix: prefix.to_owned() }),
             ("conflicts", None) => {
                 caller.check_any(prefix)?;
@@ -79,9 +85,9 @@ impl Feed {
                 Permission::Needs(Role::Admin, Subject::Nothing).check(caller, &[])?;
                 Ok(Self::Alerts)
             }
-            ("changes" | "conflicts", _) => refuse("only `docs` takes a filter: leave out `where`"),
+            ("watch" | "changes" | "conflicts", _) => refuse("only `docs` takes a filter: leave out `where`"),
             ("alerts", _) => refuse("`alerts` takes no options: leave out `prefix` and `where`"),
-            _ => refuse("this kind does not exist: use `docs`, `changes`, `conflicts`, `alerts` or `messages`"),
+            _ => refuse("unknown kind: use `docs`, `watch`, `changes`, `conflicts`, `alerts` or `messages`"),
         }
     }
 
@@ -103,10 +109,16 @@ impl Feed {
         if let Self::Messages(inbox) = self { inbox.prefixes().map_or(0, |prefixes| prefixes.len()) } else { 1 }
     }
 
+    /// True if the feed answers this problem with `gap` and its current state. A watch has no state, so it ends.
+    pub(super) fn restarts_after(&self, problem: &Problem) -> bool {
+        problem.kind() == Kind::PositionExpired && !matches!(self, Self::Watch(_))
+    }
+
     /// Returns the position before the first event, and the events. Without `since`, they begin with the state.
     pub fn follow(&self, api: &Arc<Api>, caller: &Caller, since: Option<&str>) -> Result<(String, Events), Problem> {
         match self {
             Self::Docs(interest) => docs(&api.node, interest, since),
+            Self::Watch(watch) => watch.follow(api, caller, since),
             Self::Changes { prefix } => changes(&api.node, caller.clone(), prefix, since),
             Self::Conflicts { prefix } => conflicts(api.node.clone(), caller.clone(), prefix.clone(), since),
             Self::Messages(inbox) => messages(&api.node, caller, inbox, since),
@@ -139,7 +151,9 @@ fn docs(node: &Node, interest: &Interest, since: Option<&str>) -> Result<(String
             FilterEvent::Leave { id, deleted } => {
                 SubscriptionEvent::Leave(DocumentLeft { collection, id, deleted: Some(deleted), position })
             }
-            FilterEvent::Synced { .. } => SubscriptionEvent::Synced { position },
+            FilterEvent::Synced { documents } => {
+                SubscriptionEvent::Synced { position, documents: Some(documents as u64) }
+            }
         }
     };
     Ok((start.to_string(), events.map_ok(convert).map_err(Problem::from).boxed()))
@@ -152,7 +166,7 @@ fn changes(node: &Node, caller: Caller, prefix: &str, since: Option<&str>) -> Re
     let is_new = since.is_none();
     let events = async_stream::stream! {
         yield match is_new {
-            true => SubscriptionEvent::Synced { position: position() },
+            true => SubscriptionEvent::synced(position()),
             false => SubscriptionEvent::Changed { position: position() },
         };
         for await () in changes {
@@ -183,7 +197,7 @@ fn conflicts(node: Node, caller: Caller, prefix: String, since: Option<&str>) ->
             }
             match after {
                 Some(_) => tokio::task::yield_now().await,
-                None => yield Ok(SubscriptionEvent::Synced { position: start.to_string() }),
+                None => yield Ok(SubscriptionEvent::synced(start.to_string())),
             }
         }
         for await change in changes {
@@ -201,7 +215,7 @@ fn conflicts(node: Node, caller: Caller, prefix: String, since: Option<&str>) ->
 fn messages(node: &Node, caller: &Caller, inbox: &Inbox, since: Option<&str>) -> Result<(String, Events), Problem> {
     let events = for_caller(node, caller).subscribe(inbox.clone(), position(since)?)?;
     let convert = |event| match event {
-        InboxEvent::Synced(position) => SubscriptionEvent::Synced { position: position.to_string() },
+        InboxEvent::Synced(position) => SubscriptionEvent::synced(position.to_string()),
         InboxEvent::Delivery(delivery, position) => match InboxItem::new(delivery, &position) {
             InboxItem::Message(message) => SubscriptionEvent::Message(message),
             InboxItem::Dropped(dropped) => SubscriptionEvent::Dropped(dropped),
@@ -223,7 +237,7 @@ fn alerts(api: Arc<Api>, since: Option<&str>) -> (String, Events) {
                 yield Ok(SubscriptionEvent::Alerts { alerts: list.firing.clone(), position });
             }
             if !std::mem::replace(&mut is_synced, true) {
-                yield Ok(SubscriptionEvent::Synced { position: sent.clone() });
+                yield Ok(SubscriptionEvent::synced(sent.clone()));
             }
             tokio::time::sleep_until(list.until).await;
         }

@@ -10,6 +10,7 @@
 //! | `link` | the bytes of a connection: fragments, the rate of the client, and closing |
 //! | `subscription` | one task for each subscription: builds events, and begins again after a gap |
 //! | `feed` | the kinds of subscriptions, and their positions. Add a new kind here |
+//! | `watch` | the kind `watch`, and its replay |
 //! | `memory` | limits the memory of unsent events |
 //! | `pace` | limits the rate of large initial states |
 //! | `sockets` | the state that all connections share, and its summary |
@@ -22,6 +23,7 @@ mod session;
 mod sockets;
 mod subscription;
 mod upgrade;
+mod watch;
 
 pub(super) use sockets::Sockets;
 pub(super) use upgrade::{OPEN, operations};

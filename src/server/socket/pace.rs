@@ -81,7 +81,7 @@ mod tests {
         let others = async {
             assert!(send(&pace, StateEvents::new(true), FREE_EVENTS).now_or_never().is_some());
             let mut synced = StateEvents::new(true);
-            synced.count(&SubscriptionEvent::Synced { position: String::new() });
+            synced.count(&SubscriptionEvent::synced(String::new()));
             assert!(send(&pace, synced, 10 * FREE_EVENTS).now_or_never().is_some());
         };
         tokio::join!(large(), large(), others);

@@ -140,7 +140,7 @@ impl Subscription {
         let event = loop {
             match self.events.next().await {
                 Some(Ok(event)) => break event,
-                Some(Err(problem)) if problem.kind() == Kind::PositionExpired => {
+                Some(Err(problem)) if self.feed.restarts_after(&problem) => {
                     (_, self.events) = after_gap(&self.subscriber, &self.feed)?;
                 }
                 Some(Err(problem)) => return Err(problem),
@@ -163,10 +163,11 @@ impl Subscription {
         // Some libraries drop the connection at a huge message, and hide the reason. Their client would never stop.
         if len > EVENT_BYTES_MAX
             && let ServerFrame::Event { event, .. } = frame
-            && let SubscriptionEvent::Enter(put) | SubscriptionEvent::Update(put) = *event
+            && let SubscriptionEvent::Enter(put) | SubscriptionEvent::Update(put) | SubscriptionEvent::Put(put) = *event
         {
             let name = format!("{}/{}", put.collection, put.document.id);
-            return Err(Problem::new(Kind::BodyTooLarge, event_too_large(&name)));
+            let problem = Problem::new(Kind::BodyTooLarge, event_too_large(&name));
+            return Err(problem.with("document", name).with("position", position));
         }
         text.shrink_to(len);
         Ok((position, text))
@@ -181,7 +182,7 @@ impl Subscription {
 /// Continues after `since` if that is possible.
 fn resume(subscriber: &Subscriber, feed: &Feed, since: Option<&str>) -> Result<(String, Events), Problem> {
     match feed.follow(&subscriber.api, &subscriber.caller, since) {
-        Err(problem) if problem.kind() == Kind::PositionExpired => after_gap(subscriber, feed),
+        Err(problem) if feed.restarts_after(&problem) => after_gap(subscriber, feed),
         followed => followed,
     }
 }

@@ -44,6 +44,30 @@ async fn a_token_sees_only_its_documents_and_loses_its_connection_when_it_ends()
 }
 
 #[tokio::test]
+async fn a_watch_replays_and_follows_only_the_documents_of_its_token() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    for name in ["things/us-1", "things/eu-1"] {
+        http.put(name, json!({})).await.ok();
+    }
+    let mut peer = Peer::with(http, "", &[("authorization", &bearer(http, "eu").await)]).await;
+    for (request, status) in [
+        (json!({ "kind": "watch", "prefix": "jobs/" }), 403),
+        (json!({ "kind": "watch", "since": "00000000-1" }), 410),
+        (json!({ "kind": "watch", "since": "a/b" }), 400),
+        (json!({ "kind": "docs", "prefix": "things", "from": "-1h" }), 400),
+    ] {
+        assert_eq!(peer.try_subscribe(request).await["problem"]["status"], status);
+    }
+    peer.subscribe(json!({ "kind": "watch", "from": "-1h" })).await;
+    peer.expect(&["replay", "put eu-1", "synced"]).await;
+    for name in ["things/us-1", "things/eu-1"] {
+        http.delete(name).await.ok();
+    }
+    peer.expect(&["delete eu-1"]).await;
+}
+
+#[tokio::test]
 async fn a_browser_connects_with_its_cookie_but_not_from_a_foreign_page() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;

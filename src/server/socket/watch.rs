@@ -1,0 +1,133 @@
+//! The subscription `watch`: each change under a prefix, without the current state. It can replay the past first.
+
+use std::fmt;
+use std::sync::Arc;
+
+use folkmoot_contract::{DocumentDeleted, DocumentPut, Replay, Subscribe, SubscriptionEvent, Time};
+use folkmoot_core::document::Address;
+use folkmoot_node::recovery::past::{PastChange, PastError};
+use folkmoot_node::{Change, Moment, Node, Position, Shown, WatchError, WatchEvent};
+use futures::StreamExt;
+
+use super::feed::Events;
+use crate::http::caller::Caller;
+use crate::http::problem::{Kind, Problem};
+use crate::http::serve::Api;
+use crate::http::wire;
+use crate::resources::watch::KEEP_ALIVE;
+
+pub(super) struct Watch {
+    prefix: String,
+    from: Option<String>,
+    conflicts: bool,
+}
+
+impl Watch {
+    pub(super) fn of(Subscribe { prefix, from, conflicts, .. }: &Subscribe) -> Self {
+        Self { prefix: prefix.clone().unwrap_or_default(), from: from.clone(), conflicts: *conflicts }
+    }
+
+    /// Returns the position before the first event, and the events.
+    pub(super) fn follow(
+        &self,
+        api: &Arc<Api>,
+        caller: &Caller,
+        since: Option<&str>,
+    ) -> Result<(String, Events), Problem> {
+        let newest = api.node.newest_position();
+        let past = match (since, &self.from) {
+            (Some(since), _) if since.contains('/') => ReplayPosition::parse(since)?,
+            (None, Some(from)) => ReplayPosition { live: newest, sent: None, time: from.clone() },
+            _ => {
+                let start = since.map_or(Ok(newest), str::parse)?;
+                return Ok((start.to_string(), self.live(api.node.clone(), caller.clone(), start)?));
+            }
+        };
+        // The live watch begins first, so no change falls between the two.
+        let live = self.live(api.node.clone(), caller.clone(), past.live)?;
+        Ok((past.to_string(), self.replay(api.clone(), caller.clone(), past)?.chain(live).boxed()))
+    }
+
+    fn live(&self, node: Node, caller: Caller, start: Position) -> Result<Events, Problem> {
+        let reader = caller.clone();
+        let is_wanted = move |name: &str| reader.has_document(name);
+        let mut changes = node.watch_of(is_wanted, &self.prefix, Some(start), self.conflicts)?;
+        let events = async_stream::stream! {
+            yield Ok(SubscriptionEvent::synced(start.to_string()));
+            loop {
+                let newest = node.newest_position();
+                yield Ok(match tokio::time::timeout(KEEP_ALIVE, changes.next()).await {
+                    // Changes of other documents would otherwise make the client's position expire.
+                    Err(_) => SubscriptionEvent::synced(newest.to_string()),
+                    Ok(Some(WatchEvent::Change(Change { position, address, document }))) => {
+                        event(&address, document, None, position.to_string())
+                    }
+                    Ok(Some(WatchEvent::Conflict { sources, .. })) if !caller.may_see(&sources) => continue,
+                    Ok(Some(WatchEvent::Conflict { note, ended: true, .. })) => SubscriptionEvent::ConflictEnded(note),
+                    Ok(Some(WatchEvent::Conflict { note, .. })) => SubscriptionEvent::Conflict(note),
+                    Ok(None) => break,
+                });
+            }
+            yield Err(Problem::from(WatchError::Expired { oldest: None }));
+        };
+        Ok(events.boxed())
+    }
+
+    fn replay(&self, api: Arc<Api>, caller: Caller, start: ReplayPosition) -> Result<Events, Problem> {
+        let (prefix, from) = (self.prefix.clone(), start.time.parse::<Moment>().map_err(PastError::from)?);
+        let events = async_stream::try_stream! {
+            // A replay reads the disk, so it has the lower limit of `/v1/watch`.
+            let _permit = api.rooms.watches.try_enter_as(caller.token().map(|token| token.id.as_str()))?;
+            let (changes, coverage) = api.node.replay_of(move |name| caller.has_document(name), &prefix, &from).await?;
+            let (first, skipped) = (coverage.at, start.sent.unwrap_or(0));
+            let position = |time: Time, sent| {
+                ReplayPosition { live: start.live, sent: Some(sent), time: time.to_string() }.to_string()
+            };
+            // The node may have dropped old history while the client was away.
+            if start.sent.is_none() || !coverage.complete {
+                yield SubscriptionEvent::Replay(Replay { coverage, position: position(first, skipped) });
+            }
+            let (mut time, mut count) = (first, 0);
+            for await change in changes {
+                let PastChange { at, address, document } = change?;
+                (time, count) = (at, if at == time { count + 1 } else { 1 });
+                if at != first || count > skipped {
+                    yield event(&address, document, Some(at), position(at, count));
+                }
+            }
+        };
+        Ok(Box::pin(events))
+    }
+}
+
+/// A position inside a replay, as `live/sent/time`.
+struct ReplayPosition {
+    /// The live changes after the replay begin here.
+    live: Position,
+    /// The number of sent changes at `time`. The changes of a batch share their time. `None` before the event `replay`.
+    sent: Option<u64>,
+    time: String,
+}
+
+impl ReplayPosition {
+    fn parse(text: &str) -> Result<Self, Problem> {
+        let invalid = || Problem::new(Kind::BadParameter, "`since` is not valid: send the `position` of an event");
+        let [live, sent, time] = text.splitn(3, '/').collect::<Vec<_>>()[..] else { return Err(invalid()) };
+        let sent = (!sent.is_empty()).then(|| sent.parse()).transpose().map_err(|_| invalid())?;
+        Ok(Self { live: live.parse()?, sent, time: time.to_owned() })
+    }
+}
+
+impl fmt::Display for ReplayPosition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}/{}", self.live, self.sent.map(|sent| sent.to_string()).unwrap_or_default(), self.time)
+    }
+}
+
+fn event(address: &Address, document: Option<Shown>, at: Option<Time>, position: String) -> SubscriptionEvent {
+    let (collection, id) = (address.collection().to_owned(), address.id());
+    match document.map(|shown| wire::document(id, shown)) {
+        Some(document) => SubscriptionEvent::Put(DocumentPut { collection, document, at, position }),
+        None => SubscriptionEvent::Delete(DocumentDeleted { collection, id: id.to_owned(), at, position }),
+    }
+}
