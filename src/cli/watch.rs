@@ -53,7 +53,7 @@ pub struct WatchArgs {
 pub async fn watch(args: WatchArgs, output: Output) -> Result<(), Error> {
     let WatchArgs { prefix, filter, since, from, conflicts, limit, api } = args;
     let is_filtered = filter.is_some();
-    let mut watch = api.client()?.watch(WatchOptions { prefix, since, from, live_since: None, conflicts, filter });
+    let mut watch = api.client()?.watch(WatchOptions { prefix, since, from, conflicts, filter });
     let tell =
         |error: &_, pause: Duration| output.say(format!("{error}; trying again in {:.1} s", pause.as_secs_f64()));
     let (mut left, mut warnings) = (limit.unwrap_or(u64::MAX), Warnings::new(output));
@@ -77,6 +77,7 @@ fn ended(error: WatchError, is_filtered: bool) -> Error {
             "{why}. Changes were missed: start a new watch without --since, and read the documents again (`folkmoot \
              ls`)"
         )),
+        error => Error::Failed(error.to_string()),
     }
 }
 

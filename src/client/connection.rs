@@ -204,13 +204,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn requests_and_watches_go_to_the_first_address_that_connects_and_carry_the_token() {
+    async fn requests_and_downloads_go_to_the_first_address_that_connects_and_carry_the_token() {
         let (api, _) = echo().await;
         let client = client(&[CLOSED, &api]).unwrap();
         let answer = client.post("/a%2Fb?c=%25", json!({})).await.unwrap();
         assert_eq!(String::from_utf8(answer.body).unwrap(), format!("/a%2Fb?c=%25 Bearer {TOKEN}"));
         assert_eq!(client.api(), api);
-        assert!(client.open("/w", None).await.unwrap().text().await.unwrap().ends_with(TOKEN));
+        assert!(client.download("/w").await.unwrap().ends_with(TOKEN.as_bytes()));
         assert!(!format!("{client:?}").contains("s3cret"));
     }
 

@@ -1,8 +1,10 @@
 //! The errors of a request.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::Deserialize;
+use serde_json::Value;
 
 /// The type of a problem that only has an HTTP status.
 const UNTYPED: &str = "about:blank";
@@ -36,7 +38,7 @@ pub enum Error {
     /// The answer does not have the expected form.
     #[error("cannot understand the answer of {api}: {cause}. Do the node and this command have the same version?")]
     Answer { api: String, cause: String },
-    /// The answer to a read, or an event of a watch, is larger than this client accepts.
+    /// The answer to a read is larger than this client accepts.
     #[error("{0}")]
     TooLarge(String),
 }
@@ -144,6 +146,9 @@ pub struct Problem {
     pub title: String,
     pub detail: String,
     pub status: u16,
+    /// The other members of the problem, such as the `parameter` that was wrong.
+    #[serde(flatten)]
+    pub extensions: BTreeMap<String, Value>,
 }
 
 impl Problem {
@@ -162,6 +167,7 @@ impl Problem {
                 title: format!("HTTP {status}"),
                 detail: String::from_utf8_lossy(body).chars().take(200).collect(),
                 status,
+                extensions: BTreeMap::new(),
             },
         }
     }

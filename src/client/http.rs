@@ -3,13 +3,13 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use folkmoot_contract::{ClientString, IdempotencyKey, WAIT_MS_MAX, WARNING_HEADER};
 use folkmoot_core::document::address::has_dot_segment;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 
 use super::address::query;
@@ -23,16 +23,15 @@ pub const API_DEFAULT: &str = "http://127.0.0.1:7117";
 /// This timeout is longer than the node's own timeouts, so the client gets the node's error message. The node waits 2 s
 /// for a clock, 10 s for `replicas:N` and 30 s for its disk. The `wait_ms` of a request extends this timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(45);
-/// If an event stream is silent for longer than this limit, its connection is broken. On an idle stream, a node sends
-/// keep-alive comments at shorter intervals.
-const STREAM_SILENCE_MAX: Duration = Duration::from_secs(60);
+/// If a download or a watch is silent for longer than this limit, its connection is broken.
+pub(super) const STREAM_SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// A client for the API of a node. It is cheap to clone, and the clones share their connections.
 #[derive(Debug, Clone)]
 pub struct Client {
     connection: Connection,
     idempotency_key: Option<IdempotencyKey>,
-    rate_wait: Duration,
+    pub(super) rate_wait: Duration,
     /// The first warning of a node.
     warning: Arc<OnceLock<String>>,
     on_warning: fn(&str),
@@ -236,35 +235,28 @@ impl Client {
         self.connection.send(request).await
     }
 
-    /// Opens an event stream. The stream has no total timeout, but it fails if the node is silent for too long.
-    pub async fn open(&self, path: &str, last_event: Option<&str>) -> Result<Response, Error> {
-        let mut request = self.request(Method::GET, path)?.header("accept", "text/event-stream");
-        if let Some(id) = last_event {
-            request = request.header("last-event-id", id);
+    /// Reads an answer of any size. There is no total timeout, but it fails if the node is silent for too long.
+    pub(super) async fn download(&self, path: &str) -> Result<Vec<u8>, Error> {
+        let sent = timeout(STREAM_SILENCE_MAX, self.within_rate(self.request(Method::GET, path)?)).await;
+        let (mut response, mut file) = (self.accepted(sent.map_err(|_| self.silent())??).await?, Vec::new());
+        loop {
+            let chunk = timeout(STREAM_SILENCE_MAX, response.chunk()).await.map_err(|_| self.silent())?;
+            let Some(chunk) = chunk.map_err(|error| failure(self.api(), &error))? else { return Ok(file) };
+            file.try_reserve(chunk.len()).map_err(|error| self.malformed(error))?;
+            file.extend_from_slice(&chunk);
         }
-        let Ok(sent) = tokio::time::timeout(STREAM_SILENCE_MAX, self.within_rate(request)).await else {
-            return Err(self.silent());
-        };
-        self.accepted(sent?).await
     }
 
     /// Opens a WebSocket.
     pub(super) async fn upgrade(&self, path: &str) -> Result<reqwest::Upgraded, Error> {
         let request = self.request(Method::GET, path)?.header("connection", "upgrade").header("upgrade", "websocket");
         let request = request.header("sec-websocket-version", "13").header("sec-websocket-key", generate_key());
-        let mut response = self.connection.send(request).await?;
+        let mut response = self.within_rate(request).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             response = self.accepted(response).await?;
         }
+        self.note_warning(&response);
         response.upgrade().await.map_err(|error| failure(self.api(), &error))
-    }
-
-    /// Reads the next part of a streamed answer. Returns `None` at the end of the stream.
-    pub async fn next(&self, stream: &mut Response) -> Result<Option<Bytes>, Error> {
-        match tokio::time::timeout(STREAM_SILENCE_MAX, stream.chunk()).await {
-            Ok(chunk) => chunk.map_err(|error| failure(self.api(), &error)),
-            Err(_) => Err(self.silent()),
-        }
     }
 
     fn silent(&self) -> Error {

@@ -20,11 +20,12 @@ mod resources;
 mod resync;
 mod retry;
 mod session;
+mod socket;
 mod subscription;
 mod target;
 mod trust;
 pub mod view;
-pub mod watch;
+mod watch;
 mod writes;
 
 pub use documents::{Pages, WriteOptions};

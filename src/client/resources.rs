@@ -347,13 +347,7 @@ impl PolicyClient<'_> {
 impl CheckpointClient<'_> {
     /// Downloads a checkpoint as one full file. It can be as large as the node's state.
     pub async fn export(self, id: &str) -> Result<Vec<u8>, Error> {
-        let mut stream = self.0.open(&format!("/v1/checkpoints/{}/export", segment(id)?), None).await?;
-        let mut file = Vec::new();
-        while let Some(chunk) = self.0.next(&mut stream).await? {
-            file.try_reserve(chunk.len()).map_err(|error| self.0.malformed(error))?;
-            file.extend_from_slice(&chunk);
-        }
-        Ok(file)
+        self.0.download(&format!("/v1/checkpoints/{}/export", segment(id)?)).await
     }
 }
 

@@ -1,7 +1,7 @@
 //! Continues a filtered watch that the node has forgotten, for example after a restart.
 //!
-//! The client opens a new watch, in which all matching documents enter again. It compares them with the documents that
-//! the caller holds, and passes on only the differences.
+//! After the event `gap`, all matching documents enter again. The client compares them with the documents that the
+//! caller holds, and passes on only the differences.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};

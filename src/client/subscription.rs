@@ -1,23 +1,19 @@
 //! The subscriptions of a session. Each has its own WebSocket, so a slow reader never delays another subscription.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use folkmoot_contract::{ClientFrame, Document, DocumentPut, Event, Subscribe, Synced};
+use folkmoot_contract::{Document, DocumentPut, Event, Subscribe, Synced};
+use futures::StreamExt;
 use futures::stream::BoxStream;
-use futures::{SinkExt, StreamExt};
 use parking_lot::Mutex;
-use serde_json::{Value, json};
-use tokio::time::timeout;
-use tokio_tungstenite::WebSocketStream;
-use tokio_tungstenite::tungstenite::Message;
-use tokio_tungstenite::tungstenite::protocol::Role;
+use serde_json::Value;
 
 use super::connection::CONNECT_TIMEOUT;
 use super::nodes::Nodes;
 use super::resync::Held;
 use super::retry::{Retry, Seen};
-use super::{Client, Error, Problem, SessionError};
+use super::socket::Socket;
+use super::{Error, SessionError};
 
 /// A change of the documents of a subscription.
 #[derive(Debug, Clone, PartialEq)]
@@ -68,8 +64,7 @@ fn translate(held: &mut Held, frame: Value) -> Result<Vec<Event>, SessionError> 
 pub(super) fn events(nodes: Arc<Nodes>, subscribe: Subscribe) -> Subscription<Value> {
     let (node, retry, seen) = (nodes.current(), nodes.retry(), Mutex::<Seen>::default());
     seen.lock().succeeded(subscribe.clock.clone().or_else(|| nodes.clock()));
-    let subscribe = Subscribe { sub: "s".to_owned(), ..subscribe };
-    let mut reader = Reader { nodes: nodes.clone(), subscribe, node, retry, seen, socket: None, is_subscribed: false };
+    let mut reader = Reader { nodes: nodes.clone(), subscribe, node, retry, seen, socket: None };
     let events = async_stream::try_stream! {
         loop {
             yield reader.next().await?;
@@ -85,7 +80,6 @@ struct Reader {
     retry: Retry,
     seen: Mutex<Seen>,
     socket: Option<Socket>,
-    is_subscribed: bool,
 }
 
 impl Reader {
@@ -93,10 +87,12 @@ impl Reader {
         loop {
             let error = match self.next_of_connection().await {
                 Ok(event) => return Ok(event),
-                Err(error) => error,
+                // A subscription changes nothing, so its outcome is never unknown.
+                Err(Error::NoAnswer { cause, .. }) => SessionError::Unavailable(cause),
+                Err(error @ Error::Answer { .. }) => SessionError::Invalid(error.to_string()),
+                Err(error) => error.into(),
             };
-            self.socket = None;
-            if std::mem::take(&mut self.is_subscribed) && matches!(error, SessionError::Unavailable(_)) {
+            if self.socket.take().is_some() && matches!(error, SessionError::Unavailable(_)) {
                 // Only the same node can resume without sending all documents again.
                 self.retry = self.nodes.retry();
                 self.retry.pause(&error).await;
@@ -107,80 +103,23 @@ impl Reader {
         }
     }
 
-    async fn next_of_connection(&mut self) -> Result<Value, SessionError> {
+    async fn next_of_connection(&mut self) -> Result<Value, Error> {
+        let seen = self.seen.get_mut();
         let socket = match &mut self.socket {
             Some(socket) => socket,
             none => {
-                let subscribe = Subscribe { clock: self.seen.get_mut().clock.clone(), ..self.subscribe.clone() };
-                none.insert(Socket::open(&self.nodes.clients[self.node], subscribe).await?)
+                let subscribe = Subscribe { clock: seen.clock.clone(), ..self.subscribe.clone() };
+                let client = &self.nodes.clients[self.node];
+                let socket = Socket::open(client, subscribe, CONNECT_TIMEOUT, self.nodes.options.timeout).await?;
+                seen.succeeded(None);
+                none.insert(socket)
             }
         };
-        loop {
-            let frame = socket.next(self.nodes.options.timeout).await?;
-            match frame["type"].as_str() {
-                Some("subscribed") => {
-                    self.is_subscribed = true;
-                    self.seen.get_mut().succeeded(None);
-                }
-                Some("error") => {
-                    let problem: Problem = serde_json::from_value(frame["problem"].clone()).map_err(malformed)?;
-                    return Err(Error::Refused(problem).into());
-                }
-                Some("event") => {
-                    self.subscribe.since = frame["position"].as_str().map(str::to_owned);
-                    self.seen.get_mut().succeeded(frame["clock"].as_str().map(str::to_owned));
-                    socket.unacknowledged = frame["seq"].as_u64();
-                    return Ok(frame);
-                }
-                _ => {}
-            }
-        }
+        let frame = socket.next().await?;
+        self.subscribe.since = frame["position"].as_str().map(str::to_owned);
+        seen.succeeded(frame["clock"].as_str().map(str::to_owned));
+        Ok(frame)
     }
-}
-
-struct Socket {
-    stream: WebSocketStream<reqwest::Upgraded>,
-    /// An event is acknowledged when the caller asks for the next one.
-    unacknowledged: Option<u64>,
-}
-
-impl Socket {
-    async fn open(client: &Client, subscribe: Subscribe) -> Result<Self, SessionError> {
-        let upgraded = timeout(CONNECT_TIMEOUT, client.upgrade("/v1/ws")).await.map_err(broken)??;
-        let stream = WebSocketStream::from_raw_socket(upgraded, Role::Client, None).await;
-        let mut socket = Self { stream, unacknowledged: None };
-        socket.send(ClientFrame::Subscribe(subscribe)).await?;
-        Ok(socket)
-    }
-
-    async fn send(&mut self, frame: ClientFrame) -> Result<(), SessionError> {
-        self.stream.send(Message::text(json!(frame).to_string())).await.map_err(broken)
-    }
-
-    /// Fails if the node is silent for `silence_max`, although it got a ping.
-    async fn next(&mut self, silence_max: Duration) -> Result<Value, SessionError> {
-        if let Some(seq) = self.unacknowledged.take() {
-            self.send(ClientFrame::Ack { seq }).await?;
-        }
-        let mut has_pinged = false;
-        loop {
-            match timeout(silence_max / 2, self.stream.next()).await {
-                Ok(Some(Ok(Message::Text(text)))) => return serde_json::from_str(&text).map_err(malformed),
-                Ok(Some(Ok(Message::Close(_))) | None) => return Err(broken("the node closed it")),
-                Ok(Some(Ok(_))) => {}
-                Ok(Some(Err(error))) => return Err(broken(error)),
-                Err(_) if has_pinged => return Err(broken("the node does not answer")),
-                Err(_) => {
-                    has_pinged = true;
-                    self.send(ClientFrame::Ping).await?;
-                }
-            }
-        }
-    }
-}
-
-fn broken(cause: impl std::fmt::Display) -> SessionError {
-    SessionError::Unavailable(format!("the WebSocket failed: {cause}"))
 }
 
 fn malformed(error: serde_json::Error) -> SessionError {

@@ -3,22 +3,22 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use folkmoot_contract::{Coverage, DocumentDeleted, DocumentPut, EVENT_BYTES_MAX, Event, Replay, event_too_large};
-use serde::Serialize;
-use serde_json::{Map, Value};
+use folkmoot_contract::{Event, Subscribe};
+use serde_json::Value;
 
-use super::address::query;
+use super::http::STREAM_SILENCE_MAX;
 use super::resync::Held;
+use super::socket::Socket;
 use super::{Client, Error};
 
 /// A watch gives up after this many failures in a row, which takes about a minute.
 const RECONNECTS_MAX: u32 = 12;
 const BACKOFF_MAX: Duration = Duration::from_secs(8);
-/// The name of a document is within this many bytes from the start of its event.
-const NAME_BYTES_MAX: usize = 16 << 10;
+const FORGOTTEN: &str = "this node cannot resume this filtered watch: the position is too old, or is from another \
+                         node, run, filter or token. Forget the documents that you hold, and watch without `since`";
 
 /// The changes to watch.
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Clone, Default)]
 pub struct WatchOptions {
     /// Watch only documents whose `collection/id` starts with this prefix.
     pub prefix: Option<String>,
@@ -26,13 +26,10 @@ pub struct WatchOptions {
     pub since: Option<String>,
     /// First replay the changes from this time on. `since` has priority.
     pub from: Option<String>,
-    /// After the replay, continue after this position. The client sets this field when it resumes a replay.
-    pub live_since: Option<String>,
     /// Also report when conflicts begin and end.
     pub conflicts: bool,
     /// Watch the documents that match this filter, as in `host == "ash"`. `prefix` must name a collection. The watch
     /// begins with the documents that match now. Without `since`, it also survives a restart of the node.
-    #[serde(rename = "where")]
     pub filter: Option<String>,
 }
 
@@ -42,6 +39,13 @@ pub enum WatchError {
     /// The node no longer has the changes after the last event. Begin a new watch, then read the documents again.
     #[error("{0}. Changes were missed")]
     Gap(String),
+    /// A document is too large for an event. A watch without a filter skips this change if you call it again.
+    #[error("{}", folkmoot_contract::event_too_large(document))]
+    TooLarge {
+        /// The document, as `collection/id`.
+        document: String,
+    },
+    /// The node refused the watch, or could not be reached.
     #[error(transparent)]
     Client(#[from] Error),
 }
@@ -50,11 +54,10 @@ pub enum WatchError {
 #[derive(Debug)]
 pub struct Watch {
     client: Client,
-    options: WatchOptions,
-    open: Option<(reqwest::Response, Parser)>,
-    ready: VecDeque<Message>,
-    /// Events that the caller gets before those in `ready`.
-    translated: VecDeque<Event>,
+    subscribe: Subscribe,
+    socket: Option<Socket>,
+    /// The events that the caller has not taken yet.
+    ready: VecDeque<Event>,
     /// Only for a filtered watch that this client has followed from its start.
     held: Option<Held>,
     failures: u32,
@@ -63,9 +66,11 @@ pub struct Watch {
 impl Client {
     /// Watches changes. The first call of [`Watch::next`] connects.
     pub fn watch(&self, options: WatchOptions) -> Watch {
-        let held = (options.filter.is_some() && options.since.is_none()).then(Held::default);
-        let (ready, translated) = Default::default();
-        Watch { client: self.clone(), options, open: None, ready, translated, held, failures: 0 }
+        let WatchOptions { prefix, since, from, conflicts, filter } = options;
+        let held = (filter.is_some() && since.is_none()).then(Held::default);
+        let kind = if filter.is_some() { "docs" } else { "watch" }.to_owned();
+        let subscribe = Subscribe { kind, prefix, filter, since, from, conflicts, ..Subscribe::default() };
+        Watch { client: self.clone(), subscribe, socket: None, ready: VecDeque::new(), held, failures: 0 }
     }
 }
 
@@ -79,93 +84,93 @@ impl Watch {
     /// `on_retry` with the error and the length of the pause.
     pub async fn next_or_retry(&mut self, mut on_retry: impl FnMut(&Error, Duration)) -> Result<Event, WatchError> {
         loop {
-            if let Some(event) = self.translated.pop_front() {
-                return Ok(event);
-            }
-            if let Some(message) = self.ready.pop_front() {
-                self.handle(message)?;
-                continue;
-            }
-            let Err(error) = self.fill().await else { continue };
-            if self.resync_after(&error) {
-                continue;
-            }
-            let Some(pause) = self.pause_after(&error) else {
-                return Err(match error {
-                    Error::Refused(problem) if problem.status == 410 => WatchError::Gap(problem.to_string()),
-                    error => error.into(),
-                });
+            let error = match self.step().await {
+                Ok(Some(event)) => return Ok(event),
+                Ok(None) => continue,
+                Err(WatchError::Client(error)) => error,
+                Err(error) => return Err(error),
             };
+            let Some(pause) = self.pause_after(&error) else { return Err(error.into()) };
             on_retry(&error, pause);
             tokio::time::sleep(pause).await;
         }
     }
 
-    fn handle(&mut self, message: Message) -> Result<(), WatchError> {
-        self.failures = 0;
-        if message.id.is_some() {
-            self.options.since.clone_from(&message.id);
+    /// Waits for one event of the node, and does not try again after a failure. Returns `None` if only the
+    /// [position](Watch::position) has moved. Without a filter and `from`, this happens as soon as the watch has begun.
+    pub async fn step(&mut self) -> Result<Option<Event>, WatchError> {
+        if self.ready.is_empty() {
+            let frame = self.receive().await.map_err(|error| self.on_error(error))?;
+            self.on_event(frame)?;
         }
-        match message.name.as_str() {
-            // These messages only move the position.
-            "ready" => {}
-            _ if message.data.is_empty() => {}
-            "gap" => return Err(WatchError::Gap(message.data)),
-            _ => match (self.receive(&message)?, &mut self.held) {
-                (event, Some(held)) => self.translated.extend(held.translate(event)),
-                (event, None) => self.translated.push_back(event),
-            },
+        Ok(self.ready.pop_front())
+    }
+
+    /// The value of [`WatchOptions::since`] with which a new watch continues this one. It also moves while only other
+    /// documents change. `None` for a filtered watch: use the position of its last event.
+    pub fn position(&self) -> Option<&str> {
+        self.subscribe.since.as_deref().filter(|_| self.subscribe.filter.is_none())
+    }
+
+    async fn receive(&mut self) -> Result<Value, Error> {
+        let limit = STREAM_SILENCE_MAX;
+        match &mut self.socket {
+            Some(socket) => socket.next().await,
+            none => none.insert(Socket::open(&self.client, self.subscribe.clone(), limit, limit).await?).next().await,
         }
+    }
+
+    fn on_event(&mut self, mut frame: Value) -> Result<(), WatchError> {
+        let position = frame["position"].as_str().map(str::to_owned);
+        // The clock belongs to the frame, and not to its document.
+        frame["clock"] = Value::Null;
+        if frame["event"] == "synced" {
+            self.failures = 0;
+        }
+        match (frame["event"].as_str(), &mut self.held) {
+            (Some("gap"), Some(held)) => held.restart(),
+            (Some("gap"), None) => {
+                self.socket = None;
+                return Err(WatchError::Gap(FORGOTTEN.to_owned()));
+            }
+            (Some("synced"), _) if self.subscribe.filter.is_none() => {}
+            (_, held) => {
+                let event = serde_json::from_value(frame).map_err(|error| self.client.malformed(error))?;
+                match held {
+                    Some(held) => self.ready.extend(held.translate(event)),
+                    None => self.ready.push_back(event),
+                }
+            }
+        }
+        self.subscribe.since = position;
         Ok(())
     }
 
-    /// Prepares a new watch, if the node has forgotten a filtered one. Returns false for any other error.
-    fn resync_after(&mut self, error: &Error) -> bool {
-        let is_forgotten = matches!(error, Error::Refused(problem) if problem.status == 410);
-        let Some(held) = self.held.as_mut().filter(|_| is_forgotten) else { return false };
-        held.restart();
-        // With an empty position, the node accepts a field name that no document has anymore.
-        self.options.since.replace(String::new()).is_some_and(|since| !since.is_empty())
-    }
-
-    /// Parses an event. During a replay, notes the time and the position from which a new connection continues.
-    fn receive(&mut self, message: &Message) -> Result<Event, Error> {
-        let event = message.event().map_err(|error| self.client.malformed(error))?;
-        if let Event::Replay(replay) = &event {
-            self.options.live_since = Some(replay.position.clone());
+    fn on_error(&mut self, error: Error) -> WatchError {
+        // A refusal keeps the count, or a watch that the node accepts and then ends would try forever.
+        if self.socket.take().is_some() && error.status().is_none() {
+            self.failures = 0;
         }
-        if let Event::Replay(Replay { coverage: Coverage { at, .. }, .. })
-        | Event::Put(DocumentPut { at: Some(at), .. })
-        | Event::Delete(DocumentDeleted { at: Some(at), .. }) = &event
-        {
-            self.options.from = Some(at.to_string());
+        let Error::Refused(problem) = &error else { return error.into() };
+        let text = |name: &str| problem.extensions.get(name)?.as_str().map(str::to_owned);
+        match (problem.status, text("document"), text("position")) {
+            (410, ..) => WatchError::Gap(problem.to_string()),
+            (413, Some(document), Some(position)) => {
+                if self.subscribe.filter.is_none() {
+                    self.subscribe.since = Some(position);
+                }
+                WatchError::TooLarge { document }
+            }
+            _ => error.into(),
         }
-        Ok(event)
-    }
-
-    async fn fill(&mut self) -> Result<(), Error> {
-        if self.open.is_none() {
-            // The query has `since` too, because some proxies drop `Last-Event-ID`.
-            let path = format!("/v1/watch{}", query(&self.options));
-            let response = self.client.open(&path, self.options.since.as_deref()).await?;
-            self.open = Some((response, Parser::default()));
-        }
-        let Some((response, parser)) = &mut self.open else { return Ok(()) };
-        let api = self.client.api();
-        let ended =
-            || Error::NoAnswer { api: api.to_owned(), cause: String::from("the stream ended"), is_write: false };
-        let bytes = self.client.next(response).await?.ok_or_else(ended)?;
-        self.ready.extend(parser.feed(&bytes).map_err(Error::TooLarge)?);
-        Ok(())
     }
 
     /// The pause before the next attempt. `None` if another attempt would not help.
     fn pause_after(&mut self, error: &Error) -> Option<Duration> {
-        self.open = None;
         self.failures += 1;
         let lasting = match error {
             Error::Refused(problem) => problem.status < 500 || problem.kind.ends_with(":no-history"),
-            Error::Unreachable { .. } => self.options.since.is_none(),
+            Error::Unreachable { .. } => self.subscribe.since.is_none(),
             Error::NoAnswer { .. } => false,
             _ => true,
         };
@@ -176,193 +181,66 @@ impl Watch {
     }
 }
 
-/// A message of an event stream. A message with only an id is a position to resume from.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Message {
-    pub id: Option<String>,
-    /// The name of the event; empty for a plain message.
-    pub name: String,
-    pub data: String,
-}
-
-impl Message {
-    /// The change in this message.
-    pub fn event(&self) -> Result<Event, serde_json::Error> {
-        let mut event: Map<String, Value> = serde_json::from_str(&self.data)?;
-        event.insert("event".to_owned(), self.name.clone().into());
-        serde_json::from_value(Value::Object(event))
-    }
-}
-
-/// Turns the bytes of an event stream into messages (WHATWG HTML, "Server-sent events"). The bytes can arrive in chunks
-/// of any size.
-#[derive(Debug, Default)]
-pub struct Parser {
-    line: Vec<u8>,
-    event: Message,
-    bytes: usize,
-    has_data: bool,
-}
-
-impl Parser {
-    /// Adds received bytes and returns the completed events, or an error if an event is too large.
-    pub fn feed(&mut self, bytes: &[u8]) -> Result<Vec<Message>, String> {
-        let mut events = Vec::new();
-        for &byte in bytes {
-            if byte != b'\n' {
-                self.line.push(byte);
-                self.bytes += 1;
-                if self.bytes > EVENT_BYTES_MAX {
-                    let name = document_name(&self.line[..self.line.len().min(NAME_BYTES_MAX)]);
-                    return Err(event_too_large(name.as_deref().unwrap_or("of the next change")));
-                }
-                continue;
-            }
-            let line = std::mem::take(&mut self.line);
-            let line = line.strip_suffix(b"\r").unwrap_or(&line);
-            events.extend(self.handle_line(&String::from_utf8_lossy(line)));
-        }
-        Ok(events)
-    }
-
-    fn handle_line(&mut self, line: &str) -> Option<Message> {
-        if line.is_empty() {
-            self.bytes = 0;
-            let event = std::mem::take(&mut self.event);
-            let has_data = std::mem::take(&mut self.has_data);
-            return (has_data || event.id.is_some()).then_some(event);
-        }
-        let (field, value) = line.split_once(':').unwrap_or((line, ""));
-        let value = value.strip_prefix(' ').unwrap_or(value);
-        match field {
-            "data" => {
-                if self.has_data {
-                    self.event.data.push('\n');
-                }
-                self.event.data.push_str(value);
-                self.has_data = true;
-            }
-            "event" => self.event.name = value.to_owned(),
-            "id" => self.event.id = Some(value.to_owned()),
-            // This line is a keep-alive comment, a `retry` field or an unknown field. Reset the byte count, so that
-            // many comments in a row do not count as one large event.
-            _ if !self.has_data => self.bytes = 0,
-            _ => {}
-        }
-        None
-    }
-}
-
-/// Reads `collection/id` from the start of a data line. The rest of the line may be missing.
-fn document_name(line: &[u8]) -> Option<String> {
-    let line = String::from_utf8_lossy(line);
-    let string_after = |key: &str| -> Option<String> {
-        serde_json::Deserializer::from_str(line.split_once(key)?.1).into_iter::<String>().next()?.ok()
-    };
-    Some(format!("{}/{}", string_after(r#""collection":"#)?, string_after(r#""id":"#)?))
-}
-
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-    use std::sync::atomic::{AtomicUsize, Ordering};
-
-    use axum::Router;
-    use axum::extract::RawQuery;
-    use axum::http::{HeaderMap, StatusCode};
-    use axum::response::IntoResponse;
-    use axum::routing::get;
+    use folkmoot_contract::DocumentDeleted;
+    use futures::{SinkExt, StreamExt};
     use serde_json::json;
+    use tokio::net::TcpListener;
 
     use super::*;
-    use crate::http::tests::serve;
 
-    /// Sends only one change per connection: the change that follows `Last-Event-ID`.
-    fn one_event_at_a_time(connections: Arc<AtomicUsize>) -> Router {
-        Router::new().route(
-            "/v1/watch",
-            get(move |headers: HeaderMap| async move {
-                connections.fetch_add(1, Ordering::SeqCst);
-                let last = headers.get("last-event-id").map_or(0, |id| id.to_str().unwrap().parse().unwrap());
-                match last {
-                    2 => (StatusCode::GONE, r#"{"title":"Gone","detail":"expired","status":410}"#).into_response(),
-                    last => {
-                        let ready = format!("event: ready\nid: {last}\ndata: {{}}\n\n");
-                        let next = last + 1;
-                        let data = json!({"collection": "vms", "id": "a", "position": next.to_string()});
-                        format!("{ready}event: delete\nid: {next}\ndata: {data}\n\n").into_response()
-                    }
+    /// A node that sends one frame on each connection, and then closes it. The frame depends on `since`.
+    async fn watch(frame_after: fn(Option<&str>) -> Value) -> Watch {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let client = Client::new(&listener.local_addr().unwrap().to_string()).unwrap();
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let mut socket = tokio_tungstenite::accept_async(stream).await.unwrap();
+                let asked: Value = serde_json::from_slice(&socket.next().await.unwrap().unwrap().into_data()).unwrap();
+                for frame in [json!({ "type": "subscribed" }), frame_after(asked["since"].as_str())] {
+                    socket.send(frame.to_string().into()).await.unwrap();
                 }
-            }),
-        )
-    }
-
-    #[tokio::test]
-    async fn a_watch_resumes_a_broken_stream_and_ends_at_an_expired_position() {
-        let connections = Arc::new(AtomicUsize::new(0));
-        let client = serve(one_event_at_a_time(connections.clone())).await;
-        let mut watch = client.watch(WatchOptions::default());
-        for n in 1..=2 {
-            let (collection, id) = ("vms".to_owned(), "a".to_owned());
-            let deleted = DocumentDeleted { collection, id, at: None, position: n.to_string() };
-            assert_eq!(watch.next().await.unwrap(), Event::Delete(deleted));
-        }
-        let error = watch.next().await.unwrap_err();
-        assert!(matches!(&error, WatchError::Gap(why) if why.contains("expired")), "{error}");
-        assert_eq!(connections.load(Ordering::SeqCst), 3);
-    }
-
-    #[tokio::test]
-    async fn a_broken_replay_resumes_at_its_live_position() {
-        let replay = |RawQuery(query): RawQuery| async move {
-            let replay = Replay { coverage: Coverage::default(), position: "7".to_owned() };
-            match query {
-                Some(query) if query.contains("live_since=7") => "event: gap\ndata: resumed\n\n".to_owned(),
-                _ => format!("event: replay\ndata: {}\n\n", json!(replay)),
             }
-        };
-        let mut watch = serve(Router::new().route("/v1/watch", get(replay))).await.watch(WatchOptions::default());
-        assert!(matches!(watch.next().await, Ok(Event::Replay(_))));
-        assert!(matches!(watch.next().await, Err(WatchError::Gap(why)) if why == "resumed"));
+        });
+        client.watch(WatchOptions::default())
+    }
+
+    fn event(name: &str, position: &str) -> Value {
+        json!({ "type": "event", "seq": 1, "event": name, "collection": "vms", "id": "a", "position": position })
+    }
+
+    fn deleted(position: &str) -> Event {
+        Event::Delete(DocumentDeleted { collection: "vms".into(), id: "a".into(), at: None, position: position.into() })
     }
 
     #[tokio::test]
-    async fn a_gap_event_ends_the_watch_with_an_error() {
-        let gap = || async { "event: ready\nid: 1\ndata: {}\n\nevent: gap\ndata: {\"detail\":\"too slow\"}\n\n" };
-        let client = serve(Router::new().route("/v1/watch", get(gap))).await;
-        let error = client.watch(WatchOptions::default()).next().await.unwrap_err();
-        assert!(error.to_string().contains("too slow"), "{error}");
-    }
-
-    const STREAM: &[u8] = b": hello\n\nid: 7\nevent: change\ndata: {\"a\":\ndata: 1}\r\n\r\ndata:x\n\nid: 9\n\n";
-
-    #[test]
-    fn events_are_the_same_however_the_bytes_are_cut() {
-        let whole = Parser::default().feed(STREAM).unwrap();
-        let change = Message { id: Some("7".into()), name: "change".into(), data: "{\"a\":\n1}".into() };
-        let position = Message { id: Some("9".into()), ..Message::default() };
-        assert_eq!(whole, [change, Message { data: "x".into(), ..Message::default() }, position]);
-        for size in 1..STREAM.len() {
-            let mut parser = Parser::default();
-            let cut: Vec<Message> = STREAM.chunks(size).flat_map(|chunk| parser.feed(chunk).unwrap()).collect();
-            assert_eq!(cut, whole, "cut every {size} bytes");
+    async fn a_watch_resumes_a_broken_connection_and_ends_at_an_expired_position() {
+        let mut watch = watch(|since| match since {
+            None => event("synced", "0"),
+            Some("0") => event("delete", "1"),
+            Some("1") => event("delete", "2"),
+            _ => json!({ "type": "error", "problem": { "status": 410, "detail": "expired" } }),
+        })
+        .await;
+        for position in ["1", "2"] {
+            assert_eq!(watch.next().await.unwrap(), deleted(position));
         }
+        let mut retries = 0;
+        let error = watch.next_or_retry(|_, _| retries += 1).await.unwrap_err();
+        assert!(matches!(&error, WatchError::Gap(why) if why == "expired"), "{error}");
+        assert_eq!(retries, 1);
     }
 
     #[tokio::test]
-    async fn an_event_over_the_bound_ends_the_watch_and_names_its_document() {
-        const START: &str = r#"data: {"collection":"fat","id":"a\"b","fields":{"id":""#;
-        let endless = || async { format!("{START}{}", "x".repeat(EVENT_BYTES_MAX)) };
-        let client = serve(Router::new().route("/v1/watch", get(endless))).await;
-        let error = client.watch(WatchOptions::default()).next().await.unwrap_err().to_string();
-        assert!(error.contains("the document fat/a\"b is too large"), "{error}");
-        assert!(error.contains("16 MiB") && !error.contains("version"), "{error}");
-    }
-
-    #[test]
-    fn comments_do_not_count_against_the_size_limit() {
-        let mut parser = Parser::default();
-        let comment = [b": ".as_slice(), &vec![b'x'; 1 << 20], b"\n"].concat();
-        assert!((0..40).all(|_| parser.feed(&comment).unwrap().is_empty()));
+    async fn a_document_over_the_limit_is_named_and_can_be_skipped() {
+        let mut watch = watch(|since| match since {
+            Some("1") => event("delete", "2"),
+            _ => json!({ "type": "error", "problem": { "status": 413, "document": "fat/a", "position": "1" } }),
+        })
+        .await;
+        let error = watch.next().await.unwrap_err().to_string();
+        assert!(error.contains("the document fat/a is too large") && error.contains("16 MiB"), "{error}");
+        assert_eq!(watch.next().await.unwrap(), deleted("2"));
     }
 }

@@ -1,13 +1,13 @@
 //! Sends the requests of the tools to a node.
 
-use folkmoot_client::{Answer, Body, Client, Terms};
+use folkmoot_client::{Answer, Body, Client, Terms, Watch, WatchError, WatchOptions};
 use folkmoot_node::SessionToken;
-use folkmoot_server::mcp::{Events, Failure, Gateway, Reply, Request};
+use folkmoot_server::mcp::{Events, Failure, Gateway, Reply, Request, WatchStep};
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
-use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::{StreamExt, stream};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -98,14 +98,26 @@ impl Gateway for OverHttp {
         })
     }
 
-    fn open(&self, path: String) -> BoxFuture<'_, Result<Events, Failure>> {
+    fn watch(&self, prefix: String, since: Option<String>) -> BoxFuture<'_, Result<Events, Failure>> {
         Box::pin(async move {
-            let path = &path;
-            let response = self.with_node(|client: Client| async move { client.open(path, None).await }).await?;
+            let options = &WatchOptions { prefix: Some(prefix), since, ..WatchOptions::default() };
+            let (first, watch) = self.with_node(|client| step(client.watch(options.clone()))).await?;
             let broken = |error| Failure::new(format!("the connection to the node broke: {error}. Call again"));
-            Ok(response.bytes_stream().map(move |chunk| chunk.map_err(broken)).boxed())
+            let rest =
+                stream::try_unfold(watch, move |watch| async move { step(watch).await.map(Some).map_err(broken) });
+            Ok(stream::iter([Ok(first)]).chain(rest).boxed())
         })
     }
+}
+
+async fn step(mut watch: Watch) -> Result<((Option<String>, WatchStep), Watch), folkmoot_client::Error> {
+    let step = match watch.step().await {
+        Ok(event) => event.map(Box::new).map_or(WatchStep::Idle, WatchStep::Change),
+        Err(WatchError::Client(error)) => return Err(error),
+        Err(WatchError::TooLarge { document }) => WatchStep::TooLarge(document),
+        Err(_) => WatchStep::Gap,
+    };
+    Ok(((watch.position().map(str::to_owned), step), watch))
 }
 
 fn failure(error: folkmoot_client::Error) -> Failure {

@@ -4,7 +4,7 @@ use super::call::Failure;
 use crate::http::problem::RESYNC;
 use crate::resources::locks::HELD_ADVICE;
 
-const WATCH_AGAIN: &str = "watch without `since`, and then read the documents again";
+pub(super) const WATCH_AGAIN: &str = "watch without `since`, and then read the documents again";
 
 pub(super) fn for_agent(mut failure: Failure) -> Failure {
     if failure.problem.is_none() {

@@ -3,8 +3,8 @@
 use std::fmt::Debug;
 use std::sync::Arc;
 
-use axum::body::Bytes;
 use axum::http::Method;
+use folkmoot_contract::Event;
 use folkmoot_contract::url::{encode, query};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::address::AddressError;
@@ -20,11 +20,24 @@ use serde_json::{Value, json};
 pub trait Gateway: Debug + Send + Sync {
     fn send(&self, request: Request) -> BoxFuture<'_, Result<Reply, Failure>>;
 
-    /// Opens a stream of server-sent events.
-    fn open(&self, path: String) -> BoxFuture<'_, Result<Events, Failure>>;
+    /// Watches the documents under `prefix`. The first step comes at once, and has the position where the watch begins.
+    fn watch(&self, prefix: String, since: Option<String>) -> BoxFuture<'_, Result<Events, Failure>>;
 }
 
-pub type Events = BoxStream<'static, Result<Bytes, Failure>>;
+pub type Events = BoxStream<'static, Result<(Option<String>, WatchStep), Failure>>;
+
+/// An item of [`Events`]. It comes with the position after it.
+#[derive(Debug)]
+pub enum WatchStep {
+    /// Only the position has moved.
+    Idle,
+    /// A document was written or deleted.
+    Change(Box<Event>),
+    /// The document with this name has changed, but is too large for an event.
+    TooLarge(String),
+    /// The watch has lost changes.
+    Gap,
+}
 
 #[derive(Debug)]
 pub struct Request {
@@ -133,8 +146,8 @@ impl Call {
         Ok(reply)
     }
 
-    pub(super) async fn open(&self, path: String) -> Result<Events, Failure> {
-        self.gateway.open(path).await
+    pub(super) async fn watch(&self, prefix: String, since: Option<String>) -> Result<Events, Failure> {
+        self.gateway.watch(prefix, since).await
     }
 }
 

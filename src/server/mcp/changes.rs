@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use folkmoot_contract::url::query;
-use folkmoot_contract::{DocumentVersion, FieldDiff, History};
+use folkmoot_contract::{DocumentVersion, Event, FieldDiff, History};
 use folkmoot_core::document::Address;
 use futures::StreamExt;
 use schemars::JsonSchema;
@@ -12,9 +11,11 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout_at};
 
-use super::call::{Call, Events, Failure, document_path};
+use super::advice::WATCH_AGAIN;
+use super::call::{Call, Events, Failure, WatchStep, document_path};
 use super::layout::{OBSERVATIONS, entity_id};
 use super::tool::{Outcome, PAGE_LEN_MAX, page_len, wait_ms};
+use crate::http::wire;
 
 /// After its first change, a watch collects further changes for this long. It is also the shortest wait.
 const COLLECT_TIME: Duration = Duration::from_millis(100);
@@ -34,72 +35,50 @@ pub(super) struct Watch {
 
 pub(super) async fn watch(call: Call, Watch { prefix, since, wait_seconds }: Watch) -> Outcome {
     let wait = Duration::from_millis(wait_ms(wait_seconds)?).max(COLLECT_TIME);
-    let stream = call.open(format!("/v1/watch{}", query(&json!({ "prefix": prefix, "since": since })))).await?;
-    let mut events = EventReader { stream, unread: Vec::new() };
-    // The first event is `ready`. It has the position at which the watch begins.
-    let mut next = events.next().await?.id;
+    let mut events = call.watch(prefix, since).await?;
+    let (mut next, _) = next_change(&mut events).await?;
     let (mut changes, mut deadline) = (Vec::new(), Instant::now() + wait);
     while changes.len() < PAGE_LEN_MAX
-        && let Ok(event) = timeout_at(deadline, events.next()).await
+        && let Ok(step) = timeout_at(deadline, next_change(&mut events)).await
     {
-        let event = event?;
-        if event.name == "gap" {
-            return Err(Failure::new("changes were lost: watch without `since`, and then read the documents again"));
-        }
-        if let Some(change) = event.change() {
+        let (position, change) = step?;
+        if let Some(change) = change {
             changes.push(change);
             deadline = deadline.min(Instant::now() + COLLECT_TIME);
         }
-        next = event.id.or(next);
+        next = position.or(next);
     }
     Ok(json!({ "changes": changes, "next": next }).into())
 }
 
-/// Splits a stream into server-sent events.
-struct EventReader {
-    stream: Events,
-    unread: Vec<u8>,
-}
-
-struct Event {
-    name: String,
-    id: Option<String>,
-    data: String,
-}
-
-impl EventReader {
-    async fn next(&mut self) -> Outcome<Event> {
-        let mut searched = 0;
-        let len = loop {
-            if let Some(at) = self.unread[searched..].windows(2).position(|pair| pair == b"\n\n") {
-                break searched + at + 2;
-            }
-            searched = self.unread.len().saturating_sub(1);
-            let ended = || Failure::new("the node has ended the watch: call again with the same `since`");
-            self.unread.extend_from_slice(&self.stream.next().await.ok_or_else(ended)??);
-        };
-        let bytes: Vec<u8> = self.unread.drain(..len).collect();
-        let text = String::from_utf8_lossy(&bytes);
-        let line = |start: &str| text.lines().find_map(|line| line.strip_prefix(start)).map(str::to_owned);
-        Ok(Event {
-            name: line("event: ").unwrap_or_default(),
-            id: line("id: "),
-            data: line("data: ").unwrap_or_default(),
-        })
+/// Returns the next position, and the change that led to it, if any.
+async fn next_change(events: &mut Events) -> Outcome<(Option<String>, Option<Value>)> {
+    let ended = || Failure::new("the node has ended the watch: call again with the same `since`");
+    let (position, step) = events.next().await.ok_or_else(ended)??;
+    match step {
+        WatchStep::Idle => Ok((position, None)),
+        WatchStep::Change(event) => Ok((position, describe(*event))),
+        WatchStep::TooLarge(document) => Ok((position, Some(too_large(&document)))),
+        WatchStep::Gap => Err(Failure::new(format!("changes were lost: {WATCH_AGAIN}"))),
     }
 }
 
-impl Event {
-    /// `None` for an event that only keeps the stream alive.
-    fn change(&self) -> Option<Value> {
-        let data: Value = serde_json::from_str(&self.data).ok()?;
-        let document = format!("{}/{}", data["collection"].as_str()?, data["id"].as_str()?);
-        Some(match self.name.as_str() {
-            "delete" => json!({ "document": document, "deleted": true }),
-            _ if self.data.len() > CHANGE_BYTES_MAX => json!({ "document": document, "too_large_to_show": true }),
-            _ => json!({ "document": document, "fields": data["fields"] }),
-        })
+fn describe(event: Event) -> Option<Value> {
+    match event {
+        Event::Delete(it) => Some(json!({ "document": format!("{}/{}", it.collection, it.id), "deleted": true })),
+        Event::Put(put) => {
+            let document = format!("{}/{}", put.collection, put.document.id);
+            Some(match wire::text(&put).len() > CHANGE_BYTES_MAX {
+                true => too_large(&document),
+                false => json!({ "document": document, "fields": put.document.fields }),
+            })
+        }
+        _ => None,
     }
+}
+
+fn too_large(document: &str) -> Value {
+    json!({ "document": document, "too_large_to_show": true })
 }
 
 /// Lists when and on which node a document or an entity changed, the newest change first. Includes deleted facts.

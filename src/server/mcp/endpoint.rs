@@ -7,17 +7,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use axum::body::Body;
 use axum::http::{self, HeaderValue, Method, header};
 use axum::response::Response;
-use folkmoot_contract::Role;
+use folkmoot_contract::url::query;
+use folkmoot_contract::{Event, Role};
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, check_collection};
 use folkmoot_node::SessionToken;
+use futures::StreamExt;
 use futures::future::BoxFuture;
-use futures::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use rmcp::transport::streamable_http_server::session::never::NeverSessionManager;
 use rmcp::transport::streamable_http_server::{StreamableHttpServerConfig, StreamableHttpService};
 use serde::de::IgnoredAny;
+use serde_json::json;
 
-use super::call::{Events, Failure, Gateway, Reply, Request};
+use super::call::{Events, Failure, Gateway, Reply, Request, WatchStep};
 use super::server::{MEMORY_DEFAULT, Server};
 use crate::http::body::{BODY_BYTES_MAX, JSON};
 use crate::http::openapi::OBJECT;
@@ -116,13 +118,33 @@ impl Gateway for InProcess {
         })
     }
 
-    fn open(&self, path: String) -> BoxFuture<'_, Result<Events, Failure>> {
+    fn watch(&self, prefix: String, since: Option<String>) -> BoxFuture<'_, Result<Events, Failure>> {
         Box::pin(async move {
+            let path = format!("/v1/watch{}", query(&json!({ "prefix": prefix, "since": since })));
             let response =
                 self.respond(Request { method: Method::GET, path, body: None, clock: SessionToken::default() });
-            Ok(response.await?.into_body().into_data_stream().map_err(unreadable).boxed())
+            Ok(response
+                .await?
+                .into_body()
+                .into_data_stream()
+                .map(|event| watch_step(&event.map_err(unreadable)?))
+                .boxed())
         })
     }
+}
+
+/// Reads a server-sent event. The body has crossed no network, so each of its chunks is one whole event.
+fn watch_step(event: &[u8]) -> Result<(Option<String>, WatchStep), Failure> {
+    let text = String::from_utf8_lossy(event);
+    let line = |start: &str| text.lines().find_map(|line| line.strip_prefix(start));
+    let (data, change) = (line("data: ").unwrap_or_default(), |event| WatchStep::Change(Box::new(event)));
+    let step = match line("event: ") {
+        Some("put") => serde_json::from_str(data).map(Event::Put).map(change),
+        Some("delete") => serde_json::from_str(data).map(Event::Delete).map(change),
+        Some("gap") => Ok(WatchStep::Gap),
+        _ => Ok(WatchStep::Idle),
+    };
+    Ok((line("id: ").map(str::to_owned), step.map_err(unreadable)?))
 }
 
 impl std::fmt::Debug for InProcess {
@@ -137,7 +159,7 @@ impl From<Problem> for Failure {
     }
 }
 
-fn unreadable(error: axum::Error) -> Failure {
+fn unreadable(error: impl std::fmt::Display) -> Failure {
     Failure::new(format!("cannot read the node's answer: {error}. Ask for less"))
 }
 

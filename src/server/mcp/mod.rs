@@ -20,7 +20,7 @@ mod memory;
 mod server;
 mod tool;
 
-pub use call::{Call, Events, Failure, Gateway, Reply, Request};
+pub use call::{Call, Events, Failure, Gateway, Reply, Request, WatchStep};
 pub(super) use endpoint::operations;
 pub use graph::{Entity, Graph, ITEMS_MAX, Relation};
 pub use server::{MEMORY_DEFAULT, Server};

@@ -3,7 +3,6 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use folkmoot_client::watch::{Message, Parser};
 use folkmoot_client::{Client, Watch, WatchOptions};
 use folkmoot_contract::{Durability, Event};
 use folkmoot_core::document::Edit;
@@ -21,6 +20,31 @@ const STEPS: usize = 14;
 const EVENT_TIMEOUT: Duration = Duration::from_secs(9);
 /// `n > 4`. The model has its own form of this filter: see [`Run::scan`].
 const FILTER: &str = "n%20%3E%204";
+
+/// A server-sent event. A keep-alive has only an id.
+struct Message {
+    id: Option<String>,
+    name: String,
+    data: String,
+}
+
+/// Splits chunks of any size into events.
+#[derive(Default)]
+struct Parser(Vec<u8>);
+
+impl Parser {
+    fn feed(&mut self, bytes: &[u8]) -> Vec<Message> {
+        self.0.extend(bytes);
+        let mut messages = Vec::new();
+        while let Some(end) = self.0.windows(2).position(|pair| pair == b"\n\n") {
+            let text = String::from_utf8(self.0.drain(..end + 2).collect()).unwrap();
+            let line = |key: &str| text.lines().find_map(|line| line.strip_prefix(key)).map(str::to_owned);
+            let (name, data) = (line("event: ").unwrap_or_default(), line("data: ").unwrap_or_default());
+            messages.push(Message { id: line("id: "), name, data });
+        }
+        messages
+    }
+}
 
 /// One watch of its own collection. The reader is as simple as `curl`: it knows only the id of its last event.
 struct Run<'a> {
@@ -125,7 +149,7 @@ impl Run<'_> {
         self.received.clear();
         if is_due {
             let bytes = timeout(EVENT_TIMEOUT, response.chunk()).await.unwrap().unwrap().unwrap();
-            for message in parser.feed(&bytes[..self.rng.index(bytes.len() + 1)]).unwrap() {
+            for message in parser.feed(&bytes[..self.rng.index(bytes.len() + 1)]) {
                 self.handle(&message);
             }
         }
@@ -153,7 +177,7 @@ impl Run<'_> {
             let Ok(Ok(Some(bytes))) = timeout(EVENT_TIMEOUT, response.chunk()).await else {
                 panic!("an event is missing: {:?}, {:#?}", self.mirror, self.trace);
             };
-            self.received.extend(parser.feed(&bytes).unwrap());
+            self.received.extend(parser.feed(&bytes));
         }
     }
 

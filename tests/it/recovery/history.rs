@@ -191,6 +191,21 @@ async fn a_watch_replays_the_past_and_goes_on_live() {
 }
 
 #[tokio::test]
+async fn a_replay_resumes_inside_a_batch_and_has_the_changes_that_arrived_meanwhile() {
+    let cluster = Cluster::start(1).await;
+    let (http, from) = (&cluster[0].http, now(&cluster[0].http).await);
+    let writes = ["a", "b", "c"].map(|id| json!({ "op": "put", "collection": "notes", "id": id, "fields": {} }));
+    http.post("/v1/batch", json!({ "writes": writes })).await.ok();
+    let watch = async |args: &[&str]| lines(&cluster[0].cli(&[&["watch", "notes/", "--json"], args].concat()).await);
+    let mut events = watch(&["--from", &from, "--limit", "2"]).await;
+    http.put("notes/d", json!({})).await.ok();
+    let rest = watch(&["--since", events[1]["position"].as_str().unwrap(), "--limit", "3"]).await;
+    events.extend(rest);
+    let replayed: Vec<_> = events.iter().map(|it| (it["id"].as_str().unwrap(), it["at"].is_string())).collect();
+    assert_eq!(replayed, [("a", true), ("b", true), ("c", true), ("d", true), ("d", false)]);
+}
+
+#[tokio::test]
 async fn an_answer_names_the_members_that_are_cut_off_until_their_writes_arrive() {
     let cluster = Cluster::start(2).await;
     cluster.partition(&[&[0], &[1]]).await;
