@@ -10,8 +10,9 @@ use std::error::Error;
 use std::net::TcpListener;
 use std::time::Duration;
 
+use folkmoot_contract::Durability;
 use folkmoot_fleet::agents::AgentChange;
-use folkmoot_fleet::messages::{Delivery, Message, Position};
+use folkmoot_fleet::messages::{Delivery, Inbox, Letter, Message, Position};
 use folkmoot_node::{InboxEvent, Node, SessionToken};
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -57,8 +58,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
 async fn lead(node: &Node) -> Result<SessionToken, Box<dyn Error>> {
     let agents = node.agents(TASK);
     agents.join("ada", Some("lead")).await?;
-    agents.send(&agents.letter("ada", Some("bob"), json!({ "test": SHARDS }))).await?;
-    let mut inbox = node.messages().subscribe(agents.inbox("ada"), Position::default())?;
+    send(node, "ada", "bob", json!({ "test": SHARDS })).await?;
+    let mut inbox = node.messages().subscribe(inbox_of("ada"), Position::default())?;
     let mut reports = BTreeMap::new();
     while reports.len() < SHARDS.len() {
         let report = next_body(&mut inbox).await?;
@@ -73,14 +74,25 @@ async fn lead(node: &Node) -> Result<SessionToken, Box<dyn Error>> {
 async fn work(node: &Node) -> Result<SessionToken, Box<dyn Error>> {
     let agents = node.agents(TASK);
     agents.join("bob", Some("tester")).await?;
-    let mut inbox = node.messages().subscribe(agents.inbox("bob"), Position::default())?;
+    let mut inbox = node.messages().subscribe(inbox_of("bob"), Position::default())?;
     let order = next_body(&mut inbox).await?;
     for shard in order["test"].as_array().ok_or("an order names shards")? {
         let testing = AgentChange { state: Some(format!("testing shard {shard}")), ..AgentChange::default() };
         agents.change("bob", &testing).await?;
-        agents.send(&agents.letter("bob", Some("ada"), json!({ "shard": shard, "passed": *shard != 2 }))).await?;
+        send(node, "bob", "ada", json!({ "shard": shard, "passed": *shard != 2 })).await?;
     }
     Ok(agents.leave("bob").await?.token)
+}
+
+/// Sends a message among the agents of the task. It is also a heartbeat of its sender.
+async fn send(node: &Node, from: &str, to: &str, body: Value) -> Result<(), Box<dyn Error>> {
+    let message = Letter { task: Some(TASK.into()), ..Letter::new(from, to, body) };
+    node.messages().send(&message, Durability::Local).await?;
+    Ok(())
+}
+
+fn inbox_of(agent: &str) -> Inbox {
+    Inbox { task: Some(TASK.into()), ..Inbox::of(agent) }
 }
 
 /// Waits for the next message, and returns its body.

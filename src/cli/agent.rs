@@ -1,27 +1,22 @@
-//! `agent`: the agents of a task, and their messages.
+//! `agent`: the agents of a task.
 
 use clap::{Args, Subcommand};
-use folkmoot_client::AgentClient;
-use folkmoot_contract::{Letter, Message, Messages};
 use folkmoot_fleet::agents::{Agent, AgentChange};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, word};
 
-use crate::ask::{Ask, KeyArg};
+use crate::ask::Ask;
 use crate::input;
-use crate::message::say_if_dropped;
 
-/// Manage the agents of a task, and send messages between them.
+/// Manage the agents of a task.
 ///
-/// Every write of an agent is also a heartbeat. An agent that is silent for 15 s counts as gone. Messages have the same
-/// order on every node. Each receiver has a mailbox of 1,000 messages. See `folkmoot message --help`.
+/// Every write of an agent is also a heartbeat. An agent that is silent for 15 s counts as gone. The agents talk to each
+/// other with `folkmoot message … --task TASK`.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
   folkmoot agent join build-7 ada --role lead
   folkmoot agent set build-7 ada --state testing --data '{\"shard\":3}'
-  folkmoot agent send build-7 ada 'shard 3 is red' --to bob
-  folkmoot agent inbox build-7 bob  # prints a position; continue there with --since
   folkmoot agent ls build-7
   folkmoot agent heartbeat build-7 ada
   folkmoot agent leave build-7 ada")]
@@ -50,37 +45,6 @@ pub enum AgentCommand {
     },
     /// Send a heartbeat
     Heartbeat(AgentArgs),
-    /// Send a message to another agent, or to all agents of the task. This is also a heartbeat
-    Send {
-        /// The task
-        task: String,
-        /// The agent that sends the message
-        from: String,
-        /// The message. If it is not valid JSON, it is sent as text
-        body: String,
-        /// The receiver [default: all agents of the task]
-        #[arg(long, value_name = "AGENT")]
-        to: Option<String>,
-        /// A message id that you choose. If you get no answer, you can safely send the message again with the same id
-        #[arg(long)]
-        id: Option<String>,
-        #[command(flatten)]
-        key: KeyArg,
-    },
-    /// List the messages for an agent, including broadcasts from other agents
-    Inbox {
-        #[command(flatten)]
-        agent: AgentArgs,
-        #[command(flatten)]
-        page: PageArgs,
-    },
-    /// List all messages of a task
-    Messages {
-        /// The task
-        task: String,
-        #[command(flatten)]
-        page: PageArgs,
-    },
     /// Show an agent
     Show(AgentArgs),
     /// List the agents of a task
@@ -106,16 +70,6 @@ pub struct AgentArgs {
     agent: String,
 }
 
-#[derive(Debug, Args)]
-pub struct PageArgs {
-    /// Continue after this position. Use the position that the previous call printed
-    #[arg(long, value_name = "POSITION")]
-    since: Option<String>,
-    /// The maximum number of messages to list
-    #[arg(long, value_name = "N", default_value_t = 100)]
-    limit: u64,
-}
-
 pub async fn agent(Ask { api, command }: Ask<AgentCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let agents = client.agents();
@@ -131,29 +85,6 @@ pub async fn agent(Ask { api, command }: Ask<AgentCommand>, output: Output) -> R
             let receipt = agents.change(&task, &agent, &AgentChange::default()).await?;
             output.either(&receipt, || format!("{agent} is alive"))
         }
-        AgentCommand::Send { task, from, body, to, id, key } => {
-            let letter = Letter { to, body: input::value(&body)?, id };
-            let sent = client.with_idempotency_key(key.idempotency_key).agents().send(&task, &from, &letter).await?;
-            if let Some(to) = &letter.to {
-                say_if_unknown(agents, &task, Some(to), output).await;
-            }
-            say_if_dropped(&sent.dropped, output);
-            output.answer(sent, |sent| sent.id.clone())
-        }
-        AgentCommand::Inbox { agent: AgentArgs { task, agent }, page: PageArgs { since, limit } } => {
-            let inbox = agents.inbox(&task, &agent, since, limit).await?;
-            if inbox.items.is_empty() {
-                say_if_unknown(agents, &task, Some(&agent), output).await;
-            }
-            show(&inbox, output)
-        }
-        AgentCommand::Messages { task, page: PageArgs { since, limit } } => {
-            let messages = agents.messages(&task, since, limit).await?;
-            if messages.items.is_empty() {
-                say_if_unknown(agents, &task, None, output).await;
-            }
-            show(&messages, output)
-        }
         AgentCommand::Show(AgentArgs { task, agent }) => output.pretty(&agents.get(&task, &agent).await?),
         AgentCommand::Ls { task } => {
             agents.list(&task).await?.items.into_iter().try_for_each(|agent| output.answer(agent, line))
@@ -168,35 +99,8 @@ pub async fn agent(Ask { api, command }: Ask<AgentCommand>, output: Output) -> R
     }
 }
 
-/// Warns if the agent has not joined the task, because its name may be misspelt. If `name` is `None`, the function
-/// warns about a task without agents. Neither case is an error, because an agent can join later.
-async fn say_if_unknown(agents: AgentClient<'_>, task: &str, name: Option<&str>, output: Output) {
-    let Ok(known) = agents.list(task).await else { return };
-    if !known.items.iter().any(|known| name.is_none_or(|name| known.agent == name)) {
-        let name = name.map_or_else(String::new, |name| format!(" {name}"));
-        output.say(format!("no agent{name} has joined task {task} yet"));
-    }
-}
-
 fn line(agent: &Agent) -> String {
     let text = |text: &Option<String>| word(text.as_deref().unwrap_or("-")).into_owned();
     let there = if agent.alive { "alive" } else { "not alive" };
     format!("{}\t{there}\t{}\t{}", word(&agent.agent), text(&agent.role), text(&agent.state))
-}
-
-/// Prints one page of messages. Also prints the position from which the user can continue.
-fn show(read: &Messages, output: Output) -> Result<(), Error> {
-    if output.json {
-        return output.compact(read);
-    }
-    for Message { from, to, body, .. } in &read.items {
-        let body = body.as_str().map_or_else(|| body.to_string(), str::to_owned);
-        output.line(format!("{from}\t{}\t{}", to.as_deref().unwrap_or("all"), word(&body)))?;
-    }
-    if read.dropped {
-        output.say("warning: a mailbox was full, and dropped messages that you missed");
-    }
-    let more = if read.more { "there are more messages; " } else { "" };
-    output.say(format!("{more}continue with --since {}", read.next));
-    Ok(())
 }

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use folkmoot_client::{Client, SessionError, SessionOptions};
 use folkmoot_contract::{Acknowledgement, InboxItem, InboxMessage, InboxPage, NewMessage};
 use folkmoot_core::clock::Millis;
-use folkmoot_fleet::messages::{KEPT_MAX, PAGE_MAX, Priority, TTL_MS_MAX};
+use folkmoot_fleet::messages::{KEPT_MAX, PAGE_MAX, Priority, Recipient, TTL_MS_MAX};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::log;
 use folkmoot_terminal::output::{Output, word, word_of};
@@ -26,6 +26,7 @@ Examples:
   folkmoot message send all 'the registry is back'
   folkmoot message ls ash --group builders        # prints a position for `ack`
   folkmoot message ls ash --group builders --ack  # prints the messages, and acknowledges them
+  folkmoot message ls --task build-7              # prints all messages among the agents of a task
   folkmoot message watch ash --ack                # also waits for new messages")]
 pub enum MessageCommand {
     /// Send a message, and print its id
@@ -46,7 +47,7 @@ pub enum MessageCommand {
         /// A message id that you choose. If you get no answer, you can safely send the message again with the same id
         #[arg(long)]
         id: Option<String>,
-        /// Send the message among the agents of this task
+        /// Send the message among the agents of this task. If the sender is one of them, this is also its heartbeat
         #[arg(long)]
         task: Option<String>,
         #[command(flatten)]
@@ -57,6 +58,9 @@ pub enum MessageCommand {
     /// Each line has the priority, the sender, the mailbox and the body. If a node made the body, a fifth column has
     /// its kind: knowledge, contradiction or conflict. --json also shows the id, the time and the whole body.
     Ls {
+        /// The receiver. It gets the messages to this name and to all. Leave it out to list all messages of --task
+        #[arg(value_parser = receiver, required_unless_present = "task")]
+        name: Option<String>,
         #[command(flatten)]
         inbox: InboxArgs,
         /// The maximum number of messages to list
@@ -66,6 +70,9 @@ pub enum MessageCommand {
     },
     /// Like `ls`, and then wait for new messages
     Watch {
+        /// The receiver. It gets the messages to this name and to all
+        #[arg(value_parser = receiver)]
+        name: String,
         #[command(flatten)]
         inbox: InboxArgs,
         /// Exit after this many messages
@@ -87,11 +94,8 @@ pub enum MessageCommand {
 
 #[derive(Debug, Args)]
 pub struct InboxArgs {
-    /// The receiver. It gets the messages to this name and to all
-    #[arg(value_parser = receiver)]
-    name: String,
     /// Also read the messages to this group. You can repeat this option
-    #[arg(long = "group", value_name = "NAME", value_delimiter = ',', value_parser = group)]
+    #[arg(long = "group", value_name = "NAME", value_delimiter = ',', value_parser = group, requires = "name")]
     groups: Vec<String>,
     /// Read the messages among the agents of this task
     #[arg(long)]
@@ -100,7 +104,7 @@ pub struct InboxArgs {
     #[arg(long, value_name = "POSITION")]
     since: Option<String>,
     /// Acknowledge the messages after printing them
-    #[arg(long)]
+    #[arg(long, requires = "name")]
     ack: bool,
 }
 
@@ -132,11 +136,16 @@ pub async fn message(Ask { api, command }: Ask<MessageCommand>, output: Output) 
             let message = NewMessage { to, body, from, priority, ttl_ms, id, task };
             let sent = client.with_idempotency_key(key.idempotency_key).messages().send(&message).await?;
             say_if_mistyped(&message.to, output);
+            if let (Some(task), Recipient::One(to)) = (&message.task, Recipient::from(message.to.as_str())) {
+                say_if_unknown(&client, task, Some(&to), output).await;
+            }
             say_if_dropped(&sent.dropped, output);
             output.answer(sent, |sent| sent.id.clone())
         }
-        MessageCommand::Ls { inbox, limit } => list(&client, &inbox, limit, output).await,
-        MessageCommand::Watch { inbox, limit } => watch(&client, &inbox, limit.unwrap_or(u64::MAX), output).await,
+        MessageCommand::Ls { name, inbox, limit } => list(&client, name.as_deref(), &inbox, limit, output).await,
+        MessageCommand::Watch { name, inbox, limit } => {
+            watch(&client, &name, &inbox, limit.unwrap_or(u64::MAX), output).await
+        }
         MessageCommand::Ack { name, position, task } => {
             let receipt = client.messages().acknowledge(&name, &Acknowledgement { position, task }).await?;
             output.either(&receipt, || "acknowledged".to_owned())
@@ -165,6 +174,16 @@ pub fn say_if_mistyped(to: &str, output: Output) {
     output.say(format!("warning: the message went to the one mailbox `{}`. {advice}", word(to)));
 }
 
+/// Warns if the agent has not joined the task, because its name may be misspelt. If `name` is `None`, the function
+/// warns about a task without agents. Neither case is an error, because an agent can join later.
+async fn say_if_unknown(client: &Client, task: &str, name: Option<&str>, output: Output) {
+    let Ok(known) = client.agents().list(task).await else { return };
+    if !known.items.iter().any(|known| name.is_none_or(|name| known.agent == name)) {
+        let name = name.map_or_else(String::new, |name| format!(" {name}"));
+        output.say(format!("no agent{name} has joined task {task} yet"));
+    }
+}
+
 /// Tells a sender which messages its send has dropped.
 pub fn say_if_dropped(dropped: &[String], output: Output) {
     if !dropped.is_empty() {
@@ -173,29 +192,36 @@ pub fn say_if_dropped(dropped: &[String], output: Output) {
     }
 }
 
-async fn read(client: &Client, inbox: &InboxArgs, limit: u64) -> Result<InboxPage, Error> {
+async fn read(client: &Client, name: &str, inbox: &InboxArgs, limit: u64) -> Result<InboxPage, Error> {
     let groups = Some(inbox.groups.join(",")).filter(|groups| !groups.is_empty());
-    Ok(client.messages().inbox(&inbox.name, groups, inbox.task.clone(), inbox.since.clone(), limit).await?)
+    Ok(client.messages().inbox(name, groups, inbox.task.clone(), inbox.since.clone(), limit).await?)
 }
 
-async fn list(client: &Client, inbox: &InboxArgs, limit: u64, output: Output) -> Result<(), Error> {
-    let page = read(client, inbox, limit).await?;
+async fn list(client: &Client, name: Option<&str>, inbox: &InboxArgs, limit: u64, output: Output) -> Result<(), Error> {
+    let page = match name {
+        Some(name) => read(client, name, inbox, limit).await?,
+        None => client.messages().list(inbox.task.as_deref().unwrap_or_default(), inbox.since.clone(), limit).await?,
+    };
     match output.json {
         true => output.compact(&page)?,
         false => page.items.iter().try_for_each(|item| show(item, output))?,
     }
     if page.items.is_empty() {
-        if !output.json {
+        if let Some(task) = &inbox.task {
+            say_if_unknown(client, task, name, output).await;
+        }
+        if let Some(name) = name.filter(|_| !output.json) {
             let advice = if inbox.groups.is_empty() { ". To read the messages to a group, add --group" } else { "" };
-            output.say(format!("no new message for {}{advice}", word(&inbox.name)));
+            output.say(format!("no new message for {}{advice}", word(name)));
         }
         return Ok(());
     }
-    if inbox.ack {
+    if let Some(name) = name.filter(|_| inbox.ack) {
         let acknowledgement = Acknowledgement { position: page.next, task: inbox.task.clone() };
-        client.messages().acknowledge(&inbox.name, &acknowledgement).await?;
+        client.messages().acknowledge(name, &acknowledgement).await?;
     } else if !output.json {
-        output.say(format!("the position for `message ack` and --since is {}", page.next));
+        let uses = if name.is_some() { "`message ack` and --since" } else { "--since" };
+        output.say(format!("the position for {uses} is {}", page.next));
     }
     if page.more && !output.json {
         let advice = if inbox.ack { "repeat the command" } else { "continue with --since" };
@@ -204,12 +230,12 @@ async fn list(client: &Client, inbox: &InboxArgs, limit: u64, output: Output) ->
     Ok(())
 }
 
-async fn watch(client: &Client, args: &InboxArgs, mut left: u64, output: Output) -> Result<(), Error> {
+async fn watch(client: &Client, name: &str, args: &InboxArgs, mut left: u64, output: Output) -> Result<(), Error> {
     // A session keeps waiting for its node. So read once first, to fail on a wrong address or a refusal.
-    read(client, args, 1).await?;
+    read(client, name, args, 1).await?;
     // The session logs each lost connection. This call fails only if the process already has a logger.
     let _ = log::init("folkmoot_client=warn");
-    let inbox = client.session(SessionOptions::default()).inbox(&args.name).groups(args.groups.clone());
+    let inbox = client.session(SessionOptions::default()).inbox(name).groups(args.groups.clone());
     let inbox = args.task.iter().fold(inbox, |inbox, task| inbox.task(task));
     let failed = |error: SessionError| Error::Failed(error.to_string());
     let mut items = inbox.subscribe(args.since.as_deref());

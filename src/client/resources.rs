@@ -173,13 +173,6 @@ resources! {
         forget[task, agent] -> Receipt = DELETE "/v1/tasks/{task}/agents/{agent}?forget=true";
         get[task, agent] -> Agent = GET "/v1/tasks/{task}/agents/{agent}";
         list[task] -> Agents = GET "/v1/tasks/{task}/agents";
-        send[task, agent](letter: &Letter) -> Sent = POST "/v1/tasks/{task}/agents/{agent}/messages" letter;
-        /// Returns the messages that were sent to one agent after the position `since`.
-        inbox[task, agent](since: Option<String>, limit: u64) -> Messages
-            = GET "/v1/tasks/{task}/agents/{agent}/messages" json!({ "since": since, "limit": limit });
-        /// Returns the messages of all agents of the task, starting after the position `since`.
-        messages[task](since: Option<String>, limit: u64) -> Messages
-            = GET "/v1/tasks/{task}/messages" json!({ "since": since, "limit": limit });
     }
 
     /// Messages between workers and agents. A [`Session`](super::Session) can also subscribe to them.
@@ -188,6 +181,9 @@ resources! {
         /// Returns the messages that a receiver has not acknowledged. `groups` has names that are separated by commas.
         inbox[name](groups: Option<String>, task: Option<String>, since: Option<String>, limit: u64) -> InboxPage
             = GET "/v1/inboxes/{name}" json!({ "groups": groups, "task": task, "since": since, "limit": limit });
+        /// Returns the messages to all receivers in a task, including acknowledged ones.
+        list(task: &str, since: Option<String>, limit: u64) -> InboxPage
+            = GET "/v1/messages" json!({ "task": task, "since": since, "limit": limit });
         acknowledge[name](handled: &Acknowledgement) -> Receipt = POST "/v1/inboxes/{name}/acknowledge" handled;
     }
 

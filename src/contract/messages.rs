@@ -25,7 +25,7 @@ pub struct NewMessage {
     pub ttl_ms: Option<u64>,
     /// If you set an id, you can safely repeat a request that got no answer.
     pub id: Option<String>,
-    /// Sends the message among the agents of this task.
+    /// Sends the message among the agents of this task. If `from` is one of them, the message is also its heartbeat.
     pub task: Option<String>,
 }
 

@@ -5,13 +5,10 @@
 use folkmoot_core::document::{Document, Edit};
 use folkmoot_core::engine::state::State;
 use folkmoot_fleet::agents::{
-    AGENTS_MAX, Agent, AgentChange, AgentError, COLLECTION, OLD_MESSAGES, address, agent_of, join, leave, old_messages,
-    prefix,
+    AGENTS_MAX, Agent, AgentChange, AgentError, COLLECTION, address, agent_of, join, leave, prefix,
 };
-use folkmoot_fleet::messages::{Inbox, Letter, Recipient, sent_by};
-use serde_json::Value as Json;
+use folkmoot_fleet::messages::sent_by;
 
-use super::messages::{MessagesError, Sent};
 use crate::data::read::{Shown, show};
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
 use crate::runtime::handle::Node;
@@ -31,8 +28,6 @@ pub enum AgentsError {
     NotFound { task: String, agent: String },
     #[error(transparent)]
     Agent(#[from] AgentError),
-    #[error(transparent)]
-    Message(#[from] MessagesError),
     #[error(transparent)]
     Write(#[from] WriteError),
 }
@@ -62,45 +57,10 @@ impl Agents {
         self.edit(agent, |now| Ok(now.change(change, now_ms)?)).await
     }
 
-    /// A letter from one agent of this task to another. If `to` is `None`, it goes to all agents of the task.
-    pub fn letter(&self, from: &str, to: Option<&str>, body: Json) -> Letter {
-        let to = to.map_or(Recipient::All, |to| Recipient::One(to.to_owned()));
-        Letter { from: from.to_owned(), to, task: Some(self.task.clone()), body, ..Letter::default() }
-    }
-
-    /// Sends a letter, together with a heartbeat of its sender. The sender must have joined.
-    pub async fn send(&self, letter: &Letter) -> Result<Sent, AgentsError> {
-        if let Recipient::One(to) = &letter.to {
-            address(&self.task, to)?;
-        }
-        let heartbeat = self.get(&letter.from)?.change(&AgentChange::default(), self.node.wall_ms())?;
-        let heartbeat = DocumentWrite::edit(address(&self.task, &letter.from)?, heartbeat);
-        Ok(self.node.messages().send_with(letter, vec![heartbeat], None, Durability::Local).await?)
-    }
-
-    /// Moves the messages that an earlier build has stored in the agents' documents to the mailboxes. They keep their
-    /// ids, so several nodes can do this at the same time.
-    pub async fn move_old_messages(&self) {
-        let mut old = Vec::new();
-        for (agent, _, document) in self.documents(self.node.inner.replica.read().state()) {
-            old.extend(old_messages(document).map(|(at, id, value)| (at, id, agent.to_owned(), value)));
-        }
-        old.sort_by_key(|(at, _, _, value)| (*at, value["number"].as_u64()));
-        for (_, id, agent, value) in old {
-            let Ok(address) = address(&self.task, &agent) else { continue };
-            let letter = self.letter(&agent, value["to"].as_str(), value["body"].clone());
-            let letter = Letter { id: Some(id.clone()), ..letter };
-            let removal = DocumentWrite::edit(address, vec![Edit::UnsetKey { field: OLD_MESSAGES.into(), key: id }]);
-            if let Err(error) = self.node.messages().send_with(&letter, vec![removal], None, Durability::Memory).await {
-                tracing::debug!(%error, agent, "an old message stays in the document of its sender");
-            }
-            tokio::task::coop::consume_budget().await;
-        }
-    }
-
-    /// The inbox of an agent. Pass it to the methods of [`Node::messages`].
-    pub fn inbox(&self, agent: &str) -> Inbox {
-        Inbox { task: Some(self.task.clone()), ..Inbox::of(agent) }
+    /// The write that is a heartbeat of an agent. `None` if the agent has not joined, or has left.
+    pub(crate) fn heartbeat(&self, agent: &str) -> Option<DocumentWrite> {
+        let edits = self.get(agent).ok()?.change(&AgentChange::default(), self.node.wall_ms()).ok()?;
+        Some(DocumentWrite::edit(address(&self.task, agent).ok()?, edits))
     }
 
     /// Records that the agent leaves. Its messages stay.

@@ -1,15 +1,12 @@
-//! `/v1/tasks/{id}/agents` and `/v1/tasks/{id}/messages`: the agents of a task, and their messages.
+//! `/v1/tasks/{id}/agents`: the agents of a task.
 
-use folkmoot_contract::{AgentRole, Letter, Message, Messages, Sent};
+use folkmoot_contract::AgentRole;
 use folkmoot_fleet::agents::{Agent, AgentChange, AgentError};
-use folkmoot_fleet::messages;
-use folkmoot_fleet::messages::{Delivery, MessageError, Page};
-use folkmoot_node::{Agents, AgentsError, MessagesError, Receipt};
+use folkmoot_node::{Agents, AgentsError, Receipt};
 
-use super::messages::{SINCE, check_position_fits, for_caller, sent, since, token_name};
 use crate::http::operation::{Ask, Operations, Outcome};
 use crate::http::problem::{Kind, OF_WRITES, Problem};
-use crate::http::query::{LIMIT, Parameter};
+use crate::http::query::Parameter;
 
 const WRITES: &[&[Kind]] = &[OF_WRITES, &[Kind::NotFound, Kind::BadAgent, Kind::Frozen, Kind::DoesNotFit]];
 
@@ -40,24 +37,6 @@ pub(crate) fn operations(api: &mut Operations) {
         .says("Removes an agent from the task. Its messages stay, unless you set `forget`.")
         .takes(&[&FORGET])
         .problems_of(WRITES);
-    api.on("POST /v1/tasks/{id}/agents/{agent}/messages", "sendMessage", send)
-        .honours_key_with(|ask, first| Box::pin(async move { Ok(sent(&ask, first.into())) }))
-        .says(
-            "Sends a message to another agent, or to all agents of the task. If you choose an `id`, you can safely \
-             send the message again when no answer came. Each receiver has a mailbox of 1,000 messages.",
-        )
-        .gives::<Sent>()
-        .problems_of(WRITES);
-    api.on("GET /v1/tasks/{id}/agents/{agent}/messages", "readInbox", inbox)
-        .says(
-            "Lists the messages that were sent to this agent. Broadcasts from other agents are included. The order \
-             is the same on every node.",
-        )
-        .takes(&[&SINCE, &LIMIT])
-        .problems(&[Kind::BadAgent]);
-    api.on("GET /v1/tasks/{id}/messages", "listMessages", messages)
-        .says("Lists all messages of a task. The order is the same on every node.")
-        .takes(&[&SINCE, &LIMIT]);
 }
 
 /// The agents of the task that the path names.
@@ -89,32 +68,6 @@ async fn leave(ask: Ask) -> Outcome<Receipt> {
     })
 }
 
-async fn send(ask: Ask, Letter { to, body, id }: Letter) -> Outcome {
-    let agents = agents(&ask);
-    let letter = agents.letter(ask.second_name(), to.as_deref(), body);
-    Ok(sent(&ask, agents.send(&messages::Letter { id, token: token_name(&ask), ..letter }).await?))
-}
-
-async fn inbox(ask: Ask) -> Outcome<Messages> {
-    agents(&ask).move_old_messages().await;
-    let inbox = agents(&ask).inbox(ask.second_name());
-    let page = for_caller(&ask.node, &ask.caller).read(&inbox, &since(&ask)?, ask.params.limit()).await;
-    let page = page.map_err(AgentsError::from)?;
-    check_position_fits(&page)?;
-    Ok(shown(&page))
-}
-
-async fn messages(ask: Ask) -> Outcome<Messages> {
-    agents(&ask).move_old_messages().await;
-    Ok(shown(&for_caller(&ask.node, &ask.caller).read_task(ask.name(), &since(&ask)?, ask.params.limit())?))
-}
-
-fn shown(page: &Page) -> Messages {
-    let dropped = page.deliveries().any(|(delivery, _)| matches!(delivery, Delivery::Dropped(_)));
-    let items = page.messages().cloned().map(Message::from).collect();
-    Messages { items, next: page.next().to_string(), more: page.more, dropped }
-}
-
 impl From<AgentsError> for Problem {
     fn from(error: AgentsError) -> Self {
         let said = error.to_string();
@@ -124,10 +77,6 @@ impl From<AgentsError> for Problem {
             }
             AgentsError::Agent(AgentError::Address(error)) => error.into(),
             AgentsError::Agent(_) => Self::new(Kind::BadAgent, format!("{said}; nothing was changed")),
-            AgentsError::Message(MessagesError::Message(ref error)) if *error != MessageError::Full => {
-                Self::new(Kind::BadAgent, said)
-            }
-            AgentsError::Message(error) => error.into(),
             AgentsError::Write(error) => error.into(),
         }
     }

@@ -18,7 +18,7 @@ const SENDS: &str = "messages";
 const RECEIVES: &str = "inboxes";
 const ANONYMOUS: &str = "anonymous";
 
-pub(crate) static SINCE: Parameter = Parameter::text(
+static SINCE: Parameter = Parameter::text(
     "since",
     8 << 10,
     "Continue after the messages that you have read: the `next` of an earlier answer, from any node. Messages that \
@@ -40,7 +40,13 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .takes(&[&DURABILITY])
         .gives::<folkmoot_contract::Sent>()
-        .problems(&[Kind::BadMessage, Kind::DoesNotFit]);
+        .problems(&[Kind::BadMessage, Kind::DoesNotFit, Kind::Frozen]);
+    api.on("GET /v1/messages", "listMessages", list)
+        .says(
+            "Lists the messages to all receivers in a task, including acknowledged ones. `task` is required. The \
+             order is the same on every node.",
+        )
+        .takes(&[&TASK, &SINCE, &LIMIT]);
     api.on("GET /v1/inboxes/{name}", "listInbox", read)
         .says(
             "Lists the messages that a receiver has not acknowledged: its own, those to its groups, and those to all. \
@@ -79,8 +85,21 @@ async fn read(ask: Ask) -> Outcome<InboxPage> {
     check_receiver(&ask.caller, &inbox)?;
     let page = for_caller(&ask.node, &ask.caller).read(&inbox, &since(&ask)?, ask.params.limit()).await?;
     check_position_fits(&page)?;
+    Ok(shown(&page))
+}
+
+async fn list(ask: Ask) -> Outcome<InboxPage> {
+    let Some(task) = ask.params.text(&TASK).filter(|task| !task.is_empty()) else {
+        let detail = "`task` is missing: name a task, or read the messages of one receiver at /v1/inboxes/NAME";
+        return Err(Problem::new(Kind::BadParameter, detail).with("parameter", TASK.name));
+    };
+    ask.caller.check_document(&document_of_task(task))?;
+    Ok(shown(&for_caller(&ask.node, &ask.caller).read_task(task, &since(&ask)?, ask.params.limit())?))
+}
+
+fn shown(page: &Page) -> InboxPage {
     let items = page.deliveries().map(|(delivery, position)| InboxItem::new(delivery.clone(), &position)).collect();
-    Ok(InboxPage { items, next: page.next().to_string(), more: page.more })
+    InboxPage { items, next: page.next().to_string(), more: page.more }
 }
 
 async fn acknowledge(ask: Ask, Acknowledgement { position, task }: Acknowledgement) -> Outcome<Receipt> {
@@ -91,7 +110,7 @@ async fn acknowledge(ask: Ask, Acknowledgement { position, task }: Acknowledgeme
 }
 
 /// Without this check, a reader that never acknowledges would get the same messages again and again.
-pub(crate) fn check_position_fits(page: &Page) -> Outcome<()> {
+fn check_position_fits(page: &Page) -> Outcome<()> {
     if !page.overflows() {
         return Ok(());
     }
@@ -100,7 +119,7 @@ pub(crate) fn check_position_fits(page: &Page) -> Outcome<()> {
     Err(Problem::new(Kind::BadParameter, detail).with("parameter", SINCE.name))
 }
 
-pub(crate) fn since(ask: &Ask) -> Outcome<Position> {
+fn since(ask: &Ask) -> Outcome<Position> {
     position(ask.params.text(&SINCE))
 }
 

@@ -51,10 +51,10 @@ async fn stored_text_cannot_inject_a_line_or_move_the_cursor() {
     let http = &cluster[0].http;
     http.put("vms/1", json!({ "note": forged, forged.replace(char::is_control, ""): forged })).await.ok();
     http.put("notes/1", json!({ "content": forged })).await.ok();
-    let body = json!({ "to": "bob", "body": forged }).to_string();
+    let body = json!({ "task": "build", "from": "ada", "to": "bob", "body": forged }).to_string();
     at(&cluster, &["agent", "join", "build", "ada", "--role", "lead"]).await.ok();
     at(&cluster, &["agent", "join", "build", "bob"]).await.ok();
-    http.ask("POST", "/v1/tasks/build/agents/ada/messages", &[], serde_json::from_str(&body).unwrap()).await.ok();
+    http.ask("POST", "/v1/messages", &[], serde_json::from_str(&body).unwrap()).await.ok();
     at(&cluster, &["lock", "acquire", "backup", "--holder", forged]).await;
     at(&cluster, &["knowledge", "add", forged, "--type", "fact", "--source", "ada"]).await;
     let commands: [&[&str]; 12] = [
@@ -63,8 +63,8 @@ async fn stored_text_cannot_inject_a_line_or_move_the_cursor() {
         &["ls", "vms"],
         &["ls", "notes", "--json"],
         &["export", "vms"],
-        &["agent", "inbox", "build", "bob"],
-        &["agent", "messages", "build"],
+        &["message", "ls", "bob", "--task", "build"],
+        &["message", "ls", "--task", "build"],
         &["lock", "show", "backup"],
         &["lock", "ls"],
         &["lock", "acquire", "backup"],
@@ -82,7 +82,7 @@ async fn stored_text_cannot_inject_a_line_or_move_the_cursor() {
         }
     }
     assert_eq!(at(&cluster, &["get", "vms/1"]).await.json()["note"], forged, "escaped JSON is the same JSON");
-    assert_eq!(at(&cluster, &["agent", "inbox", "build", "bob"]).await.ok().lines().count(), 1);
+    assert_eq!(at(&cluster, &["message", "ls", "bob", "--task", "build"]).await.ok().lines().count(), 1);
 }
 
 #[tokio::test]

@@ -163,19 +163,6 @@ async fn the_command_points_out_a_mistyped_mailbox_and_marks_what_a_node_wrote()
 }
 
 #[tokio::test]
-async fn the_messages_of_an_earlier_build_reach_their_agent() {
-    let cluster = Cluster::start(1).await;
-    let http = &cluster[0].http;
-    let old = json!({ "b": { "body": "first", "number": 1, "to": "bob" }, "a": { "body": "second", "number": 2 } });
-    http.put("tasks/7%2Fagents%2Fada", json!({ "agent_state": "joined", "agent_messages": old })).await.ok();
-    for _ in 0..2 {
-        let listed = cluster[0].cli(&["agent", "inbox", "7", "bob"]).await;
-        assert_eq!(listed.ok(), "ada\tbob\tfirst\nada\tall\tsecond\n");
-    }
-    assert!(!http.fields("tasks/7%2Fagents%2Fada").await.to_string().contains("first"));
-}
-
-#[tokio::test]
 async fn a_bad_request_is_refused_and_changes_nothing() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
@@ -219,6 +206,7 @@ async fn a_token_reaches_only_its_mailboxes_and_the_documents_that_it_may_read()
         ("POST", "/v1/messages", json!({ "to": "all", "body": 1 })),
         ("POST", "/v1/messages", json!({ "to": "ops", "body": 1, "task": "7" })),
         ("POST", "/v1/inboxes/ops/acknowledge", json!({ "position": "m" })),
+        ("GET", "/v1/messages?task=7", Value::Null),
         ("GET", "/v1/inboxes/ops", Value::Null),
         ("GET", "/v1/inboxes/ash?groups=admins", Value::Null),
         ("GET", "/v1/inboxes/ash?task=7", Value::Null),

@@ -146,7 +146,8 @@ async fn after_a_partition_all_nodes_have_all_messages_in_the_same_order() {
     let [a, b] = [0, 1].map(|node| cluster[node].http.clone());
     let path = "/v1/tasks/build%2F7/agents";
     let send = async |http: &Http, from: &str, body: &str| {
-        let sent = http.ask("POST", &format!("{path}/{from}/messages"), &[], json!({ "body": body })).await;
+        let sent =
+            http.post("/v1/messages", json!({ "task": "build/7", "from": from, "to": "all", "body": body })).await;
         sent.ok()["id"].as_str().unwrap().to_owned()
     };
     for (http, agent) in [(&a, "ada"), (&b, "bob")] {
@@ -160,18 +161,18 @@ async fn after_a_partition_all_nodes_have_all_messages_in_the_same_order() {
         send(&a, "ada", &format!("ada {n}")).await;
         send(&b, "bob", &format!("bob {n}")).await;
     }
-    let inbox = |since: &Value| format!("{path}/cleo/messages?since={}", since.as_str().unwrap());
+    let inbox = |since: &Value| format!("/v1/inboxes/cleo?task=build%2F7&since={}", since.as_str().unwrap());
     let apart = a.get(&inbox(&json!(""))).await.ok();
     assert_eq!(bodies(&apart).len(), 7, "{apart}");
     stays(Duration::from_millis(300), async || {
-        let all = b.get("/v1/tasks/build%2F7/messages").await.ok();
+        let all = b.get("/v1/messages?task=build%2F7").await.ok();
         assert!(bodies(&all).iter().all(|body| !body.starts_with("ada ") || *body == "ada before"), "{all}");
     })
     .await;
     cluster.heal().await;
     cluster.agree().await;
 
-    let [all_a, all_b] = [&a, &b].map(|http| async { http.get("/v1/tasks/build%2F7/messages").await.ok() });
+    let [all_a, all_b] = [&a, &b].map(|http| async { http.get("/v1/messages?task=build%2F7").await.ok() });
     let (all_a, all_b) = (all_a.await, all_b.await);
     assert_eq!(all_a["items"], all_b["items"], "both nodes have the same order");
     assert_eq!(bodies(&all_a).len(), 12);
@@ -204,19 +205,28 @@ async fn agents_join_report_their_state_and_leave_over_http() {
     assert_eq!(http.fields("tasks/t-1").await, json!({ "payload": "mail" }));
     assert_eq!(http.document("tasks/t-1/agents/ada").await["inferred"], Value::Null, "all are declared");
 
-    let sent = ask("POST", "/ada/messages", json!({ "to": "bob", "body": { "take": [1, 2] }, "id": "m-1" })).await.ok();
-    assert_eq!(sent["id"], "m-1");
-    ask("POST", "/ada/messages", json!({ "to": "bob", "body": "twice", "id": "m-1" })).await.ok();
-    let inbox = ask("GET", "/bob/messages", Value::Null).await.ok();
+    let send = async |from: &str, body: Value| {
+        http.post("/v1/messages", json!({ "task": "t-1", "from": from, "to": "bob", "body": body, "id": "m-1" })).await
+    };
+    let heartbeat = async |path: &str| ask("GET", path, Value::Null).await.ok()["heartbeat_ms"].as_u64().unwrap();
+    // Heartbeats count in milliseconds.
+    tokio::time::sleep(Duration::from_millis(2)).await;
+    assert_eq!(send("ada", json!({ "take": [1, 2] })).await.ok()["id"], "m-1");
+    assert!(heartbeat("/ada").await > ada["heartbeat_ms"].as_u64().unwrap(), "a message is a heartbeat");
+    send("ada", json!("twice")).await.ok();
+    let inbox = http.get("/v1/inboxes/bob?task=t-1").await.ok();
     assert_eq!((inbox["items"].as_array().unwrap().len(), &inbox["items"][0]["body"]), (1, &json!({ "take": [1, 2] })));
-    assert_eq!(ask("GET", "/ada/messages", Value::Null).await.ok()["items"], json!([]));
-    ask("POST", "/ada/messages", json!({ "body": "x".repeat(17_000) })).await.refused(422, "bad-agent");
+    assert_eq!(http.get("/v1/inboxes/ada?task=t-1").await.ok()["items"], json!([]));
+    send("ada", json!("x".repeat(17_000))).await.refused(422, "bad-message");
     ask("PATCH", "/ada", json!({ "state": "left" })).await.refused(422, "bad-agent");
     ask("PUT", "/a%2Fb", json!({})).await.refused(422, "bad-agent");
-    ask("GET", "/bob/messages?since=nowhere!", Value::Null).await.refused(400, "bad-parameter");
+    http.get("/v1/messages").await.refused(400, "bad-parameter");
+    http.get("/v1/messages?task=t-1&since=nowhere!").await.refused(400, "bad-parameter");
 
     ask("DELETE", "/bob", Value::Null).await.ok();
-    ask("POST", "/bob/messages", json!({ "body": "x" })).await.refused(422, "bad-agent");
+    let last = heartbeat("/bob").await;
+    send("bob", json!("x")).await.ok();
+    assert_eq!(heartbeat("/bob").await, last, "an agent that has left sends no heartbeat");
     let listed = ask("GET", "", Value::Null).await.ok();
     let there = |at: usize| (&listed["items"][at]["agent"], &listed["items"][at]["alive"]);
     assert_eq!((there(0), there(1)), ((&json!("ada"), &json!(true)), (&json!("bob"), &json!(false))));
@@ -266,22 +276,23 @@ async fn the_command_line_manages_workers_and_agents() {
     assert_eq!(at(&["agent", "join", "build/7", "ada", "--role", "lead"]).await.ok(), "ada has joined build/7\n");
     at(&["agent", "join", "build/7", "bob"]).await.ok();
     at(&["agent", "set", "build/7", "ada", "--state", "testing", "--data", "{\"shard\":3}"]).await.ok();
-    at(&["agent", "send", "build/7", "ada", "shard 3 is red", "--to", "bob"]).await.ok();
-    let inbox = at(&["agent", "inbox", "build/7", "bob"]).await;
-    assert_eq!(inbox.ok(), "ada\tbob\tshard 3 is red\n");
-    let place = inbox.stderr.trim().strip_prefix("continue with --since ").unwrap().to_owned();
-    let later = at(&["agent", "inbox", "build/7", "bob", "--since", &place]).await;
+    at(&["message", "send", "bob", "shard 3 is red", "--from", "ada", "--task", "build/7"]).await.ok();
+    let inbox = at(&["message", "ls", "bob", "--task", "build/7"]).await;
+    assert_eq!(inbox.ok(), "normal\tada\tbob\tshard 3 is red\n");
+    let place = inbox.stderr.trim().strip_prefix("the position for `message ack` and --since is ").unwrap().to_owned();
+    let later = at(&["message", "ls", "bob", "--task", "build/7", "--since", &place]).await;
     assert!(later.ok().is_empty() && !later.stderr.contains("no agent"), "{later:?}");
     for (typed, told) in [
-        (&["send", "build/7", "ada", "hi", "--to", "bbo"][..], "no agent bbo has joined task build/7 yet"),
-        (&["inbox", "biuld/7", "bob"], "no agent bob has joined task biuld/7 yet"),
-        (&["messages", "biuld/7"], "no agent has joined task biuld/7 yet"),
+        (&["send", "bbo", "hi", "--task", "build/7"][..], "no agent bbo has joined task build/7 yet"),
+        (&["ls", "bob", "--task", "biuld/7"], "no agent bob has joined task biuld/7 yet"),
+        (&["ls", "--task", "biuld/7"], "no agent has joined task biuld/7 yet"),
     ] {
-        let ended = at(&[&["agent"], typed].concat()).await;
+        let ended = at(&[&["message"], typed].concat()).await;
         assert!(ended.code == Some(0) && ended.stderr.contains(told), "{ended:?}");
     }
-    at(&["agent", "send", "build/7", "bob", "[1,2]"]).await.ok();
-    let all = at(&["agent", "messages", "build/7", "--since", &place, "--json"]).await.json();
+    at(&["message", "send", "all", "[1,2]", "--from", "bob", "--task", "build/7"]).await.ok();
+    at(&["message", "ls", "--task", "build/7", "--ack"]).await.failed(2);
+    let all = at(&["message", "ls", "--task", "build/7", "--since", &place, "--json"]).await.json();
     assert_eq!(all["items"].as_array().unwrap().last().unwrap()["body"], json!([1, 2]));
     assert_eq!(at(&["agent", "leave", "build/7", "bob"]).await.ok(), "bob has left build/7\n");
     assert_eq!(at(&["agent", "heartbeat", "build/7", "ada"]).await.ok(), "ada is alive\n");

@@ -69,8 +69,11 @@ impl Messages {
     }
 
     /// Sends a message. If you do not know whether a call succeeded, repeat it with the same [`Letter::id`].
+    ///
+    /// If the sender is an agent of the message's task, the message is also its heartbeat.
     pub async fn send(&self, letter: &Letter, durability: Durability) -> Result<Sent, MessagesError> {
-        self.send_with(letter, Vec::new(), None, durability).await
+        let heartbeat = letter.task.as_deref().and_then(|task| self.node.agents(task).heartbeat(&letter.from));
+        self.send_with(letter, Vec::from_iter(heartbeat), None, durability).await
     }
 
     /// Sends a message in one transaction with `writes`. The result has `id`, or else the id of the message.

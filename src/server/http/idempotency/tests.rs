@@ -38,7 +38,7 @@ fn writes() -> Vec<(&'static str, Value)> {
         ("POST /v1/queues/mail", json!({})),
         ("PUT /v1/tasks/t/agents/ada", json!({})),
         ("PATCH /v1/tasks/t/agents/ada", json!({ "state": "testing" })),
-        ("POST /v1/tasks/t/agents/ada/messages", json!({ "body": "hi" })),
+        ("POST /v1/messages", json!({ "task": "t", "from": "ada", "to": "all", "body": "hi" })),
         ("DELETE /v1/tasks/t/agents/ada?forget=true", Value::Null),
         ("POST /v1/messages", json!({ "to": "ash", "body": "hi" })),
         ("PUT /v1/workers/ash", json!({})),

@@ -20,7 +20,7 @@ const READ: &str = "listServices readService listServiceEvents \
     readCacheStatistics listCacheKeys readCacheEntry listWorkerMetrics \
     metrics describe logIn readDocument listDocuments listVersions diffDocuments watch listConflicts \
     readConflict readLedger readLock listLocks listVms readVm listTasks readTask listQueues readQueue listAgents \
-    readAgent readInbox listMessages listWorkers readWorker assignWork listCapacity readCapacity listKnowledge \
+    readAgent listMessages listWorkers readWorker assignWork listCapacity readCapacity listKnowledge \
     similarKnowledge findNearest listFindings openSocket mcp \
     listInbox";
 const WRITE: &str = "addService removeService \
@@ -30,7 +30,7 @@ const WRITE: &str = "addService removeService \
     putDocument patchDocument deleteDocument writeBatch importDocuments restoreDocuments \
     resolveConflict acquireLock renewLock releaseLock createVm runVm renewVm stopVm migrateVm growVmDisk snapshotVm \
     createTask claimTask renewTask giveTaskBack startTask progressTask completeTask failTask cancelTask retryTask \
-    pushTask claimFromQueue joinAgent changeAgent leaveAgent sendMessage registerWorker updateWorker leaveWorker \
+    pushTask claimFromQueue joinAgent changeAgent leaveAgent registerWorker updateWorker leaveWorker \
     heartbeatWorker drainWorker undrainWorker setCapacity place releasePlacement giveBackCapacity addKnowledge";
 
 /// The lowest role that may call an operation. `None` if it is public.
