@@ -29,7 +29,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub fn new(target: &Target) -> Result<Self, Error> {
+    pub(super) fn new(target: &Target) -> Result<Self, Error> {
         let endpoints = target.addresses.iter().map(|api| Endpoint::parse(api)).collect::<Result<Arc<[_]>, _>>()?;
         let mut builder = reqwest::Client::builder().no_proxy().connect_timeout(CONNECT_TIMEOUT);
         match &*endpoints {
@@ -45,7 +45,7 @@ impl Connection {
         target.token.iter().try_fold(connection, |connection, token| connection.with_token(token))
     }
 
-    pub fn with_token(self, token: &str) -> Result<Self, Error> {
+    pub(super) fn with_token(self, token: &str) -> Result<Self, Error> {
         if let Some(Endpoint { api, .. }) = self.endpoints.iter().find(|at| !at.uses_tls() && !at.is_local()) {
             return Err(Error::Address(format!(
                 "{api} is not encrypted, so others could read the token; use https://"
@@ -59,18 +59,18 @@ impl Connection {
     }
 
     /// One connection for each address. They share their open sockets.
-    pub fn for_each_node(&self) -> impl Iterator<Item = Self> {
+    pub(super) fn for_each_node(&self) -> impl Iterator<Item = Self> {
         let only = |at: &Endpoint| Self { endpoints: Arc::new([at.clone()]), current: Arc::default(), ..self.clone() };
         self.endpoints.iter().map(only)
     }
 
     /// The address of the node that gets the next request.
-    pub fn api(&self) -> &str {
+    pub(super) fn api(&self) -> &str {
         &self.endpoints[self.current.load(Ordering::Relaxed)].api
     }
 
     /// Starts a request. `path` starts with a slash. Pass the request to [`Connection::send`].
-    pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
+    pub(super) fn request(&self, method: Method, path: &str) -> RequestBuilder {
         let request =
             self.http.request(method, format!("{}{path}", self.endpoints[0].url.as_str().trim_end_matches('/')));
         self.authorization.iter().fold(request, |request, header| request.header(AUTHORIZATION, header.clone()))
@@ -78,7 +78,7 @@ impl Connection {
 
     /// Sends the request to the first node that accepts a connection. It goes to another node only after the answer
     /// `not-ready`, which proves that nothing was changed.
-    pub async fn send(&self, request: RequestBuilder) -> Result<Response, Error> {
+    pub(super) async fn send(&self, request: RequestBuilder) -> Result<Response, Error> {
         let request = request.build().map_err(|error| failure(self.api(), &error))?;
         if let [only] = &*self.endpoints {
             return self.http.execute(request).await.map_err(|error| failure(&only.api, &error));

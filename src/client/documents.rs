@@ -14,13 +14,16 @@ const PAGE_LEN_MAX: u64 = 1_000;
 /// The maximum number of attempts to read one page if the connection breaks.
 const PAGE_TRIES: u32 = 3;
 
+/// The options of a write to one document.
 #[derive(Debug, Clone, Default)]
 pub struct WriteOptions {
+    /// How safe the write must be before the node answers. `None` uses the default of the node.
     pub durability: Option<Durability>,
     /// If true, a patch creates the document if it is missing.
     pub upsert: bool,
     /// The token of the document's lock. It is used with the durability `quorum`.
     pub token: Option<u64>,
+    /// The conditions of the write, and its idempotency key.
     pub terms: Terms,
 }
 
@@ -65,6 +68,7 @@ impl DocumentClient<'_> {
         self.write(Method::PATCH, address, Some(patch), options).await
     }
 
+    /// Deletes a document.
     pub async fn delete(self, address: &Address, options: &WriteOptions) -> Result<Receipt, Error> {
         self.write(Method::DELETE, address, None, options).await
     }
@@ -95,6 +99,7 @@ pub struct Pages {
 }
 
 impl Pages {
+    /// Lists a collection. With `prefix`, lists only the ids that start with it.
     pub fn new(collection: &str, prefix: Option<String>) -> Self {
         Self { collection: collection.to_owned(), prefix, ..Self::default() }
     }
@@ -110,6 +115,7 @@ impl Pages {
         &self.findings
     }
 
+    /// Starts after this id.
     pub fn after(mut self, id: Option<String>) -> Self {
         self.after = id;
         self

@@ -13,6 +13,7 @@ const UNKNOWN: &str = ". The write may have been applied. If it had an idempoten
 
 /// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum Error {
     /// The address of the API, the token or the CA file cannot be used. Nothing was sent.
     #[error("{0}")]
@@ -25,19 +26,41 @@ pub enum Error {
     Setup(String),
     /// No connection was made. Nothing was sent.
     #[error("cannot reach a node at {api}: {cause}")]
-    Unreachable { api: String, cause: String },
+    Unreachable {
+        /// The address of the node.
+        api: String,
+        /// What went wrong.
+        cause: String,
+    },
     /// The certificate of the node was refused. Nothing was sent.
     #[error("cannot trust the node at {api}: {cause}")]
-    Untrusted { api: String, cause: String },
+    Untrusted {
+        /// The address of the node.
+        api: String,
+        /// What went wrong.
+        cause: String,
+    },
     /// The request was sent, but no complete answer came back. A write may have been applied.
     #[error("{api} did not answer: {cause}{}", if *is_write { UNKNOWN } else { "" })]
-    NoAnswer { api: String, cause: String, is_write: bool },
+    NoAnswer {
+        /// The address of the node.
+        api: String,
+        /// What went wrong.
+        cause: String,
+        /// False if the request changes nothing, so that it is safe to repeat.
+        is_write: bool,
+    },
     /// The node answered with an error. If a write may have been applied, the error message says so.
     #[error("{0}")]
     Refused(Problem),
     /// The answer does not have the expected form.
     #[error("cannot understand the answer of {api}: {cause}. Do the node and this command have the same version?")]
-    Answer { api: String, cause: String },
+    Answer {
+        /// The address of the node.
+        api: String,
+        /// What went wrong.
+        cause: String,
+    },
     /// The answer to a read is larger than this client accepts.
     #[error("{0}")]
     TooLarge(String),
@@ -68,6 +91,7 @@ impl Error {
     }
 
     /// The message without its advice on repeating a write.
+    #[doc(hidden)]
     pub fn cause(&self) -> String {
         self.to_string().trim_end_matches(UNKNOWN).to_owned()
     }
@@ -75,6 +99,7 @@ impl Error {
 
 /// The reason why an operation of a [`Session`](super::Session) failed.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum SessionError {
     /// A node answered with a problem. Nothing was changed.
     #[error("{0}")]
@@ -90,7 +115,12 @@ pub enum SessionError {
     OutcomeUnknown(String),
     /// The write was not queued, and will not be sent.
     #[error("the write was not queued, because the queue holds at most {writes_max} writes and {bytes_max} bytes")]
-    QueueFull { writes_max: usize, bytes_max: usize },
+    QueueFull {
+        /// The limit for the number of queued writes.
+        writes_max: usize,
+        /// The limit for the size of their bodies.
+        bytes_max: usize,
+    },
     /// A name, or the answer to a read, is malformed or too large. Nothing was changed.
     #[error("{0}")]
     Invalid(String),
@@ -140,11 +170,16 @@ impl From<Error> for SessionError {
 /// The reason why a node refused a request. The format is problem+json (RFC 9457).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
+#[non_exhaustive]
 pub struct Problem {
+    /// The type, as a URN. See [`Problem::code`].
     #[serde(rename = "type")]
     pub kind: String,
+    /// A summary that is the same for all problems of this type.
     pub title: String,
+    /// The cause, and what to do next.
     pub detail: String,
+    /// The HTTP status.
     pub status: u16,
     /// The other members of the problem, such as the `parameter` that was wrong.
     #[serde(flatten)]

@@ -21,12 +21,14 @@ pub struct Failover {
 }
 
 impl Client {
+    /// The nodes of this client, for requests about leases.
     pub fn failover(&self) -> Failover {
         Failover { clients: self.for_each_node(), current: AtomicUsize::new(0) }
     }
 }
 
 impl Failover {
+    /// True if a request can move to another node.
     pub fn has_several_nodes(&self) -> bool {
         self.clients.len() > 1
     }

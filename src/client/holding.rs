@@ -12,10 +12,13 @@ use super::{Client, Error, Failover};
 /// Says whether a lease belongs to a lock or to a task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leased {
+    /// The lease of a lock.
     Lock,
+    /// The claim of a task.
     Task,
 }
 
+/// A lock or a task that you hold. Its [keeper](Holding::keeper) renews the lease through any node.
 #[derive(Debug)]
 pub struct Holding<'n> {
     nodes: &'n Failover,
@@ -32,10 +35,12 @@ impl<'n> Holding<'n> {
         Self { nodes, kind, grant, lease, is_cancelled: watch::Sender::new(false) }
     }
 
+    /// The fencing token of the grant.
     pub fn token(&self) -> u64 {
         self.grant.token
     }
 
+    /// The length of the lease.
     pub fn lease(&self) -> Duration {
         self.lease
     }
@@ -50,6 +55,7 @@ impl<'n> Holding<'n> {
         Ok(())
     }
 
+    /// Returns a keeper, which renews the lease while your work runs.
     pub fn keeper(&self) -> LeaseKeeper<&Self> {
         LeaseKeeper::of(self, &self.grant, self.lease)
     }

@@ -37,6 +37,7 @@ pub struct Client {
     on_warning: fn(&str),
 }
 
+/// The body of a request, with its media type.
 #[derive(Debug, Clone)]
 pub struct Body {
     media: &'static str,
@@ -57,14 +58,17 @@ impl Body {
         Self { wait: Duration::from_millis(wait_ms), ..Self::of("application/json", value.to_string()) }
     }
 
+    /// A JSON Merge Patch (RFC 7396): the fields to set. Null removes a field.
     pub fn merge_patch(value: Value) -> Self {
         Self::of("application/merge-patch+json", value.to_string())
     }
 
+    /// A JSON Patch (RFC 6902).
     pub fn json_patch(value: Value) -> Self {
         Self::of("application/json-patch+json", value.to_string())
     }
 
+    /// A list of [operations](folkmoot_contract::Op) on single fields.
     pub fn operations(value: Value) -> Self {
         Self::of("application/vnd.folkmoot.ops+json", value.to_string())
     }
@@ -84,6 +88,7 @@ impl Body {
 pub struct Terms {
     /// The node waits until it has all writes up to this clock.
     pub clock: Option<String>,
+    /// The node applies the write only if the document still has this ETag.
     pub if_match: Option<String>,
     /// With a key, you can safely repeat a write: the node applies it once.
     pub idempotency_key: Option<IdempotencyKey>,
@@ -92,12 +97,15 @@ pub struct Terms {
 /// A successful answer.
 #[derive(Debug)]
 pub struct Answer {
+    /// Send it as [`Terms::clock`] to get an answer from another node that is at least as new.
     pub clock: Option<String>,
+    /// The version of the document, for [`Terms::if_match`].
     pub etag: Option<String>,
     /// True if an earlier request with the same idempotency key made the write.
     pub replayed: bool,
     /// Set if the node does not have the data of its cluster yet.
     pub warning: Option<String>,
+    /// The bytes of the answer. [`Client::parse`] reads them as JSON.
     pub body: Vec<u8>,
 }
 
@@ -116,6 +124,7 @@ impl Client {
         Self { idempotency_key: key.into(), ..self.clone() }
     }
 
+    /// A client of the nodes of `target`. It connects at its first request.
     pub fn of(target: &Target) -> Result<Self, Error> {
         let (connection, warning) = (Connection::new(target)?, Arc::default());
         Ok(Self { connection, idempotency_key: None, rate_wait: Duration::ZERO, warning, on_warning: |_| () })
@@ -154,6 +163,7 @@ impl Client {
         self.connection.api()
     }
 
+    /// Sends a GET request. `path` starts with a slash, and is percent-encoded.
     pub async fn get(&self, path: &str) -> Result<Answer, Error> {
         self.send(Method::GET, path, None, &Terms::default()).await
     }
@@ -182,10 +192,12 @@ impl Client {
         self.send(method, path, body, &Terms::default()).await
     }
 
+    /// Sends a POST request with a JSON body.
     pub async fn post(&self, path: &str, value: Value) -> Result<Answer, Error> {
         self.send(Method::POST, path, Some(Body::json(value)), &Terms::default()).await
     }
 
+    /// Sends a DELETE request.
     pub async fn delete(&self, path: &str) -> Result<Answer, Error> {
         self.send(Method::DELETE, path, None, &Terms::default()).await
     }
@@ -336,7 +348,7 @@ pub(super) mod tests {
         (listener, client)
     }
 
-    pub async fn serve(router: Router) -> Client {
+    pub(crate) async fn serve(router: Router) -> Client {
         let (listener, client) = listen().await;
         tokio::spawn(async move { axum::serve(listener, router).await });
         client

@@ -1,11 +1,41 @@
-//! A client of one node's HTTP API. The command line and the lab use it. Other programs can use it too: see
-//! `examples/client.rs`.
+//! A client of Folkmoot's HTTP API. It runs no node, and stores no data.
 //!
-//! `resources` lists the operations, and `http` sends them. `connection` chooses the node, and `trust` verifies it.
+//! ```no_run
+//! # mod folkmoot { pub use folkmoot_client::{self as client, Client}; }
+//! use folkmoot::Client;
+//! use folkmoot::client::{Event, WatchOptions, WriteOptions};
+//! use serde_json::{Map, json};
 //!
-//! `session` is for long-running programs. It queues writes (`writes`), and resumes subscriptions (`subscription`).
-//! `holding` renews the lease of a lock or a task, at any node that can do it (`failover`).
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let client = Client::new("127.0.0.1:7117")?;
+//!
+//! let fields = Map::from_iter([("text".to_owned(), json!("hello"))]);
+//! client.documents().put(&"notes/first".parse()?, fields, &WriteOptions::default()).await?;
+//!
+//! let mut watch = client.watch(WatchOptions { prefix: Some("notes/".into()), ..WatchOptions::default() });
+//! loop {
+//!     if let Event::Put(put) = watch.next().await? {
+//!         println!("{} is now {:?}", put.document.id, put.document.fields);
+//!     }
+//! }
+//! # }
+//! ```
+//!
+//! | to | use |
+//! |---|---|
+//! | send single requests | a handle of [`Client`], such as [`Client::documents`] or [`Client::tasks`] |
+//! | connect to several nodes, with a token and TLS | [`Client::new`] with a client string, or a [`Target`] |
+//! | follow changes | [`Client::watch`] |
+//! | keep running while nodes fail | a [`Session`]: it queues writes, and resumes subscriptions at any node |
+//! | keep a lock or a task | [`Holding`] |
+//!
+//! Requests use HTTP. Watches and subscriptions use the WebSocket. Each variant of [`Error`] and [`SessionError`] says
+//! whether a write may have been applied. The types of the requests and answers are in `folkmoot::contract`.
 
+#![warn(missing_docs, unreachable_pub)]
+
+// The hidden modules serve the command line and the lab. They are not part of the API.
+#[doc(hidden)]
 pub mod address;
 mod connection;
 mod documents;
@@ -24,6 +54,7 @@ mod socket;
 mod subscription;
 mod target;
 mod trust;
+#[doc(hidden)]
 pub mod view;
 mod watch;
 mod writes;
@@ -31,12 +62,20 @@ mod writes;
 pub use documents::{Pages, WriteOptions};
 pub use error::{Error, Problem, SessionError};
 pub use failover::{DECISION_TIME, Failover};
-pub use folkmoot_contract::Document;
 pub use folkmoot_contract::boot_clock::boot_time;
+pub use folkmoot_contract::{Document, Event};
+pub use folkmoot_core::document::Address;
 pub use holding::{Holding, Leased};
 pub use http::{API_DEFAULT, Answer, Body, Client, Terms};
 pub use inbox::Inbox;
-pub use resources::*;
+#[doc(no_inline)]
+pub use reqwest::Method;
+pub use resources::{
+    AdvisorClient, AgentClient, AlertClient, AuditClient, CacheClient, CapacityClient, CheckpointClient,
+    ConflictClient, DocumentClient, HistoryClient, KeyClient, KnowledgeClient, LockClient, MemberClient, MessageClient,
+    PartitionClient, PolicyClient, QueueClient, ReplicaClient, SchemaClient, ServiceClient, TaskClient, TokenClient,
+    VmClient, WorkerClient,
+};
 pub use retry::Backoff;
 pub use session::{Session, SessionOptions};
 pub use subscription::{Change, Subscription};

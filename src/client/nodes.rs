@@ -20,7 +20,7 @@ pub(super) struct Request {
 }
 
 impl Request {
-    pub fn get(path: String) -> Self {
+    pub(super) fn get(path: String) -> Self {
         Self { method: Method::GET, path, body: None, terms: Terms::default() }
     }
 }
@@ -37,36 +37,41 @@ pub(super) struct Nodes {
 }
 
 impl Nodes {
-    pub fn new(clients: Vec<Client>, options: SessionOptions) -> Self {
+    pub(super) fn new(clients: Vec<Client>, options: SessionOptions) -> Self {
         let is_closed = watch::Sender::new(false);
         Self { clients, options, seen: Mutex::default(), is_closed, current: AtomicUsize::new(0) }
     }
 
-    pub fn current(&self) -> usize {
+    pub(super) fn current(&self) -> usize {
         self.current.load(Ordering::Relaxed)
     }
 
-    pub fn clock(&self) -> Option<String> {
+    pub(super) fn clock(&self) -> Option<String> {
         self.seen.lock().clock.clone()
     }
 
-    pub fn retry(&self) -> Retry {
+    pub(super) fn retry(&self) -> Retry {
         Retry::new(self.options, self.clients.len())
     }
 
-    pub async fn closed(&self) {
+    pub(super) async fn closed(&self) {
         let _ = self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await;
     }
 
     /// Returns the node after `node`. New requests start there too.
-    pub fn leave(&self, node: usize) -> usize {
+    pub(super) fn leave(&self, node: usize) -> usize {
         let following = (node + 1) % self.clients.len();
         let _ = self.current.compare_exchange(node, following, Ordering::Relaxed, Ordering::Relaxed);
         following
     }
 
     /// One attempt at one node.
-    pub async fn send(&self, node: usize, request: &Request, clock: Option<String>) -> Result<Answer, SessionError> {
+    pub(super) async fn send(
+        &self,
+        node: usize,
+        request: &Request,
+        clock: Option<String>,
+    ) -> Result<Answer, SessionError> {
         let (client, terms) = (&self.clients[node], Terms { clock, ..request.terms.clone() });
         let sent = client.send(request.method.clone(), &request.path, request.body.clone(), &terms);
         let late = |_| SessionError::OutcomeUnknown(format!("{} did not answer in time", client.api()));
@@ -74,7 +79,7 @@ impl Nodes {
     }
 
     /// Tries each node, without a pause. Only a read is repeated after a node may have received it.
-    pub async fn ask(&self, request: &Request) -> Result<Answer, SessionError> {
+    pub(super) async fn ask(&self, request: &Request) -> Result<Answer, SessionError> {
         if *self.is_closed.borrow() {
             return Err(SessionError::Unavailable("the session is closed".to_owned()));
         }
@@ -103,7 +108,7 @@ impl Nodes {
     }
 
     /// False if this host seems to be offline.
-    pub async fn any_answers(&self) -> bool {
+    pub(super) async fn any_answers(&self) -> bool {
         let probe = Request::get("/healthz".to_owned());
         let probes: Vec<_> = (0..self.clients.len()).map(|node| self.send(node, &probe, None)).collect();
         join_all(probes).await.iter().any(Result::is_ok)

@@ -27,7 +27,7 @@ use super::{Body, Client, Error, Terms};
 /// [`Client::call`] sends the request.
 macro_rules! resources {
     ($($(#[$about:meta])* $resource:ident = $getter:ident {$(
-        $(#[$doc:meta])*
+        $(#[$doc:meta])+
         $method:ident $([$($name:ident),+])? $(($($argument:ident: $type:ty),+))? -> $answer:ty
             = $verb:ident $path:literal $($request:expr)?;
     )+})+) => {$(
@@ -36,13 +36,16 @@ macro_rules! resources {
         pub struct $resource<'c>(pub(super) &'c Client);
 
         impl Client {
+            #[doc = concat!("The operations of a [`", stringify!($resource), "`].")]
             pub fn $getter(&self) -> $resource<'_> {
                 $resource(self)
             }
         }
 
         impl $resource<'_> {$(
-            $(#[$doc])*
+            $(#[$doc])+
+            #[doc = ""]
+            #[doc = concat!("Sends `", stringify!($verb), " ", $path, "`.")]
             pub async fn $method(self $($(, $name: &str)+)? $($(, $argument: $type)+)?) -> Result<$answer, Error> {
                 $($(let $name = segment($name)?;)+)?
                 self.0.call(Method::$verb, &format!($path), &($($request)?)).await
@@ -69,41 +72,61 @@ resources! {
 
     /// The checkpoints in the node's destination. See `docs/checkpoints.md`.
     CheckpointClient = checkpoints {
+        /// Writes a checkpoint of the current state.
         create(request: &NewCheckpoint) -> CheckpointView = POST "/v1/checkpoints" request;
         /// Returns a page of checkpoints, the newest first. The page starts after the given id.
         list(after: Option<String>) -> CheckpointPage = GET "/v1/checkpoints" json!({ "after": after });
+        /// Describes a checkpoint.
         get[id] -> CheckpointView = GET "/v1/checkpoints/{id}";
+        /// Reads a checkpoint back, and checks that it is intact.
         verify[id] -> CheckpointView = POST "/v1/checkpoints/{id}/verify";
+        /// Deletes the selected checkpoints.
         forget(request: &ForgetCheckpoints) -> ForgottenCheckpoints = POST "/v1/checkpoints/forget" request;
     }
 
     /// The VMs of a cluster. See `docs/vms.md` for what each call means.
     VmClient = vms {
+        /// Defines a VM.
         create[id](spec: &VmSpec) -> Receipt = POST "/v1/vms/{id}" spec;
+        /// Reads a VM.
         get[id] -> Vm = GET "/v1/vms/{id}";
         /// Returns a page of VMs. The page starts after the given id.
         list(after: Option<String>) -> Vms = GET "/v1/vms" json!({ "after": after });
+        /// Gets the lease to run a VM.
         run[id](request: &VmRunRequest) -> VmRun = POST "/v1/vms/{id}/run" request;
+        /// Extends the lease of a running VM.
         renew[id](token: u64) -> VmRun = PUT "/v1/vms/{id}/run" Token { token };
+        /// Reports that a VM has stopped, and ends its lease.
         stop[id](request: &VmStopRequest) -> VmStopped = DELETE "/v1/vms/{id}/run" request;
+        /// Sets the migration target. It can start the VM after you stop it here.
         migrate[id](request: &VmMigration) -> Migration = POST "/v1/vms/{id}/migrate" request;
+        /// Adds a disk, or makes it larger.
         grow_disk[id](request: &VmDisk) -> Receipt = POST "/v1/vms/{id}/disks" request;
+        /// Records a snapshot.
         snapshot[id](request: &VmSnapshot) -> Receipt = POST "/v1/vms/{id}/snapshots" request;
     }
 
     /// The workers of a cluster. See `docs/workers.md` for what each call means.
     WorkerClient = workers {
+        /// Adds a worker, or brings it back.
         register[id](spec: &WorkerSpec) -> Receipt = PUT "/v1/workers/{id}" spec;
+        /// Changes the given fields of a worker.
         update[id](spec: &WorkerSpec) -> Receipt = PATCH "/v1/workers/{id}" spec;
+        /// Reports that a worker is alive.
         heartbeat[id](request: &WorkerHeartbeat) -> Receipt = POST "/v1/workers/{id}/heartbeat" request;
+        /// Stops giving new work to a worker.
         drain[id] -> Receipt = POST "/v1/workers/{id}/drain";
+        /// Gives work to a drained worker again.
         undrain[id] -> Receipt = DELETE "/v1/workers/{id}/drain";
+        /// Records that a worker has left.
         leave[id] -> Receipt = DELETE "/v1/workers/{id}";
+        /// Reads a worker.
         get[id] -> Worker = GET "/v1/workers/{id}";
         /// Returns a page of workers. The page starts after the given id. `labels` is a filter, such as
         /// `zone=eu,disk=ssd`.
         list(active: bool, status: Option<String>, labels: Option<String>, after: Option<String>) -> Workers
             = GET "/v1/workers" json!({ "active": active, "status": status, "labels": labels, "after": after });
+        /// Publishes the metrics of a worker.
         publish[id](request: &PublishedMetrics) -> Receipt = POST "/v1/workers/{id}/metrics" request;
         /// Returns the metrics of all workers. `name` and `labels` are optional filters.
         metrics(name: Option<String>, labels: Option<String>) -> WorkerMetrics
@@ -114,15 +137,23 @@ resources! {
 
     /// The cache of a node. See `docs/cache.md` for what each call means.
     CacheClient = cache {
+        /// Reads a cached value.
         get[tool](key: &str) -> CacheHit = GET "/v1/cache/{tool}/entry" json!({ "key": key });
         /// Returns the value, or a lease to compute it. It can wait for the computation of another caller.
         lookup[tool](request: &CacheLookup) -> CacheAnswer = POST "/v1/cache/{tool}/lookup" request;
+        /// Stores a value.
         put[tool](entry: &CacheEntry) -> CacheStored = PUT "/v1/cache/{tool}/entry" entry;
+        /// Extends the lease to compute a value.
         renew[tool](lease: &CacheLease) -> CacheLeaseState = PUT "/v1/cache/{tool}/lease" lease;
+        /// Ends a lease without a value, so that another caller can compute it.
         release[tool](lease: &CacheLease) -> CacheLeaseState = DELETE "/v1/cache/{tool}/lease" lease;
+        /// Removes the selected entries of a tool.
         invalidate[tool](selection: &CacheSelection) -> CacheInvalidated = DELETE "/v1/cache/{tool}" selection;
+        /// Removes the selected entries of every tool.
         invalidate_in_all_tools(selection: &CacheSelection) -> CacheInvalidated = DELETE "/v1/cache" selection;
+        /// Lists the keys of a tool.
         list[tool](limit: u64) -> CacheKeys = GET "/v1/cache/{tool}" json!({ "limit": limit });
+        /// Reads the counters of the cache.
         statistics -> CacheStatistics = GET "/v1/cache";
     }
 
@@ -130,53 +161,76 @@ resources! {
     ServiceClient = services {
         /// Defines a service, or replaces its definition.
         add[name](spec: &ServiceSpec) -> Receipt = PUT "/v1/services/{name}" spec;
+        /// Reads a service with its health.
         get[name] -> ServiceStatus = GET "/v1/services/{name}";
         /// Returns a page of services. The page starts after the given name.
         list(after: Option<String>) -> Services = GET "/v1/services" json!({ "after": after });
+        /// Lists the changes of the health of a service.
         events[name] -> ServiceEvents = GET "/v1/services/{name}/events";
+        /// Deletes a service.
         remove[name] -> Receipt = DELETE "/v1/services/{name}";
     }
 
     /// The tasks of a cluster. See `docs/tasks.md` for what each call means.
     TaskClient = tasks {
+        /// Creates a task with this id.
         create[id](spec: &TaskSpec) -> Receipt = POST "/v1/tasks/{id}" spec;
+        /// Reads a task.
         get[id] -> Task = GET "/v1/tasks/{id}";
         /// Returns a page of tasks. The page starts after the given id. `queue` and `state` are optional filters.
         list(queue: Option<String>, state: Option<String>, after: Option<String>) -> Tasks
             = GET "/v1/tasks" json!({ "queue": queue, "state": state, "after": after });
+        /// Gets the lease to work on a task.
         claim[id](request: &TaskClaimRequest) -> TaskClaim = POST "/v1/tasks/{id}/claim" request;
+        /// Extends a claim. The answer says whether the task must be cancelled.
         renew[id](token: u64) -> TaskRenewed = PUT "/v1/tasks/{id}/claim" Token { token };
+        /// Ends a claim, so that another worker can take the task.
         give_back[id](request: &TaskGivenBack) -> Task = DELETE "/v1/tasks/{id}/claim" request;
+        /// Reports that the work has begun.
         start[id](token: u64) -> Task = POST "/v1/tasks/{id}/start" Token { token };
+        /// Reports the progress of the work.
         progress[id](request: &TaskProgress) -> Receipt = POST "/v1/tasks/{id}/progress" request;
+        /// Ends a task with its result.
         complete[id](request: &TaskResult) -> Task = POST "/v1/tasks/{id}/complete" request;
+        /// Reports that an attempt has failed.
         fail[id](request: &TaskFailure) -> Task = POST "/v1/tasks/{id}/fail" request;
+        /// Cancels a task.
         cancel[id] -> Task = POST "/v1/tasks/{id}/cancel";
+        /// Puts a failed task back into its queue.
         retry[id] -> Task = POST "/v1/tasks/{id}/retry";
     }
 
     /// The queues of a cluster.
     QueueClient = queues {
+        /// Adds a task to a queue.
         push[queue](spec: &TaskSpec) -> TaskPushed = POST "/v1/queues/{queue}" spec;
+        /// Claims the next task of a queue.
         claim[queue](request: &QueueClaimRequest) -> QueueClaim = POST "/v1/queues/{queue}/claim" request;
+        /// Counts the tasks of a queue.
         get[queue] -> Queue = GET "/v1/queues/{queue}";
+        /// Lists the queues.
         list -> Queues = GET "/v1/queues";
     }
 
     /// The agents of a task. See `docs/teams.md` for what each call means.
     AgentClient = agents {
+        /// Adds an agent to a task, or brings it back.
         join[task, agent](role: Option<String>) -> Receipt = PUT "/v1/tasks/{task}/agents/{agent}" AgentRole { role };
         /// Changes an agent. An empty change is only a heartbeat.
         change[task, agent](change: &AgentChange) -> Receipt = PATCH "/v1/tasks/{task}/agents/{agent}" change;
+        /// Records that an agent has left. Its messages stay.
         leave[task, agent] -> Receipt = DELETE "/v1/tasks/{task}/agents/{agent}";
         /// Deletes the agent and its messages.
         forget[task, agent] -> Receipt = DELETE "/v1/tasks/{task}/agents/{agent}?forget=true";
+        /// Reads an agent.
         get[task, agent] -> Agent = GET "/v1/tasks/{task}/agents/{agent}";
+        /// Lists the agents of a task, including those that have left.
         list[task] -> Agents = GET "/v1/tasks/{task}/agents";
     }
 
     /// Messages between workers and agents. A [`Session`](super::Session) can also subscribe to them.
     MessageClient = messages {
+        /// Sends a message to one receiver, to a group, or to all.
         send(message: &NewMessage) -> Sent = POST "/v1/messages" message;
         /// Returns the messages that a receiver has not acknowledged. `groups` has names that are separated by commas.
         inbox[name](groups: Option<String>, task: Option<String>, since: Option<String>, limit: u64) -> InboxPage
@@ -184,14 +238,19 @@ resources! {
         /// Returns the messages to all receivers in a task, including acknowledged ones.
         list(task: &str, since: Option<String>, limit: u64) -> InboxPage
             = GET "/v1/messages" json!({ "task": task, "since": since, "limit": limit });
+        /// Stores that a receiver has handled all messages up to a position.
         acknowledge[name](handled: &Acknowledgement) -> Receipt = POST "/v1/inboxes/{name}/acknowledge" handled;
     }
 
     /// The locks of a cluster.
     LockClient = locks {
+        /// Takes a lock. The grant has the fencing token.
         acquire[name](request: &LockRequest) -> LockGrant = POST "/v1/locks/{name}" request;
+        /// Extends the lease of a lock.
         renew[name](token: u64) -> LockGrant = PUT "/v1/locks/{name}" Token { token };
+        /// Frees a lock.
         release[name](token: u64) -> LockReleased = DELETE "/v1/locks/{name}" Token { token };
+        /// Reads the state of a lock.
         get[name] -> Lock = GET "/v1/locks/{name}";
         /// Returns a page of the locks that are held. The page starts after the given name.
         list(after: Option<String>) -> Locks = GET "/v1/locks" json!({ "after": after });
@@ -199,13 +258,19 @@ resources! {
 
     /// The capacity of workers. See `docs/capacity.md` for what each call means.
     CapacityClient = capacity {
+        /// Sets the limits of a worker.
         set[worker](limits: &Amounts) -> Capacity = PUT "/v1/capacity/{worker}" limits;
+        /// Reads the limits of a worker, and their use.
         get[worker] -> Capacity = GET "/v1/capacity/{worker}";
         /// Returns a page of worker capacities. The page starts after the given worker.
         list(after: Option<String>) -> Capacities = GET "/v1/capacity" json!({ "after": after });
+        /// Reserves capacity for a VM, a task or anything else.
         place[worker, thing](amounts: &Amounts) -> Placed = PUT "/v1/capacity/{worker}/placements/{thing}" amounts;
+        /// Frees the capacity of a placement.
         release[worker, thing] -> Released = DELETE "/v1/capacity/{worker}/placements/{thing}";
+        /// Gives back this node's unused share of the capacity.
         give_back[worker] -> GivenBack = POST "/v1/capacity/{worker}/give-back";
+        /// Takes back the share of a lost replica.
         reclaim[worker](replica: String) -> Reclaimed
             = POST "/v1/capacity/{worker}/reclaim" CapacityReclaim { replica };
     }
@@ -217,10 +282,12 @@ resources! {
             "status": filter.status, "severity": filter.severity, "collection": filter.collection,
             "older_than_ms": filter.older_than_ms, "after": filter.after, "limit": limit,
         });
+        /// Reads a conflict with its values.
         get[id] -> Conflict = GET "/v1/conflicts/{id}";
         /// Resolves a conflict. With `dry_run`, nothing is written.
         resolve[id](request: &Resolution, dry_run: bool) -> Resolved
             = POST "/v1/conflicts/{id}/resolve?dry_run={dry_run}" request;
+        /// Opens a resolved conflict again.
         reopen[id](by: &By) -> Reopened = POST "/v1/conflicts/{id}/reopen" by;
         /// Restores an overruled value. `id` is the id of a conflict, or the dot of a value in the ledger.
         undo[id](request: &Undo) -> Resolved = POST "/v1/conflicts/{id}/undo" request;
@@ -231,15 +298,21 @@ resources! {
 
     /// The schemas of the collections. See `docs/documents.md` for what a schema declares.
     SchemaClient = schemas {
+        /// Lists the schemas.
         list -> CollectionSchemas = GET "/v1/schemas";
+        /// Reads the schema of a collection.
         get[collection] -> CollectionSchema = GET "/v1/schemas/{collection}";
+        /// Declares the schema of a collection.
         put[collection](definition: &serde_json::Value) -> Receipt = PUT "/v1/schemas/{collection}" definition;
     }
 
     /// The active policies.
     PolicyClient = policies {
+        /// Lists the policies.
         list -> Policies = GET "/v1/policies";
+        /// Reads a policy.
         get[name] -> NamedPolicy = GET "/v1/policies/{name}";
+        /// Creates or replaces a policy.
         put[name](definition: &Policy) -> Receipt = PUT "/v1/policies/{name}" definition;
     }
 
@@ -248,6 +321,7 @@ resources! {
         /// Returns a page of partitions, the newest first. With `before`, returns only partitions older than that id.
         list(before: Option<String>, limit: Option<usize>) -> Partitions
             = GET "/v1/partitions" json!({ "before": before, "limit": limit });
+        /// Reads the report of a partition.
         get[id] -> Partition = GET "/v1/partitions/{id}";
         /// Resolves one page of the conflicting writes of the sides.
         resolve[id](request: &PartitionResolution) -> Page<ResolvedClash> = POST "/v1/partitions/{id}/resolve" request;
@@ -255,15 +329,21 @@ resources! {
 
     /// The advisor of a node.
     AdvisorClient = advisor {
+        /// Reads the state of the advisor.
         get -> Advisor = GET "/v1/advisor";
+        /// Trains the advisor on past decisions.
         train(by: &By) -> AdvisorTrained = POST "/v1/advisor/train" by;
+        /// Returns a suggestion with its reasons.
         explain(question: &AdvisorQuestion) -> AdvisorExplanation = POST "/v1/advisor/explain" question;
     }
 
     /// Items that agents share. See `docs/knowledge.md` for how items are compared.
     KnowledgeClient = knowledge {
+        /// Stores an item, and compares it with the others.
         add(item: &KnowledgeItem) -> KnowledgeAdded = POST "/v1/knowledge" item;
+        /// Returns a page of items.
         list(filter: &KnowledgeFilter) -> KnowledgeListing = GET "/v1/knowledge" filter;
+        /// Finds duplicates, contradictions and overlaps. Stores nothing.
         similar(question: &KnowledgeQuestion) -> KnowledgeSimilar = POST "/v1/knowledge/similar" question;
         /// Returns the newest findings since the node started. With `before`, returns only findings with lower numbers.
         findings(class: Option<String>, before: Option<u64>, limit: u64) -> KnowledgeFindings
@@ -273,17 +353,22 @@ resources! {
     /// The replicas of a cluster. An id may be shortened to its first digits. `by` is recorded as the author of a
     /// change.
     ReplicaClient = replicas {
+        /// Reads a replica.
         get[id] -> Replica = GET "/v1/replicas/{id}";
         /// Returns a page of replicas. The page starts after the given id. `of` selects the replicas of one node.
         list(of: Option<String>, after: Option<String>) -> Replicas
             = GET "/v1/replicas" json!({ "of": of, "after": after });
+        /// Holds back the writes of a replica.
         fence[id, by](fence: &NewFence) -> Replica = POST "/v1/replicas/{id}/fence?by={by}" fence;
+        /// Lifts a fence, and accepts the writes that it held back.
         release[id, by](reason: String) -> Replica = POST "/v1/replicas/{id}/release?by={by}" FenceReason { reason };
+        /// Drops the writes that a fence held back.
         discard[id, by](reason: String) -> Replica = POST "/v1/replicas/{id}/discard?by={by}" FenceReason { reason };
     }
 
     /// The audit chain of a node, and the chains that it imported. See `docs/audit.md` for what a chain proves.
     AuditClient = audit {
+        /// Returns a page of the records that match.
         records(asked: &AuditQuery) -> AuditPage = GET "/v1/audit" asked;
         /// Verifies the node's own chain, or one that it imported.
         verify(node: Option<String>) -> AuditReport = GET "/v1/audit/verify" json!({ "node": node });
@@ -291,11 +376,13 @@ resources! {
         anchors -> AuditAnchors = GET "/v1/audit/anchors";
         /// Finds patterns in the conflicts between `period.since_ms` and `period.until_ms`.
         patterns(period: &AuditQuery) -> Patterns = GET "/v1/audit/patterns" period;
+        /// Lists the changes whose previous state is in the audit, the newest first.
         rollback_points(limit: u64) -> RollbackPoints = GET "/v1/audit/rollback-points" json!({ "limit": limit });
     }
 
     /// The access tokens of a cluster. See `docs/tokens.md`.
     TokenClient = tokens {
+        /// Creates a token. Only this answer has its secret.
         create(request: &NewToken) -> CreatedToken = POST "/v1/tokens" request;
         /// Returns a page of tokens. The page starts after the given id.
         list(after: Option<String>) -> Page<AccessToken> = GET "/v1/tokens" json!({ "after": after });
@@ -305,7 +392,9 @@ resources! {
 
     /// The join string and the cluster key.
     KeyClient = keys {
+        /// Returns the string with which a new node joins.
         invite -> Invitation = GET "/v1/invite";
+        /// Describes the cluster key.
         show -> ClusterKey = GET "/v1/keys";
         /// Replaces the cluster key. If `ca` is true, also replaces the certificate authority of the API.
         rotate(ca: bool) -> Rotation = POST "/v1/keys/rotate?ca={ca}";
@@ -313,13 +402,17 @@ resources! {
 
     /// The alerts of one node.
     AlertClient = alerts {
+        /// Lists the alerts.
         list -> AlertList = GET "/v1/alerts";
+        /// Lists the rules that raise alerts.
         rules -> AlertRules = GET "/v1/alerts/rules";
     }
 
     /// The members of a cluster, as one node sees them.
     MemberClient = members {
+        /// Lists the members.
         peers -> Peers = GET "/v1/peers";
+        /// Lists the voters.
         voters -> Voters = GET "/v1/voters";
         /// Declares that a majority of the voters is lost. Read `docs/locks.md` first.
         recover(version: u64) -> Voters = POST "/v1/voters/recover" VotersVersion { version };
@@ -329,6 +422,13 @@ resources! {
             = DELETE "/v1/peers/{node}?by={by}&keep_key={keep_key}&force={force}";
         /// Removes the node from its cluster permanently.
         leave -> Left = POST "/v1/leave";
+    }
+}
+
+impl Client {
+    /// The cluster as the node sees it.
+    pub async fn cluster_view(&self) -> Result<ClusterView, Error> {
+        self.read("/v1/cluster").await
     }
 }
 
@@ -354,6 +454,7 @@ impl AuditClient<'_> {
         Ok(String::from_utf8_lossy(&answer.body).into_owned())
     }
 
+    /// Imports the chain that another node has exported.
     pub async fn import(self, lines: String) -> Result<AuditImported, Error> {
         let body = Some(Body::lines(lines));
         self.0.parse(&self.0.send(Method::POST, "/v1/audit/import", body, &Terms::default()).await?)

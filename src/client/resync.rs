@@ -26,13 +26,13 @@ pub(super) struct Held {
 
 impl Held {
     /// Call this before a new watch replaces the current one.
-    pub fn restart(&mut self) {
+    pub(super) fn restart(&mut self) {
         self.earlier.append(&mut self.current);
         self.is_resyncing = true;
     }
 
     /// Converts an event of the node into the events for the caller.
-    pub fn translate(&mut self, event: Event) -> Vec<Event> {
+    pub(super) fn translate(&mut self, event: Event) -> Vec<Event> {
         match event {
             Event::Enter(put) | Event::Update(put) => self.put(put).into_iter().collect(),
             Event::Leave(mut left) => {

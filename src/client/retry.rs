@@ -9,8 +9,11 @@ use super::{SessionError, SessionOptions};
 /// The pauses between attempts. Each pause is shortened at random by up to a half.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {
+    /// The first pause.
     pub first: Duration,
+    /// Each pause is this many times as long as the one before.
     pub factor: f64,
+    /// The longest pause.
     pub max: Duration,
 }
 
@@ -32,13 +35,13 @@ pub(super) struct Retry {
 }
 
 impl Retry {
-    pub fn new(options: SessionOptions, nodes: usize) -> Self {
+    pub(super) fn new(options: SessionOptions, nodes: usize) -> Self {
         let pause = options.backoff.first.min(options.backoff.max);
         Self { options, nodes, pause, failures: 0, untrusted: 0, is_any_behind: false }
     }
 
     /// Waits until the next attempt is due. Returns the error if waiting cannot help.
-    pub async fn after(&mut self, error: SessionError, seen: &Mutex<Seen>) -> Result<(), SessionError> {
+    pub(super) async fn after(&mut self, error: SessionError, seen: &Mutex<Seen>) -> Result<(), SessionError> {
         self.failures += 1;
         self.untrusted += usize::from(matches!(error, SessionError::Untrusted(_)));
         self.is_any_behind |= error.is_behind();
@@ -56,7 +59,7 @@ impl Retry {
         Ok(())
     }
 
-    pub async fn pause(&mut self, error: &SessionError) {
+    pub(super) async fn pause(&mut self, error: &SessionError) {
         // The jitter keeps clients from returning to a restarted node all at once.
         let pause = self.pause.mul_f64(rand::random_range(0.5..=1.0));
         let Backoff { factor, max, .. } = self.options.backoff;
@@ -75,7 +78,7 @@ pub(super) struct Seen {
 }
 
 impl Seen {
-    pub fn succeeded(&mut self, clock: Option<String>) {
+    pub(super) fn succeeded(&mut self, clock: Option<String>) {
         *self = Self { clock: clock.or(self.clock.take()), behind_since: None };
     }
 
@@ -83,7 +86,7 @@ impl Seen {
     ///
     /// Call this only after each node has failed, and one of them with `behind`. Otherwise the next node may have the
     /// data.
-    pub fn forgets_clock(&mut self, failover_wait: Duration) -> bool {
+    pub(super) fn forgets_clock(&mut self, failover_wait: Duration) -> bool {
         if self.clock.is_none() || self.behind_since.get_or_insert_with(Instant::now).elapsed() < failover_wait {
             return false;
         }

@@ -15,6 +15,7 @@ use super::subscription::{changes, events};
 use super::writes::Writes;
 use super::{Answer, Backoff, Body, Change, Client, Pending, SessionError, Subscription, Terms, WriteOptions};
 
+/// The limits and timeouts of a [`Session`].
 #[derive(Debug, Clone, Copy)]
 pub struct SessionOptions {
     /// The number of writes that can wait for a node.
@@ -24,6 +25,7 @@ pub struct SessionOptions {
     pub failover_wait: Duration,
     /// The time to wait for one answer. The default is the maximum, and is longer than the timeouts of a node.
     pub timeout: Duration,
+    /// The pauses after all nodes have failed.
     pub backoff: Backoff,
 }
 
@@ -106,6 +108,7 @@ impl Session {
         self.change(Method::PATCH, address, Some(patch), options)
     }
 
+    /// Deletes a document.
     pub fn delete(&self, address: &Address, options: &WriteOptions) -> Result<Pending<Receipt>, SessionError> {
         self.change(Method::DELETE, address, None, options)
     }

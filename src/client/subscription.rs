@@ -18,10 +18,13 @@ use super::{Error, SessionError};
 /// A change of the documents of a subscription.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Change {
+    /// The document is new to the subscription.
     Enter(Document),
+    /// The document has changed, and still matches the filter.
     Update(Document),
     /// The document was deleted, or no longer matches the filter.
     Leave {
+        /// The id of the document, without its collection.
         id: String,
     },
     /// You now have all documents. This event comes again if a node could not resume the subscription.

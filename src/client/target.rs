@@ -16,7 +16,9 @@ pub struct Target {
     /// Each address is `https://host:port`, `http://host:port`, `host:port`, a port of this host, or `unix:PATH`. The
     /// client tries the next address if it cannot connect, or if the node is not ready.
     pub addresses: Vec<String>,
+    /// The access token (`fmt1_…`). The client sends it to other hosts only over TLS.
     pub token: Option<String>,
+    /// The certificate authorities to accept.
     pub trust: Trust,
 }
 
@@ -44,7 +46,7 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     /// Without a scheme, a loopback address means plain HTTP, and any other address means TLS.
-    pub fn parse(api: &str) -> Result<Self, Error> {
+    pub(super) fn parse(api: &str) -> Result<Self, Error> {
         let (text, socket) = (api.trim().trim_end_matches('/'), api.strip_prefix("unix:"));
         if has_secret(api) || (socket.is_none() && api.contains('@')) {
             return Err(Error::Address("an API address cannot contain a secret; write https://host:port".to_owned()));
@@ -72,12 +74,12 @@ impl Endpoint {
         is_bare.then(|| Self { api: text.to_owned(), url, socket: None })
     }
 
-    pub fn uses_tls(&self) -> bool {
+    pub(super) fn uses_tls(&self) -> bool {
         self.url.scheme() == "https"
     }
 
     /// True if the requests do not leave this host.
-    pub fn is_local(&self) -> bool {
+    pub(super) fn is_local(&self) -> bool {
         let host = self.url.host_str().unwrap_or_default();
         host == "localhost" || host.trim_matches(['[', ']']).parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     }

@@ -4,13 +4,6 @@ pub use folkmoot_contract::ClusterView;
 
 use super::{Client, Error};
 
-impl Client {
-    /// The cluster as the node sees it.
-    pub async fn cluster_view(&self) -> Result<ClusterView, Error> {
-        self.read("/v1/cluster").await
-    }
-}
-
 /// True if all nodes have the same history and the same state.
 pub fn all_equal(views: &[ClusterView]) -> bool {
     views.windows(2).all(|pair| pair[0].equals(&pair[1]))

@@ -35,6 +35,7 @@ pub struct WatchOptions {
 
 /// The reason why a watch ended.
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum WatchError {
     /// The node no longer has the changes after the last event. Begin a new watch, then read the documents again.
     #[error("{0}. Changes were missed")]

@@ -55,7 +55,7 @@ pub(super) struct Writes {
 
 impl Writes {
     /// Starts the task that sends the writes. It ends when all clones are dropped and the queue is empty.
-    pub fn start(nodes: Arc<Nodes>) -> Self {
+    pub(super) fn start(nodes: Arc<Nodes>) -> Self {
         let (queue, mut queued) = mpsc::unbounded_channel();
         let writes = Self { queue, load: watch::Sender::new(Load::default()), queue_max: nodes.options.queue_max };
         let load = writes.load.clone();
@@ -70,7 +70,7 @@ impl Writes {
         writes
     }
 
-    pub fn add<T>(&self, mut request: Request) -> Result<Pending<T>, SessionError> {
+    pub(super) fn add<T>(&self, mut request: Request) -> Result<Pending<T>, SessionError> {
         let has_room = self.load.send_if_modified(|load| {
             let more = Load { writes: load.writes + 1, bytes: load.bytes + size(&request) };
             let has_room = more.writes <= self.queue_max && more.bytes <= QUEUE_BYTES_MAX;
@@ -87,11 +87,11 @@ impl Writes {
         Ok(Pending(pending, PhantomData))
     }
 
-    pub fn queued(&self) -> usize {
+    pub(super) fn queued(&self) -> usize {
         self.load.borrow().writes
     }
 
-    pub async fn flush(&self) {
+    pub(super) async fn flush(&self) {
         let _ = self.load.subscribe().wait_for(|load| load.writes == 0).await;
     }
 }

@@ -109,14 +109,7 @@ impl Error {
             Self::Client(folkmoot_client::Error::Untrusted { .. }) | Self::Node(RunError::Denied(_)) => 6,
             Self::Tampered(_) | Self::Node(RunError::Integrity(_)) => 8,
             Self::Oracle(_) => 9,
-            Self::Client(
-                folkmoot_client::Error::Setup(_)
-                | folkmoot_client::Error::Answer { .. }
-                | folkmoot_client::Error::TooLarge(_),
-            )
-            | Self::Node(RunError::Failed(_))
-            | Self::Failed(_)
-            | Self::Stdout(_) => 1,
+            Self::Client(_) | Self::Node(RunError::Failed(_)) | Self::Failed(_) | Self::Stdout(_) => 1,
         }
     }
 

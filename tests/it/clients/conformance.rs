@@ -167,6 +167,7 @@ fn failure(error: SessionError) -> Value {
         SessionError::OutcomeUnknown(_) => "outcome-unknown",
         SessionError::QueueFull { .. } => "queue-full",
         SessionError::Invalid(_) => "invalid",
+        _ => panic!("the driver has no name for {error:?}"),
     };
     json!({ "error": name, "detail": error.to_string() })
 }
