@@ -1,7 +1,7 @@
 //! `/v1/knowledge`: statements shared by agents.
 
 use folkmoot_fleet::knowledge::Finding;
-use folkmoot_fleet::knowledge::item::EMBEDDING_MAX;
+use folkmoot_fleet::vector::Embedding;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -27,8 +27,7 @@ pub struct KnowledgeItem {
     pub urgency: Option<i64>,
     /// The importance of the item. A larger number means a more important item.
     pub priority: Option<i64>,
-    #[schemars(length(max = EMBEDDING_MAX))]
-    pub embedding: Option<Vec<f32>>,
+    pub embedding: Option<Embedding>,
     /// Also sends the item as a message: to `all`, to `group:NAME`, or to one name. The urgency gives its priority.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub broadcast: Option<String>,
@@ -75,7 +74,7 @@ pub struct KnowledgeQuestion {
     pub kind: Option<String>,
     pub content: Option<String>,
     // This accepts any JSON, because `Item::from_json` gives better error messages than serde.
-    #[schemars(with = "Option<Vec<f32>>", length(max = EMBEDDING_MAX))]
+    #[schemars(with = "Option<Embedding>")]
     pub embedding: Option<Value>,
     /// Two items are compared only if their write times differ by at most this many milliseconds.
     pub window_ms: Option<u64>,

@@ -1,31 +1,13 @@
 //! `/v1/nearest/{collection}`: finds the documents whose embeddings are most similar to a vector.
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+pub use folkmoot_fleet::vector::{DIMENSIONS_MAX, Embedding};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::Document;
 
-/// The maximum length of a vector. The largest common models have 4,096 dimensions.
-pub const DIMENSIONS_MAX: usize = 8_192;
 /// The maximum number of results of one search.
 pub const NEAREST_MAX: usize = 1_000;
-
-/// An array of numbers, or these numbers as little-endian 32-bit floats in Base64.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "a vector is an array of numbers, or a Base64 string of little-endian 32-bit floats")]
-pub enum Embedding {
-    Numbers(Vec<f64>),
-    Packed(String),
-}
-
-impl Embedding {
-    /// The compact form: 5.3 bytes for each dimension.
-    pub fn pack(vector: &[f32]) -> Self {
-        Self::Packed(STANDARD.encode(vector.iter().flat_map(|number| number.to_le_bytes()).collect::<Vec<u8>>()))
-    }
-}
 
 /// A search for the documents that are most similar to a vector.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

@@ -19,6 +19,7 @@ pub mod partitions;
 pub mod runs;
 pub mod services;
 pub mod tasks;
+pub mod vector;
 pub mod vms;
 pub mod workers;
 pub mod write;

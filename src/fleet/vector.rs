@@ -1,38 +1,73 @@
-//! Reads embeddings, and compresses them to one byte for each dimension.
+//! Reads embeddings, and compresses them to one byte for each dimension. The search for the nearest documents and the
+//! comparison of knowledge both rank by [`Probe::bound`], and then score the best candidates with [`Unit::cosine`].
 //!
 //! A compressed vector records the length of its rounding error. By the Cauchy-Schwarz inequality, the rounding changes
 //! a cosine by at most this length. So the compressed form gives an upper bound for the exact score.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use folkmoot_contract::{DIMENSIONS_MAX, Embedding};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+/// The maximum length of a vector. The largest common models have 4,096 dimensions.
+pub const DIMENSIONS_MAX: usize = 8_192;
 /// The numbers of a query are multiples of 1 / 32,767. A dot product is then below 127 × √8,192 × 32,900 < 2^31.
 const QUERY_STEPS: f64 = i16::MAX as f64;
 /// Covers the rounding errors of floats, which are below 8,192 × 2^-52.
 const SLACK: f64 = 1e-9;
 
+/// An array of numbers, or these numbers as little-endian 32-bit floats in Base64.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "a vector is an array of numbers, or a Base64 string of little-endian 32-bit floats")]
+pub enum Embedding {
+    /// One number for each dimension.
+    Numbers(Vec<f64>),
+    /// Little-endian 32-bit floats in Base64.
+    Packed(String),
+}
+
+impl Embedding {
+    /// The memory that the vector takes, in bytes.
+    pub fn size(&self) -> usize {
+        match self {
+            Self::Numbers(numbers) => size_of_val(numbers.as_slice()),
+            Self::Packed(text) => text.len(),
+        }
+    }
+
+    /// The compact form: 5.3 bytes for each dimension.
+    pub fn pack(vector: &[f32]) -> Self {
+        Self::Packed(STANDARD.encode(vector.iter().flat_map(|number| number.to_le_bytes()).collect::<Vec<u8>>()))
+    }
+}
+
 /// The reason why a value is not an embedding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum VectorError {
+    /// The value has neither form of an [`Embedding`].
     #[error("is not an embedding: write an array of numbers, or little-endian 32-bit floats in Base64")]
     Malformed,
+    /// The vector has no dimensions, or too many.
     #[error("has {0} dimensions: use a model with 1 to {DIMENSIONS_MAX} dimensions")]
     Length(usize),
+    /// The number at this index is NaN or infinite.
     #[error("has NaN or infinity at index {0}: compute the embedding again")]
     NotFinite(usize),
+    /// All numbers are zero.
     #[error("has only zeros, so it has no direction: compute the embedding again")]
     Zero,
+    /// The vectors of a list have different dimensions.
     #[error("has embeddings with {0} and with {1} dimensions: use one model for all of them")]
     Mixed(usize, usize),
 }
 
 /// A vector with the length 1.
 #[derive(Debug)]
-pub(super) struct Unit(Vec<f64>);
+pub struct Unit(Vec<f64>);
 
 impl Unit {
+    /// Checks an embedding, and scales it.
     pub fn of(embedding: &Embedding) -> Result<Self, VectorError> {
         match embedding {
             Embedding::Numbers(numbers) => Self::new(numbers.clone()),
@@ -55,12 +90,15 @@ impl Unit {
         }
     }
 
+    /// The number of dimensions.
     pub fn dimensions(&self) -> usize {
         self.0.len()
     }
 
-    pub fn cosine(&self, other: &Self) -> f64 {
-        self.0.iter().zip(&other.0).map(|(a, b)| a * b).sum::<f64>().clamp(-1.0, 1.0)
+    /// `None` if the vectors have different dimensions. The sum has a fixed order, so every node gets the same result.
+    pub fn cosine(&self, other: &Self) -> Option<f64> {
+        let products = self.0.iter().zip(&other.0).map(|(a, b)| a * b);
+        (self.dimensions() == other.dimensions()).then(|| products.sum::<f64>().clamp(-1.0, 1.0))
     }
 
     fn parse(value: &Value) -> Result<Self, VectorError> {
@@ -110,7 +148,8 @@ impl Unit {
 
 /// The embeddings of one document, with one byte for each dimension.
 #[derive(Debug)]
-pub(super) struct Compressed {
+pub struct Compressed {
+    /// The number of dimensions of each embedding.
     pub dimensions: usize,
     factors: Box<[i8]>,
     step: f64,
@@ -131,13 +170,15 @@ impl Compressed {
 
 /// The vector of a query, in its exact form and with two bytes for each dimension.
 #[derive(Debug)]
-pub(super) struct Probe {
+pub struct Probe {
+    /// The exact form.
     pub unit: Unit,
     factors: Vec<i16>,
     error: f64,
 }
 
 impl Probe {
+    /// Prepares a vector for many comparisons.
     pub fn of(unit: Unit) -> Self {
         let mut factors = Vec::with_capacity(unit.dimensions());
         let error = unit.round(1.0 / QUERY_STEPS, |factor| factors.push(factor));
@@ -162,4 +203,20 @@ fn dot(row: &[i8], query: &[i16]) -> i32 {
 
 fn largest(numbers: &[f64]) -> f64 {
     numbers.iter().fold(0.0, |largest, number| number.abs().max(largest))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cosine_depends_only_on_directions() {
+        let unit = |numbers: &[f32]| Unit::of(&Embedding::pack(numbers));
+        let cosine = |one: &[f32], other: &[f32]| unit(one).unwrap().cosine(&unit(other).unwrap());
+        assert_eq!(cosine(&[2.0, 0.0], &[5.0, 0.0]), Some(1.0));
+        assert_eq!(cosine(&[1.0, 0.0], &[-1.0, 0.0]), Some(-1.0));
+        assert_eq!(cosine(&[1.0], &[1.0, 0.0]), None);
+        assert!(cosine(&[f32::MAX; 9], &[f32::MAX; 9]).unwrap() > 0.999);
+        assert_eq!(unit(&[0.0, 0.0]).unwrap_err(), VectorError::Zero);
+    }
 }

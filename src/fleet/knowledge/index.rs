@@ -3,8 +3,8 @@
 //! For each word, the index has a list of the items with that word. A check looks up the rarest words of an item first.
 //! The items that share the most information with the checked item are compared in full. The texts are short, so these
 //! lists cost less than the many hashes of MinHash. The lists also find every pair that shares a rare word. MinHash
-//! would miss many contradictions and overlaps, because such texts often share only half of their words. Signatures of
-//! embeddings find items that share no word.
+//! would miss many contradictions and overlaps, because such texts often share only half of their words. The
+//! [embeddings](crate::vector) find items that share no word.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::compare::{Class, Options, Verdict, Why, read_and_compare};
-use super::embedding::{Signature, cosine, distance_max};
 use super::item::{Invalid, Item};
 use super::text::Reading;
+use crate::vector::{Compressed, Probe};
 
 /// The maximum number of items in an index. Without embeddings, an item takes about a kilobyte. At that size, a full
 /// index takes 1 GB.
@@ -89,7 +89,7 @@ struct Mark {
 #[derive(Debug)]
 struct Entry {
     item: Item,
-    signature: Option<Signature>,
+    compressed: Option<Compressed>,
 }
 
 impl Index {
@@ -141,22 +141,20 @@ impl Index {
         let long = (TERMS_COMPARED / reading.terms().count().max(1)).max(COMPARED_MIN);
         let options = &Options { candidates: options.candidates.min(long), ..*options };
         let mut slots = kind_index.by_words(item, &reading, options);
-        slots.extend(kind_index.by_embedding(item, options));
+        let probe = item.unit().map(Probe::of);
+        slots.extend(probe.iter().flat_map(|probe| kind_index.by_embedding(item, probe, options)));
         slots.sort_unstable();
         slots.dedup();
         let entries = slots.into_iter().filter_map(|slot| kind_index.entry(slot));
         let mut findings: Vec<Finding> =
-            entries.filter_map(|entry| judge(item, &reading, &entry.item, options)).collect();
+            entries.filter_map(|entry| judge(item, &reading, probe.as_ref(), &entry.item, options)).collect();
         findings.sort_by(|a, b| b.score.total_cmp(&a.score).then_with(|| a.id.cmp(&b.id)));
         findings
     }
 }
 
-fn judge(item: &Item, reading: &Reading, other: &Item, options: &Options) -> Option<Finding> {
-    let cosine = match (&item.embedding, &other.embedding) {
-        (Some(one), Some(other)) => cosine(one, other),
-        _ => None,
-    };
+fn judge(item: &Item, reading: &Reading, probe: Option<&Probe>, other: &Item, options: &Options) -> Option<Finding> {
+    let cosine = probe.and_then(|probe| probe.unit.cosine(&other.unit()?));
     let equal = item.content == other.content;
     let verdict = read_and_compare(reading, &Reading::of(&other.content), equal, cosine, options)?;
     let Verdict { class, score, why } = verdict;
@@ -170,9 +168,9 @@ impl KindIndex {
 
     fn insert(&mut self, item: Item) -> u32 {
         let keys = keys(&Reading::of(&item.content));
-        let signature = item.embedding.as_deref().map(Signature::of);
+        let compressed = Compressed::of(item.unit().as_slice());
         let mark = Mark::of(&item);
-        let entry = Some(Entry { item, signature });
+        let entry = Some(Entry { item, compressed });
         let slot = match self.free.pop() {
             Some(slot) => {
                 (self.slots[slot as usize], self.marks[slot as usize]) = (entry, mark);
@@ -239,15 +237,15 @@ impl KindIndex {
         self.first(touched, options.candidates, |slot| std::cmp::Reverse(sums[slot as usize]))
     }
 
-    fn by_embedding(&self, item: &Item, options: &Options) -> Vec<u32> {
-        let Some(signature) = item.embedding.as_deref().map(Signature::of) else { return Vec::new() };
-        let reach = distance_max(options.cosine);
-        let distance = |slot: u32| Some(self.entry(slot)?.signature?.distance(&signature));
-        let near = |slot: &u32| distance(*slot).is_some_and(|bits| bits <= reach);
-        let near = (0..self.slots.len() as u32).filter(near);
+    /// The best of the items whose embeddings may reach the threshold.
+    fn by_embedding(&self, item: &Item, probe: &Probe, options: &Options) -> Vec<u32> {
         let mark = Mark::of(item);
-        let near = near.filter(|slot| self.is_compared(&mark, *slot, options)).collect();
-        self.first(near, NEAR_MAX.min(options.candidates), distance)
+        let compared = (0..self.slots.len() as u32).filter(|slot| self.is_compared(&mark, *slot, options));
+        let bounds = compared.filter_map(|slot| Some((probe.bound(self.entry(slot)?.compressed.as_ref()?)?, slot)));
+        let mut near: Vec<_> = bounds.filter(|(bound, _)| *bound >= options.cosine).collect();
+        let id = |slot: u32| self.marks[slot as usize].id;
+        near.sort_unstable_by(|a, b| b.0.total_cmp(&a.0).then_with(|| id(a.1).cmp(&id(b.1))));
+        near.into_iter().take(NEAR_MAX.min(options.candidates)).map(|(_, slot)| slot).collect()
     }
 
     /// The first `count` slots by rank.
@@ -279,6 +277,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::vector::Embedding;
 
     fn item(id: &str, content: &str) -> Item {
         Item {
@@ -352,8 +351,10 @@ mod tests {
 
     #[test]
     fn near_embeddings_are_found_without_a_common_word() {
-        let with =
-            |id: &str, content: &str, embedding: Vec<f32>| Item { embedding: Some(embedding), ..item(id, content) };
+        let with = |id: &str, content: &str, embedding: Vec<f32>| Item {
+            embedding: Some(Embedding::pack(&embedding)),
+            ..item(id, content)
+        };
         let index = index([
             with("near", "The box died", vec![1.0, 0.1, 0.0]),
             with("far", "Bread is baked", vec![0.0, 1.0, 0.0]),

@@ -1,15 +1,15 @@
 //! An item is a piece of knowledge. It is stored in the document `knowledge/<id>`.
 
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
+
+use crate::vector::{Embedding, Unit, VectorError};
 
 /// The maximum size of an item's content. Store longer texts as files, not in the item.
 pub const CONTENT_BYTES_MAX: usize = 64 << 10;
 
 /// The maximum length of a type, a source or an id.
 pub const NAME_BYTES_MAX: usize = 256;
-
-/// The maximum number of dimensions of an embedding. The large public models use 3072.
-pub const EMBEDDING_MAX: usize = 4096;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Item {
@@ -26,7 +26,7 @@ pub struct Item {
     pub urgency: i64,
     /// How important the item is. A higher number means more important.
     pub priority: i64,
-    pub embedding: Option<Vec<f32>>,
+    pub embedding: Option<Embedding>,
     /// The time of the statement, in milliseconds since 1970. It comes from the caller, not from the document.
     pub at_ms: u64,
 }
@@ -48,10 +48,9 @@ pub enum Invalid {
     Confidence(f64),
     #[error("`confidence` is null: give a number from 0 to 1, or leave it out")]
     NoConfidence,
-    #[error("`embedding` has {0} dimensions: it must have 1 to {EMBEDDING_MAX}, or be left out")]
-    Dimensions(usize),
-    #[error("`embedding[{0}]` is not a finite number within the range of a 32-bit float")]
-    NotFinite(usize),
+    /// The embedding is not a valid vector.
+    #[error("`embedding` {0}")]
+    Embedding(VectorError),
 }
 
 impl Item {
@@ -106,13 +105,12 @@ impl Item {
             return Err(Invalid::Confidence(self.confidence));
         }
         let Some(embedding) = &self.embedding else { return Ok(()) };
-        if embedding.is_empty() || embedding.len() > EMBEDDING_MAX {
-            return Err(Invalid::Dimensions(embedding.len()));
-        }
-        match embedding.iter().position(|x| !x.is_finite()) {
-            Some(at) => Err(Invalid::NotFinite(at)),
-            None => Ok(()),
-        }
+        Unit::of(embedding).map(drop).map_err(Invalid::Embedding)
+    }
+
+    /// The direction of the embedding, if the item has a valid one.
+    pub(super) fn unit(&self) -> Option<Unit> {
+        Unit::of(self.embedding.as_ref()?).ok()
     }
 }
 
@@ -146,20 +144,15 @@ fn level(fields: &Map<String, Value>, field: &'static str) -> Result<i64, Invali
     value.as_i64().ok_or(Invalid::WrongType { field, expected: "a whole number" })
 }
 
-fn embedding(fields: &Map<String, Value>) -> Result<Option<Vec<f32>>, Invalid> {
-    let wrong = Invalid::WrongType { field: "embedding", expected: "an array of numbers" };
-    let Some(value) = present(fields, "embedding") else { return Ok(None) };
-    let values = value.as_array().ok_or(wrong.clone())?;
-    if values.len() > EMBEDDING_MAX {
-        return Err(Invalid::Dimensions(values.len()));
-    }
-    let number = |value: &Value| value.as_f64().map(|x| x as f32).ok_or(wrong.clone());
-    values.iter().map(number).collect::<Result<_, _>>().map(Some)
+fn embedding(fields: &Map<String, Value>) -> Result<Option<Embedding>, Invalid> {
+    let parsed = present(fields, "embedding").map(Embedding::deserialize).transpose();
+    parsed.map_err(|_| Invalid::Embedding(VectorError::Malformed))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::vector::DIMENSIONS_MAX;
 
     fn read(document: Value) -> Result<Item, Invalid> {
         Item::from_json("k1", 5, &document)
@@ -172,7 +165,7 @@ mod tests {
             "priority": -1, "embedding": [0.5, -0.25],
         });
         let item = read(document.clone()).unwrap();
-        assert_eq!((item.at_ms, item.embedding.as_deref()), (5, Some(&[0.5f32, -0.25][..])));
+        assert_eq!((item.at_ms, &item.embedding), (5, &Some(Embedding::Numbers(vec![0.5, -0.25]))));
         assert_eq!(item.to_json(), document);
         let least = read(json!({"type": "fact", "content": "x", "embedding": null})).unwrap();
         assert_eq!((least.confidence, least.urgency, least.embedding), (1.0, 0, None));
@@ -196,8 +189,8 @@ mod tests {
         }
         assert!(with("urgency", json!("high")).contains("`urgency` must be a whole number"));
         assert!(with("embedding", json!([])).contains("0 dimensions"));
-        assert!(with("embedding", json!(vec![0; EMBEDDING_MAX + 1])).contains("4097 dimensions"));
-        assert!(with("embedding", json!([0.0, 1e300])).contains("`embedding[1]`"));
+        assert!(with("embedding", json!(vec![0; DIMENSIONS_MAX + 1])).contains("8193 dimensions"));
+        assert!(with("embedding", json!(Embedding::pack(&[0.0, f32::INFINITY]))).contains("at index 1"));
         assert!(with("embedding", json!([0.0, "1"])).contains("array of numbers"));
         let item = read(json!({"type": "fact", "content": "x"})).unwrap();
         assert!(Item { confidence: f64::NAN, ..item }.check().is_err());

@@ -14,7 +14,6 @@
 //! | `quantity` | numbers with units and bounds, and names with numbers |
 //! | `align` | compares two clauses term by term |
 //! | `compare` | compares two texts and returns a verdict |
-//! | `embedding` | cosine similarity, and signatures that help to find similar vectors |
 //! | [`index`] | stores items, and selects the pairs to compare |
 //!
 //! `tests/knowledge.rs` measures accuracy and speed. The order in which items arrive does not matter: the same items
@@ -22,7 +21,6 @@
 
 mod align;
 mod compare;
-mod embedding;
 pub mod index;
 pub mod item;
 mod lexicon;

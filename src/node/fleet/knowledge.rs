@@ -34,7 +34,7 @@ pub const COLLECTION: &str = "knowledge";
 /// with a full index takes about 3 ms.
 pub const ITEMS_MAX: usize = 100_000;
 /// The maximum total size of the texts and embeddings in the index.
-pub const BYTES_MAX: usize = 256 << 20;
+pub const BYTES_MAX: usize = 512 << 20;
 /// The maximum number of findings to keep. Together they take a few megabytes.
 pub const FINDINGS_MAX: usize = 10_000;
 /// The maximum number of documents that a query reads for one page. Each document takes about 10 µs.
@@ -338,7 +338,7 @@ impl KnowledgeState {
 }
 
 fn bytes_of(item: &Item) -> usize {
-    item.content.len() + item.embedding.as_ref().map_or(0, |embedding| embedding.len() * size_of::<f32>())
+    item.content.len() + item.embedding.as_ref().map_or(0, folkmoot_contract::Embedding::size)
 }
 
 fn matches(filter: &KnowledgeFilter, fields: &Map<String, Json>, words: &[&str]) -> bool {

@@ -8,12 +8,12 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
 use folkmoot_core::query::{Fields, Reader};
+use folkmoot_fleet::vector::{Compressed, Probe, Unit, VectorError};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::FindError;
-use super::vector::{Compressed, Probe, Unit, VectorError};
 use super::walk::{Copied, Slices, Walk};
 
 /// A node keeps the matrices of this many fields. A matrix takes one byte for each dimension, and about 150 bytes for

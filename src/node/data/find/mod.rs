@@ -5,7 +5,7 @@
 //! `cursors` keeps that order between pages. `names` detects typos and wrong types. `turns` shares the threads.
 //! `defaults` supplies the values that a task does not store.
 //!
-//! `nearest` finds documents by their embeddings. `vector` reads and compresses them, and `matrix` keeps the result.
+//! `nearest` finds documents by their embeddings. `matrix` keeps a compressed copy of them.
 //!
 //! A search runs on its own thread. It holds the replica's lock only to copy a slice of documents, and the copies share
 //! their memory with the originals. It evaluates the filter without the lock.
@@ -21,12 +21,11 @@ mod sorted;
 #[cfg(test)]
 mod tests;
 mod turns;
-mod vector;
 mod walk;
 
 pub(crate) use cursors::forget_idle_cursors;
 pub(crate) use defaults::WithDefaults;
+pub use folkmoot_fleet::vector::VectorError;
 pub use nearest::Nearest;
 pub use request::{FindError, Found, Paging, Query};
 pub(crate) use turns::Searches;
-pub use vector::VectorError;

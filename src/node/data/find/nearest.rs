@@ -13,10 +13,10 @@ use folkmoot_contract::{NEAREST_MAX, NearestQuery};
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_core::document::cell::FIELD_BYTES_MAX;
 use folkmoot_core::query::{Column, FILTER_BYTES_MAX, Fields, Reader};
+use folkmoot_fleet::vector::{Probe, Unit};
 
 use super::matrix::{Matrix, Ranking};
 use super::search::select;
-use super::vector::{Probe, Unit};
 use super::walk::{Copied, Walk};
 use super::{FindError, Query};
 use crate::{Node, Shown};
@@ -134,8 +134,9 @@ impl Best<'_> {
     /// Reads the embeddings from the copy, because the document may have changed after the update of the matrix.
     fn offer(&self, copy: &Copied, reader: &Reader<'_>) {
         let units = reader.field(self.field).and_then(|value| Unit::all_of(&value).ok()).unwrap_or_default();
-        let comparable = units.iter().filter(|unit| unit.dimensions() == self.probe.unit.dimensions());
-        let Some(score) = comparable.map(|unit| unit.cosine(&self.probe.unit)).reduce(f64::max) else { return };
+        let Some(score) = units.iter().filter_map(|unit| unit.cosine(&self.probe.unit)).reduce(f64::max) else {
+            return;
+        };
         let mut items = self.items.borrow_mut();
         let at = items.partition_point(|(other, (name, _))| *other > score || *other == score && *name < copy.0);
         items.insert(at, (score, copy.clone()));

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use folkmoot_contract::{Coverage, Explanation, Group};
 use folkmoot_core::history::archive::Selection;
 use folkmoot_core::query::{KEY_TEXT_BYTES_MAX, QueryError};
+use folkmoot_fleet::vector::VectorError;
 
 use super::defaults::WithDefaults;
 use super::nearest::RESULT_BYTES_MAX;
 use super::search::{GROUPS_MAX, search};
 use super::sorted::SORT_BYTES_MAX;
-use super::vector::VectorError;
 use super::walk::Walk;
 use crate::data::filtered::Interest;
 use crate::recovery::past::{Moment, PastError};
