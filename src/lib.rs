@@ -59,8 +59,6 @@
 
 #[cfg(feature = "client")]
 pub use folkmoot_client as client;
-#[cfg(feature = "client")]
-pub use folkmoot_client::Client;
 pub use folkmoot_contract as contract;
 pub use folkmoot_core::{clock, conflict, crdt, document, engine, history, query};
 pub use folkmoot_fleet as domain;
