@@ -10,8 +10,8 @@ use crate::input;
 
 /// Manage the agents of a task.
 ///
-/// Every write of an agent is also a heartbeat. An agent that is silent for 15 s counts as gone. The agents talk to each
-/// other with `folkmoot message … --task TASK`.
+/// Every write of an agent is also a heartbeat. An agent that is silent for 15 s counts as gone. The agents talk to
+/// each other with `folkmoot message … --task TASK`.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:

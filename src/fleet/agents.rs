@@ -16,9 +16,7 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_core::clock::HybridTime;
-use folkmoot_core::crdt::{FieldKind, Value, map};
-use folkmoot_core::document::{Address, AddressError, CellKey, Document, Edit};
+use folkmoot_core::document::{Address, AddressError, Edit};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
@@ -35,9 +33,6 @@ pub const DATA_MAX: usize = 64;
 pub const LEFT: &str = "left";
 /// The state of an agent that has not reported a state yet.
 pub const JOINED: &str = "joined";
-
-/// The field in which earlier builds stored the messages of their sender.
-pub const OLD_MESSAGES: &str = "agent_messages";
 
 const MIDDLE: &str = "/agents/";
 
@@ -183,15 +178,6 @@ pub fn join(role: Option<&str>, others: usize, now_ms: u64) -> Result<Vec<Edit>,
 
 pub fn leave() -> Vec<Edit> {
     vec![set("agent_state", LEFT)]
-}
-
-/// The time, the id and the value of each message in the field [`OLD_MESSAGES`].
-pub fn old_messages(document: &Document) -> impl Iterator<Item = (HybridTime, String, Json)> {
-    document.cells_of(OLD_MESSAGES).filter_map(|cell| {
-        let key = CellKey::decode(cell.key).filter(|key| key.tag == FieldKind::Map.tag())?;
-        let (entry, (_, id)) = (cell.valued().min_by_key(|entry| entry.at)?, map::decode_key(key.sub)?);
-        Some((entry.at, id.to_owned(), Value::decode(entry.value?).ok()?.into_json()))
-    })
 }
 
 fn words(change: &AgentChange) -> Result<Vec<Edit>, AgentError> {
