@@ -3,13 +3,13 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use bytes::Bytes;
 use folkmoot_contract::{ClientString, IdempotencyKey, WAIT_MS_MAX, WARNING_HEADER};
 use folkmoot_core::document::address::has_dot_segment;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use tokio::time::timeout;
 use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 
 use super::address::query;
@@ -23,21 +23,21 @@ pub const API_DEFAULT: &str = "http://127.0.0.1:7117";
 /// This timeout is longer than the node's own timeouts, so the client gets the node's error message. The node waits 2 s
 /// for a clock, 10 s for `replicas:N` and 30 s for its disk. The `wait_ms` of a request extends this timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(45);
-/// If an event stream is silent for longer than this limit, its connection is broken. On an idle stream, a node sends
-/// keep-alive comments at shorter intervals.
-const STREAM_SILENCE_MAX: Duration = Duration::from_secs(60);
+/// If a download or a watch is silent for longer than this limit, its connection is broken.
+pub(super) const STREAM_SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// A client for the API of a node. It is cheap to clone, and the clones share their connections.
 #[derive(Debug, Clone)]
 pub struct Client {
     connection: Connection,
     idempotency_key: Option<IdempotencyKey>,
-    rate_wait: Duration,
+    pub(super) rate_wait: Duration,
     /// The first warning of a node.
     warning: Arc<OnceLock<String>>,
     on_warning: fn(&str),
 }
 
+/// The body of a request, with its media type.
 #[derive(Debug, Clone)]
 pub struct Body {
     media: &'static str,
@@ -58,14 +58,17 @@ impl Body {
         Self { wait: Duration::from_millis(wait_ms), ..Self::of("application/json", value.to_string()) }
     }
 
+    /// A JSON Merge Patch (RFC 7396): the fields to set. Null removes a field.
     pub fn merge_patch(value: Value) -> Self {
         Self::of("application/merge-patch+json", value.to_string())
     }
 
+    /// A JSON Patch (RFC 6902).
     pub fn json_patch(value: Value) -> Self {
         Self::of("application/json-patch+json", value.to_string())
     }
 
+    /// A list of [operations](folkmoot_contract::Op) on single fields.
     pub fn operations(value: Value) -> Self {
         Self::of("application/vnd.folkmoot.ops+json", value.to_string())
     }
@@ -85,6 +88,7 @@ impl Body {
 pub struct Terms {
     /// The node waits until it has all writes up to this clock.
     pub clock: Option<String>,
+    /// The node applies the write only if the document still has this ETag.
     pub if_match: Option<String>,
     /// With a key, you can safely repeat a write: the node applies it once.
     pub idempotency_key: Option<IdempotencyKey>,
@@ -93,12 +97,15 @@ pub struct Terms {
 /// A successful answer.
 #[derive(Debug)]
 pub struct Answer {
+    /// Send it as [`Terms::clock`] to get an answer from another node that is at least as new.
     pub clock: Option<String>,
+    /// The version of the document, for [`Terms::if_match`].
     pub etag: Option<String>,
     /// True if an earlier request with the same idempotency key made the write.
     pub replayed: bool,
     /// Set if the node does not have the data of its cluster yet.
     pub warning: Option<String>,
+    /// The bytes of the answer. [`Client::parse`] reads them as JSON.
     pub body: Vec<u8>,
 }
 
@@ -117,6 +124,7 @@ impl Client {
         Self { idempotency_key: key.into(), ..self.clone() }
     }
 
+    /// A client of the nodes of `target`. It connects at its first request.
     pub fn of(target: &Target) -> Result<Self, Error> {
         let (connection, warning) = (Connection::new(target)?, Arc::default());
         Ok(Self { connection, idempotency_key: None, rate_wait: Duration::ZERO, warning, on_warning: |_| () })
@@ -155,6 +163,7 @@ impl Client {
         self.connection.api()
     }
 
+    /// Sends a GET request. `path` starts with a slash, and is percent-encoded.
     pub async fn get(&self, path: &str) -> Result<Answer, Error> {
         self.send(Method::GET, path, None, &Terms::default()).await
     }
@@ -183,10 +192,12 @@ impl Client {
         self.send(method, path, body, &Terms::default()).await
     }
 
+    /// Sends a POST request with a JSON body.
     pub async fn post(&self, path: &str, value: Value) -> Result<Answer, Error> {
         self.send(Method::POST, path, Some(Body::json(value)), &Terms::default()).await
     }
 
+    /// Sends a DELETE request.
     pub async fn delete(&self, path: &str) -> Result<Answer, Error> {
         self.send(Method::DELETE, path, None, &Terms::default()).await
     }
@@ -236,35 +247,28 @@ impl Client {
         self.connection.send(request).await
     }
 
-    /// Opens an event stream. The stream has no total timeout, but it fails if the node is silent for too long.
-    pub async fn open(&self, path: &str, last_event: Option<&str>) -> Result<Response, Error> {
-        let mut request = self.request(Method::GET, path)?.header("accept", "text/event-stream");
-        if let Some(id) = last_event {
-            request = request.header("last-event-id", id);
+    /// Reads an answer of any size. There is no total timeout, but it fails if the node is silent for too long.
+    pub(super) async fn download(&self, path: &str) -> Result<Vec<u8>, Error> {
+        let sent = timeout(STREAM_SILENCE_MAX, self.within_rate(self.request(Method::GET, path)?)).await;
+        let (mut response, mut file) = (self.accepted(sent.map_err(|_| self.silent())??).await?, Vec::new());
+        loop {
+            let chunk = timeout(STREAM_SILENCE_MAX, response.chunk()).await.map_err(|_| self.silent())?;
+            let Some(chunk) = chunk.map_err(|error| failure(self.api(), &error))? else { return Ok(file) };
+            file.try_reserve(chunk.len()).map_err(|error| self.malformed(error))?;
+            file.extend_from_slice(&chunk);
         }
-        let Ok(sent) = tokio::time::timeout(STREAM_SILENCE_MAX, self.within_rate(request)).await else {
-            return Err(self.silent());
-        };
-        self.accepted(sent?).await
     }
 
     /// Opens a WebSocket.
     pub(super) async fn upgrade(&self, path: &str) -> Result<reqwest::Upgraded, Error> {
         let request = self.request(Method::GET, path)?.header("connection", "upgrade").header("upgrade", "websocket");
         let request = request.header("sec-websocket-version", "13").header("sec-websocket-key", generate_key());
-        let mut response = self.connection.send(request).await?;
+        let mut response = self.within_rate(request).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             response = self.accepted(response).await?;
         }
+        self.note_warning(&response);
         response.upgrade().await.map_err(|error| failure(self.api(), &error))
-    }
-
-    /// Reads the next part of a streamed answer. Returns `None` at the end of the stream.
-    pub async fn next(&self, stream: &mut Response) -> Result<Option<Bytes>, Error> {
-        match tokio::time::timeout(STREAM_SILENCE_MAX, stream.chunk()).await {
-            Ok(chunk) => chunk.map_err(|error| failure(self.api(), &error)),
-            Err(_) => Err(self.silent()),
-        }
     }
 
     fn silent(&self) -> Error {
@@ -344,7 +348,7 @@ pub(super) mod tests {
         (listener, client)
     }
 
-    pub async fn serve(router: Router) -> Client {
+    pub(crate) async fn serve(router: Router) -> Client {
         let (listener, client) = listen().await;
         tokio::spawn(async move { axum::serve(listener, router).await });
         client

@@ -1,7 +1,7 @@
 //! Continues a filtered watch that the node has forgotten, for example after a restart.
 //!
-//! The client opens a new watch, in which all matching documents enter again. It compares them with the documents that
-//! the caller holds, and passes on only the differences.
+//! After the event `gap`, all matching documents enter again. The client compares them with the documents that the
+//! caller holds, and passes on only the differences.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -26,13 +26,13 @@ pub(super) struct Held {
 
 impl Held {
     /// Call this before a new watch replaces the current one.
-    pub fn restart(&mut self) {
+    pub(super) fn restart(&mut self) {
         self.earlier.append(&mut self.current);
         self.is_resyncing = true;
     }
 
     /// Converts an event of the node into the events for the caller.
-    pub fn translate(&mut self, event: Event) -> Vec<Event> {
+    pub(super) fn translate(&mut self, event: Event) -> Vec<Event> {
         match event {
             Event::Enter(put) | Event::Update(put) => self.put(put).into_iter().collect(),
             Event::Leave(mut left) => {

@@ -7,10 +7,8 @@ use folkmoot_core::engine::state::State;
 use folkmoot_fleet::agents::{
     AGENTS_MAX, Agent, AgentChange, AgentError, COLLECTION, address, agent_of, join, leave, prefix,
 };
-use folkmoot_fleet::messages::{Inbox, Letter, Recipient, sent_by};
-use serde_json::Value as Json;
+use folkmoot_fleet::messages::sent_by;
 
-use super::messages::{MessagesError, Sent};
 use crate::data::read::{Shown, show};
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
 use crate::runtime::handle::Node;
@@ -42,9 +40,6 @@ pub enum AgentsError {
     Agent(#[from] AgentError),
     /// The message was not sent.
     #[error(transparent)]
-    Message(#[from] MessagesError),
-    /// The write failed. The cause says whether it was applied.
-    #[error(transparent)]
     Write(#[from] WriteError),
 }
 
@@ -73,25 +68,10 @@ impl Agents {
         self.edit(agent, |now| Ok(now.change(change, now_ms)?)).await
     }
 
-    /// A letter from one agent of this task to another. If `to` is `None`, it goes to all agents of the task.
-    pub fn letter(&self, from: &str, to: Option<&str>, body: Json) -> Letter {
-        let to = to.map_or(Recipient::All, |to| Recipient::One(to.to_owned()));
-        Letter { from: from.to_owned(), to, task: Some(self.task.clone()), body, ..Letter::default() }
-    }
-
-    /// Sends a letter, together with a heartbeat of its sender. The sender must have joined.
-    pub async fn send(&self, letter: &Letter) -> Result<Sent, AgentsError> {
-        if let Recipient::One(to) = &letter.to {
-            address(&self.task, to)?;
-        }
-        let heartbeat = self.get(&letter.from)?.change(&AgentChange::default(), self.node.wall_ms())?;
-        let heartbeat = DocumentWrite::edit(address(&self.task, &letter.from)?, heartbeat);
-        Ok(self.node.messages().send_with(letter, vec![heartbeat], None, Durability::Local).await?)
-    }
-
-    /// The inbox of an agent. Pass it to the methods of [`Node::messages`].
-    pub fn inbox(&self, agent: &str) -> Inbox {
-        Inbox { task: Some(self.task.clone()), ..Inbox::of(agent) }
+    /// The write that is a heartbeat of an agent. `None` if the agent has not joined, or has left.
+    pub(crate) fn heartbeat(&self, agent: &str) -> Option<DocumentWrite> {
+        let edits = self.get(agent).ok()?.change(&AgentChange::default(), self.node.wall_ms()).ok()?;
+        Some(DocumentWrite::edit(address(&self.task, agent).ok()?, edits))
     }
 
     /// Records that the agent leaves. Its messages stay.

@@ -206,6 +206,7 @@ async fn a_token_reaches_only_its_mailboxes_and_the_documents_that_it_may_read()
         ("POST", "/v1/messages", json!({ "to": "all", "body": 1 })),
         ("POST", "/v1/messages", json!({ "to": "ops", "body": 1, "task": "7" })),
         ("POST", "/v1/inboxes/ops/acknowledge", json!({ "position": "m" })),
+        ("GET", "/v1/messages?task=7", Value::Null),
         ("GET", "/v1/inboxes/ops", Value::Null),
         ("GET", "/v1/inboxes/ash?groups=admins", Value::Null),
         ("GET", "/v1/inboxes/ash?task=7", Value::Null),
