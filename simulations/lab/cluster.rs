@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use folkmoot_client::view::{ClusterView, short_digest};
-use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table};
-use folkmoot_terminal::signals::Signals;
+use folkmoot_terminal::signals::{Signals, end_at_signal_in_container};
 use serde_json::{Value, json};
 use tokio::time::{interval, timeout};
 
 use crate::processes::{LocalCluster, Plan, Process};
+use crate::replay::{ReplayArgs, replay};
 
 /// Run a cluster of node processes on this machine.
 ///
@@ -53,26 +53,13 @@ pub struct ClusterArgs {
 
 #[derive(Debug, Clone, Subcommand)]
 enum ClusterCommand {
-    /// Declare that a majority of the voters is lost, and let one node decide alone
-    ///
-    /// Use this only if the lost voters will never come back. If they still run on the other side of a network
-    /// partition, both sides decide independently: for example, two holders can get the same lock. Run this command on
-    /// a voter, if one is left. The cluster forgets decisions that this node did not take part in. New tokens are
-    /// higher than all old ones. The audit records the recovery. A node without the cluster's data refuses.
-    /// With a client string, name the node with --api.
-    Recover {
-        /// The version of the list of voters, as `folkmoot --json voters` shows it
-        #[arg(long, value_name = "N")]
-        version: u64,
-        #[command(flatten)]
-        api: ApiArg,
-    },
+    Replay(ReplayArgs),
 }
 
 pub async fn cluster(args: ClusterArgs, output: Output) -> Result<(), Error> {
-    if let Some(ClusterCommand::Recover { version, api }) = args.command {
-        let voters = api.client_of_one_node()?.members().recover(version).await?;
-        return output.either(&voters, || format!("this node decides alone, from version {} on", voters.version));
+    if let Some(ClusterCommand::Replay(args)) = args.command {
+        end_at_signal_in_container()?;
+        return replay(args, output).await;
     }
     let (dir, _temporary) = directory(args.dir)?;
     let plan = Plan {

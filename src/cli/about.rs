@@ -13,7 +13,7 @@ use crate::encryption::{ChangeKeyArgs, NewKeyArgs};
 use crate::run::{SettingArgs, hide_most_settings};
 use crate::settings::keys;
 
-/// Show the settings of `run`, and manage the encryption key.
+/// Show settings; set up encryption, completions and man pages.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
     Show(Box<ShowArgs>),

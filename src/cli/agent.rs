@@ -5,7 +5,7 @@ use folkmoot_client::AgentClient;
 use folkmoot_contract::{Letter, Message, Messages};
 use folkmoot_fleet::agents::{Agent, AgentChange};
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Output, word};
+use folkmoot_terminal::output::{Output, Table, word};
 
 use crate::ask::{Ask, KeyArg};
 use crate::input;
@@ -156,7 +156,8 @@ pub async fn agent(Ask { api, command }: Ask<AgentCommand>, output: Output) -> R
         }
         AgentCommand::Show(AgentArgs { task, agent }) => output.pretty(&agents.get(&task, &agent).await?),
         AgentCommand::Ls { task } => {
-            agents.list(&task).await?.items.into_iter().try_for_each(|agent| output.answer(agent, line))
+            let table = Table::new(["AGENT", "ALIVE", "ROLE", "STATE"]).wrap(&[2, 3]).if_empty("no agents");
+            output.rows(table, &agents.list(&task).await?.items, cells)
         }
         AgentCommand::Leave { agent: AgentArgs { task, agent }, forget } => {
             let (receipt, done) = match forget {
@@ -178,10 +179,9 @@ async fn say_if_unknown(agents: AgentClient<'_>, task: &str, name: Option<&str>,
     }
 }
 
-fn line(agent: &Agent) -> String {
-    let text = |text: &Option<String>| word(text.as_deref().unwrap_or("-")).into_owned();
-    let there = if agent.alive { "alive" } else { "not alive" };
-    format!("{}\t{there}\t{}\t{}", word(&agent.agent), text(&agent.role), text(&agent.state))
+fn cells(agent: &Agent) -> [String; 4] {
+    let [role, state] = [&agent.role, &agent.state].map(|text| text.clone().unwrap_or_default());
+    [agent.agent.clone(), if agent.alive { "yes" } else { "no" }.to_owned(), role, state]
 }
 
 /// Prints one page of messages. Also prints the position from which the user can continue.

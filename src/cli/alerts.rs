@@ -1,7 +1,7 @@
 //! `folkmoot alerts`: the alerts of a node, its health score, and its rules.
 
 use clap::Args;
-use folkmoot_contract::{AlertList, AlertRules, AlertSeverity, AlertState, AlertView, HealthScore, WebhookStatus};
+use folkmoot_contract::{AlertList, AlertRuleView, AlertSeverity, AlertState, AlertView, HealthScore, WebhookStatus};
 use folkmoot_core::clock::Millis;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
@@ -37,7 +37,8 @@ pub struct AlertsArgs {
 pub async fn alerts(args: AlertsArgs, output: Output) -> Result<(), Error> {
     let client = args.api.client()?;
     if args.rules {
-        return output.answer(client.alerts().rules().await?, |rules| Block::from(rule_table(rules)));
+        let table = Table::new(["ALERT", "STATUS", "SEVERITY", "FOR", "VALUE", "CONDITION"]).wrap(&[5]);
+        return output.rows(table, &client.alerts().rules().await?.rules, rule_cells);
     }
     let list = client.alerts().list().await?;
     output.either(&list, || text(&list, args.resolved))?;
@@ -76,12 +77,8 @@ fn paragraph(alert: &AlertView) -> String {
     format!("\n{head}, began {} ago{ended}\n  {text}\n  runbook: {runbook}", ago(alert.at))
 }
 
-fn rule_table(all: &AlertRules) -> Table {
-    let mut table = Table::new(["ALERT", "STATUS", "SEVERITY", "FOR", "VALUE", "CONDITION"]);
-    for rule in all.rules.iter().cloned() {
-        let wait = if rule.for_ms == 0 { "-".to_owned() } else { Millis(rule.for_ms).to_string() };
-        let value = rule.value.map_or("-".to_owned(), |value| ((value * 1e4).round() / 1e4).to_string());
-        table.add_row([rule.kind, rule.status, rule.severity.to_string(), wait, value, rule.condition]);
-    }
-    table
+fn rule_cells(rule: &AlertRuleView) -> [String; 6] {
+    let wait = if rule.for_ms == 0 { "-".to_owned() } else { Millis(rule.for_ms).to_string() };
+    let value = rule.value.map_or("-".to_owned(), |value| ((value * 1e4).round() / 1e4).to_string());
+    [rule.kind.clone(), rule.status.clone(), rule.severity.to_string(), wait, value, rule.condition.clone()]
 }

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, Parser, Subcommand};
-use folkmoot_lab::{chaos, cluster, demo, replay, sim};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use folkmoot_lab::{chaos, cluster, demo, sim};
 use folkmoot_node::runtime::huge_pages;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
@@ -12,13 +12,16 @@ use folkmoot_terminal::signals::end_at_signal_in_container;
 
 use crate::ask::Ask;
 use crate::{
-    about, advisor, agent, audit, bundle, ca, cache, capacity, checkpoint, conflicts, connections, doctor, history,
-    job, keys, knowledge, lock, ls, man, mcp, message, nearest, overview, partition, policy, read, replica,
-    run as node, schema, secrets, service, status, task, token, top, transfer, usage, vm, watch, worker, write,
+    about, cache, checkpoint, flags, groups, history, job, keys, lock, ls, mcp, members, message, nearest, overview,
+    partition, read, run as node, schema, secrets, service, status, task, token, top, transfer, usage, vm, watch,
+    write,
 };
 
 const AFTER: &str = "\
-`folkmoot COMMAND --help` explains a command and shows examples.
+`folkmoot COMMAND --help` explains a command and shows examples. In each group,
+`ls` lists, `show` describes one item, and `rm` removes it. With --json, a list
+is one object per line. The flags --api, --connect-file and --ca-file choose the
+node. They can stand before or after the command.
 
 The name of a document is collection/id, as in vms/vm-1. An id can contain
 slashes. A value on the command line is read as JSON if it is valid JSON, else
@@ -67,7 +70,6 @@ enum Command {
     Keys(Ask<keys::KeysCommand>),
     Demo(demo::DemoArgs),
     Cluster(cluster::ClusterArgs),
-    Replay(replay::ReplayArgs),
     /// Show the cluster as this node sees it.
     ///
     /// Shows the state of each member, and how many of this node's writes the member has. Also shows digests, the
@@ -75,9 +77,7 @@ enum Command {
     Status(ApiArg),
     Alerts(super::alerts::AlertsArgs),
     Top(top::TopArgs),
-    Doctor(Box<doctor::DoctorArgs>),
-    #[command(subcommand)]
-    Debug(bundle::DebugCommand),
+    Doctor(Box<groups::Doctor>),
     Get(read::GetArgs),
     Ls(ls::LsArgs),
     Nearest(nearest::NearestArgs),
@@ -90,48 +90,28 @@ enum Command {
     #[command(alias = "del")]
     Rm(write::WriteArgs),
     Incr(write::IncrArgs),
-    /// Add elements to a set. If an element is added and removed concurrently, it stays in the set. A missing document
-    /// or set is created.
-    ///
-    /// If the field holds a list and no schema declares the field, the list becomes a set. Its elements are sorted, and
-    /// duplicates are removed. To append to a list, use `patch --json-patch` with the path `/FIELD/-`.
-    #[command(after_long_help = "\
-Examples:
-  folkmoot add vms/vm-1 labels gpu eu
-  folkmoot add vms/vm-1 ports 8080 '\"8080\"'  # adds a number and a string")]
-    Add(write::ElementsArgs),
-    /// Remove elements from a set.
-    Remove(write::ElementsArgs),
+    #[command(subcommand)]
+    Set(write::SetCommand),
     Watch(watch::WatchArgs),
     Schema(Ask<schema::SchemaCommand>),
-    History(history::HistoryArgs),
-    Diff(history::DiffArgs),
+    History(Box<history::HistoryArgs>),
     Restore(history::RestoreArgs),
-    Conflicts(Ask<conflicts::ConflictsCommand>),
-    Policy(Ask<policy::PolicyCommand>),
-    Audit(Ask<audit::AuditCommand>),
-    Advisor(Ask<advisor::AdvisorCommand>),
-    Knowledge(Ask<knowledge::KnowledgeCommand>),
+    Conflicts(Ask<groups::Conflicts>),
     Lock(Ask<lock::LockCommand>),
     /// List the voters, and check whether this node reaches a majority.
     Voters(ApiArg),
     Vm(Ask<vm::VmCommand>),
     Task(Ask<task::TaskCommand>),
     Queue(Ask<task::QueueCommand>),
-    Worker(Ask<worker::WorkerCommand>),
+    Worker(Ask<groups::Worker>),
     Service(Ask<service::ServiceCommand>),
-    Agent(Ask<agent::AgentCommand>),
+    Agent(Ask<groups::Agent>),
     Mcp(mcp::McpArgs),
     Message(Ask<message::MessageCommand>),
     Partition(Ask<partition::PartitionCommand>),
-    Capacity(Ask<capacity::CapacityCommand>),
     Cache(Ask<cache::CacheCommand>),
-    Peers(Ask<status::PeersCommand>),
-    Connections(connections::ConnectionsArgs),
-    Replica(Ask<replica::ReplicaCommand>),
+    Members(Ask<members::MembersCommand>),
     Token(Ask<token::TokenCommand>),
-    Leave(status::LeaveArgs),
-    Ca(ca::CaArgs),
     Checkpoint(Ask<checkpoint::CheckpointCommand>),
     Export(transfer::ExportArgs),
     Import(transfer::ImportArgs),
@@ -143,9 +123,7 @@ Examples:
     Guard(job::GuardArgs),
     Bench(folkmoot_bench::BenchArgs),
     #[command(subcommand)]
-    Config(about::ConfigCommand),
-    Completions(about::CompletionsArgs),
-    Man(man::ManArgs),
+    Config(groups::Config),
     /// Print the version
     Version,
 }
@@ -154,17 +132,16 @@ Examples:
 pub fn main() -> ExitCode {
     huge_pages::suspend();
     let output = Output { json: false };
-    let cli = match Cli::try_parse() {
+    let program = Cli::command();
+    let arguments = flags::move_behind_command(&program, std::env::args_os());
+    let cli = match program.try_get_matches_from(&arguments).and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         // The error quotes the arguments. A script may have taken them from a document, so `say` escapes control
         // characters.
         Err(error) if error.use_stderr() => {
-            let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
-            let arguments: Vec<_> = arguments.collect();
-            let hint = usage::hint(&Cli::command(), error.kind(), &arguments);
-            let mut text = secrets::hide_in_usage_error(error.render().to_string().trim_end(), arguments.into_iter());
-            text.extend(hint.map(|hint| format!("\n\n{hint}")));
-            output.say(Block(text));
+            let arguments: Vec<_> = arguments.iter().map(|argument| argument.to_string_lossy().into_owned()).collect();
+            let text = usage::explain(&Cli::command(), &error, &arguments);
+            output.say(Block(secrets::hide_in_usage_error(&text, arguments.into_iter())));
             return ExitCode::from(2);
         }
         Err(help) => help.exit(),
@@ -210,13 +187,11 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Invite(args) => keys::invite(args, output).await,
         Command::Keys(args) => keys::keys(args, output).await,
         Command::Cluster(args) => cluster::cluster(args, output).await,
-        Command::Replay(args) => replay::replay(args, output).await,
         Command::Demo(args) => demo::demo(args, output).await,
         Command::Alerts(args) => super::alerts::alerts(args, output).await,
         Command::Status(args) => status::status(args, output).await,
         Command::Top(args) => top::top(args, output).await,
-        Command::Doctor(args) => doctor::doctor(*args, output).await,
-        Command::Debug(command) => bundle::debug(command, output).await,
+        Command::Doctor(args) => groups::doctor(*args, output).await,
         Command::Get(args) => read::get(args, output).await,
         Command::Nearest(args) => nearest::nearest(args, output).await,
         Command::Ls(args) => ls::ls(args, output).await,
@@ -224,37 +199,27 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Patch(args) => write::patch(args, output).await,
         Command::Rm(args) => write::rm(args, output).await,
         Command::Incr(args) => write::incr(args, output).await,
-        Command::Add(args) => write::add(args, output).await,
-        Command::Remove(args) => write::remove(args, output).await,
+        Command::Set(write::SetCommand::Add(args)) => write::add(args, output).await,
+        Command::Set(write::SetCommand::Rm(args)) => write::remove(args, output).await,
         Command::Watch(args) => watch::watch(args, output).await,
         Command::Schema(args) => schema::schema(args, output).await,
-        Command::History(args) => history::history(args, output).await,
-        Command::Diff(args) => history::diff(args, output).await,
+        Command::History(args) => history::history(*args, output).await,
         Command::Restore(args) => history::restore(args, output).await,
-        Command::Conflicts(args) => conflicts::conflicts(args, output).await,
-        Command::Policy(args) => policy::policy(args, output).await,
-        Command::Audit(args) => audit::audit(args, output).await,
-        Command::Advisor(args) => advisor::advisor(args, output).await,
-        Command::Knowledge(args) => knowledge::knowledge(args, output).await,
+        Command::Conflicts(args) => groups::conflicts(args, output).await,
         Command::Lock(args) => lock::lock(args, output).await,
         Command::Voters(args) => lock::voters(args, output).await,
         Command::Vm(args) => vm::vm(args, output).await,
         Command::Task(args) => task::task(args, output).await,
         Command::Queue(args) => task::queue(args, output).await,
-        Command::Worker(args) => worker::worker(args, output).await,
+        Command::Worker(args) => groups::worker(args, output).await,
         Command::Service(args) => service::service(args, output).await,
-        Command::Agent(args) => agent::agent(args, output).await,
+        Command::Agent(args) => groups::agent(args, output).await,
         Command::Mcp(args) => mcp::mcp(args, output).await,
         Command::Message(args) => message::message(args, output).await,
         Command::Partition(args) => partition::partition(args, output).await,
-        Command::Capacity(args) => capacity::capacity(args, output).await,
         Command::Cache(args) => cache::cache(args, output).await,
-        Command::Replica(args) => replica::replica(args, output).await,
-        Command::Peers(args) => status::peers(args, output).await,
-        Command::Connections(args) => connections::connections(args, output).await,
+        Command::Members(args) => members::members(args, output).await,
         Command::Token(args) => token::token(args, output).await,
-        Command::Leave(args) => status::leave(args, output).await,
-        Command::Ca(args) => ca::ca(args, output).await,
         Command::Checkpoint(args) => checkpoint::checkpoint(args, output).await,
         Command::Export(args) => transfer::export(args, output).await,
         Command::Import(args) => transfer::import(args, output).await,
@@ -263,9 +228,7 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Guard(args) => job::guard(args).await,
         Command::Sim(args) => sim::sim(args, output).await,
         Command::Bench(args) => folkmoot_bench::bench(args, output).await,
-        Command::Config(command) => about::config(command, output),
-        Command::Completions(args) => about::completions(&args, output),
-        Command::Man(args) => man::man(&args, output),
+        Command::Config(command) => groups::config(command, output),
         Command::Version => about::version(output),
     }
 }

@@ -70,8 +70,8 @@ pub fn amount(text: &str) -> Result<(String, u64), String> {
 /// The text for a lease that is expired or unknown.
 pub fn lease(state: Option<LeaseState>) -> &'static str {
     match state {
-        Some(LeaseState::Expired) => "\tlease expired",
-        Some(LeaseState::Unknown) => "\tlease unknown",
+        Some(LeaseState::Expired) => "lease expired",
+        Some(LeaseState::Unknown) => "lease unknown",
         Some(LeaseState::Held) | None => "",
     }
 }

@@ -13,6 +13,7 @@ use folkmoot_core::history::audit::mark::Summary;
 use folkmoot_core::history::audit::patterns::Patterns;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, many, word};
+use jiff::Timestamp;
 
 use crate::ask::Ask;
 use crate::{input, time};
@@ -46,8 +47,8 @@ pub enum AuditCommand {
         #[arg(long)]
         once: bool,
     },
-    /// Print the records that meet every condition
-    Query {
+    /// List the records that meet every condition
+    Ls {
         /// Only records of this conflict. Give its id, or at least the first 4 digits of the id
         #[arg(long, value_name = "ID")]
         conflict: Option<String>,
@@ -99,9 +100,9 @@ pub enum AuditCommand {
     Patterns(Period),
     /// List the changes for which the audit also describes the state before the change
     ///
-    /// Pass the time in the column `restore at` to `folkmoot restore DOCUMENT --at`.
+    /// Pass the time in the column `RESTORE AT` to `folkmoot restore DOCUMENT --at`.
     ///
-    /// The column `clock` shows how precisely the earlier state is known. `exact` means that the record has the clock
+    /// The column `CLOCK` shows how precisely the earlier state is known. `exact` means that the record has the clock
     /// of that state. `time only` means that only the time of the record is known.
     RollbackPoints {
         /// The maximum number of records to print
@@ -145,7 +146,7 @@ const PAGE: u64 = 1_000;
 pub async fn audit(Ask { api, command }: Ask<AuditCommand>, output: Output) -> Result<(), Error> {
     match command {
         AuditCommand::Tail { lines, once } => tail(&api.client()?, lines, once, output).await,
-        AuditCommand::Query { conflict, document, prefix, field, kind, actor, period, newest, limit, node } => {
+        AuditCommand::Ls { conflict, document, prefix, field, kind, actor, period, newest, limit, node } => {
             let asked = AuditQuery { conflict, document, prefix, field, kind, actor, newest, node, ..period.query() };
             print(&api.client()?, asked, limit.unwrap_or(u64::MAX), output).await
         }
@@ -160,7 +161,7 @@ pub async fn audit(Ask { api, command }: Ask<AuditCommand>, output: Output) -> R
             show_patterns(&api.client()?.audit().patterns(&period.query()).await?, output)
         }
         AuditCommand::RollbackPoints { limit } => {
-            let mut table = Table::new(["index", "restore at", "before", "document", "by", "clock"]);
+            let mut table = Table::new(["INDEX", "RESTORE AT", "BEFORE", "DOCUMENT", "BY", "CLOCK"]);
             for point in api.client()?.audit().rollback_points(limit.clamp(1, PAGE)).await?.items {
                 let Summary { index, before, document, actor, exact, .. } = &point.summary;
                 let (index, at, document) = (index.to_string(), point.restore_at.to_string(), document.as_deref());
@@ -203,15 +204,12 @@ async fn tail(client: &Client, lines: u64, once: bool, output: Output) -> Result
 }
 
 async fn print(client: &Client, mut asked: AuditQuery, mut left: u64, output: Output) -> Result<(), Error> {
-    let mut found = false;
+    let mut table = Table::new(["INDEX", "TIME", "KIND", "BY", "DOCUMENT", "DETAIL"]).wrap(&[5]);
     while left > 0 {
         asked.limit = Some(left.min(PAGE));
         let page = client.audit().records(&asked).await?;
         for record in &page.items {
-            if !std::mem::replace(&mut found, true) {
-                head(output)?;
-            }
-            show(record, output)?;
+            output.row(&mut table, record, cells(record))?;
             left -= 1;
         }
         // The node returned the full conflict id. Use it for the next pages, to avoid another search by prefix.
@@ -221,16 +219,21 @@ async fn print(client: &Client, mut asked: AuditQuery, mut left: u64, output: Ou
             break;
         }
     }
-    if !found {
-        output.say("no records");
-    }
-    Ok(())
+    output.table(table.if_empty("no records"))
+}
+
+fn cells(record: &RecordLine) -> [String; 6] {
+    let RecordLine { index, at_ms, kind, actor, document, field, conflict, detail, .. } = record;
+    let time = format!("{:.0}", Timestamp::from_millisecond(at_ms.cast_signed()).unwrap_or_default());
+    let detail = (!detail.is_null()).then(|| detail.to_string());
+    let detail: Vec<&str> = [field, conflict, &detail].into_iter().filter_map(Option::as_deref).collect();
+    [index.to_string(), time, kind.clone(), actor.clone(), document.clone().unwrap_or_default(), detail.join(" ")]
 }
 
 /// Prints the names of the columns, but only on a terminal. Programs expect one record per line and nothing else.
 fn head(output: Output) -> Result<(), Error> {
     match !output.json && output.stdout_is_terminal() {
-        true => output.line("index\tat_ms\tkind\tby\tabout\tdetail"),
+        true => output.line("INDEX\tAT_MS\tKIND\tBY\tABOUT\tDETAIL"),
         false => Ok(()),
     }
 }
@@ -252,7 +255,7 @@ fn show_patterns(patterns: &Patterns, output: Output) -> Result<(), Error> {
     let (records, detected) = (many(*records, "record"), many(*detected, "conflict"));
     let share = manual_share * 100.0;
     output.line(format!("{records}: {detected} detected, {resolved} resolved, {share:.0}% of them by a person"))?;
-    let mut table = Table::new(["pattern", "what", "field", "count"]);
+    let mut table = Table::new(["PATTERN", "WHAT", "FIELD", "COUNT"]).wrap(&[1]);
     let mut add = |pattern, what: &str, field: &str, count: u64| {
         table.add_row([pattern, what, field, &count.to_string()]);
     };

@@ -1,7 +1,7 @@
 //! `folkmoot ca`: prints the certificate of the cluster's CA.
 
 use clap::Args;
-use folkmoot_terminal::api::ApiArg;
+use folkmoot_client::Client;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output};
 use serde_json::json;
@@ -15,13 +15,10 @@ use serde_json::json;
 Examples:
   folkmoot ca > ca.pem
   curl --cacert ca.pem https://10.0.0.5:7117/healthz")]
-pub struct CaArgs {
-    #[command(flatten)]
-    api: ApiArg,
-}
+pub struct CaArgs;
 
-pub async fn ca(args: CaArgs, output: Output) -> Result<(), Error> {
-    let answer = args.api.client()?.get("/v1/ca").await?;
+pub async fn ca(client: &Client, output: Output) -> Result<(), Error> {
+    let answer = client.get("/v1/ca").await?;
     let pem = String::from_utf8_lossy(&answer.body);
     match output.json {
         true => output.compact(&json!({ "certificate": pem })),

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use folkmoot_contract::{Capacity, Release};
 use folkmoot_fleet::capacity::Amounts;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::Output;
+use folkmoot_terminal::output::{Output, Table};
 
 use crate::ask::{Ask, amount};
 
@@ -114,12 +114,15 @@ pub async fn capacity(Ask { api, command }: Ask<CapacityCommand>, output: Output
             }
             output.pretty(&read)
         }
-        CapacityCommand::Ls => output.list(async |after| capacity.list(after).await, |read| read.stale, line).await,
+        CapacityCommand::Ls => {
+            let table = Table::new(["WORKER", "USED", "LIMITS"]).wrap(&[1, 2]).if_empty("no worker has limits");
+            output.list(table, async |after| capacity.list(after).await, |read| read.stale, cells).await
+        }
     }
 }
 
-fn line(Capacity { worker, used, limits, .. }: &Capacity) -> String {
-    format!("{worker}\t{}\tof {}", list_of(used), list_of(limits))
+fn cells(Capacity { worker, used, limits, .. }: &Capacity) -> [String; 3] {
+    [worker.clone(), list_of(used), list_of(limits)]
 }
 
 /// Formats amounts as `cpus=2 memory_mb=512`.

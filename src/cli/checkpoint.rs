@@ -66,7 +66,7 @@ pub enum CheckpointCommand {
         #[command(flatten)]
         key: KeyArg,
     },
-    Forget(ForgetArgs),
+    Rm(ForgetArgs),
     /// Save a checkpoint as one file that needs no other files. The file is encrypted only if you give a key
     Export {
         #[command(flatten)]
@@ -151,9 +151,12 @@ pub async fn checkpoint(Ask { api, command }: Ask<CheckpointCommand>, output: Ou
                 (load(&api, &from, key).await?.into_contents(), load(&api, &to, key).await?.into_contents());
             diff(&from, &to, &prefix.unwrap_or_default(), output)
         }
-        CheckpointCommand::Forget(args) => forget(&api, args, output).await,
+        CheckpointCommand::Rm(args) => forget(&api, args, output).await,
         CheckpointCommand::Export { named, file } => export(&api, &named, &file, output).await,
-        CheckpointCommand::Rescue { store, file, key } => rescue(&store, &file, key.read()?, output),
+        CheckpointCommand::Rescue { store, file, key } => {
+            api.refuse_flags()?;
+            rescue(&store, &file, key.read()?, output)
+        }
     }
 }
 
@@ -177,7 +180,9 @@ async fn load(api: &ApiArg, checkpoint: &str, key: Option<[u8; 32]>) -> Result<C
 }
 
 async fn list(api: &ApiArg, location: Option<String>, key: &KeyArg, output: Output) -> Result<(), Error> {
-    let mut table = Table::new(["ID", "TIME", "CLUSTER", "NODE", "KIND", "DOCUMENTS", "SIZE", "NOTE"]);
+    let mut table = Table::new(["ID", "TIME", "CLUSTER", "NODE", "KIND", "DOCUMENTS", "SIZE", "NOTE"])
+        .wrap(&[7])
+        .if_empty("no checkpoints");
     let add = |view: CheckpointView| {
         let kind = if view.parent.is_some() { "incremental" } else { "full" };
         let (at, cluster, documents) = (time(&view), format!("{:.6}", view.cluster), view.documents.to_string());

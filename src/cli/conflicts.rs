@@ -9,13 +9,12 @@ use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::Address;
 use folkmoot_core::document::rule::Severity;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Output, Table, each, word, word_of};
-use serde_json::Value;
+use folkmoot_terminal::output::{Output, Table, brief, each, word, word_of};
 
 use crate::ask::Ask;
 use crate::input;
 
-/// List and resolve conflicts, and undo decisions.
+/// List and resolve conflicts: by hand, by policy, or with advice.
 ///
 /// A conflict means that values were written concurrently, or that a rule of a schema is violated. The list also
 /// includes automatically resolved conflicts, because you can restore their overruled values.
@@ -148,9 +147,10 @@ pub async fn conflicts(Ask { api, command }: Ask<ConflictsCommand>, output: Outp
         }
         ConflictsCommand::Ledger { document, limit } => {
             let document = document.map(|document| document.to_string());
-            let mut table = Table::new(["document", "field", "value", "dot", "rule", "outcome", "current value"]);
+            let mut table =
+                Table::new(["DOCUMENT", "FIELD", "VALUE", "DOT", "RULE", "OUTCOME", "CURRENT VALUE"]).wrap(&[2, 6]);
             for item in conflicts.ledger(document, limit).await?.items {
-                let (value, now) = (item.value.to_string(), item.now.to_string());
+                let (value, now) = (brief(&item.value), brief(&item.now));
                 let cells = [&item.document, &item.field, &value, &item.dot, &item.rule, &item.outcome, &now];
                 output.row(&mut table, &item, cells)?;
             }
@@ -160,31 +160,29 @@ pub async fn conflicts(Ask { api, command }: Ask<ConflictsCommand>, output: Outp
 }
 
 async fn list(client: &Client, mut filter: ConflictFilter, check: bool, output: Output) -> Result<(), Error> {
-    let (mut waiting, mut count) = (0, 0);
+    let mut waiting = 0;
     let mut table =
-        Table::new(["id", "status", "severity", "class", "document", "field or rule", "value or cause", "by"]);
+        Table::new(["ID", "STATUS", "SEVERITY", "CLASS", "DOCUMENT", "FIELD OR RULE", "VALUE OR CAUSE", "BY"])
+            .wrap(&[6, 7]);
     let page = async |after| {
         filter.after = after;
         client.conflicts().list(&filter, 1_000).await.map(|page| Page { items: page.items, next: page.next })
     };
     let show = |item: Conflict| {
-        count += 1;
         waiting += u32::from(item.status != Status::Settled.name());
         let resolver = item.resolver.as_deref().unwrap_or_default();
         let by = item.policy.as_ref().map_or_else(|| resolver.to_owned(), |policy| format!("{resolver} ({policy})"));
-        let value = item.value.as_ref().filter(|value| !value.is_null()).map(Value::to_string);
+        let value = item.value.as_ref().filter(|value| !value.is_null()).map(brief);
         let value = match (value, &item.cause) {
             (Some(value), Some(cause)) => format!("{value} ({cause})"),
             (value, cause) => value.or_else(|| cause.clone()).unwrap_or_default(),
         };
         let Conflict { id, status, severity, class, document, .. } = &item;
-        output.row(&mut table, &item, [id.as_str(), status, severity, class, document, place(&item), &value, &by])
+        let id = id.get(..LISTED_ID_LEN).unwrap_or(id);
+        output.row(&mut table, &item, [id, status, severity, class, document, place(&item), &value, &by])
     };
     each(page, show).await?;
-    match count {
-        0 if !output.json => output.line("no conflicts")?,
-        _ => output.table(table)?,
-    }
+    output.table(table.if_empty("no conflicts"))?;
     match check && waiting > 0 {
         true => Err(Error::Waiting(waiting)),
         false => Ok(()),
@@ -205,6 +203,8 @@ fn wrote(done: &Resolved) -> String {
 
 /// The number of hexadecimal digits in a full id.
 const ID_LEN: usize = 32;
+/// A table shows this many digits. All commands accept them.
+const LISTED_ID_LEN: usize = 10;
 /// The minimum length of a shortened id. A shorter prefix would match too many conflicts.
 const PREFIX_LEN_MIN: usize = 4;
 /// An error about an ambiguous prefix names at most this many ids.

@@ -1,26 +1,12 @@
 //! `folkmoot connections`: the summary of a node's WebSockets.
 
-use clap::Args;
+use folkmoot_client::Client;
 use folkmoot_contract::SocketSummary;
-use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, bytes};
 
-/// Count the WebSocket connections and subscriptions of this node.
-///
-/// Also shows how many clients are slow, why connections have ended, and the numbers for each token.
-#[derive(Debug, Args)]
-#[command(after_long_help = "\
-Examples:
-  folkmoot connections
-  folkmoot connections --json")]
-pub struct ConnectionsArgs {
-    #[command(flatten)]
-    api: ApiArg,
-}
-
-pub async fn connections(args: ConnectionsArgs, output: Output) -> Result<(), Error> {
-    let summary: SocketSummary = args.api.client()?.read("/v1/ws/connections").await?;
+pub async fn connections(client: &Client, output: Output) -> Result<(), Error> {
+    let summary: SocketSummary = client.read("/v1/ws/connections").await?;
     if output.json {
         return output.compact(&summary);
     }

@@ -1,6 +1,6 @@
 //! `history`, `diff` and `restore`: shows past states, and restores documents to them.
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use folkmoot_contract::{
     Coverage, DiffKind, DocumentDiff, DocumentVersion, FieldDiff, LeftAlone, NOW, RestoreReport, RestoreRequest, Time,
 };
@@ -13,12 +13,13 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, many, word};
 use serde_json::Value;
 
-use crate::time;
+use crate::ask::Ask;
+use crate::{audit, time};
 
 /// The number of versions to request at once.
 const PAGE: u64 = 100;
 
-/// List the versions of a document.
+/// List the versions of a document, compare times, or read the audit.
 ///
 /// Prints the newest version first: its time, the node that wrote it, and the values that it replaced. Pass a printed
 /// time to `get --at` or `restore --at` to select exactly that version. The document may be deleted.
@@ -28,10 +29,13 @@ Examples:
   folkmoot history vms/vm-1
   folkmoot history vms/vm-1 --before yesterday --limit 5
   folkmoot history vms/vm-1 --json | jq -c '[.at, .fields]'")]
+#[command(args_conflicts_with_subcommands = true)]
 pub struct HistoryArgs {
+    #[command(subcommand)]
+    command: Option<HistoryCommand>,
     /// The document's name, as collection/id
-    #[arg(value_name = "DOCUMENT", value_parser = one_document)]
-    address: Address,
+    #[arg(value_name = "DOCUMENT", value_parser = one_document, required = true)]
+    address: Option<Address>,
     /// Only versions before this time
     #[arg(long, value_name = "TIME", value_parser = time::parse, allow_hyphen_values = true)]
     before: Option<String>,
@@ -40,6 +44,12 @@ pub struct HistoryArgs {
     limit: Option<u64>,
     #[command(flatten)]
     api: ApiArg,
+}
+
+#[derive(Debug, Subcommand)]
+enum HistoryCommand {
+    Diff(DiffArgs),
+    Audit(Box<Ask<audit::AuditCommand>>),
 }
 
 fn one_document(text: &str) -> Result<Address, String> {
@@ -51,7 +61,12 @@ fn one_document(text: &str) -> Result<Address, String> {
 }
 
 pub async fn history(args: HistoryArgs, output: Output) -> Result<(), Error> {
-    let (client, address, mut left) = (args.api.client()?, &args.address, args.limit.unwrap_or(u64::MAX));
+    let address = match args.command {
+        Some(HistoryCommand::Diff(args)) => return diff(args, output).await,
+        Some(HistoryCommand::Audit(args)) => return audit::audit(*args, output).await,
+        None => args.address.as_ref().ok_or_else(|| Error::Usage("name a document, as in vms/vm-1".to_owned()))?,
+    };
+    let (client, mut left) = (args.api.client()?, args.limit.unwrap_or(u64::MAX));
     let mut page = client.history().versions(address, args.before, left.min(PAGE)).await?;
     Warnings::new(output).say(&page.coverage);
     if let Some(from) = page.coverage.complete_from.filter(|from| *from != Time::default()) {
@@ -102,7 +117,7 @@ pub struct DiffArgs {
     api: ApiArg,
 }
 
-pub async fn diff(DiffArgs { documents, mut from, mut to, api }: DiffArgs, output: Output) -> Result<(), Error> {
+async fn diff(DiffArgs { documents, mut from, mut to, api }: DiffArgs, output: Output) -> Result<(), Error> {
     let (client, mut after, mut warnings) = (api.client()?, None, Warnings::new(output));
     loop {
         let page = client.history().diff(&documents, &from, &to, after).await?;

@@ -9,6 +9,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, word};
 
 use crate::ask::Ask;
+use crate::ca;
 
 /// Print the join string for a new host.
 ///
@@ -43,7 +44,7 @@ pub async fn invite(args: InviteArgs, output: Output) -> Result<(), Error> {
     Ok(())
 }
 
-/// Show or replace the key of the cluster.
+/// Show or replace the cluster key, and print the CA certificate.
 #[derive(Debug, Subcommand)]
 pub enum KeysCommand {
     /// Show the number and the fingerprint of the key, and which key each member has. Prints no secret
@@ -57,6 +58,7 @@ pub enum KeysCommand {
         #[arg(long)]
         ca: bool,
     },
+    Ca(ca::CaArgs),
 }
 
 pub async fn keys(Ask { api, command }: Ask<KeysCommand>, output: Output) -> Result<(), Error> {
@@ -64,6 +66,7 @@ pub async fn keys(Ask { api, command }: Ask<KeysCommand>, output: Output) -> Res
     match command {
         KeysCommand::Show => output.answer(client.keys().show().await?, shown),
         KeysCommand::Rotate { ca } => output.answer(client.keys().rotate(ca).await?, |done| Block(rotated(done))),
+        KeysCommand::Ca(_) => ca::ca(&client, output).await,
     }
 }
 

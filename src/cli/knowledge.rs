@@ -4,7 +4,7 @@ use clap::Subcommand;
 use folkmoot_contract::{KnowledgeFilter, KnowledgeFound, KnowledgeItem, KnowledgeQuestion, Page};
 use folkmoot_fleet::knowledge::Finding;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Output, word, word_of};
+use folkmoot_terminal::output::{Output, Table, word, word_of};
 use serde_json::{Map, Value};
 
 use crate::ask::{Ask, KeyArg};
@@ -101,7 +101,7 @@ pub async fn knowledge(Ask { api, command }: Ask<KnowledgeCommand>, output: Outp
             item.broadcast.iter().for_each(|to| say_if_mistyped(to, output));
             say_if_dropped(&added.dropped, output);
             // Only the id goes to stdout. The findings go to stderr.
-            added.findings.iter().for_each(|finding| output.say(line(finding)));
+            added.findings.iter().for_each(|finding| output.say(cells(finding).join("\t")));
             Ok(())
         }
         KnowledgeCommand::Ls { kind, source, text } => {
@@ -110,20 +110,23 @@ pub async fn knowledge(Ask { api, command }: Ask<KnowledgeCommand>, output: Outp
                 filter.after = after;
                 knowledge.list(&filter).await.map(|page| Page { items: page.items, next: page.next })
             };
-            let line = |item: &Map<String, Value>| {
+            let cells = |item: &Map<String, Value>| {
                 let field = |name: &str| item.get(name).map(word_of).unwrap_or_default();
-                ["id", "type", "source", "content"].map(field).join("\t")
+                ["id", "type", "source", "content"].map(field)
             };
-            output.list(page, |_| false, line).await
+            let table = Table::new(["ID", "TYPE", "SOURCE", "CONTENT"]).wrap(&[3]).if_empty("no items");
+            output.list(table, page, |_| false, cells).await
         }
         KnowledgeCommand::Similar { content, id, kind } => {
             let kind = content.is_some().then_some(kind);
             let question = KnowledgeQuestion { id, kind, content, ..KnowledgeQuestion::default() };
-            knowledge.similar(&question).await?.findings.into_iter().try_for_each(|found| output.answer(found, line))
+            let table = Table::new(["CLASS", "SCORE", "ITEM", "REASON"]).wrap(&[3]).if_empty("no similar items");
+            output.rows(table, &knowledge.similar(&question).await?.findings, cells)
         }
         KnowledgeCommand::Findings { class, limit } => {
             let found = knowledge.findings(class, None, limit).await?;
-            found.items.into_iter().try_for_each(|found| output.answer(found, line_of))
+            let table = Table::new(["ITEM", "CLASS", "SCORE", "OTHER ITEM", "REASON"]).wrap(&[4]);
+            output.rows(table.if_empty("no findings"), &found.items, cells_with_item)
         }
     }
 }
@@ -138,16 +141,16 @@ fn confidence(text: &str) -> Result<f64, String> {
     text.parse().ok().filter(|share| (0.0..=1.0).contains(share)).ok_or_else(refuse)
 }
 
-/// Formats a finding as a line that starts with the id of its item.
-fn line_of(found: &KnowledgeFound) -> String {
-    format!("{}\t{}", word(&found.id), line(&found.finding))
+/// Formats a finding as a row that starts with the id of its item.
+fn cells_with_item(found: &KnowledgeFound) -> Vec<String> {
+    [found.id.clone()].into_iter().chain(cells(&found.finding)).collect()
 }
 
 /// Formats a finding as four columns: the class, the score, the other item and the reason.
-fn line(finding: &Finding) -> String {
+fn cells(finding: &Finding) -> [String; 4] {
     let Finding { id, class, score, why } = finding;
     let why = if why.opposed.is_empty() { &why.shared } else { &why.opposed };
-    format!("{class}\t{score:.2}\t{}\t{}", word(id), word(&why.join(", ")))
+    [class.to_string(), format!("{score:.2}"), word(id).into_owned(), word(&why.join(", ")).into_owned()]
 }
 
 #[cfg(test)]
@@ -166,9 +169,9 @@ mod tests {
     fn a_finding_is_one_line_that_says_why() {
         let why = Why { shared: vec!["port".into()], opposed: vec!["`1` / `2`".into()], cosine: None };
         let mut finding = Finding { id: "k1".into(), class: Class::Contradiction, score: 0.8333, why };
-        assert_eq!(line(&finding), "contradiction\t0.83\tk1\t`1` / `2`");
+        assert_eq!(cells(&finding).join("\t"), "contradiction\t0.83\tk1\t`1` / `2`");
         finding.why.opposed.clear();
         let found = KnowledgeFound { number: 1, id: "k2".into(), finding, seen_ms: 0 };
-        assert_eq!(line_of(&found), "k2\tcontradiction\t0.83\tk1\tport");
+        assert_eq!(cells_with_item(&found).join("\t"), "k2\tcontradiction\t0.83\tk1\tport");
     }
 }

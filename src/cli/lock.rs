@@ -6,7 +6,7 @@ use folkmoot_contract::{Lock, LockRequest, Page};
 use folkmoot_core::clock::Millis;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Output, each, word};
+use folkmoot_terminal::output::{Output, Table};
 
 use crate::ask::{Ask, HoldArgs, Id, describe_id};
 use crate::conflicts::actor_name;
@@ -91,7 +91,7 @@ pub async fn lock(Ask { api, command }: Ask<LockCommand>, output: Output) -> Res
         LockCommand::Release(HoldArgs { id, token }) => {
             output.either(&locks.release(&id, token).await?, || format!("{id} is free"))
         }
-        LockCommand::Show(Id { id }) => output.answer(locks.get(&id).await?, line),
+        LockCommand::Show(Id { id }) => output.rows(table(), &[locks.get(&id).await?], cells),
         LockCommand::Ls => {
             let mut is_stale = false;
             let page = async |after| {
@@ -103,18 +103,22 @@ pub async fn lock(Ask { api, command }: Ask<LockCommand>, output: Output) -> Res
                 is_stale = page.stale;
                 Ok(Page { items: page.items, next: page.next })
             };
-            each(page, |lock| output.answer(lock, line)).await?;
+            output.list(table(), page, |_| false, cells).await?;
             output.say_if_stale(is_stale);
             Ok(())
         }
     }
 }
 
-fn line(lock: &Lock) -> String {
-    let (name, holder) = (word(&lock.name), word(lock.holder.as_deref().unwrap_or("nobody")));
-    let lease = lock.lease_ms.map_or_else(|| "-".to_owned(), |ms| format!("lease {ms} ms"));
-    let (token, waiting, state) = (lock.token, lock.waiting.len(), ask::lease(lock.lease));
-    format!("{name}\t{holder}\ttoken {token}\t{lease}\t{waiting} waiting{state}")
+fn table() -> Table {
+    Table::new(["NAME", "HOLDER", "TOKEN", "LEASE", "WAITING", "NOTE"]).if_empty("no locks")
+}
+
+fn cells(lock: &Lock) -> [String; 6] {
+    let holder = lock.holder.as_deref().unwrap_or("nobody");
+    let lease = lock.lease_ms.map(|ms| Millis(ms).to_string()).unwrap_or_default();
+    let (token, waiting) = (lock.token.to_string(), lock.waiting.len().to_string());
+    [&lock.name, holder, &token, &lease, &waiting, ask::lease(lock.lease)].map(str::to_owned)
 }
 
 pub async fn voters(api: ApiArg, output: Output) -> Result<(), Error> {
@@ -130,15 +134,15 @@ pub async fn voters(api: ApiArg, output: Output) -> Result<(), Error> {
     if output.json {
         return output.compact(&voters);
     }
-    let name = |node| voters.names.get(node).map_or("", String::as_str);
+    let name = |node: &String| voters.names.get(node).map_or("", String::as_str);
     // A token may have the right to read the voters, but not the members.
     let view = client.cluster_view().await;
     let view = view.inspect_err(|error| output.say(format!("cannot mark the unreachable voters: {error}"))).ok();
     let is_reached = |view: &ClusterView, node: &String| {
         view.members.iter().any(|it| it.node == *node && matches!(it.state.as_str(), "alive" | "unlinked"))
     };
-    voters.voters.iter().try_for_each(|node| {
-        let mark = if view.as_ref().is_none_or(|view| is_reached(view, node)) { "" } else { "\tunreachable" };
-        output.line(format!("{node}\t{}{mark}", word(name(node))))
+    output.rows(Table::new(["NAME", "NODE", "NOTE"]), &voters.voters, |node| {
+        let mark = if view.as_ref().is_none_or(|view| is_reached(view, node)) { "" } else { "unreachable" };
+        [name(node), node, mark].map(str::to_owned)
     })
 }

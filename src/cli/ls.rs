@@ -4,7 +4,7 @@ use clap::Args;
 use folkmoot_contract::{Explanation, Findings, LACKS_DATA, Search};
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Output, many, word};
+use folkmoot_terminal::output::{Output, Table, many, word};
 use serde_json::{Value, json};
 
 use crate::history::Warnings;
@@ -69,10 +69,11 @@ pub async fn ls(args: LsArgs, output: Output) -> Result<(), Error> {
     let LsArgs { collection, prefix, filter, sort, select, count_by, explain, limit, after, at, api } = args;
     let client = api.client()?;
     let Some(collection) = collection else {
-        return collections(&client).await?.iter().try_for_each(|(name, count)| {
-            let json = json!({ "collection": name, "documents": count });
-            output.either(&json, || format!("{name}\t{}", many(*count, "document")))
-        });
+        let mut table = Table::new(["COLLECTION", "DOCUMENTS"]).if_empty("no documents");
+        for (name, count) in &collections(&client).await? {
+            output.row(&mut table, &json!({ "collection": name, "documents": count }), [name, &count.to_string()])?;
+        }
+        return output.table(table);
     };
     let search = Search { filter, sort, select, count_by, explain };
     let mut pages = client.documents().list(&collection, prefix).search(search).after(after).at(at);

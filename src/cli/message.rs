@@ -7,7 +7,7 @@ use folkmoot_core::clock::Millis;
 use folkmoot_fleet::messages::{KEPT_MAX, PAGE_MAX, Priority, TTL_MS_MAX};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::log;
-use folkmoot_terminal::output::{Output, word, word_of};
+use folkmoot_terminal::output::{Output, Table, word, word_of};
 use futures::TryStreamExt;
 use serde_json::Value;
 
@@ -54,8 +54,8 @@ pub enum MessageCommand {
     },
     /// List the messages that a receiver has not acknowledged
     ///
-    /// Each line has the priority, the sender, the mailbox and the body. If a node made the body, a fifth column has
-    /// its kind: knowledge, contradiction or conflict. --json also shows the id, the time and the whole body.
+    /// If a node made the body, the column KIND says knowledge, contradiction or conflict. --json also shows the id,
+    /// the time, the position and the whole body.
     Ls {
         #[command(flatten)]
         inbox: InboxArgs,
@@ -65,6 +65,8 @@ pub enum MessageCommand {
         limit: u64,
     },
     /// Like `ls`, and then wait for new messages
+    ///
+    /// Each line has the priority, the sender, the mailbox, the body and the kind, if any. Tabs separate them.
     Watch {
         #[command(flatten)]
         inbox: InboxArgs,
@@ -180,15 +182,20 @@ async fn read(client: &Client, inbox: &InboxArgs, limit: u64) -> Result<InboxPag
 
 async fn list(client: &Client, inbox: &InboxArgs, limit: u64, output: Output) -> Result<(), Error> {
     let page = read(client, inbox, limit).await?;
-    match output.json {
-        true => output.compact(&page)?,
-        false => page.items.iter().try_for_each(|item| show(item, output))?,
-    }
-    if page.items.is_empty() {
-        if !output.json {
-            let advice = if inbox.groups.is_empty() { ". To read the messages to a group, add --group" } else { "" };
-            output.say(format!("no new message for {}{advice}", word(&inbox.name)));
+    // The kind comes before the texts that a sender chooses, so that they cannot pose as a kind.
+    let mut table = Table::new(["PRIORITY", "KIND", "FROM", "TO", "BODY"]).wrap(&[4]);
+    for item in &page.items {
+        match item {
+            InboxItem::Message(message @ InboxMessage { priority, kind, from, to, .. }) => {
+                let kind = kind.as_deref().unwrap_or_default();
+                output.row(&mut table, item, [&priority.to_string(), kind, from, to, &text(message)])?;
+            }
+            InboxItem::Dropped(_) => show(item, output)?,
         }
+    }
+    let advice = if inbox.groups.is_empty() { ". To read the messages to a group, add --group" } else { "" };
+    output.table(table.if_empty(format!("no new message for {}{advice}", word(&inbox.name))))?;
+    if page.items.is_empty() {
         return Ok(());
     }
     if inbox.ack {
@@ -197,7 +204,7 @@ async fn list(client: &Client, inbox: &InboxArgs, limit: u64, output: Output) ->
     } else if !output.json {
         output.say(format!("the position for `message ack` and --since is {}", page.next));
     }
-    if page.more && !output.json {
+    if page.more {
         let advice = if inbox.ack { "repeat the command" } else { "continue with --since" };
         output.say(format!("there are more messages: {advice}"));
     }
@@ -231,11 +238,9 @@ async fn watch(client: &Client, args: &InboxArgs, mut left: u64, output: Output)
 fn show(item: &InboxItem, output: Output) -> Result<(), Error> {
     match item {
         _ if output.json => output.compact(item),
-        InboxItem::Message(InboxMessage { priority, from, to, body, kind, .. }) => {
-            let text = kind.as_deref().and_then(|kind| summary(kind, body));
-            let text = text.unwrap_or_else(|| body.as_str().map_or_else(|| body.to_string(), str::to_owned));
+        InboxItem::Message(message @ InboxMessage { priority, from, to, kind, .. }) => {
             let kind = kind.as_deref().map(|kind| format!("\t{}", word(kind))).unwrap_or_default();
-            output.line(format!("{priority}\t{}\t{}\t{}{kind}", word(from), word(to), word(&text)))
+            output.line(format!("{priority}\t{}\t{}\t{}{kind}", word(from), word(to), word(&text(message))))
         }
         InboxItem::Dropped(dropped) => {
             let (to, priority) = (word(&dropped.to), dropped.priority);
@@ -243,6 +248,11 @@ fn show(item: &InboxItem, output: Output) -> Result<(), Error> {
             Ok(())
         }
     }
+}
+
+fn text(InboxMessage { kind, body, .. }: &InboxMessage) -> String {
+    let text = kind.as_deref().and_then(|kind| summary(kind, body));
+    text.unwrap_or_else(|| body.as_str().map_or_else(|| body.to_string(), str::to_owned))
 }
 
 /// Summarises a body that a node has made. Returns `None` for a kind or a form that this version does not know.

@@ -2,39 +2,19 @@
 
 use clap::{Command, Subcommand};
 
-const GROUPS: [(&str, &[&str]); 10] = [
-    ("Run a node", &["run", "leave", "config"]),
-    ("Control access", &["invite", "keys", "token", "ca"]),
+const GROUPS: [(&str, &[&str]); 9] = [
+    ("Run a node", &["run", "config", "version"]),
+    ("Manage members and access", &["members", "voters", "invite", "keys", "token"]),
     (
         "Read and write documents",
-        &["get", "ls", "nearest", "put", "patch", "rm", "incr", "add", "remove", "watch", "schema", "export", "import"],
+        &["get", "ls", "nearest", "put", "patch", "rm", "incr", "set", "watch", "schema", "export", "import"],
     ),
-    ("Look back and undo", &["history", "diff", "restore"]),
-    (
-        "Coordinate hosts and agents",
-        &["lock", "vm", "task", "queue", "worker", "service", "capacity", "agent", "message", "cache", "knowledge"],
-    ),
-    ("Connect AI agents", &["mcp"]),
-    ("Resolve conflicts", &["conflicts", "policy", "advisor"]),
-    (
-        "Inspect and repair the cluster",
-        &[
-            "status",
-            "top",
-            "alerts",
-            "doctor",
-            "debug",
-            "peers",
-            "connections",
-            "voters",
-            "partition",
-            "replica",
-            "audit",
-            "checkpoint",
-        ],
-    ),
-    ("Try, test and measure", &["demo", "cluster", "sim", "chaos", "replay", "bench"]),
-    ("Set up this command", &["completions", "man", "version"]),
+    ("Look back and undo", &["history", "restore", "checkpoint"]),
+    ("Coordinate hosts", &["lock", "vm", "task", "queue", "worker", "service", "message", "cache"]),
+    ("Connect AI agents", &["mcp", "agent"]),
+    ("Resolve conflicts", &["conflicts", "partition"]),
+    ("Inspect the cluster", &["status", "top", "alerts", "doctor"]),
+    ("Try, test and measure", &["demo", "cluster", "sim", "chaos", "bench"]),
 ];
 
 /// Builds the help template. It is needed because clap cannot group commands.
@@ -75,6 +55,16 @@ mod tests {
         known.sort_unstable();
         grouped.sort_unstable();
         assert_eq!(grouped, known);
+    }
+
+    #[test]
+    fn all_groups_use_the_same_verbs() {
+        let synonyms =
+            ["list", "query", "describe", "info", "inspect", "remove", "delete", "forget", "evict", "revoke"];
+        for (name, command) in crate::usage::descendants(&Cli::command()) {
+            assert!(!synonyms.contains(&command.get_name()), "call `{name}` ls, show or rm");
+            assert!(name.split(' ').count() <= 3, "`{name}` is nested too deeply");
+        }
     }
 
     #[test]

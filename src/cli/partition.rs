@@ -5,7 +5,7 @@ use folkmoot_client::Client;
 use folkmoot_contract::{ClashOutcome, PartitionResolution, PartitionSummary, ResolvedClash};
 use folkmoot_fleet::partitions::{Dispute, Partition};
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Block, Output, each, many, word};
+use folkmoot_terminal::output::{Block, Output, Table, each, many, word};
 use jiff::Timestamp;
 use serde_json::Value;
 
@@ -31,7 +31,7 @@ pub enum PartitionCommand {
     /// List the finished partitions, the newest first
     Ls,
     /// Show the sides of a partition, what diverged, and how each conflict was resolved
-    Report {
+    Show {
         /// The partition [default: the newest]
         id: Option<String>,
     },
@@ -62,7 +62,9 @@ pub async fn partition(Ask { api, command }: Ask<PartitionCommand>, output: Outp
     let newest = async || partitions.list(None, Some(1)).await.map(|mut page| page.items.pop().map(|it| it.id));
     let id = match command {
         PartitionCommand::Ls => {
-            return output.list(async |before| partitions.list(before, None).await, |_| false, line).await;
+            let head = ["ID", "BEGAN (UTC)", "LASTED", "SIDES", "DIVERGED", "CONFLICTS", "NOTE"];
+            let table = Table::new(head).wrap(&[3]).if_empty(NO_REPORT);
+            return output.list(table, async |before| partitions.list(before, None).await, |_| false, cells).await;
         }
         PartitionCommand::Resolve { id, keep, dry_run, by } => {
             let request = PartitionResolution { keep, dry_run, after: None, by: Some(actor_name(by)) };
@@ -76,8 +78,8 @@ pub async fn partition(Ask { api, command }: Ask<PartitionCommand>, output: Outp
             };
             return resolve(&client, &id, &request, output).await;
         }
-        PartitionCommand::Report { id: Some(id) } => Some(id),
-        PartitionCommand::Report { id: None } => newest().await?,
+        PartitionCommand::Show { id: Some(id) } => Some(id),
+        PartitionCommand::Show { id: None } => newest().await?,
     };
     let Some(id) = id else {
         output.say(NO_REPORT);
@@ -117,18 +119,11 @@ fn clash_line(clash: &ResolvedClash) -> String {
     [&clash.document, clash.field.as_deref().unwrap_or("(document)"), &result].map(word).join("\t")
 }
 
-fn line(partition: &PartitionSummary) -> String {
+fn cells(partition: &PartitionSummary) -> [String; 7] {
     let PartitionSummary { id, from_ms, until_ms, complete, sides, diverged, conflicts, .. } = partition;
-    let side = |names: &Vec<String>| names.iter().map(|name| word(name)).collect::<Vec<_>>().join(" ");
-    format!(
-        "{}\t{}\t{}\t{}\t{diverged} diverged\t{}{}",
-        word(id),
-        date(*from_ms),
-        lasted(*from_ms, *until_ms),
-        sides.iter().map(side).collect::<Vec<_>>().join(" | "),
-        many(*conflicts, "conflict"),
-        if *complete { "" } else { "\tincomplete" },
-    )
+    let sides = sides.iter().map(|names| names.join(" ")).collect::<Vec<_>>().join(" | ");
+    let note = if *complete { "" } else { "incomplete" }.to_owned();
+    [id.clone(), date(*from_ms), lasted(*from_ms, *until_ms), sides, diverged.to_string(), conflicts.to_string(), note]
 }
 
 /// Formats the whole report as human-readable text.

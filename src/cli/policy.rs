@@ -9,7 +9,7 @@ use folkmoot_core::conflict::Policy;
 use folkmoot_core::conflict::sample::{Missed, Sample};
 use folkmoot_core::document::Address;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Block, Output, each, many, word};
+use folkmoot_terminal::output::{Block, Output, Table, each, many};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -80,14 +80,10 @@ pub async fn policy(Ask { api, command }: Ask<PolicyCommand>, output: Output) ->
     match command {
         PolicyCommand::Ls => {
             let items = api.client()?.policies().list().await?.items;
-            if items.is_empty() {
-                output.say("no policies: the schemas choose the resolvers");
-            }
-            for item in &items {
-                let rules = many(item.definition.rules.len() as u64, "rule");
-                output.either(item, || format!("{}\t{}\t{rules}", word(&item.name), word(&item.version)))?;
-            }
-            Ok(())
+            let table =
+                Table::new(["NAME", "VERSION", "RULES"]).if_empty("no policies: the schemas choose the resolvers");
+            output
+                .rows(table, &items, |it| [it.name.clone(), it.version.clone(), it.definition.rules.len().to_string()])
         }
         PolicyCommand::Show(PolicyName { name }) => output.pretty(&api.client()?.policies().get(name.id()).await?),
         PolicyCommand::Put { policy: PolicyName { name }, file } => {
@@ -100,7 +96,7 @@ pub async fn policy(Ask { api, command }: Ask<PolicyCommand>, output: Output) ->
             let receipt = api.client()?.documents().delete(&name, &WriteOptions::default()).await?;
             output.either(&receipt, || format!("policy {} is removed", name.id()))
         }
-        PolicyCommand::Test { policy, cases } => test(&policy, &cases, output),
+        PolicyCommand::Test { policy, cases } => api.refuse_flags().and_then(|()| test(&policy, &cases, output)),
         PolicyCommand::Preview { file } => {
             let (client, policy) = (api.client()?, read(&file)?);
             preview(&client, &policy, output).await

@@ -10,7 +10,6 @@ use folkmoot_core::engine::members::member::COLLECTION;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, each, word};
 
-use crate::ask::Ask;
 use crate::conflicts::actor_name;
 
 /// List replicas, or fence one whose writes cannot be trusted.
@@ -69,8 +68,7 @@ pub struct Decision {
     reason: String,
 }
 
-pub async fn replica(Ask { api, command }: Ask<ReplicaCommand>, output: Output) -> Result<(), Error> {
-    let client = api.client()?;
+pub async fn replica(command: ReplicaCommand, client: Client, output: Output) -> Result<(), Error> {
     let (replicas, by) = (client.replicas(), actor_name(None));
     let replica = match command {
         ReplicaCommand::Ls { of } => {

@@ -11,7 +11,7 @@ use folkmoot_core::query;
 use folkmoot_node::data::schemas;
 use folkmoot_node::data::schemas::Trial;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Block, Output, many, word};
+use folkmoot_terminal::output::{Block, Output, Table, many, word};
 use serde_json::{Value, json};
 
 use crate::ask::Ask;
@@ -78,9 +78,8 @@ pub async fn schema(Ask { api, command }: Ask<SchemaCommand>, output: Output) ->
     match command {
         SchemaCommand::Ls => {
             let items = api.client()?.schemas().list().await?.items;
-            let line =
-                |it: &CollectionSchema| format!("{}\t{}\t{}", word(&it.collection), it.origin, summary(&it.definition));
-            items.iter().try_for_each(|item| output.either(item, || line(item)))
+            let table = Table::new(["COLLECTION", "ORIGIN", "DEFINITION"]).wrap(&[2]);
+            output.rows(table, &items, |it| [it.collection.clone(), it.origin.clone(), summary(&it.definition)])
         }
         SchemaCommand::Show(CollectionArg { collection }) => {
             show(api.client()?.schemas().get(&collection).await?, output)

@@ -145,23 +145,19 @@ pub async fn service(Ask { api, command }: Ask<ServiceCommand>, output: Output) 
             Ok(())
         }
         ServiceCommand::Ls => {
-            let mut table = Table::new(["SERVICE", "AVAILABLE", "HEALTH", "BREAKER", "LAST CHECK"]);
-            let (mut is_empty, mut has_advice) = (true, false);
+            let mut table = Table::new(["SERVICE", "AVAILABLE", "HEALTH", "BREAKER", "LAST CHECK"]).wrap(&[4]);
+            let mut has_advice = false;
             let show = |status: ServiceStatus| {
                 let Service { name, breaker, last_check, .. } = &status.service;
-                is_empty = false;
                 has_advice |= advice(&status.service).is_some();
                 let (available, last) = (yes_or_no(status.available), last(last_check.as_ref()));
                 let cells = [name.clone(), available, health(&status.service), breaker.to_string(), last];
                 output.row(&mut table, &status, cells)
             };
             each(async |after| services.list(after).await, show).await?;
-            output.table(table)?;
-            match (is_empty, has_advice) {
-                _ if output.json => {}
-                (true, _) => output.say("there are no services: define one with `folkmoot service add`"),
-                (_, true) => output.say("`folkmoot service show NAME` explains a blocked, unconfirmed or stale status"),
-                _ => {}
+            output.table(table.if_empty("there are no services: define one with `folkmoot service add`"))?;
+            if has_advice && !output.json {
+                output.say("`folkmoot service show NAME` explains a blocked, unconfirmed or stale status");
             }
             Ok(())
         }
@@ -178,7 +174,7 @@ pub async fn service(Ask { api, command }: Ask<ServiceCommand>, output: Output) 
             }
         }
         ServiceCommand::Events { name } => {
-            let mut table = Table::new(["TIME", "NODE", "EVENT", "DETAIL"]);
+            let mut table = Table::new(["TIME", "NODE", "EVENT", "DETAIL"]).wrap(&[3]);
             for event in services.events(&name).await?.items {
                 output.row(&mut table, &event, event_cells(&event))?;
             }
@@ -233,7 +229,7 @@ fn details(ServiceStatus { service, available }: &ServiceStatus) -> Table {
         Some(nodes) => nodes.join(", "),
     };
     let failures = format!("{} in a row, limit {}", many(service.failures, "failure"), spec.failures);
-    let mut table = Table::new([""; 0]);
+    let mut table = Table::new([""; 0]).wrap(&[1]);
     for (name, value) in [
         ("available", yes_or_no(*available)),
         ("health", health(service)),

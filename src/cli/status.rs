@@ -1,17 +1,11 @@
-//! `status`, `peers`, `leave`: the cluster as one node sees it.
+//! `status`: the cluster as one node sees it.
 
-use clap::{Args, Subcommand};
 use folkmoot_client::view::{ClusterView, short, short_digest, state_word};
-use folkmoot_contract::{Evicted, JoiningView, MemberView};
+use folkmoot_contract::{JoiningView, MemberView};
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, bytes, word};
 use jiff::Timestamp;
-use serde_json::json;
-
-use crate::ask::Ask;
-use crate::conflicts::actor_name;
-use crate::keys::rotated;
 
 pub async fn status(api: ApiArg, output: Output) -> Result<(), Error> {
     let view = api.client()?.cluster_view().await?;
@@ -77,7 +71,7 @@ fn joining(view: &ClusterView) -> String {
 }
 
 fn members(members: &[MemberView]) -> Table {
-    let mut table = Table::new(["NAME", "NODE", "STATE", "HAS OUR WRITES", "API", "ADDRESSES"]);
+    let mut table = Table::new(["NAME", "NODE", "STATE", "HAS OUR WRITES", "API", "ADDRESSES"]).wrap(&[5]);
     let mut members: Vec<&MemberView> = members.iter().collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));
     for member in members {
@@ -104,138 +98,10 @@ pub(super) fn ago(at_ms: u64) -> String {
     }
 }
 
-/// List this node's peers, or remove a lost member from the cluster.
-#[derive(Debug, Subcommand)]
-pub enum PeersCommand {
-    /// List the peers: id, state, addresses, traffic
-    Ls,
-    /// Remove a lost member from the cluster, so that nobody waits for it. Needs a quorum.
-    ///
-    /// If the cluster has a key, this also rotates the key, so that the member cannot come back.
-    Evict {
-        /// The node id or the name of the member
-        member: String,
-        /// Really remove the member. Without this option, the command only shows what would happen
-        #[arg(long)]
-        yes: bool,
-        /// Do not rotate the cluster key. The member can then come back, and join strings keep working
-        #[arg(long)]
-        keep_key: bool,
-        /// Also remove a member that still runs, for example on a host that an attacker controls
-        #[arg(long, conflicts_with = "keep_key")]
-        force: bool,
-    },
-}
-
-pub async fn peers(Ask { api, command }: Ask<PeersCommand>, output: Output) -> Result<(), Error> {
-    let client = api.client()?;
-    match command {
-        PeersCommand::Ls => {
-            let view = client.members().peers().await?;
-            if output.json {
-                return output.compact(&view);
-            }
-            let mut table = Table::new(["NAME", "NODE", "LINK", "IN", "OUT", "ADDRESSES", "LAST ERROR"]);
-            for peer in view.peers {
-                let link = if peer.blocked { String::from("blocked") } else { peer.link };
-                let (node, addresses) = (short(&peer.node).to_owned(), peer.addresses.join(" "));
-                let (inward, outward) = (bytes(peer.bytes_in), bytes(peer.bytes_out));
-                table.add_row([peer.name, node, link, inward, outward, addresses, peer.last_error.unwrap_or_default()]);
-            }
-            output.table(table)
-        }
-        PeersCommand::Evict { member, yes, keep_key, force } => {
-            let view = client.cluster_view().await?;
-            let known = named(&view, &member)?;
-            if !yes {
-                return Err(Error::Usage(eviction_preview(known, force)));
-            }
-            let evicted = client.members().evict(&known.node, &actor_name(None), keep_key, force).await?;
-            output.either(&evicted, || Block(eviction(&word(&member), &evicted)))
-        }
-    }
-}
-
-fn eviction_preview(member: &MemberView, force: bool) -> String {
-    let who = format!("{} ({})", member.name, member.node);
-    match member.state.as_str() {
-        _ if member.is_self => format!("{who} cannot evict itself. Ask another node, or run `folkmoot leave`"),
-        "left" => format!("{who} has already left"),
-        "alive" if !force => {
-            format!("{who} is not lost. Stop it first, run `folkmoot leave` on it, or add --force and --yes")
-        }
-        _ => format!(
-            "This would remove {who} from the cluster, and rotate the cluster key unless you add --keep-key. If the \
-             member joins again, its unreplicated writes are copied to the cluster. To evict it, add --yes"
-        ),
-    }
-}
-
-fn eviction(member: &str, evicted: &Evicted) -> String {
-    let removed = format!("{member} is removed from the cluster");
-    match (&evicted.rotation, &evicted.rotation_error) {
-        (Some(rotation), _) => format!("{removed}\n{}", rotated(rotation)),
-        (_, Some(error)) => format!(
-            "{removed}, but it can still connect: {}\nRun `folkmoot keys rotate` when the other members are reachable",
-            word(error)
-        ),
-        (None, None) => removed,
-    }
-}
-
-/// Finds a member by its id or name. A member that has left is found only by its id.
-fn named<'a>(view: &'a ClusterView, member: &str) -> Result<&'a MemberView, Error> {
-    let is_it = |known: &&MemberView| known.node == member || known.name == member && known.state != "left";
-    let found: Vec<&MemberView> = view.members.iter().filter(is_it).collect();
-    match found[..] {
-        [known] => Ok(known),
-        [] if view.members.iter().any(|known| known.name == member) => {
-            Err(Error::Nothing(format!("{member} has already left")))
-        }
-        [] => Err(Error::Nothing(format!("no member has the id or the name {member}: `folkmoot status` lists them"))),
-        _ => Err(Error::Usage(format!(
-            "several members have the name {member}: give the id of one, {}",
-            found.iter().map(|known| known.node.as_str()).collect::<Vec<_>>().join(" or ")
-        ))),
-    }
-}
-
-/// Remove this node from its cluster permanently.
-///
-/// The node stops only after another member has saved all its writes. The other nodes then stop waiting for it. If it
-/// is the last member, it stops at once. Its data stays on its disk. To come back, it must join again. With a client
-/// string, name the node with --api.
-#[derive(Debug, Clone, Args)]
-pub struct LeaveArgs {
-    /// Really leave the cluster. Without this option, the command only shows what would happen
-    #[arg(long)]
-    yes: bool,
-    #[command(flatten)]
-    api: ApiArg,
-}
-
-pub async fn leave(args: LeaveArgs, output: Output) -> Result<(), Error> {
-    let client = args.api.client_of_one_node()?;
-    let view = client.cluster_view().await?;
-    if view.has_cluster()
-        && !view.lacks_data
-        && view.members.iter().all(|member| member.is_self || member.state == "left")
-    {
-        output.say(format!("warning: no other member remains to save the data of {}. Keep its disk", view.name));
-    }
-    if !args.yes {
-        let (name, id) = (&view.name, short(&view.node));
-        return Err(Error::Usage(format!(
-            "this would remove {name} ({id}) from its cluster permanently; to do it, add --yes"
-        )));
-    }
-    client.members().leave().await?;
-    let left = json!({ "node": view.node, "name": view.name, "state": "left" });
-    output.either(&left, || format!("{} has left", view.name))
-}
-
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -251,7 +117,12 @@ mod tests {
             text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
         assert_eq!(
             rows[1..],
-            ["ash uvwxyz alive all", "elm x unreachable 7 of 9", "oak abcdef alive this node", "yew y left -"]
+            [
+                "ash uvwxyz alive all - -",
+                "elm x unreachable 7 of 9 - -",
+                "oak abcdef alive this node - -",
+                "yew y left - - -"
+            ]
         );
     }
 

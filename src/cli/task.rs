@@ -7,7 +7,7 @@ use folkmoot_contract::{
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::tasks::{Task, TaskSpec, TaskState};
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::Output;
+use folkmoot_terminal::output::{Output, Table, brief};
 
 use crate::ask::{Ask, ClaimArgs, HoldArgs, Id, KeyArg, describe_id};
 use crate::{ask, input, job};
@@ -179,15 +179,23 @@ pub async fn task(Ask { api, command }: Ask<TaskCommand>, output: Output) -> Res
         TaskCommand::Show(Id { id }) => output.pretty(&tasks.get(&id).await?),
         TaskCommand::Ls { queue, state } => {
             let page = async |after| tasks.list(queue.clone(), state.clone(), after).await;
-            output.list(page, |task| !task.stale.is_empty(), line).await
+            let table = Table::new(["ID", "QUEUE", "STATE", "ATTEMPT", "WORKER", "ERROR", "NOTE"]).wrap(&[5]);
+            output.list(table.if_empty("no tasks"), page, |task| !task.stale.is_empty(), cells).await
         }
     }
 }
 
+fn cells(task: &Task) -> [String; 7] {
+    let (state, attempt) = (task.state.name(), format!("{}/{}", task.attempt, task.max_attempts));
+    let [worker, error] = [&task.worker, &task.error].map(|text| text.as_deref().unwrap_or_default());
+    [&task.id, &task.queue, state, &attempt, worker, &brief(error), ask::lease(task.lease)].map(str::to_owned)
+}
+
+/// The line that `queue work` prints when an attempt has ended.
 pub(super) fn line(task: &Task) -> String {
     let Task { id, queue, state, attempt, max_attempts, .. } = task;
     let [worker, error] = [&task.worker, &task.error].map(|text| text.as_deref().unwrap_or("-"));
-    format!("{id}\t{queue}\t{state}\t{attempt}/{max_attempts}\t{worker}\t{error}{}", ask::lease(task.lease))
+    format!("{id}\t{queue}\t{state}\t{attempt}/{max_attempts}\t{worker}\t{error}")
 }
 
 /// Add tasks to queues, and claim the next task. Tasks with a higher priority come first. Among tasks of equal
@@ -250,9 +258,8 @@ pub async fn queue(Ask { api, command }: Ask<QueueCommand>, output: Output) -> R
         QueueCommand::Show(Id { id }) => output.answer(queues.get(&id).await?, counts),
         QueueCommand::Ls => {
             let queues = queues.list().await?;
-            for queue in &queues.items {
-                output.either(queue, || format!("{}\t{}", queue.queue, counts(queue)))?;
-            }
+            let table = Table::new(["QUEUE", "TASKS"]).wrap(&[1]).if_empty("no queue has a task");
+            output.rows(table, &queues.items, |queue| [queue.queue.clone(), counts(queue)])?;
             output.say_if_stale(queues.stale);
             Ok(())
         }

@@ -53,7 +53,7 @@ pub enum TokenCommand {
         all: bool,
     },
     /// Revoke a token on all nodes
-    Revoke {
+    Rm {
         /// The id of one token, or a name. A name revokes all tokens with that name
         token: String,
     },
@@ -86,7 +86,8 @@ pub async fn token(Ask { api, command }: Ask<TokenCommand>, output: Output) -> R
             output.either(&created, || if bearer { created.secret.clone() } else { created.connect.clone() })
         }
         TokenCommand::Ls { all } => {
-            let mut table = Table::new(["ID", "ROLE", "COLLECTIONS", "RATE", "EXPIRES", "STATE"]);
+            let mut table =
+                Table::new(["ID", "ROLE", "COLLECTIONS", "RATE", "EXPIRES", "STATE"]).wrap(&[2]).if_empty("no tokens");
             let show = |token: AccessToken| match all || token.state == TokenState::Active {
                 true => output.row(&mut table, &token, row(&token)),
                 false => Ok(()),
@@ -94,7 +95,7 @@ pub async fn token(Ask { api, command }: Ask<TokenCommand>, output: Output) -> R
             each(async |after| tokens.list(after).await, show).await?;
             output.table(table)
         }
-        TokenCommand::Revoke { token } => {
+        TokenCommand::Rm { token } => {
             let revoked = tokens.revoke(&token).await?;
             if !revoked.missing.is_empty() {
                 let members = revoked.missing.join(", ");

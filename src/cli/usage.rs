@@ -1,16 +1,67 @@
 //! Adds a usage hint to an error of the argument parser.
 
 use clap::Command;
-use clap::error::ErrorKind;
+use clap::error::{ContextKind, ErrorKind};
+
+use crate::flags::CONNECTION;
 
 /// An error shows at most this many examples.
 const EXAMPLES_MAX: usize = 3;
 
-/// Lists the subcommands after an unknown subcommand, and examples after a missing or unexpected argument.
-pub(super) fn hint(root: &Command, kind: ErrorKind, arguments: &[String]) -> Option<String> {
+/// The text for an error. `arguments` must have the names of the commands first.
+pub(super) fn explain(root: &Command, error: &clap::Error, arguments: &[String]) -> String {
     let path = named_commands(root, arguments);
-    let command = path.last()?;
     let name = path.iter().fold("folkmoot".to_owned(), |name, command| format!("{name} {}", command.get_name()));
+    let rest = arguments.get(path.len() + 1..).unwrap_or_default();
+    let own = match error.kind() {
+        ErrorKind::InvalidSubcommand => elsewhere(root, &name, rest, path.is_empty()),
+        ErrorKind::UnknownArgument => unusable_flag(path.last().unwrap_or(&root), &name, error),
+        _ => None,
+    };
+    let mut text = own.unwrap_or_else(|| error.render().to_string().trim_end().to_owned());
+    text.extend(hint(&path, &name, error.kind()).map(|hint| format!("\n\n{hint}")));
+    text
+}
+
+/// Says where an unknown subcommand exists. It accepts the singular for the plural, and the reverse.
+fn elsewhere(root: &Command, name: &str, rest: &[String], is_top: bool) -> Option<String> {
+    let typed = rest.first()?;
+    let mut found = descendants(root);
+    found.retain(|(_, command)| command.get_name().trim_end_matches('s') == typed.trim_end_matches('s'));
+    // Inside a group, a verb that many other groups have is no help.
+    if found.is_empty() || !is_top && found.len() > 1 {
+        return None;
+    }
+    let places: String = found.iter().map(|(place, _)| format!("\n  folkmoot {place}")).collect();
+    Some(format!("error: `{name}` has no subcommand '{typed}'. You may mean:{places}"))
+}
+
+fn unusable_flag(command: &Command, name: &str, error: &clap::Error) -> Option<String> {
+    let flag = error.get(ContextKind::InvalidArg)?.to_string();
+    let advice = if command.is_subcommand_required_set() {
+        " without a subcommand"
+    } else if command.get_arguments().any(|argument| argument.get_long() == Some("api")) {
+        ". Its --help says how to name the node"
+    } else {
+        ", because it does not connect to a running node. Leave the flag out"
+    };
+    CONNECTION.contains(&flag.as_str()).then(|| format!("error: `{name}` cannot use {flag}{advice}"))
+}
+
+/// All visible commands below `parent`, each with the words that name it.
+pub(super) fn descendants(parent: &Command) -> Vec<(String, &Command)> {
+    let mut all = Vec::new();
+    for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
+        let name = command.get_name();
+        all.push((name.to_owned(), command));
+        all.extend(descendants(command).into_iter().map(|(words, below)| (format!("{name} {words}"), below)));
+    }
+    all
+}
+
+/// Lists the subcommands after an unknown subcommand, and examples after a missing or unexpected argument.
+fn hint(path: &[&Command], name: &str, kind: ErrorKind) -> Option<String> {
+    let command = path.last()?;
     match kind {
         ErrorKind::InvalidSubcommand => {
             let visible = command.get_subcommands().filter(|command| !command.is_hide_set());
@@ -20,7 +71,7 @@ pub(super) fn hint(root: &Command, kind: ErrorKind, arguments: &[String]) -> Opt
         ErrorKind::UnknownArgument | ErrorKind::MissingRequiredArgument => {
             // A subcommand may have its examples in the help of its parent.
             let helps = path.iter().rev().filter_map(|command| command.get_after_long_help());
-            helps.map(ToString::to_string).find_map(|help| examples(&help, &name))
+            helps.map(ToString::to_string).find_map(|help| examples(&help, name))
         }
         _ => None,
     }
@@ -29,7 +80,7 @@ pub(super) fn hint(root: &Command, kind: ErrorKind, arguments: &[String]) -> Opt
 /// Returns the chain of subcommands in the arguments, outermost first. The list does not include `root`.
 fn named_commands<'c>(root: &'c Command, arguments: &[String]) -> Vec<&'c Command> {
     let mut path = Vec::new();
-    for argument in arguments.iter().skip(1).filter(|argument| *argument != "--json") {
+    for argument in arguments.iter().skip(1) {
         let parent: &Command = path.last().copied().unwrap_or(root);
         let Some(command) = parent.find_subcommand(argument) else { break };
         path.push(command);

@@ -6,7 +6,7 @@ use folkmoot_core::clock::Millis;
 use folkmoot_core::engine::consensus::LeaseState;
 use folkmoot_fleet::vms::VmSpec;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Output, word_of};
+use folkmoot_terminal::output::{Output, Table, word_of};
 use serde_json::json;
 
 use crate::ask::{Ask, ClaimArgs, HoldArgs, Id, KeyArg, amount, describe_id};
@@ -149,7 +149,10 @@ pub async fn vm(Ask { api, command }: Ask<VmCommand>, output: Output) -> Result<
             }
             output.pretty(&vm)
         }
-        VmCommand::Ls => output.list(async |after| vms.list(after).await, |vm| !vm.stale.is_empty(), line).await,
+        VmCommand::Ls => {
+            let table = Table::new(["ID", "POWER", "WORKER", "NOTE"]).if_empty("no VMs");
+            output.list(table, async |after| vms.list(after).await, |vm| !vm.stale.is_empty(), cells).await
+        }
     }
 }
 
@@ -162,10 +165,10 @@ fn end(id: &str, worker: &str, stopped: &VmStopped, host: Option<&str>) -> Strin
     }
 }
 
-fn line(vm: &Vm) -> String {
-    let split = if vm.split { "\tSPLIT" } else { "" };
-    let lease = if vm.lease == Some(LeaseState::Unknown) { "\tlease unknown" } else { "" };
-    format!("{}\t{}\t{}{split}{lease}", vm.id, word_of(&json!(vm.power)), vm.host.as_deref().unwrap_or("-"))
+fn cells(vm: &Vm) -> [String; 4] {
+    let lease = (vm.lease == Some(LeaseState::Unknown)).then_some("lease unknown");
+    let notes: Vec<&str> = vm.split.then_some("SPLIT").into_iter().chain(lease).collect();
+    [vm.id.clone(), word_of(&json!(vm.power)), vm.host.clone().unwrap_or_default(), notes.join(", ")]
 }
 
 #[cfg(test)]

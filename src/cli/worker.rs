@@ -9,11 +9,10 @@ use folkmoot_fleet::workers::metrics::Ranking;
 use folkmoot_fleet::workers::{Candidate, REASONS, Resources, Selector, WorkerSpec, metrics};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table};
-use serde_json::json;
 
 use crate::ask::{Ask, Id, amount, describe_id};
 
-/// Register and list workers, and find suitable workers for a job.
+/// Register workers, find one for a job, and reserve their capacity.
 ///
 /// A node sends heartbeats for the worker of its own host. Other workers register, and then send a heartbeat every few
 /// seconds. A worker that is silent for 15 s gets no work.
@@ -213,39 +212,27 @@ pub async fn worker(Ask { api, command }: Ask<WorkerCommand>, output: Output) ->
         WorkerCommand::Show(Id { id }) => output.pretty(&workers.get(&id).await?),
         WorkerCommand::Ls { active, status, labels } => {
             let page = async |after| workers.list(active, status.clone(), labels.clone(), after).await;
-            output.list(page, |_| false, line).await
+            let table = Table::new(["ID", "STATE", "TASKS", "CAPACITY"]).wrap(&[3]).if_empty("no workers");
+            output.list(table, page, |_| false, cells).await
         }
         WorkerCommand::Assign { needs, labels, ranking, limit } => {
             let (labels, by) = (labels.unwrap_or_default(), ranking.ranking());
             let needs = WorkNeeds { needs: needs.named(), labels, by, limit };
             let ranked = workers.assign(&needs).await?;
-            if output.json {
-                output.compact(&ranked)?;
-            }
-            if !output.json && !ranked.candidates.is_empty() {
-                print_candidates(&ranked.candidates, needs.by.as_ref(), output)?;
-            }
             match ranked.candidates.is_empty() {
                 true => Err(Error::Nothing(nobody(&ranked.left_out))),
-                false => Ok(()),
+                false => print_candidates(&ranked.candidates, needs.by.as_ref(), output),
             }
         }
     }
 }
 
-/// A terminal gets a table with a header. A script gets only the rows, with tabs between the columns.
 fn print_candidates(candidates: &[Candidate], by: Option<&Ranking>, output: Output) -> Result<(), Error> {
-    let mut rows = candidates.iter().map(|Candidate { worker, fits, free, metric, .. }| {
+    let head = ["WORKER", "FITS", "FREE"].into_iter().chain(by.map(|_| "METRIC"));
+    output.rows(Table::new(head).wrap(&[2]), candidates, |Candidate { worker, fits, free, metric, .. }| {
         let fits = fits.map_or("-".to_owned(), |fits| fits.to_string());
-        [worker.clone(), fits, json!(free).to_string()].into_iter().chain(metric.map(|it| it.value.to_string()))
-    });
-    if output.stdout_is_terminal() {
-        let mut table = Table::new(["WORKER", "FITS", "FREE"].into_iter().chain(by.map(|by| by.metric.as_str())));
-        rows.for_each(|row| table.add_row(row));
-        output.table(table)?;
-    } else {
-        rows.try_for_each(|row| output.line(row.collect::<Vec<_>>().join("\t")))?;
-    }
+        [worker.clone(), fits, amounts(free)].into_iter().chain(metric.map(|it| it.value.to_string()))
+    })?;
     let mut values = candidates.iter().filter_map(|candidate| Some(candidate.metric?.value));
     if let (Some(by), Some(first)) = (by, values.next())
         && values.any(|value| if by.highest { value > first } else { value < first })
@@ -270,8 +257,12 @@ fn nobody(left_out: &BTreeMap<String, u64>) -> String {
     }
 }
 
-fn line(Worker { worker, state }: &Worker) -> String {
-    format!("{}\t{state}\t{}\t{}", worker.id, worker.running_tasks.len(), json!(worker.capacity))
+fn cells(Worker { worker, state }: &Worker) -> [String; 4] {
+    [worker.id.clone(), state.to_string(), worker.running_tasks.len().to_string(), amounts(&worker.capacity)]
+}
+
+fn amounts(resources: &Resources) -> String {
+    resources.0.iter().map(|(name, amount)| format!("{name}={amount}")).collect::<Vec<_>>().join(" ")
 }
 
 fn summaries(all: &WorkerMetrics) -> Table {

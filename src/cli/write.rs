@@ -1,6 +1,6 @@
-//! `put`, `patch`, `rm`, `incr`, `add`, `remove`: each command sends one write and prints its receipt.
+//! `put`, `patch`, `rm`, `incr`, `set`: each command sends one write and prints its receipt.
 
-use clap::Args;
+use clap::{Args, Subcommand};
 use folkmoot_client::{Body, Client, Terms, WriteOptions};
 use folkmoot_contract::{Durability, Op, Receipt};
 use folkmoot_core::document::Address;
@@ -95,7 +95,7 @@ pub struct IncrArgs {
     by: i64,
 }
 
-/// The arguments of `add` and `remove`.
+/// The arguments of `set add` and `set rm`.
 #[derive(Debug, Args)]
 pub struct ElementsArgs {
     #[command(flatten)]
@@ -131,6 +131,25 @@ pub async fn rm(args: WriteArgs, output: Output) -> Result<(), Error> {
 
 pub async fn incr(IncrArgs { write, field, by }: IncrArgs, output: Output) -> Result<(), Error> {
     edit(write, &[Op { field, incr: Some(by), ..Op::default() }], true, output).await
+}
+
+/// Add elements to a set in a document, or remove them.
+///
+/// To set the value of a field, use `folkmoot put` or `folkmoot patch`.
+#[derive(Debug, Subcommand)]
+pub enum SetCommand {
+    /// Add elements to a set. If an element is added and removed concurrently, it stays in the set. A missing document
+    /// or set is created.
+    ///
+    /// If the field holds a list and no schema declares the field, the list becomes a set. Its elements are sorted, and
+    /// duplicates are removed. To append to a list, use `patch --json-patch` with the path `/FIELD/-`.
+    #[command(after_long_help = "\
+Examples:
+  folkmoot add vms/vm-1 labels gpu eu
+  folkmoot add vms/vm-1 ports 8080 '\"8080\"'  # adds a number and a string")]
+    Add(ElementsArgs),
+    /// Remove elements from a set.
+    Rm(ElementsArgs),
 }
 
 pub async fn add(ElementsArgs { write, field, elements }: ElementsArgs, output: Output) -> Result<(), Error> {

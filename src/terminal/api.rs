@@ -100,6 +100,12 @@ impl ApiArg {
             .filter_map(|(flag, value)| Some((flag, value?)))
     }
 
+    /// Fails if a flag was given. For a subcommand that inherits the flags from its group, but asks no node.
+    pub fn refuse_flags(&self) -> Result<(), Error> {
+        let refusal = |flag| format!("this command does not connect to a node, so it cannot use {flag}: leave it out");
+        self.flags().next().map_or(Ok(()), |(flag, _)| Err(Error::Usage(refusal(flag))))
+    }
+
     fn client_string(&self) -> Result<Option<ClientString>, Error> {
         let (origin, text) = match (&self.connect_file, credential("FOLKMOOT_CONNECT")) {
             (Some(path), _) => (public("--connect-file", &path.to_string_lossy())?.to_owned(), read(path)?),

@@ -14,6 +14,7 @@ mod scrub;
 pub mod settings;
 pub mod signals;
 mod stderr;
+mod table;
 
 pub use escape::escape;
 pub use scrub::scrub;

@@ -5,16 +5,15 @@
 //! it uses [`Block`], and passes untrusted text through [`word`] first.
 
 use std::borrow::Cow;
-use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 
-use comfy_table::presets;
 use folkmoot_contract::{Page, redact};
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::escape;
 use crate::exit::Error;
+pub use crate::table::{Table, brief};
 
 /// Prints to stdout and stderr. With `json`, data is printed as JSON.
 #[derive(Debug, Clone, Copy)]
@@ -116,9 +115,25 @@ impl Output {
         Ok(())
     }
 
-    /// Prints a table, unless its items were printed as JSON.
+    /// Prints a table, unless its items were printed as JSON. A table without rows becomes a message on stderr.
     pub fn table(&self, table: Table) -> Result<(), Error> {
-        if self.json { Ok(()) } else { self.line(Block::from(table)) }
+        match table.empty_message() {
+            _ if self.json => {}
+            Some(message) => self.say(message),
+            None => self.line(Block::from(table))?,
+        }
+        Ok(())
+    }
+
+    /// Prints a list: as a table, or in JSON mode as one object per line.
+    pub fn rows<I: Serialize, R: IntoIterator<Item = String>>(
+        &self,
+        mut table: Table,
+        items: &[I],
+        cells: impl Fn(&I) -> R,
+    ) -> Result<(), Error> {
+        items.iter().try_for_each(|item| self.row(&mut table, item, cells(item)))?;
+        self.table(table)
     }
 
     /// Prints a message for a person. Hides secrets. Errors are ignored, because a message is not data.
@@ -153,54 +168,23 @@ impl Output {
         self.either(&answer, || text(&answer))
     }
 
-    /// Prints all pages of a list, one line for each item. Warns at the end if any item is stale.
-    pub async fn list<I: Serialize>(
+    /// Like [`Self::rows`], for all pages of a list. Warns at the end if any item is stale.
+    pub async fn list<I: Serialize, R: IntoIterator<Item = String>>(
         self,
+        mut table: Table,
         page: impl AsyncFnMut(Option<String>) -> Result<Page<I>, folkmoot_client::Error>,
         is_stale: impl Fn(&I) -> bool,
-        line: impl Fn(&I) -> String,
+        cells: impl Fn(&I) -> R,
     ) -> Result<(), Error> {
         let mut any_stale = false;
         let show = |item| {
             any_stale |= is_stale(&item);
-            self.either(&item, || line(&item))
+            self.row(&mut table, &item, cells(&item))
         };
         each(page, show).await?;
+        self.table(table)?;
         self.say_if_stale(any_stale);
         Ok(())
-    }
-}
-
-/// A table. The text of a cell cannot break out of the cell.
-#[derive(Debug)]
-pub struct Table(comfy_table::Table);
-
-impl Table {
-    /// An empty `head` prints no header.
-    pub fn new<C: AsRef<str>>(head: impl IntoIterator<Item = C>) -> Self {
-        let mut table = comfy_table::Table::new();
-        table.load_style(presets::NOTHING);
-        let head: Vec<String> = head.into_iter().map(|cell| word(cell.as_ref()).into_owned()).collect();
-        if !head.is_empty() {
-            table.set_header(head);
-        }
-        Self(table)
-    }
-
-    pub fn add_row<C: AsRef<str>>(&mut self, cells: impl IntoIterator<Item = C>) {
-        self.0.add_row(cells.into_iter().map(|cell| word(cell.as_ref()).into_owned()));
-    }
-}
-
-impl Display for Table {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.0.trim_fmt())
-    }
-}
-
-impl From<Table> for Block {
-    fn from(table: Table) -> Self {
-        Self(table.to_string())
     }
 }
 

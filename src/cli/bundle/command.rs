@@ -17,13 +17,12 @@ use crate::run::{SettingArgs, hide_most_settings};
 const CONTENT: &str = "It has no keys, tokens or contents of documents. It has names and addresses of hosts, and the \
                        log can name documents. Read it before you send it";
 
-/// Collect facts for a bug report.
 #[derive(Debug, Subcommand)]
-pub enum DebugCommand {
+pub enum BundleCommand {
     Bundle(Box<BundleArgs>),
 }
 
-/// Write one .tar.gz file with the facts that a maintainer needs.
+/// Write one .tar.gz file with the facts for a bug report.
 ///
 /// It has the versions, the findings of `doctor`, the settings, the state of the cluster, the metrics, a list of the
 /// node's files, facts about the host, and the recent log. It has no keys, tokens or passwords, and no contents of
@@ -49,7 +48,7 @@ pub struct BundleArgs {
     settings: SettingArgs,
 }
 
-pub async fn debug(DebugCommand::Bundle(args): DebugCommand, output: Output) -> Result<(), Error> {
+pub async fn bundle(BundleCommand::Bundle(args): BundleCommand, output: Output) -> Result<(), Error> {
     let BundleArgs { file, log_file, settings } = *args;
     let now = Timestamp::now();
     let name = format!("folkmoot-bundle-{}", now.strftime("%Y%m%dT%H%M%SZ"));
@@ -75,7 +74,7 @@ pub async fn debug(DebugCommand::Bundle(args): DebugCommand, output: Output) -> 
     if output.json {
         return output.compact(&json!({ "file": path.to_string_lossy(), "parts": manifest }));
     }
-    let mut table = Table::new(["FILE", "SIZE", "CONTENT"]);
+    let mut table = Table::new(["FILE", "SIZE", "CONTENT"]).wrap(&[2]);
     for part in manifest {
         match part.missing {
             None => table.add_row([part.name, &bytes(part.bytes), part.about]),

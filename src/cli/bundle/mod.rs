@@ -8,4 +8,4 @@ mod command;
 mod log;
 mod parts;
 
-pub use command::{DebugCommand, debug};
+pub use command::{BundleCommand, bundle};

@@ -5,7 +5,7 @@ use folkmoot_contract::{CacheEntry, CacheSelection};
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::cache::{CacheStatistics, Stored};
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Block, Output, bytes};
+use folkmoot_terminal::output::{Block, Output, Table, bytes};
 use serde_json::Value;
 
 use super::run::{self, RunArgs, WarmArgs};
@@ -61,7 +61,7 @@ pub enum CacheCommand {
     },
     /// Invalidate entries on all nodes, including values that are still being computed
     #[command(group(ArgGroup::new("what").required(true).multiple(true).args(["tool", "tag", "all"])))]
-    Invalidate {
+    Rm {
         /// Only the entries of this tool
         tool: Option<String>,
         /// Only the entry with this key
@@ -134,7 +134,7 @@ pub async fn cache(Ask { api, command }: Ask<CacheCommand>, output: Output) -> R
             let stored = cache.put(&tool, &keep.entry(key, value, None)).await?;
             output.answer(stored, |stored| keep.told(stored.outcome).to_owned())
         }
-        CacheCommand::Invalidate { tool, key, tag, all: _ } => {
+        CacheCommand::Rm { tool, key, tag, all: _ } => {
             let selection = CacheSelection { key, tag };
             let done = match tool {
                 Some(tool) => cache.invalidate(&tool, &selection).await?,
@@ -148,10 +148,8 @@ pub async fn cache(Ask { api, command }: Ask<CacheCommand>, output: Output) -> R
         }
         CacheCommand::Ls { tool, limit } => {
             let keys = cache.list(&tool, limit).await?;
-            if keys.items.is_empty() && !output.json {
-                output.say(format!("this node has no entry of the tool `{tool}` in its memory"));
-            }
-            keys.items.iter().try_for_each(|item| output.either(item, || item.key.clone()))
+            let empty = format!("this node has no entry of the tool `{tool}` in its memory");
+            output.rows(Table::new(["KEY"]).if_empty(empty), &keys.items, |item| [item.key.clone()])
         }
         CacheCommand::Stats => output.answer(cache.statistics().await?, describe),
     }

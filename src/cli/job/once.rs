@@ -9,7 +9,7 @@ use folkmoot_core::document::Address;
 use folkmoot_core::engine::consensus::LeaseState;
 use folkmoot_fleet::runs::{COLLECTION, FIELD, RUNS_MAX, Refusal, Run, RunState, Runs, TEXT_MAX};
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Output, word};
+use folkmoot_terminal::output::{Output, Table};
 use folkmoot_terminal::signals::Relay;
 use jiff::Timestamp;
 use serde::Deserialize;
@@ -183,16 +183,16 @@ pub async fn list_runs(lock: &str, client: &Client, output: Output) -> Result<()
     if runs.items.is_empty() {
         return Err(Error::Nothing(format!("lock {lock} has no runs: `folkmoot lock run --once` records them")));
     }
-    runs.items.iter().try_for_each(|run| output.either(run, || line(run)))
+    output.rows(Table::new(["PERIOD", "STATE", "EXIT CODE", "HOLDER", "TOKEN", "STARTED", "TOOK"]), &runs.items, cells)
 }
 
-fn line(run: &Run) -> String {
+fn cells(run: &Run) -> [String; 7] {
     let Run { period, state, holder, token, started_ms, .. } = run;
     let started = Timestamp::from_millisecond(started_ms.cast_signed()).unwrap_or_default();
-    let code = run.code.map_or_else(|| "-".to_owned(), |code| format!("exit code {code}"));
+    let code = run.code.map(|code| code.to_string()).unwrap_or_default();
     let took = run.ended_ms.map(|ms| format!("{:.1} s", ms.saturating_sub(*started_ms) as f64 / 1e3));
-    let took = took.as_deref().unwrap_or("-");
-    format!("{}\t{}\t{code}\t{}\ttoken {token}\t{started:.0}\t{took}", word(period), state.name(), word(holder))
+    let (state, started) = (state.name().to_owned(), format!("{started:.0}"));
+    [period.clone(), state, code, holder.clone(), token.to_string(), started, took.unwrap_or_default()]
 }
 
 fn address(lock: &str) -> Result<Address, Error> {

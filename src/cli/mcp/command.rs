@@ -72,7 +72,10 @@ pub async fn mcp(McpArgs { memory, api, command }: McpArgs, output: Output) -> R
         Some(McpCommand::Export) => {
             transfer::export(&Call::new(connect().await?, &memory, SessionToken::default()), output).await
         }
-        Some(McpCommand::Stop) => launch::stop(output).await,
+        Some(McpCommand::Stop) => {
+            api.refuse_flags()?;
+            launch::stop(output).await
+        }
         Some(McpCommand::Detach { log }) => Err(launch::detach(&log)),
     }
 }

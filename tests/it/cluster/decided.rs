@@ -81,7 +81,7 @@ async fn a_quorum_write_to_a_locked_document_needs_the_token() {
     assert_eq!(decided.ok(), "decided by a quorum, version 1\n");
     let read = at(&["get", "machines/7", "--consistency", "quorum"]).await.json();
     assert_eq!(read["host"], "ash");
-    assert_eq!(at(&["lock", "ls"]).await.ok(), "machines/7\tada\ttoken 1\tlease 30000 ms\t0 waiting\n");
+    assert_eq!(at(&["lock", "ls"]).await.rows(), "machines/7\tada\t1\t30s\t0\t-\n");
     at(&["lock", "release", "machines/7", "--token", "1"]).await.ok();
     assert_eq!(at(&["lock", "ls"]).await.ok(), "");
 }

@@ -199,17 +199,18 @@ async fn the_command_line_acquires_locks_and_reports_refusals_by_exit_code() {
     assert_eq!(acquired.ok(), "1\n");
     let held = cli(1, &["lock", "acquire", "vm/7", "--holder", "bob"]).await;
     assert!(held.failed(6).contains("`ada` has the lock") && held.stderr.contains("--holder"), "{held:?}");
-    assert!(cli(1, &["lock", "show", "vm/7"]).await.ok().contains("ada\ttoken 1"));
+    assert!(cli(1, &["lock", "show", "vm/7"]).await.rows().contains("ada\t1\t"));
     cli(2, &["lock", "renew", "vm/7", "--token", "1"]).await.ok();
     cli(2, &["lock", "release", "vm/7", "--token", "1"]).await.ok();
-    assert!(cli(2, &["lock", "show", "vm/7"]).await.ok().contains("nobody\ttoken 1"));
+    assert!(cli(2, &["lock", "show", "vm/7"]).await.rows().contains("nobody\t1\t"));
     let voters = cli(2, &["voters"]).await;
     assert_eq!(voters.ok().lines().count(), 3);
-    assert!(voters.ok().contains(&format!("{}\tnode-1\n", cluster[1].id())), "{voters:?}");
+    assert!(voters.rows().contains(&format!("node-1\t{}\t-\n", cluster[1].id())), "{voters:?}");
     cluster.partition(&[&[0], &[1, 2]]).await;
     eventually("exit code 7", async || cli(0, &["lock", "acquire", "vm/7"]).await, |ended| ended.code == Some(7)).await;
     assert!(cli(0, &["lock", "acquire", "vm/7"]).await.failed(7).contains("1 of the 3 voters"));
-    let marks = ["\tnode-0\n", "\tnode-1\tunreachable\n", "\tnode-2\tunreachable\n"];
+    let marks = [(0, "-"), (1, "unreachable"), (2, "unreachable")];
+    let marks = marks.map(|(n, mark)| format!("node-{n}  {}  {mark}\n", cluster[n].id()));
     let is_marked = |ended: &crate::harness::Ended| marks.iter().all(|mark| ended.stdout.contains(mark));
     eventually("two marked voters", async || cli(0, &["voters"]).await, is_marked).await;
 }

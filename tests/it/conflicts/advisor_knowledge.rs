@@ -127,7 +127,7 @@ async fn knowledge_items_are_compared_at_every_node_and_after_a_restart() {
         cluster[1].cli(&["knowledge", "add", "The gateway of rack A is 10.0.0.2", "--id", "k2", "--json"]).await;
     let other = other.json();
     assert_eq!((&other["findings"][0]["class"], &other["findings"][0]["other"]), (&json!("contradiction"), &json!(id)));
-    let told = async || cluster[0].cli(&["knowledge", "findings", "--class", "contradiction"]).await.ok().to_owned();
+    let told = async || cluster[0].cli(&["knowledge", "findings", "--class", "contradiction"]).await.rows();
     until("the first node finds it too", LIMIT, async || is(told().await.starts_with("k2\tcontradiction\t"))).await;
 
     let text = json!({ "type": "fact", "content": "The gateway of rack A is 10.0.0.1" });
@@ -135,7 +135,7 @@ async fn knowledge_items_are_compared_at_every_node_and_after_a_restart() {
     assert_eq!(similar["findings"].as_array().unwrap().len(), 2, "a duplicate and a contradiction: {similar}");
 
     let listed = cluster[1].cli(&["knowledge", "ls", "--text", "GATEWAY", "--source", "agent-3"]).await;
-    assert_eq!(listed.ok(), format!("{id}\tfact\tagent-3\tThe gateway of rack A is 10.0.0.1\n"));
+    assert_eq!(listed.rows(), format!("{id}\tfact\tagent-3\tThe gateway of rack A is 10.0.0.1\n"));
     let paged = cluster[0].http.get("/v1/knowledge?limit=1").await.ok();
     assert_eq!((&paged["items"][0]["confidence"], &paged["next"]), (&json!(0.9), &json!(id)));
 

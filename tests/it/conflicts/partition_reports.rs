@@ -87,7 +87,7 @@ async fn after_a_split_all_five_nodes_print_the_same_report() {
     assert_eq!(cluster[1].cli(&["partition", "report", id, "--json"]).await.json(), report);
     assert!(cluster[1].cli(&["partition", "report", "none"]).await.failed(4).contains("no finished partition `none`"));
     let listed = cluster[2].cli(&["partition", "ls"]).await;
-    assert!(listed.ok().contains("1 diverged\t1 conflict\n") && listed.ok().lines().count() == 1, "{listed:?}");
+    assert!(listed.rows().contains("\t1\t1\t-\n") && listed.rows().lines().count() == 1, "{listed:?}");
     set(&cluster, 2, "tasks/1", "both").await;
     cluster.agree().await;
     let later = cluster[0].cli(&["partition", "report", "--json"]).await.json();

@@ -94,7 +94,7 @@ async fn a_policy_is_previewed_activated_on_all_nodes_and_named_with_its_version
     assert_eq!(id(&by_policy), id(&by_schema), "it is the same conflict");
     let version = world.http(2).get("/v1/policies/fleet").await.ok()["version"].as_str().unwrap().to_owned();
     assert_eq!(by_policy["policy"], format!("fleet@{version}/serving vms stay up"));
-    assert!(world.cli(&["policy", "ls"]).await.ok().starts_with("fleet\t"));
+    assert!(world.cli(&["policy", "ls"]).await.rows().starts_with("fleet\t"));
 
     // `resolve` passes the options of the rule to the resolver.
     let path = format!("/v1/conflicts/{}/resolve?dry_run=true", id(&by_policy));

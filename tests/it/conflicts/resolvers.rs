@@ -115,7 +115,8 @@ async fn a_person_resolves_with_a_sibling_a_value_or_a_resolver_and_a_preview_wr
         world.cli(&["conflicts", "resolve", id(&third), "--resolver", "min"]).await.ok().starts_with("wrote 2 to f of")
     );
     assert_eq!(world.reads("things/3", "f").await, 2);
-    assert_eq!(world.cli(&["conflicts", "ls"]).await.ok(), "no conflicts\n");
+    let none = world.cli(&["conflicts", "ls"]).await;
+    assert_eq!((none.ok(), none.stderr.as_str()), ("", "no conflicts\n"));
 }
 
 #[tokio::test]

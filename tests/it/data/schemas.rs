@@ -48,7 +48,7 @@ async fn a_schema_can_be_checked_put_shown_and_put_again() {
         assert_eq!(node.cli(&["schema", "show", copy, "--json"]).await.ok(), json.ok());
     }
     schema(node, "put", "vms", node.cli(&["schema", "show", "vms"]).await.ok()).await.ok();
-    assert!(node.cli(&["schema", "ls"]).await.ok().contains("jobs\tdeclared\t2 fields, 1 rule, index on owner\n"));
+    assert!(node.cli(&["schema", "ls"]).await.rows().contains("jobs\tdeclared\t2 fields, 1 rule, index on owner\n"));
     assert!(schema(node, "put", "jobs", "").await.failed(2).contains("stdin is empty"));
     assert!(schema(node, "put", "jobs", "[fields.a]\n\ntype = \"lwx\"").await.failed(2).contains("stdin:3:"));
     assert!(schema(node, "put", "jobs", "index = [\"a,b\"]").await.failed(2).contains("an index has one field"));

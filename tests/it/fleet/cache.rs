@@ -303,5 +303,5 @@ async fn work_is_spread_by_the_fresh_metrics_of_another_node() {
     eventually("stale metrics", fresh, |it| it["left_out"]["stale"] == 2 && it["candidates"][0]["worker"] == "oak")
         .await;
     a.cli(&["worker", "publish", "elm", "queue=-0.5"]).await.ok();
-    assert!(a.cli(&["worker", "assign", "--by", "queue", "--strict"]).await.ok().starts_with("elm\t"));
+    assert!(a.cli(&["worker", "assign", "--by", "queue", "--strict"]).await.rows().starts_with("elm\t"));
 }

@@ -88,8 +88,8 @@ async fn the_command_line_places_and_releases() {
     assert_eq!(placed.ok(), "reserved cpus=1 memory_mb=60 for tasks/build on oak\n");
     assert!(at(&["capacity", "place", "oak", "x", "memory_mb=41"]).await.failed(5).contains("40 are free"));
     assert_eq!(
-        at(&["capacity", "ls"]).await.ok(),
-        "ash\tnothing\tof memory_mb=1000\noak\tcpus=1 memory_mb=60\tof cpus=4 memory_mb=100\n"
+        at(&["capacity", "ls"]).await.rows(),
+        "ash\tnothing\tmemory_mb=1000\noak\tcpus=1 memory_mb=60\tcpus=4 memory_mb=100\n"
     );
     assert_eq!(at(&["capacity", "release", "oak", "tasks/build"]).await.ok(), "released tasks/build on oak\n");
     assert_eq!(

@@ -79,7 +79,7 @@ async fn a_mailbox_keeps_a_thousand_messages_and_tells_both_sides_of_a_drop() {
     cluster.restart(0).await;
 
     let listed = cluster[0].cli(&["message", "ls", "ash", "--limit", "3", "--ack"]).await;
-    assert_eq!(listed.ok(), "urgent\tanonymous\tash\turgent\nnormal\tanonymous\tash\t1\n");
+    assert_eq!(listed.rows(), "urgent\t-\tanonymous\tash\turgent\nnormal\t-\tanonymous\tash\t1\n");
     assert!(listed.stderr.contains("dropped normal messages that you missed"), "{listed:?}");
     let http = cluster[0].http.clone();
     assert_eq!(send(&http, "ash", 1_001).await["dropped"], json!([]), "the receiver has acknowledged the oldest one");
@@ -158,8 +158,8 @@ async fn the_command_points_out_a_mistyped_mailbox_and_marks_what_a_node_wrote()
 
     node.cli(&["knowledge", "add", "Rack B is off", "--broadcast", "ash"]).await.ok();
     node.cli(&["message", "send", "ash", "Rack C is off\tknowledge", "--from", "folkmoot"]).await.ok();
-    let lines = "normal\tfolkmoot\tash\tRack B is off\tknowledge\nnormal\tfolkmoot\tash\tRack C is off\\tknowledge\n";
-    assert_eq!(node.cli(&["message", "ls", "ash"]).await.ok(), lines);
+    let lines = "normal\tknowledge\tfolkmoot\tash\tRack B is off\nnormal\t-\tfolkmoot\tash\tRack C is off\\tknowledge\n";
+    assert_eq!(node.cli(&["message", "ls", "ash"]).await.rows(), lines);
 }
 
 #[tokio::test]

@@ -91,7 +91,7 @@ async fn the_command_line_works_through_a_queue() {
     assert_eq!((columns[0], columns[2]), (id.trim(), "{\"to\":\"ada\"}"));
     node.cli(&["queue", "claim", "mail", "--worker", "oak"]).await.failed(4);
     node.cli(&["task", "start", id.trim(), "--token", columns[1]]).await.ok();
-    assert!(node.cli(&["queue", "ls"]).await.ok().to_owned().contains("mail\t1 running"));
+    assert!(node.cli(&["queue", "ls"]).await.rows().contains("mail\t1 running"));
     node.cli(&["task", "complete", id.trim(), "--token", "77"]).await.failed(5);
     node.cli(&["task", "complete", id.trim(), "--token", columns[1], "--result", "7"]).await.ok();
     let shown = node.cli(&["task", "show", id.trim()]).await.json();
@@ -100,8 +100,8 @@ async fn the_command_line_works_through_a_queue() {
     node.cli(&["task", "create", "d", "--queue", "mail", "--max-attempts", "1"]).await.ok();
     let token = node.cli(&["task", "claim", "d", "--worker", "ash"]).await.ok().to_owned();
     node.cli(&["task", "fail", "d", "--token", token.trim(), "--error", "no disk"]).await.ok();
-    let dead = node.cli(&["task", "ls", "--state", "failed"]).await.ok().to_owned();
-    assert_eq!(dead.trim(), "d\tmail\tfailed\t1/1\tash\tno disk");
+    let dead = node.cli(&["task", "ls", "--state", "failed"]).await.rows();
+    assert_eq!(dead.trim(), "d\tmail\tfailed\t1/1\tash\tno disk\t-");
     node.cli(&["task", "retry", "d"]).await.ok();
     assert!(node.cli(&["task", "cancel", "d"]).await.ok().to_owned().contains("is cancelled"));
 }

@@ -86,7 +86,7 @@ async fn the_command_line_runs_and_stops_a_vm() {
         at(&["vm", "migrate", "web", "--token", &token, "--to", "oak"]).await.ok(),
         "oak can run VM web after you stop it here\n"
     );
-    assert_eq!(at(&["vm", "ls"]).await.ok(), "7\tstopped\t-\nweb\trunning\tash\n");
+    assert_eq!(at(&["vm", "ls"]).await.rows(), "7\tstopped\t-\t-\nweb\trunning\tash\t-\n");
     assert_eq!(at(&["vm", "stop", "web", "--worker", "ash", "--token", &token]).await.ok(), "VM web is free\n");
     at(&["vm", "grow", "web", "root", "200"]).await.ok();
     at(&["vm", "snapshot", "web", "s1"]).await.ok();
@@ -175,19 +175,19 @@ async fn every_node_lists_an_expired_lease_and_a_restarted_node_lists_a_lease_as
     let assign = ["worker", "assign", "--cpus", "2", "--memory-mb", "512"];
     run(&cluster[0].http, "ash", 1_000, 0).await.ok();
     cluster.agree().await;
-    assert_eq!(cluster[1].cli(&["vm", "ls"]).await.ok(), "7\trunning\tash\n");
+    assert_eq!(cluster[1].cli(&["vm", "ls"]).await.rows(), "7\trunning\tash\t-\n");
     assert!(cluster[1].cli(&assign).await.failed(4).contains("1 full"));
     for node in 0..3 {
         until("an expired VM", LIMIT, async || {
             let (vms, locks) = (cluster[node].cli(&["vm", "ls"]).await, cluster[node].cli(&["lock", "ls"]).await);
-            if vms.ok() == "7\texpired\t-\n" && locks.ok().is_empty() {
+            if vms.rows() == "7\texpired\t-\t-\n" && locks.rows().is_empty() {
                 Ok(())
             } else {
                 Err(format!("{vms:?} {locks:?}"))
             }
         })
         .await;
-        assert!(cluster[node].cli(&assign).await.ok().starts_with("ash\t1\t"), "its room is free");
+        assert!(cluster[node].cli(&assign).await.rows().starts_with("ash\t1\t"), "its room is free");
     }
     let token = run(&cluster[1].http, "oak", 60_000, 0).await.ok()["token"].as_u64().unwrap();
     cluster.agree().await;

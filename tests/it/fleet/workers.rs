@@ -244,16 +244,16 @@ async fn the_command_line_manages_workers_and_agents() {
     assert_eq!(registered.await.ok(), "worker w1 is registered\n");
     at(&["worker", "register", "w2", "--cpus", "2", "--memory-mb", "1024"]).await.ok();
     assert_eq!(
-        at(&["worker", "ls", "--active"]).await.ok(),
-        "w1\tactive\t0\t{\"cpus\":8,\"gpus\":2,\"memory_mb\":1024}\nw2\tactive\t0\t{\"cpus\":2,\"memory_mb\":1024}\n"
+        at(&["worker", "ls", "--active"]).await.rows(),
+        "w1\tactive\t0\tcpus=8 gpus=2 memory_mb=1024\nw2\tactive\t0\tcpus=2 memory_mb=1024\n"
     );
-    assert!(at(&["worker", "ls", "--labels", "zone=eu"]).await.ok().starts_with("w1\t"));
+    assert!(at(&["worker", "ls", "--labels", "zone=eu"]).await.rows().starts_with("w1\t"));
     assert_eq!(at(&["worker", "heartbeat", "w1", "--running", "t-1,t-2"]).await.ok(), "worker w1 is alive\n");
     let ranked = at(&["worker", "assign", "--cpus", "1", "--json"]).await.json();
     assert_eq!((&ranked["candidates"][0]["worker"], &ranked["candidates"][0]["fits"]), (&json!("w1"), &json!(8)));
     at(&["worker", "assign", "--cpus", "2", "--labels", "zone=us"]).await.failed(4);
     at(&["worker", "drain", "w1"]).await.ok();
-    assert!(at(&["worker", "assign", "--cpus", "1"]).await.ok().starts_with("w2\t2\t"));
+    assert!(at(&["worker", "assign", "--cpus", "1"]).await.rows().starts_with("w2\t2\t"));
     at(&["worker", "undrain", "w1"]).await.ok();
     at(&["worker", "update", "w1", "--no-label", "zone", "--label", "rack=a"]).await.ok();
     let shown = at(&["worker", "show", "w1", "--json"]).await.json();
@@ -285,7 +285,7 @@ async fn the_command_line_manages_workers_and_agents() {
     assert_eq!(all["items"].as_array().unwrap().last().unwrap()["body"], json!([1, 2]));
     assert_eq!(at(&["agent", "leave", "build/7", "bob"]).await.ok(), "bob has left build/7\n");
     assert_eq!(at(&["agent", "heartbeat", "build/7", "ada"]).await.ok(), "ada is alive\n");
-    assert_eq!(at(&["agent", "ls", "build/7"]).await.ok(), "ada\talive\tlead\ttesting\nbob\tnot alive\t-\tleft\n");
+    assert_eq!(at(&["agent", "ls", "build/7"]).await.rows(), "ada\tyes\tlead\ttesting\nbob\tno\t-\tleft\n");
     at(&["agent", "leave", "build/7", "bob", "--forget"]).await.ok();
     at(&["agent", "show", "build/7", "bob"]).await.failed(4);
 }

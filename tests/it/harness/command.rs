@@ -32,6 +32,16 @@ impl Ended {
         serde_json::from_str(self.ok()).unwrap_or_else(|error| panic!("no JSON ({error}): {self:?}"))
     }
 
+    /// Checks that the command succeeded. Returns its table without the header, and with one tab between the cells.
+    #[track_caller]
+    pub fn rows(&self) -> String {
+        let row = |line: &str| {
+            let cells: Vec<&str> = line.split("  ").map(str::trim).filter(|cell| !cell.is_empty()).collect();
+            cells.join("\t") + "\n"
+        };
+        self.ok().lines().skip(1).map(row).collect()
+    }
+
     /// Checks that the command failed with this exit code. Returns its stderr.
     #[track_caller]
     pub fn failed(&self, code: i32) -> &str {

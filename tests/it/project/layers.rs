@@ -34,7 +34,7 @@ const FORBIDDEN: [(&str, &str); 9] = [
 ];
 
 /// Commands print with `terminal::output::Output`, which escapes the text of others.
-const PAST_OUTPUT: [&str; 5] = ["println!", "print!", "io::stdout()", "io::stderr()", "comfy_table"];
+const PAST_OUTPUT: [&str; 4] = ["println!", "print!", "io::stdout()", "io::stderr()"];
 
 struct Source {
     /// The path below `src/`, with `/` as the separator.

@@ -31,7 +31,7 @@ fn problem(mut command: &Command, words: &str, may_be_group: bool) -> Option<&'s
 fn each_command_in_a_message_or_a_page_exists() {
     let (program, root) = (Cli::command(), Path::new(env!("CARGO_MANIFEST_DIR")));
     assert_eq!(problem(&program, "config check", false), Some("does not exist"));
-    assert_eq!(problem(&program, "peers", false), Some("needs a subcommand"));
+    assert_eq!(problem(&program, "members", false), Some("needs a subcommand"));
     let files = FOLDERS.iter().flat_map(|folder| below(&root.join(folder))).chain([root.join("README.md")]);
     let (mut count, mut wrong) = (0, Vec::new());
     for file in files {

@@ -156,7 +156,7 @@ async fn large_answers_have_pages_and_a_restore_outlives_its_client() {
     fill(1).await;
     let at = now(http).await;
     fill(2).await;
-    for command in ["ls rows --at", "diff rows --from", "restore rows --dry-run --at"] {
+    for command in ["ls rows --at", "history diff rows --from", "restore rows --dry-run --at"] {
         let args: Vec<&str> = command.split(' ').chain([at.as_str(), "--json"]).collect();
         assert_eq!(lines(&node.cli(&args).await).len(), count, "{command}");
     }

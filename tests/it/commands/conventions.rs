@@ -1,0 +1,110 @@
+//! The rules that all commands share: the form of lists, the place of the connection flags, and hints.
+
+use clap::{Command, CommandFactory};
+use folkmoot_cli::Cli;
+use serde_json::{Value, json};
+
+use crate::harness::dispute::Dispute;
+use crate::harness::{Cluster, LIMIT, eventually, run};
+
+/// The lists that are not called `ls`.
+const OTHER_LISTS: [&str; 8] = [
+    "members peers",
+    "alerts --rules",
+    "conflicts ledger",
+    "worker assign",
+    "lock runs NAME",
+    "service events NAME",
+    "agent knowledge findings",
+    "history audit rollback-points",
+];
+
+/// Each `ls` below this command, with `NAME` for each argument that it needs.
+fn lists(command: &Command) -> Vec<String> {
+    let of = |below: &Command| match below.get_name() {
+        "ls" => vec![format!("ls{}", " NAME".repeat(below.get_positionals().filter(|it| it.is_required_set()).count()))],
+        name => lists(below).iter().map(|rest| format!("{name} {rest}")).collect(),
+    };
+    command.get_subcommands().flat_map(of).collect()
+}
+
+/// If you add an `ls`, create an item for it here.
+#[tokio::test]
+async fn every_list_is_a_table_within_120_columns_or_one_object_per_line() {
+    let world = Dispute::start().await;
+    let (name, text) = ("n".repeat(60), "the gateway of a rack ".repeat(10));
+    let policy = concat!(env!("CARGO_MANIFEST_DIR"), "/POLICYFILE");
+    let cli = async |line: &str| {
+        let fill = |word: &str| word.replace("NAME", &name).replace("TEXT", &text).replace("POLICY", policy);
+        let words: Vec<String> = line.split(' ').map(fill).collect();
+        world.cli(&words.iter().map(String::as_str).collect::<Vec<_>>()).await
+    };
+    for line in [
+        "lock run NAME --once NAME -- true",
+        "lock acquire NAME --holder NAME --lease 5m",
+        "vm create NAME --cpus 1 --memory-mb 1",
+        "task create NAME --queue NAME",
+        "worker register NAME --cpus 1",
+        "worker capacity set NAME cpus=1",
+        "service add NAME --tcp 127.0.0.1:1",
+        "agent join NAME NAME --role NAME",
+        "agent knowledge add TEXT --id NAME",
+        "agent knowledge add TEXT --source NAME",
+        "message send NAME TEXT --from NAME",
+        "cache put NAME NAME TEXT",
+        "token create ci --role read --collections vms/NAME,tasks/NAME",
+        "conflicts policy put NAME POLICY",
+        "checkpoint create",
+    ] {
+        cli(line).await.ok();
+    }
+    world.both(&[(&format!("things/{name}"), json!({ "note": "x".repeat(500) }), json!({ "note": text }))]).await;
+    let all = lists(&Cli::command());
+    assert!(all.len() > 15, "{all:?}");
+    for list in all.iter().map(String::as_str).chain(OTHER_LISTS) {
+        cli("worker heartbeat NAME").await.ok();
+        let table = eventually(list, async || cli(list).await.ok().to_owned(), |table| !table.is_empty()).await;
+        println!("$ folkmoot {list}\n{table}");
+        let head = table.lines().next().unwrap();
+        assert!(head.starts_with(char::is_uppercase) && head == head.to_uppercase(), "{list} has no header");
+        assert!(table.lines().all(|line| line.chars().count() <= 120 && !line.contains('\t')), "{list} is too wide");
+        let objects = cli(&format!("--json {list}")).await;
+        assert!(!objects.ok().is_empty(), "{list}");
+        for line in objects.ok().lines() {
+            let item: serde_json::Map<String, Value> = serde_json::from_str(line).unwrap();
+            assert!(!item.contains_key("items") && !item.values().all(Value::is_array), "{list} wraps its items");
+        }
+    }
+    // Other commands accept the ids of a table.
+    for (group, column) in [("conflicts", 0), ("members", 1), ("members replica", 0), ("task", 0), ("checkpoint", 0)] {
+        let rows = cli(&format!("{group} ls")).await.rows();
+        cli(&format!("{group} show {}", rows.split_whitespace().nth(column).unwrap())).await.ok();
+    }
+}
+
+#[tokio::test]
+async fn the_connection_flags_work_in_any_position_or_are_refused() {
+    let cluster = Cluster::start(1).await;
+    let api = &cluster[0].ready.api;
+    let cli = async |line: &str| run(&line.replace("URL", api).split(' ').collect::<Vec<_>>(), LIMIT).await;
+    for line in ["--api URL members replica ls", "members --api=URL replica ls", "members replica ls --api URL"] {
+        assert!(cli(line).await.ok().contains("node-0"), "{line}");
+    }
+    cli("--api URL history --json audit ls").await.ok();
+    for line in ["--api URL version", "sim run x --api=URL", "--api URL mcp stop", "conflicts policy test a b --api URL"] {
+        assert!(cli(line).await.failed(2).contains("cannot use --api"), "{line}");
+    }
+}
+
+#[tokio::test]
+async fn a_subcommand_in_the_wrong_place_gets_a_hint() {
+    for (line, place) in [
+        ("policy ls", "conflicts policy"),
+        ("--api oak replicas", "members replica"),
+        ("leave --yes", "members leave"),
+        ("members voters", "voters"),
+    ] {
+        let ended = run(&line.split(' ').collect::<Vec<_>>(), LIMIT).await;
+        assert!(ended.failed(2).contains(&format!("\n  folkmoot {place}\n")), "{ended:?}");
+    }
+}
