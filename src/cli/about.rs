@@ -90,8 +90,8 @@ fn plain(key: &str, value: &Value) -> String {
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot completions bash > /etc/bash_completion.d/folkmoot
-  folkmoot completions zsh > ~/.zfunc/_folkmoot")]
+  folkmoot config completions bash > /etc/bash_completion.d/folkmoot
+  folkmoot config completions zsh > ~/.zfunc/_folkmoot")]
 pub struct CompletionsArgs {
     /// The shell
     shell: Shell,

@@ -20,10 +20,10 @@ use crate::conflicts::{IdSource, actor_name, whole};
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot advisor show           # show its state and its model
-  folkmoot advisor train          # train a model and use it on all nodes
-  folkmoot advisor eval           # show its accuracy on decisions it did not train on
-  folkmoot advisor explain 4f0c…  # show its advice on a conflict, and the reasons
+  folkmoot conflicts advisor show           # show its state and its model
+  folkmoot conflicts advisor train          # train a model and use it on all nodes
+  folkmoot conflicts advisor eval           # show its accuracy on decisions it did not train on
+  folkmoot conflicts advisor explain 4f0c…  # show its advice on a conflict, and the reasons
 
 The advisor needs 50 decisions for a training. Until then it is off.
 

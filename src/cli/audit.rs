@@ -26,15 +26,15 @@ use crate::{input, time};
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot audit tail                                  # the last records, and new ones as they come
-  folkmoot audit query --document vms/vm-1             # what happened to one document
-  folkmoot audit query --conflict 4f0c --json          # the history of one conflict
-  folkmoot audit query --kind resolved,undone --actor alice --from -2h
-  folkmoot audit verify                                # check this node's chain
-  folkmoot audit export > n1.jsonl
-  folkmoot audit verify n1.jsonl --api n2:7117         # check n1's chain against the anchors of n2
-  folkmoot audit verify n1.jsonl --complete            # also fail if the newest records are missing
-  folkmoot audit patterns                              # the fields with the most conflicts
+  folkmoot history audit tail                          # the last records, and new ones as they come
+  folkmoot history audit ls --document vms/vm-1        # what happened to one document
+  folkmoot history audit ls --conflict 4f0c --json     # the history of one conflict
+  folkmoot history audit ls --kind resolved,undone --actor alice --from -2h
+  folkmoot history audit verify                        # check this node's chain
+  folkmoot history audit export > n1.jsonl
+  folkmoot history audit verify n1.jsonl --api n2:7117  # check n1's chain against the anchors of n2
+  folkmoot history audit verify n1.jsonl --complete    # also fail if the newest records are missing
+  folkmoot history audit patterns                      # the fields with the most conflicts
 
 Exit code 8: somebody changed the chain (verify, import).")]
 pub enum AuditCommand {

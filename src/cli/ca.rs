@@ -1,4 +1,4 @@
-//! `folkmoot ca`: prints the certificate of the cluster's CA.
+//! `folkmoot keys ca`: prints the certificate of the cluster's CA.
 
 use clap::Args;
 use folkmoot_client::Client;
@@ -13,7 +13,7 @@ use serde_json::json;
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot ca > ca.pem
+  folkmoot keys ca > ca.pem
   curl --cacert ca.pem https://10.0.0.5:7117/healthz")]
 pub struct CaArgs;
 

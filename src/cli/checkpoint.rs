@@ -33,7 +33,7 @@ Examples:
   folkmoot checkpoint ls /mnt/backup/folkmoot
   folkmoot checkpoint verify s3://backups/folkmoot
   folkmoot checkpoint export \"$(folkmoot checkpoint create)\" before-upgrade.checkpoint
-  folkmoot checkpoint forget --keep-last 3 --keep-daily 7 --dry-run")]
+  folkmoot checkpoint rm --keep-last 3 --keep-daily 7 --dry-run")]
 pub enum CheckpointCommand {
     /// Write a checkpoint with the writes of all members, verify it, and print its id
     Create {
@@ -103,7 +103,7 @@ pub struct Named {
 /// kept checkpoint builds on.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("rule").multiple(true))]
-#[command(override_usage = "folkmoot checkpoint forget <IDS...|--keep-last N|--keep-hourly N|--keep-daily N>")]
+#[command(override_usage = "folkmoot checkpoint rm <IDS...|--keep-last N|--keep-hourly N|--keep-daily N>")]
 pub struct ForgetArgs {
     /// The ids of the checkpoints to delete
     #[arg(required_unless_present = "rule", conflicts_with = "rule")]

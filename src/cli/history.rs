@@ -101,8 +101,8 @@ fn describe(DocumentVersion { at, by, diff, written, complete, .. }: &DocumentVe
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot diff vms/ --from 14:00
-  folkmoot diff vms/vm-1 --from yesterday --to -2h")]
+  folkmoot history diff vms/ --from 14:00
+  folkmoot history diff vms/vm-1 --from yesterday --to -2h")]
 pub struct DiffArgs {
     /// A document (vms/vm-1), a collection (vms/), the start of names ('vms/eu-*'), or everything ('*')
     #[arg(default_value = "*")]

@@ -17,12 +17,12 @@ use crate::message::{say_if_dropped, say_if_mistyped};
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot knowledge add 'The gateway of rack A is 10.0.0.1' --source agent-3 --confidence 0.9
-  folkmoot knowledge add 'Rack B loses power at noon' --urgency 2 --broadcast all
-  folkmoot knowledge ls --text gateway
-  folkmoot knowledge similar 'The gateway of rack A is 10.0.0.2'
-  folkmoot knowledge similar --id 0198c…
-  folkmoot knowledge findings --class contradiction")]
+  folkmoot agent knowledge add 'The gateway of rack A is 10.0.0.1' --source agent-3 --confidence 0.9
+  folkmoot agent knowledge add 'Rack B loses power at noon' --urgency 2 --broadcast all
+  folkmoot agent knowledge ls --text gateway
+  folkmoot agent knowledge similar 'The gateway of rack A is 10.0.0.2'
+  folkmoot agent knowledge similar --id 0198c…
+  folkmoot agent knowledge findings --class contradiction")]
 pub enum KnowledgeCommand {
     /// Add an item, and show what it repeats or contradicts
     Add {

@@ -15,7 +15,7 @@ use crate::args::Cli;
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot man ~/.local/share/man/man1  # then: man folkmoot-lock-acquire")]
+  folkmoot config man ~/.local/share/man/man1  # then: man folkmoot-lock-acquire")]
 pub struct ManArgs {
     /// The directory for the pages. It is created if it is missing
     dir: PathBuf,

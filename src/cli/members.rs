@@ -141,10 +141,10 @@ fn peer_cells(peer: &PeerView) -> [String; 7] {
 fn eviction_preview(member: &MemberView, force: bool) -> String {
     let who = format!("{} ({})", member.name, member.node);
     match member.state.as_str() {
-        _ if member.is_self => format!("{who} cannot evict itself. Ask another node, or run `folkmoot leave`"),
+        _ if member.is_self => format!("{who} cannot evict itself. Ask another node, or run `folkmoot members leave`"),
         "left" => format!("{who} has already left"),
         "alive" if !force => {
-            format!("{who} is not lost. Stop it first, run `folkmoot leave` on it, or add --force and --yes")
+            format!("{who} is not lost. Stop it first, run `folkmoot members leave` on it, or add --force and --yes")
         }
         _ => format!(
             "This would remove {who} from the cluster, and rotate the cluster key unless you add --keep-key. If the \

@@ -23,9 +23,9 @@ const NO_REPORT: &str =
 #[command(after_long_help = "\
 Examples:
   folkmoot partition ls
-  folkmoot partition report  # the newest
-  folkmoot partition report ID
-  folkmoot --json partition report
+  folkmoot partition show  # the newest
+  folkmoot partition show ID
+  folkmoot --json partition show
   folkmoot partition resolve ID --keep majority --dry-run")]
 pub enum PartitionCommand {
     /// List the finished partitions, the newest first

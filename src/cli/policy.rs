@@ -23,10 +23,10 @@ use crate::input;
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot policy test policies.toml cases.toml  # test it on example conflicts; needs no node
-  folkmoot policy preview policies.toml  # show its effect on current conflicts; changes nothing
-  folkmoot policy put vms policies.toml
-  folkmoot policy ls
+  folkmoot conflicts policy test policies.toml cases.toml  # test it on example conflicts; needs no node
+  folkmoot conflicts policy preview policies.toml  # show its effect on current conflicts; changes nothing
+  folkmoot conflicts policy put vms policies.toml
+  folkmoot conflicts policy ls
 
 A file of cases:
   [[cases]]

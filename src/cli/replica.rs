@@ -21,12 +21,12 @@ use crate::conflicts::actor_name;
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot replica ls --of node-3
-  folkmoot replica fence 4f2c --reason 'its host was broken into'
-  folkmoot replica fence 4f2c --seq 1200
-  folkmoot replica show 4f2c           # show how much is quarantined
-  folkmoot replica release 4f2c
-  folkmoot replica discard 4f2c --yes  # discard its quarantined writes")]
+  folkmoot members replica ls --of node-3
+  folkmoot members replica fence 4f2c --reason 'its host was broken into'
+  folkmoot members replica fence 4f2c --seq 1200
+  folkmoot members replica show 4f2c           # show how much is quarantined
+  folkmoot members replica release 4f2c
+  folkmoot members replica discard 4f2c --yes  # discard its quarantined writes")]
 pub enum ReplicaCommand {
     /// List the replicas. For each replica, show its fence and its last write that reached this node
     Ls {

@@ -20,7 +20,7 @@ Examples:
   folkmoot token create ci --role write --collections tasks,locks --ttl 30d
   folkmoot token create eu --role write --collections 'vms/eu-*' --rate 100 > eu.connect
   folkmoot token ls
-  folkmoot token revoke ci
+  folkmoot token rm ci
 
 Give the printed client string to the client: in the variable FOLKMOOT_CONNECT,
 or in a file that --connect-file names.")]

@@ -145,8 +145,8 @@ pub enum SetCommand {
     /// duplicates are removed. To append to a list, use `patch --json-patch` with the path `/FIELD/-`.
     #[command(after_long_help = "\
 Examples:
-  folkmoot add vms/vm-1 labels gpu eu
-  folkmoot add vms/vm-1 ports 8080 '\"8080\"'  # adds a number and a string")]
+  folkmoot set add vms/vm-1 labels gpu eu
+  folkmoot set add vms/vm-1 ports 8080 '\"8080\"'  # adds a number and a string")]
     Add(ElementsArgs),
     /// Remove elements from a set.
     Rm(ElementsArgs),

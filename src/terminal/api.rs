@@ -163,5 +163,5 @@ fn public<'a>(place: &str, value: &'a str) -> Result<&'a str, Error> {
 
 fn read(path: &Path) -> Result<String, Error> {
     let limit = CLIENT_STRING_BYTES_MAX as u64 + 1;
-    private::read(path, "client string in", Some("folkmoot token revoke NAME"), limit).map_err(Error::Node)
+    private::read(path, "client string in", Some("folkmoot token rm NAME"), limit).map_err(Error::Node)
 }

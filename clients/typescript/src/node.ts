@@ -12,7 +12,7 @@ import { checkOptions } from "./options.js";
 export * from "./index.js";
 
 export interface ClientOptions extends portable.ClientOptions {
-  /** A file with the output of `folkmoot ca`. The default is `FOLKMOOT_CA_FILE`, or else the CAs of Node. */
+  /** A file with the output of `folkmoot keys ca`. The default is `FOLKMOOT_CA_FILE`, or else the CAs of Node. */
   caFile?: string;
 }
 
@@ -46,7 +46,7 @@ function platform(caFile: string | undefined): Platform {
       if (!/CERT|UNABLE_TO_VERIFY/.test(cause.code ?? "")) {
         return new Unavailable(`cannot reach ${url}: ${cause.code ?? cause.message}`, { cause });
       }
-      const advice = "Save the output of `folkmoot ca`, and pass it as `caFile`";
+      const advice = "Save the output of `folkmoot keys ca`, and pass it as `caFile`";
       return new Untrusted(`cannot trust ${url}: ${cause.message}. ${advice}`, { cause });
     },
     socket: (url, headers) => new undici.WebSocket(url, { headers, dispatcher }) as any,

@@ -1,5 +1,5 @@
-//! `audit verify`: checks a chain against the anchors that a node knows. It can check the node's own chain, an imported
-//! chain, or a chain in a file.
+//! `history audit verify`: checks a chain against the anchors that a node knows. It can check the node's own chain, an
+//! imported chain, or a chain in a file.
 //!
 //! A node's own chain must extend to its newest anchor. A file or an imported chain may end before the newest anchor.
 //! Such a chain is accepted, but the output says which records are missing.

@@ -1,4 +1,4 @@
-//! The command line of `folkmoot debug bundle`.
+//! The command line of `folkmoot doctor bundle`.
 
 use std::path::{Path, PathBuf};
 
@@ -33,9 +33,9 @@ pub enum BundleCommand {
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
-  sudo folkmoot debug bundle --config /etc/folkmoot/folkmoot.toml
-  folkmoot debug bundle h1.tar.gz --log-file node.log
-  kubectl -n folkmoot exec POD -- folkmoot debug bundle - > h1.tar.gz")]
+  sudo folkmoot doctor bundle --config /etc/folkmoot/folkmoot.toml
+  folkmoot doctor bundle h1.tar.gz --log-file node.log
+  kubectl -n folkmoot exec POD -- folkmoot doctor bundle - > h1.tar.gz")]
 #[command(mut_args = hide_most_settings)]
 pub struct BundleArgs {
     /// The new file, or - for stdout. Only you can read the file. An existing file is never replaced [default:

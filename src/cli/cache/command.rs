@@ -23,9 +23,9 @@ Examples:
   folkmoot cache run dns --ttl 1m -- getent hosts localhost  # runs it only after a miss
   folkmoot cache put search 'rust crdt' '[1,2]' --tag web --replicate
   folkmoot cache get search 'rust crdt'
-  folkmoot cache invalidate search 'rust crdt'               # one entry
-  folkmoot cache invalidate search                           # all entries of a tool
-  folkmoot cache invalidate --tag web                        # a group of entries
+  folkmoot cache rm search 'rust crdt'                       # one entry
+  folkmoot cache rm search                                   # all entries of a tool
+  folkmoot cache rm --tag web                                # a group of entries
   folkmoot cache warm dns --keys hosts.txt -- getent hosts {}
   folkmoot cache run dns --key oak -- getent hosts oak       # uses the warmed entry oak
   folkmoot cache stats")]

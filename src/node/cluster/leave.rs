@@ -38,7 +38,7 @@ pub enum LeaveError {
     MembersDown(Vec<String>),
     #[error(
         "this node has begun to leave, but could not transfer its vote, so it keeps running. Reconnect the other \
-         voters, or evict a lost voter. Then try again. If most voters are lost, read `folkmoot cluster recover --help`"
+         voters, or evict a lost voter. Then try again. If most voters are lost, read `folkmoot members recover --help`"
     )]
     StillNeeded,
     #[error(

@@ -32,7 +32,9 @@ const LATER: f64 = 0.3;
 pub enum AdvisorError {
     #[error("{0}; nothing was changed")]
     TooFew(#[from] TooFew),
-    #[error("there is no model yet. When there are enough decisions, train one with `folkmoot advisor train`")]
+    #[error(
+        "there is no model yet. When there are enough decisions, train one with `folkmoot conflicts advisor train`"
+    )]
     Off,
     #[error("there is no conflict {0}: it may have been resolved")]
     NoConflict(String),

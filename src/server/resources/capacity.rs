@@ -89,7 +89,10 @@ async fn give_back(ask: Ask) -> Outcome<GivenBack> {
 
 async fn reclaim(ask: Ask, CapacityReclaim { replica }: CapacityReclaim) -> Outcome<Reclaimed> {
     let gone = ask.node.replicas().find(&replica).map_err(|error| {
-        Problem::new(Kind::BadCapacity, format!("{error}: `folkmoot capacity show` lists the replicas with rights"))
+        Problem::new(
+            Kind::BadCapacity,
+            format!("{error}: `folkmoot worker capacity show` lists the replicas with rights"),
+        )
     })?;
     ask.wait_for_others().await?;
     Ok(ask.node.capacity().reclaim(ask.name(), gone).await?)
@@ -121,7 +124,7 @@ impl From<EscrowError> for Problem {
         let said = error.to_string();
         match error {
             EscrowError::NoWorker(_) => {
-                Self::new(Kind::NotFound, format!("{said}: set its limits with `folkmoot capacity set`"))
+                Self::new(Kind::NotFound, format!("{said}: set its limits with `folkmoot worker capacity set`"))
             }
             EscrowError::NotGone(_) => Self::new(Kind::NotLost, said),
             EscrowError::Contended(_) | EscrowError::TooManyWorkers => Self::new(Kind::Busy, said),

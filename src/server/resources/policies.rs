@@ -54,8 +54,9 @@ async fn list(ask: Ask) -> Outcome<Policies> {
 async fn read(ask: Ask) -> Outcome<NamedPolicy> {
     let name = ask.name();
     let found = ask.node.policies().into_iter().find(|policy| policy.name == name);
-    let missing =
-        || Problem::new(Kind::NotFound, format!("there is no policy `{name}`: `folkmoot policy ls` lists them"));
+    let missing = || {
+        Problem::new(Kind::NotFound, format!("there is no policy `{name}`: `folkmoot conflicts policy ls` lists them"))
+    };
     found.ok_or_else(missing)
 }
 

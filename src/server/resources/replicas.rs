@@ -91,7 +91,7 @@ impl From<FenceError> for Problem {
         let said = error.to_string();
         match error {
             FenceError::NoSuchReplica(_) => {
-                Self::new(Kind::NotFound, format!("{said}: `folkmoot replica ls` lists them"))
+                Self::new(Kind::NotFound, format!("{said}: `folkmoot members replica ls` lists them"))
             }
             FenceError::Ambiguous { .. } | FenceError::Seq(_) => Self::new(Kind::BadFence, said),
             FenceError::Itself | FenceError::State { .. } | FenceError::Changed => Self::new(Kind::WrongState, said),

@@ -148,12 +148,12 @@ async fn voters_resolve_a_conflict_by_vote() {
 async fn a_quorum_evicts_a_member_only_if_it_is_lost() {
     let mut cluster = cluster(5).await;
     let lost = cluster[4].id().to_owned();
-    let evict = ["peers", "evict", lost.as_str(), "--yes"];
+    let evict = ["members", "rm", lost.as_str(), "--yes"];
     assert!(cluster[0].cli(&evict).await.failed(5).contains("is not lost"));
-    let named = ["peers", "evict", "node-4"];
+    let named = ["members", "rm", "node-4"];
     assert!(cluster[0].cli(&named).await.failed(2).contains(&format!("({lost}) is not lost")));
-    assert!(cluster[0].cli(&["peers", "evict", "node-4", "--force"]).await.failed(2).contains("would remove"));
-    cluster[0].cli(&["peers", "evict", "nobody", "--yes"]).await.failed(4);
+    assert!(cluster[0].cli(&["members", "rm", "node-4", "--force"]).await.failed(2).contains("would remove"));
+    cluster[0].cli(&["members", "rm", "nobody", "--yes"]).await.failed(4);
     cluster[0].http.ask("DELETE", "/v1/peers/nonsense", &[], Value::Null).await.refused(400, "bad-parameter");
     let own = format!("/v1/peers/{}", cluster[0].id());
     cluster[0].http.ask("DELETE", &own, &[], Value::Null).await.refused(409, "not-lost");
@@ -188,13 +188,13 @@ async fn an_operator_can_recover_the_voters_only_if_the_majority_is_lost() {
     cluster.agree().await;
     let version = async |node: &Node| node.http.get("/v1/voters").await.ok()["version"].as_u64().unwrap().to_string();
     let seen = version(&cluster[0]).await;
-    let recover = ["cluster", "recover", "--version", seen.as_str()];
+    let recover = ["members", "recover", "--version", seen.as_str()];
     assert!(cluster[0].cli(&recover).await.failed(5).contains("not lost: this node reaches 3 of the 3 voters"));
     for lost in [1, 2] {
         cluster[lost].kill();
     }
     cluster[0].without_quorum().await;
-    assert!(cluster[0].cli(&["cluster", "recover", "--version", "1"]).await.failed(5).contains("Check them again"));
+    assert!(cluster[0].cli(&["members", "recover", "--version", "1"]).await.failed(5).contains("Check them again"));
     assert!(cluster[0].cli(&recover).await.ok().starts_with("this node decides alone"));
     decide(&cluster[0].http, "", json!({ "host": "oak" })).await.ok();
     let granted =

@@ -151,7 +151,7 @@ async fn a_node_whose_join_address_is_wrong_says_that_it_has_no_cluster() {
         assert!(listed.ok().is_empty() && listed.stderr.matches(warning).count() == 1, "{listed:?}");
     }
     assert!(node.cli(&["worker", "ls"]).await.stderr.contains(warning));
-    for line in [&["token", "ls"][..], &["token", "revoke", "ci"]] {
+    for line in [&["token", "ls"][..], &["token", "rm", "ci"]] {
         assert!(node.cli(line).await.failed(1).contains("has not met its cluster"), "{line:?}");
     }
 }

@@ -1,7 +1,8 @@
 //! Fenced replicas. Their later writes are quarantined until they are released or discarded.
 
-use serde_json::{Value, json};
 use std::fs;
+
+use serde_json::{Value, json};
 
 use crate::harness::{Cluster, LIMIT, Node, eventually, until};
 
@@ -24,14 +25,15 @@ async fn start() -> Cluster {
 async fn fence_and_heal(cluster: &Cluster) -> String {
     let listed = cluster[0].http.get(&format!("/v1/replicas?of={}", cluster[FENCED].launch.name)).await.ok();
     let id = listed["items"][0]["id"].as_str().unwrap().to_owned();
-    let own = cluster[FENCED].cli(&["replica", "fence", &id]).await;
+    let own = cluster[FENCED].cli(&["members", "replica", "fence", &id]).await;
     assert!(own.failed(5).contains("Ask another node"), "{own:?}");
     cluster.partition(&[&[0, 1], &[FENCED]]).await;
-    let fenced = cluster[0].cli(&["replica", "fence", &id[..8], "--reason", "odd writes", "--json"]).await.json();
+    let fenced =
+        cluster[0].cli(&["members", "replica", "fence", &id[..8], "--reason", "odd writes", "--json"]).await.json();
     assert_eq!((&fenced["fence"]["state"], &fenced["fence"]["reason"]), (&json!("fenced"), &json!("odd writes")));
     assert_eq!(fenced["fence"]["seq"], fenced["seq"], "by default, the fence is after the last applied op");
     cluster[1].http.shows(&format!("/v1/replicas/{id}"), |seen| seen["fence"]["state"] == "fenced").await;
-    assert!(cluster[1].cli(&["replica", "fence", &id]).await.failed(5).contains("fenced already"));
+    assert!(cluster[1].cli(&["members", "replica", "fence", &id]).await.failed(5).contains("fenced already"));
     cluster[FENCED].http.incr("fleet/totals", "n", 10).await.ok();
     cluster.heal().await;
     until("the node learns of its fence", LIMIT, async || {
@@ -76,8 +78,8 @@ async fn a_release_applies_the_quarantined_writes_of_a_fenced_replica() {
     let refused = cluster[FENCED].http.put("fleet/more", json!({ "n": 1 })).await.refused(503, "fenced");
     assert!(refused.contains("releases or discards"), "{refused}");
     let direct = cluster[0].http.delete(&format!("replicas/{id}")).await.refused(422, "does-not-fit");
-    assert!(direct.contains("folkmoot replica"), "{direct}");
-    let told = cluster[1].cli(&["replica", "release", &id]).await;
+    assert!(direct.contains("folkmoot members replica"), "{direct}");
+    let told = cluster[1].cli(&["members", "replica", "release", &id]).await;
     assert!(told.ok().contains("released"), "{told:?}");
     cluster.agree().await;
     let counted = count(&cluster[0]).await.as_i64().unwrap();
@@ -91,11 +93,11 @@ async fn discarded_writes_are_gone_and_their_node_rebuilds_its_store() {
     let mut cluster = start().await;
     let id = fence_and_heal(&cluster).await;
     others_do_not_count(&cluster).await;
-    let asked = cluster[0].cli(&["replica", "discard", &id]).await;
+    let asked = cluster[0].cli(&["members", "replica", "discard", &id]).await;
     assert!(asked.ok().is_empty() && asked.stderr.contains("--yes"), "{asked:?}");
-    let told = cluster[0].cli(&["replica", "discard", &id, "--yes"]).await;
+    let told = cluster[0].cli(&["members", "replica", "discard", &id, "--yes"]).await;
     assert!(told.ok().contains("discarded after"), "{told:?}");
-    assert!(cluster[0].cli(&["replica", "release", &id]).await.failed(5).contains("permanently"));
+    assert!(cluster[0].cli(&["members", "replica", "release", &id]).await.failed(5).contains("permanently"));
     until("the node learns of the discard", LIMIT, async || {
         let refused = cluster[FENCED].http.put("fleet/more", json!({ "n": 1 })).await.refused(503, "fenced");
         if refused.contains("discarded") { Ok(()) } else { Err(format!("{refused:?}")) }

@@ -1,4 +1,4 @@
-//! `folkmoot debug bundle` collects what it can, and no secret. `secrets.rs` searches a bundle for real keys.
+//! `folkmoot doctor bundle` collects what it can, and no secret. `secrets.rs` searches a bundle for real keys.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -14,7 +14,7 @@ use crate::harness::{Cluster, Ended, Launch, eventually, program, run_with_input
 /// Makes a bundle for a node.
 pub async fn bundle(launch: &Launch, file: &Path, more: &[&str], variables: &[(&str, &str)]) -> Ended {
     let flags = settings(launch);
-    let command = ["debug", "bundle", file.to_str().unwrap()].into_iter().chain(more.iter().copied());
+    let command = ["doctor", "bundle", file.to_str().unwrap()].into_iter().chain(more.iter().copied());
     run_with_input(&Vec::from_iter(command.chain(flags.iter().map(String::as_str))), variables, "", TIME_MAX).await
 }
 
@@ -108,7 +108,7 @@ async fn a_bundle_of_a_hung_or_dead_node_says_what_is_missing() {
 async fn a_bundle_can_go_to_stdout() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = tokio::process::Command::from(program());
-    let made = command.current_dir(dir.path()).args(["debug", "bundle", "-", "--data-dir=d"]).output().await.unwrap();
+    let made = command.current_dir(dir.path()).args(["doctor", "bundle", "-", "--data-dir=d"]).output().await.unwrap();
     assert!(made.status.success() && fs::read_dir(dir.path()).unwrap().count() == 0, "{made:?}");
     fs::write(dir.path().join("b"), made.stdout).unwrap();
     assert!(!missing(&unpack(&dir.path().join("b"))).contains_key("doctor.txt"));

@@ -145,7 +145,7 @@ async fn it_follows_a_cluster_from_health_to_the_loss_of_its_quorum() {
         ("ports.members", "warning", "cannot reach node-2"),
         ("versions.node", "ok", ""),
         ("versions.members", "unknown", "node-1"),
-        ("cluster.quorum", "failure", "cluster recover"),
+        ("cluster.quorum", "failure", "members recover"),
         ("cluster.alerts", "warning", "voter_lost"),
     ]);
 

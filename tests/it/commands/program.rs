@@ -23,8 +23,8 @@ async fn a_document_is_written_changed_read_and_deleted() {
     assert!(receipt["clock"].is_string() && receipt["durability"] == "local", "{receipt}");
     at(&cluster, &["incr", "vms/vm-1", "restarts"]).await.ok();
     at(&cluster, &["incr", "vms/vm-1", "restarts", "--", "-4"]).await.ok();
-    at(&cluster, &["add", "vms/vm-1", "labels", "gpu", "8080"]).await.ok();
-    at(&cluster, &["remove", "vms/vm-1", "labels", "old"]).await.ok();
+    at(&cluster, &["set", "add", "vms/vm-1", "labels", "gpu", "8080"]).await.ok();
+    at(&cluster, &["set", "rm", "vms/vm-1", "labels", "old"]).await.ok();
     at(&cluster, &["patch", "vms/vm-1", r#"{"power_state":"stopped"}"#]).await.ok();
     at(&cluster, &["patch", "vms/vm-1", "--ops", r#"[{"field":"restarts","incr":10}]"#]).await.ok();
     let patch = r#"[{"op":"add","path":"/note","value":"n"}]"#;
@@ -56,7 +56,7 @@ async fn stored_text_cannot_inject_a_line_or_move_the_cursor() {
     at(&cluster, &["agent", "join", "build", "bob"]).await.ok();
     http.ask("POST", "/v1/tasks/build/agents/ada/messages", &[], serde_json::from_str(&body).unwrap()).await.ok();
     at(&cluster, &["lock", "acquire", "backup", "--holder", forged]).await;
-    at(&cluster, &["knowledge", "add", forged, "--type", "fact", "--source", "ada"]).await;
+    at(&cluster, &["agent", "knowledge", "add", forged, "--type", "fact", "--source", "ada"]).await;
     let commands: [&[&str]; 12] = [
         &["get", "vms/1"],
         &["get", "vms/1", "--json"],
@@ -68,8 +68,8 @@ async fn stored_text_cannot_inject_a_line_or_move_the_cursor() {
         &["lock", "show", "backup"],
         &["lock", "ls"],
         &["lock", "acquire", "backup"],
-        &["knowledge", "ls"],
-        &["audit", "query"],
+        &["agent", "knowledge", "ls"],
+        &["history", "audit", "ls"],
     ];
     for command in commands {
         let ended = at(&cluster, command).await;
@@ -176,14 +176,14 @@ async fn status_and_peers_show_the_cluster_and_leave_takes_a_node_out_of_it() {
     for word in ["node-0", "node-1", "node-2", "alive", "reaches all members"] {
         assert!(words.ok().contains(word), "`{word}` is missing in:\n{}", words.stdout);
     }
-    let peers = at(&cluster, &["peers", "ls", "--json"]).await.json();
+    let peers = at(&cluster, &["members", "peers", "--json"]).await.json();
     let linked = peers["peers"].as_array().unwrap().iter().filter(|peer| peer["link"] == "linked").count();
     assert_eq!(linked, 2, "{peers}");
-    at(&cluster, &["peers", "ls"]).await.ok();
+    at(&cluster, &["members", "peers"]).await.ok();
 
-    let words = run(&["leave", "--api", &cluster[2].ready.api], LIMIT).await;
+    let words = run(&["members", "leave", "--api", &cluster[2].ready.api], LIMIT).await;
     assert!(words.failed(2).contains("--yes"), "leaving is permanent, so it needs --yes: {words:?}");
-    run(&["leave", "--yes", "--api", &cluster[2].ready.api], LIMIT).await.ok();
+    run(&["members", "leave", "--yes", "--api", &cluster[2].ready.api], LIMIT).await.ok();
     assert_eq!(cluster[2].ended(LIMIT).await, Some(0), "a node that left ends");
     cluster.all_joined_of(2).await;
     let members = cluster[0].http.cluster().await["members"].take();
@@ -233,7 +233,7 @@ async fn a_usage_error_shows_the_subcommands_or_an_example() {
 async fn version_completions_and_help_need_no_node() {
     let version = run(&["version", "--json"], LIMIT).await.json();
     assert_eq!((&version["name"], &version["version"]), (&json!("folkmoot"), &json!(env!("CARGO_PKG_VERSION"))));
-    assert!(run(&["completions", "bash"], LIMIT).await.ok().contains("folkmoot"));
+    assert!(run(&["config", "completions", "bash"], LIMIT).await.ok().contains("folkmoot"));
     let help = run(&["--help"], LIMIT).await;
     for command in ["run", "demo", "cluster", "replay", "status", "get", "put", "watch", "export", "bench"] {
         assert!(help.ok().contains(&format!("\n  {command} ")), "{command} is missing in:\n{}", help.stdout);

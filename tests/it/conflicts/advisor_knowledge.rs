@@ -61,15 +61,15 @@ async fn a_model_trained_at_one_node_advises_and_resolves_at_every_node() {
     assert_eq!(conflicts.len(), BOXES);
     assert!(conflicts.iter().all(|conflict| conflict["advice"].is_null()), "no model is trained yet");
 
-    let off = here.cli(&["advisor", "train"]).await;
+    let off = here.cli(&["conflicts", "advisor", "train"]).await;
     assert!(off.failed(1).contains("but has 0"), "{off:?}");
-    here.cli(&["advisor", "eval"]).await.failed(1);
-    assert!(here.cli(&["advisor", "show"]).await.ok().starts_with("off: "));
+    here.cli(&["conflicts", "advisor", "eval"]).await.failed(1);
+    assert!(here.cli(&["conflicts", "advisor", "show"]).await.ok().starts_with("off: "));
 
     for conflict in &conflicts[..DECIDED] {
         decide(here, conflict).await;
     }
-    let trained = here.cli(&["advisor", "train", "--by", "ann", "--json"]).await.json();
+    let trained = here.cli(&["conflicts", "advisor", "train", "--by", "ann", "--json"]).await.json();
     assert_eq!((&trained["model"]["version"], &trained["model"]["decisions"]), (&json!(1), &json!(DECIDED)));
     assert_eq!(trained["model"]["strategies"], json!(["max"]), "the last writer explains only half of the decisions");
     cluster.agree().await;
@@ -84,11 +84,11 @@ async fn a_model_trained_at_one_node_advises_and_resolves_at_every_node() {
         }
     }
     let id = left[0]["id"].as_str().unwrap();
-    let told = there.cli(&["advisor", "explain", id, "--json"]).await.json();
+    let told = there.cli(&["conflicts", "advisor", "explain", id, "--json"]).await.json();
     assert_eq!((&told["advice"], &told["version"]), (&json!("max"), &json!(1)), "{told}");
     assert_eq!(told["case"]["habit"], json!({ "max": 1.0 }), "the habit comes with the model: {told}");
-    assert!(there.cli(&["advisor", "explain", id]).await.ok().starts_with("max, "));
-    there.cli(&["advisor", "explain", "nobody"]).await.failed(4);
+    assert!(there.cli(&["conflicts", "advisor", "explain", id]).await.ok().starts_with("max, "));
+    there.cli(&["conflicts", "advisor", "explain", "nobody"]).await.failed(4);
 
     declare(there, json!({ "type": "contested", "resolver": "advisor" })).await;
     cluster.agree().await;
@@ -100,7 +100,7 @@ async fn a_model_trained_at_one_node_advises_and_resolves_at_every_node() {
             assert_eq!(settled["advice"]["strategy"], "max", "{settled}");
         }
     }
-    let evaluation = there.cli(&["advisor", "eval", "--json"]).await.json();
+    let evaluation = there.cli(&["conflicts", "advisor", "eval", "--json"]).await.json();
     assert!(evaluation["evaluation"]["decisions"].as_u64().unwrap() > 20, "{evaluation}");
     let status = there.http.get("/v1/advisor").await.ok();
     assert_eq!((&status["on"], &status["model"]["by"]), (&json!(true), &json!("ann")), "{status}");
@@ -117,24 +117,34 @@ async fn a_model_trained_at_one_node_advises_and_resolves_at_every_node() {
 #[tokio::test]
 async fn knowledge_items_are_compared_at_every_node_and_after_a_restart() {
     let mut cluster = Cluster::start(2).await;
-    let add = ["knowledge", "add", "The gateway of rack A is 10.0.0.1", "--source", "agent-3", "--confidence", "0.9"];
+    let add = [
+        "agent",
+        "knowledge",
+        "add",
+        "The gateway of rack A is 10.0.0.1",
+        "--source",
+        "agent-3",
+        "--confidence",
+        "0.9",
+    ];
     let id = cluster[0].cli(&add).await.ok().trim().to_owned();
     cluster.agree().await;
     let indexed = async |node: &Node| node.http.get("/v1/knowledge/findings").await.ok()["index"]["items"].clone();
     until("the other node compares it", LIMIT, async || is(indexed(&cluster[1]).await == 1)).await;
 
-    let other =
-        cluster[1].cli(&["knowledge", "add", "The gateway of rack A is 10.0.0.2", "--id", "k2", "--json"]).await;
+    let other = cluster[1]
+        .cli(&["agent", "knowledge", "add", "The gateway of rack A is 10.0.0.2", "--id", "k2", "--json"])
+        .await;
     let other = other.json();
     assert_eq!((&other["findings"][0]["class"], &other["findings"][0]["other"]), (&json!("contradiction"), &json!(id)));
-    let told = async || cluster[0].cli(&["knowledge", "findings", "--class", "contradiction"]).await.rows();
+    let told = async || cluster[0].cli(&["agent", "knowledge", "findings", "--class", "contradiction"]).await.rows();
     until("the first node finds it too", LIMIT, async || is(told().await.starts_with("k2\tcontradiction\t"))).await;
 
     let text = json!({ "type": "fact", "content": "The gateway of rack A is 10.0.0.1" });
     let similar = cluster[0].http.post("/v1/knowledge/similar", text).await.ok();
     assert_eq!(similar["findings"].as_array().unwrap().len(), 2, "a duplicate and a contradiction: {similar}");
 
-    let listed = cluster[1].cli(&["knowledge", "ls", "--text", "GATEWAY", "--source", "agent-3"]).await;
+    let listed = cluster[1].cli(&["agent", "knowledge", "ls", "--text", "GATEWAY", "--source", "agent-3"]).await;
     assert_eq!(listed.rows(), format!("{id}\tfact\tagent-3\tThe gateway of rack A is 10.0.0.1\n"));
     let paged = cluster[0].http.get("/v1/knowledge?limit=1").await.ok();
     assert_eq!((&paged["items"][0]["confidence"], &paged["next"]), (&json!(0.9), &json!(id)));
@@ -142,7 +152,7 @@ async fn knowledge_items_are_compared_at_every_node_and_after_a_restart() {
     cluster[0].stop().await;
     cluster.restart(0).await;
     until("all is read again", LIMIT, async || is(indexed(&cluster[0]).await == 2)).await;
-    let similar = cluster[0].cli(&["knowledge", "similar", "--id", "k2", "--json"]).await.json();
+    let similar = cluster[0].cli(&["agent", "knowledge", "similar", "--id", "k2", "--json"]).await.json();
     assert_eq!((&similar["class"], &similar["other"]), (&json!("contradiction"), &json!(id)));
     cluster[1].http.delete("knowledge/k2").await.ok();
     until("the findings about the deleted item are gone", LIMIT, async || {
@@ -150,5 +160,5 @@ async fn knowledge_items_are_compared_at_every_node_and_after_a_restart() {
         is(found["items"] == json!([]) && found["index"]["items"] == 1)
     })
     .await;
-    cluster[1].cli(&["knowledge", "similar", "--id", "k2"]).await.failed(4);
+    cluster[1].cli(&["agent", "knowledge", "similar", "--id", "k2"]).await.failed(4);
 }

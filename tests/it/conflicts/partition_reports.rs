@@ -40,7 +40,7 @@ async fn after_a_split_all_five_nodes_print_the_same_report() {
     }
     cluster[0].http.ask("POST", "/v1/vms/7", &[], json!({ "cpus": 1, "memory_mb": 64 })).await.ok();
     cluster.agree().await;
-    assert_eq!(cluster[3].cli(&["partition", "report", "--json"]).await.json(), Value::Null);
+    assert_eq!(cluster[3].cli(&["partition", "show", "--json"]).await.json(), Value::Null);
     cluster.partition(&[&[0, 1], &[2, 3, 4]]).await;
     until("all notice", LIMIT, async || {
         let views = cluster.views().await;
@@ -60,8 +60,8 @@ async fn after_a_split_all_five_nodes_print_the_same_report() {
 
     let mut reports = Vec::new();
     for node in cluster.running() {
-        let text = node.cli(&["partition", "report"]).await.ok().to_owned();
-        reports.push((node.cli(&["partition", "report", "--json"]).await.ok().to_owned(), text));
+        let text = node.cli(&["partition", "show"]).await.ok().to_owned();
+        reports.push((node.cli(&["partition", "show", "--json"]).await.ok().to_owned(), text));
     }
     println!("{}", reports[0].1);
     assert!(reports.iter().all(|report| *report == reports[0]), "{reports:#?}");
@@ -84,13 +84,13 @@ async fn after_a_split_all_five_nodes_print_the_same_report() {
 
     // The report is found under the id of any observation. It also reflects later writes.
     let id = report["observations"][4]["id"].as_str().unwrap();
-    assert_eq!(cluster[1].cli(&["partition", "report", id, "--json"]).await.json(), report);
-    assert!(cluster[1].cli(&["partition", "report", "none"]).await.failed(4).contains("no finished partition `none`"));
+    assert_eq!(cluster[1].cli(&["partition", "show", id, "--json"]).await.json(), report);
+    assert!(cluster[1].cli(&["partition", "show", "none"]).await.failed(4).contains("no finished partition `none`"));
     let listed = cluster[2].cli(&["partition", "ls"]).await;
     assert!(listed.rows().contains("\t1\t1\t-\n") && listed.rows().lines().count() == 1, "{listed:?}");
     set(&cluster, 2, "tasks/1", "both").await;
     cluster.agree().await;
-    let later = cluster[0].cli(&["partition", "report", "--json"]).await.json();
+    let later = cluster[0].cli(&["partition", "show", "--json"]).await.json();
     assert_eq!(later["conflicts"][0]["status"], "written_since");
 }
 

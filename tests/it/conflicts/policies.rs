@@ -85,21 +85,21 @@ async fn a_policy_is_previewed_activated_on_all_nodes_and_named_with_its_version
     assert_eq!((&by_schema["value"], &by_schema["policy"]), (&json!("stopped"), &Value::Null));
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/policies.toml");
 
-    let preview = world.cli(&["policy", "preview", file, "--json"]).await.json();
+    let preview = world.cli(&["conflicts", "policy", "preview", file, "--json"]).await.json();
     assert_eq!((&preview["now"]["value"], &preview["then"]["value"]), (&json!("stopped"), &json!("running")));
     assert_eq!(world.conflict("vms/1").await, by_schema, "a preview changes nothing");
 
-    world.cli(&["policy", "put", "fleet", file]).await.ok();
+    world.cli(&["conflicts", "policy", "put", "fleet", file]).await.ok();
     let by_policy = world.conflict_by(&["running"]).await;
     assert_eq!(id(&by_policy), id(&by_schema), "it is the same conflict");
     let version = world.http(2).get("/v1/policies/fleet").await.ok()["version"].as_str().unwrap().to_owned();
     assert_eq!(by_policy["policy"], format!("fleet@{version}/serving vms stay up"));
-    assert!(world.cli(&["policy", "ls"]).await.rows().starts_with("fleet\t"));
+    assert!(world.cli(&["conflicts", "policy", "ls"]).await.rows().starts_with("fleet\t"));
 
     // `resolve` passes the options of the rule to the resolver.
     let path = format!("/v1/conflicts/{}/resolve?dry_run=true", id(&by_policy));
     assert_eq!(world.post(0, &path, json!({ "resolver": "priority" })).await["value"], "running");
-    world.cli(&["policy", "rm", "fleet"]).await.ok();
+    world.cli(&["conflicts", "policy", "rm", "fleet"]).await.ok();
     assert_eq!(world.conflict_by(&["stopped"]).await, by_schema);
     world.http(0).get("/v1/policies/fleet").await.refused(404, "not-found");
 }
@@ -117,7 +117,7 @@ impl DisputeCluster {
 async fn the_example_policy_passes_its_cases_and_a_wrong_case_fails() {
     let of = |name: &str| format!("{}/examples/{name}", env!("CARGO_MANIFEST_DIR"));
     let (policy, cases) = (of("policies.toml"), of("policies-cases.toml"));
-    let ended = run(&["policy", "test", &policy, &cases], LIMIT).await;
+    let ended = run(&["conflicts", "policy", "test", &policy, &cases], LIMIT).await;
     assert_eq!(ended.code, Some(0), "{ended:?}");
     assert!(ended.stdout.lines().count() >= 8 && ended.stdout.lines().all(|line| line.starts_with("ok")), "{ended:?}");
     let dir = tempfile::tempdir().unwrap();
@@ -125,14 +125,14 @@ async fn the_example_policy_passes_its_cases_and_a_wrong_case_fails() {
     let one = "[[cases]]\ndocument = \"vms/1\"\nfield = \"owner\"\nsiblings = [1, 2, 3]\n";
     for expectation in ["expect = 1", "rule = \"\"", "resolver = \"max\""] {
         std::fs::write(&wrong, format!("{one}{expectation}\n")).unwrap();
-        let ended = run(&["policy", "test", &policy, wrong.to_str().unwrap()], LIMIT).await;
+        let ended = run(&["conflicts", "policy", "test", &policy, wrong.to_str().unwrap()], LIMIT).await;
         ended.failed(1);
         assert!(ended.stdout.starts_with("FAILED"), "{expectation}: {ended:?}");
     }
     std::fs::write(&wrong, one.replace("[1, 2, 3]", "[1]")).unwrap();
-    run(&["policy", "test", &policy, wrong.to_str().unwrap()], LIMIT).await.failed(1);
+    run(&["conflicts", "policy", "test", &policy, wrong.to_str().unwrap()], LIMIT).await.failed(1);
     std::fs::write(&wrong, "[[rules]]\nname = \"x\"\nresolver = \"max\"\nwhen = \"size(sibling) > 2\"\n").unwrap();
-    let ended = run(&["policy", "test", wrong.to_str().unwrap(), &cases], LIMIT).await;
+    let ended = run(&["conflicts", "policy", "test", wrong.to_str().unwrap(), &cases], LIMIT).await;
     assert!(ended.failed(2).contains("wrong.toml:4:1") && ended.stderr.contains("`sibling`"), "{ended:?}");
 }
 

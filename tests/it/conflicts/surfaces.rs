@@ -51,14 +51,14 @@ async fn a_preview_lists_only_conflicts_that_would_change_and_has_pages() {
         path.to_str().unwrap().to_owned()
     };
     let file = write("[[rules]]\nname = \"most\"\nresolver = \"max\"\n");
-    world.cli(&["policy", "put", "fleet", &file]).await.ok();
+    world.cli(&["conflicts", "policy", "put", "fleet", &file]).await.ok();
     assert_eq!(world.reads("vms/1", "f").await, 9);
-    let same = world.cli(&["policy", "preview", &file]).await;
+    let same = world.cli(&["conflicts", "policy", "preview", &file]).await;
     assert_eq!(same.ok(), "");
     assert!(same.stderr.starts_with("0 of 3 conflicts would change"), "{same:?}");
 
     let some = "[[rules]]\nname = \"latest\"\nwhen = \"id != '3'\"\nresolver = \"last_writer\"\n";
-    let told = world.cli(&["policy", "preview", &write(some)]).await;
+    let told = world.cli(&["conflicts", "policy", "preview", &write(some)]).await;
     assert!(told.stderr.contains("2 of 3 conflicts would change"), "{told:?}");
     assert!(told.ok().lines().all(|line| line.contains("9 by max") && line.contains("3 by last_writer")), "{told:?}");
     let mut after = String::new();
@@ -73,7 +73,7 @@ async fn a_preview_lists_only_conflicts_that_would_change_and_has_pages() {
         assert!(named.starts_with("previewed@") && named.ends_with("/latest"), "{told}");
         after = format!("&after={}", told["next"].as_str().unwrap_or_default());
     }
-    let missing = world.cli(&["policy", "rm", "nothere"]).await;
+    let missing = world.cli(&["conflicts", "policy", "rm", "nothere"]).await;
     assert!(missing.failed(4).contains("folkmoot ls policies") && !missing.stderr.contains("PUT"), "{missing:?}");
 }
 
@@ -171,35 +171,35 @@ async fn usage_errors_have_exit_code_2_even_if_the_node_finds_them() {
         &["conflicts", "ledger", "nodocument"],
         &["conflicts", "ledger", "--limit", "0"],
         &["conflicts", "ledger", "--limit", "5000"],
-        &["audit", "query", "--conflict", "4f0"],
-        &["audit", "query", "--conflict", "nonsense"],
-        &["audit", "query", "--document", "vms"],
-        &["audit", "query", "--from", "soon"],
-        &["audit", "import", &good],
-        &["policy", "put", "fleet", &empty],
-        &["policy", "put", "fleet", &twice],
-        &["policy", "put", "", &good],
-        &["policy", "put", "a\nb", &good],
-        &["policy", "put", "fleet", "/nowhere/policy.toml"],
-        &["policy", "put", "fleet", &starred],
-        &["policy", "preview", &starred],
-        &["policy", "show", ""],
-        &["policy", "rm", "a/.."],
-        &["knowledge", "add", "x", "--confidence", "NaN"],
-        &["knowledge", "add", "x", "--confidence", "inf"],
-        &["knowledge", "add", "x", "--confidence", "-0.5"],
-        &["knowledge", "add", "x", "--confidence", "7"],
-        &["knowledge", "add", ""],
-        &["knowledge", "add", "x", "--type", ""],
-        &["knowledge", "add", "x", "--id", "a\nb"],
-        &["knowledge", "add", "x", "--source", &"s".repeat(2_000)],
-        &["knowledge", "ls", "--source", &"s".repeat(2_000)],
-        &["knowledge", "similar", ""],
-        &["knowledge", "similar"],
-        &["knowledge", "findings", "--class", "nonsense"],
-        &["knowledge", "findings", "--limit", "0"],
-        &["advisor", "train", "--by", &long],
-        &["advisor", "explain", ""],
+        &["history", "audit", "ls", "--conflict", "4f0"],
+        &["history", "audit", "ls", "--conflict", "nonsense"],
+        &["history", "audit", "ls", "--document", "vms"],
+        &["history", "audit", "ls", "--from", "soon"],
+        &["history", "audit", "import", &good],
+        &["conflicts", "policy", "put", "fleet", &empty],
+        &["conflicts", "policy", "put", "fleet", &twice],
+        &["conflicts", "policy", "put", "", &good],
+        &["conflicts", "policy", "put", "a\nb", &good],
+        &["conflicts", "policy", "put", "fleet", "/nowhere/policy.toml"],
+        &["conflicts", "policy", "put", "fleet", &starred],
+        &["conflicts", "policy", "preview", &starred],
+        &["conflicts", "policy", "show", ""],
+        &["conflicts", "policy", "rm", "a/.."],
+        &["agent", "knowledge", "add", "x", "--confidence", "NaN"],
+        &["agent", "knowledge", "add", "x", "--confidence", "inf"],
+        &["agent", "knowledge", "add", "x", "--confidence", "-0.5"],
+        &["agent", "knowledge", "add", "x", "--confidence", "7"],
+        &["agent", "knowledge", "add", ""],
+        &["agent", "knowledge", "add", "x", "--type", ""],
+        &["agent", "knowledge", "add", "x", "--id", "a\nb"],
+        &["agent", "knowledge", "add", "x", "--source", &"s".repeat(2_000)],
+        &["agent", "knowledge", "ls", "--source", &"s".repeat(2_000)],
+        &["agent", "knowledge", "similar", ""],
+        &["agent", "knowledge", "similar"],
+        &["agent", "knowledge", "findings", "--class", "nonsense"],
+        &["agent", "knowledge", "findings", "--limit", "0"],
+        &["conflicts", "advisor", "train", "--by", &long],
+        &["conflicts", "advisor", "explain", ""],
         &["put", "schemas/vms", "{\"definition\":{\"fields\":{\"a\":{\"type\":\"nonsense\"}}}}"],
         &["lock", "acquire", ""],
         &["queue", "push", "", "--payload", "1"],
@@ -228,9 +228,9 @@ async fn usage_errors_have_exit_code_2_even_if_the_node_finds_them() {
 async fn the_audit_and_the_advisor_report_missing_data_with_the_documented_exit_codes() {
     let world = disputed(&["vms/1"]).await;
     let id = world.conflict("vms/1").await["id"].as_str().unwrap().to_owned();
-    let short = world.cli(&["audit", "query", "--conflict", &id[..6], "--json"]).await;
+    let short = world.cli(&["history", "audit", "ls", "--conflict", &id[..6], "--json"]).await;
     assert!(!short.ok().is_empty() && short.stdout.lines().all(|line| line.contains(&id)), "{short:?}");
-    let nothing = world.cli(&["audit", "query", "--document", "vms/none"]).await;
+    let nothing = world.cli(&["history", "audit", "ls", "--document", "vms/none"]).await;
     assert_eq!((nothing.ok(), nothing.stderr.trim()), ("", "no records"));
 
     let dir = tempfile::tempdir().unwrap();
@@ -238,29 +238,29 @@ async fn the_audit_and_the_advisor_report_missing_data_with_the_documented_exit_
         std::fs::write(dir.path().join(name), text).unwrap();
         dir.path().join(name).to_str().unwrap().to_owned()
     };
-    let export = world.cli(&["audit", "export"]).await.ok().to_owned();
+    let export = world.cli(&["history", "audit", "export"]).await.ok().to_owned();
     let own = file("own.jsonl", &export);
-    let offline = world.cli(&["audit", "verify", &own, "--json", "--offline"]).await.json();
+    let offline = world.cli(&["history", "audit", "verify", &own, "--json", "--offline"]).await.json();
     assert_eq!((&offline["anchors_from"], &offline["proven_to"]), (&json!("nobody"), &Value::Null), "{offline}");
-    let said = run(&["audit", "verify", &own, "--offline"], LIMIT).await;
+    let said = run(&["history", "audit", "verify", &own, "--offline"], LIMIT).await;
     assert!(said.ok().contains("only that the chain is consistent"), "{said:?}");
-    assert!(!world.cli(&["audit", "verify", &own]).await.ok().contains("that another node keeps"));
-    let refused = world.cli(&["audit", "import", &own]).await;
+    assert!(!world.cli(&["history", "audit", "verify", &own]).await.ok().contains("that another node keeps"));
+    let refused = world.cli(&["history", "audit", "import", &own]).await;
     assert!(refused.failed(1).contains("the audit of this node itself"), "{refused:?}");
     let place = export.lines().position(|line| line.contains("\"record\"")).unwrap();
     let cut: Vec<&str> = export.lines().enumerate().filter(|(at, _)| *at != place).map(|(_, line)| line).collect();
     let cut = file("cut.jsonl", &(cut.join("\n") + "\n"));
-    let refused = run(&["audit", "import", &cut, "--api", &world.http(WEST).base], LIMIT).await;
+    let refused = run(&["history", "audit", "import", &cut, "--api", &world.http(WEST).base], LIMIT).await;
     assert!(refused.failed(8).contains("changed the audit records"), "{refused:?}");
 
-    assert!(world.cli(&["advisor", "show"]).await.ok().starts_with("off: "));
+    assert!(world.cli(&["conflicts", "advisor", "show"]).await.ok().starts_with("off: "));
     for (args, code) in
         [(&["train"][..], 1), (&["eval"], 1), (&["explain", &id], 1), (&["explain", &"0".repeat(32)], 4)]
     {
         let ended = world.cli(&[&["advisor"], args].concat()).await;
         assert_eq!(ended.code, Some(code), "{args:?}: {ended:?}");
     }
-    let eval = world.cli(&["advisor", "eval"]).await;
+    let eval = world.cli(&["conflicts", "advisor", "eval"]).await;
     assert!(eval.failed(1).contains("needs 50 decisions to learn from, but has 0"), "{eval:?}");
 }
 
@@ -348,7 +348,7 @@ async fn a_cluster_starts_again_after_its_first_node_left_it_or_lost_its_data() 
         let met = |nodes: &[Value]| nodes.iter().all(|node| node["alive"] == 2);
         let nodes = cluster.next("that both nodes met", met).await;
         if round == 0 {
-            run(&["leave", "--yes", "--api", nodes[0]["api"].as_str().unwrap()], LIMIT).await.ok();
+            run(&["members", "leave", "--yes", "--api", nodes[0]["api"].as_str().unwrap()], LIMIT).await.ok();
             cluster.next("the end of one", |nodes| nodes[0]["pid"].is_null()).await;
         }
         let (code, words) = cluster.stop().await;

@@ -77,14 +77,14 @@ async fn root_does_not_run_a_node_in_the_directory_of_another_user() {
 #[tokio::test]
 async fn commands_have_man_pages_with_their_examples() {
     let dir = tempfile::tempdir().unwrap();
-    let pages = run(&["man", "--json", dir.path().to_str().unwrap()], LIMIT).await.json()["pages"].clone();
+    let pages = run(&["config", "man", "--json", dir.path().to_str().unwrap()], LIMIT).await.json()["pages"].clone();
     assert_eq!(pages, std::fs::read_dir(dir.path()).unwrap().count());
     let page = |name: &str| std::fs::read_to_string(dir.path().join(format!("{name}.1")));
     assert!(page("folkmoot").unwrap().contains("folkmoot\\-lock(1)"));
     assert!(page("folkmoot-lock-acquire").unwrap().contains("\\-\\-lease"));
     assert!(page("folkmoot-run").unwrap().contains(".SH EXAMPLES\n.nf\n  folkmoot run "));
     assert!(page("folkmoot-chaos-worker").is_err() && page("folkmoot-help").is_err());
-    run(&["man", "/dev/null/man1"], LIMIT).await.failed(2);
+    run(&["config", "man", "/dev/null/man1"], LIMIT).await.failed(2);
 }
 
 /// The unit restarts a node after the exit code 1, but not after 2. The address of a VPN can come late at a boot.

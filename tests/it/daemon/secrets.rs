@@ -63,8 +63,7 @@ fn talkative(launch: Launch) -> Launch {
 /// Gives a secret to commands and requests that do not expect one.
 async fn misplace(secret: &str, node: &Node, outputs: &mut Outputs) {
     let api = ("FOLKMOOT_API", &*node.ready.api);
-    for line in ["", "get ", "status --api ", "token revoke ", "lock renew l --token ", "config show --psk a --store "]
-    {
+    for line in ["", "get ", "status --api ", "token rm ", "lock renew l --token ", "config show --psk a --store "] {
         assert_ne!(outputs.add_command(&format!("{line}{secret}"), &[api]).await, Some(0), "{line}");
     }
     let damaged = format!("{secret}x");
@@ -103,10 +102,10 @@ async fn planted_secrets_appear_in_no_output() {
     }
     let all =
         [("FOLKMOOT_CONNECT", connect), ("FOLKMOOT_JOIN", &second_string), ("FOLKMOOT_ENCRYPTION_KEY", &key_text)];
-    let reports = "status,status --json,peers ls --json,keys show --json,token ls --all --json,config show --origin,\
+    let reports = "status,status --json,members peers --json,keys show --json,token ls --all --json,config show --origin,\
                    config show --json,export,export tokens members,diff --from -1h --json,\
                    checkpoint create";
-    let audit = format!("audit export --api {}", cluster[0].ready.api);
+    let audit = format!("history audit export --api {}", cluster[0].ready.api);
     for line in reports.split(',').chain([&*audit]) {
         assert_eq!(
             outputs.add_command(line, &all).await,

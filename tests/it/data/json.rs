@@ -43,7 +43,7 @@ async fn the_input_of_a_command_may_have_a_byte_order_mark_but_no_integer_above_
         ("import -", LINE),
         ("schema put d -", SCHEMA),
         ("schema put d -", SCHEMA_TOML),
-        (&format!("policy put p {}", file.display()), POLICY),
+        (&format!("conflicts policy put p {}", file.display()), POLICY),
     ] {
         let (args, api) = (Vec::from_iter(command.split(' ')), [("FOLKMOOT_API", cluster[0].http.base.as_str())]);
         let run = async |input: String| {
@@ -53,7 +53,7 @@ async fn the_input_of_a_command_may_have_a_byte_order_mark_but_no_integer_above_
         run(BOM.to_owned() + &input.replace('N', "7")).await.ok();
         assert_ne!(run(input.replace('N', TWO_TO_64)).await.code, Some(0), "{command}");
     }
-    assert!(cluster[0].cli(&["add", "c/b", "v", TWO_TO_64]).await.failed(2).contains("up to 64 bits"));
+    assert!(cluster[0].cli(&["set", "add", "c/b", "v", TWO_TO_64]).await.failed(2).contains("up to 64 bits"));
 }
 
 #[tokio::test]

@@ -82,25 +82,28 @@ async fn the_command_line_places_and_releases() {
     let cluster = cluster(1).await;
     let variables = [("FOLKMOOT_API", cluster[0].ready.api.as_str())];
     let at = async |args: &[&str]| run_with_input(args, &variables, "", LIMIT).await;
-    let set = at(&["capacity", "set", "oak", "memory_mb=100", "cpus=4"]).await;
+    let set = at(&["worker", "capacity", "set", "oak", "memory_mb=100", "cpus=4"]).await;
     assert_eq!(set.ok(), "the limits of oak are cpus=4 memory_mb=100\n");
-    let placed = at(&["capacity", "place", "oak", "tasks/build", "memory_mb=60", "cpus=1"]).await;
+    let placed = at(&["worker", "capacity", "place", "oak", "tasks/build", "memory_mb=60", "cpus=1"]).await;
     assert_eq!(placed.ok(), "reserved cpus=1 memory_mb=60 for tasks/build on oak\n");
-    assert!(at(&["capacity", "place", "oak", "x", "memory_mb=41"]).await.failed(5).contains("40 are free"));
+    assert!(at(&["worker", "capacity", "place", "oak", "x", "memory_mb=41"]).await.failed(5).contains("40 are free"));
     assert_eq!(
-        at(&["capacity", "ls"]).await.rows(),
+        at(&["worker", "capacity", "ls"]).await.rows(),
         "ash\tnothing\tmemory_mb=1000\noak\tcpus=1 memory_mb=60\tcpus=4 memory_mb=100\n"
     );
-    assert_eq!(at(&["capacity", "release", "oak", "tasks/build"]).await.ok(), "released tasks/build on oak\n");
     assert_eq!(
-        at(&["capacity", "release", "oak", "tasks/build"]).await.ok(),
+        at(&["worker", "capacity", "release", "oak", "tasks/build"]).await.ok(),
+        "released tasks/build on oak\n"
+    );
+    assert_eq!(
+        at(&["worker", "capacity", "release", "oak", "tasks/build"]).await.ok(),
         "tasks/build has no reservation on oak\n"
     );
-    assert_eq!(at(&["capacity", "give-back", "oak"]).await.ok(), "gave back cpus=2 memory_mb=60\n");
-    let shown = at(&["capacity", "show", "oak", "--json"]).await.json();
+    assert_eq!(at(&["worker", "capacity", "give-back", "oak"]).await.ok(), "gave back cpus=2 memory_mb=60\n");
+    let shown = at(&["worker", "capacity", "show", "oak", "--json"]).await.json();
     assert_eq!((&shown["rights"], &shown["placements"]), (&json!({}), &json!([])));
-    at(&["capacity", "place", "oak", "x", "memory_mb"]).await.failed(2);
-    at(&["capacity", "place", "elm", "x", "memory_mb=1"]).await.failed(4);
+    at(&["worker", "capacity", "place", "oak", "x", "memory_mb"]).await.failed(2);
+    at(&["worker", "capacity", "place", "elm", "x", "memory_mb=1"]).await.failed(4);
 }
 
 #[tokio::test]
@@ -142,7 +145,7 @@ async fn a_reclaim_frees_the_rights_of_a_killed_node_and_keeps_its_placements() 
     cluster[2].http.ask("DELETE", "/v1/capacity/ash/placements/vms/8", &[], Value::Null).await.ok();
     cluster.agree().await;
     let gone = replica_of(&read(&a).await, cluster[2].id());
-    // `folkmoot replica ls` shows this part of the name, and a few digits of it are enough.
+    // `folkmoot members replica ls` shows this part of the name, and a few digits of it are enough.
     let gone = &gone.rsplit('/').next().unwrap()[..12];
     let reclaim =
         async |http: &Http| http.ask("POST", "/v1/capacity/ash/reclaim", &[], json!({ "replica": gone })).await;

@@ -156,9 +156,10 @@ async fn the_command_points_out_a_mistyped_mailbox_and_marks_what_a_node_wrote()
     assert!(node.cli(&["message", "ls", "group:ops"]).await.failed(2).contains("--group ops"));
     assert!(node.cli(&["message", "ls", "ash", "--group", "group:ops"]).await.failed(2).contains("--group ops"));
 
-    node.cli(&["knowledge", "add", "Rack B is off", "--broadcast", "ash"]).await.ok();
+    node.cli(&["agent", "knowledge", "add", "Rack B is off", "--broadcast", "ash"]).await.ok();
     node.cli(&["message", "send", "ash", "Rack C is off\tknowledge", "--from", "folkmoot"]).await.ok();
-    let lines = "normal\tknowledge\tfolkmoot\tash\tRack B is off\nnormal\t-\tfolkmoot\tash\tRack C is off\\tknowledge\n";
+    let lines =
+        "normal\tknowledge\tfolkmoot\tash\tRack B is off\nnormal\t-\tfolkmoot\tash\tRack C is off\\tknowledge\n";
     assert_eq!(node.cli(&["message", "ls", "ash"]).await.rows(), lines);
 }
 
@@ -230,7 +231,10 @@ async fn a_token_reaches_only_its_mailboxes_and_the_documents_that_it_may_read()
     http.ask("POST", "/v1/knowledge", &[("authorization", &wise)], item).await.refused(403, "forbidden");
 
     send(http, "all", "plain").await;
-    cluster[0].cli(&["knowledge", "add", "Rack B loses power", "--urgency", "2", "--broadcast", "all"]).await.ok();
+    cluster[0]
+        .cli(&["agent", "knowledge", "add", "Rack B loses power", "--urgency", "2", "--broadcast", "all"])
+        .await
+        .ok();
     let first = &items(http, "ash").await[0];
     assert_eq!([&first["kind"], &first["priority"]], ["knowledge", "urgent"]);
     assert_eq!(first["body"]["content"], "Rack B loses power");

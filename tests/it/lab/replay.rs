@@ -72,7 +72,7 @@ fn files(scratch: &Path) -> (PathBuf, PathBuf) {
 
 async fn replay(cluster: &Cluster, workers: &Path, tasks: &Path, limit: Duration) -> Ended {
     let (workers, tasks) = (workers.display().to_string(), tasks.display().to_string());
-    let mut args = vec!["replay", "--json", "--workers", &workers, "--tasks", &tasks];
+    let mut args = vec!["cluster", "replay", "--json", "--workers", &workers, "--tasks", &tasks];
     for node in cluster.running() {
         args.extend(["--api", &node.ready.api]);
     }

@@ -122,7 +122,7 @@ async fn a_damaged_checkpoint_is_an_error_that_names_an_intact_one() {
 async fn forget_keeps_chains_whole_and_one_checkpoint_intact() {
     let cluster = Cluster::start(1).await;
     let node = &cluster[0];
-    let forget = async |args: &[&str]| node.cli(&[&["checkpoint", "forget"], args].concat()).await;
+    let forget = async |args: &[&str]| node.cli(&[&["checkpoint", "rm"], args].concat()).await;
     let [full, _] = create(node, false).await;
     let [child, _] = create(node, false).await;
     assert!(forget(&[&full]).await.failed(5).contains(&child));

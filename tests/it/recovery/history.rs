@@ -75,7 +75,7 @@ async fn a_restore_takes_back_only_the_selected_documents_and_can_be_undone() {
     let changes = async |args: &[&str]| -> Value {
         lines(&node.cli(args).await).iter().map(|diff| json!([diff["document"], diff["change"]])).collect()
     };
-    let diff = changes(&["diff", "notes", "--from", &at, "--json"]).await;
+    let diff = changes(&["history", "diff", "notes", "--from", &at, "--json"]).await;
     assert_eq!(diff, json!([["notes/1", "changed"], ["notes/10", "created"], ["notes/2", "deleted"]]));
     let planned = changes(&["restore", "notes/1", "--at", &at, "--dry-run", "--json"]).await;
     assert_eq!((planned, &http.list("notes").await), (json!([["notes/1", "changed"]]), &bad));
@@ -168,7 +168,7 @@ async fn large_answers_have_pages_and_a_restore_outlives_its_client() {
     drop(stream);
     http.shows(&format!("/v1/docs/rows/{}", "9".repeat(count.ilog10() as usize)), |last| last["fields"]["n"] == 1)
         .await;
-    assert_eq!(node.cli(&["diff", "rows", "--from", &at]).await.ok(), "");
+    assert_eq!(node.cli(&["history", "diff", "rows", "--from", &at]).await.ok(), "");
 }
 
 #[tokio::test]
@@ -260,7 +260,7 @@ async fn a_rollback_point_is_a_time_that_restore_accepts() {
         http.put("policies/p", policy(how)).await.ok();
         http.shows("/v1/audit/rollback-points", |points| points["items"].as_array().unwrap().len() == count).await;
     }
-    let points = lines(&node.cli(&["audit", "rollback-points", "--json"]).await);
+    let points = lines(&node.cli(&["history", "audit", "rollback-points", "--json"]).await);
     node.cli(&["restore", "policies/p", "--at", text(&points[0]["restore_at"])]).await.ok();
     assert_eq!(http.fields("policies/p").await, policy("max"));
 }
@@ -331,10 +331,10 @@ async fn a_local_time_in_an_unknown_zone_is_not_read_as_utc() {
 async fn a_restore_or_an_import_does_not_take_back_messages_or_invalidations_and_says_so() {
     let cluster = Cluster::start(1).await;
     let (node, http) = (&cluster[0], &cluster[0].http);
-    node.cli(&["cache", "invalidate", "dns"]).await.ok();
+    node.cli(&["cache", "rm", "dns"]).await.ok();
     let (at, backup) = (now(http).await, cluster.dir().join("backup"));
     std::fs::write(&backup, node.cli(&["export", "invalidations"]).await.ok()).unwrap();
-    node.cli(&["cache", "invalidate", "dns"]).await.ok();
+    node.cli(&["cache", "rm", "dns"]).await.ok();
     node.cli(&["message", "send", "ash", "hello"]).await.ok();
     let invalidations = http.list("invalidations").await;
     for documents in ["mailboxes/", "invalidations"] {

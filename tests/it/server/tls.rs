@@ -52,7 +52,7 @@ async fn printed_string(node: &Node) -> String {
 /// Saves the CA of `node` beside its data directory. Returns the path.
 async fn save_ca(node: &Node) -> String {
     let path = node.launch.data_dir.with_extension("pem");
-    fs::write(&path, node.cli(&["ca"]).await.ok()).unwrap();
+    fs::write(&path, node.cli(&["keys", "ca"]).await.ok()).unwrap();
     path.display().to_string()
 }
 
@@ -145,7 +145,7 @@ async fn a_client_string_reaches_only_the_cluster_of_its_ca() {
 
     assert!(cli(&["status", "--api", &foreign], &connect).await.failed(DENIED).contains("keys rotate --ca"));
     let unknown = cli(&["status", "--api", &foreign, "--ca-file", &ca], &[]).await;
-    assert!(unknown.failed(DENIED).contains("`folkmoot ca`"), "{unknown:?}");
+    assert!(unknown.failed(DENIED).contains("`folkmoot keys ca`"), "{unknown:?}");
     // A host without CA certificates can use plain HTTP and client strings.
     let bare = [("SSL_CERT_FILE", "/dev/null"), ("SSL_CERT_DIR", "/nonexistent"), connect[0]];
     cli(&["status"], &bare).await.ok();
@@ -159,16 +159,16 @@ async fn a_client_string_does_not_choose_the_node_of_a_command_that_acts_on_one_
     let url = cluster[0].ready.api.replace("http:", "https:");
     let connect = [("FOLKMOOT_CONNECT", &*printed_string(&cluster[0]).await)];
     for line in [
-        "leave --yes",
-        "cluster recover --version 1",
-        "checkpoint forget --keep-last 1",
-        "capacity give-back ash",
-        "audit export",
+        "members leave --yes",
+        "members recover --version 1",
+        "checkpoint rm --keep-last 1",
+        "worker capacity give-back ash",
+        "history audit export",
     ] {
         let ended = cli(&Vec::from_iter(line.split(' ')), &connect).await;
         assert!(ended.failed(USAGE).contains("Add --api") && ended.stderr.contains(&url), "{line}: {ended:?}");
     }
-    assert!(cli(&["leave", "--api", &url], &connect).await.failed(USAGE).contains("would remove node-0"));
+    assert!(cli(&["members", "leave", "--api", &url], &connect).await.failed(USAGE).contains("would remove node-0"));
 }
 
 #[tokio::test]
@@ -257,7 +257,7 @@ async fn a_node_reloads_the_certificate_of_its_operator() {
     let url = format!("https://localhost:{}", node.ready.api_port());
     let status = async |ca: &Path| cli(&["status", "--api", &url, "--ca-file", ca.to_str().unwrap()], &[]).await;
     assert_eq!(node.http.metric(EXPIRY).await, first);
-    assert!(node.cli(&["ca"]).await.failed(4).contains("tls_cert"));
+    assert!(node.cli(&["keys", "ca"]).await.failed(4).contains("tls_cert"));
     // The file in this variable replaces the CAs of the system.
     cli(&["status", "--api", &url], &[("SSL_CERT_FILE", old.to_str().unwrap())]).await.ok();
 

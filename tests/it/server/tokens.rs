@@ -31,7 +31,7 @@ async fn tokens_work_on_both_sides_of_a_partition_and_a_revocation_survives_a_co
     // Both sides create the same name. The side without a quorum revokes a token.
     let (west, east) = (create(&cluster[0], "new").await, create(&cluster[2], "new").await);
     assert_eq!((status(&cluster[2], &east).await, status(&cluster[2], &west).await), (200, 401));
-    let revoked = cluster[2].cli(&["token", "revoke", "old"]).await;
+    let revoked = cluster[2].cli(&["token", "rm", "old"]).await;
     assert!(revoked.ok().starts_with("revoked old.") && revoked.stderr.contains("node-0"), "{revoked:?}");
     assert_eq!(statuses(&cluster, &old).await, [200, 200, 401]);
     // The other side writes the opposite, and later.

@@ -221,7 +221,7 @@ async fn a_rebuild_outlasts_a_restart_and_a_peer_that_is_empty_too() {
         fs::write(files::log_dir(&cluster[node].launch.data_dir).join("WATERMARK"), "damaged").unwrap();
     }
     let knows_that_it_is_empty = async |node: &Node| {
-        assert!(node.cli(&["cluster", "recover", "--version", "0"]).await.failed(5).contains("checkpoint rescue"));
+        assert!(node.cli(&["members", "recover", "--version", "0"]).await.failed(5).contains("checkpoint rescue"));
         assert_eq!(node.http.get("/readyz").await.status, 503);
         assert_eq!(node.http.get("/v1/docs/notes?at=-0s").await.ok()["coverage"]["complete"], false);
         assert!(node.cli(&["export"]).await.failed(1).contains("the export is incomplete"));
@@ -269,7 +269,7 @@ async fn recovered_writes_outlast_a_failed_start_and_wait_for_the_member_that_th
     cluster[1].launch.join = vec![cluster[2].address().to_owned()];
     cluster.restart(1).await;
     eventually("a ready node", async || cluster[1].http.get("/readyz").await.status, |status| *status == 200).await;
-    assert!(cluster[1].cli(&["audit", "query", "--json"]).await.ok().contains("store_rebuilt"));
+    assert!(cluster[1].cli(&["history", "audit", "ls", "--json"]).await.ok().contains("store_rebuilt"));
     let waits = async |node: &Node| node.cli(&["status"]).await.ok().contains("only in its directory store.damaged");
     assert!(waits(&cluster[1]).await);
     cluster[1].stop().await;

@@ -151,7 +151,7 @@ async fn clients_cannot_write_member_documents() {
     let path = format!("/v1/docs/members/{}", cluster[1].id());
     for (method, body) in [("DELETE", Value::Null), ("PUT", json!({ "status": "left" }))] {
         let refused = cluster[0].http.ask(method, &path, &[], body).await;
-        assert!(refused.refused(422, "does-not-fit").contains("folkmoot leave"));
+        assert!(refused.refused(422, "does-not-fit").contains("folkmoot members leave"));
     }
     cluster.all_joined().await;
 }

@@ -27,8 +27,7 @@ pub fn space(mount: &Probe<Mount>, has_checkpoints: bool) -> Finding {
     let free =
         format!("{} of {} are free on {}", size(mount.free_bytes), size(mount.total_bytes), mount.point.display());
     // Checkpoints in another place free nothing here, and they may be the backups of all nodes.
-    let forget =
-        if has_checkpoints { ". `folkmoot checkpoint forget --keep-last 1` deletes old checkpoints" } else { "" };
+    let forget = if has_checkpoints { ". `folkmoot checkpoint rm --keep-last 1` deletes old checkpoints" } else { "" };
     let fix = format!("Free some space, or make the disk larger{forget}");
     match mount.free_bytes {
         0..FREE_BYTES_MIN => {
@@ -153,7 +152,7 @@ mod tests {
         assert!(!format!("{:?}", space(&mount("ext4", 1, 48 << 20), false)).contains("checkpoint"));
         let space = |mount: &Probe<Mount>| space(mount, true);
         space(&mount("ext4", 1, (48 << 20) - 1)).assert(Level::Failure, &["47 MiB", "refuses writes"]);
-        space(&mount("ext4", 1, 48 << 20)).assert(Level::Warning, &["checkpoint forget"]);
+        space(&mount("ext4", 1, 48 << 20)).assert(Level::Warning, &["checkpoint rm"]);
         space(&mount("ext4", 1, 20 << 30)).assert(Level::Ok, &["20 GiB"]);
         space(&mount("fuse", 1, 0)).assert(Level::Unknown, &["no size"]);
         space(&Err("denied".to_owned())).assert(Level::Unknown, &["denied"]);

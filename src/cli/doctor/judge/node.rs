@@ -82,7 +82,7 @@ pub fn state(presence: &Presence, process: &Probe<Process>, live: &Result<Live, 
         }
         (Err(Silence::NoAnswer(error)), ..) => check.failure(
             format!("the node runs, but does not answer: {error}"),
-            "If it has just started, wait until it has read its store. Otherwise run `folkmoot debug bundle`, and \
+            "If it has just started, wait until it has read its store. Otherwise run `folkmoot doctor bundle`, and \
              restart the node",
         ),
     }
@@ -100,7 +100,7 @@ pub fn ready(not_ready: &Probe<Option<String>>, lacks_data: bool) -> Finding {
     let fix = match lacks_data {
         true => "Wait for a member that has the data. If no member has it, read `folkmoot checkpoint rescue --help`",
         false if matches!(not_ready, Ok(Some(reason)) if reason.contains("not a member")) => {
-            "To finish a departure, repeat `folkmoot leave --yes`. To rejoin, restart the node with a join string"
+            "To finish a departure, repeat `folkmoot members leave --yes`. To rejoin, restart the node with a join string"
         }
         false => "Fix the other findings. If the node is catching up, wait until it has finished",
     };
@@ -123,7 +123,7 @@ fn quorum(voters: &Probe<Voters>) -> Finding {
     match voters.as_ref().map(|voters| (voters.quorum, voters.voters.len())) {
         Ok((false, _)) => check.failure(
             "this node reaches no majority of the voters, so it grants no locks, VMs or tasks",
-            "Start the other hosts, and connect them. If most voters are lost for good, read `folkmoot cluster recover \
+            "Start the other hosts, and connect them. If most voters are lost for good, read `folkmoot members recover \
              --help`",
         ),
         Ok((true, 2)) => check.warning("there are two voters, so both must run to grant a lock", "Add a third host"),
@@ -153,10 +153,10 @@ fn advice(kind: &str) -> (Level, &'static str) {
         "cloned" => (Failure, "Stop one of the two processes. Start it again with an empty data directory"),
         "name_shared" => (Failure, "Set another name on one of these hosts, and restart its node"),
         "forked" => (Failure, "Restart the node of this replica. If it happens again, do not trust that host"),
-        "forged" => (Failure, "Find out which program runs on that host. Then run `folkmoot peers evict NAME --force`"),
+        "forged" => (Failure, "Find out which program runs on that host. Then run `folkmoot members rm NAME --force`"),
         "skewed" | "clock_behind" => (Warning, "Check the time service of this host, and of the host in this alert"),
         "voter_lost" => (Warning, "See ports.members. If the host never comes back, add a new host with the same name"),
-        "not_voting" => (Failure, "Start the other voters. If there are none, read `folkmoot cluster recover --help`"),
+        "not_voting" => (Failure, "Start the other voters. If there are none, read `folkmoot members recover --help`"),
         "second_cluster" => (Failure, "See \"A host has created a second cluster\" in docs/operate.md"),
         "writes_waiting" => (Warning, "Start the members that are away. Do not delete store.damaged-<time> yet"),
         "key_rotated" => (Failure, NEW_JOIN_STRING),
@@ -164,7 +164,7 @@ fn advice(kind: &str) -> (Level, &'static str) {
         "history_failed" => (Failure, "Free some space, or remove the cause. Do this before you restart the node"),
         "history_damaged" => (Warning, "Check the disk. Then delete history/*.damaged in the data directory"),
         "diverged" | "mended" => (Warning, "The nodes repair this. If it happens again, check the memory of that host"),
-        "fenced" => (Warning, "Release or discard the changes: see `folkmoot replica --help`"),
+        "fenced" => (Warning, "Release or discard the changes: see `folkmoot members replica --help`"),
         "discarded" => (Warning, "Restart the node of this replica with a join string"),
         "no_quorum" => (Failure, "Start the other voters, or repair the network. See cluster.quorum"),
         "partition" => (Warning, "Start these members, or repair the network. See ports.members"),
@@ -258,7 +258,7 @@ pub(super) mod tests {
         let judge = |presence: &Presence, is_paused, silence: &Silence| {
             state(presence, &Ok(Process { pid: Some(7), is_paused, ..Process::default() }), &Err(silence.clone()))
         };
-        judge(&runs, false, &hangs).assert(Level::Failure, &["late", "debug bundle"]);
+        judge(&runs, false, &hangs).assert(Level::Failure, &["late", "doctor bundle"]);
         judge(&runs, true, &hangs).assert(Level::Failure, &["kill -CONT 7"]);
         judge(&runs, false, &Silence::Denied).assert(Level::Unknown, &["as root"]);
         judge(&Presence::Unknown("denied".to_owned()), false, &hangs).assert(Level::Unknown, &["denied"]);
@@ -273,7 +273,7 @@ pub(super) mod tests {
                 json!({ "version": 1, "voters": vec!["n"; count], "changing": false, "is_voter": true, "quorum": has });
             quorum(&Ok(from_value(voters).unwrap()))
         };
-        judge(false, 3).assert(Level::Failure, &["cluster recover"]);
+        judge(false, 3).assert(Level::Failure, &["members recover"]);
         judge(true, 2).assert(Level::Warning, &["third host"]);
         judge(true, 3).assert(Level::Ok, &[]);
         ready(&Ok(Some("catching up".to_owned())), false).assert(Level::Failure, &["catching up"]);

@@ -70,7 +70,7 @@ pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<Finding> {
             }),
             _ if key.as_ref().is_some_and(|key| key.is_missed_by(&member.node)) => Some(check.warning(
                 format!("cannot reach {name}: it has missed a rotation of the cluster key"),
-                format!("{NEW_JOIN_STRING}. If the host is lost, replace it, or run `folkmoot peers evict {name}`"),
+                format!("{NEW_JOIN_STRING}. If the host is lost, replace it, or run `folkmoot members rm {name}`"),
             )),
             _ if view.members.iter().any(|other| other.name == *name && other.state == "alive") => Some(check.warning(
                 format!("cannot reach the old node of {name}, and a new node has the same name"),
@@ -78,7 +78,7 @@ pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<Finding> {
             )),
             _ => Some(check.warning(
                 format!("cannot reach {name}: {error}"),
-                format!("{OPEN_THE_PORT}. If the host is lost, replace it, or run `folkmoot peers evict {name}`"),
+                format!("{OPEN_THE_PORT}. If the host is lost, replace it, or run `folkmoot members rm {name}`"),
             )),
         }
     };
@@ -131,7 +131,7 @@ mod tests {
         let all = json!([member("a", "down"), member("b", "alive"), member("c", "alive"), member("d", "left")]);
         let findings =
             members(&live(all, json!([{ "node": "a", "last_error": "refused" }, { "node": "b", "lagging": true }])));
-        findings[0].assert(Level::Warning, &["cannot reach a: refused", "peers evict a"]);
+        findings[0].assert(Level::Warning, &["cannot reach a: refused", "members rm a"]);
         findings[1].assert(Level::Warning, &["b is slow", "9 writes"]);
         assert_eq!(findings.len(), 2);
         members(&live(json!([member("c", "alive"), member("e", "unlinked")]), json!([])))[0].assert(Level::Ok, &[]);

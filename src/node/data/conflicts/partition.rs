@@ -30,7 +30,7 @@ pub enum PartitionError {
     OneSide,
     #[error("the report does not show exactly one side with a quorum: keep `newest`, or name a side")]
     NoMajority,
-    #[error("`{0}` is not a side: use majority, newest, or a number or a node from `folkmoot partition report`")]
+    #[error("`{0}` is not a side: use majority, newest, or a number or a node from `folkmoot partition show`")]
     NoSuchSide(String),
     #[error("this node lacks a part of the partition's history: ask another node, or use `folkmoot conflicts resolve`")]
     Incomplete,

@@ -24,7 +24,7 @@ pub enum CheckpointsError {
     /// A file is encrypted, and the key is missing or wrong.
     #[error("{0}")]
     NeedsKey(String),
-    #[error("{0}; free some space, for example with `folkmoot checkpoint forget`, or change --checkpoint-to")]
+    #[error("{0}; free some space, for example with `folkmoot checkpoint rm`, or change --checkpoint-to")]
     Full(String),
     #[error("cannot write to {0}: it is read-only for the node; {READ_ONLY_ADVICE}")]
     ReadOnly(String),

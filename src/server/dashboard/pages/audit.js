@@ -16,7 +16,7 @@ const COLUMNS = {
 
 export function Audit({ prefix = '' }) {
   const note = ({ unreadable }) => unreadable?.length > 0 && html`<p class="note">
-    ${many(unreadable.length, 'record')} cannot be read. Run ${code('folkmoot audit verify')}.
+    ${many(unreadable.length, 'record')} cannot be read. Run ${code('folkmoot history audit verify')}.
   </p>`;
   return html`<form onSubmit=${submitTo('audit')}>
       <label class="wide">Document begins with<input name="prefix" defaultValue=${prefix} placeholder="vms/" /></label>

@@ -47,7 +47,7 @@ async fn is_told_to_join_again(node: &Node) {
     let advice = "the cluster key was rotated, and this node has an old key. Run `folkmoot invite` on another member";
     eventually("the advice in the log", async || node.stderr(), |log| log.contains(advice)).await;
     let status = node.cli(&["status"]).await;
-    assert!(status.ok().contains(advice) && !status.ok().contains("cluster recover"), "{status:?}");
+    assert!(status.ok().contains(advice) && !status.ok().contains("members recover"), "{status:?}");
     assert!(status.ok().contains("join file"), "{status:?}");
     assert!(node.http.get("/readyz").await.refused(503, "not-ready").contains(advice));
 }

@@ -96,7 +96,7 @@ async fn a_key_takes_a_detour_to_a_member_but_never_to_an_evicted_node() {
     assert_eq!((&rotation["missed"], key_number(&cluster[2]).await), (&json!([]), json!(2)));
 
     // The evicted node still runs, and has a link with node 1. It announces itself as soon as it hears of its eviction.
-    let evicted = cluster[0].cli(&["peers", "evict", "node-2", "--yes"]).await;
+    let evicted = cluster[0].cli(&["members", "rm", "node-2", "--yes"]).await;
     assert!(evicted.ok().contains("the cluster now uses key 3"), "{evicted:?}");
     is_told_to_join_again(&cluster[2]).await;
     assert_eq!((key_number(&cluster[1]).await, key_number(&cluster[2]).await), (json!(3), json!(2)));
@@ -107,8 +107,8 @@ async fn a_key_takes_a_detour_to_a_member_but_never_to_an_evicted_node() {
 #[tokio::test]
 async fn a_forced_eviction_locks_out_a_member_that_still_runs() {
     let (cluster, _) = keyed(3).await;
-    assert!(cluster[0].cli(&["peers", "evict", "node-2", "--yes"]).await.failed(5).contains("--force"));
-    cluster[0].cli(&["peers", "evict", "node-2", "--yes", "--force"]).await.ok();
+    assert!(cluster[0].cli(&["members", "rm", "node-2", "--yes"]).await.failed(5).contains("--force"));
+    cluster[0].cli(&["members", "rm", "node-2", "--yes", "--force"]).await.ok();
     is_told_to_join_again(&cluster[2]).await;
     let numbers = [key_number(&cluster[0]).await, key_number(&cluster[1]).await, key_number(&cluster[2]).await];
     assert_eq!(numbers, [2, 2, 1]);
@@ -124,9 +124,9 @@ async fn a_minority_cannot_rotate_and_an_eviction_locks_no_other_member_out() {
     cluster[3].cli(&["keys", "rotate"]).await.failed(7);
     cluster[4].kill();
     sees_down(&cluster[0], 2).await;
-    let evicted = cluster[0].cli(&["peers", "evict", "node-4", "--yes"]).await;
+    let evicted = cluster[0].cli(&["members", "rm", "node-4", "--yes"]).await;
     assert!(evicted.ok().contains("did not answer: node-3\nRun `folkmoot keys rotate`"), "{evicted:?}");
-    let kept = cluster[0].cli(&["peers", "evict", "node-3", "--yes", "--keep-key"]).await;
+    let kept = cluster[0].cli(&["members", "rm", "node-3", "--yes", "--keep-key"]).await;
     assert_eq!(kept.ok(), "node-3 is removed from the cluster\n");
     assert_eq!(key_number(&cluster[0]).await, 1);
 

@@ -36,7 +36,7 @@ async fn subscriptions_share_a_connection_and_send_the_state_and_then_changes() 
         http.delete(name).await.ok();
     }
     assert_eq!(peer.expect(&["leave eu-1"]).await["deleted"], true);
-    let shown = cluster[0].cli(&["connections"]).await;
+    let shown = cluster[0].cli(&["members", "connections"]).await;
     assert!(shown.ok().starts_with("connections: 1 of") && shown.ok().contains("subscriptions: 2 of"), "{shown:?}");
     assert_eq!(http.metric("folkmoot_ws_events_total").await, 7.0);
 
