@@ -14,12 +14,12 @@ use crate::ask::{Ask, amount};
 #[command(after_long_help = "\
 Examples:
   folkmoot worker capacity set ash memory_mb=65536 cpus=32
-  folkmoot worker capacity place ash vms/7 memory_mb=2048 cpus=2  # exit code 5: too little free capacity
+  folkmoot worker capacity place ash vms/7 memory_mb=2048 cpus=2  # exit code 5: too little room
   folkmoot worker capacity release ash vms/7
   folkmoot worker capacity show ash
   folkmoot worker capacity ls
-  folkmoot worker capacity give-back ash                     # give back what this node does not use
-  folkmoot worker capacity reclaim ash 12D3KooW…/0f3a…       # `show` lists the replicas with rights
+  folkmoot worker capacity give-back ash  # give back what this node does not use
+  folkmoot worker capacity reclaim ash 12D3KooW…/0f3a…  # `show` lists the replicas with rights
 
 Each node has a right to a part of the limits, and reserves within it without asking other nodes. If
 it needs more and reaches no quorum, the exit code is 7.")]

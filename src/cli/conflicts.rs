@@ -148,10 +148,10 @@ pub async fn conflicts(Ask { api, command }: Ask<ConflictsCommand>, output: Outp
         ConflictsCommand::Ledger { document, limit } => {
             let document = document.map(|document| document.to_string());
             let mut table =
-                Table::new(["DOCUMENT", "FIELD", "VALUE", "DOT", "RULE", "OUTCOME", "CURRENT VALUE"]).wrap(&[2, 6]);
+                Table::new(["DOCUMENT", "FIELD", "VALUE", "RULE", "OUTCOME", "CURRENT VALUE", "DOT"]).wrap(&[2, 5]);
             for item in conflicts.ledger(document, limit).await?.items {
                 let (value, now) = (brief(&item.value), brief(&item.now));
-                let cells = [&item.document, &item.field, &value, &item.dot, &item.rule, &item.outcome, &now];
+                let cells = [&item.document, &item.field, &value, &item.rule, &item.outcome, &now, &item.dot];
                 output.row(&mut table, &item, cells)?;
             }
             output.table(table)

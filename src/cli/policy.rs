@@ -23,8 +23,8 @@ use crate::input;
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot conflicts policy test policies.toml cases.toml  # test it on example conflicts; needs no node
-  folkmoot conflicts policy preview policies.toml  # show its effect on current conflicts; changes nothing
+  folkmoot conflicts policy test policies.toml cases.toml  # test it on examples; needs no node
+  folkmoot conflicts policy preview policies.toml          # show its effect on current conflicts
   folkmoot conflicts policy put vms policies.toml
   folkmoot conflicts policy ls
 

@@ -134,8 +134,8 @@ pub(super) fn explain(error: &CertificateError) -> String {
     };
     match error {
         CertificateError::UnknownIssuer => "an unknown CA signed its certificate. Set FOLKMOOT_CONNECT to a client \
-            string from `folkmoot token create NAME --role read`. Or save the output of `folkmoot keys ca` on a node, and \
-            pass the file with --ca-file"
+            string from `folkmoot token create NAME --role read`. Or save the output of `folkmoot keys ca` on a node, \
+            and pass the file with --ca-file"
             .to_owned(),
         CertificateError::ApplicationVerificationFailure => "its CA is not the CA in the client string. The node \
             belongs to another cluster, or `folkmoot keys rotate --ca` has replaced the CA. Get a new client string \

@@ -26,7 +26,7 @@ class Client:
     Args:
         nodes: The URLs of the nodes. The default is `FOLKMOOT_API`, or else the node on this host.
         token: The default is `FOLKMOOT_TOKEN`.
-        ca_file: A file with the output of `folkmoot keys ca`. The default is `FOLKMOOT_CA_FILE`, or else the system's CAs.
+        ca_file: A file with the output of `folkmoot keys ca`. The default is `FOLKMOOT_CA_FILE`, or the system's CAs.
         queue_max: The number of writes that can wait for a node.
         failover_wait: The seconds to wait for the only node that has the latest write, while other nodes answer.
         timeout: The seconds to wait for one answer. The default is longer than the timeouts of a node.

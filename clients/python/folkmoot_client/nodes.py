@@ -207,7 +207,7 @@ def unreachable(url: str, error: BaseException) -> Unavailable:
     while cause and not isinstance(cause, ssl.SSLCertVerificationError):
         cause = cause.__cause__ or cause.__context__
     if cause:
-        return Untrusted(f"cannot trust {url}: {cause}. Save the output of `folkmoot keys ca`, and pass it as `ca_file`")
+        return Untrusted(f"cannot trust {url}: {cause}. Save the output of `folkmoot keys ca` and pass it as `ca_file`")
     return Unavailable(f"cannot reach {url}: {str(error) or type(error).__name__}")
 
 

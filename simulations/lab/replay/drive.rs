@@ -42,7 +42,7 @@ use crate::replay::verdict::{NodeCounts, table};
 Examples:
   folkmoot cluster replay --workers openb_nodes.csv --tasks openb_pods.csv
   folkmoot cluster replay --workers openb_nodes.csv --tasks openb_pods.csv \\
-                  --api 127.0.0.1:7200 --api 127.0.0.1:7202 --api 127.0.0.1:7204
+                          --api 127.0.0.1:7200 --api 127.0.0.1:7202 --api 127.0.0.1:7204
 
 The files have the columns of the openb traces. An empty scheduled_time or deletion_time means
 never.")]

@@ -320,8 +320,8 @@ impl Builder {
         let (effects, engines) = Effects::new(network, history);
         if !joins && loaded.has_left(&keys.node()) {
             return Err(RunError::Denied(
-                "this node has left its cluster, or its `leave` did not finish. To rejoin, start it with --join. If \
-                 `leave` did not finish, keep this data directory: it may have the only copy of some writes. To run a \
+                "this node has left its cluster, or `members leave` did not finish. To rejoin, start it with --join. \
+                 If it did not finish, keep this data directory: it may have the only copy of some writes. To run a \
                  new node, use an empty --data-dir"
                     .to_owned(),
             ));

@@ -204,7 +204,7 @@ async fn the_command_line_acquires_locks_and_reports_refusals_by_exit_code() {
     cli(2, &["lock", "release", "vm/7", "--token", "1"]).await.ok();
     assert!(cli(2, &["lock", "show", "vm/7"]).await.rows().contains("nobody\t1\t"));
     let voters = cli(2, &["voters"]).await;
-    assert_eq!(voters.ok().lines().count(), 3);
+    assert_eq!(voters.rows().lines().count(), 3);
     assert!(voters.rows().contains(&format!("node-1\t{}\t-\n", cluster[1].id())), "{voters:?}");
     cluster.partition(&[&[0], &[1, 2]]).await;
     eventually("exit code 7", async || cli(0, &["lock", "acquire", "vm/7"]).await, |ended| ended.code == Some(7)).await;

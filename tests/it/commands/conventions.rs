@@ -4,7 +4,7 @@ use clap::{Command, CommandFactory};
 use folkmoot_cli::Cli;
 use serde_json::{Value, json};
 
-use crate::harness::dispute::Dispute;
+use crate::harness::dispute::{DisputeCluster, EAST, WEST, merge};
 use crate::harness::{Cluster, LIMIT, eventually, run};
 
 /// The lists that are not called `ls`.
@@ -22,7 +22,9 @@ const OTHER_LISTS: [&str; 8] = [
 /// Each `ls` below this command, with `NAME` for each argument that it needs.
 fn lists(command: &Command) -> Vec<String> {
     let of = |below: &Command| match below.get_name() {
-        "ls" => vec![format!("ls{}", " NAME".repeat(below.get_positionals().filter(|it| it.is_required_set()).count()))],
+        "ls" => {
+            vec![format!("ls{}", " NAME".repeat(below.get_positionals().filter(|it| it.is_required_set()).count()))]
+        }
         name => lists(below).iter().map(|rest| format!("{name} {rest}")).collect(),
     };
     command.get_subcommands().flat_map(of).collect()
@@ -31,9 +33,9 @@ fn lists(command: &Command) -> Vec<String> {
 /// If you add an `ls`, create an item for it here.
 #[tokio::test]
 async fn every_list_is_a_table_within_120_columns_or_one_object_per_line() {
-    let world = Dispute::start().await;
+    let world = DisputeCluster(Cluster::voting(3).await);
     let (name, text) = ("n".repeat(60), "the gateway of a rack ".repeat(10));
-    let policy = concat!(env!("CARGO_MANIFEST_DIR"), "/POLICYFILE");
+    let policy = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/policies.toml");
     let cli = async |line: &str| {
         let fill = |word: &str| word.replace("NAME", &name).replace("TEXT", &text).replace("POLICY", policy);
         let words: Vec<String> = line.split(' ').map(fill).collect();
@@ -58,12 +60,19 @@ async fn every_list_is_a_table_within_120_columns_or_one_object_per_line() {
     ] {
         cli(line).await.ok();
     }
-    world.both(&[(&format!("things/{name}"), json!({ "note": "x".repeat(500) }), json!({ "note": text }))]).await;
+    world.cut().await;
+    // The nodes report only a partition that they have noticed.
+    let is_split = |views: &Vec<Value>| views.iter().all(|view| view["partitioned"] == true);
+    eventually("the partition", async || world.0.views().await, is_split).await;
+    merge(world.http(WEST), &format!("vms/{name}"), json!({ "note": "x".repeat(500) })).await;
+    merge(world.http(EAST), &format!("vms/{name}"), json!({ "note": text })).await;
+    world.heal().await;
     let all = lists(&Cli::command());
     assert!(all.len() > 15, "{all:?}");
     for list in all.iter().map(String::as_str).chain(OTHER_LISTS) {
         cli("worker heartbeat NAME").await.ok();
-        let table = eventually(list, async || cli(list).await.ok().to_owned(), |table| !table.is_empty()).await;
+        eventually(list, async || cli(list).await.ok().to_owned(), |table| !table.is_empty()).await;
+        let table = cli(list).await.stdout;
         println!("$ folkmoot {list}\n{table}");
         let head = table.lines().next().unwrap();
         assert!(head.starts_with(char::is_uppercase) && head == head.to_uppercase(), "{list} has no header");
@@ -91,7 +100,9 @@ async fn the_connection_flags_work_in_any_position_or_are_refused() {
         assert!(cli(line).await.ok().contains("node-0"), "{line}");
     }
     cli("--api URL history --json audit ls").await.ok();
-    for line in ["--api URL version", "sim run x --api=URL", "--api URL mcp stop", "conflicts policy test a b --api URL"] {
+    for line in
+        ["--api URL version", "sim run x --api=URL", "--api URL mcp stop", "conflicts policy test a b --api URL"]
+    {
         assert!(cli(line).await.failed(2).contains("cannot use --api"), "{line}");
     }
 }

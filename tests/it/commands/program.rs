@@ -176,9 +176,9 @@ async fn status_and_peers_show_the_cluster_and_leave_takes_a_node_out_of_it() {
     for word in ["node-0", "node-1", "node-2", "alive", "reaches all members"] {
         assert!(words.ok().contains(word), "`{word}` is missing in:\n{}", words.stdout);
     }
-    let peers = at(&cluster, &["members", "peers", "--json"]).await.json();
-    let linked = peers["peers"].as_array().unwrap().iter().filter(|peer| peer["link"] == "linked").count();
-    assert_eq!(linked, 2, "{peers}");
+    let peers = at(&cluster, &["members", "peers", "--json"]).await.json_lines();
+    let linked = peers.iter().filter(|peer| peer["link"] == "linked").count();
+    assert_eq!(linked, 2, "{peers:?}");
     at(&cluster, &["members", "peers"]).await.ok();
 
     let words = run(&["members", "leave", "--api", &cluster[2].ready.api], LIMIT).await;

@@ -89,7 +89,7 @@ async fn the_ledger_names_overruled_values_and_their_rules_including_lww() {
         );
     }
     let table = world.cli(&["conflicts", "ledger", "things/1"]).await;
-    let lost = table.ok().lines().find(|line| line.contains("\"old\"")).unwrap();
+    let lost = table.ok().split_once("\"old\"").unwrap().1;
     let dot = lost.split_whitespace().find(|word| word.contains("/") && word.contains(":")).unwrap();
     world.cli(&["conflicts", "undo", dot]).await.ok();
     assert_eq!(world.reads("things/1", "g").await, "old");

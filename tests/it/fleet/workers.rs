@@ -249,8 +249,8 @@ async fn the_command_line_manages_workers_and_agents() {
     );
     assert!(at(&["worker", "ls", "--labels", "zone=eu"]).await.rows().starts_with("w1\t"));
     assert_eq!(at(&["worker", "heartbeat", "w1", "--running", "t-1,t-2"]).await.ok(), "worker w1 is alive\n");
-    let ranked = at(&["worker", "assign", "--cpus", "1", "--json"]).await.json();
-    assert_eq!((&ranked["candidates"][0]["worker"], &ranked["candidates"][0]["fits"]), (&json!("w1"), &json!(8)));
+    let ranked = at(&["worker", "assign", "--cpus", "1", "--json"]).await.json_lines();
+    assert_eq!((&ranked[0]["worker"], &ranked[0]["fits"]), (&json!("w1"), &json!(8)));
     at(&["worker", "assign", "--cpus", "2", "--labels", "zone=us"]).await.failed(4);
     at(&["worker", "drain", "w1"]).await.ok();
     assert!(at(&["worker", "assign", "--cpus", "1"]).await.rows().starts_with("w2\t2\t"));

@@ -32,6 +32,12 @@ impl Ended {
         serde_json::from_str(self.ok()).unwrap_or_else(|error| panic!("no JSON ({error}): {self:?}"))
     }
 
+    /// Checks that the command succeeded. Returns the JSON value of each line.
+    #[track_caller]
+    pub fn json_lines(&self) -> Vec<Value> {
+        self.ok().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+    }
+
     /// Checks that the command succeeded. Returns its table without the header, and with one tab between the cells.
     #[track_caller]
     pub fn rows(&self) -> String {

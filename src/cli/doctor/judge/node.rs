@@ -100,7 +100,8 @@ pub fn ready(not_ready: &Probe<Option<String>>, lacks_data: bool) -> Finding {
     let fix = match lacks_data {
         true => "Wait for a member that has the data. If no member has it, read `folkmoot checkpoint rescue --help`",
         false if matches!(not_ready, Ok(Some(reason)) if reason.contains("not a member")) => {
-            "To finish a departure, repeat `folkmoot members leave --yes`. To rejoin, restart the node with a join string"
+            "To finish a departure, repeat `folkmoot members leave --yes`. To rejoin, restart the node with a join \
+             string"
         }
         false => "Fix the other findings. If the node is catching up, wait until it has finished",
     };
