@@ -7,12 +7,14 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use folkmoot_client::Client;
+use folkmoot_client::view::short;
 use folkmoot_contract::AuditQuery;
+use folkmoot_core::clock::NodeId;
 use folkmoot_core::history::audit::RecordLine;
 use folkmoot_core::history::audit::mark::Summary;
 use folkmoot_core::history::audit::patterns::Patterns;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Block, Output, Table, many, word};
+use folkmoot_terminal::output::{Block, Output, Table, brief, many, word};
 use jiff::Timestamp;
 
 use crate::ask::Ask;
@@ -48,6 +50,8 @@ pub enum AuditCommand {
         once: bool,
     },
     /// List the records that meet every condition
+    ///
+    /// The table shortens long details and the ids of nodes. --json prints them whole.
     Ls {
         /// Only records of this conflict. Give its id, or at least the first 4 digits of the id
         #[arg(long, value_name = "ID")]
@@ -225,9 +229,10 @@ async fn print(client: &Client, mut asked: AuditQuery, mut left: u64, output: Ou
 fn cells(record: &RecordLine) -> [String; 6] {
     let RecordLine { index, at_ms, kind, actor, document, field, conflict, detail, .. } = record;
     let time = format!("{:.0}", Timestamp::from_millisecond(at_ms.cast_signed()).unwrap_or_default());
-    let detail = (!detail.is_null()).then(|| detail.to_string());
+    let detail = (!detail.is_null()).then(|| brief(detail));
     let detail: Vec<&str> = [field, conflict, &detail].into_iter().filter_map(Option::as_deref).collect();
-    [index.to_string(), time, kind.clone(), actor.clone(), document.clone().unwrap_or_default(), detail.join(" ")]
+    let actor = if actor.parse::<NodeId>().is_ok() { short(actor) } else { actor };
+    [index.to_string(), time, kind.clone(), actor.to_owned(), document.clone().unwrap_or_default(), detail.join(" ")]
 }
 
 /// Prints the names of the columns, but only on a terminal. Programs expect one record per line and nothing else.

@@ -12,6 +12,7 @@ use serde_json::json;
 use crate::ask::Ask;
 use crate::conflicts::actor_name;
 use crate::keys::rotated;
+use crate::status::address_list;
 use crate::{connections, replica};
 
 /// Manage the nodes of the cluster, their votes and their replicas.
@@ -127,7 +128,7 @@ impl<'a> Member<'a> {
     fn cells(&self) -> [String; 6] {
         let MemberView { name, node, state, api, addresses, .. } = self.view;
         let voter = if self.voter { "yes" } else { "no" };
-        [name, short(node), state_word(state), voter, api, &addresses.join(" ")].map(str::to_owned)
+        [name, short(node), state_word(state), voter, api, &address_list(addresses)].map(str::to_owned)
     }
 }
 
@@ -135,7 +136,7 @@ fn peer_cells(peer: &PeerView) -> [String; 7] {
     let link = if peer.blocked { "blocked" } else { &peer.link };
     let (inward, outward) = (bytes(peer.bytes_in), bytes(peer.bytes_out));
     let error = peer.last_error.as_deref().unwrap_or_default();
-    [&peer.name, short(&peer.node), link, &inward, &outward, &peer.addresses.join(" "), error].map(str::to_owned)
+    [&peer.name, short(&peer.node), link, &inward, &outward, &address_list(&peer.addresses), error].map(str::to_owned)
 }
 
 fn eviction_preview(member: &MemberView, force: bool) -> String {

@@ -83,9 +83,15 @@ fn members(members: &[MemberView]) -> Table {
         };
         let (name, node) = (member.name.clone(), short(&member.node).to_owned());
         let state = state_word(&member.state).to_owned();
-        table.add_row([name, node, state, has, member.api.clone(), member.addresses.join(" ")]);
+        table.add_row([name, node, state, has, member.api.clone(), address_list(&member.addresses)]);
     }
     table
+}
+
+/// Leaves out the node id at the end of each address. `--join` does not need it, and it would fill half a line.
+pub(super) fn address_list(addresses: &[String]) -> String {
+    let places = addresses.iter().map(|address| address.rsplit_once("/p2p/").map_or(address.as_str(), |(at, _)| at));
+    places.collect::<Vec<_>>().join(" ")
 }
 
 /// Formats the time that has passed since `at_ms`.

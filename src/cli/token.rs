@@ -121,7 +121,7 @@ fn describe(CreatedToken { token, .. }: &CreatedToken, bearer: bool) -> Block {
 }
 
 fn row(token: &AccessToken) -> [String; 6] {
-    let list = |scopes: &Vec<Scope>| scopes.iter().map(Scope::to_string).collect::<Vec<_>>().join(",");
+    let list = |scopes: &Vec<Scope>| scopes.iter().map(Scope::to_string).collect::<Vec<_>>().join(", ");
     let time = |ms: u64| Some(format!("{:.0}", jiff::Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok()?));
     let state = match token.state {
         TokenState::Active => "active",

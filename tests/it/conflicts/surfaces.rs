@@ -257,7 +257,7 @@ async fn the_audit_and_the_advisor_report_missing_data_with_the_documented_exit_
     for (args, code) in
         [(&["train"][..], 1), (&["eval"], 1), (&["explain", &id], 1), (&["explain", &"0".repeat(32)], 4)]
     {
-        let ended = world.cli(&[&["advisor"], args].concat()).await;
+        let ended = world.cli(&[&["conflicts", "advisor"], args].concat()).await;
         assert_eq!(ended.code, Some(code), "{args:?}: {ended:?}");
     }
     let eval = world.cli(&["conflicts", "advisor", "eval"]).await;

@@ -103,7 +103,7 @@ async fn planted_secrets_appear_in_no_output() {
     let all =
         [("FOLKMOOT_CONNECT", connect), ("FOLKMOOT_JOIN", &second_string), ("FOLKMOOT_ENCRYPTION_KEY", &key_text)];
     let reports = "status,status --json,members peers --json,keys show --json,token ls --all --json,\
-                   config show --origin,config show --json,export,export tokens members,diff --from -1h --json,\
+                   config show --origin,config show --json,export,export tokens members,history diff --from -1h --json,\
                    checkpoint create";
     let audit = format!("history audit export --api {}", cluster[0].ready.api);
     for line in reports.split(',').chain([&*audit]) {

@@ -134,8 +134,9 @@ async fn commands_take_a_key_and_never_show_its_record() {
     assert_eq!(cli(push).await.ok(), cli(push).await.ok());
     assert_eq!((counter(node).await, node.http.list("tasks").await.len()), (json!(1), 1));
 
-    let (diff, restore) = (format!("diff * --from {before} --to now"), format!("restore * --at {before} --force"));
-    for line in ["export", "--json status", "--json audit query", &diff, &restore] {
+    let (diff, restore) =
+        (format!("history diff * --from {before} --to now"), format!("restore * --at {before} --force"));
+    for line in ["export", "--json status", "--json history audit ls", &diff, &restore] {
         let ended = cli(line).await;
         assert!(!ended.ok().contains("idempotency") && !ended.stderr.contains("idempotency"), "{line}: {ended:?}");
     }

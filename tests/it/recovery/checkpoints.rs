@@ -53,7 +53,9 @@ async fn nodes_and_successive_clusters_share_a_destination() {
     cluster[2].http.post("/v1/checkpoints", json!({ "wait_ms": 0 })).await.refused(503, "not-ready");
     cluster.nodes[2].kill();
 
-    assert!(run(&["checkpoint", "ls", &shared], LIMIT).await.ok().contains("may lack writes of node-2"));
+    let listed = run(&["checkpoint", "ls", &shared], LIMIT).await;
+    // The note may wrap.
+    assert!(listed.rows().replace('\n', " ").contains("may lack writes of node-2"), "{listed:?}");
     assert_eq!(run(&["checkpoint", "show", &shared, "--json"], LIMIT).await.json(), last);
     // The steps of the manual: restore one host, stop it, and start all hosts with their usual settings.
     let mut first = restoring(&cluster, "first", &shared).start().await;
