@@ -111,7 +111,8 @@ impl Policy {
             SchemaError { line, column: 1, cause }
         };
         if self.rules.is_empty() {
-            let cause = "a policy needs at least one rule. To remove a policy, use `folkmoot policy rm`".to_owned();
+            let cause =
+                "a policy needs at least one rule. To remove a policy, use `folkmoot conflicts policy rm`".to_owned();
             return Err(SchemaError { line: 1, column: 1, cause });
         }
         if self.rules.len() > RULES_MAX {

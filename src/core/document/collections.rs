@@ -45,22 +45,27 @@ pub enum Property {
 }
 
 pub static ALL: [BuiltinCollection; 20] = [
-    row("advisor", Definitions, "`folkmoot advisor train`", &[System, AdminsOnly]),
+    row("advisor", Definitions, "`folkmoot conflicts advisor train`", &[System, AdminsOnly]),
     row("agents", Any, "`folkmoot agent …`", &[]),
     // A written entry would look new. The rule covers only the names that the cache itself uses.
     row("cache", OnlyDeletions, "`folkmoot cache …`", &[]),
-    row("capacity", OnlyDeletions, "`folkmoot capacity …`", &[NoClashes, OwnDecisions]),
+    row("capacity", OnlyDeletions, "`folkmoot worker capacity …`", &[NoClashes, OwnDecisions]),
     row("conflicts", Any, "`folkmoot conflicts …`", &[AdminsOnly, OfCluster, NoClashes]),
     row("idempotency", Never, "a request with an idempotency key", &[System, AdminsOnly, Internal, PerNode]),
     // A deletion would make old entries of the cache valid again.
     row("invalidations", NoDeletions, "`folkmoot cache …`", &[AdminsOnly, Internal]),
-    row("knowledge", Any, "`folkmoot knowledge …`", &[]),
+    row("knowledge", Any, "`folkmoot agent knowledge …`", &[]),
     row("locks", Any, "`folkmoot lock …`", &[]),
     row("mailboxes", OnlyDeletions, "`folkmoot message …`", &[System, AdminsOnly, Internal, PerNode]),
-    row("members", Never, "its own node, or `folkmoot leave`", &[System, AdminsOnly, OfCluster, PerNode, NoClashes]),
+    row(
+        "members",
+        Never,
+        "its own node, or `folkmoot members leave`",
+        &[System, AdminsOnly, OfCluster, PerNode, NoClashes],
+    ),
     row("partitions", Any, "`folkmoot partition …`", &[AdminsOnly, OfCluster, PerNode]),
-    row("policies", Definitions, "`folkmoot policy put`", &[System, AdminsOnly]),
-    row("replicas", Never, "`folkmoot replica …`", &[AdminsOnly, OfCluster, NoClashes, OwnDecisions]),
+    row("policies", Definitions, "`folkmoot conflicts policy put`", &[System, AdminsOnly]),
+    row("replicas", Never, "`folkmoot members replica …`", &[AdminsOnly, OfCluster, NoClashes, OwnDecisions]),
     row("schemas", Definitions, "`folkmoot schema put`", &[System, AdminsOnly]),
     row("services", Any, "`folkmoot service …`", &[]),
     row("tasks", Any, "`folkmoot task …`", &[OwnDecisions]),

@@ -20,7 +20,7 @@ const LINK_GAP_MS: u64 = 10_000;
 const NAMES_MAX: usize = 8;
 const REPLACE: &str =
     "If the host is lost for good, add a new host with the same name and the join string that `folkmoot invite` prints";
-const RECOVER: &str = "If a majority of the voters is lost for good, read `folkmoot cluster recover --help`";
+const RECOVER: &str = "If a majority of the voters is lost for good, read `folkmoot members recover --help`";
 
 /// The facts that the replica does not know.
 #[derive(Clone, Debug, Default)]
@@ -144,7 +144,8 @@ fn partition(replica: &Replica) -> Option<Condition> {
     hosts.truncate(NAMES_MAX);
     let more = if count > NAMES_MAX { format!(" and {} more", count - NAMES_MAX) } else { String::new() };
     let text = format!(
-        "this node cannot reach {}{more}. The network is split, or these members are down. See `folkmoot peers ls`",
+        "this node cannot reach {}{more}. The network is split, or these members are down. See \
+         `folkmoot members peers`",
         hosts.join(", ")
     );
     Some(Condition { value: Some(count as f64), ..with(Condition::new("partition", text), json!({ "hosts": hosts })) })
@@ -162,7 +163,7 @@ fn quorum(replica: &Replica) -> Option<Condition> {
         Err(AskError::LostVote) => Some(Condition::new(
             "not_voting",
             "this node is no longer a voter, because its disk was restored, copied or replaced. It reaches no other \
-             voter. If none comes back, read `folkmoot cluster recover --help`",
+             voter. If none comes back, read `folkmoot members recover --help`",
         )),
         _ => None,
     }

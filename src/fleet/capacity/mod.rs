@@ -76,7 +76,7 @@ pub enum CapacityError {
     TooMuch(String),
     #[error("the amounts are empty: give an amount above 0 for at least one resource, such as memory_mb=512")]
     Nothing,
-    #[error("the worker has no limit for `{0}`: set one with `folkmoot capacity set`")]
+    #[error("the worker has no limit for `{0}`: set one with `folkmoot worker capacity set`")]
     NoSuchResource(String),
     #[error(
         "this needs {needed} more of `{resource}`, but only {free} are free. Other replicas have unused rights to \
@@ -85,7 +85,7 @@ pub enum CapacityError {
     NoRoom { resource: String, needed: u64, free: u64, others: u64 },
     #[error(
         "the limit of `{resource}` cannot be {limit}, because replicas already have rights to {allotted}: run \
-         `folkmoot capacity give-back` on their nodes first"
+         `folkmoot worker capacity give-back` on their nodes first"
     )]
     TooLow { resource: String, limit: u64, allotted: u64 },
     #[error("a worker can have at most {most} {what}: release unused ones")]

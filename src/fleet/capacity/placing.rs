@@ -58,13 +58,13 @@ pub enum EscrowError {
     #[error("worker `{0}` has no capacity on this node")]
     NoWorker(String),
     #[error(
-        "{0} is not lost: this node still hears from it. Stop its node first, or run `folkmoot capacity give-back` \
-         there"
+        "{0} is not lost: this node still hears from it. Stop its node first, or run \
+         `folkmoot worker capacity give-back` there"
     )]
     NotGone(ReplicaId),
     #[error("too many nodes change the capacity of `{0}` at the same time: try again")]
     Contended(String),
-    #[error("this node has rights on too many workers: free some with `folkmoot capacity give-back`")]
+    #[error("this node has rights on too many workers: free some with `folkmoot worker capacity give-back`")]
     TooManyWorkers,
     #[error(transparent)]
     Capacity(#[from] CapacityError),

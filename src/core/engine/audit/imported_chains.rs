@@ -28,7 +28,7 @@ pub enum ChainImportError {
     Import(#[from] ImportError),
     #[error(
         "with this audit, the imported audits would have {bytes} bytes, and at most {IMPORTED_BYTES_MAX} are allowed: \
-         check the file with `folkmoot audit verify FILE` instead"
+         check the file with `folkmoot history audit verify FILE` instead"
     )]
     Full { bytes: usize },
 }

@@ -41,7 +41,7 @@ pub enum AskError {
     #[error(
         "no quorum: this node is no longer a voter, because its disk was restored, copied or replaced. It becomes a \
          voter again by itself when it reaches a majority of the voters. If that majority is lost for good, run \
-         `folkmoot cluster recover`. Nothing was changed"
+         `folkmoot members recover`. Nothing was changed"
     )]
     LostVote,
     #[error("no quorum: this node has not reached its cluster yet, and knows no voters. Nothing was changed")]

@@ -23,11 +23,11 @@ const EVICTED: &str = "evicted";
 pub enum NotLost {
     #[error("no member has the id {0}")]
     NoSuchMember(NodeId),
-    #[error("a node cannot evict itself: use `folkmoot leave`")]
+    #[error("a node cannot evict itself: use `folkmoot members leave`")]
     Itself,
     #[error("{0} has left or was evicted already")]
     Gone(NodeId),
-    #[error("{0} is not lost: this node still hears from it. Stop it first, or run `folkmoot leave` on it")]
+    #[error("{0} is not lost: this node still hears from it. Stop it first, or run `folkmoot members leave` on it")]
     Alive(NodeId),
     #[error(transparent)]
     Address(#[from] AddressError),

@@ -87,7 +87,9 @@ pub enum CutError {
     Gone(u64),
     #[error("record {0} is not on the disk yet: wait, or use an older anchor")]
     Ahead(u64),
-    #[error("the stored record {0} differs from its anchor: run `folkmoot audit verify` before you remove records")]
+    #[error(
+        "the stored record {0} differs from its anchor: run `folkmoot history audit verify` before you remove records"
+    )]
     Contradicted(u64),
 }
 

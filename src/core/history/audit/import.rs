@@ -46,8 +46,8 @@ pub enum ImportError {
     #[error("the file was cut off after line {line}: its end line is missing")]
     CutShort { line: u64 },
     #[error(
-        "this is the audit of this node itself: check it with `folkmoot audit verify`, and keep the file on another \
-         host"
+        "this is the audit of this node itself: check it with `folkmoot history audit verify`, and keep the file on \
+         another host"
     )]
     Own,
     #[error(
