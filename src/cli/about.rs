@@ -12,7 +12,7 @@ use crate::encryption;
 use crate::encryption::{ChangeKeyArgs, NewKeyArgs};
 use crate::settings::{SETTINGS, Setting, SettingArgs, hide_most_settings, keys};
 
-/// Show the settings of `run`, and manage the encryption key.
+/// Show settings; set up encryption, completions and man pages.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
     Show(Box<ShowArgs>),
@@ -85,8 +85,8 @@ fn plain(none: &str, value: &Value) -> String {
 #[derive(Debug, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot completions bash > /etc/bash_completion.d/folkmoot
-  folkmoot completions zsh > ~/.zfunc/_folkmoot")]
+  folkmoot config completions bash > /etc/bash_completion.d/folkmoot
+  folkmoot config completions zsh > ~/.zfunc/_folkmoot")]
 pub struct CompletionsArgs {
     /// The shell
     shell: Shell,

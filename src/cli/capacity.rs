@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use folkmoot_contract::{Capacity, Release};
 use folkmoot_fleet::capacity::Amounts;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::Output;
+use folkmoot_terminal::output::{Output, Table};
 
 use crate::ask::{Ask, amount};
 
@@ -13,13 +13,13 @@ use crate::ask::{Ask, amount};
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot capacity set ash memory_mb=65536 cpus=32
-  folkmoot capacity place ash vms/7 memory_mb=2048 cpus=2  # exit code 5: too little free capacity
-  folkmoot capacity release ash vms/7
-  folkmoot capacity show ash
-  folkmoot capacity ls
-  folkmoot capacity give-back ash                          # give back what this node does not use
-  folkmoot capacity reclaim ash 12D3KooW…/0f3a…            # `show` lists the replicas with rights
+  folkmoot worker capacity set ash memory_mb=65536 cpus=32
+  folkmoot worker capacity place ash vms/7 memory_mb=2048 cpus=2  # exit code 5: too little room
+  folkmoot worker capacity release ash vms/7
+  folkmoot worker capacity show ash
+  folkmoot worker capacity ls
+  folkmoot worker capacity give-back ash  # give back what this node does not use
+  folkmoot worker capacity reclaim ash 12D3KooW…/0f3a…  # `show` lists the replicas with rights
 
 Each node has a right to a part of the limits, and reserves within it without asking other nodes. If
 it needs more and reaches no quorum, the exit code is 7.")]
@@ -57,7 +57,7 @@ pub enum CapacityCommand {
     Reclaim {
         /// The worker
         worker: String,
-        /// The replica's id, as shown by `folkmoot replica ls`
+        /// The replica's id, as shown by `folkmoot members replica ls`
         replica: String,
     },
     /// Show the limits, the rights and the reservations of a worker
@@ -114,12 +114,15 @@ pub async fn capacity(Ask { api, command }: Ask<CapacityCommand>, output: Output
             }
             output.pretty(&read)
         }
-        CapacityCommand::Ls => output.list(async |after| capacity.list(after).await, |read| read.stale, line).await,
+        CapacityCommand::Ls => {
+            let table = Table::new(["WORKER", "USED", "LIMITS"]).wrap(&[1, 2]).if_empty("no worker has limits");
+            output.list(table, async |after| capacity.list(after).await, |read| read.stale, cells).await
+        }
     }
 }
 
-fn line(Capacity { worker, used, limits, .. }: &Capacity) -> String {
-    format!("{worker}\t{}\tof {}", list_of(used), list_of(limits))
+fn cells(Capacity { worker, used, limits, .. }: &Capacity) -> [String; 3] {
+    [worker.clone(), list_of(used), list_of(limits)]
 }
 
 /// Formats amounts as `cpus=2 memory_mb=512`.

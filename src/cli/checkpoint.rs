@@ -33,7 +33,7 @@ Examples:
   folkmoot checkpoint ls /mnt/backup/folkmoot
   folkmoot checkpoint verify s3://backups/folkmoot
   folkmoot checkpoint export \"$(folkmoot checkpoint create)\" before-upgrade.checkpoint
-  folkmoot checkpoint forget --keep-last 3 --keep-daily 7 --dry-run")]
+  folkmoot checkpoint rm --keep-last 3 --keep-daily 7 --dry-run")]
 pub enum CheckpointCommand {
     /// Write a checkpoint with the writes of all members, verify it, and print its id
     Create {
@@ -66,7 +66,7 @@ pub enum CheckpointCommand {
         #[command(flatten)]
         key: KeyArg,
     },
-    Forget(ForgetArgs),
+    Rm(ForgetArgs),
     /// Save a checkpoint as one file that needs no other files. The file is encrypted only if you give a key
     Export {
         #[command(flatten)]
@@ -103,7 +103,7 @@ pub struct Named {
 /// kept checkpoint builds on.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("rule").multiple(true))]
-#[command(override_usage = "folkmoot checkpoint forget <IDS...|--keep-last N|--keep-hourly N|--keep-daily N>")]
+#[command(override_usage = "folkmoot checkpoint rm <IDS...|--keep-last N|--keep-hourly N|--keep-daily N>")]
 pub struct ForgetArgs {
     /// The ids of the checkpoints to delete
     #[arg(required_unless_present = "rule", conflicts_with = "rule")]
@@ -152,9 +152,12 @@ pub async fn checkpoint(Ask { api, command }: Ask<CheckpointCommand>, output: Ou
                 (load(&api, &from, key).await?.into_contents(), load(&api, &to, key).await?.into_contents());
             diff(&from, &to, &prefix.unwrap_or_default(), output)
         }
-        CheckpointCommand::Forget(args) => forget(&api, args, output).await,
+        CheckpointCommand::Rm(args) => forget(&api, args, output).await,
         CheckpointCommand::Export { named, file } => export(&api, &named, &file, output).await,
-        CheckpointCommand::Rescue { store, file, key } => rescue(&store, &file, key.read()?.as_deref(), output),
+        CheckpointCommand::Rescue { store, file, key } => {
+            api.refuse_flags()?;
+            rescue(&store, &file, key.read()?.as_deref(), output)
+        }
     }
 }
 
@@ -178,7 +181,9 @@ async fn load(api: &ApiArg, checkpoint: &str, key: Option<&[u8; 32]>) -> Result<
 }
 
 async fn list(api: &ApiArg, location: Option<String>, key: &KeyArg, output: Output) -> Result<(), Error> {
-    let mut table = Table::new(["ID", "TIME", "CLUSTER", "NODE", "KIND", "DOCUMENTS", "SIZE", "NOTE"]);
+    let mut table = Table::new(["ID", "TIME", "CLUSTER", "NODE", "KIND", "DOCUMENTS", "SIZE", "NOTE"])
+        .wrap(&[7])
+        .if_empty("no checkpoints");
     let add = |view: CheckpointView| {
         let kind = if view.parent.is_some() { "incremental" } else { "full" };
         let (at, cluster, documents) = (time(&view), format!("{:.6}", view.cluster), view.documents.to_string());

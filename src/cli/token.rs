@@ -20,7 +20,7 @@ Examples:
   folkmoot token create ci --role write --collections tasks,locks --ttl 30d
   folkmoot token create eu --role write --collections 'vms/eu-*' --rate 100 > eu.connect
   folkmoot token ls
-  folkmoot token revoke ci
+  folkmoot token rm ci
 
 Give the printed client string to the client: in the variable FOLKMOOT_CONNECT,
 or in a file that --connect-file names.")]
@@ -53,7 +53,7 @@ pub enum TokenCommand {
         all: bool,
     },
     /// Revoke a token on all nodes
-    Revoke {
+    Rm {
         /// The id of one token, or a name. A name revokes all tokens with that name
         token: String,
     },
@@ -86,7 +86,8 @@ pub async fn token(Ask { api, command }: Ask<TokenCommand>, output: Output) -> R
             output.either(&created, || if bearer { created.secret.clone() } else { created.connect.clone() })
         }
         TokenCommand::Ls { all } => {
-            let mut table = Table::new(["ID", "ROLE", "COLLECTIONS", "RATE", "EXPIRES", "STATE"]);
+            let mut table =
+                Table::new(["ID", "ROLE", "COLLECTIONS", "RATE", "EXPIRES", "STATE"]).wrap(&[2]).if_empty("no tokens");
             let show = |token: AccessToken| match all || token.state == TokenState::Active {
                 true => output.row(&mut table, &token, row(&token)),
                 false => Ok(()),
@@ -94,7 +95,7 @@ pub async fn token(Ask { api, command }: Ask<TokenCommand>, output: Output) -> R
             each(async |after| tokens.list(after).await, show).await?;
             output.table(table)
         }
-        TokenCommand::Revoke { token } => {
+        TokenCommand::Rm { token } => {
             let revoked = tokens.revoke(&token).await?;
             if !revoked.missing.is_empty() {
                 let members = revoked.missing.join(", ");
@@ -120,7 +121,7 @@ fn describe(CreatedToken { token, .. }: &CreatedToken, bearer: bool) -> Block {
 }
 
 fn row(token: &AccessToken) -> [String; 6] {
-    let list = |scopes: &Vec<Scope>| scopes.iter().map(Scope::to_string).collect::<Vec<_>>().join(",");
+    let list = |scopes: &Vec<Scope>| scopes.iter().map(Scope::to_string).collect::<Vec<_>>().join(", ");
     let time = |ms: u64| Some(format!("{:.0}", jiff::Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok()?));
     let state = match token.state {
         TokenState::Active => "active",

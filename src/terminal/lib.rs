@@ -13,6 +13,7 @@ pub mod screen;
 mod scrub;
 pub mod signals;
 mod stderr;
+mod table;
 
 pub use escape::escape;
 pub use scrub::scrub;

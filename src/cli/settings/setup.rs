@@ -59,7 +59,7 @@ impl Setup {
     /// Reads the files that the settings name, and returns a node that is ready to start.
     pub fn into_builder(mut self) -> Result<Builder, RunError> {
         let swarm_key = self.swarm_key_file.as_deref().map(read_swarm_key).transpose()?;
-        let builder = swarm_key.into_iter().fold(self.take_builder(), Builder::pre_shared_key);
+        let builder = swarm_key.as_deref().into_iter().fold(self.take_builder(), Builder::pre_shared_key);
         let builder = self.allowed().into_iter().fold(builder, Builder::allow);
         let builder = self.listen.iter().fold(builder, Builder::listen);
         // Old history is deleted only up to a base. So a short history needs frequent bases.

@@ -47,7 +47,7 @@ pub enum LeaveError {
     /// The node has begun to leave, but nobody has taken over its vote. It keeps running.
     #[error(
         "this node has begun to leave, but could not transfer its vote, so it keeps running. Reconnect the other \
-         voters, or evict a lost voter. Then try again. If most voters are lost, read `folkmoot cluster recover --help`"
+         voters, or evict a lost voter. Then try again. If most voters are lost, read `folkmoot members recover --help`"
     )]
     StillNeeded,
     /// No other member can take the latest writes. The node is still a member.

@@ -36,7 +36,9 @@ pub enum AdvisorError {
     #[error("{0}; nothing was changed")]
     TooFew(#[from] TooFew),
     /// There is no model yet.
-    #[error("there is no model yet. When there are enough decisions, train one with `folkmoot advisor train`")]
+    #[error(
+        "there is no model yet. When there are enough decisions, train one with `folkmoot conflicts advisor train`"
+    )]
     Off,
     /// No current conflict has this id.
     #[error("there is no conflict {0}: it may have been resolved")]

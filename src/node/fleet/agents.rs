@@ -38,7 +38,7 @@ pub enum AgentsError {
     /// The name or the change is not valid.
     #[error(transparent)]
     Agent(#[from] AgentError),
-    /// The message was not sent.
+    /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
 }

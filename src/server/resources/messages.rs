@@ -44,6 +44,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .gives::<folkmoot_contract::Sent>()
         .problems(&[Kind::BadMessage, Kind::DoesNotFit, Kind::Frozen]);
     api.on("GET /v1/messages", "listMessages", list)
+        .needs(Role::Read, Subject::Handler)
         .says(
             "Lists the messages to all receivers in a task, including acknowledged ones. `task` is required. The \
              order is the same on every node.",

@@ -53,7 +53,9 @@ async fn nodes_and_successive_clusters_share_a_destination() {
     cluster[2].http.post("/v1/checkpoints", json!({ "wait_ms": 0 })).await.refused(503, "not-ready");
     cluster.nodes[2].kill();
 
-    assert!(run(&["checkpoint", "ls", &shared], LIMIT).await.ok().contains("may lack writes of node-2"));
+    let listed = run(&["checkpoint", "ls", &shared], LIMIT).await;
+    // The note may wrap.
+    assert!(listed.rows().replace('\n', " ").contains("may lack writes of node-2"), "{listed:?}");
     assert_eq!(run(&["checkpoint", "show", &shared, "--json"], LIMIT).await.json(), last);
     // The steps of the manual: restore one host, stop it, and start all hosts with their usual settings.
     let mut first = restoring(&cluster, "first", &shared).start().await;
@@ -122,7 +124,7 @@ async fn a_damaged_checkpoint_is_an_error_that_names_an_intact_one() {
 async fn forget_keeps_chains_whole_and_one_checkpoint_intact() {
     let cluster = Cluster::start(1).await;
     let node = &cluster[0];
-    let forget = async |args: &[&str]| node.cli(&[&["checkpoint", "forget"], args].concat()).await;
+    let forget = async |args: &[&str]| node.cli(&[&["checkpoint", "rm"], args].concat()).await;
     let [full, _] = create(node, false).await;
     let [child, _] = create(node, false).await;
     assert!(forget(&[&full]).await.failed(5).contains(&child));

@@ -31,7 +31,7 @@ pub enum CheckpointsError {
     #[error("{0}")]
     OlderEncryption(String),
     /// The destination has no free space.
-    #[error("{0}; free some space, for example with `folkmoot checkpoint forget`, or change --checkpoint-to")]
+    #[error("{0}; free some space, for example with `folkmoot checkpoint rm`, or change --checkpoint-to")]
     Full(String),
     /// The node may not write to this destination.
     #[error("cannot write to {0}: it is read-only for the node; {READ_ONLY_ADVICE}")]

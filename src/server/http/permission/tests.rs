@@ -36,7 +36,7 @@ const WRITE: &str = "addService removeService \
 /// These operations use no documents, or their handlers check the documents.
 const ANY_SCOPE: &str = "metrics describe logIn mcp openSocket watch listDocuments findNearest writeBatch \
     importDocuments diffDocuments restoreDocuments listConflicts readConflict resolveConflict readLedger listLocks \
-    postMessage listInbox acknowledgeMessages";
+    postMessage listMessages listInbox acknowledgeMessages";
 
 /// The lowest role that may call an operation. `None` if it is public.
 fn lowest_role(operation: &Operation) -> Option<Role> {
