@@ -24,6 +24,7 @@ use serde_json::{Map, Value as Json};
 
 use super::name::{self, NAME_MAX, shortened};
 
+/// The collection that holds the tasks and their agents.
 pub const COLLECTION: &str = "tasks";
 /// The maximum number of agents in one task, including agents that have left.
 pub const AGENTS_MAX: usize = 64;
@@ -44,11 +45,15 @@ const MIDDLE: &str = "/agents/";
 /// An agent, as read from its document.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Agent {
+    /// The id of the task that the agent works on.
     pub task: String,
+    /// The name of the agent within its task.
     pub agent: String,
+    /// The function of the agent in its task, as free text.
     pub role: Option<String>,
     /// The state that the agent reported. It is `left` after the agent has left the task.
     pub state: Option<String>,
+    /// The values that the agent has published, by key.
     pub data: BTreeMap<String, Json>,
     /// True if the agent has not left and its heartbeat has not expired. The answering node checks the heartbeat
     /// against its own clock.
@@ -61,8 +66,10 @@ pub struct Agent {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AgentChange {
+    /// The new role. `None` keeps the current one.
     #[serde(default)]
     pub role: Option<String>,
+    /// The new state. `None` keeps the current one.
     #[serde(default)]
     pub state: Option<String>,
     /// The keys to change. The value `null` removes a key.
@@ -72,21 +79,39 @@ pub struct AgentChange {
 
 /// The reason why a change of an agent is refused. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum AgentError {
+    /// A name is not valid.
     #[error(
         "`{name}` is not a valid name for {what}: use 1 to {NAME_MAX} bytes without control characters and slashes"
     )]
-    Name { what: &'static str, name: String },
+    Name {
+        /// What it should name.
+        what: &'static str,
+        /// The refused name.
+        name: String,
+    },
+    /// The task has reached its limit of agents.
     #[error("a task can have at most {AGENTS_MAX} agents: delete old ones with `folkmoot agent leave --forget`")]
     TooManyAgents,
+    /// The data of the agent has too many keys.
     #[error("the data of an agent can have at most {DATA_MAX} keys")]
     TooMuchData,
+    /// A value exceeds the size limit.
     #[error("{what} can have at most {VALUE_BYTES_MAX} bytes of JSON, but has {len}: store it in a document")]
-    TooLong { what: &'static str, len: usize },
+    TooLong {
+        /// Which value.
+        what: &'static str,
+        /// Its size, in bytes of JSON.
+        len: usize,
+    },
+    /// The agent with this name must join again first.
     #[error("agent `{0}` has left this task: add it again with `folkmoot agent join`")]
     Left(String),
+    /// Only leaving can set the state `left`.
     #[error("an agent cannot set its state to `{LEFT}`: use `folkmoot agent leave`, or choose another state")]
     SaysLeft,
+    /// A name does not make a valid address of a document.
     #[error(transparent)]
     Address(#[from] AddressError),
 }
@@ -132,6 +157,7 @@ impl Agent {
         }
     }
 
+    /// True if the agent no longer takes part in its task.
     pub fn has_left(&self) -> bool {
         self.state.as_deref() == Some(LEFT)
     }
@@ -181,6 +207,7 @@ pub fn join(role: Option<&str>, others: usize, now_ms: u64) -> Result<Vec<Edit>,
     Ok(edits)
 }
 
+/// The edits that mark an agent as left.
 pub fn leave() -> Vec<Edit> {
     vec![set("agent_state", LEFT)]
 }

@@ -23,29 +23,65 @@ pub struct Decided<T> {
     pub grant: Option<Grant<T>>,
 }
 
+/// The reason why a change of quorum fields failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum DecideError {
+    /// This node does not have the document.
     #[error("{0} does not exist on this node")]
     NotFound(Address),
+    /// A field is not of type `quorum`.
     #[error(
         "field `{field}` is not of type quorum: write it with another durability, or declare it with \
          `type = \"quorum\"` in the schema of `{collection}`"
     )]
-    Field { field: String, collection: String },
+    Field {
+        /// Its name.
+        field: String,
+        /// The collection whose schema must declare it.
+        collection: String,
+    },
+    /// A field does not have the expected value.
     #[error("`{field}` of {address} does not have the value that the request expects")]
-    Differs { address: Address, field: String },
+    Differs {
+        /// The document that the request names.
+        address: Address,
+        /// The name of the field.
+        field: String,
+    },
+    /// Another client has the lock of the document.
     #[error("`{holder}` holds the lock of {address}, under the token {token}")]
-    Held { address: Address, holder: String, token: u64 },
+    Held {
+        /// The document that the request names.
+        address: Address,
+        /// The name of that client.
+        holder: String,
+        /// Its fencing token.
+        token: u64,
+    },
+    /// The caller does not have the lock of the document.
     #[error("{}", not_held(&format!("the lock of {address}"), *token, *now))]
-    NotHolder { address: Address, token: u64, now: u64 },
+    NotHolder {
+        /// The document that the request names.
+        address: Address,
+        /// The fencing token in the request.
+        token: u64,
+        /// The latest fencing token of the lock.
+        now: u64,
+    },
+    /// The quorum fields of the document would exceed 64 KiB.
     #[error("the quorum fields of {0} would exceed 64 KiB, the limit for a document")]
     TooLarge(Address),
+    /// The request is malformed. The text says how.
     #[error("{0}")]
     Invalid(String),
+    /// The voters gave no decision.
     #[error(transparent)]
     Ask(#[from] AskError),
+    /// Only a built-in command may change the document.
     #[error(transparent)]
     Reserved(#[from] Reserved),
+    /// The node is stopping, and takes no more requests.
     #[error("this node is shutting down")]
     ShuttingDown,
 }
@@ -107,6 +143,7 @@ pub async fn read_decided<H: Host>(host: &H, address: &Address) -> Result<Decide
     Ok(Decided { version: guard.fields.version, fields: fields_of(&guard.fields), grant: None })
 }
 
+/// Proposes a change of quorum fields, and waits for the decision.
 pub async fn ask_fields<H: Host>(
     host: &H,
     address: &Address,

@@ -40,13 +40,16 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
         + Sub<Duration, Output = Self::Time>
         + Sub<Output = Duration>;
 
+    /// The current monotonic time.
     fn clock(&self) -> Self::Time;
 
     /// The time in the form that the engine uses.
     fn now(&self) -> Now;
 
+    /// Completes when the monotonic time reaches `at`.
     fn sleep_until(&self, at: Self::Time) -> impl Future<Output = ()> + Send;
 
+    /// Completes after this much time.
     fn sleep(&self, length: Duration) -> impl Future<Output = ()> + Send {
         self.sleep_until(self.clock() + length)
     }
@@ -99,6 +102,7 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
         work: impl Future<Output = T> + Send + 'static,
     ) -> impl Future<Output = T> + Send;
 
+    /// True once the node has begun to shut down.
     fn is_stopping(&self) -> bool;
 
     /// Fails if a bug has stopped the node. A simulated node never fails, because a panic ends the run.

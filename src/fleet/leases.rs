@@ -16,7 +16,9 @@ use super::write::Reserved;
 /// A lock that was granted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Grant<T> {
+    /// The name of the lock.
     pub name: String,
+    /// The name of the client that has the lock.
     pub holder: String,
     /// Increases whenever the holder changes. The protected resource rejects lower tokens.
     pub token: u64,
@@ -25,18 +27,36 @@ pub struct Grant<T> {
     pub expires: T,
 }
 
+/// The reason why an operation on a lock failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum LockError {
+    /// Another client has the lock.
     #[error("`{holder}` has the lock, under the token {token}")]
-    Held { holder: String, token: u64 },
+    Held {
+        /// The name of that client.
+        holder: String,
+        /// Its fencing token.
+        token: u64,
+    },
+    /// The caller does not have the lock.
     #[error("{}", not_held("the lock", *token, *now))]
-    NotHolder { token: u64, now: u64 },
+    NotHolder {
+        /// The fencing token in the request.
+        token: u64,
+        /// The latest fencing token of the lock.
+        now: u64,
+    },
+    /// The queue of the lock is at its limit.
     #[error("the queue of this lock is full: try again later")]
     Full,
+    /// The request is malformed. The text says how.
     #[error("{0}")]
     Invalid(String),
+    /// The voters gave no decision.
     #[error(transparent)]
     Ask(#[from] AskError),
+    /// Only a built-in command may change the document.
     #[error(transparent)]
     Reserved(#[from] Reserved),
 }
@@ -60,11 +80,13 @@ impl From<Unfit> for LockError {
     }
 }
 
+/// The error that names the current holder of a lock.
 pub fn held(lock: &Lock) -> LockError {
     let holder = lock.held.as_ref().map_or_else(String::new, |held| held.holder.clone());
     LockError::Held { holder, token: lock.token }
 }
 
+/// Proposes a change of a lock, and waits for the decision.
 pub async fn ask_lock<H: Host>(host: &H, name: &str, change: LockChange) -> Result<LockVerdict, AskError> {
     match host.ask(name, Ask::Lock(change)).await? {
         AskReply::Lock(verdict) => Ok(verdict),
@@ -112,8 +134,10 @@ pub trait Renewer {
         + Sub<Duration, Output = Self::Time>
         + Sub<Output = Duration>;
 
+    /// The current monotonic time.
     fn time(&self) -> Self::Time;
 
+    /// Completes when the monotonic time reaches `at`.
     fn wait_until(&self, at: Self::Time) -> impl Future<Output = ()> + Send;
 
     /// Asks once for a renewal. Returns the new end of the lease.
@@ -172,11 +196,19 @@ pub struct LeaseKeeper<H: Renewer> {
 
 /// The reason why a lock is lost. Do not use the protected resource any more.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum Lost {
+    /// The voters no longer accept the fencing token.
     #[error("the lock is not held under this token any more: {0}")]
     Taken(LockError),
+    /// The lease is about to end, and could not be renewed.
     #[error("the lease ends in {left_ms} ms and could not be renewed: {cause}")]
-    RunsOut { left_ms: u64, cause: LockError },
+    RunsOut {
+        /// The milliseconds that remain to stop the work.
+        left_ms: u64,
+        /// Why the renewal failed.
+        cause: LockError,
+    },
 }
 
 impl<H: Renewer> LeaseKeeper<H> {

@@ -4,6 +4,8 @@
 //! Like the layers below, this layer does no I/O, reads no clock and draws no random numbers. A workflow uses its
 //! [`Host`] for all three.
 
+#![warn(missing_docs)]
+
 pub mod agents;
 pub mod alerts;
 pub mod cache;

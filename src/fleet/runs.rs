@@ -10,12 +10,14 @@ use super::name::shortened;
 
 /// The document `locks/NAME` has the record of the lock `NAME`.
 pub const COLLECTION: &str = "locks";
+/// The quorum field that holds the runs of a job.
 pub const FIELD: &str = "runs";
 /// The number of runs in a record. A run takes less than 480 bytes, and a quorum field has at most 64 KiB.
 pub const RUNS_MAX: usize = 128;
 /// The maximum length of a period, and of the holder's name in a run, in bytes.
 pub const TEXT_MAX: usize = 64;
 
+/// The recent runs of a job that runs once per period.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Runs {
     /// The runs, in the order of their periods. Each period has at most one run.
@@ -27,10 +29,13 @@ pub struct Runs {
 /// The last attempt to run the job in one period.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
+    /// The name of the period for which the job ran.
     pub period: String,
+    /// How far a run has come.
     pub state: RunState,
     /// The exit code of the command, if the state is `done` or `failed`.
     pub code: Option<u8>,
+    /// The client that started the run.
     pub holder: String,
     /// The fencing token of the lock.
     pub token: u64,
@@ -38,14 +43,19 @@ pub struct Run {
     pub id: String,
     /// The times come from the holder's wall clock. They decide nothing.
     pub started_ms: u64,
+    /// When the run ended, in milliseconds since the Unix epoch.
     pub ended_ms: Option<u64>,
 }
 
+/// How far a run has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum RunState {
+    /// The run has started, and has reported no end.
     Running,
+    /// The work succeeded.
     Done,
+    /// The work ended with an error.
     Failed,
     /// The holder stopped the command, because it could not keep the lock.
     Stopped,
@@ -56,12 +66,14 @@ pub enum RunState {
 /// The reason why a period must not start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
+    /// The period already has this run.
     Started(Run),
     /// The period is older than the record.
     Forgotten,
 }
 
 impl Runs {
+    /// The run of a period, if it is still recorded.
     pub fn get(&self, period: &str) -> Option<&Run> {
         self.items.iter().find(|run| run.period == period)
     }
@@ -118,6 +130,7 @@ impl Runs {
 }
 
 impl RunState {
+    /// The spelling in JSON and on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Running => "running",

@@ -28,6 +28,7 @@ use self::metrics::Metric;
 use super::name::{NameError, check_name, shortened};
 use super::vms::Size;
 
+/// The collection with one document for each worker.
 pub const COLLECTION: &str = "workers";
 /// The maximum number of labels of one worker or one selector.
 pub const LABELS_MAX: usize = 64;
@@ -59,6 +60,7 @@ pub fn is_own(field: &str) -> bool {
 #[schemars(rename = "WorkerStatus")]
 #[serde(rename_all = "snake_case")]
 pub enum Status {
+    /// The worker takes new work.
     Active,
     /// The worker continues its tasks, and gets no new ones.
     Draining,
@@ -69,8 +71,10 @@ pub enum Status {
 }
 
 impl Status {
+    /// All variants, in the order of their declaration.
     pub const ALL: [Self; 4] = [Self::Active, Self::Draining, Self::Gone, Self::Unknown];
 
+    /// The spelling in JSON and on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Active => "active",
@@ -102,14 +106,17 @@ impl fmt::Display for Status {
 pub struct Resources(pub BTreeMap<String, u64>);
 
 impl Resources {
+    /// A number of cores, and memory in MiB.
     pub fn new(cpus: u64, memory_mb: u64) -> Self {
         Self([("cpus".to_owned(), cpus), ("memory_mb".to_owned(), memory_mb)].into())
     }
 
+    /// The amount of a resource, or 0.
     pub fn get(&self, resource: &str) -> u64 {
         self.0.get(resource).copied().unwrap_or_default()
     }
 
+    /// Increases each amount by its counterpart in `more`.
     pub fn add(&mut self, more: &Self) {
         for (resource, amount) in &more.0 {
             let sum = self.0.entry(resource.clone()).or_default();
@@ -148,6 +155,7 @@ impl From<Size> for Resources {
 pub struct Selector(pub BTreeMap<String, String>);
 
 impl Selector {
+    /// True if the worker has all these labels with these values.
     pub fn selects(&self, worker: &Worker) -> bool {
         self.0.iter().all(|(label, value)| worker.labels.get(label) == Some(value))
     }
@@ -188,7 +196,9 @@ pub struct WorkerSpec {
 /// A worker, as read from its document.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Worker {
+    /// The name of the worker.
     pub id: String,
+    /// Whether the worker takes new work.
     pub status: Status,
     /// True if the heartbeat has not expired, according to the clock of the node that answers.
     pub alive: bool,
@@ -196,10 +206,13 @@ pub struct Worker {
     pub heartbeat_ms: Option<u64>,
     /// The declared capacity. It is empty if none was declared.
     pub capacity: Resources,
+    /// Properties by which work selects workers, such as `zone`.
     pub labels: BTreeMap<String, String>,
     /// The tasks that the worker reports as running.
     pub running_tasks: BTreeSet<String>,
+    /// The number of tasks that the worker has begun.
     pub tasks_started: i64,
+    /// The number of tasks that it has ended.
     pub tasks_finished: i64,
     /// The node on the worker's host. Null if the worker is a program that registered itself.
     pub node: Option<String>,
@@ -212,17 +225,29 @@ pub struct Worker {
 
 /// The reason why a change of a worker is refused. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum WorkerError {
+    /// A name is empty, is too long, or has control characters.
     #[error(transparent)]
     Name(#[from] NameError),
+    /// The worker would exceed a limit.
     #[error("a worker can have at most {max} {what}")]
-    TooMany { what: &'static str, max: usize },
+    TooMany {
+        /// What is counted.
+        what: &'static str,
+        /// The highest allowed number.
+        max: usize,
+    },
+    /// The text is not a list of `name=value` pairs.
     #[error("`{0}` is not a list of labels: write name=value pairs with different names, as in zone=eu,disk=ssd")]
     Selector(String),
+    /// The worker has left, and must register again.
     #[error("worker `{0}` has left: add it again with `folkmoot worker register`")]
     Gone(String),
+    /// The node itself measures the metric with this name.
     #[error("the node measures `{0}` itself: choose another name for your metric")]
     Measured(String),
+    /// The value of this metric is out of range.
     #[error("the value of metric `{0}` must be a number from -1e100 to 1e100")]
     Value(String),
 }
@@ -362,8 +387,10 @@ fn beat(now_ms: u64) -> Edit {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Needs {
+    /// The resources that a worker must have free.
     #[serde(default)]
     pub needs: Resources,
+    /// The labels that a worker must have.
     #[serde(default)]
     pub labels: Selector,
 }
@@ -371,6 +398,7 @@ pub struct Needs {
 /// A worker that can take a piece of work.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Candidate {
+    /// The name of the worker.
     pub worker: String,
     /// The number of times that the work fits into the free capacity. Null if the work needs no resources.
     pub fits: Option<u64>,

@@ -12,6 +12,7 @@ use super::host::Host;
 pub struct StorageTrouble {
     /// True if the disk is full. False if the disk failed or does not respond.
     pub is_full: bool,
+    /// The error of the disk.
     pub cause: String,
 }
 
@@ -19,6 +20,7 @@ pub struct StorageTrouble {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("this node has stopped because of a bug: {cause}. Restart the node, and report the bug with its log")]
 pub struct Broken {
+    /// The failure that stopped the node.
     pub cause: String,
 }
 
@@ -26,45 +28,124 @@ pub struct Broken {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{address} can only be changed by {owner}; nothing was changed")]
 pub struct Reserved {
+    /// The document that the request names.
     pub address: Address,
+    /// The commands that may change it.
     pub owner: &'static str,
 }
 
+/// The reason why a write failed. Nothing was written, unless the variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum WriteError {
+    /// Only a built-in command may change the document.
     #[error("{error}")]
-    Reserved { index: usize, error: Reserved },
+    Reserved {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// Names the document and the command.
+        error: Reserved,
+    },
+    /// A schema or a policy is refused.
     #[error("{address} {error}; nothing was written")]
-    Definition { index: usize, address: Address, error: DefinitionError },
+    Definition {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// The document that the request names.
+        address: Address,
+        /// What is wrong.
+        error: DefinitionError,
+    },
+    /// The document does not exist.
     #[error("{address} does not exist; nothing was written")]
-    NotFound { index: usize, address: Address },
+    NotFound {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// The document that the request names.
+        address: Address,
+    },
+    /// The document does not meet the condition of the request.
     #[error("{address} does not meet the condition of the request; nothing was written")]
-    Precondition { index: usize, address: Address, etag: Option<String> },
+    Precondition {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// The document that the request names.
+        address: Address,
+        /// Its current tag, if it exists.
+        etag: Option<String>,
+    },
+    /// A field is frozen until its conflict is resolved.
     #[error("`{field}` of {address} is frozen until its conflict {id} is resolved; nothing was written")]
-    Frozen { index: usize, address: Address, field: String, id: String },
+    Frozen {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// The document that the request names.
+        address: Address,
+        /// The name of the field.
+        field: String,
+        /// The id of the conflict.
+        id: String,
+    },
     /// A VM cannot be deleted while a host runs it, because the lock of the host would remain.
     #[error("{host} runs {address}; nothing was written")]
-    Runs { index: usize, address: Address, host: String },
+    Runs {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// The document that the request names.
+        address: Address,
+        /// The worker that runs it.
+        host: String,
+    },
+    /// An edit does not fit its field.
     #[error("{error}; nothing was written")]
-    Plan { index: usize, error: PlanError },
+    Plan {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// What is wrong.
+        error: PlanError,
+    },
+    /// A patch cannot be applied.
     #[error("{reason}; nothing was written")]
-    Patch { index: usize, reason: String },
+    Patch {
+        /// The position of the failed write in its batch, counted from 0.
+        index: usize,
+        /// What is wrong.
+        reason: String,
+    },
+    /// The write exceeds a size limit.
     #[error("{detail}; nothing was written")]
-    TooLarge { detail: String },
+    TooLarge {
+        /// Names the limit.
+        detail: String,
+    },
+    /// The node cannot write to its disk.
     #[error("{0}; nothing was written")]
     Storage(StorageTrouble),
     /// Readers see the write, and other nodes receive it. But the write may be lost if this node stops before the disk
     /// recovers.
     #[error("{0}; the write is applied here and spreads to other nodes. This node keeps trying to store it")]
     NotDurable(StorageTrouble),
+    /// The node is overloaded. Try again.
     #[error("{detail}; nothing was written")]
-    Busy { detail: String },
+    Busy {
+        /// The cause, as readable text.
+        detail: String,
+    },
+    /// The write is stored on this node, but too few replicas confirmed it in time.
     #[error("the write is stored on this node, but only {reached} of {wanted} replicas confirmed it in time")]
-    NotReplicated { wanted: u16, reached: u16 },
+    NotReplicated {
+        /// The number of replicas that the request asked for.
+        wanted: u16,
+        /// The number that confirmed it.
+        reached: u16,
+    },
+    /// A decision by the voters failed. The inner error says whether the change may have been made.
     #[error("{0}")]
     Decide(DecideError),
+    /// A quorum has fenced this node's replica.
     #[error("{0}; nothing was written")]
     Fenced(String),
+    /// The node is stopping, and takes no more requests.
     #[error("this node is shutting down; nothing was written")]
     ShuttingDown,
     /// A write that was under way may have been stored.
@@ -74,12 +155,15 @@ pub enum WriteError {
 
 /// The reason why a document cannot be a schema, a policy or the model of the advisor.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum DefinitionError {
     /// The name of the document or the form of the write is wrong.
     #[error("{0}")]
     Form(String),
+    /// The definition is malformed.
     #[error("is not valid, at {0}")]
     Invalid(SchemaError),
+    /// The definition is well formed, but cannot be used. The text says why.
     #[error("{0}")]
     Unusable(String),
 }

@@ -11,6 +11,7 @@ impl Slot {
     /// Slots are 24 bits wide.
     pub const MAX: u32 = (1 << 24) - 1;
 
+    /// The position in the replica table.
     pub fn index(self) -> usize {
         self.0 as usize
     }
@@ -32,10 +33,12 @@ impl Dot {
         Self(u64::from(slot.0) << 40 | seq)
     }
 
+    /// The replica that made the op.
     pub fn slot(self) -> Slot {
         Slot((self.0 >> 40) as u32)
     }
 
+    /// The number of the op among those of its replica.
     pub fn seq(self) -> u64 {
         self.0 & Self::SEQ_MAX
     }

@@ -11,6 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 pub struct Millis(pub u64);
 
 impl Millis {
+    /// The duration in microseconds. Saturates on overflow.
     pub fn us(self) -> u64 {
         self.0.saturating_mul(1_000)
     }

@@ -10,6 +10,7 @@ use std::fmt;
 pub struct HybridTime(pub u64);
 
 impl HybridTime {
+    /// No stamp is later than this one.
     pub const MAX: Self = Self(u64::MAX);
     /// The highest bit of the counter.
     const RAISED: u64 = 1 << 15;
@@ -25,6 +26,7 @@ impl HybridTime {
         self.0 & Self::RAISED != 0
     }
 
+    /// The first stamp of a millisecond since the Unix epoch.
     pub fn from_ms(ms: u64) -> Self {
         Self(ms << 16)
     }
@@ -34,6 +36,7 @@ impl HybridTime {
         self.0 >> 16
     }
 
+    /// Orders the stamps within one millisecond.
     pub fn counter(self) -> u16 {
         self.0 as u16
     }

@@ -70,7 +70,9 @@ pub struct Incarnation(pub [u8; 16]);
 /// A replica: one incarnation of a node. Each op is written by one replica.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ReplicaId {
+    /// The node that writes under this id.
     pub node: NodeId,
+    /// Tells the replicas of one node apart.
     pub incarnation: Incarnation,
 }
 
@@ -84,6 +86,7 @@ impl ReplicaId {
         xxhash_rust::xxh3::xxh3_64(&self.to_bytes()) & ((1 << 40) - 1)
     }
 
+    /// The node's id, followed by the incarnation.
     pub fn to_bytes(&self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         bytes[..32].copy_from_slice(&self.node.0);
@@ -91,6 +94,7 @@ impl ReplicaId {
         bytes
     }
 
+    /// The inverse of [`Self::to_bytes`].
     pub fn from_bytes(bytes: &[u8; Self::LEN]) -> Self {
         let (mut node, mut incarnation) = ([0; 32], [0; 16]);
         node.copy_from_slice(&bytes[..32]);
@@ -150,6 +154,7 @@ pub(crate) fn write_hex(f: &mut fmt::Formatter<'_>, bytes: &[u8]) -> fmt::Result
     bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
 }
 
+/// Parses exactly 32 hexadecimal digits.
 pub fn parse_hex(text: &str) -> Option<[u8; 16]> {
     if text.len() != 32 || !text.is_ascii() {
         return None;

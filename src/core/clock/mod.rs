@@ -6,12 +6,12 @@
 //! Nothing here reads a clock or draws a random number: `now` and fresh ids are arguments. Start with [`dot`], then
 //! [`vector`].
 
-pub mod dot;
-pub mod duration;
-pub mod hybrid;
+pub(crate) mod dot;
+pub(crate) mod duration;
+pub(crate) mod hybrid;
 pub mod id;
-pub mod replica_table;
-pub mod vector;
+pub(crate) mod replica_table;
+pub(crate) mod vector;
 
 pub use dot::{Dot, Slot};
 pub use duration::Millis;

@@ -28,6 +28,7 @@ impl ReplicaTable {
         Some(slot)
     }
 
+    /// The local number of a replica, if the table has it.
     pub fn slot(&self, id: &ReplicaId) -> Option<Slot> {
         self.slots.get(id).copied()
     }
@@ -52,10 +53,12 @@ impl ReplicaTable {
         self.ids.iter().enumerate().map(|(i, id)| (Slot(i as u32), id))
     }
 
+    /// The number of known replicas.
     pub fn len(&self) -> usize {
         self.ids.len()
     }
 
+    /// True if no replica is known.
     pub fn is_empty(&self) -> bool {
         self.ids.is_empty()
     }

@@ -5,9 +5,13 @@ use super::{Dot, Slot};
 /// How two clocks relate (Mattern, "Virtual time and global states of distributed systems", 1989, section 4).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Order {
+    /// Both clocks cover the same ops.
     Equal,
+    /// The other clock covers all ops of this one, and more.
     Before,
+    /// This clock covers all ops of the other one, and more.
     After,
+    /// Each clock covers an op that the other lacks.
     Concurrent,
 }
 
@@ -30,10 +34,12 @@ impl Clone for Clock {
 }
 
 impl Clock {
+    /// A clock that covers no op.
     pub fn new() -> Self {
         Self::default()
     }
 
+    /// The highest covered seq of a replica, or 0.
     pub fn get(&self, slot: Slot) -> u64 {
         self.seqs.get(slot.index()).copied().unwrap_or(0)
     }
@@ -50,12 +56,14 @@ impl Clock {
         self.seqs[slot.index()] = seq.min(Dot::SEQ_MAX);
     }
 
+    /// Covers the ops of a replica up to `seq`. Never lowers the clock.
     pub fn raise(&mut self, slot: Slot, seq: u64) {
         if seq > self.get(slot) {
             self.set(slot, seq);
         }
     }
 
+    /// True if the clock includes this op.
     pub fn covers(&self, dot: Dot) -> bool {
         dot.seq() <= self.get(dot.slot())
     }
@@ -65,6 +73,7 @@ impl Clock {
         matches!(self.compare(other), Order::Equal | Order::After)
     }
 
+    /// The causal order of two clocks.
     #[inline]
     pub fn compare(&self, other: &Clock) -> Order {
         let common = self.seqs.len().min(other.seqs.len());
@@ -112,6 +121,7 @@ impl Clock {
         self.seqs.iter().enumerate().filter(|(_, seq)| **seq > 0).map(|(i, seq)| (Slot(i as u32), *seq))
     }
 
+    /// True if the clock covers no op.
     pub fn is_empty(&self) -> bool {
         self.seqs.iter().all(|seq| *seq == 0)
     }
@@ -137,8 +147,9 @@ impl FromIterator<(Slot, u64)> for Clock {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn clock(seqs: &[u64]) -> Clock {
         Clock { seqs: seqs.to_vec() }

@@ -24,11 +24,13 @@ const LEAVES_MAX: usize = 512;
 pub struct Contested<'a> {
     /// `collection/id`.
     pub document: &'a str,
+    /// The field that had concurrent values.
     pub field: &'a str,
     /// The newest sibling comes first.
     pub siblings: &'a [Sibling],
     /// The number of registers in the document that have siblings, including this register.
     pub contested: usize,
+    /// The severity of the conflict as a number. Higher is more serious.
     pub score: u32,
 }
 
@@ -36,6 +38,7 @@ pub struct Contested<'a> {
 /// resolved the conflict, the advice explains the result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Advised {
+    /// The suggested resolver.
     pub strategy: Resolver,
     /// In thousandths.
     #[serde(serialize_with = "as_share")]

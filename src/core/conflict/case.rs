@@ -28,7 +28,9 @@ pub struct Case<'a> {
     pub fields: &'a Map<String, Json>,
     /// Checks the schema's invariants as if the field had the given value.
     pub holds: &'a dyn Fn(&Json) -> Result<(), String>,
+    /// The resolvers that the program has registered.
     pub custom_resolvers: &'a CustomResolvers,
+    /// Inputs that only some resolvers need.
     pub asks: Asked<'a>,
 }
 
@@ -39,6 +41,7 @@ pub struct Asked<'a> {
     pub trained_model: Option<&'a TrainedModel>,
     /// The number of registers in the document that have siblings, including this register.
     pub contested: usize,
+    /// The severity of the conflict as a number. Higher is more serious.
     pub score: u32,
     /// The evaluation budget. All expressions for this document share it. `None` gives each expression a full budget.
     pub spent: Option<&'a Spent>,
@@ -64,6 +67,7 @@ impl<'a> Case<'a> {
         }
     }
 
+    /// The concurrent values, the newest first.
     pub fn values(&self) -> impl Iterator<Item = &'a Json> {
         self.siblings.iter().map(|sibling| &sibling.value)
     }
@@ -74,6 +78,7 @@ impl<'a> Case<'a> {
         Contested { document, field, siblings, contested, score }
     }
 
+    /// The value with the latest stamp.
     pub fn newest(&self) -> Option<&'a Json> {
         self.siblings.first().map(|sibling| &sibling.value)
     }
@@ -82,6 +87,7 @@ impl<'a> Case<'a> {
 /// The result of a resolver.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
+    /// The resolver chose or computed this value.
     Settled(Json),
     /// The value was merged from several siblings. Each change of a sibling is either in the value or in the list of
     /// lost changes.
@@ -93,6 +99,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
+    /// The resolved value, if there is one.
     pub fn value(&self) -> Option<&Json> {
         match self {
             Verdict::Settled(value) | Verdict::Merged(value, _) => Some(value),
@@ -113,13 +120,16 @@ pub struct Lost {
     pub lost: Option<Json>,
     /// The siblings that made this change, the newest first.
     pub dots: Vec<String>,
+    /// The reason why the change lost.
     pub why: String,
 }
 
 /// The people or nodes that decide a waiting conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WaitsFor {
+    /// Somebody must resolve the conflict by hand.
     Person,
+    /// A majority of the voters must choose a value.
     Voters,
 }
 
@@ -132,10 +142,12 @@ pub type Custom = Arc<dyn Fn(&Case<'_>) -> Result<Json, String> + Send + Sync>;
 pub struct CustomResolvers(BTreeMap<String, Custom>);
 
 impl CustomResolvers {
+    /// Adds a resolver, or replaces the one with this name.
     pub fn register(&mut self, name: impl Into<String>, custom: Custom) {
         self.0.insert(name.into(), custom);
     }
 
+    /// The resolver that is registered under this name.
     pub fn get(&self, name: &str) -> Option<&Custom> {
         self.0.get(name)
     }

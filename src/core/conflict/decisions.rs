@@ -46,6 +46,7 @@ pub struct Recorded {
     /// The matching strategies, in the order of [`TRIED`]. There is always at least one.
     fitting: Vec<Resolver>,
     decider: String,
+    /// The time of the decision, in milliseconds since the Unix epoch.
     pub at_ms: u64,
 }
 

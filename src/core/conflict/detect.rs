@@ -10,7 +10,7 @@
 //! Problems that only one node can see are not listed here: a fork, a rollback or a wrong clock raises an alert on that
 //! node.
 
-pub mod across;
+pub(crate) mod across;
 
 use std::mem::discriminant;
 
@@ -35,9 +35,13 @@ named! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
     #[serde(rename_all = "snake_case")]
     pub enum Class {
+        /// Several nodes wrote a field without seeing each other's values.
         ConcurrentUpdate => "concurrent_update",
+        /// The fields of a document contradict each other, by a rule of the schema.
         Semantic => "semantic",
+        /// A document or a collection breaks a limit.
         Invariant => "invariant",
+        /// Several documents have the same value in a field that must be unique.
         Contention => "contention",
     }
 }
@@ -65,6 +69,7 @@ impl Status {
     }
 }
 
+/// Concurrent values of a field, or a violated rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Conflict {
     /// 32 hexadecimal digits, the same on every node.
@@ -80,8 +85,11 @@ pub struct Conflict {
     /// The rule that does not hold.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rule: Option<String>,
+    /// The kind of conflict.
     pub class: Class,
+    /// How serious the conflict is.
     pub severity: Severity,
+    /// Whether the conflict still needs a decision.
     pub status: Status,
     /// A measure of how complex the conflict is. See [`score`].
     pub score: u32,
@@ -106,6 +114,7 @@ pub struct Conflict {
     /// The changes that are missing from the merged value.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub overruled: Vec<Lost>,
+    /// Explains the status, for example why a resolver failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
     /// The advisor's suggestion. It is set only if the conflict waits for a decision or was resolved by the advisor.

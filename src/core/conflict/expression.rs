@@ -59,9 +59,13 @@ fn unknown_function(tree: &IdedExpr) -> Option<String> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}, column {column} of the expression `{text}`: {cause}")]
 pub struct ExpressionError {
+    /// The input that was refused.
     pub text: String,
+    /// The line of the mistake, counted from 1.
     pub line: usize,
+    /// The position within that line.
     pub column: usize,
+    /// What is wrong.
     pub cause: String,
 }
 
@@ -99,6 +103,7 @@ fn parse_tree(text: &str, parser: fn() -> Parser) -> Result<(IdedExpr, SourceInf
 }
 
 impl Expression {
+    /// Parses an expression in CEL. The error gives the position of the mistake.
     pub fn parse(text: &str) -> Result<Self, ExpressionError> {
         parse_tree(text, Parser::default).map(|(tree, _)| Self::of_tree(text, tree))
     }
@@ -124,6 +129,7 @@ impl Expression {
         }
     }
 
+    /// The source from which it was parsed.
     pub fn text(&self) -> &str {
         &self.text
     }

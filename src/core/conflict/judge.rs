@@ -30,8 +30,11 @@ pub struct Judge {
 /// parse error.
 #[derive(Debug)]
 pub struct Ready {
+    /// The rule as the schema declares it.
     pub rule: Rule,
+    /// The expression that must hold.
     pub check: Option<Result<Expression, String>>,
+    /// The expression that selects documents of the other collection.
     pub condition: Option<Result<Expression, String>>,
 }
 
@@ -43,6 +46,7 @@ pub struct BadExpression {
     pub place: String,
     /// An excerpt of the schema. Search the schema for it to find the faulty line.
     pub text: String,
+    /// What is wrong.
     pub cause: String,
 }
 
@@ -51,7 +55,9 @@ pub struct BadExpression {
 pub struct Settlement {
     /// The name of the field. For a key of a map, the name is `field.key`.
     pub field: String,
+    /// The resolver that was chosen.
     pub resolver: Resolver,
+    /// What the resolver decided.
     pub verdict: Verdict,
     /// The policy rule that chose the resolver, as `policy@version/rule`. `None` if the schema chose it.
     pub policy: Option<String>,
@@ -61,6 +67,7 @@ pub struct Settlement {
     pub lacks_base: bool,
     /// True if the chosen resolver adds up changes. Two equal siblings are then two changes.
     pub adds_up: bool,
+    /// The severity of the conflict as a number. Higher is more serious.
     pub score: u32,
     /// The action that the policy rule takes if the conflict waits for too long.
     pub escalate: Option<Escalate>,
@@ -69,7 +76,9 @@ pub struct Settlement {
 /// The inputs that a [`Judge`] needs in addition to its schema.
 #[derive(Clone, Copy, Debug)]
 pub struct InForce<'a> {
+    /// The policies in use.
     pub policies: &'a Policies,
+    /// The resolvers that the program has registered.
     pub custom_resolvers: &'a CustomResolvers,
     /// The advisor's model.
     pub advisor: Option<&'a TrainedModel>,
@@ -78,6 +87,7 @@ pub struct InForce<'a> {
 }
 
 impl Judge {
+    /// Parses the expressions of a schema once, for use on many documents.
     pub fn of(schema: &Arc<Schema>) -> Self {
         let parse = |text: &String| Expression::parse(text).map_err(|error| error.to_string());
         let ready = |rule: &Rule| Ready {
@@ -119,6 +129,7 @@ impl Judge {
         Ok(())
     }
 
+    /// The rules of the schema, with their parsed expressions.
     pub fn rules(&self) -> &[Ready] {
         &self.rules
     }

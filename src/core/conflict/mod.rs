@@ -14,20 +14,20 @@
 pub mod advice;
 pub mod advisor;
 pub mod case;
-pub mod choosing;
+pub(crate) mod choosing;
 mod cost;
 pub mod decisions;
 pub mod detect;
-pub mod expression;
+pub(crate) mod expression;
 mod failure;
 pub mod judge;
 pub mod merge;
-pub mod merging;
+pub(crate) mod merging;
 pub mod policies;
 pub mod policy;
 pub mod resolver;
 pub mod sample;
-pub mod text;
+pub(crate) mod text;
 pub mod variables;
 
 pub use case::{Case, Custom, CustomResolvers, Verdict, WaitsFor};

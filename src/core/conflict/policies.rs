@@ -39,12 +39,17 @@ struct Ready {
 /// The matching rule.
 #[derive(Clone, Copy, Debug)]
 pub struct Choice<'a> {
+    /// The name of the policy.
     pub policy: &'a str,
     /// A hash of the policy. It changes with every change of the policy.
     pub version: &'a str,
+    /// The name of the rule that matched.
     pub rule: &'a str,
+    /// Chooses or merges concurrent values.
     pub resolver: Resolver,
+    /// The options of the resolver.
     pub prepared: &'a Prepared,
+    /// What happens if the conflict stays open.
     pub escalate: Option<Escalate>,
 }
 
@@ -70,10 +75,12 @@ impl Policies {
         self.by_name.insert(name.to_owned(), Ready { policy, version, rules });
     }
 
+    /// Forgets the policy with this name, if there is one.
     pub fn remove(&mut self, name: &str) {
         self.by_name.remove(name);
     }
 
+    /// True if there is no policy.
     pub fn is_empty(&self) -> bool {
         self.by_name.is_empty()
     }

@@ -44,8 +44,10 @@ pub(super) const CONDITION_SEES: &[&str] =
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Policy {
+    /// A description for people.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub about: String,
+    /// The rules, in the order in which they are tried.
     #[serde(default)]
     pub rules: Vec<Rule>,
 }
@@ -54,13 +56,19 @@ pub struct Policy {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RuleText", into = "RuleText")]
 pub struct Rule {
+    /// Identifies the rule in reports.
     pub name: String,
+    /// The collections to which the rule applies.
     pub collections: Vec<String>,
     /// Names of fields, or prefixes followed by `*`.
     pub fields: Vec<String>,
+    /// A condition in CEL that a conflict must meet.
     pub when: Option<String>,
+    /// Chooses or merges concurrent values.
     pub resolver: Resolver,
+    /// The options of the resolver.
     pub settings: Settings,
+    /// What happens if the conflict stays open.
     pub escalate: Option<Escalate>,
 }
 
@@ -68,12 +76,14 @@ pub struct Rule {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Escalate {
+    /// The next step for a conflict that stays open.
     pub to: To,
     /// The delay before the action. It starts at the time of the newest sibling.
     pub after_ms: u64,
 }
 
 named! {
+    /// The next step for a conflict that stays open.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum To {
@@ -89,6 +99,7 @@ named! {
 }
 
 impl To {
+    /// The inverse of [`Self::name`].
     pub fn named(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|to| to.name() == name)
     }

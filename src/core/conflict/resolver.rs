@@ -24,6 +24,7 @@ pub const VALUE_SEES: &[&str] = &["siblings", "base", "doc", "id", "field"];
 /// The parsed settings of a field's resolver.
 #[derive(Debug, Default)]
 pub struct Prepared {
+    /// The options of the resolver.
     pub settings: Settings,
     /// `None` if `expr` is missing or does not parse in this version.
     pub expression: Option<Expression>,
@@ -32,6 +33,7 @@ pub struct Prepared {
 }
 
 impl Prepared {
+    /// Parses the options once, for use on many conflicts.
     pub fn of(settings: &Settings) -> Self {
         let expression = settings.expr.as_deref().and_then(|text| Expression::parse(text).ok());
         let merge = settings.merge.as_ref().and_then(|json| Rules::parse(&json.to_string()).ok());
@@ -45,6 +47,7 @@ pub struct Resolved {
     /// The first resolver that settles the conflict or waits for a decision. If all resolvers fail, this is the first
     /// resolver that was tried.
     pub resolver: Resolver,
+    /// What the resolver decided.
     pub verdict: Verdict,
     /// The errors of the other resolvers that were tried, as `resolver: cause`.
     pub unable: Vec<String>,
@@ -161,12 +164,13 @@ fn by_custom(case: &Case<'_>, name: &str) -> Verdict {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Map, json};
+
     use super::*;
     use crate::conflict::advisor::simulated::{self, BY_FIELD};
     use crate::conflict::advisor::{Habits, TrainedModel, train};
     use crate::conflict::case::{Asked, CustomResolvers};
     use crate::document::Sibling;
-    use serde_json::{Map, json};
 
     /// Trains a model on simulated decisions. The simulated operator chooses the larger number and the newest state.
     fn trained_model() -> TrainedModel {

@@ -21,9 +21,11 @@ const SIBLINGS_MAX: usize = 64;
 pub struct Sample {
     /// `collection/id`.
     pub document: String,
+    /// The field that had concurrent values.
     pub field: String,
     /// The values of the siblings, the newest first. There must be at least two.
     pub siblings: Vec<Json>,
+    /// The value before the concurrent writes.
     #[serde(default)]
     pub base: Option<Json>,
     /// The other fields of the document.
@@ -47,14 +49,19 @@ fn named<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Resolver>,
 /// The result of a policy on a sample.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Tried {
+    /// The document, as `collection/id`.
     pub document: String,
+    /// The field that had concurrent values.
     pub field: String,
     /// `None` if no rule matches.
     pub rule: Option<String>,
+    /// The resolver that was chosen.
     pub resolver: Option<&'static str>,
+    /// The resolved value, if there is one.
     pub value: Option<Json>,
     /// The reason why there is no value. If there is a value, this is the first error of a condition or resolver.
     pub cause: Option<String>,
+    /// True if the result meets the expectation of the case.
     pub passed: bool,
     /// The expectations that were not met.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -66,6 +73,7 @@ pub struct Tried {
 pub struct Missed {
     /// `value`, `rule` or `resolver`.
     pub what: &'static str,
+    /// What the case asked for.
     pub expected: Json,
     /// The actual result. It is null if the policy produced none.
     pub came: Json,

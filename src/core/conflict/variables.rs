@@ -91,6 +91,7 @@ impl Spent {
         Self { steps: AtomicU64::new(0), most }
     }
 
+    /// The evaluation steps that were used so far.
     pub fn steps(&self) -> u64 {
         self.steps.load(Ordering::Relaxed)
     }
@@ -109,13 +110,17 @@ impl Spent {
 /// The source of a variable's value.
 #[derive(Clone, Copy, Debug)]
 pub enum Source<'a> {
+    /// Any JSON value.
     Json(&'a Json),
+    /// A JSON object.
     Object(&'a Map<String, Json>),
     /// The member names of an object, each with the value null.
     Names(&'a Map<String, Json>),
     /// A list of objects with the members `value`, `at` and `replica`.
     Siblings(&'a [Sibling]),
+    /// A text.
     Text(&'a str),
+    /// An unsigned integer.
     Number(u64),
 }
 
@@ -124,10 +129,12 @@ impl<'a> Variables<'a> {
     /// member is empty, so no expression can select it.
     pub(super) const NAMES: &'static str = "";
 
+    /// An empty set of variables. Evaluations add their cost to `spent`.
     pub fn new(spent: &'a Spent) -> Self {
         Self { given: SmallVec::new(), spent }
     }
 
+    /// Adds a variable.
     pub fn with(mut self, name: &'static str, source: impl Into<Source<'a>>) -> Self {
         self.add(name, source);
         self

@@ -41,6 +41,7 @@ const VERSION_HEADER: usize = 20;
 /// The reason why siblings have no base.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum NoBase {
     /// The values were created independently of each other. With all other reasons, the base is unknown.
     #[error("there is no base, because the values were created independently")]
@@ -122,6 +123,7 @@ impl Tips {
 /// The facts about a transaction that a new version needs.
 #[derive(Clone, Copy, Debug)]
 pub struct Versioning<'a> {
+    /// The latest versions, on which the new one is based.
     pub tips: &'a Tips,
     /// The first seq of the transaction.
     pub next_seq: u64,

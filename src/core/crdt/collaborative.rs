@@ -53,6 +53,7 @@ const LOADED_BYTES_MAX: usize = 16 << 20;
 
 /// The reason why an edit failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum EditError {
     #[error("the text has {len} characters: an edit cannot start at position {at} and delete {delete} characters")]
     Outside { at: usize, delete: usize, len: usize },

@@ -19,18 +19,24 @@ named! {
     /// `i64`.
     #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
     pub enum Overflow as "overflow policy" {
+        /// The counter stays at the bound.
         #[default]
         Saturate => "saturate",
+        /// The counter goes back to 0.
         Reset => "reset",
+        /// The write is refused.
         Error => "error",
     }
 }
 
 /// The reason why an increment is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum CountError {
+    /// A counter that only grows cannot change by this negative amount.
     #[error("a gcounter only grows: it cannot change by {0}; declare the field as a pncounter to count down")]
     Shrinks(i128),
+    /// The counter would reach this value, which is beyond its bound.
     #[error("the counter would become {0}, which is beyond its limit, and its overflow policy is `error`")]
     Overflow(i128),
 }

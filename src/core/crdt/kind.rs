@@ -13,19 +13,33 @@ named! {
         /// The cell of the document itself. If this cell has no live entry, the document is hidden. No schema can
         /// declare this kind.
         Existence = 1 => "existence",
+        /// A counter that only grows. Concurrent increments add up.
         GCounter = 2 => "gcounter",
+        /// A counter that goes up and down. Concurrent changes add up.
         PnCounter = 3 => "pncounter",
+        /// A set that only grows.
         GSet = 4 => "gset",
+        /// A set in which an addition wins over a concurrent removal.
         OrSet = 5 => "orset",
+        /// A boolean. By default, `true` wins over a concurrent `false`.
         Flag = 6 => "flag",
+        /// The largest value wins.
         Max = 7 => "max",
+        /// The smallest value wins.
         Min = 8 => "min",
+        /// The latest write wins.
         Lww = 9 => "lww",
+        /// The earliest write wins.
         Fww = 10 => "fww",
+        /// A register that keeps all concurrent values.
         Mv = 11 => "mv",
+        /// A map whose keys merge separately.
         Map = 12 => "map",
+        /// A text that merges concurrent edits.
         Text = 13 => "text",
+        /// A JSON value that merges concurrent edits.
         Json = 14 => "json",
+        /// A register whose resolver chooses among concurrent values. All of them stay visible.
         Contested = 15 => "contested",
         /// A majority of the voters decides each write, see [`quorum`](super::quorum).
         Quorum = 16 => "quorum",
@@ -39,6 +53,7 @@ impl FieldKind {
     pub const DECLARABLE: [FieldKind; 15] =
         [GCounter, PnCounter, GSet, OrSet, Flag, Max, Min, Lww, Fww, Mv, Map, Text, Json, Contested, Quorum];
 
+    /// The number of the kind on disk and on the wire.
     pub fn tag(self) -> u8 {
         self as u8
     }
@@ -48,10 +63,12 @@ impl FieldKind {
         Self::ALL.get(usize::from(tag).checked_sub(1)?).copied()
     }
 
+    /// True for `gcounter` and `pncounter`.
     pub fn is_counter(self) -> bool {
         matches!(self, GCounter | PnCounter)
     }
 
+    /// True for the two kinds of sets.
     pub fn is_set(self) -> bool {
         matches!(self, GSet | OrSet)
     }

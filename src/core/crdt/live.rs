@@ -7,9 +7,13 @@ use crate::clock::{Dot, HybridTime, ReplicaId};
 /// A live entry that holds a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Live<'a> {
+    /// The id of the op.
     pub dot: Dot,
+    /// The replica that made the op.
     pub replica: ReplicaId,
+    /// The stamp of the op.
     pub at: HybridTime,
+    /// The encoded value.
     pub value: &'a [u8],
 }
 
@@ -24,6 +28,7 @@ impl Live<'_> {
 /// The state of a cell when a write is planned.
 #[derive(Clone, Debug, Default)]
 pub struct State<'a> {
+    /// The entries that no op has superseded.
     pub live: SmallVec<[Live<'a>; 2]>,
     /// Removal records. Readers ignore them. The next write supersedes them, so that they do not pile up.
     pub records: SmallVec<[Dot; 2]>,
@@ -51,6 +56,7 @@ impl State<'_> {
 pub struct Change {
     /// `None` removes the value.
     pub value: Option<Vec<u8>>,
+    /// The entries that the change replaces.
     pub supersedes: Vec<Dot>,
 }
 

@@ -10,26 +10,26 @@
 //! [`register`]. `law_tests` tests every kind against the same laws.
 
 pub mod based;
-pub mod collaborative;
-pub mod counter;
-pub mod difference;
-pub mod extreme;
-pub mod flag;
-pub mod json;
-pub mod kind;
+pub(crate) mod collaborative;
+pub(crate) mod counter;
+pub(crate) mod difference;
+pub(crate) mod extreme;
+pub(crate) mod flag;
+pub(crate) mod json;
+pub(crate) mod kind;
 #[cfg(test)]
 mod law_tests;
-pub mod live;
+pub(crate) mod live;
 pub mod map;
 pub mod named;
-pub mod quorum;
-pub mod register;
-pub mod set;
-pub mod text;
+pub(crate) mod quorum;
+pub(crate) mod register;
+pub(crate) mod set;
+pub(crate) mod text;
 pub mod value;
 
 pub use based::NoBase;
-pub use counter::Overflow;
+pub use counter::{CountError, Overflow};
 pub use kind::FieldKind;
 pub use live::{Change, Live, State};
 pub use named::UnknownName;

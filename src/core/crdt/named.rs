@@ -33,8 +33,10 @@ macro_rules! named {
         }
 
         impl $enum {
+            /// All variants, in the order of their declaration.
             pub const ALL: [Self; [$($name),+].len()] = [$(Self::$variant),+];
 
+            /// The spelling in JSON and on the command line.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Self::$variant => $name,)+

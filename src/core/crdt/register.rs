@@ -18,12 +18,16 @@ named! {
     #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum Resolver as "resolver" {
+        /// The latest write wins.
         #[default]
         LastWriter => "last_writer",
+        /// The earliest write wins.
         FirstWriter => "first_writer",
         /// The value is the array of all siblings, newest first. A single value is not wrapped in an array.
         KeepAll => "keep_all",
+        /// The largest value wins.
         Max => "max",
+        /// The smallest value wins.
         Min => "min",
         /// The union of the elements of all siblings.
         Union => "union",

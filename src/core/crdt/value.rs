@@ -27,11 +27,15 @@ const COUNT: u8 = 7;
 /// The value of an entry.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Value {
+    /// JSON's `null`.
     Null,
+    /// True or false.
     Bool(bool),
+    /// A signed integer.
     Int(i64),
     /// Finite, and never -0.0.
     Float(f64),
+    /// A text.
     Str(String),
     /// JSON has no such type, so bytes are shown as `{"base16": "…"}`.
     Bytes(Vec<u8>),
@@ -39,20 +43,27 @@ pub enum Value {
     Json(String),
     /// The share of one replica in a counter.
     Count {
+        /// The sum of the increments.
         up: u64,
+        /// The sum of the decrements.
         down: u64,
     },
 }
 
 /// The reason why bytes are not a valid value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ValueError {
+    /// The value has this many bytes, which is above the limit.
     #[error("the value has {0} bytes, but at most {VALUE_BYTES_MAX} are allowed")]
     TooLong(usize),
+    /// There are no bytes to decode.
     #[error("the value is empty: the byte that gives its kind is missing")]
     Empty,
+    /// This version does not know the kind byte.
     #[error("unknown value kind {0}: it was written by a newer version")]
     Kind(u8),
+    /// The bytes are not the canonical form of a value of this kind.
     #[error("the payload of a value of kind {0} is not in its canonical form")]
     Payload(u8),
 }
@@ -67,12 +78,14 @@ pub fn within_depth(json: &Json, levels: usize) -> bool {
 }
 
 impl Value {
+    /// The bytes that are stored and sent.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode_into(&mut bytes);
         bytes
     }
 
+    /// Appends the result of [`Self::encode`] to `bytes`.
     pub fn encode_into(&self, bytes: &mut Vec<u8>) {
         match self {
             Value::Null => bytes.push(NULL),
@@ -105,6 +118,7 @@ impl Value {
         bytes
     }
 
+    /// The inverse of [`Self::encode`]. Accepts only the canonical form.
     pub fn decode(bytes: &[u8]) -> Result<Value, ValueError> {
         if bytes.len() > VALUE_BYTES_MAX {
             return Err(ValueError::TooLong(bytes.len()));
@@ -328,9 +342,10 @@ fn push_canonical(json: &Json, text: &mut String) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
     use serde_json::json;
+
+    use super::*;
 
     pub(crate) fn any_json() -> impl Strategy<Value = Json> {
         let leaf = prop_oneof![

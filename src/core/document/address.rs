@@ -17,41 +17,52 @@ pub const COLLECTION_BYTES_MAX: usize = 64;
 
 /// An invalid document name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum AddressError {
+    /// The name of the collection is not valid.
     #[error("`{0}` is not a collection name: use 1 to 64 characters of a-z, 0-9, `_` and `-`, and begin with a letter")]
     Collection(String),
+    /// The id has this many bytes: none, or too many.
     #[error("the id has {0} bytes: use 1 to {ID_BYTES_MAX}")]
     IdLength(usize),
+    /// The id contains the control character with this code.
     #[error("the id contains the control character U+{0:04X}: remove it")]
     IdControl(u32),
+    /// A segment of the id is `.` or `..`, which a URL cannot carry.
     #[error(
         "an id cannot have `.` or `..` between slashes: HTTP clients remove them, and would request another document"
     )]
     IdDots,
+    /// The text does not have the form `collection/id`.
     #[error("`{0}` is not the name of a document: write collection/id")]
     NoSlash(String),
 }
 
 impl Address {
+    /// Validates both parts, and joins them.
     pub fn new(collection: &str, id: &str) -> Result<Self, AddressError> {
         check_parts(collection, id)?;
         Ok(Self { text: [collection, "/", id].concat().into(), collection_len: collection.len() as u8 })
     }
 
+    /// Parses and validates `collection/id`.
     pub fn parse(text: &str) -> Result<Self, AddressError> {
         let (collection, id) =
             split_name(text).ok_or_else(|| AddressError::NoSlash(text.chars().take(80).collect()))?;
         Self::new(collection, id)
     }
 
+    /// The collection that holds the document.
     pub fn collection(&self) -> &str {
         &self.text[..self.collection_len as usize]
     }
 
+    /// The name of the document within its collection.
     pub fn id(&self) -> &str {
         &self.text[self.collection_len as usize + 1..]
     }
 
+    /// The whole name, `collection/id`.
     pub fn as_str(&self) -> &str {
         &self.text
     }

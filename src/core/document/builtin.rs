@@ -24,8 +24,11 @@ const UNUSED: [(&str, &str); 5] =
      field out of your schema, or choose another name"
 )]
 pub struct Unusable {
+    /// The collection that the schema describes.
     pub collection: String,
+    /// The field whose declaration does not fit.
     pub field: String,
+    /// The declaration that the built-in commands need.
     pub needed: String,
 }
 

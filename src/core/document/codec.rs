@@ -16,16 +16,22 @@ pub const SERDE_BYTES_MAX: usize = 4 << 20;
 /// The bytes cannot be decoded. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
+    /// The data ends in the middle of a value.
     #[error("the data ends in the middle of a value")]
     Truncated,
+    /// Bytes are left over after the value.
     #[error("bytes are left over after the value")]
     Trailing,
+    /// This program does not read this format version.
     #[error("format version {0} is unknown (this version reads {FORMAT_VERSION})")]
     Version(u8),
+    /// The named number or length is out of range.
     #[error("{0} is out of its bounds")]
     Bounds(&'static str),
+    /// A text is not valid UTF-8.
     #[error("not UTF-8")]
     Utf8,
+    /// The data does not have the expected structure.
     #[error("malformed message: {0}")]
     Serde(String),
 }
@@ -207,8 +213,9 @@ pub fn decode_serde<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError>
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     #[test]
     fn a_length_beyond_the_input_is_refused_before_anything_is_allocated() {

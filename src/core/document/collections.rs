@@ -4,9 +4,12 @@
 use Property::{AdminsOnly, Internal, NoClashes, OfCluster, OwnDecisions, OwnFields, PerNode, System};
 use Writes::{Any, Definitions, Never, NoDeletions, OnlyDeletions};
 
+/// A collection that Folkmoot itself uses.
 #[derive(Debug)]
 pub struct BuiltinCollection {
+    /// The first part of the addresses of its documents.
     pub name: &'static str,
+    /// The plain writes that clients may make.
     pub writes: Writes,
     /// What changes the documents instead of a plain write. Errors name it.
     pub owner: &'static str,
@@ -16,14 +19,19 @@ pub struct BuiltinCollection {
 /// The plain writes that a collection takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Writes {
+    /// Clients may write and delete.
     Any,
+    /// Only built-in commands change the documents.
     Never,
+    /// Clients may delete documents, but not write them.
     OnlyDeletions,
+    /// Clients may write documents, but not delete them.
     NoDeletions,
     /// Deletions, and whole documents with a valid `definition`.
     Definitions,
 }
 
+/// A way in which a built-in collection differs from others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Property {
     /// All nodes depend on the documents. No schema, policy or resolved conflict changes how they read.
@@ -44,6 +52,7 @@ pub enum Property {
     OwnFields,
 }
 
+/// The table of the built-in collections.
 pub static ALL: [BuiltinCollection; 20] = [
     row("advisor", Definitions, "`folkmoot advisor train`", &[System, AdminsOnly]),
     row("agents", Any, "`folkmoot agent …`", &[]),
@@ -75,6 +84,7 @@ pub fn find(collection: &str) -> Option<&'static BuiltinCollection> {
 }
 
 impl Property {
+    /// True if this is a built-in collection with the property.
     pub fn holds_for(self, collection: &str) -> bool {
         find(collection).is_some_and(|row| row.properties.contains(&self))
     }

@@ -17,25 +17,83 @@ use crate::crdt::text::TextEdit;
 #[derive(Clone, Debug, PartialEq)]
 pub enum Edit {
     /// Sets a field.
-    Set { field: String, value: Json },
+    Set {
+        /// The name of the field.
+        field: String,
+        /// Its new value.
+        value: Json,
+    },
     /// Removes a field.
-    Unset { field: String },
+    Unset {
+        /// The name of the field.
+        field: String,
+    },
     /// Adds `by` to a counter.
-    Incr { field: String, by: i64 },
+    Incr {
+        /// The name of the field.
+        field: String,
+        /// The amount. A negative one counts down.
+        by: i64,
+    },
     /// Adds an element to a set.
-    Add { field: String, value: Json },
+    Add {
+        /// The name of the field.
+        field: String,
+        /// The element.
+        value: Json,
+    },
     /// Removes an element from a set.
-    Remove { field: String, value: Json },
+    Remove {
+        /// The name of the field.
+        field: String,
+        /// The element.
+        value: Json,
+    },
     /// Sets one key of a map.
-    SetKey { field: String, key: String, value: Json },
+    SetKey {
+        /// The name of the field.
+        field: String,
+        /// The key within the map.
+        key: String,
+        /// Its new value.
+        value: Json,
+    },
     /// Removes one key of a map.
-    UnsetKey { field: String, key: String },
+    UnsetKey {
+        /// The name of the field.
+        field: String,
+        /// The key within the map.
+        key: String,
+    },
     /// Adds `by` to a counter in a map.
-    IncrKey { field: String, key: String, by: i64 },
+    IncrKey {
+        /// The name of the field.
+        field: String,
+        /// The key within the map.
+        key: String,
+        /// The amount. A negative one counts down.
+        by: i64,
+    },
     /// Reopens a conflict by writing these values as siblings of a contested field. The first value is the newest.
-    Siblings { field: String, key: Option<String>, values: Vec<Json> },
+    Siblings {
+        /// The name of the field.
+        field: String,
+        /// The key, if the field is a map.
+        key: Option<String>,
+        /// The competing values.
+        values: Vec<Json>,
+    },
     /// Deletes `delete` characters of a text at `at`, then inserts a text there.
-    Splice { field: String, at: usize, delete: usize, insert: String },
+    Splice {
+        /// The name of the field.
+        field: String,
+        /// The position in characters, counted from 0.
+        at: usize,
+        /// The number of characters to remove.
+        delete: usize,
+        /// The text to put in their place.
+        insert: String,
+    },
 }
 
 /// A write of one document.
@@ -53,6 +111,7 @@ pub enum Write {
     /// Sets the whole document from a backup. Creates the document if it does not exist. If a value does not fit the
     /// declared type of its field, it is written as if no type were declared.
     Restore(Map<String, Json>),
+    /// Removes the document.
     Delete,
 }
 
@@ -63,6 +122,7 @@ pub struct PlannedOp {
     pub key: Vec<u8>,
     /// `None` stands for a removal.
     pub value: Option<Vec<u8>>,
+    /// The entries that the op replaces.
     pub supersedes: Vec<Dot>,
 }
 
@@ -84,51 +144,121 @@ impl PlannedOp {
 
 /// The write was refused while it was planned. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[non_exhaustive]
 pub enum PlanError {
+    /// The document does not exist.
     #[error("the document does not exist: create it with `folkmoot put`, or let the write create it (upsert)")]
     Missing,
+    /// The type of the field does not take this value.
     #[error(
         "field `{field}` is of type {kind} and takes {wanted}, not {got}: send such a value, or declare another type \
          in the collection's schema",
         wanted = expected(*kind)
     )]
-    Type { field: String, kind: FieldKind, got: String },
+    Type {
+        /// The name of the field.
+        field: String,
+        /// Its type.
+        kind: FieldKind,
+        /// Describes the refused value.
+        got: String,
+    },
+    /// The type of the field does not have this operation.
     #[error(
         "field `{field}` is of type {kind}, which `{edit}` does not edit: use `{edit}` on {wanted}, or declare another type in the collection's schema"
     )]
-    Edit { field: String, kind: FieldKind, edit: &'static str, wanted: &'static str },
+    Edit {
+        /// The name of the field.
+        field: String,
+        /// Its type.
+        kind: FieldKind,
+        /// The refused operation.
+        edit: &'static str,
+        /// What the operation needs.
+        wanted: &'static str,
+    },
+    /// The name of a field is not valid.
     #[error(transparent)]
     FieldName(#[from] FieldNameError),
+    /// A counter cannot make this change.
     #[error("field `{field}`: {cause}")]
-    Count { field: String, cause: CountError },
+    Count {
+        /// The name of the field.
+        field: String,
+        /// What is wrong.
+        cause: CountError,
+    },
+    /// The stored value does not fit the type of the field.
     #[error(
         "field `{field}` is of type {kind}, but still contains {got} from before its type changed: write the whole \
          field first"
     )]
-    Misfit { field: String, kind: FieldKind, got: String },
+    Misfit {
+        /// The name of the field.
+        field: String,
+        /// Its type.
+        kind: FieldKind,
+        /// Describes the stored value.
+        got: String,
+    },
+    /// A field that can be written only once already has a value.
     #[error("field `{field}` can be written only once (fww) and already holds a value: keep it, or unset it first")]
-    AlreadyWritten { field: String },
+    AlreadyWritten {
+        /// The name of the field.
+        field: String,
+    },
+    /// Only a quorum can change the field.
     #[error(
         "field `{field}` is of type quorum: a majority of the voters decides it. Write it with `folkmoot patch \
          --durability quorum`, and write other fields separately"
     )]
-    ByBallot { field: String },
+    ByBallot {
+        /// The name of the field.
+        field: String,
+    },
+    /// Nothing can be removed from a field that only grows.
     #[error(
         "field `{field}` is a gset, whose elements cannot be removed: include all of them, or change only other fields \
          (`folkmoot patch`)"
     )]
-    GrowOnly { field: String },
+    GrowOnly {
+        /// The name of the field.
+        field: String,
+    },
+    /// A size limit is exceeded.
     #[error(
         "field `{field}`: {what} has {len} bytes, but at most {max} are allowed: split it, or keep it elsewhere and \
          store its name"
     )]
-    TooLong { field: String, what: &'static str, len: usize, max: usize },
+    TooLong {
+        /// The name of the field.
+        field: String,
+        /// The part that is too long.
+        what: &'static str,
+        /// Its size.
+        len: usize,
+        /// The limit.
+        max: usize,
+    },
+    /// A value is nested too deeply.
     #[error("field `{field}` is nested deeper than {max} levels: flatten it, or store it as a string")]
-    TooDeep { field: String, max: usize },
+    TooDeep {
+        /// The name of the field.
+        field: String,
+        /// The number of allowed levels.
+        max: usize,
+    },
+    /// The write has this many fields, which is above the limit.
     #[error("{0} fields in one write: at most {FIELDS_MAX} are allowed; use a map field for open-ended keys")]
     TooManyFields(usize),
+    /// An edit of a collaborative value failed.
     #[error("field `{field}`: {cause}")]
-    Text { field: String, cause: String },
+    Text {
+        /// The name of the field.
+        field: String,
+        /// What is wrong.
+        cause: String,
+    },
     /// An edit must be computed before the write is planned: see [`draft`](super::draft).
     #[error("other writes keep changing a text or JSON field before this edit is ready (try again)")]
     Undrafted,
@@ -174,6 +304,7 @@ impl Edit {
         }
     }
 
+    /// The name of the field that the edit changes.
     pub fn field(&self) -> &str {
         match self {
             Edit::Set { field, .. }

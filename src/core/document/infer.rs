@@ -47,14 +47,16 @@ pub fn expected(kind: FieldKind) -> &'static str {
     }
 }
 
+/// True unless the value is an array or an object.
 pub fn is_scalar(json: &Json) -> bool {
     !json.is_array() && !json.is_object()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn objects_become_maps_and_other_values_become_contested() {

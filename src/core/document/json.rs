@@ -11,8 +11,11 @@ pub const BOM: &str = "\u{feff}";
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{cause}{}", place(*.line, *.column))]
 pub struct JsonError {
+    /// The line of the mistake, counted from 1.
     pub line: usize,
+    /// The position within that line.
     pub column: usize,
+    /// What is wrong.
     pub cause: String,
     /// True if a number was refused. False if the syntax or the shape is wrong.
     pub is_inexact: bool,

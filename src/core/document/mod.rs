@@ -12,23 +12,29 @@
 //! This layer does not know the node's clock, or which peers are connected.
 
 pub mod address;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod batch;
 pub mod builtin;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod cell;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod codec;
 pub mod cold;
 pub mod collections;
 pub mod decided;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod draft;
-pub mod edit;
+pub(crate) mod edit;
 pub mod expiry;
 mod field;
 pub mod infer;
 pub mod json;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod kinds;
 mod number;
-pub mod packed;
-pub mod page;
+pub(crate) mod packed;
+pub(crate) mod page;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod plan;
 pub(crate) mod reading;
 pub mod rule;

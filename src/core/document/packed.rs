@@ -48,6 +48,7 @@ impl Document {
         self.pages.len() == other.pages.len() && self.pages.iter().zip(&other.pages).all(|(a, b)| a.is_same(b))
     }
 
+    /// True if the document has no cells.
     pub fn is_empty(&self) -> bool {
         self.pages.is_empty()
     }
@@ -67,10 +68,12 @@ impl Document {
         self.pages.len() > 1 && !self.pages.iter().all(Page::has_values)
     }
 
+    /// The blocks in which the cells are stored.
     pub fn pages(&self) -> &[Page] {
         &self.pages
     }
 
+    /// Finds a page by its id.
     pub fn page(&self, id: u32) -> Option<&Page> {
         self.pages.iter().find(|page| page.id == id)
     }
@@ -125,6 +128,7 @@ impl Document {
         Cursor { cells: later.next().map(|page| page.cells_from(bound)).unwrap_or_default(), later }
     }
 
+    /// Finds a cell by its encoded key.
     pub fn cell(&self, key: &[u8]) -> Option<CellRef<'_>> {
         let page = &self.pages[self.page_for(key)?];
         page.cell_at(page.find(key)?, key.len())

@@ -36,17 +36,22 @@ pub const RULES_MAX: usize = 64;
 pub const OVER_MANY_MAX: usize = 8;
 const NAME_BYTES_MAX: usize = 128;
 
+/// A condition that documents should meet. A violation is reported as a conflict.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Rule {
+    /// Identifies the rule in reports.
     pub name: String,
+    /// The class of that conflict. By default, it follows from the form of the rule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub class: Option<Class>,
+    /// Overrides the severity of that conflict.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub severity: Option<Severity>,
     /// The document breaks the rule if this expression is false.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check: Option<String>,
+    /// The documents of another collection that the check can use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub over: Option<Over>,
     /// A field that must have a different value in each document.
@@ -58,10 +63,12 @@ pub struct Rule {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Over {
+    /// The collection to select from.
     pub collection: String,
     /// The expression that selects the documents. It can use `item`, `item_id`, `doc` and `id`.
     #[serde(rename = "where")]
     pub condition: String,
+    /// The field to add up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sum: Option<String>,
 }
@@ -78,18 +85,24 @@ pub enum Class {
     Contention,
 }
 
+/// How serious the conflict is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
+    /// The lowest level: worth knowing.
     Info,
+    /// Somebody should look at it.
     #[default]
     Warning,
+    /// The highest level: somebody should act now.
     Critical,
 }
 
 impl Severity {
+    /// All levels, the lowest first.
     pub const ALL: [Severity; 3] = [Severity::Info, Severity::Warning, Severity::Critical];
 
+    /// The spelling in JSON and on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Severity::Info => "info",

@@ -45,9 +45,11 @@ pub const INDEXES_MAX: usize = 8;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "Written")]
 pub struct Schema {
+    /// The declared fields, by name.
     pub fields: BTreeMap<String, Field>,
     /// The settings of the fields' resolvers.
     pub settings: BTreeMap<String, Settings>,
+    /// Conditions that the documents should meet. A violation is reported as a conflict.
     pub rules: Vec<Rule>,
     /// The fields that have an index. `labels.env` names a member of a field.
     pub index: Vec<String>,
@@ -94,13 +96,17 @@ struct Declared {
 /// The merge rules of one field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Field {
+    /// The type, which decides how concurrent writes merge.
     pub kind: FieldKind,
+    /// Chooses or merges concurrent values.
     pub resolver: Resolver,
+    /// Applies only to counters: what happens at the bound.
     pub overflow: Overflow,
     /// Applies only to flags. If true, a disable wins over a concurrent enable.
     pub disable_wins: bool,
     /// The kind of every key, if the field is a map. With `None`, the kind of each key is inferred.
     pub inner: Option<FieldKind>,
+    /// A value expires this many milliseconds after it was written.
     pub ttl_ms: Option<u64>,
     /// If true, each write of a contested value also stores the value that it replaces.
     pub keeps_base: bool,
@@ -112,8 +118,11 @@ pub struct Field {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}, column {column}: {cause}")]
 pub struct SchemaError {
+    /// The line of the mistake, counted from 1.
     pub line: usize,
+    /// The position within that line.
     pub column: usize,
+    /// What is wrong.
     pub cause: String,
 }
 
@@ -156,6 +165,7 @@ impl Schema {
         from_json(text)
     }
 
+    /// The definition as a user would write it.
     pub fn to_json(&self) -> Json {
         let written = |(name, field): (&String, &Field)| {
             let mut json = field.to_json();
@@ -178,6 +188,7 @@ impl Schema {
         json
     }
 
+    /// The declaration of a field, if the schema has one.
     pub fn field(&self, name: &str) -> Option<&Field> {
         self.fields.get(name)
     }
@@ -239,13 +250,17 @@ pub fn line_of(text: &str, name: &str) -> Option<usize> {
 
 /// An invalid field name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum FieldNameError {
+    /// The name has this many bytes: none, or too many.
     #[error("the field name has {0} bytes: use 1 to {FIELD_BYTES_MAX}")]
     Length(usize),
+    /// The name contains a control character.
     #[error("the field name {0:?} contains a control character: remove it")]
     Control(String),
 }
 
+/// Refuses a name that is empty, is too long, or has control characters.
 pub fn check_field_name(name: &str) -> Result<(), FieldNameError> {
     if name.is_empty() || name.len() > FIELD_BYTES_MAX {
         return Err(FieldNameError::Length(name.len()));

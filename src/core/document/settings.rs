@@ -21,14 +21,20 @@ const ORDER_MAX: usize = 256;
 /// The maximum number of resolvers in `fallback`.
 const FALLBACK_MAX: usize = 8;
 
+/// The options of a resolver. Each resolver reads only its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
+    /// For `priority`: the values, the most preferred first.
     pub order: Vec<Json>,
+    /// For `prioritize`: the criteria by which the siblings are ranked.
     pub by: Vec<Criterion>,
+    /// The expression in CEL that computes the result.
     pub expr: Option<String>,
+    /// The name of a resolver that the program has registered.
     pub custom: Option<String>,
     /// The merge rules, not parsed yet. `conflict::merge` parses them.
     pub merge: Option<Json>,
+    /// The resolvers to try, in order, if this one gives no value.
     pub fallback: Vec<Resolver>,
 }
 

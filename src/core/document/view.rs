@@ -38,9 +38,11 @@ pub struct DocumentView {
 /// A value of a conflict: it was written concurrently with other values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Sibling {
+    /// What was written.
     pub value: Json,
     /// `<replica>:<seq>`.
     pub dot: String,
+    /// The replica that wrote it.
     pub replica: String,
     /// Milliseconds since the Unix epoch, by the writer's clock.
     pub at: u64,
@@ -161,7 +163,9 @@ impl DocumentView {
 /// The value of one field, read from its own cells only.
 #[derive(Clone, Debug, PartialEq)]
 pub enum FieldValue {
+    /// The field has no value.
     Missing,
+    /// The field has one value, and needs no resolver.
     Plain(Json),
     /// A resolver may choose the value, and a resolver needs the whole document.
     Contested,

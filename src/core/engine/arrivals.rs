@@ -37,6 +37,7 @@ struct Arrival {
 pub struct Arrivals(BTreeMap<Slot, Vec<Arrival>>);
 
 impl Arrivals {
+    /// Records when the ops of a replica up to `seq` arrived.
     pub fn note(&mut self, replica: Slot, seq: u64, live: bool, now: Now) {
         let arrivals = self.0.entry(replica).or_default();
         match arrivals.last_mut() {

@@ -6,6 +6,7 @@
 /// True if this build can plant bugs.
 pub const ENABLED: bool = cfg!(debug_assertions);
 
+/// Lets tests plant a bug, or make rare paths frequent.
 #[derive(Clone, Debug, Default)]
 pub struct Hooks {
     mutant: Option<Mutant>,
@@ -37,11 +38,13 @@ impl Hooks {
         &fields[..fields.len().saturating_sub(schema_hash as usize % 2)]
     }
 
+    /// True if this bug is active. Always false without debug assertions.
     #[inline(always)]
     pub fn planted(&self, mutant: Mutant) -> bool {
         ENABLED && self.mutant == Some(mutant)
     }
 
+    /// True if a test wants the rare path to be taken this time.
     #[inline(always)]
     pub fn rare(&mut self) -> bool {
         if !ENABLED || self.rare == 0 {
@@ -60,8 +63,10 @@ macro_rules! mutants {
         pub enum Mutant { $(#[doc = $what] $variant,)* }
 
         impl Mutant {
+            /// All variants, in the order of their declaration.
             pub const ALL: &[Mutant] = &[$(Mutant::$variant,)*];
 
+            /// The spelling on the command line.
             pub fn name(self) -> &'static str {
                 match self { $(Mutant::$variant => $name,)* }
             }
@@ -71,6 +76,7 @@ macro_rules! mutants {
                 match self { $(Mutant::$variant => $what,)* }
             }
 
+            /// The inverse of [`Self::name`].
             pub fn named(name: &str) -> Option<Self> {
                 Self::ALL.iter().copied().find(|mutant| mutant.name() == name)
             }

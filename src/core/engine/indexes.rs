@@ -27,7 +27,9 @@ const STAGED_MAX: usize = 128;
 /// One index of a collection.
 #[derive(Debug)]
 pub struct FieldIndex {
+    /// The indexed field, or a part of it.
     pub path: Path,
+    /// Finds documents by the value at one path.
     pub index: Index,
 }
 

@@ -21,6 +21,7 @@ pub struct Now {
 }
 
 impl Now {
+    /// The monotonic time, in milliseconds.
     pub fn mono_ms(self) -> u64 {
         self.mono_us / 1_000
     }
@@ -34,20 +35,51 @@ pub struct LinkId(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Ticket(pub u64);
 
+/// Something that happened outside the replica.
 #[derive(Clone, Debug)]
 pub enum Input {
     /// A link to a peer is open.
-    LinkUp { peer: NodeId, link: LinkId },
+    LinkUp {
+        /// The other node.
+        peer: NodeId,
+        /// Tells this connection from others to the same peer.
+        link: LinkId,
+    },
     /// A link is closed.
-    LinkDown { peer: NodeId, link: LinkId },
+    LinkDown {
+        /// The other node.
+        peer: NodeId,
+        /// Tells this connection from others to the same peer.
+        link: LinkId,
+    },
     /// A message arrived on a link.
-    Message { peer: NodeId, link: LinkId, bytes: Vec<u8> },
+    Message {
+        /// The other node.
+        peer: NodeId,
+        /// Tells this connection from others to the same peer.
+        link: LinkId,
+        /// The encoded message.
+        bytes: Vec<u8>,
+    },
     /// This write is on the disk.
-    Persisted { ticket: Ticket },
+    Persisted {
+        /// Identifies the write.
+        ticket: Ticket,
+    },
     /// The write failed, and may be partly on the disk. The replica retries the write later.
-    PersistFailed { ticket: Ticket, reason: String },
+    PersistFailed {
+        /// Identifies the write.
+        ticket: Ticket,
+        /// The error of the disk.
+        reason: String,
+    },
     /// The signature of an [`Output::Verify`] is wrong.
-    Forged { replica: ReplicaId, seq: u64 },
+    Forged {
+        /// The claimed author of the batch.
+        replica: ReplicaId,
+        /// The last seq of the batch.
+        seq: u64,
+    },
     /// The time of the last [`Output::Schedule`] has come. An extra tick at any other time is harmless.
     Tick,
 }
@@ -56,17 +88,44 @@ pub enum Input {
 #[derive(Clone, Debug)]
 pub enum Output {
     /// Send a message on a link.
-    Send { peer: NodeId, link: LinkId, message: Arc<[u8]> },
+    Send {
+        /// The other node.
+        peer: NodeId,
+        /// Tells this connection from others to the same peer.
+        link: LinkId,
+        /// The encoded message.
+        message: Arc<[u8]>,
+    },
     /// Close the link.
-    Disconnect { peer: NodeId, link: LinkId, reason: String },
+    Disconnect {
+        /// The other node.
+        peer: NodeId,
+        /// Tells this connection from others to the same peer.
+        link: LinkId,
+        /// The cause, as readable text.
+        reason: String,
+    },
     /// Make this write durable, then pass [`Input::Persisted`].
-    Persist { ticket: Ticket, write: DiskWrite },
+    Persist {
+        /// Identifies the write in the answer.
+        ticket: Ticket,
+        /// What to store.
+        write: DiskWrite,
+    },
     /// Pass [`Input::Tick`] at this time. Replaces the last scheduled time.
-    Schedule { at_us: u64 },
+    Schedule {
+        /// The monotonic time, in microseconds.
+        at_us: u64,
+    },
     /// Check this signature when convenient. Pass [`Input::Forged`] if it is wrong.
     Verify(Signed),
     /// Pass this message of a peer to the [`Exchange`](crate::history::archive::Exchange).
-    Archive { peer: NodeId, message: Vec<u8> },
+    Archive {
+        /// The other node.
+        peer: NodeId,
+        /// The encoded message.
+        message: Vec<u8>,
+    },
     /// Pass this event to the embedding program.
     Emit(Event),
 }
@@ -74,9 +133,13 @@ pub enum Output {
 /// A hash with a signature that is not checked yet. The signer must be the node of `replica`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Signed {
+    /// The claimed author of the batch.
     pub replica: ReplicaId,
+    /// The last seq of the batch.
     pub seq: u64,
+    /// The digest that was signed.
     pub hash: [u8; 32],
+    /// Made with the key of the node.
     pub signature: [u8; 64],
 }
 
@@ -86,16 +149,30 @@ pub enum Event {
     /// The cells of these documents changed, in this order. Read the documents to see their values.
     Changed(Vec<Arc<str>>),
     /// This replica's ops up to `seq` are on this disk.
-    Durable { seq: u64 },
+    Durable {
+        /// The last own op that is on the disk.
+        seq: u64,
+    },
     /// The store failed. Writes that asked for durability did not get it. The replica tries again until the store
     /// works.
-    StorageFailed { reason: String },
+    StorageFailed {
+        /// The error of the disk.
+        reason: String,
+    },
     /// The store works again.
     StorageRecovered,
     /// A peer reported which ops it has.
-    Reported { peer: NodeId },
+    Reported {
+        /// The other node.
+        peer: NodeId,
+    },
     /// The failure detector changed the status of a peer.
-    Liveness { peer: NodeId, liveness: Liveness },
+    Liveness {
+        /// The other node.
+        peer: NodeId,
+        /// Its new state.
+        liveness: Liveness,
+    },
     /// These members cannot be reached now. The list is empty if all members are reachable.
     Partitioned(Vec<NodeId>),
     /// This node now needs links to different members. This happens only in a cluster too large for a full mesh.
@@ -103,9 +180,25 @@ pub enum Event {
     /// This node founded or joined a cluster, and the cluster's id is durable.
     ClusterKnown(ClusterId),
     /// A peer refused this node.
-    Refused { peer: NodeId, refusal: Refusal },
+    Refused {
+        /// The other node.
+        peer: NodeId,
+        /// The reason that it gave.
+        refusal: Refusal,
+    },
     /// A catch-up from a peer is complete.
-    CaughtUp { peer: NodeId, cells: usize, bytes: usize, complete: bool, took_ms: u64 },
+    CaughtUp {
+        /// The other node.
+        peer: NodeId,
+        /// The number of received cells.
+        cells: usize,
+        /// The size of the received data.
+        bytes: usize,
+        /// True if the catch-up covered the whole state.
+        complete: bool,
+        /// The duration, in milliseconds.
+        took_ms: u64,
+    },
     /// A fault that the operator should know of.
     Incident(Incident),
     /// A new conflict.
@@ -117,7 +210,12 @@ pub enum Event {
     /// A conflict ended, because a write resolved it or its documents changed.
     ConflictEnded(Arc<Conflict>),
     /// The answer to a request to the quorum.
-    Asked { id: AskId, outcome: Outcome },
+    Asked {
+        /// Identifies the request.
+        id: AskId,
+        /// The decision, or why there is none.
+        outcome: Outcome,
+    },
     /// A lock was handed over to this request. The client that waits for the request must claim the lock.
     LockPassed(RequestId),
     /// The set of voters changed.

@@ -8,8 +8,11 @@ use crate::clock::NodeId;
 
 /// Signs this node's batches and checks those of others.
 pub trait Keys: fmt::Debug + Send + Sync {
+    /// The id of the node that signs.
     fn node(&self) -> NodeId;
+    /// Signs a digest with the key of this node.
     fn sign(&self, message: &[u8; 32]) -> [u8; 64];
+    /// True if `node` made this signature of the digest.
     fn verify(&self, node: &NodeId, message: &[u8; 32], signature: &[u8; 64]) -> bool;
 }
 
@@ -19,6 +22,7 @@ pub struct Ed25519 {
 }
 
 impl Ed25519 {
+    /// Derives the key pair from a secret.
     pub fn from_seed(seed: &[u8; 32]) -> Self {
         Self { key: SigningKey::from_bytes(seed) }
     }

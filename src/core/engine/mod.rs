@@ -29,27 +29,33 @@ pub mod audit;
 pub mod checkpoint;
 pub mod conflicts;
 pub mod consensus;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod disk;
-pub mod expiry;
+pub(crate) mod expiry;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod fingerprint;
-pub mod gossip;
+pub(crate) mod gossip;
 pub mod hooks;
 pub mod incident;
-pub mod index;
+pub(crate) mod index;
 pub mod indexes;
 pub mod io;
 pub mod keys;
 pub mod limits;
 pub mod members;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod message;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod own;
 pub mod partition;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod past;
-pub mod replica;
+pub(crate) mod replica;
 pub mod schemas;
 pub mod session;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod state;
-pub mod sync;
+pub(crate) mod sync;
 pub mod timing;
 pub mod write;
 

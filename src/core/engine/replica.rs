@@ -64,7 +64,9 @@ pub struct Config {
     pub region: String,
     /// Name and version of the program. They are sent to peers.
     pub software: String,
+    /// The bounds on sizes and times.
     pub limits: Limits,
+    /// Lets tests plant a bug, or make rare paths frequent.
     pub hooks: Hooks,
     /// The resolvers that the embedding program defines.
     pub custom_resolvers: CustomResolvers,
@@ -108,6 +110,7 @@ pub struct Tally {
     pub conflicts_ended: u64,
 }
 
+/// One node's copy of the data, and its side of all protocols. It does no I/O.
 #[derive(Debug)]
 pub struct Replica {
     pub(super) config: Config,
@@ -270,6 +273,7 @@ impl Replica {
         self.outputs.remove(self.outputs.iter().position(|output| matches!(output, Output::Persist { .. }))?)
     }
 
+    /// The id under which this replica writes.
     pub fn id(&self) -> ReplicaId {
         self.id
     }
@@ -279,18 +283,22 @@ impl Replica {
         self.state.clock.get(self.slot)
     }
 
+    /// The settings with which the replica runs.
     pub fn config(&self) -> &Config {
         &self.config
     }
 
+    /// The documents and their clock.
     pub fn state(&self) -> &State {
         &self.state
     }
 
+    /// The id of the cluster, once it is on the disk.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.cluster.filter(|_| self.cluster_durable)
     }
 
+    /// Statistics since the process started.
     pub fn tally(&self) -> Tally {
         self.tally
     }
@@ -300,6 +308,7 @@ impl Replica {
         self.incidents.iter()
     }
 
+    /// Hashes of the clock and of the data, to compare nodes.
     pub fn digests(&self) -> Digests {
         Digests { clock: self.state.clock_digest(), state: self.state.digest() }
     }

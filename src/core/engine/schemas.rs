@@ -17,6 +17,7 @@ use crate::document::builtin::{builtins, in_force};
 use crate::document::collections::Property;
 use crate::document::{CellKey, DocumentView, Schema};
 
+/// The collection that holds the declared schemas.
 pub const COLLECTION: &str = "schemas";
 /// Policies choose the resolvers of conflicts.
 pub const POLICIES: &str = "policies";
@@ -33,6 +34,7 @@ pub const DEFINITION: &str = "definition";
 pub enum Origin {
     /// Written by a user.
     Declared,
+    /// The schema comes with Folkmoot.
     Builtin,
     /// There is no schema. The type of each field is inferred.
     Inferred,
@@ -56,6 +58,7 @@ impl ToJudge {
     }
 }
 
+/// The schemas and policies in use.
 #[derive(Debug)]
 pub struct Schemas {
     declared: BTreeMap<Box<str>, Arc<Schema>>,
@@ -98,6 +101,7 @@ impl Default for Schemas {
 }
 
 impl Schemas {
+    /// The schema of a collection, and where it comes from.
     pub fn of(&self, collection: &str) -> (&Arc<Schema>, Origin) {
         if let Some(schema) = self.declared.get(collection) {
             return (schema, Origin::Declared);
@@ -117,6 +121,7 @@ impl Schemas {
             .chain(builtin.map(|(name, schema)| (*name, schema)))
     }
 
+    /// Finds and resolves the conflicts of a collection.
     pub fn judge(&self, collection: &str) -> Arc<Judge> {
         self.judges.get(collection).unwrap_or(&self.no_judge).clone()
     }
@@ -169,6 +174,7 @@ impl Replica {
         self.schemas.hashes.get(collection).copied().unwrap_or_default()
     }
 
+    /// The policies in use.
     pub fn policies(&self) -> &Policies {
         &self.schemas.policies
     }

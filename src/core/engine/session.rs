@@ -65,6 +65,7 @@ impl SessionToken {
         self.add(later.entries.iter().copied());
     }
 
+    /// True if the session has seen nothing yet.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty() && self.dropped.is_none()
     }
@@ -206,6 +207,7 @@ impl fmt::Display for SessionToken {
     }
 }
 
+/// A text is not a session token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a clock token: send the Folkmoot-Clock of an earlier answer unchanged")]
 pub struct ParseTokenError(String);

@@ -21,6 +21,7 @@ pub const BOUNDS_US: [u64; 16] = [
     600_000_000,
 ];
 
+/// A histogram of durations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Timing {
     /// The number of durations in each range. The last range is for durations above all bounds.
@@ -29,16 +30,19 @@ pub struct Timing {
 }
 
 impl Timing {
+    /// Adds a duration in microseconds.
     pub fn record(&mut self, took_us: u64) {
         let range = BOUNDS_US.partition_point(|bound| *bound < took_us);
         self.counts[range] += 1;
         self.sum_us = self.sum_us.saturating_add(took_us);
     }
 
+    /// The number of recorded durations.
     pub fn count(&self) -> u64 {
         self.counts.iter().sum()
     }
 
+    /// Their total, in microseconds.
     pub fn sum_us(&self) -> u64 {
         self.sum_us
     }

@@ -18,17 +18,38 @@ use crate::document::{Address, AddressError, Document, PlanError, PlannedOp, Pla
 /// The reason why nothing was written.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
+    /// An edit does not fit its document.
     #[error("{address}: {cause}")]
-    Plan { address: Address, cause: PlanError },
+    Plan {
+        /// The document that the request names.
+        address: Address,
+        /// What is wrong.
+        cause: PlanError,
+    },
+    /// A name does not make a valid address of a document.
     #[error(transparent)]
     Address(#[from] AddressError),
+    /// A quorum has fenced this node's replica.
     #[error("a quorum fenced this node's replica {replica} after seq {seq}: {}", fenced_until(*.state))]
-    Fenced { replica: String, seq: u64, state: FenceState },
+    Fenced {
+        /// The id of the replica.
+        replica: String,
+        /// Its last write that counts.
+        seq: u64,
+        /// The state of the fence.
+        state: FenceState,
+    },
+    /// The transaction exceeds the limits of a batch.
     #[error(
         "the write sets {values} values ({bytes} bytes in total), but a transaction can set at most {OPS_MAX} \
          values and {BATCH_BYTES_MAX} bytes: split it"
     )]
-    TooLarge { values: usize, bytes: usize },
+    TooLarge {
+        /// The number of its values.
+        values: usize,
+        /// Its size.
+        bytes: usize,
+    },
 }
 
 fn fenced_until(state: FenceState) -> &'static str {

@@ -86,10 +86,13 @@ impl Entry {
 /// Rows to store, and keys to remove.
 #[derive(Debug, Default)]
 pub struct Rows {
+    /// The keys and values to store.
     pub put: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The keys to delete.
     pub remove: Vec<Vec<u8>>,
 }
 
+/// A bounded record of concurrent values, and of what became of them.
 #[derive(Debug, Default)]
 pub struct Ledger {
     entries: VecDeque<(u64, Entry)>,
@@ -100,18 +103,22 @@ pub struct Ledger {
 }
 
 impl Ledger {
+    /// The number of kept entries.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
+    /// True if no entry is kept.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
+    /// The size of the kept entries.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
+    /// True if this write to this field is recorded.
     pub fn knows(&self, dot: &str, field: &str) -> bool {
         self.known.contains_key(&(dot.to_owned(), field.to_owned()))
     }

@@ -12,9 +12,11 @@ const CONTEXT_CHARS: usize = 50;
 /// The first line of the message has the cause. The next two lines show the text, and a caret under the error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct QueryError {
+    /// The input that was refused.
     pub text: String,
     /// The place of the error, in characters from the start of the text. The first character is column 1.
     pub column: usize,
+    /// What is wrong.
     pub cause: String,
     /// Fields that exist, sorted. Empty if they are unknown.
     pub fields: Vec<String>,

@@ -37,6 +37,7 @@ pub struct Filter {
 }
 
 impl Filter {
+    /// Parses an expression in CEL. The error gives the position of the mistake.
     pub fn parse(text: &str) -> Result<Self, QueryError> {
         Self::parse_with(text, Condition::of)
     }
@@ -67,6 +68,7 @@ impl Filter {
         })
     }
 
+    /// The source from which it was parsed.
     pub fn text(&self) -> &str {
         &self.text
     }

@@ -16,6 +16,7 @@ const BLOCK: usize = 64;
 /// The number of shortcuts to buckets. They take 32 KiB, and serve most writes if there are a few thousand keys.
 const SHORTCUTS: usize = 8_192;
 
+/// Finds documents by the value at one path.
 #[derive(Debug, Default)]
 pub struct Index {
     by_key: BTreeMap<Key, u32>,
@@ -74,6 +75,7 @@ impl Index {
         }
     }
 
+    /// The key under which the document with this number is indexed.
     pub fn key_of(&self, document: u32) -> Option<&Key> {
         self.buckets.get(self.place(document)?.bucket as usize).map(|bucket| &bucket.key)
     }

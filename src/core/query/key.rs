@@ -35,10 +35,12 @@ const SIGN: u64 = 1 << 63;
 /// Makes the distance between an integer and its nearest float positive. The distance is at most 1,024.
 const BIAS: i128 = 1 << 15;
 
+/// A value, encoded so that its bytes sort in the order of the values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Key(SmallVec<[u8; INLINE]>);
 
 impl Key {
+    /// Encodes a value for sorting.
     pub fn of(value: &Json) -> Self {
         match value {
             Json::Null => Self(smallvec![NULL]),
@@ -54,6 +56,7 @@ impl Key {
         Self(smallvec![UNREAD])
     }
 
+    /// True for the placeholder of a value that was not read.
     pub fn is_unread(&self) -> bool {
         self.0.first() == Some(&UNREAD)
     }
@@ -183,6 +186,7 @@ impl Ranges {
         Self(all.filter(|range| !range.is_empty()).collect())
     }
 
+    /// True if the key is in one of the ranges.
     pub fn contains(&self, key: &Key) -> bool {
         self.0.get(self.0.partition_point(|range| range.end <= *key)).is_some_and(|range| range.start <= *key)
     }

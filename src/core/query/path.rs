@@ -17,6 +17,7 @@ pub trait Fields {
         ""
     }
 
+    /// The name of the document within its collection.
     fn id(&self) -> &str;
     /// The resolved value of a field. `None` if the document does not have the field.
     fn field(&self, name: &str) -> Option<Cow<'_, Json>>;
@@ -105,6 +106,7 @@ impl fmt::Display for Path {
 /// `doc` is not a mention: it may name a field that no document has yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mention {
+    /// The name of the field.
     pub field: String,
     pub(super) offset: usize,
 }
@@ -124,9 +126,11 @@ impl Mention {
 pub struct Column {
     /// The name as the user wrote it, without the minus.
     pub name: String,
+    /// The field, or the part of it, to read.
     pub path: Path,
     /// True if a minus comes before the name.
     pub descending: bool,
+    /// Where the query names the field.
     pub mention: Option<Mention>,
 }
 

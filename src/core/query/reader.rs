@@ -21,8 +21,11 @@ pub type Resolve<'a> = &'a dyn Fn(&str, &Document) -> Option<DocumentView>;
 /// Everything that is needed to read the documents of one collection.
 #[derive(Clone, Copy)]
 pub struct Source<'a> {
+    /// The schema of the collection.
     pub schema: &'a Schema,
+    /// Gives the ids of the replicas that wrote the values.
     pub replica_table: &'a ReplicaTable,
+    /// Chooses among concurrent values.
     pub resolve: Resolve<'a>,
 }
 
@@ -36,6 +39,7 @@ pub struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
+    /// Prepares to read a document. Fields are decoded on demand.
     pub fn new(source: Source<'a>, name: &'a str, document: &'a Document) -> Self {
         Self { source, name, document, resolved: OnceCell::new(), decoded: Cell::new(0) }
     }

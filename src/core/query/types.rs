@@ -40,6 +40,7 @@ impl<'f> TypeCheck<'f> {
         self.0.is_empty()
     }
 
+    /// Clears the comparisons whose types fit this document.
     pub fn see(&mut self, document: &dyn Fields) {
         self.0.retain_mut(|comparison| !comparison.fits(document));
     }

@@ -6,12 +6,16 @@ use super::rules::AlertSeverity::{self, Critical, Info, Warning};
 /// An event has no duration. Its alert fires for this long, so that a person sees it.
 const EVENT_KEEP_MS: u64 = 15 * 60_000;
 
+/// The definition of an alert that every node has.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct BuiltIn {
     /// The name of the alert. Other programs depend on it, so never change it.
     pub kind: &'static str,
+    /// How urgent the alert is.
     pub severity: AlertSeverity,
+    /// The part of the health score that the alert lowers.
     pub area: Area,
+    /// What the alert means, in one line.
     pub summary: &'static str,
     pub(super) for_ms: u64,
     pub(super) keep_ms: u64,
@@ -20,6 +24,7 @@ pub struct BuiltIn {
     pub(super) is_event: bool,
 }
 
+/// The alerts that every node has.
 pub static BUILT_INS: [BuiltIn; 27] = [
     state("no_quorum", Critical, Quorum, "This node reaches no majority of the voters").after(5),
     // A node dials a lost peer every second. So a short loss of a link, or the start of this node, fires no alert.

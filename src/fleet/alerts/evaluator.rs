@@ -27,10 +27,12 @@ named! {
 #[schemars(rename = "AlertState")]
     #[serde(rename_all = "snake_case")]
     pub enum State {
+        /// The condition has held for long enough.
         #[default]
         Firing => "firing",
         /// The condition holds, but not yet for long enough.
         Pending => "pending",
+        /// The alert fired, and its condition has ended.
         Resolved => "resolved",
     }
 }
@@ -42,6 +44,7 @@ pub struct Condition {
     pub kind: String,
     /// Separates the alerts of one kind, for example by the name of a member. It can be empty.
     pub subject: String,
+    /// What is wrong, as readable text.
     pub text: String,
     /// The measured value. If the rule has a threshold, the condition counts only above it.
     pub value: Option<f64>,
@@ -50,20 +53,26 @@ pub struct Condition {
 }
 
 impl Condition {
+    /// A condition for the alert with the name `kind`.
     pub fn new(kind: &str, text: impl Into<String>) -> Self {
         Self { kind: kind.to_owned(), text: text.into(), ..Self::default() }
     }
 }
 
+/// A condition that a node tracks over time.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Alert {
     /// The condition in the last sample that had it.
     pub condition: Condition,
+    /// Where the alert is in its life cycle.
     pub state: State,
+    /// How urgent the alert is.
     pub severity: AlertSeverity,
+    /// The part of the health score that the alert lowers.
     pub area: Area,
     /// The wall-clock times in ms of the first sample with the condition, and of the resolution.
     pub at_ms: u64,
+    /// When the alert stopped firing, in milliseconds since the Unix epoch.
     pub resolved_ms: Option<u64>,
 }
 
@@ -77,6 +86,7 @@ struct Active {
     holds: bool,
 }
 
+/// Turns sampled conditions into alerts that fire and resolve.
 #[derive(Debug, Default)]
 pub struct Evaluator {
     rules: Rules,
@@ -88,10 +98,12 @@ pub struct Evaluator {
 }
 
 impl Evaluator {
+    /// Starts without alerts.
     pub fn new(rules: Rules) -> Self {
         Self { rules, ..Self::default() }
     }
 
+    /// The rules in use.
     pub fn rules(&self) -> &Rules {
         &self.rules
     }

@@ -9,12 +9,19 @@ named! {
     /// A part of the health score. Each alert belongs to one area.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
     pub enum Area {
+        /// Whether a majority of the voters can decide.
         Quorum => "quorum",
+        /// Whether writes reach the other nodes.
         Replication => "replication",
+        /// The disk and the stored data.
         Storage => "storage",
+        /// Whether the other nodes are reachable.
         Members => "members",
+        /// Whether the state is saved on schedule.
         Checkpoints => "checkpoints",
+        /// Whether the hosts agree on the time.
         Clocks => "clocks",
+        /// Conflicts that need attention.
         Conflicts => "conflicts",
         /// The user's own rules.
         Custom => "custom",
@@ -33,9 +40,12 @@ impl Area {
     }
 }
 
+/// One area's share of the health score.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Part {
+    /// The area that is rated.
     pub area: Area,
+    /// The points that the area has now.
     pub points: u32,
     /// The kinds of the alerts that cost points.
     pub causes: Vec<String>,

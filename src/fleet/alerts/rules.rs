@@ -46,28 +46,47 @@ named! {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RuleSpec {
+    /// False turns the alert off.
     pub enabled: Option<bool>,
+    /// How urgent the alert is.
     pub severity: Option<AlertSeverity>,
+    /// How long the condition must hold before the alert fires, such as `30s`.
     #[serde(rename = "for")]
     pub wait: Option<String>,
+    /// How long the alert keeps firing after its condition has ended.
     pub keep: Option<String>,
+    /// The condition holds above this value.
     pub above: Option<f64>,
+    /// The condition holds below this value.
     pub below: Option<f64>,
+    /// The allowed distance from the mean, in standard deviations.
     pub deviation: Option<f64>,
+    /// A deviation must also exceed this amount. The default is a tenth of the mean.
     pub min_change: Option<f64>,
+    /// The name of the metric to watch.
     pub metric: Option<String>,
+    /// Selects the series of the metric that have these labels.
     pub labels: Option<BTreeMap<String, String>>,
+    /// Watches the change per second. Use it for counters.
     pub rate: Option<bool>,
+    /// How far the rule looks back, such as `1h`.
     pub window: Option<String>,
+    /// What the alert means, in one line.
     pub summary: Option<String>,
+    /// Where to read what to do about the alert.
     pub runbook: Option<String>,
 }
 
+/// The validated settings of one alert.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rule {
+    /// False turns the alert off.
     pub enabled: bool,
+    /// How urgent the alert is.
     pub severity: AlertSeverity,
+    /// The part of the health score that the alert lowers.
     pub area: Area,
+    /// What the alert means, in one line.
     pub summary: String,
     /// The user's link to instructions.
     pub runbook: Option<String>,
@@ -81,26 +100,34 @@ pub struct Rule {
     pub metric: Option<MetricRule>,
 }
 
+/// The condition of an alert that watches a metric.
 #[derive(Clone, Debug, PartialEq)]
 pub struct MetricRule {
     /// The rule watches the sum of all series that have this name and these labels.
     pub name: String,
+    /// Selects the series of the metric that have these labels.
     pub labels: BTreeMap<String, String>,
     /// If true, the rule watches the change per second.
     pub rate: bool,
+    /// How far the rule looks back, in milliseconds.
     pub window_ms: u64,
+    /// The test that is applied to the samples.
     pub check: Check,
 }
 
+/// The test that is applied to the samples.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Check {
     /// The mean of the window is above a threshold.
     Above(f64),
+    /// The condition holds below this value.
     Below(f64),
     /// The latest sample is more than `sigmas` standard deviations away from the mean of the window. It must also
     /// differ from the mean by more than `min_change`, or by default a tenth of the mean.
     Deviation {
+        /// The allowed distance from the mean, in standard deviations.
         sigmas: f64,
+        /// A deviation must also exceed this amount. The default is a tenth of the mean.
         min_change: Option<f64>,
     },
 }
@@ -112,12 +139,22 @@ pub struct Rules {
     sample_every: Millis,
 }
 
+/// The reason why the settings of the alerts are refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum RuleError {
+    /// The settings of one alert are wrong.
     #[error("the alert `{kind}` is invalid: {cause}")]
-    Invalid { kind: String, cause: String },
+    Invalid {
+        /// The name of the alert.
+        kind: String,
+        /// What is wrong.
+        cause: String,
+    },
+    /// There are more rules over metrics than a node takes.
     #[error("a node takes at most {RULES_MAX} rules over metrics: remove some")]
     TooMany,
+    /// The interval between samples is too short.
     #[error("`sample_every` must be at least {SAMPLE_EVERY_MIN}")]
     TooOften,
 }
@@ -147,10 +184,12 @@ impl Rules {
         if rules.by_kind.len() > BUILT_INS.len() + RULES_MAX { Err(RuleError::TooMany) } else { Ok(rules) }
     }
 
+    /// The rule of the alert with this name.
     pub fn get(&self, kind: &str) -> Option<&Rule> {
         self.by_kind.get(kind)
     }
 
+    /// All rules, in the order of their names.
     pub fn iter(&self) -> impl Iterator<Item = (&String, &Rule)> {
         self.by_kind.iter()
     }

@@ -35,15 +35,19 @@ pub struct HostFacts {
     pub missed_rotation: Vec<NodeId>,
 }
 
+/// The facts that tell whether a checkpoint is overdue.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointAge {
     /// The age of the last verified checkpoint. Without one, the time since the node started.
     pub age_ms: u64,
+    /// The configured interval, in milliseconds.
     pub every_ms: u64,
 }
 
+/// The result of one look at a node.
 #[derive(Clone, Debug, Default)]
 pub struct Sample {
+    /// What is wrong at this moment.
     pub conditions: Vec<Condition>,
     /// The highest lag of a connected member.
     pub lag_ms: u64,
@@ -51,6 +55,7 @@ pub struct Sample {
     pub clock_ahead_ms: u64,
 }
 
+/// Finds the conditions of the built-in alerts.
 #[derive(Debug, Default)]
 pub struct Sampler {
     marks: Marks,

@@ -19,6 +19,7 @@ pub enum Reading {
     WarmingUp,
     /// The node has no series with the rule's name and labels.
     NoData,
+    /// The condition does not hold at this value.
     Normal(f64),
     /// The text compares the value with the limit.
     Broken(f64, String),

@@ -23,13 +23,18 @@ const BUCKETS: u64 = 16_384;
 /// Selects the entries to invalidate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Invalidation {
+    /// One entry.
     Key(Key),
+    /// All entries of the tool with this name.
     Tool(String),
     /// The entries with this tag: those of one tool, or those of all tools.
     Tag {
+        /// Limits the invalidation to one tool.
         tool: Option<String>,
+        /// Selects the entries with this tag.
         tag: String,
     },
+    /// Every entry of every tool.
     All,
 }
 

@@ -19,7 +19,7 @@ mod fills;
 mod invalidation;
 mod memory;
 mod request;
-pub mod serving;
+pub(crate) mod serving;
 #[cfg(test)]
 mod tests;
 

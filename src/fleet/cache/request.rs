@@ -12,6 +12,7 @@ use crate::write::WriteError;
 /// The limits of the cache of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CacheLimits {
+    /// The most entries that the node keeps.
     pub entries: usize,
     /// The size of all keys, values and tags, plus a fixed amount for each entry.
     pub bytes: usize,
@@ -33,6 +34,7 @@ pub struct Key {
 }
 
 impl Key {
+    /// Validates the name of the tool and the length of the key.
     pub fn new(tool: &str, text: &str) -> Result<Self, CacheError> {
         check_tool(tool)?;
         if !(1..=KEY_BYTES_MAX).contains(&text.len()) {
@@ -41,10 +43,12 @@ impl Key {
         Ok(Self { tool: tool.into(), text: text.into() })
     }
 
+    /// The name of the tool whose result is cached.
     pub fn tool(&self) -> &str {
         &self.tool
     }
 
+    /// Identifies the entry among those of its tool.
     pub fn text(&self) -> &str {
         &self.text
     }
@@ -66,6 +70,7 @@ pub struct EntryOptions {
 }
 
 impl EntryOptions {
+    /// Sets the time to live, from 1 ms to 7 days.
     pub fn ttl(self, ttl: Duration) -> Result<Self, CacheError> {
         let is_valid = (Duration::from_millis(1)..=TTL_MAX).contains(&ttl);
         if is_valid { Ok(Self { ttl: Some(ttl), ..self }) } else { Err(CacheError::Ttl) }
@@ -109,13 +114,18 @@ impl FromStr for FillLease {
 pub struct Hit {
     /// The value, as JSON.
     pub json: Arc<str>,
+    /// The labels by which the entry can be invalidated.
     pub tags: Arc<[String]>,
+    /// The milliseconds since the entry was stored.
     pub age_ms: u64,
+    /// The milliseconds until the entry expires.
     pub expires_in_ms: u64,
 }
 
+/// The result of looking for a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Lookup {
+    /// The cache has the value.
     Hit(Hit),
     /// The value is missing. The caller must compute it, and store it with this lease.
     Fill(FillLease),
@@ -145,23 +155,38 @@ pub enum Stored {
 
 /// The reason why a request to the cache is refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum CacheError {
+    /// A name is empty, is too long, or has control characters.
     #[error(transparent)]
     Name(#[from] NameError),
+    /// A tool cannot have this name.
     #[error("`{0}` is not a valid name for a tool: it cannot contain `/`, or be `.` or `..`")]
     Tool(String),
+    /// The key has this many bytes: none, or too many.
     #[error("the key has {0} bytes: use 1 to {KEY_BYTES_MAX}, for example a hash of the arguments")]
     Key(usize),
+    /// The entry has too many tags.
     #[error("an entry can have at most {TAGS_MAX} tags")]
     Tags,
+    /// The time to live is out of range.
     #[error("the time to live must be from 1 ms to 7 days")]
     Ttl,
+    /// The text is not a lease from a lookup.
     #[error("`{0}` is not a lease: use the lease from the answer to your lookup")]
     Lease(String),
+    /// The entry exceeds the size limit.
     #[error("the entry takes {bytes} bytes, but the limit is {max}: keep the value elsewhere, and cache its name")]
-    TooLarge { bytes: usize, max: usize },
+    TooLarge {
+        /// Its size.
+        bytes: usize,
+        /// The limit, in bytes.
+        max: usize,
+    },
+    /// The value cannot be serialized.
     #[error("the value cannot be written as JSON: {0}")]
     NotJson(String),
+    /// Writing a document failed.
     #[error(transparent)]
     Write(#[from] WriteError),
 }

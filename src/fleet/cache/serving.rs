@@ -19,11 +19,13 @@ use crate::host::{Host, by, locked};
 /// The cache of a node.
 #[derive(Clone, Debug)]
 pub struct Cache<H> {
+    /// The real or simulated node that runs the operations.
     pub host: H,
     memory: Arc<CacheMemory>,
 }
 
 impl<H: Host> Cache<H> {
+    /// Makes a handle whose operations run on `host`.
     pub fn on(host: H, memory: Arc<CacheMemory>) -> Self {
         Self { host, memory }
     }
@@ -147,6 +149,7 @@ impl<H: Host> Cache<H> {
         })
     }
 
+    /// The size and the counters of the cache on this node.
     pub fn statistics(&self) -> CacheStatistics {
         self.step(|memory, replica, now| memory.statistics(replica, now))
     }

@@ -11,6 +11,7 @@ use serde_json::json;
 
 use super::{Amounts, Capacity, CapacityError, Escrow, Freed, PLACED, PLACED_MAX, Placement, check_thing};
 
+/// One replica's right to the capacity of a worker, and its use of that right.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
     pub(super) replica: String,
@@ -43,6 +44,7 @@ impl Account {
         }
     }
 
+    /// The sum of the placements.
     pub fn used(&self) -> Amounts {
         self.placed.values().map(|placement| &placement.amounts).sum()
     }
@@ -80,6 +82,7 @@ impl Account {
         vec![Edit::SetKey { field: PLACED.into(), key: format!("{}/{thing}", self.replica), value }]
     }
 
+    /// Records a placement, and returns its number.
     pub fn note_placed(&mut self, thing: &str, amounts: &Amounts) -> u64 {
         let n = self.next;
         self.next += 1;
@@ -98,6 +101,7 @@ impl Account {
         })
     }
 
+    /// Forgets a placement, which frees its amounts.
     pub fn note_released(&mut self, thing: &str) {
         self.placed.remove(thing);
     }

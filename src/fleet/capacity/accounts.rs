@@ -56,11 +56,13 @@ pub(super) struct WorkerAccount<T> {
 }
 
 impl<T> Accounts<T> {
+    /// Marks a thing as moving until the result is dropped.
     pub fn moving(&self, thing: &str) -> Moving<'_> {
         locked(&self.moving).push(thing.to_owned());
         Moving(&self.moving, thing.to_owned())
     }
 
+    /// True while a result of [`Self::moving`] exists for the thing.
     pub fn is_moving(&self, thing: &str) -> bool {
         locked(&self.moving).iter().any(|moving| moving == thing)
     }
@@ -74,10 +76,12 @@ impl<T> Accounts<T> {
         }
     }
 
+    /// The things on a worker whose placements must be checked again.
     pub fn doubted(&self, worker: &str) -> Vec<String> {
         locked(&self.doubted).iter().filter(|(of, _)| of == worker).map(|(_, thing)| thing.clone()).collect()
     }
 
+    /// Removes a thing from [`Self::doubted`].
     pub fn trust(&self, worker: &str, thing: &str) {
         locked(&self.doubted).remove(&(worker.to_owned(), thing.to_owned()));
     }
@@ -104,6 +108,7 @@ impl<T> Accounts<T> {
         Some(held)
     }
 
+    /// The unused rights of this replica, over all workers.
     pub fn unspent(&self) -> Amounts {
         let all: Vec<Arc<WorkerAccount<T>>> = locked(&self.all).values().cloned().collect();
         let unspent: Vec<Amounts> = all.iter().map(|held| locked(&held.account).unspent()).collect();

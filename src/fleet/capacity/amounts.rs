@@ -26,22 +26,27 @@ impl Amounts {
         Ok(())
     }
 
+    /// The amount of a resource, or 0.
     pub fn get(&self, resource: &str) -> u64 {
         self.0.get(resource).copied().unwrap_or(0)
     }
 
+    /// True if the resource is listed.
     pub fn has(&self, resource: &str) -> bool {
         self.0.contains_key(resource)
     }
 
+    /// The resources and their amounts, in the order of their names.
     pub fn iter(&self) -> impl Iterator<Item = (&str, u64)> {
         self.0.iter().map(|(resource, amount)| (resource.as_str(), *amount))
     }
 
+    /// True if no amount is above 0.
     pub fn is_nothing(&self) -> bool {
         self.0.values().all(|amount| *amount == 0)
     }
 
+    /// The sum for each resource.
     pub fn plus(&self, other: &Self) -> Self {
         let mut sum = self.clone();
         for (resource, amount) in other.iter() {
@@ -62,6 +67,7 @@ impl Amounts {
         self.iter().find(|(resource, amount)| *amount > most.get(resource)).map(|(resource, _)| resource)
     }
 
+    /// True if no amount exceeds its counterpart in `most`.
     pub fn fits(&self, most: &Self) -> bool {
         self.beyond(most).is_none()
     }

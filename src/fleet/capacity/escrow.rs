@@ -11,8 +11,10 @@ use serde_json::Value as Json;
 
 use super::{Amounts, CapacityError, RIGHTS_MAX, SETTLED_MAX};
 
+/// How a quorum has divided the capacity of a worker among the replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Escrow {
+    /// How much the worker has of each resource.
     #[serde(default)]
     pub limits: Amounts,
     /// The right of each replica. The key is the full replica id.
@@ -29,6 +31,7 @@ pub struct Right {
     /// The number of the first placement under this right. A replica can lose its right and get a new one. The new
     /// right starts at a higher number, so the old placements stay void.
     pub from: u64,
+    /// The amount of each resource.
     pub amounts: Amounts,
 }
 
@@ -37,14 +40,17 @@ pub struct Right {
 pub struct Placement {
     /// The number of the placement. Each replica numbers its own placements.
     pub n: u64,
+    /// How much the thing uses of each resource.
     pub amounts: Amounts,
 }
 
 impl Escrow {
+    /// Reads the decided value. Without one, the worker has no capacity.
     pub fn of(decided: Option<&Json>) -> Result<Self, CapacityError> {
         decided.map_or(Ok(Self::default()), |json| Self::deserialize(json).map_err(|_| CapacityError::Unreadable))
     }
 
+    /// The placements that the escrow itself holds, each with its replica and its thing.
     pub fn settled(&self) -> impl Iterator<Item = (&str, &str, &Placement)> {
         let of = |(replica, things)| {
             let things: &BTreeMap<String, Placement> = things;
@@ -60,10 +66,12 @@ impl Escrow {
         rights.chain(self.settled().map(|(_, _, placement)| &placement.amounts)).sum()
     }
 
+    /// The capacity that is not allotted.
     pub fn free(&self) -> Amounts {
         self.limits.minus(&self.allotted())
     }
 
+    /// A copy with new limits. Fails if more than that is already allotted.
     pub fn set_limits(&self, limits: &Amounts) -> Result<Self, CapacityError> {
         limits.check()?;
         let allotted = self.allotted();

@@ -26,13 +26,13 @@
 //! [`amounts`] defines amounts of resources. [`escrow`] defines the decided value. [`account`] tracks a replica's own
 //! right. [`reading`] computes a worker's capacity from the data of one node.
 
-pub mod account;
+pub(crate) mod account;
 mod accounts;
-pub mod amounts;
+pub(crate) mod amounts;
 mod deciding;
-pub mod escrow;
-pub mod placing;
-pub mod reading;
+pub(crate) mod escrow;
+pub(crate) mod placing;
+pub(crate) mod reading;
 
 pub use account::Account;
 pub use accounts::Accounts;
@@ -43,6 +43,7 @@ pub use reading::{Capacity, Freed, Placed};
 
 use super::name::{NameError, check_name};
 
+/// The collection that holds the capacity of each worker.
 pub const COLLECTION: &str = "capacity";
 /// The field that a quorum decides.
 pub const ESCROW: &str = "escrow";
@@ -67,31 +68,63 @@ pub const PLACED_MAX: usize = 256;
 
 /// The reason why a change of a worker's capacity is refused. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum CapacityError {
+    /// A name is empty, is too long, or has control characters.
     #[error(transparent)]
     Name(#[from] NameError),
+    /// There are no kinds of resources, or too many.
     #[error("a worker must have 1 to {RESOURCES_MAX} kinds of resources, such as memory_mb")]
     Resources,
+    /// The amount of this resource is above the maximum.
     #[error("`{0}` is above {AMOUNT_MAX}: count it in a larger unit")]
     TooMuch(String),
+    /// No amount is above 0.
     #[error("the amounts are empty: give an amount above 0 for at least one resource, such as memory_mb=512")]
     Nothing,
+    /// The worker has no limit for this resource.
     #[error("the worker has no limit for `{0}`: set one with `folkmoot capacity set`")]
     NoSuchResource(String),
+    /// Too little capacity is free.
     #[error(
         "this needs {needed} more of `{resource}`, but only {free} are free. Other replicas have unused rights to \
          {others} more"
     )]
-    NoRoom { resource: String, needed: u64, free: u64, others: u64 },
+    NoRoom {
+        /// The scarce resource.
+        resource: String,
+        /// The additional amount that the request needs.
+        needed: u64,
+        /// The amount that is available.
+        free: u64,
+        /// The unused rights of other replicas.
+        others: u64,
+    },
+    /// A new limit is below what is already allotted.
     #[error(
         "the limit of `{resource}` cannot be {limit}, because replicas already have rights to {allotted}: run \
          `folkmoot capacity give-back` on their nodes first"
     )]
-    TooLow { resource: String, limit: u64, allotted: u64 },
+    TooLow {
+        /// The name of the resource.
+        resource: String,
+        /// The requested limit.
+        limit: u64,
+        /// The amount that is given out.
+        allotted: u64,
+    },
+    /// The worker would exceed a limit.
     #[error("a worker can have at most {most} {what}: release unused ones")]
-    TooMany { what: &'static str, most: usize },
+    TooMany {
+        /// What is counted.
+        what: &'static str,
+        /// The highest allowed number.
+        most: usize,
+    },
+    /// This replica has no right on the worker.
     #[error("{0} has no right to capacity on this worker")]
     NoRight(String),
+    /// A newer version wrote the data. Nothing was changed.
     #[error("this version cannot read the capacity of this worker: upgrade this node")]
     Unreadable,
 }

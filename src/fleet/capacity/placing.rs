@@ -27,6 +27,7 @@ const IDLE: Duration = Duration::from_secs(60);
 /// The capacity of the cluster's workers.
 #[derive(Clone, Debug)]
 pub struct Capacities<H> {
+    /// The real or simulated node that runs the operations.
     pub host: H,
 }
 
@@ -53,30 +54,41 @@ pub struct Reclaimed {
     pub freed: Amounts,
 }
 
+/// The reason why an operation on capacity failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum EscrowError {
+    /// This node knows no capacity of this worker.
     #[error("worker `{0}` has no capacity on this node")]
     NoWorker(String),
+    /// This node still hears from the node that is said to be lost.
     #[error(
         "{0} is not lost: this node still hears from it. Stop its node first, or run `folkmoot capacity give-back` \
          there"
     )]
     NotGone(ReplicaId),
+    /// Concurrent changes kept getting in the way. Try again.
     #[error("too many nodes change the capacity of `{0}` at the same time: try again")]
     Contended(String),
+    /// This node has reached its limit of workers on which it has rights.
     #[error("this node has rights on too many workers: free some with `folkmoot capacity give-back`")]
     TooManyWorkers,
+    /// The capacity of the worker could not be changed.
     #[error(transparent)]
     Capacity(#[from] CapacityError),
+    /// A name does not make a valid address of a document.
     #[error(transparent)]
     Address(#[from] AddressError),
+    /// A decision by the voters failed.
     #[error(transparent)]
     Decide(#[from] DecideError),
+    /// Writing a document failed.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
 
 impl<H: Host> Capacities<H> {
+    /// Makes a handle whose operations run on `host`.
     pub fn on(host: H) -> Self {
         Self { host }
     }

@@ -19,9 +19,11 @@ use super::{Amounts, CapacityError, ESCROW, Escrow, FREED, PLACED, Placement};
 /// A placement that its replica must drop.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Freed {
+    /// The replica that made the placement.
     pub replica: String,
     /// The number of the placement. A thing that is placed again gets a new number.
     pub n: u64,
+    /// The name of what was placed, such as a VM.
     pub thing: String,
 }
 
@@ -29,20 +31,27 @@ pub struct Freed {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[schemars(rename = "Placement")]
 pub struct Placed {
+    /// The name of what was placed, such as a VM.
     pub thing: String,
+    /// How much the thing uses of each resource.
     pub amounts: Amounts,
     /// The replica that placed it.
     pub by: String,
+    /// The number of the placement among those of its replica.
     #[serde(skip)]
     pub n: u64,
     /// True if the replica that placed the thing is gone. In that case, only a quorum can release the thing.
     pub settled: bool,
 }
 
+/// The capacity of a worker, as read from its document.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Capacity {
+    /// The name of the worker.
     pub worker: String,
+    /// How a quorum has divided the capacity of a worker among the replicas.
     pub escrow: Escrow,
+    /// The placements that are marked as released.
     pub freed: BTreeSet<Freed>,
     /// True if this node reaches no quorum, so the limits and rights may be outdated.
     pub stale: bool,
@@ -82,6 +91,7 @@ impl Freed {
 }
 
 impl Capacity {
+    /// Reads the fields of a capacity document.
     pub fn of(worker: &str, fields: &Map<String, Json>, stale: bool) -> Result<Self, CapacityError> {
         let cell = |(key, value): (&String, &Json)| {
             let (replica, thing) = split_key(key)?;
@@ -134,6 +144,7 @@ impl Capacity {
         settled.is_some_and(|settled| settled.n >= n)
     }
 
+    /// The sum of the placements.
     pub fn used(&self) -> Amounts {
         self.placements().0.iter().map(|placed| &placed.amounts).sum()
     }
@@ -172,6 +183,7 @@ impl Capacity {
         self.freed.contains(&Freed { replica, n: placed.n, thing })
     }
 
+    /// True if a replica other than `me` has placed the thing.
     pub fn is_placed_by_others(&self, thing: &str, me: &str) -> bool {
         self.cells.keys().any(|(by, of)| of == thing && by != me)
             || self.escrow.settled().any(|(_, settled, _)| settled == thing)

@@ -22,6 +22,7 @@ pub enum Class {
 }
 
 impl Class {
+    /// The spelling in JSON and on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Class::Contradiction => "contradiction",
@@ -73,13 +74,16 @@ pub struct Why {
     pub cosine: Option<f64>,
 }
 
+/// The result of comparing two items.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Verdict {
+    /// How the two items are related.
     pub class: Class,
     /// A number from 0 to 1. For a duplicate, it is the similarity. For a contradiction, it is the share of terms that
     /// match or contradict a term in the other clause. For an overlap, it tells how much of the shorter clause the
     /// other clause repeats.
     pub score: f64,
+    /// The evidence for the class.
     pub why: Why,
 }
 

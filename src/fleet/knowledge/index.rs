@@ -46,8 +46,11 @@ pub struct Finding {
     /// The id of the other item.
     #[serde(rename = "other")]
     pub id: String,
+    /// How the two items are related.
     pub class: Class,
+    /// How similar the items are. Higher is more similar.
     pub score: f64,
+    /// The evidence for the class.
     #[serde(flatten)]
     pub why: Why,
 }
@@ -55,12 +58,15 @@ pub struct Finding {
 /// The reason why an item was refused. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum Full {
+    /// The item is malformed.
     #[error("the item is invalid: {0}")]
     Invalid(#[from] Invalid),
+    /// The index has reached its limit of items.
     #[error("the index is full ({ITEMS_MAX} items): remove old items first")]
     Items,
 }
 
+/// Finds the items that repeat, overlap or contradict a given one.
 #[derive(Debug, Default)]
 pub struct Index {
     by_kind: BTreeMap<String, KindIndex>,
@@ -93,18 +99,22 @@ struct Entry {
 }
 
 impl Index {
+    /// An index without items.
     pub fn new() -> Self {
         Self::default()
     }
 
+    /// The number of indexed items.
     pub fn len(&self) -> usize {
         self.places.len()
     }
 
+    /// True if nothing is indexed.
     pub fn is_empty(&self) -> bool {
         self.places.is_empty()
     }
 
+    /// Finds an item by its id.
     pub fn get(&self, id: &str) -> Option<&Item> {
         let (kind, slot) = self.places.get(id)?;
         self.by_kind.get(kind)?.entry(*slot).map(|entry| &entry.item)
@@ -123,6 +133,7 @@ impl Index {
         Ok(before)
     }
 
+    /// Takes an item out of the index, and returns it.
     pub fn remove(&mut self, id: &str) -> Option<Item> {
         let (kind, slot) = self.places.remove(id)?;
         let kind_index = self.by_kind.get_mut(&kind)?;

@@ -11,12 +11,15 @@ pub const NAME_BYTES_MAX: usize = 256;
 /// The maximum number of dimensions of an embedding. The large public models use 3072.
 pub const EMBEDDING_MAX: usize = 4096;
 
+/// A statement that agents share.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Item {
+    /// Identifies the item.
     pub id: String,
     /// Only items of the same kind are compared. Examples: `fact`, `warning`, `runbook`. In JSON, this field is named
     /// `type`.
     pub kind: String,
+    /// The statement, as text.
     pub content: String,
     /// The author of the statement.
     pub source: String,
@@ -26,6 +29,7 @@ pub struct Item {
     pub urgency: i64,
     /// How important the item is. A higher number means more important.
     pub priority: i64,
+    /// A vector for the meaning of the text, from the caller's own model.
     pub embedding: Option<Vec<f32>>,
     /// The time of the statement, in milliseconds since 1970. It comes from the caller, not from the document.
     pub at_ms: u64,
@@ -33,23 +37,45 @@ pub struct Item {
 
 /// The reason why a document is not a valid item. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[non_exhaustive]
 pub enum Invalid {
+    /// The document is another kind of JSON value.
     #[error("a knowledge document must be a JSON object, with `type` and `content`")]
     NotAnObject,
+    /// This required field is absent.
     #[error("`{0}` is missing: a knowledge document needs `type` and `content`")]
     Missing(&'static str),
+    /// A field has the wrong JSON type.
     #[error("`{field}` must be {expected}")]
-    WrongType { field: &'static str, expected: &'static str },
+    WrongType {
+        /// Its name.
+        field: &'static str,
+        /// What it must be.
+        expected: &'static str,
+    },
+    /// This field has no text.
     #[error("`{0}` is empty: give it a text")]
     Empty(&'static str),
+    /// A field exceeds its size limit.
     #[error("`{field}` has {bytes} bytes, but at most {max} are allowed: shorten it")]
-    TooLong { field: &'static str, bytes: usize, max: usize },
+    TooLong {
+        /// Its name.
+        field: &'static str,
+        /// Its size.
+        bytes: usize,
+        /// The limit, in bytes.
+        max: usize,
+    },
+    /// The confidence is not between 0 and 1.
     #[error("`confidence` is {0}: it must be a number from 0 to 1")]
     Confidence(f64),
+    /// The confidence is null.
     #[error("`confidence` is null: give a number from 0 to 1, or leave it out")]
     NoConfidence,
+    /// The embedding has this many dimensions: none, or too many.
     #[error("`embedding` has {0} dimensions: it must have 1 to {EMBEDDING_MAX}, or be left out")]
     Dimensions(usize),
+    /// The embedding's number at this index does not fit a finite 32-bit float.
     #[error("`embedding[{0}]` is not a finite number within the range of a 32-bit float")]
     NotFinite(usize),
 }

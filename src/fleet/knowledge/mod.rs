@@ -23,7 +23,7 @@
 mod align;
 mod compare;
 mod embedding;
-pub mod index;
+pub(crate) mod index;
 pub mod item;
 mod lexicon;
 mod quantity;

@@ -18,7 +18,9 @@ pub const BODY_BYTES_MAX: usize = 16 << 10;
 pub const MESSAGES_MAX: usize = 500_000;
 /// The maximum number of groups in one inbox. Each group costs a subscription one watch.
 pub const GROUPS_MAX: usize = 16;
+/// The time to live of a message that sets none: 7 days.
 pub const TTL_MS_DEFAULT: u64 = 7 * 86_400_000;
+/// The longest time to live: 30 days.
 pub const TTL_MS_MAX: u64 = 30 * 86_400_000;
 
 const GROUP: &str = "group:";
@@ -28,16 +30,22 @@ const GROUP: &str = "group:";
 #[schemars(rename = "MessagePriority")]
 #[serde(rename_all = "lowercase")]
 pub enum Priority {
+    /// Delivered after all others.
     Low,
+    /// The default.
     #[default]
     Normal,
+    /// Delivered before normal messages.
     High,
+    /// Delivered first.
     Urgent,
 }
 
 impl Priority {
+    /// All levels, the lowest first.
     pub const ALL: [Self; 4] = [Self::Low, Self::Normal, Self::High, Self::Urgent];
 
+    /// The spelling in JSON and on the command line.
     pub fn name(self) -> &'static str {
         ["low", "normal", "high", "urgent"][self as usize]
     }
@@ -71,8 +79,11 @@ impl FromStr for Priority {
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Recipient {
+    /// The receiver with this name.
     One(String),
+    /// Every receiver that reads this group.
     Group(String),
+    /// Every receiver.
     #[default]
     All,
 }
@@ -113,9 +124,11 @@ impl fmt::Display for Recipient {
 pub struct Letter {
     /// The name of the sender. Nobody checks it.
     pub from: String,
+    /// Who gets the message.
     pub to: Recipient,
     /// Each task has its own mailboxes, for its agents.
     pub task: Option<String>,
+    /// How urgent the message is.
     pub priority: Priority,
     /// The body has its own field in the document.
     #[serde(skip)]
@@ -169,36 +182,48 @@ pub struct Message {
     pub id: String,
     /// The time of the send, by the clock of the sender's node.
     pub at_ms: u64,
+    /// What the sender submitted.
     pub letter: Letter,
 }
 
 /// A full mailbox has dropped at least one message that the receiver had not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dropped {
+    /// The recipient of the lost messages.
     pub to: Recipient,
+    /// The priority of the lost messages.
     pub priority: Priority,
 }
 
 /// The reason why a request about messages is refused. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum MessageError {
+    /// A name is empty, is too long, or has control characters.
     #[error(transparent)]
     Name(#[from] NameError),
+    /// The body has this many bytes, which is above the limit.
     #[error(
         "a message can have at most {BODY_BYTES_MAX} bytes of JSON, but has {0}: store it in a document, and send the \
          name of the document"
     )]
     TooLong(usize),
+    /// The time to live is out of range.
     #[error("a message cannot live for {0} ms: choose a time from 1 ms to 30 days")]
     Ttl(u64),
+    /// The inbox names more groups than allowed.
     #[error("an inbox can have at most {GROUPS_MAX} groups: read the other groups with another name")]
     TooManyGroups,
+    /// The name of the task is empty or too long.
     #[error("the name of a task must have 1 to {ID_BYTES_MAX} bytes")]
     Task,
+    /// The text is not a position from an earlier answer.
     #[error("`{0}` is not a position in an inbox: send the position of an earlier answer unchanged")]
     Position(String),
+    /// The node has reached its limit of messages and receivers.
     #[error("this node has reached its limit of {MESSAGES_MAX} messages and receivers: wait until some expire")]
     Full,
+    /// A name does not make a valid address of a document.
     #[error(transparent)]
     Address(#[from] AddressError),
 }

@@ -19,15 +19,20 @@ pub const PAGE_MAX: usize = STREAMS_PRESENTED_MAX;
 /// The mailboxes that one receiver reads: its own, those of its groups, and the mailbox for all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inbox {
+    /// The name of the receiver.
     pub name: String,
+    /// The groups whose messages it also gets.
     pub groups: Vec<String>,
     /// Read the mailboxes of this task, instead of the cluster's.
     pub task: Option<String>,
 }
 
+/// One item of an inbox.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Delivery {
+    /// A message for the receiver.
     Message(Box<Message>),
+    /// A notice that a full mailbox lost messages.
     Dropped(Dropped),
 }
 
@@ -54,6 +59,7 @@ impl Page {
         })
     }
 
+    /// The messages of the page, without the notices of lost ones.
     pub fn messages(&self) -> impl Iterator<Item = &Message> {
         self.steps.iter().filter_map(|(_, delivery)| match delivery {
             Some(Delivery::Message(message)) => Some(&**message),

@@ -20,6 +20,7 @@ const DROPS_MAX: usize = 64;
 /// A planned send.
 #[derive(Clone, Debug, Default)]
 pub struct Sending {
+    /// Identifies the message.
     pub id: String,
     /// The first write creates the message. There are no writes if the mailbox already has the letter's id.
     pub writes: Vec<(Address, Write)>,

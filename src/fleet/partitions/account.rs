@@ -22,9 +22,11 @@ pub const NAMES_MAX: usize = 256;
 /// The report of one partition.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Partition {
+    /// Identifies the report.
     pub id: String,
     /// The start of the partition, in ms since the Unix epoch. The time comes from the clocks of the observers.
     pub from_ms: u64,
+    /// When the partition ended, in milliseconds since the Unix epoch.
     pub until_ms: u64,
     /// True if every node that was unreachable has sent its own observation.
     pub complete: bool,
@@ -32,6 +34,7 @@ pub struct Partition {
     pub silent: Vec<String>,
     /// The sides at the moment when the number of separated node pairs was highest. The largest side comes first.
     pub sides: Vec<Side>,
+    /// The links that failed in only one direction.
     pub one_way: Vec<OneWay>,
     /// Pairs of nodes that lost direct contact, but stayed connected through other nodes of their side.
     pub apart_within: Vec<[String; 2]>,
@@ -52,6 +55,7 @@ pub struct Partition {
     pub names: BTreeMap<String, String>,
     /// The observation of each node.
     pub observations: Vec<ObservationSummary>,
+    /// The conflicts between the sides, up to a limit.
     #[serde(skip)]
     pub disputed: Vec<Disputed>,
 }
@@ -67,19 +71,29 @@ pub struct Counted {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[schemars(rename = "Observation")]
 pub struct ObservationSummary {
+    /// Identifies the observation.
     pub id: String,
+    /// The node that made it.
     pub observer: String,
+    /// When the partition began, in milliseconds since the Unix epoch.
     pub from_ms: u64,
+    /// When the partition ended, in milliseconds since the Unix epoch.
     pub until_ms: u64,
     /// The nodes that the observer could not reach. Each entry has `node`, `from_ms` and `until_ms`. It also has
     /// `restarted` if the node came back as a new process.
     #[schemars(with = "Vec<serde_json::Map<String, serde_json::Value>>")]
     pub lost: Vec<Lost>,
+    /// The members that the observer could still reach.
     pub reached: Vec<String>,
+    /// The members that it could not reach.
     pub away: Vec<String>,
+    /// True if the observer's side had a majority of the voters.
     pub quorum: bool,
+    /// The number of documents that the observer's side changed.
     pub here: u64,
+    /// The number of documents that the other side changed.
     pub there: u64,
+    /// The number of documents that both sides changed.
     pub both: u64,
 }
 

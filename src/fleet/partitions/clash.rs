@@ -17,7 +17,9 @@ use super::Partition;
 /// A field, or one key of a map.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Register {
+    /// The field that had concurrent values.
     pub field: String,
+    /// The key, if the field is a map.
     pub key: Option<String>,
 }
 
@@ -42,12 +44,15 @@ impl Register {
 pub struct SideWrite {
     /// An index into the sides of the report.
     pub side: usize,
+    /// The id of the op.
     pub dot: Dot,
+    /// The stamp of the op.
     pub at: HybridTime,
     /// `None` for a removal.
     pub value: Option<Json>,
 }
 
+/// A register that several sides of a partition wrote.
 #[derive(Clone, Debug)]
 pub struct Clash {
     /// `None` if one side deleted the document and another side changed it. Then the values are whole documents.
@@ -65,6 +70,7 @@ pub struct Split<'a> {
 }
 
 impl<'a> Split<'a> {
+    /// Finds the side of the partition on which each replica was.
     pub fn new(partition: &Partition, replica_table: &'a ReplicaTable) -> Self {
         let side = |node: String| partition.sides.iter().position(|side| side.members.contains(&node));
         let sides = replica_table.iter().filter_map(|(slot, id)| Some((slot, side(id.node.to_string())?))).collect();

@@ -16,8 +16,11 @@ const WRITTEN: &str = "written_since";
 /// A conflict, and its current state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Dispute {
+    /// Identifies the conflict.
     pub id: String,
+    /// The document, as `collection/id`.
     pub document: String,
+    /// The field, if the conflict is about one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
     /// A conflict that is still listed is `settled`, `open`, `no_quorum` or `unresolved`. Afterwards, the status comes
@@ -27,6 +30,7 @@ pub struct Dispute {
     /// The resolver, or the author of the resolution.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
+    /// The policy that chose the resolver, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub policy: Option<String>,
     /// The value that was chosen, if it is short.

@@ -14,9 +14,9 @@
 //! conflicts, and the names of the members. The computation uses no clock, no failure detector and no ledger. So nodes
 //! with the same data print exactly the same report.
 
-pub mod account;
+pub(crate) mod account;
 pub mod clash;
-pub mod dispute;
+pub(crate) mod dispute;
 mod sides;
 
 pub use account::{ObservationSummary, Partition, accounts};

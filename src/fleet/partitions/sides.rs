@@ -16,6 +16,7 @@ use super::account::ObservationSummary;
 /// different times.
 const BLUR_MS: u64 = 1_000;
 
+/// Nodes that could reach each other during a partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Side {
     /// The sorted ids of the nodes on this side.
@@ -29,7 +30,9 @@ pub struct Side {
 /// A node that could not reach another, although the other could reach it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct OneWay {
+    /// The node that lost contact.
     pub node: String,
+    /// The node that it lost.
     pub could_not_reach: String,
 }
 

@@ -12,6 +12,7 @@ named! {
 #[schemars(rename = "CheckOutcome")]
     #[serde(rename_all = "snake_case")]
     pub enum Outcome {
+        /// The check succeeded.
         Passed => "passed",
         /// The HTTP status was not from 200 to 299. `code` has the status.
         BadStatus => "bad_status",
@@ -21,6 +22,7 @@ named! {
         Refused => "refused",
         /// The connection broke, TLS failed, or the response was not HTTP.
         Broken => "broken",
+        /// No answer came within the time limit.
         TimedOut => "timed_out",
         /// The name has no address, or the network has no route to the address.
         Unreachable => "unreachable",
@@ -37,6 +39,7 @@ named! {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[schemars(rename = "CheckAnswer")]
 pub struct Answer {
+    /// How the check ended.
     pub outcome: Outcome,
     /// The HTTP status, or the exit code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -54,6 +57,7 @@ impl Outcome {
         matches!(self, Self::TimedOut | Self::Unreachable)
     }
 
+    /// Adds the HTTP status or the exit code.
     pub fn with_code(self, code: i32) -> Answer {
         Answer { outcome: self, code: Some(code) }
     }

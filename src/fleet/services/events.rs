@@ -23,15 +23,21 @@ named! {
 #[schemars(rename = "ServiceEventKind")]
     #[serde(rename_all = "snake_case")]
     pub enum EventKind {
+        /// The service began to pass its check.
         Healthy => "healthy",
+        /// The service began to fail its check.
         Failing => "failing",
+        /// A check failed, but the cause may be the network of the node.
         Unconfirmed => "unconfirmed",
+        /// A check could not run.
         Blocked => "blocked",
         /// The closed breaker opened.
         Opened => "opened",
+        /// The open breaker began to allow trials.
         HalfOpened => "half_opened",
         /// The half-open breaker opened again.
         Reopened => "reopened",
+        /// The breaker lets requests through again.
         Closed => "closed",
         /// The recovery command ended.
         Recovery => "recovery",
@@ -43,6 +49,7 @@ named! {
 /// A change of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct ServiceEvent {
+    /// What happened.
     pub kind: EventKind,
     /// The node that saw the change.
     pub node: String,

@@ -33,6 +33,7 @@ pub trait Prober: Clone + Send + Sync + 'static {
     /// Runs one check. If `is_owner` is false, this node is a standby, and must refuse loopback addresses.
     fn check(&self, service: &str, check: &Check, is_owner: bool) -> impl Future<Output = Answer> + Send;
 
+    /// Runs the recovery command of a service.
     fn recover(&self, service: &str, command: &str) -> impl Future<Output = Answer> + Send;
 
     /// True if this node has this recovery command for this service.

@@ -41,6 +41,7 @@ pub enum Check {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceSpec {
+    /// How to test whether the service works.
     pub check: Check,
     /// The name of the node that owns the service and checks it. By default, a service keeps its owner, and a new
     /// service belongs to the node that gets the request.
@@ -82,28 +83,53 @@ fn backoff_ms_max() -> u64 {
 
 /// The reason why a service cannot be defined or read. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ServiceError {
+    /// This node has no service with this name.
     #[error("there is no service `{0}` on this node")]
     NotFound(String),
+    /// The stored definition is not valid.
     #[error("the check of the service `{name}` is not valid ({cause}): define it again with `folkmoot service add`")]
-    Unreadable { name: String, cause: String },
+    Unreadable {
+        /// The name of the service.
+        name: String,
+        /// What is wrong.
+        cause: String,
+    },
+    /// A name is empty, is too long, or has control characters.
     #[error(transparent)]
     Name(#[from] NameError),
+    /// A name does not make a valid address of a document.
     #[error(transparent)]
     Address(#[from] AddressError),
+    /// The URL of an HTTP check is not valid.
     #[error(
         "the URL of the check is not valid: write it like http://10.0.0.7:8080/health, without a user or a password, \
          in at most {TARGET_BYTES_MAX} bytes"
     )]
     Url,
+    /// The target of a TCP check is not `host:port`.
     #[error("`{0}` is not an address: write a host and a port, like 10.0.0.7:5432")]
     HostAndPort(String),
+    /// A setting is out of range.
     #[error("{what} must be from {min} to {max}, not {got}")]
-    Range { what: &'static str, min: u64, max: u64, got: u64 },
+    Range {
+        /// Which setting.
+        what: &'static str,
+        /// The lowest allowed value.
+        min: u64,
+        /// The highest allowed value.
+        max: u64,
+        /// The refused value.
+        got: u64,
+    },
+    /// The service has standbys, which cannot reach this loopback target.
     #[error("only the owner reaches the loopback target `{0}`: remove the standbys, or use an address of the network")]
     LoopbackStandby(String),
+    /// The cluster has no member with this name.
     #[error("the cluster has no member `{0}`: `folkmoot status` lists the members")]
     NoMember(String),
+    /// The cluster has reached its limit of services.
     #[error("a cluster can have at most {SERVICES_MAX} services: remove one with `folkmoot service rm`")]
     TooMany,
 }
@@ -162,10 +188,12 @@ impl ServiceSpec {
         Self { check, owner, standbys, interval_ms, timeout_ms, failures, backoff_ms_max, recover }
     }
 
+    /// The time limit of one check in milliseconds, with the default applied.
     pub fn timeout_ms(&self) -> u64 {
         self.timeout_ms.unwrap_or(TIMEOUT_MS_DEFAULT.min(self.interval_ms))
     }
 
+    /// True if the definition names this node as the owner.
     pub fn is_owner(&self, node: &str) -> bool {
         self.owner.as_deref() == Some(node)
     }

@@ -16,6 +16,7 @@ use super::breaker::{Breaker, BreakerState};
 use super::spec::{ServiceError, ServiceSpec};
 use crate::name::check_name;
 
+/// The collection with one document for each service.
 pub const COLLECTION: &str = "services";
 /// The field that holds the [`ServiceSpec`]. A document without this field is not checked.
 const SPEC: &str = "health_check";
@@ -30,7 +31,9 @@ named! {
 #[schemars(rename = "ServiceHealth")]
     #[serde(rename_all = "snake_case")]
     pub enum Health {
+        /// The latest check passed.
         Healthy => "healthy",
+        /// The latest check failed.
         Failing => "failing",
         /// The check failed, but the cause may be the network of the node. The breaker does not count this failure.
         Unconfirmed => "unconfirmed",
@@ -44,9 +47,13 @@ named! {
 /// A service and its status, as one node knows them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Service {
+    /// Identifies the service in its cluster.
     pub name: String,
+    /// The definition of its check.
     pub spec: ServiceSpec,
+    /// What the checks say about it.
     pub health: Health,
+    /// Tells clients whether to send requests.
     pub breaker: BreakerState,
     /// True if the next report is overdue, or if there is no report. `health` and `breaker` may then be outdated.
     pub stale: bool,
@@ -58,6 +65,7 @@ pub struct Service {
     pub failures: u32,
     /// The time from the last check until an open breaker becomes half-open.
     pub backoff_ms: Option<u64>,
+    /// The latest published check, if there is one.
     pub last_check: Option<LastCheck>,
 }
 
@@ -70,7 +78,9 @@ pub struct LastCheck {
     pub at_ms: u64,
     /// The age of the report. The node that answers measures it with its own clock.
     pub age_ms: u64,
+    /// The duration of the check, in milliseconds.
     pub took_ms: u64,
+    /// How the check ended.
     pub answer: Answer,
 }
 
@@ -103,6 +113,7 @@ pub(super) struct Record {
 }
 
 impl Service {
+    /// Reads a service from its document on this node.
     pub fn read(replica: &Replica, address: &Address, now: Now) -> Result<Self, ServiceError> {
         let record = Record::read(replica, address, now)?;
         let shown = record.shown();
@@ -188,6 +199,7 @@ impl Record {
     }
 }
 
+/// Validates the name of a service, and returns the address of its document.
 pub fn address(name: &str) -> Result<Address, ServiceError> {
     check_name("a service", name)?;
     Ok(Address::new(COLLECTION, name)?)

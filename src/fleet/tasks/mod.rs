@@ -11,7 +11,7 @@
 //! result. `max_attempts` limits the number of runs. After a lease has ended, the old worker and the new worker may run
 //! the task at the same time. They have different tokens.
 
-pub mod queue;
+pub(crate) mod queue;
 pub mod queue_index;
 mod state;
 mod task;
@@ -22,18 +22,20 @@ use std::time::Duration;
 pub use queue::Queue;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
-pub use state::TaskState;
+pub use state::{ParseTaskStateError, TaskState};
 pub use task::{Ended, Task, decision_of_backup, restored};
 pub use working::{Claim, Renewed, Tasks, TasksError};
 
 pub use super::name::NAME_MAX;
 use super::name::{NameError, check_name};
 
+/// The collection that holds the tasks and their agents.
 pub const COLLECTION: &str = "tasks";
 /// The queue that is used if a task names no queue.
 pub const QUEUE_DEFAULT: &str = "default";
 /// The default for `max_attempts`.
 pub const ATTEMPTS_DEFAULT: u32 = 5;
+/// The highest allowed `max_attempts`.
 pub const ATTEMPTS_MAX: u32 = 1_000;
 /// The pause before the second attempt. The pause doubles with each further attempt.
 pub const BACKOFF_DEFAULT: Duration = Duration::from_secs(1);
@@ -46,6 +48,7 @@ pub const ERROR_MAX: usize = 4_096;
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields, default)]
 pub struct TaskSpec {
+    /// The queue from which workers claim the task.
     pub queue: String,
     /// The work, as any JSON value.
     pub payload: Json,
@@ -74,21 +77,40 @@ impl Default for TaskSpec {
 
 /// The reason why an action on a task is refused. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum TaskError {
+    /// The state of the task does not allow the operation.
     #[error("the task is {state}: only a task that is {wanted} can be {verb}")]
-    State { state: TaskState, verb: &'static str, wanted: &'static str },
+    State {
+        /// The current state.
+        state: TaskState,
+        /// The operation, as in "claimed".
+        verb: &'static str,
+        /// The states that allow it.
+        wanted: &'static str,
+    },
+    /// The task is being cancelled, so no worker can get it.
     #[error("the task is being cancelled: no worker can get it")]
     Cancelled,
+    /// The task cannot be claimed yet.
     #[error("the task has to wait for another {ms} ms before a worker can claim it")]
-    Early { ms: u64 },
+    Early {
+        /// The milliseconds that it must still wait.
+        ms: u64,
+    },
+    /// A name is empty, is too long, or has control characters.
     #[error(transparent)]
     Name(#[from] NameError),
+    /// The number of attempts is out of range.
     #[error("a task can have 1 to {ATTEMPTS_MAX} attempts, not {0}")]
     Attempts(u32),
+    /// The pause has this many milliseconds, which is more than an hour.
     #[error("the pause before an attempt can be at most one hour, not {0} ms")]
     Wait(u64),
+    /// The error text exceeds its size limit.
     #[error("the error text of a failed task can have at most {ERROR_MAX} bytes")]
     TooLong,
+    /// The id belongs to an agent of a task.
     #[error("`{0}` belongs to an agent of a task: the id of a task cannot contain `/agents/`")]
     NotATask(String),
 }
@@ -118,10 +140,12 @@ pub fn is_task(id: &str) -> bool {
     !id.contains("/agents/")
 }
 
+/// Refuses a name that is empty, is too long, or has control characters.
 pub fn check_worker(worker: &str) -> Result<(), TaskError> {
     Ok(check_name("a worker", worker)?)
 }
 
+/// Refuses a name that is empty, is too long, or has control characters.
 pub fn check_queue(queue: &str) -> Result<(), TaskError> {
     Ok(check_name("a queue", queue)?)
 }

@@ -22,15 +22,19 @@ const LOOK: Duration = Duration::from_millis(400);
 /// A task queue of the cluster.
 #[derive(Clone, Debug)]
 pub struct Queue<H> {
+    /// The real or simulated node that runs the operations.
     pub host: H,
+    /// The name of the queue.
     pub name: String,
 }
 
 impl<H: Host> Queue<H> {
+    /// Makes a handle whose operations run on `host`.
     pub fn on(host: H, name: &str) -> Self {
         Self { host, name: name.to_owned() }
     }
 
+    /// The name of the queue.
     pub fn name(&self) -> &str {
         &self.name
     }

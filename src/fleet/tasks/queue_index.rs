@@ -150,6 +150,7 @@ impl QueueIndex {
         }
     }
 
+    /// Offers a task again after an attempt to claim it.
     pub fn put_back(&mut self, id: &str) {
         self.busy.remove(id);
     }
@@ -159,6 +160,7 @@ impl QueueIndex {
         self.queues.get(queue)?.later.first().map(|(at_ms, _)| *at_ms)
     }
 
+    /// The name of each queue, with the counts of its tasks.
     pub fn depths(&self) -> impl Iterator<Item = (&str, &Depth)> {
         self.queues.iter().map(|(queue, pending)| (queue.as_str(), &pending.depth))
     }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::shortened;
 
+/// Where a task is in its life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum TaskState {
@@ -16,15 +17,19 @@ pub enum TaskState {
     Claimed,
     /// A worker has begun the task.
     Running,
+    /// The work succeeded.
     Done,
     /// The task failed, and is not retried automatically (a dead letter).
     Failed,
+    /// A client withdrew the task.
     Cancelled,
 }
 
 impl TaskState {
+    /// All variants, in the order of their declaration.
     pub const ALL: [Self; 6] = [Self::Pending, Self::Claimed, Self::Running, Self::Done, Self::Failed, Self::Cancelled];
 
+    /// The spelling in JSON and on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Pending => "pending",
@@ -63,6 +68,7 @@ impl fmt::Display for TaskState {
     }
 }
 
+/// A text does not name a state of a task.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a task state: use pending, claimed, running, done, failed or cancelled")]
 pub struct ParseTaskStateError(String);

@@ -16,22 +16,32 @@ pub(super) const DECIDED: [&str; 7] = ["state", "worker", "attempt", "not_before
 /// A task as one node sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Task {
+    /// Identifies the task.
     pub id: String,
+    /// Where a task is in its life cycle.
     pub state: TaskState,
+    /// The queue from which workers claim the task.
     pub queue: String,
+    /// The input for the worker: any JSON value.
     pub payload: Json,
+    /// Tasks with a higher number are claimed first.
     pub priority: i64,
+    /// When the task was created, in milliseconds since the Unix epoch.
     pub created_ms: u64,
     /// The number of attempts so far, including the current one.
     pub attempt: u32,
+    /// The task fails for good after this many attempts.
     pub max_attempts: u32,
+    /// The pause before the first retry, in milliseconds.
     pub backoff_ms: u64,
     /// No worker gets the task before this time, in milliseconds since the Unix epoch. The time refers to the clock of
     /// the node that answers the request.
     pub not_before_ms: u64,
     /// The worker that holds the task. After the task has ended, this is its last worker.
     pub worker: Option<String>,
+    /// The latest report of the worker.
     pub progress: Option<Json>,
+    /// The output of the task: any JSON value.
     pub result: Option<Json>,
     /// Why the last attempt failed.
     pub error: Option<String>,
@@ -50,12 +60,16 @@ pub struct Task {
 /// The outcome that a worker reports for its attempt.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Ended {
+    /// The work succeeded.
     Done {
+        /// The output of the task: any JSON value.
         result: Json,
     },
     /// The task is retried later if `retry` is set and attempts are left.
     Failed {
+        /// Why the attempt failed.
         error: String,
+        /// False fails the task for good, even if attempts remain.
         retry: bool,
     },
     /// The worker gives the task back. The attempt does not count.
@@ -194,6 +208,7 @@ impl Task {
         Edit::Set { field: "cancel".into(), value: true.into() }
     }
 
+    /// The edit that publishes a worker's report.
     pub fn progress(progress: Json) -> Edit {
         Edit::Set { field: "progress".into(), value: progress }
     }

@@ -15,50 +15,75 @@ use crate::write::{WriteError, check_fence};
 /// The maximum number of tries for one decision. A decision is retried if the task changed in the meantime.
 const TRIES_MAX: usize = 4;
 
+/// Creates, claims and finishes tasks.
 #[derive(Clone, Debug)]
 pub struct Tasks<H> {
+    /// The real or simulated node that runs the operations.
     pub host: H,
 }
 
 /// A claimed task. Send the token with each write to an external resource. The resource must refuse lower tokens.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Claim<T> {
+    /// The task after the claim.
     pub task: Task,
+    /// The length of the lease.
     pub lease: Duration,
+    /// The fencing token, and the time for which it is valid.
     pub grant: Grant<T>,
 }
 
 /// The renewed lease of a task.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Renewed<T> {
+    /// The fencing token, and the time for which it is valid.
     pub grant: Grant<T>,
     /// True if somebody asked to cancel the task. The worker must stop, and report the task as cancelled.
     pub cancel: bool,
 }
 
+/// The reason why an operation on a task failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum TasksError {
+    /// This node has no task with this id.
     #[error("task `{0}` does not exist on this node")]
     NotFound(String),
+    /// This id is already in use.
     #[error("task `{0}` already exists")]
     Exists(String),
+    /// Another claim on the task is still valid.
     #[error("`{worker}` has task `{id}`, under the token {token}")]
-    Claimed { id: String, worker: String, token: u64 },
+    Claimed {
+        /// The id of the task.
+        id: String,
+        /// The worker that has it.
+        worker: String,
+        /// The fencing token of that worker.
+        token: u64,
+    },
+    /// Concurrent changes kept getting in the way. Try again.
     #[error("other clients keep changing task `{0}`: try again later")]
     Contended(String),
+    /// The request is not valid for this task.
     #[error(transparent)]
     Task(#[from] TaskError),
+    /// A name does not make a valid address of a document.
     #[error(transparent)]
     Address(#[from] AddressError),
+    /// A decision by the voters failed.
     #[error(transparent)]
     Decide(#[from] DecideError),
+    /// An operation on the lease failed.
     #[error(transparent)]
     Lock(#[from] LockError),
+    /// Writing a document failed.
     #[error(transparent)]
     Write(#[from] WriteError),
 }
 
 impl<H: Host> Tasks<H> {
+    /// Makes a handle whose operations run on `host`.
     pub fn on(host: H) -> Self {
         Self { host }
     }
@@ -72,6 +97,7 @@ impl<H: Host> Tasks<H> {
         Ok(self.task(id, &fields, stale))
     }
 
+    /// Reads a task from the fields of its document.
     pub fn task(&self, id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Task {
         let mut task = read(&self.host, id, fields, stale);
         task.lease = task.state.is_held().then(|| lease_of(&self.host, &format!("{COLLECTION}/{id}")));
@@ -227,6 +253,7 @@ pub(super) fn read<H: Host>(host: &H, id: &str, fields: &Map<String, Json>, stal
     task
 }
 
+/// The address of a task's document.
 pub fn address(id: &str) -> Result<Address, AddressError> {
     Address::new(COLLECTION, id)
 }

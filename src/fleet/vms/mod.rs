@@ -26,6 +26,7 @@ use serde_json::{Map, Value as Json, json};
 
 use super::name::{NameError, check_name, shortened};
 
+/// The collection with one document for each VM.
 pub const COLLECTION: &str = "vms";
 /// The name of a rule in the built-in schema. The rule is violated if two hosts report that they run the same VM.
 pub const ONE_HOST: &str = "one host runs a vm";
@@ -34,15 +35,20 @@ pub const PARTS_MAX: usize = 64;
 /// The state of a VM after its host's lease ended.
 pub const EXPIRED: &str = "expired";
 
+/// The power state of a VM.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Power {
+    /// The VM is off.
     Stopped,
+    /// The VM is suspended.
     Paused,
+    /// The VM is on.
     Running,
 }
 
 impl Power {
+    /// The spelling in JSON and on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Stopped => "stopped",
@@ -71,7 +77,9 @@ impl FromStr for Power {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Size {
+    /// The number of cores.
     pub cpus: u32,
+    /// The memory, in MiB.
     pub memory_mb: u64,
 }
 
@@ -79,8 +87,10 @@ pub struct Size {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmSpec {
+    /// The number of cores.
     #[serde(default)]
     pub cpus: u32,
+    /// The memory, in MiB.
     #[serde(default)]
     pub memory_mb: u64,
     /// The size of each disk in MiB, by the disk's id.
@@ -94,7 +104,9 @@ pub struct VmSpec {
 /// A planned migration of a VM from its current host to a new host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Migration {
+    /// The worker that runs the VM.
     pub from: String,
+    /// The worker to which the VM moves.
     pub to: String,
 }
 
@@ -109,17 +121,25 @@ impl Migration {
 /// A VM as read from its document.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Vm {
+    /// The name of the VM.
     pub id: String,
+    /// The power state of a VM.
     pub power: Power,
     /// The host to which a quorum assigned the VM, if any.
     pub host: Option<String>,
+    /// The move to another worker, if one is in progress.
     pub migration: Option<Migration>,
+    /// The cores and the memory, if they are known.
     pub size: Option<Size>,
+    /// The size of each disk in MiB, by its name.
     pub disks: BTreeMap<String, u64>,
+    /// The network settings, by key.
     pub network: BTreeMap<String, Json>,
     /// Snapshots that are not hidden.
     pub snapshots: BTreeSet<String>,
+    /// The names of the snapshots that were hidden. They cannot be used again.
     pub hidden_snapshots: BTreeSet<String>,
+    /// The restarts that clients have counted, over all nodes.
     pub restarts: i64,
     /// The hosts that report that they run the VM. If there are several, the VM has a split brain.
     pub running_on: BTreeSet<String>,
@@ -133,27 +153,46 @@ pub struct Vm {
 
 /// The reason why a change of a VM is refused. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum VmError {
+    /// The text does not name a power state.
     #[error("`{0}` is not a power state: use running, paused or stopped")]
     Power(String),
+    /// The VM has no cores or no memory.
     #[error("a VM needs at least one core and 1 MiB of memory: set `cpus` and `memory_mb`")]
     Size,
+    /// This version cannot read the stored size.
     #[error("this version cannot read the `size` of this VM: write `cpus` and `memory_mb` as integers instead")]
     UnknownSize,
+    /// A name is empty, is too long, or has control characters.
     #[error(transparent)]
     Name(#[from] NameError),
+    /// The VM has reached its limit of these parts.
     #[error("a VM can have at most {PARTS_MAX} {0}")]
     TooMany(&'static str),
+    /// A disk cannot become smaller.
     #[error("disk `{disk}` has {now} MiB and cannot shrink to {asked} MiB")]
-    Shrinks { disk: String, now: u64, asked: u64 },
+    Shrinks {
+        /// The name of the disk.
+        disk: String,
+        /// Its size, in MiB.
+        now: u64,
+        /// The requested size, in MiB.
+        asked: u64,
+    },
+    /// The size of a disk is 0.
     #[error("a disk needs at least 1 MiB")]
     NoDisk,
+    /// The VM has no snapshot with this name.
     #[error("snapshot `{0}` does not exist")]
     NoSnapshot(String),
+    /// A visible or hidden snapshot already has this name.
     #[error("snapshot `{0}` already exists (it may be hidden): choose another name")]
     Snapshot(String),
+    /// No worker runs the VM, so it cannot migrate.
     #[error("no worker runs this VM, so it cannot migrate: start it on its new host with `folkmoot vm run`")]
     NotRunning,
+    /// The target of the migration already runs the VM.
     #[error("`{0}` already runs this VM")]
     There(String),
 }
@@ -246,6 +285,7 @@ impl Vm {
         Ok(vec![Edit::SetKey { field: "disks".into(), key: disk.to_owned(), value: mb.into() }])
     }
 
+    /// The edits that record a new snapshot. Its name must be unused.
     pub fn snapshot(&self, name: &str) -> Result<Vec<Edit>, VmError> {
         check_name("a snapshot", name)?;
         if self.snapshots.contains(name) || self.hidden_snapshots.contains(name) {
@@ -353,6 +393,7 @@ pub fn stopped(vm: &Vm, worker: &str) -> Vec<Edit> {
     edits
 }
 
+/// Refuses a name that is empty, is too long, or has control characters.
 pub fn check_worker(worker: &str) -> Result<(), VmError> {
     Ok(check_name("a worker", worker)?)
 }

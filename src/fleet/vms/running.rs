@@ -27,6 +27,7 @@ pub const WAIT_MAX: Duration = Duration::from_secs(600);
 /// The virtual machines of the cluster.
 #[derive(Clone, Debug)]
 pub struct Vms<H> {
+    /// The real or simulated node that runs the operations.
     pub host: H,
 }
 
@@ -34,9 +35,13 @@ pub struct Vms<H> {
 /// refuse lower tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmRun<T> {
+    /// The name of the VM.
     pub id: String,
+    /// The worker that runs the VM.
     pub worker: String,
+    /// The length of the lease.
     pub lease: Duration,
+    /// The fencing token, and the time for which it is valid.
     pub grant: Grant<T>,
 }
 
@@ -48,31 +53,58 @@ pub struct VmStop {
     pub unreleased: Option<DecideError>,
 }
 
+/// The reason why an operation on a VM failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum VmsError {
+    /// This node has no VM with this id.
     #[error("VM `{0}` does not exist on this node")]
     NotFound(String),
+    /// This id is already in use.
     #[error("VM `{0}` already exists")]
     Exists(String),
+    /// A worker runs the VM.
     #[error("`{worker}` runs VM `{id}`, under the token {token}")]
-    Runs { id: String, worker: String, token: u64 },
+    Runs {
+        /// The name of the VM.
+        id: String,
+        /// The name of that worker.
+        worker: String,
+        /// Its fencing token.
+        token: u64,
+    },
+    /// The caller does not run the VM. Nothing was changed.
     #[error("`{worker}` does not run VM `{id}` under the token {token}; nothing was changed")]
-    NotRunBy { id: String, worker: String, token: u64 },
+    NotRunBy {
+        /// The name of the VM.
+        id: String,
+        /// The worker in the request.
+        worker: String,
+        /// The fencing token in the request.
+        token: u64,
+    },
+    /// The request is not valid for this VM.
     #[error(transparent)]
     Vm(#[from] VmError),
+    /// A name does not make a valid address of a document.
     #[error(transparent)]
     Address(#[from] AddressError),
+    /// A decision by the voters failed.
     #[error(transparent)]
     Decide(#[from] DecideError),
+    /// An operation on the lease failed.
     #[error(transparent)]
     Lock(#[from] LockError),
+    /// Writing a document failed.
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// The capacity of the worker could not be changed.
     #[error(transparent)]
     Capacity(#[from] EscrowError),
 }
 
 impl<H: Host> Vms<H> {
+    /// Makes a handle whose operations run on `host`.
     pub fn on(host: H) -> Self {
         Self { host }
     }
@@ -228,6 +260,7 @@ impl<H: Host> Vms<H> {
         Ok(VmRun { id: id.to_owned(), worker: worker.to_owned(), lease, grant })
     }
 
+    /// Extends the lease of the worker that runs the VM under this fencing token.
     pub async fn renew(&self, id: &str, token: u64) -> Result<Grant<H::Time>, VmsError> {
         Ok(renew(&self.host, address(id)?.as_str(), token).await?)
     }
@@ -293,6 +326,7 @@ impl<H: Host> Vms<H> {
         Ok(self.vm(id, &fields, stale))
     }
 
+    /// Reads a VM from the fields of its document.
     pub fn vm(&self, id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Vm {
         let mut vm = Vm::of(id, fields, stale);
         vm.lease = vm.host.as_ref().map(|_| lease_of(&self.host, &thing(id)));
@@ -310,6 +344,7 @@ fn thing(id: &str) -> String {
     format!("{COLLECTION}/{id}")
 }
 
+/// The address of a VM's document.
 pub fn address(id: &str) -> Result<Address, AddressError> {
     Address::new(COLLECTION, id)
 }

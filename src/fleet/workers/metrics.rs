@@ -15,6 +15,7 @@ use serde_json::{Map, Value as Json, json};
 use super::{Assignment, COLLECTION, Candidate, FIGURES, Status, Worker, WorkerError};
 use crate::name::check_name;
 
+/// The field of a worker's document that holds its metrics.
 pub const FIELD: &str = "metrics";
 /// The maximum number of metrics of one worker. With names of 30 bytes, one publication takes about 10 KiB.
 pub const METRICS_MAX: usize = 64;
@@ -29,6 +30,7 @@ pub const REASONS: [(&str, &str); 3] =
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 #[schemars(rename = "WorkerMetric")]
 pub struct Metric {
+    /// The latest published number.
     pub value: f64,
     /// The time since the node that answers received the value.
     pub age_ms: u64,
@@ -44,9 +46,13 @@ pub struct Summary {
     pub fresh: usize,
     /// The number of workers with a stale value.
     pub stale: usize,
+    /// The total of the values.
     pub sum: f64,
+    /// Their average. Absent without values.
     pub mean: Option<f64>,
+    /// The smallest value, if there is one.
     pub min: Option<f64>,
+    /// The largest value, if there is one.
     pub max: Option<f64>,
     /// The value of each worker.
     pub workers: BTreeMap<String, Metric>,

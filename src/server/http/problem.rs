@@ -350,6 +350,7 @@ impl From<WriteError> for Problem {
             }
             WriteError::Fenced(_) => advised(Kind::Fenced, "send writes to another node"),
             WriteError::ShuttingDown => advised(Kind::ShuttingDown, "ask another node"),
+            _ => Self::new(Kind::Internal, said),
         }
     }
 }
@@ -393,6 +394,7 @@ impl From<DecideError> for Problem {
             DecideError::Reserved(_) => Self::new(Kind::DoesNotFit, said),
             DecideError::Ask(error) => error.into(),
             DecideError::ShuttingDown => Self::new(Kind::ShuttingDown, format!("{said}; ask another node")),
+            _ => Self::new(Kind::Internal, said),
         }
     }
 }
@@ -409,8 +411,7 @@ fn field_of(error: &PlanError) -> Option<&str> {
         | PlanError::TooLong { field, .. }
         | PlanError::TooDeep { field, .. }
         | PlanError::Text { field, .. } => Some(field),
-        // The detail shows the bad name.
-        PlanError::Missing | PlanError::FieldName(_) | PlanError::TooManyFields(_) | PlanError::Undrafted => None,
+        _ => None,
     }
 }
 

@@ -211,7 +211,7 @@ impl From<AuditError> for Problem {
             AuditError::NotHeld(_) => Kind::NotFound,
             AuditError::Import(ChainImportError::Import(error)) => refused_for(error),
             AuditError::Import(ChainImportError::Full { .. }) => Kind::BodyTooLarge,
-            AuditError::Export(_) => Kind::BadAudit,
+            AuditError::Import(_) | AuditError::Export(_) => Kind::BadAudit,
         };
         match kind {
             Kind::AuditTampered => Problem::new(kind, format!("somebody changed the audit records: {error}")),
@@ -234,6 +234,7 @@ fn refused_for(error: &ImportError) -> Kind {
         | ImportError::WrongEnd { .. }
         | ImportError::CutShort { .. }
         | ImportError::Contradicts { .. } => Kind::AuditTampered,
+        _ => Kind::BadAudit,
     }
 }
 

@@ -55,15 +55,7 @@ fn index_of(error: &WriteError) -> Option<usize> {
         | WriteError::Runs { index, .. }
         | WriteError::Plan { index, .. }
         | WriteError::Patch { index, .. } => Some(*index),
-        WriteError::TooLarge { .. }
-        | WriteError::Storage(_)
-        | WriteError::NotDurable(_)
-        | WriteError::Busy { .. }
-        | WriteError::NotReplicated { .. }
-        | WriteError::Broken(_)
-        | WriteError::Decide(_)
-        | WriteError::Fenced(_)
-        | WriteError::ShuttingDown => None,
+        _ => None,
     }
 }
 

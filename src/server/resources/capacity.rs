@@ -106,12 +106,7 @@ impl From<CapacityError> for Problem {
             CapacityError::TooLow { resource, .. } => Self::new(Kind::NoRoom, said).with("resource", resource),
             CapacityError::NoRight(_) => Self::new(Kind::NotFound, said),
             CapacityError::Unreadable => Self::new(Kind::TooNew, said),
-            CapacityError::Name { .. }
-            | CapacityError::Resources
-            | CapacityError::TooMuch(_)
-            | CapacityError::Nothing
-            | CapacityError::NoSuchResource(_)
-            | CapacityError::TooMany { .. } => Self::new(Kind::BadCapacity, said),
+            _ => Self::new(Kind::BadCapacity, said),
         }
     }
 }
@@ -129,6 +124,7 @@ impl From<EscrowError> for Problem {
             EscrowError::Address(error) => error.into(),
             EscrowError::Decide(error) => error.into(),
             EscrowError::Write(error) => error.into(),
+            _ => Self::new(Kind::Internal, said),
         }
     }
 }

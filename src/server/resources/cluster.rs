@@ -117,7 +117,7 @@ impl From<EvictError> for Problem {
             EvictError::NotLost(NotLost::Alive(_)) => {
                 Self::new(Kind::NotLost, format!("{said}. If you cannot stop it, use --force"))
             }
-            EvictError::NotLost(NotLost::Itself | NotLost::Gone(_)) => Self::new(Kind::NotLost, said),
+            EvictError::NotLost(_) => Self::new(Kind::NotLost, said),
             EvictError::Decide(error) => error.into(),
             EvictError::Write(error) => error.into(),
         }

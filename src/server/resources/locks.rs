@@ -123,6 +123,7 @@ impl From<LockError> for Problem {
             LockError::Full => Self::new(Kind::Busy, said),
             LockError::Invalid(_) => Self::new(Kind::BadParameter, said),
             LockError::Ask(error) => error.into(),
+            _ => Self::new(Kind::Internal, said),
         }
     }
 }
@@ -136,6 +137,7 @@ impl From<AskError> for Problem {
             AskError::Broken => Kind::Internal,
             AskError::Unreadable => Kind::TooNew,
             AskError::Behind => Kind::Behind,
+            _ => Kind::Internal,
         };
         let problem = Self::new(kind, error.to_string());
         match error {

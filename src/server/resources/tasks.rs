@@ -254,6 +254,7 @@ impl From<TasksError> for Problem {
             TasksError::Decide(error) => error.into(),
             TasksError::Lock(error) => error.into(),
             TasksError::Write(error) => error.into(),
+            _ => Self::new(Kind::Internal, said),
         }
     }
 }

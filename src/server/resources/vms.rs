@@ -136,6 +136,7 @@ impl From<VmsError> for Problem {
             VmsError::Lock(error) => error.into(),
             VmsError::Write(error) => error.into(),
             VmsError::Capacity(error) => error.into(),
+            _ => Self::new(Kind::Internal, said),
         }
     }
 }

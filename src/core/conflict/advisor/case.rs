@@ -38,10 +38,15 @@ named! {
     #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum Kind {
+        /// An integer or a float.
         Number => "number",
+        /// A text.
         String => "string",
+        /// True or false.
         Bool => "bool",
+        /// A JSON object.
         Object => "object",
+        /// A JSON array.
         Array => "array",
         /// The siblings have different types, or one of them is null.
         Mixed => "mixed",
@@ -65,12 +70,17 @@ impl Kind {
 }
 
 named! {
+    /// How serious the conflict is.
     #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum Severity {
+        /// The lowest of four levels.
         Low => "low",
+        /// The second level.
         Medium => "medium",
+        /// The third level.
         High => "high",
+        /// The highest level.
         Critical => "critical",
     }
 }
@@ -78,9 +88,13 @@ named! {
 /// A conflict, as the advisor sees it. Each list has one item for each sibling, the newest first.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Case {
+    /// The collection that holds the document.
     pub collection: String,
+    /// The field that had concurrent values.
     pub field: String,
+    /// The JSON type of the values.
     pub kind: Kind,
+    /// The number of concurrent values.
     pub siblings: u32,
     /// The number of conflicting fields in the document, including this field.
     pub conflicting_fields: u32,
@@ -97,6 +111,7 @@ pub struct Case {
     /// The `confidence` of each value. Empty if the values have none.
     #[serde(default)]
     pub confidence: Vec<f64>,
+    /// How serious the conflict is.
     pub severity: Severity,
     /// The earlier choices of the person who last decided on this field. Each strategy has a share, and the shares add
     /// up to 1. See [`super::Habits::before`].
@@ -107,21 +122,43 @@ pub struct Case {
 /// A case and the strategy that somebody chose for it.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Decision {
+    /// The conflict as the model sees it.
     pub case: Case,
+    /// The resolver that was chosen.
     pub strategy: Resolver,
+    /// Who chose it.
     pub decider: String,
+    /// The time of the decision, in milliseconds since the Unix epoch.
     pub at_ms: u64,
 }
 
 /// A case that cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
+    /// A name is empty or too long.
     #[error("`{name}` has {bytes} bytes: use 1 to {max}")]
-    Name { name: &'static str, bytes: usize, max: usize },
+    Name {
+        /// The field of the case.
+        name: &'static str,
+        /// Its length.
+        bytes: usize,
+        /// The longest allowed length.
+        max: usize,
+    },
+    /// A share is not between 0 and 1.
     #[error("`{name}` must be a number from 0 to 1")]
-    Share { name: &'static str },
+    Share {
+        /// The field of the case.
+        name: &'static str,
+    },
+    /// The case has too few or too many siblings.
     #[error("`{name}` describes {told} siblings: use 2 to {max}", max = SIBLINGS_MAX)]
-    Siblings { name: &'static str, told: usize },
+    Siblings {
+        /// The field of the case.
+        name: &'static str,
+        /// The number of siblings that it describes.
+        told: usize,
+    },
 }
 
 impl Case {

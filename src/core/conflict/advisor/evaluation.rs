@@ -18,14 +18,18 @@ pub struct Evaluation {
     pub decisions: usize,
     /// The number of decisions that were skipped because they are not newer than the training data.
     pub not_later: usize,
+    /// The number of decisions for which the model gave advice.
     pub answered: usize,
+    /// How many of these answers matched the decision.
     pub right: usize,
     /// The number of correct predictions of a simple baseline, which always suggests the most frequent earlier choice
     /// on the field. Decisions without advice from the model are left out. `None` if an older version wrote the
     /// evaluation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub right_by_frequency: Option<usize>,
+    /// The results for each resolver.
     pub per_strategy: BTreeMap<Resolver, OfStrategy>,
+    /// How well the confidence predicts the accuracy.
     pub calibration: Reliability,
 }
 
@@ -48,6 +52,7 @@ pub struct Reliability {
     pub expected_error: f64,
     /// Like `expected_error`, but only for the decisions for which the model gave advice.
     pub expected_error_answered: f64,
+    /// The results, grouped by confidence.
     pub bins: Vec<Bin>,
 }
 

@@ -15,17 +15,20 @@ const VOICES_MAX: usize = 5;
 pub struct Explanation {
     /// The likeliest strategy. `None` stands for all strategies that were chosen too rarely to be learned.
     pub nearest: Option<Resolver>,
+    /// The estimated probability that the strategy is right, from 0 to 1.
     pub confidence: f64,
     /// The second likeliest strategy. The listed features show why the model prefers `nearest`.
     pub rather_than: Option<Resolver>,
     /// The features that favour `nearest`, sorted by descending weight.
     pub for_it: Vec<Contribution>,
+    /// The features that favour the second best strategy.
     pub against_it: Vec<Contribution>,
 }
 
 /// A feature of the case, and its influence on the decision.
 #[derive(Clone, PartialEq, Debug, Serialize)]
 pub struct Contribution {
+    /// The name of a property of the conflict.
     pub feature: String,
     /// The value of the feature in this case.
     pub value: f64,

@@ -30,6 +30,7 @@ struct Decider {
 }
 
 impl Habits {
+    /// Notes that `decider` chose this strategy for a field.
     pub fn record(&mut self, collection: &str, field: &str, decider: &str, strategy: Resolver) {
         let place = (collection.to_owned(), field.to_owned());
         if self.places.len() >= PLACES_MAX && !self.places.contains_key(&place) {

@@ -14,12 +14,13 @@
 //!
 //! Start reading at [`case`], then [`features`], [`model`] and [`training`].
 
-pub mod case;
-pub mod evaluation;
-pub mod explanation;
-pub mod features;
-pub mod habit;
+pub(crate) mod case;
+pub(crate) mod evaluation;
+pub(crate) mod explanation;
+pub(crate) mod features;
+pub(crate) mod habit;
 pub mod model;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod simulated;
 #[cfg(test)]
 mod tests;

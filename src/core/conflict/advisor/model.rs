@@ -70,15 +70,25 @@ pub struct Origin {
 /// The text is not a model of this version.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unreadable {
+    /// The model has this many bytes, which is above the limit.
     #[error("the model has {0} bytes, more than the {TRAINED_MODEL_BYTES_MAX} allowed: train again")]
     Long(usize),
+    /// The data does not have the form of a model.
     #[error("it is not a valid model of version {VERSION}: {0}; train again")]
     Shape(String),
 }
 
+/// The answer of the model to one conflict.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Advice {
-    Use { strategy: Resolver, confidence: f64 },
+    /// The model suggests a resolver.
+    Use {
+        /// Its choice.
+        strategy: Resolver,
+        /// The estimated probability that it is right, from 0 to 1.
+        confidence: f64,
+    },
+    /// The model gives no advice, for this reason.
     Abstain(Why),
 }
 
@@ -87,14 +97,19 @@ pub enum Advice {
 pub enum Why {
     /// The training data had too few decisions on this field.
     NeverSeen {
+        /// The collection and the field of the conflict.
         place: String,
     },
     /// The model predicts one of the strategies that were chosen too rarely to be learned.
     Rare {
+        /// The confidence of the best strategy, from 0 to 1.
         confidence: f64,
     },
+    /// No strategy is likely enough.
     Unsure {
+        /// The best strategy.
         nearest: Resolver,
+        /// The confidence of the best strategy, from 0 to 1.
         confidence: f64,
     },
 }
@@ -113,6 +128,7 @@ impl fmt::Display for Why {
 }
 
 impl Model {
+    /// The model as it is stored.
     pub fn to_json(&self) -> String {
         // The model contains only strings, integers, lists and structs. Serializing them cannot fail.
         serde_json::to_string(self).unwrap_or_default()
@@ -148,6 +164,7 @@ impl Model {
         }
     }
 
+    /// The facts about the data from which the model learned.
     pub fn origin(&self) -> &Origin {
         &self.origin
     }
@@ -190,6 +207,7 @@ impl Model {
 }
 
 impl Calibration {
+    /// Leaves the confidences unchanged.
     pub const NONE: Self = Self { temperature: UNIT as u32, slips: 0 };
 
     /// Turns the scores of the classes into shares that add up to 1. It assumes that a slip picks each strategy with

@@ -18,12 +18,16 @@ use crate::crdt::Resolver;
 /// into one register, whose limit is 1 MiB.
 pub const TRAINED_MODEL_BYTES_MAX: usize = 3 * MODEL_BYTES_MAX;
 
+/// A model, with the facts about its training.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct TrainedModel {
     /// Grows by one with every training.
     pub version: u64,
+    /// The time of the training, in milliseconds since the Unix epoch.
     pub trained_ms: u64,
+    /// Who started the training.
     pub by: String,
+    /// The learned weights.
     pub model: Model,
     /// The result of [`Habits::before`] at the time of training, for each field that the model knows. The key is
     /// `collection.field`.
@@ -68,6 +72,7 @@ impl TrainedModel {
         }
     }
 
+    /// The share of each strategy in earlier decisions about the field of this case.
     pub fn habit(&self, case: &Case) -> BTreeMap<Resolver, f64> {
         self.habits.get(&case.place()).cloned().unwrap_or_default()
     }

@@ -41,14 +41,23 @@ const SLIPS: [u32; 10] = [0, 20, 40, 60, 80, 100, 130, 160, 200, 250];
 
 /// There are too few decisions, so the advisor stays off.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum TooFew {
+    /// The total is below the minimum.
     #[error("the advisor needs {DECISIONS_MIN} decisions to learn from, but has {have}")]
-    Decisions { have: usize },
+    Decisions {
+        /// The number of usable decisions.
+        have: usize,
+    },
+    /// No strategy was chosen often enough.
     #[error(
         "the advisor stays off: it needs a strategy that was chosen at least {OF_A_STRATEGY_MIN} times, but the most \
          frequent one was chosen {most} times"
     )]
-    OfEachStrategy { most: usize },
+    OfEachStrategy {
+        /// The count of the most frequent strategy.
+        most: usize,
+    },
 }
 
 /// Trains a model. The order of `decisions` does not matter.

@@ -13,7 +13,9 @@ use super::rules::{Removal, Strategy};
 /// A change that a side made at a path.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Change {
+    /// The side wrote this value.
     Set(Json),
+    /// The side deleted this part.
     Removed,
 }
 
@@ -58,21 +60,26 @@ impl fmt::Display for Why {
 /// A change that is not in the result.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Overruled {
+    /// The position within the value.
     pub path: Path,
     /// The value in the result at this path.
     pub kept: Change,
+    /// The change that is missing from the result.
     pub lost: Change,
     /// The sides that made the change, the newest first. Each number is an index into the list of sides.
     pub sides: Vec<usize>,
+    /// The reason why the change lost.
     pub why: Why,
 }
 
 /// A path that several sides changed differently.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settled {
+    /// The position within the value.
     pub path: Path,
     /// The sides that changed the path, the newest first. Each number is an index into the list of sides.
     pub sides: Vec<usize>,
+    /// How the result was chosen.
     pub why: Why,
 }
 

@@ -76,6 +76,7 @@ use crate::crdt::Value;
 /// A value to merge.
 #[derive(Clone, Copy, Debug)]
 pub struct Side<'a> {
+    /// The whole value as this side wrote it.
     pub value: &'a Json,
     /// A higher rank is newer. If two ranks are equal, the larger value counts as newer.
     pub rank: u64,
@@ -84,6 +85,7 @@ pub struct Side<'a> {
 /// The result of a merge.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Merged {
+    /// The result of the merge.
     pub value: Json,
     /// The changes that are not in the value, in the order of their paths.
     pub overruled: Vec<Overruled>,
@@ -96,27 +98,54 @@ pub struct Merged {
 /// The merge failed. Sides are counted from 0, in the order in which they were given.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum MergeError {
+    /// The number of sides is 0 or above the limit.
     #[error("a merge can have 1 to {SIDES_MAX} sides, but this one has {0}")]
     Sides(usize),
+    /// An input is nested too deeply.
     #[error("{which} nests deeper than {DEPTH_MAX}: flatten it")]
-    TooDeep { which: String },
+    TooDeep {
+        /// The base or the side.
+        which: String,
+    },
+    /// The inputs hold too many values.
     #[error("the base and the sides hold more than {NODES_MAX} values: split the document")]
     TooLarge,
+    /// Too many changes contradict each other.
     #[error("more than {ENTRIES_MAX} contested changes, the last at `{path}`: declare a part of the value atomic")]
-    TooManyChanges { path: Path },
+    TooManyChanges {
+        /// The position of the last one.
+        path: Path,
+    },
+    /// Changes differ where the strategy is `fail`.
     #[error(
         "the changes at `{path}` differ, and its strategy is `fail`: resolve the conflict with `folkmoot conflicts \
          resolve`"
     )]
-    Contested { path: Path },
+    Contested {
+        /// Their position.
+        path: Path,
+    },
+    /// Every side is overruled, and there is no base.
     #[error("every side is overruled and there is no base to keep: use a strategy other than `keep_base`")]
     NothingLeft,
+    /// No candidate passes the check.
     #[error("neither the merged value nor the newest side passes the check: {merged}; {newest}")]
-    Refused { merged: String, newest: String },
+    Refused {
+        /// Why the merged value fails.
+        merged: String,
+        /// Why the newest side fails.
+        newest: String,
+    },
+    /// The merge lost a change. This is a bug in Folkmoot.
     #[error(
         "the merge lost the change of side {side} at `{path}`, so nothing was merged: this is a bug, please report it"
     )]
-    Unaccounted { path: Path, side: usize },
+    Unaccounted {
+        /// The position of the change.
+        path: Path,
+        /// The side that made it.
+        side: usize,
+    },
 }
 
 /// Merges values that were derived from `base`. If the merged value does not pass `check`, the result is the newest

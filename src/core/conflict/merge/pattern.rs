@@ -39,6 +39,7 @@ impl Pattern {
         }
     }
 
+    /// True if the pattern describes this very path, and not only a parent of it.
     pub fn matches<S: AsRef<str>>(&self, names: &[S]) -> bool {
         self.0.len() == names.len() && self.covers(names)
     }

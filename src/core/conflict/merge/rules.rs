@@ -47,9 +47,11 @@ named! {
         /// The change of the newest side.
         #[default]
         Newest => "newest",
+        /// The earliest write wins.
         Oldest => "oldest",
         /// The largest of the changed values. Values are compared as in registers.
         Max => "max",
+        /// The smallest value wins.
         Min => "min",
         /// For lists: keeps every element that is in at least one changed list.
         Union => "union",
@@ -69,6 +71,7 @@ named! {
         /// The edit wins.
         #[default]
         Loses => "loses",
+        /// The removal wins.
         Wins => "wins",
         /// The newer change wins.
         Newest => "newest",
@@ -103,8 +106,11 @@ pub struct Rules {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}, column {column}: {cause}")]
 pub struct RulesError {
+    /// The line of the mistake, counted from 1.
     pub line: usize,
+    /// The position within that line.
     pub column: usize,
+    /// What is wrong.
     pub cause: String,
 }
 
@@ -128,6 +134,7 @@ impl Rules {
         })
     }
 
+    /// Decides between an edit and a removal of the same path.
     pub fn removal(&self) -> Removal {
         self.removal
     }

@@ -16,12 +16,15 @@ const OTHERS: &str = "others";
 /// Counts since the start of the process.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
+    /// The number of records of each kind.
     pub records: BTreeMap<Kind, u64>,
+    /// The number of new conflicts of each class and severity.
     pub detected: BTreeMap<(Class, Severity), u64>,
     /// The number of resolutions for each strategy and outcome.
     pub resolutions: BTreeMap<(&'static str, &'static str), u64>,
     /// The number of conflicts that needed a decision when they were detected.
     pub manual: u64,
+    /// How many of the detected conflicts were broken invariants.
     pub invariants: u64,
     /// The number of times that each policy chose the resolver of a conflict.
     pub policies: BTreeMap<String, u64>,

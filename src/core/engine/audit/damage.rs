@@ -20,7 +20,9 @@ pub struct Loss {
 /// Counts the rows that could still be read from one tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReadBack {
+    /// The name of the tree in the store.
     pub tree: &'static str,
+    /// The number of readable rows.
     pub rows: u64,
     /// The number of rows that exist but cannot be trusted.
     pub bad: u64,

@@ -23,14 +23,20 @@ pub struct ImportedChains {
 
 /// The chain was not imported. Nothing was stored.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ChainImportError {
+    /// The file is not a valid export.
     #[error(transparent)]
     Import(#[from] ImportError),
+    /// The imported chains would exceed their size limit.
     #[error(
         "with this audit, the imported audits would have {bytes} bytes, and at most {IMPORTED_BYTES_MAX} are allowed: \
          check the file with `folkmoot audit verify FILE` instead"
     )]
-    Full { bytes: usize },
+    Full {
+        /// The size that does not fit.
+        bytes: usize,
+    },
 }
 
 impl ImportedChains {

@@ -30,6 +30,7 @@ pub const UNSTORED_MAX: u64 = 8_192;
 /// needs these anchors because it can delete old records only up to an anchor.
 const MARK_RECORDS: u64 = 4_096;
 
+/// The audit log of this node.
 #[derive(Debug)]
 pub struct Audit {
     pub(super) chain: Chain,
@@ -111,18 +112,22 @@ impl Audit {
         }
     }
 
+    /// The chain that this node writes.
     pub fn chain(&self) -> &Chain {
         &self.chain
     }
 
+    /// The signed ends of chains that this node knows.
     pub fn anchors(&self) -> &Anchors {
         &self.anchors
     }
 
+    /// Statistics since the process started.
     pub fn counts(&self) -> &Counts {
         &self.counts
     }
 
+    /// The chains that were loaded from exports.
     pub fn imported_chains(&self) -> &ImportedChains {
         &self.imported_chains
     }
@@ -157,6 +162,7 @@ impl Audit {
 }
 
 impl Replica {
+    /// The audit log of this node.
     pub fn audit(&self) -> &Audit {
         &self.audit
     }

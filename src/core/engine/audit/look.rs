@@ -15,11 +15,13 @@ use crate::history::audit::{
 /// The result of verifying a chain.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
 pub struct Verified {
+    /// The node that wrote the chain.
     pub node: String,
     /// True if neither the check at startup nor the current check found damage.
     pub whole: bool,
     /// The result of the check that the node ran at startup.
     pub at_start: Option<Report>,
+    /// The result of the current check.
     pub now: Report,
 }
 
@@ -36,6 +38,7 @@ impl Audit {
         Some((first, indexes.next_back().unwrap_or(first)))
     }
 
+    /// The size of the kept records.
     pub fn bytes(&self) -> usize {
         self.bytes
     }

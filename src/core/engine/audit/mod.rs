@@ -17,17 +17,17 @@
 //! Records are not replicated and change no digest. Only the newest anchor is replicated. The node writes it to the
 //! field `audit` of `members/<node>` at most once a minute.
 
-pub mod anchors;
-pub mod counts;
-pub mod damage;
+pub(crate) mod anchors;
+pub(crate) mod counts;
+pub(crate) mod damage;
 mod decisions;
 mod events;
-pub mod flood;
-pub mod imported_chains;
-pub mod log;
+pub(crate) mod flood;
+pub(crate) mod imported_chains;
+pub(crate) mod log;
 mod look;
 mod publish;
-pub mod recorded_conflicts;
+pub(crate) mod recorded_conflicts;
 mod retain;
 mod rows;
 

@@ -39,10 +39,12 @@ impl Checkpoint {
         &self.header
     }
 
+    /// The saved documents.
     pub fn state(&self) -> &State {
         &self.state
     }
 
+    /// The saved locks and decisions of the voters.
     pub fn registers(&self) -> &Registers {
         &self.registers
     }

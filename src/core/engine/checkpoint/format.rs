@@ -23,9 +23,11 @@ const RATIO_MAX: u64 = 255;
 /// The description of a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
+    /// Identifies the checkpoint.
     pub id: String,
     /// The id of the previous checkpoint in the chain. `None` in a full checkpoint.
     pub parent: Option<String>,
+    /// The id of the cluster whose state was saved.
     pub cluster: ClusterId,
     /// The name of the node that took the checkpoint.
     pub node: String,
@@ -155,6 +157,7 @@ impl FileWriter {
         Self { output, checksum }
     }
 
+    /// Adds compressed blocks to the file.
     pub fn append(&mut self, blocks: &Blocks) {
         for (raw_len, compressed) in &blocks.0 {
             self.output.varint(*raw_len);

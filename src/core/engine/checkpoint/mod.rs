@@ -30,20 +30,32 @@ pub use snapshot::{Mark, Part, Snapshot};
 
 /// The reason why a checkpoint cannot be taken or read. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum CheckpointError {
+    /// The file has no valid header.
     #[error("the file is not a checkpoint, or its header is damaged: choose another file")]
     NotACheckpoint,
+    /// A newer version wrote the file, in this format.
     #[error("the checkpoint has the format {0}: use the newer version of folkmoot that wrote it")]
     NewerFormat(u8),
+    /// The file has this format, which is no longer read.
     #[error(
         "the checkpoint has the older format {0}: restore it with the version of folkmoot that wrote it, and save the \
          data with `folkmoot export`. Then run `folkmoot import` with this version"
     )]
     OlderFormat(u8),
+    /// The contents fail a check.
     #[error("checkpoint {id} is damaged ({reason}): use an earlier checkpoint, or another copy of this one")]
-    Damaged { id: String, reason: String },
+    Damaged {
+        /// The id of the checkpoint.
+        id: String,
+        /// What is wrong.
+        reason: String,
+    },
+    /// The files are not a full checkpoint followed by its increments.
     #[error("{0}: provide a full checkpoint and all incremental ones after it, in order")]
     BrokenChain(String),
+    /// The node has not reached its cluster, so it has no state to save.
     #[error("this node has not reached its cluster yet, so it has no state to save: try again soon")]
     NoCluster,
 }

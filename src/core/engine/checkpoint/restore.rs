@@ -38,6 +38,7 @@ pub struct Restoring {
 }
 
 impl Checkpoint {
+    /// Turns the saved state into the contents that a restore writes.
     pub fn into_contents(self) -> Contents {
         let config = Config {
             name: self.header.node.clone(),

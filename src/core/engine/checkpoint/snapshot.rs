@@ -164,6 +164,7 @@ impl Snapshot {
         Ok(size + write(file.finish())?)
     }
 
+    /// Encodes the snapshot in memory.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         let Ok(_) = self.encode(|piece| {

@@ -10,6 +10,7 @@ use crate::history::ledger::{Ledger, Rows};
 
 type ById = BTreeMap<Box<str>, Arc<Conflict>>;
 
+/// The conflicts that this node currently lists.
 #[derive(Debug, Default)]
 pub struct Conflicts {
     by_id: ById,
@@ -86,6 +87,7 @@ impl Conflicts {
         self.undecided.values().map(|index| index.len()).sum()
     }
 
+    /// Finds a conflict by its id.
     pub fn get(&self, id: &str) -> Option<&Conflict> {
         self.by_id.get(id).map(|conflict| &**conflict)
     }

@@ -4,6 +4,7 @@
 //! is expensive, so the node caches the results when it judges a document. Reads use the cached results. If the
 //! document has changed since it was judged, a read computes the results again.
 
+use super::{Conflicts, collection_of};
 use crate::conflict::Policies;
 use crate::conflict::judge::{InForce, Settlement, put_settled};
 use crate::conflict::variables::Spent;
@@ -11,9 +12,8 @@ use crate::document::collections::Property;
 use crate::document::{Document, DocumentView, Sibling};
 use crate::engine::{Mutant, Replica};
 
-use super::{Conflicts, collection_of};
-
 impl Replica {
+    /// The conflicts that this node currently lists.
     pub fn conflicts(&self) -> &Conflicts {
         &self.conflicts
     }

@@ -31,7 +31,9 @@ pub struct Decision {
 /// An acquisition of the document's lock.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Take {
+    /// The name of the client that wants the lock.
     pub holder: String,
+    /// The length of the lease.
     pub lease: Duration,
     /// The id of the request. A repeated request with the same id gets the same grant.
     pub request: RequestId,
@@ -40,8 +42,10 @@ pub struct Take {
 /// The reason why a decision cannot be sent to a quorum. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unfit {
+    /// The field with this name is not of type `quorum`.
     #[error("field `{0}` is not of type quorum")]
     Field(String),
+    /// The request is malformed. The text says how.
     #[error("{0}")]
     Invalid(String),
 }
@@ -84,6 +88,7 @@ impl Take {
     }
 }
 
+/// Refuses a name that a lock cannot have.
 pub fn check_lock(name: &str) -> Result<(), Unfit> {
     if has_dot_segment(name) {
         let why = "the name of a lock cannot have `.` or `..` between slashes: HTTP clients remove them";
@@ -92,6 +97,7 @@ pub fn check_lock(name: &str) -> Result<(), Unfit> {
     check_name(name, "lock", NAME_MAX)
 }
 
+/// Refuses a name that is empty, is too long, or has control characters.
 pub fn check_holder(name: &str) -> Result<(), Unfit> {
     check_name(name, "holder", HOLDER_MAX)
 }

@@ -10,6 +10,7 @@ use crate::engine::message::Message;
 use crate::engine::replica::Replica;
 
 impl Replica {
+    /// This node's part in consensus, as a voter and as a proposer.
     pub fn ballots(&self) -> &Consensus {
         &self.consensus
     }
@@ -45,10 +46,12 @@ impl Replica {
         id
     }
 
+    /// Proposes a change of a lock. The result arrives as an event with the returned id.
     pub fn ask_lock(&mut self, name: &str, change: LockChange, now: Now) -> AskId {
         self.ask_about(name, Ask::Lock(change), now)
     }
 
+    /// Proposes a change of quorum fields. The result arrives as an event with the returned id.
     pub fn ask_fields(&mut self, name: &str, change: FieldsChange, now: Now) -> AskId {
         self.ask_about(name, Ask::Fields(change), now)
     }

@@ -19,6 +19,7 @@ pub const RECENT_MAX: usize = 16;
 /// A value in its canonical form, or `None` for no value.
 pub type FieldValue = Option<Vec<u8>>;
 
+/// The fields of a document that a quorum decides.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Fields {
     /// Grows with every decided write.
@@ -35,8 +36,10 @@ pub struct Decided {
     pub value: FieldValue,
 }
 
+/// A conditional write to the quorum fields of a document.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct FieldsChange {
+    /// Identifies the request, so that a repeat is recognized.
     pub request: RequestId,
     /// Acquires the document's lock together with the write. If the lock is not free, nothing is written. The change
     /// must be a [`LockChange::Acquire`].
@@ -45,6 +48,7 @@ pub struct FieldsChange {
     pub token: Option<u64>,
     /// Write only if these fields have these values.
     pub tests: Vec<(String, FieldValue)>,
+    /// The new value of each field.
     pub set: Vec<(String, FieldValue)>,
     /// Releases the lock together with the write.
     pub release: bool,
@@ -54,8 +58,10 @@ pub struct FieldsChange {
     pub proposed: Option<u64>,
 }
 
+/// Whether a change of quorum fields was applied.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum FieldsOutcome {
+    /// The conditions held, and the change was applied.
     Done,
     /// Somebody else holds the document's lock.
     Held,
@@ -69,8 +75,10 @@ pub enum FieldsOutcome {
     Unknown,
 }
 
+/// The answer of the voters to a change of fields.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct FieldsVerdict {
+    /// Whether a change of quorum fields was applied.
     pub outcome: FieldsOutcome,
     /// The lock and the fields after this decision.
     pub guard: Guard,
@@ -87,6 +95,7 @@ impl Fields {
         Self { version, values, recent: VecDeque::new() }
     }
 
+    /// The encoded value of a field, if it has one.
     pub fn get(&self, field: &str) -> Option<&[u8]> {
         self.values.get(field)?.value.as_deref()
     }
@@ -115,6 +124,7 @@ impl Fields {
 }
 
 impl FieldsChange {
+    /// A request that changes nothing, and returns the decided values.
     pub fn read(request: RequestId) -> Self {
         Self {
             request,

@@ -13,11 +13,13 @@ use super::{Consensus, Context, Fields};
 use crate::clock::{Clock, Slot};
 use crate::engine::hooks::Mutant;
 
+/// What a voter remembers about the registers that it has freed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Freed {
     /// The version of the voters after the last recovery, or 0. A recovery starts the clock again, because some ops of
     /// the old clock may be lost with the old voters.
     pub since: u64,
+    /// Covers the writes that published the last decisions of these registers.
     pub clock: Clock,
 }
 

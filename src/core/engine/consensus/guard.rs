@@ -12,9 +12,12 @@ use crate::document::codec::{decode_serde, encode_serde};
 /// The first byte names the format.
 const FORMAT: u8 = 1;
 
+/// The contents of a document's register at the voters.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Guard {
+    /// The state of a lock: its holder, its fencing token and its queue.
     pub lock: Lock,
+    /// The fields of a document that a quorum decides.
     pub fields: Fields,
     /// The node that proposed the last change of the fields. It may be the only node that has the document.
     pub writer: Option<NodeId>,
@@ -25,10 +28,12 @@ pub struct Guard {
 pub struct Unreadable;
 
 impl Guard {
+    /// The bytes that are stored and sent.
     pub fn encode(&self) -> Value {
         [&[FORMAT][..], &encode_serde(self)].concat()
     }
 
+    /// Reads a register. `None` stands for one that was never written.
     pub fn decode(value: Option<&[u8]>) -> Result<Self, Unreadable> {
         match value.map(<[u8]>::split_first) {
             None => Ok(Self::default()),

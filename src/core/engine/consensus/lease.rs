@@ -15,7 +15,9 @@ const AGAIN: Duration = Duration::from_millis(200);
 /// The next thing that a holder must do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Duty {
+    /// It is too early to renew.
     Nothing,
+    /// It is time to extend the lease.
     Renew,
     /// Stop using the lock: the lease ends soon, or has ended.
     Stop,
@@ -42,10 +44,12 @@ impl<T: Copy + Ord + Add<Duration, Output = T>> Lease<T> {
         *self = Self::begun(asked, self.length);
     }
 
+    /// Notes a failed renewal, and schedules the next attempt.
     pub fn not_renewed(&mut self, now: T) {
         self.renew_at = now + AGAIN;
     }
 
+    /// When the holder must stop its work, unless a renewal succeeds.
     pub fn stop_at(&self) -> T {
         self.stop_at
     }
@@ -60,6 +64,7 @@ impl<T: Copy + Ord + Add<Duration, Output = T>> Lease<T> {
         self.renew_at.min(self.stop_at)
     }
 
+    /// What the holder must do now.
     pub fn duty(&self, now: T) -> Duty {
         match now {
             now if now >= self.stop_at => Duty::Stop,

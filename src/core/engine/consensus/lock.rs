@@ -22,6 +22,7 @@ pub const HOLDER_MAX: usize = 256;
 /// The shortest and the longest allowed lease, in ms. A shorter lease would end at every brief network delay. A longer
 /// one would block the lock for too long after its holder died.
 pub const LEASE_MS_MIN: u64 = 100;
+/// The longest lease: one day.
 pub const LEASE_MS_MAX: u64 = 24 * 3_600_000;
 /// The maximum number of requests that can wait for one lock.
 pub const WAITERS_MAX: usize = 64;
@@ -35,10 +36,12 @@ pub const DRIFT: u64 = 10;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct RequestId(pub u128);
 
+/// The state of a lock: its holder, its fencing token and its queue.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Lock {
     /// Grows whenever the holder changes.
     pub token: u64,
+    /// `None` if the lock is free.
     pub held: Option<Holding>,
     /// The waiting requests, oldest first. The queue of a free lock is empty.
     pub waiters: Vec<Waiter>,
@@ -46,10 +49,14 @@ pub struct Lock {
     pub floor: u64,
 }
 
+/// The current grant of a lock.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Holding {
+    /// The name of the client that has the lock.
     pub holder: String,
+    /// The request that got the lock.
     pub request: RequestId,
+    /// The length of the lease, in milliseconds.
     pub lease_ms: u64,
     /// Grows with every renewal. If it has not changed, the lock was not renewed.
     pub renewal: u64,
@@ -57,10 +64,14 @@ pub struct Holding {
     pub unclaimed: bool,
 }
 
+/// A request for a lock.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Waiter {
+    /// The name of the client that wants the lock.
     pub holder: String,
+    /// Identifies the request, so that a repeat is recognized.
     pub request: RequestId,
+    /// The length of the lease, in milliseconds.
     pub lease_ms: u64,
 }
 
@@ -68,47 +79,66 @@ pub struct Waiter {
 /// accept two requests with the same token.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Expired {
+    /// The request that got the lock.
     pub request: RequestId,
+    /// The fencing token that the holder got with its lease.
     pub token: u64,
+    /// The number of renewals that the lease had when it ran out.
     pub renewal: u64,
 }
 
+/// An operation on a lock.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum LockChange {
+    /// Return the state, and change nothing.
     Read,
+    /// Take the lock if it is available.
     Acquire {
+        /// Who wants the lock, and for how long.
         waiter: Waiter,
         /// Join the queue if somebody else holds the lock.
         waits: bool,
+        /// A lease that the proposer has seen run out.
         expired: Option<Expired>,
     },
+    /// Extend the lease.
     Renew {
+        /// The fencing token that the holder got with its lease.
         token: u64,
     },
+    /// Give up the lock.
     Release {
+        /// The fencing token that the holder got with its lease.
         token: u64,
     },
     /// Leave the queue. With `release`, also release the lock if it was passed to this request meanwhile.
     Withdraw {
+        /// The request that no longer waits.
         request: RequestId,
+        /// Whether to give up a grant that came too late.
         release: bool,
     },
 }
 
+/// The answer of the voters to an operation on a lock.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum LockVerdict {
     /// The state of the lock after a `Read`, `Renew`, `Release` or `Withdraw`.
     Is(Lock),
+    /// The caller has the lock.
     Granted(Lock),
     /// Somebody else holds the lock.
     Held(Lock),
     /// The request is in the queue. `before` is the number of requests ahead of it.
     Waits {
+        /// The number of requests ahead of this one.
         before: usize,
+        /// The state after the operation.
         lock: Lock,
     },
     /// The token is not the current one.
     NotHolder(Lock),
+    /// The queue of the lock is at its limit.
     Full(Lock),
 }
 
@@ -185,6 +215,7 @@ impl Holding {
 }
 
 impl LockChange {
+    /// Changes the lock, and returns the answer for the caller.
     pub fn apply(&self, lock: &mut Lock) -> LockVerdict {
         let is_current = |lock: &Lock, token: u64| lock.token == token && lock.held.is_some();
         match self {
@@ -272,6 +303,7 @@ impl Watch {
         self.seen.insert(name.to_owned(), Seen { holding, takeable_us: now_us + held.patience_us(), witnessed });
     }
 
+    /// Stops timing the lease of this lock.
     pub fn forget(&mut self, name: &str) {
         self.seen.remove(name);
     }

@@ -25,29 +25,34 @@
 //! [`Consensus`] does no I/O and never waits: it returns actions. The models in `tests/ballots` check ballots, voters,
 //! acceptors, proposals and locks. Where possible, they try every order of messages.
 
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod acceptor;
 mod answers;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod ask;
 mod attempts;
 pub mod decision;
 mod driving;
-pub mod fields;
+pub(crate) mod fields;
 mod freed;
-pub mod guard;
-pub mod lease;
+pub(crate) mod guard;
+pub(crate) mod lease;
 pub mod lock;
-pub mod message;
-pub mod number;
-pub mod proposal;
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub(crate) mod message;
+pub(crate) mod number;
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub(crate) mod proposal;
 mod publish;
 mod rollback;
 mod state;
 mod storage;
 mod survey;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod sweep;
 mod transfer;
-pub mod vote;
-pub mod voters;
+pub(crate) mod vote;
+pub(crate) mod voters;
 
 #[cfg(test)]
 mod tests;

@@ -11,7 +11,9 @@ use crate::clock::ReplicaId;
 /// data directory.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Ballot {
+    /// A higher round wins over a lower one.
     pub round: u64,
+    /// The proposer. It breaks ties within a round.
     pub by: ReplicaId,
 }
 

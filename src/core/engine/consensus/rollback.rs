@@ -22,7 +22,9 @@ use crate::engine::replica::Replica;
 pub struct DurabilityEvidence {
     /// The id of the node's acceptor store at that time.
     pub store: StoreId,
+    /// Tells the replicas of one node apart.
     pub incarnation: Incarnation,
+    /// The last durable op of that incarnation.
     pub seq: u64,
 }
 

@@ -32,33 +32,48 @@ pub struct AskId(pub u64);
 
 /// The reason why nothing was decided.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum AskError {
+    /// No majority is reachable. Nothing was changed.
     #[error(
         "no quorum: this node reaches {reached} of the {voters} voters, and a majority must agree. Nothing was \
          changed. Writes that need no quorum still work"
     )]
-    NoQuorum { reached: usize, voters: usize },
+    NoQuorum {
+        /// The number of reachable voters.
+        reached: usize,
+        /// The number of all voters.
+        voters: usize,
+    },
+    /// This node lost its vote, because its disk was restored, copied or replaced. Nothing was changed.
     #[error(
         "no quorum: this node is no longer a voter, because its disk was restored, copied or replaced. It becomes a \
          voter again by itself when it reaches a majority of the voters. If that majority is lost for good, run \
          `folkmoot cluster recover`. Nothing was changed"
     )]
     LostVote,
+    /// This node has not reached its cluster yet. Nothing was changed.
     #[error("no quorum: this node has not reached its cluster yet, and knows no voters. Nothing was changed")]
     NoVoters,
+    /// The voters did not answer in time. The change may have been made.
     #[error("the outcome is unknown: the voters did not answer in time. The change may have been made. Try again")]
     Unknown,
+    /// A newer version wrote the data. Nothing was changed.
     #[error("a newer version of this program wrote this data: upgrade this node. Nothing was changed")]
     Unreadable,
+    /// This node must catch up first. Nothing was changed.
     #[error("this node has not caught up with its cluster yet. Nothing was changed; try again soon")]
     Behind,
+    /// Too many requests are pending. Nothing was changed.
     #[error("too many requests to the voters are pending. Nothing was changed; try again soon")]
     Busy,
+    /// The voters cannot store more registers. Nothing was changed.
     #[error(
         "the voters have reached their limit of locks and decided documents. They free old ones only while all voters \
          answer: bring a lost voter back, add a member, or evict the lost one. Nothing was changed"
     )]
     Full,
+    /// The node has stopped because of a bug. The change may have been made.
     #[error("this node has stopped because of a bug: restart it. The change may have been made")]
     Broken,
 }
@@ -114,14 +129,19 @@ pub(in crate::engine) enum Action {
 /// Counters of requests and attempts since this process started.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BallotTally {
+    /// The requests that a majority answered.
     pub decided: u64,
+    /// The requests that reached no majority.
     pub no_quorum: u64,
+    /// The requests that may or may not have taken effect.
     pub unknown: u64,
+    /// The requests that failed because of a limit, or of missing or unreadable data.
     pub refused: u64,
     /// Attempts that lost to another proposer.
     pub lost: u64,
 }
 
+/// This node's part in consensus, as a voter and as a proposer.
 #[derive(Debug)]
 pub struct Consensus {
     pub(super) id: ReplicaId,
@@ -169,6 +189,7 @@ pub struct Consensus {
 }
 
 impl Consensus {
+    /// The current voters, once this node knows them.
     pub fn voters(&self) -> Option<&Voters> {
         self.voters.as_ref()
     }
@@ -184,10 +205,12 @@ impl Consensus {
         self.version_reported
     }
 
+    /// Identifies the store that holds the promises of the node.
     pub fn store(&self) -> StoreId {
         self.storage.id
     }
 
+    /// The promises and accepted values of this node.
     pub fn acceptor(&self) -> &Acceptor {
         &self.acceptor
     }
@@ -197,10 +220,12 @@ impl Consensus {
         &self.gone
     }
 
+    /// Times the leases that this node has seen.
     pub fn watch(&self) -> &Watch {
         &self.watch
     }
 
+    /// Statistics since the process started.
     pub fn tally(&self) -> BallotTally {
         self.tally
     }

@@ -44,7 +44,9 @@ impl fmt::Debug for StoreId {
 /// is a new voter, and the others must admit it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Voter {
+    /// The id of the node.
     pub node: NodeId,
+    /// Identifies the store that holds the promises of the node.
     pub store: StoreId,
 }
 
@@ -127,6 +129,7 @@ impl Voters {
         majority(&self.set) && self.next.as_deref().is_none_or(majority)
     }
 
+    /// True if the voter is in the current set or in the next one.
     pub fn has(&self, voter: &Voter) -> bool {
         self.set.contains(voter) || self.next.as_ref().is_some_and(|next| next.contains(voter))
     }

@@ -17,8 +17,8 @@
 pub mod journal;
 pub mod log;
 pub mod persist;
-pub mod persistence;
-pub mod removal;
+pub(crate) mod persistence;
+pub(crate) mod removal;
 pub mod replay;
 pub mod rows;
 pub mod salvage;

@@ -223,10 +223,25 @@ impl State {
 /// The store does not contain what this node wrote. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LoadError {
+    /// A row of the store cannot be decoded.
     #[error("the row {key:?} of {tree} cannot be decoded: {reason}")]
-    Row { tree: &'static str, key: String, reason: String },
+    Row {
+        /// The tree that holds it.
+        tree: &'static str,
+        /// Its key, as text.
+        key: String,
+        /// What is wrong.
+        reason: String,
+    },
+    /// A log file cannot be replayed.
     #[error("log file {file}: {reason}")]
-    Log { file: u64, reason: String },
+    Log {
+        /// The number of the file.
+        file: u64,
+        /// What is wrong.
+        reason: String,
+    },
+    /// Parts of the stored data contradict each other.
     #[error("{0}")]
     Inconsistent(String),
 }

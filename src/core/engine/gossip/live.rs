@@ -117,6 +117,7 @@ impl Replica {
         Ok(())
     }
 
+    /// The received batches that wait for earlier ones.
     pub fn parked(&self) -> &Parked {
         &self.parked
     }

@@ -9,8 +9,8 @@
 //!
 //! A node that missed batches catches up through [`sync`](super::sync).
 
-pub mod live;
-pub mod outgoing;
-pub mod relay;
-pub mod salvaged;
-pub mod tree;
+pub(crate) mod live;
+pub(crate) mod outgoing;
+pub(crate) mod relay;
+pub(crate) mod salvaged;
+pub(crate) mod tree;

@@ -7,8 +7,11 @@ use std::collections::VecDeque;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Liveness {
+    /// The peer's heartbeats arrive.
     Alive,
+    /// The peer's heartbeats are overdue.
     Suspect,
+    /// The peer counts as unreachable.
     Down,
 }
 
@@ -32,6 +35,7 @@ impl Detector {
         Self { intervals_ms: VecDeque::new(), last_ms: now_ms, expected_ms }
     }
 
+    /// Records a sign of life, at a monotonic time.
     pub fn heartbeat(&mut self, now_ms: u64) {
         let interval = now_ms.saturating_sub(self.last_ms);
         // Count several messages in one burst as one heartbeat.
@@ -65,6 +69,7 @@ impl Detector {
         -later.max(1e-300).log10()
     }
 
+    /// The state of the peer at this monotonic time.
     pub fn liveness(&self, now_ms: u64) -> Liveness {
         match self.phi(now_ms) {
             phi if phi < PHI_SUSPECT => Liveness::Alive,

@@ -20,15 +20,21 @@ const EVICTED: &str = "evicted";
 
 /// The reason why a member cannot be evicted. The voters were not asked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum NotLost {
+    /// No member has this id.
     #[error("no member has the id {0}")]
     NoSuchMember(NodeId),
+    /// A node cannot evict itself.
     #[error("a node cannot evict itself: use `folkmoot leave`")]
     Itself,
+    /// The member has left, or was evicted already.
     #[error("{0} has left or was evicted already")]
     Gone(NodeId),
+    /// This node still hears from the node that is said to be lost.
     #[error("{0} is not lost: this node still hears from it. Stop it first, or run `folkmoot leave` on it")]
     Alive(NodeId),
+    /// A name does not make a valid address of a document.
     #[error(transparent)]
     Address(#[from] AddressError),
 }
@@ -37,10 +43,13 @@ pub enum NotLost {
 /// have agreed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NotAgreed {
+    /// The voters gave no decision.
     Ask(AskError),
     /// Somebody holds the lock of the member's document.
     Held {
+        /// The name of the client that has the lock.
         holder: String,
+        /// The fencing token that the holder got with its lease.
         token: u64,
     },
 }

@@ -346,6 +346,7 @@ impl Replica {
         self.peers.iter()
     }
 
+    /// What this node knows about another node.
     pub fn peer(&self, id: &NodeId) -> Option<&Peer> {
         self.peers.get(id)
     }

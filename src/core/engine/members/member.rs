@@ -19,18 +19,23 @@ use crate::engine::io::Now;
 use crate::engine::replica::Replica;
 use crate::engine::write::WriteError;
 
+/// The collection with one document for each member.
 pub const COLLECTION: &str = "members";
 
 /// A member, as its document describes it.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Member {
+    /// The readable name of the node.
     pub name: String,
+    /// True if the node is no longer a member.
     pub left: bool,
     /// The multiaddresses that the node listens on.
     pub addresses: Vec<String>,
+    /// The address of its HTTP API.
     pub api: String,
     /// The region of its host. Members of one region are near each other.
     pub region: String,
+    /// The version of Folkmoot that it runs.
     pub software: String,
     /// The store id of its acceptor. It is part of the member's identity as a voter.
     pub acceptor: Option<StoreId>,
@@ -49,6 +54,7 @@ impl Deref for Members {
 }
 
 impl Members {
+    /// The members that have not left.
     pub fn present(&self) -> impl Iterator<Item = NodeId> {
         self.iter().filter(|(_, member)| !member.left).map(|(id, _)| *id)
     }
@@ -95,6 +101,7 @@ impl Loaded {
 }
 
 impl Replica {
+    /// The members that this node knows.
     pub fn members(&self) -> &Members {
         &self.members
     }

@@ -16,11 +16,11 @@ mod copies;
 pub mod detector;
 pub mod eviction;
 pub mod fence;
-pub mod freshness;
+pub(crate) mod freshness;
 pub(in crate::engine) mod has_data;
-pub mod link;
+pub(crate) mod link;
 pub mod member;
-pub mod overview;
+pub(crate) mod overview;
 pub mod peer;
 #[cfg(test)]
 mod tests;

@@ -14,10 +14,14 @@ use crate::engine::message::Founding;
 /// All peers that this node has met since it started.
 pub type Peers = BTreeMap<NodeId, Peer>;
 
+/// What this node knows about another node.
 #[derive(Debug)]
 pub struct Peer {
+    /// The current connection, if there is one.
     pub link: Option<Link>,
+    /// Estimates from the heartbeats whether the peer has failed.
     pub detector: Detector,
+    /// The result of the latest such estimate.
     pub liveness: Liveness,
     /// The ops that the peer itself reported as durable. This clock is kept when the link breaks.
     pub durable: Clock,
@@ -30,7 +34,9 @@ pub struct Peer {
     pub heard_ms: u64,
     /// This node has all ops that the peer had stored at this time, in ms. See [`freshness`](super::freshness).
     pub synced_ms: u64,
+    /// The readable name of the node.
     pub name: String,
+    /// The id under which the peer writes, once it is known.
     pub replica: Option<ReplicaId>,
     /// The store id of the peer's acceptor.
     pub store: Option<StoreId>,
@@ -43,6 +49,7 @@ pub struct Peer {
 }
 
 impl Peer {
+    /// A peer without a link.
     pub fn new(now_ms: u64) -> Self {
         Self {
             link: None,
@@ -67,6 +74,7 @@ impl Peer {
         self.link.as_ref().filter(|link| link.established)
     }
 
+    /// The state of the peer at this monotonic time.
     pub fn judge(&self, now_ms: u64) -> Liveness {
         match &self.link {
             Some(link) if link.established => self.detector.liveness(now_ms),
@@ -79,6 +87,7 @@ impl Peer {
 /// A connection to a peer. This state is dropped when the connection breaks.
 #[derive(Debug)]
 pub struct Link {
+    /// Tells this connection from others to the same peer.
     pub id: LinkId,
     /// The time at which the link came up, in ms.
     pub since_ms: u64,
@@ -120,6 +129,7 @@ pub struct Link {
 }
 
 impl Link {
+    /// A link on which nothing was exchanged yet.
     pub fn new(id: LinkId, since_ms: u64, window_bytes_max: usize) -> Self {
         Self {
             id,
@@ -167,6 +177,7 @@ impl Link {
         self.awaited.is_some() || self.untold_bytes >= report_bytes
     }
 
+    /// The bytes that were sent, but are not yet confirmed.
     pub fn window_bytes(&self) -> usize {
         self.window_bytes
     }

@@ -24,6 +24,7 @@ pub const AGAIN_MS: u64 = 1_000;
 /// The maximum number of conflicts to remember for the report. Each takes 200 bytes, so together they take 1 MB.
 pub const FOUND_MAX: usize = 4_096;
 
+/// Tracks lost contact with members, for the reports of partitions.
 #[derive(Debug, Default)]
 pub struct Cuts {
     pub(super) away: BTreeMap<NodeId, Away>,

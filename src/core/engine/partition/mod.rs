@@ -14,7 +14,7 @@
 //!
 //! If a process ends during a partition, its observation is lost.
 
-pub mod cuts;
+pub(crate) mod cuts;
 mod meeting;
 pub mod observation;
 mod report;

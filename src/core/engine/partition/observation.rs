@@ -43,6 +43,7 @@ pub struct Observation {
     /// The number of changed work documents, such as tasks and jobs. A work document has fields that a quorum decides.
     #[serde(default)]
     pub work: u64,
+    /// The names of these documents, up to a limit.
     #[serde(default)]
     pub work_names: Vec<String>,
     /// The locks that got a new holder during the partition. Only a voter knows about them.
@@ -51,6 +52,7 @@ pub struct Observation {
     /// The number of conflicts between the writes of the two sides.
     #[serde(default)]
     pub conflicts: u64,
+    /// The conflicts between the sides, up to a limit.
     #[serde(default)]
     pub disputed: Vec<Disputed>,
 }
@@ -58,8 +60,11 @@ pub struct Observation {
 /// A member that could not be reached.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Lost {
+    /// The id of the node.
     pub node: String,
+    /// When the contact was lost, in milliseconds since the Unix epoch.
     pub from_ms: u64,
+    /// When the contact was back, in milliseconds since the Unix epoch.
     pub until_ms: u64,
     /// True if the member came back as a new process. It may have been down for a part of the time.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -69,15 +74,20 @@ pub struct Lost {
 /// A lock, and its token at the time of the report.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Moved {
+    /// The name of the lock.
     pub name: String,
+    /// The fencing token that the holder got with its lease.
     pub token: u64,
 }
 
 /// A conflict between the writes of the two sides.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Disputed {
+    /// Identifies the conflict.
     pub id: String,
+    /// The document, as `collection/id`.
     pub document: String,
+    /// The field that had concurrent values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
 }

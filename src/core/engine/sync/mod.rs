@@ -7,13 +7,13 @@
 //! | [`reconcile`], [`compare`], [`iblt`] | find the differences between two states |
 //! | [`check`] | detect and repair states that differ although their clocks are equal |
 
-pub mod check;
-pub mod chunk;
-pub mod compare;
-pub mod iblt;
-pub mod pull;
-pub mod reconcile;
-pub mod serve;
+pub(crate) mod check;
+pub(crate) mod chunk;
+pub(crate) mod compare;
+pub(crate) mod iblt;
+pub(crate) mod pull;
+pub(crate) mod reconcile;
+pub(crate) mod serve;
 
 #[cfg(test)]
 mod tests;

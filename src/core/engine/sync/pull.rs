@@ -150,6 +150,7 @@ impl Pull {
 }
 
 impl Replica {
+    /// The state of this node's catch-ups.
     pub fn puller(&self) -> &Puller {
         &self.puller
     }

@@ -18,6 +18,7 @@ use crate::document::batch::Dots;
 /// The live state at one clock. It shares its pages with the replica.
 #[derive(Debug)]
 pub struct Snapshot {
+    /// What the archive needs to know about the current state.
     pub live: Live,
     /// Sorted by name.
     pub documents: Vec<(Arc<str>, Document)>,

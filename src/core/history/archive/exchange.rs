@@ -60,8 +60,11 @@ enum Request {
 /// An action for the caller.
 #[derive(Debug)]
 pub enum Output {
+    /// Send a message to the archive of another node.
     Send {
+        /// The receiver.
         peer: NodeId,
+        /// The encoded message.
         message: Vec<u8>,
     },
     /// The result of the oldest open [`Exchange::query`].
@@ -83,6 +86,7 @@ struct Reply {
     deadline_ms: u64,
 }
 
+/// Fetches missing history from peers, and answers their requests.
 #[derive(Debug, Default)]
 pub struct Exchange {
     /// The time limit for each message. It is also the longest pause before a failed round is repeated.
@@ -109,10 +113,12 @@ impl Exchange {
         Self { patience_ms, id: seed, ..Self::default() }
     }
 
+    /// Removes and returns what the caller must do.
     pub fn take_outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.outputs)
     }
 
+    /// True while a download is in progress.
     pub fn is_fetching(&self) -> bool {
         self.download.is_some()
     }
@@ -125,6 +131,7 @@ impl Exchange {
         fits
     }
 
+    /// Handles the timeouts and the work that is due.
     pub fn tick(&mut self, archive: &Archive, now: &Surroundings) {
         self.replies.retain(|_, reply| now.mono_ms < reply.deadline_ms);
         let is_lost =

@@ -10,9 +10,11 @@ use crate::document::codec::DecodeError;
 pub trait Files: fmt::Debug + Send + Sync {
     /// The name and the length of each file.
     fn list(&self) -> Result<Vec<(u64, usize)>>;
+    /// Returns `len` bytes of a file, from `offset`.
     fn read(&self, name: u64, offset: usize, len: usize) -> Result<Vec<u8>>;
     /// After a crash, the file is complete or absent.
     fn write(&self, name: u64, bytes: &[u8]) -> Result<()>;
+    /// Removes a file for good.
     fn delete(&self, name: u64);
     /// Takes a damaged file out of the list. A disk keeps its bytes under another name.
     fn set_aside(&self, name: u64) {
@@ -28,13 +30,18 @@ pub(super) type Result<T> = std::result::Result<T, ArchiveError>;
 
 /// The live state is never affected by these errors.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ArchiveError {
+    /// A file of the history fails a check.
     #[error("a file of the history is damaged ({0}). The node asks its peers for the contents: try again")]
     Damaged(String),
+    /// A newer version wrote a file of the history.
     #[error("a file of the history has the format of a newer version")]
     NewerFormat,
+    /// Reading or writing a file failed.
     #[error("the files of the history cannot be used: {0}. Check the disk")]
     Disk(String),
+    /// This node keeps no history, and no peer provided it.
     #[error(
         "this node keeps no history, and no peer provided it. Ask a node that keeps history, or ask for fewer documents"
     )]
@@ -47,6 +54,7 @@ impl From<DecodeError> for ArchiveError {
     }
 }
 
+/// Files that exist only in memory.
 #[derive(Debug, Default)]
 pub struct MemoryFiles(Mutex<BTreeMap<u64, Vec<u8>>>);
 

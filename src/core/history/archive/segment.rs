@@ -38,12 +38,14 @@ const DECODED_BYTES_MAX: usize = 64 << 20;
 pub struct Omitted(BTreeMap<String, BTreeSet<String>>);
 
 impl Omitted {
+    /// Leaves a field out of the history.
     pub fn insert(&mut self, collection: &str, field: &str) {
         if !self.contains(collection, field) {
             self.0.entry(collection.to_owned()).or_default().insert(field.to_owned());
         }
     }
 
+    /// True if the history leaves this field out.
     pub fn contains(&self, collection: &str, field: &str) -> bool {
         self.0.get(collection).is_some_and(|fields| fields.contains(field))
     }

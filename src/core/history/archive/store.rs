@@ -40,7 +40,9 @@ pub struct Archive {
 /// The files that the archive could not use since it was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
+    /// The number of damaged files.
     pub files: usize,
+    /// What was wrong with the latest one.
     pub last_cause: String,
 }
 
@@ -68,6 +70,7 @@ impl Archive {
         Ok(archive)
     }
 
+    /// The damage that was found so far, if any.
     pub fn damage(&self) -> Option<Damage> {
         self.drop_retired(&mut locked(&self.segments));
         locked(&self.damage).clone()
@@ -91,6 +94,7 @@ impl Archive {
         self.files.as_ref().map_or(Ok(()), |files| files.check_space())
     }
 
+    /// False if this node stores no files of history.
     pub fn keeps_history(&self) -> bool {
         self.files.is_some()
     }

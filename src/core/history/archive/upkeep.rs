@@ -22,6 +22,7 @@ const LARGE_BYTES: usize = 4 << 20;
 /// Says how much history a node keeps. The lower of the two limits applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
+    /// How long history is kept, in milliseconds.
     pub age_ms: u64,
     /// The size of all files. The newest base and the ops after it stay even if they exceed this size.
     pub bytes: u64,
@@ -38,15 +39,19 @@ impl Default for Retention {
 /// The state of the node at one tick.
 #[derive(Debug)]
 pub struct Surroundings {
+    /// What the archive needs to know about the current state.
     pub live: Live,
     /// The peers with a link.
     pub peers: Vec<NodeId>,
+    /// The current time, in milliseconds since the Unix epoch.
     pub wall_ms: u64,
+    /// The monotonic time, in milliseconds.
     pub mono_ms: u64,
     /// The number of entries that repairs have changed since the start.
     pub repaired: u64,
 }
 
+/// Writes new bases, and removes history beyond the retention.
 #[derive(Debug)]
 pub struct Upkeep {
     retention: Retention,
@@ -68,6 +73,7 @@ pub struct Upkeep {
 }
 
 impl Upkeep {
+    /// Starts the upkeep of an archive with this retention.
     pub fn new(retention: Retention, gap_ms: u64) -> Self {
         // History can be deleted only up to a base, so a short retention needs frequent bases.
         let retention = Retention { base_ms: retention.base_ms.min(retention.age_ms / 4).max(1), ..retention };

@@ -14,19 +14,26 @@ use crate::document::expiry::MARK_KEY;
 /// The facts about the live state that the archive depends on.
 #[derive(Clone, Debug)]
 pub struct Live {
+    /// Gives the ids of the replicas in the clock.
     pub replica_table: ReplicaTable,
     /// Only the ops that this clock covers are part of the past.
     pub clock: Clock,
+    /// The fields that have no history.
     pub omitted: Omitted,
+    /// A bug that a test has planted.
     pub flaw: Option<Flaw>,
 }
 
 /// A bug that the simulator can plant in a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
+    /// A read starts from a base that does not fit its moment.
     AnyBase,
+    /// Missing ops are not reported.
     GapsIgnored,
+    /// An op also replaces entries of other cells.
     ReplacedAcrossCells,
+    /// The discarded writes of a fenced replica are visible again.
     DiscardedReturn,
 }
 
@@ -52,8 +59,11 @@ pub struct View {
 /// A change of one document by one transaction.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Changed {
+    /// The stamp of the change.
     pub at: HybridTime,
+    /// The document, as `collection/id`.
     pub document: String,
+    /// The replica that made the change.
     pub writer: ReplicaId,
 }
 

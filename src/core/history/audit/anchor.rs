@@ -20,17 +20,23 @@ pub type Sign<'a> = &'a dyn Fn(&[u8; 32]) -> [u8; 64];
 /// Verifies that a node signed 32 bytes.
 pub type Check<'a> = &'a dyn Fn(&NodeId, &[u8; 32], &[u8; 64]) -> bool;
 
+/// A node's signed statement that its chain has a certain record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Anchor {
+    /// The node that wrote the chain.
     pub node: NodeId,
     /// The anchored record. The anchor also covers all records before it.
     pub index: u64,
+    /// The hash of the record, which also covers all earlier ones.
     pub hash: Hash,
+    /// The time of the signature, in milliseconds since the Unix epoch.
     pub at_ms: u64,
+    /// Made with the key of the node.
     pub signature: [u8; 64],
 }
 
 impl Anchor {
+    /// Makes the anchor of the record with this index and hash.
     pub fn sign(node: NodeId, index: u64, hash: Hash, at_ms: u64, sign: Sign<'_>) -> Self {
         let mut anchor = Self { node, index, hash, at_ms, signature: [0; 64] };
         anchor.signature = sign(&anchor.message());
@@ -56,6 +62,7 @@ impl Anchor {
         bytes
     }
 
+    /// The bytes that are stored and sent.
     pub fn encode(&self) -> Vec<u8> {
         let mut writer = Writer { bytes: Vec::with_capacity(150) };
         writer.u8(VERSION);
@@ -85,6 +92,7 @@ impl Anchor {
         to_hex(&self.encode())
     }
 
+    /// Decodes an anchor from hexadecimal text.
     pub fn from_hex(text: &str) -> Result<Self, DecodeError> {
         // An anchor has at most 1 + 32 + 10 + 32 + 10 + 64 bytes. Each byte takes two hex digits.
         let bytes = Some(text).filter(|text| text.len() <= 2 * 149).and_then(from_hex);

@@ -23,6 +23,7 @@ use crate::clock::{Incarnation, NodeId};
 /// An attacker can change the records that follow the last anchor. More frequent anchors leave fewer such records, but
 /// each anchor takes 150 bytes.
 pub const ANCHOR_RECORDS: u64 = 256;
+/// The time after which new records are due for an anchor, in milliseconds.
 pub const ANCHOR_MS: u64 = 60_000;
 
 /// The chain remembers the hash of each record that is not on disk yet. This is the maximum number of such hashes
@@ -32,7 +33,9 @@ const UNSTORED_MAX: usize = 65_536;
 /// The newest record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
+    /// The position of the record in its chain.
     pub index: u64,
+    /// The hash of the record, which also covers all earlier ones.
     pub hash: Hash,
 }
 
@@ -54,7 +57,9 @@ pub struct Chain {
 /// An appended record, with its row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Appended {
+    /// The new end of the chain.
     pub head: Head,
+    /// The record as the caller must store it.
     pub row: Row,
 }
 
@@ -62,12 +67,15 @@ pub struct Appended {
 /// The two steps need not be atomic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cut {
+    /// The new start of the chain.
     pub base: Base,
+    /// That start as the caller must store it.
     pub base_row: Row,
     /// The record about this cut.
     pub record: Appended,
     /// The indexes of the first and the last removed record.
     pub first: u64,
+    /// The index of the last record to remove.
     pub last: u64,
 }
 
@@ -81,12 +89,16 @@ impl Cut {
 /// The cut was refused. Nothing was changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CutError {
+    /// Another node signed the anchor.
     #[error("the anchor was not signed by this node: use one of its own anchors")]
     Foreign,
+    /// The records up to this index were already removed.
     #[error("the records up to {0} were already removed")]
     Gone(u64),
+    /// The record with this index is not on the disk yet.
     #[error("record {0} is not on the disk yet: wait, or use an older anchor")]
     Ahead(u64),
+    /// The record with this index differs from its anchor.
     #[error("the stored record {0} differs from its anchor: run `folkmoot audit verify` before you remove records")]
     Contradicted(u64),
 }
@@ -134,10 +146,12 @@ impl Chain {
         Self { base, head, durable: head, anchored, ..Self::new(node) }
     }
 
+    /// The node that wrote the chain.
     pub fn node(&self) -> NodeId {
         self.node
     }
 
+    /// The start of the chain, if older records were removed.
     pub fn base(&self) -> Option<&Base> {
         self.base.as_ref()
     }

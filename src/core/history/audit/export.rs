@@ -16,6 +16,7 @@ use crate::clock::NodeId;
 pub struct ExportError {
     /// `None` if the row's key is not an index either.
     pub index: Option<u64>,
+    /// Why the record cannot be read.
     pub error: RecordError,
 }
 

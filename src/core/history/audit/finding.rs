@@ -10,50 +10,121 @@ pub const FINDINGS_MAX: usize = 1_000;
 #[schemars(inline)]
 #[serde(tag = "cause", rename_all = "snake_case")]
 pub enum Finding {
+    /// Records are missing within the chain.
     #[error("records {first} to {last} were deleted")]
-    Deleted { first: u64, last: u64 },
+    Deleted {
+        /// The index of the first one.
+        first: u64,
+        /// The index of the last one.
+        last: u64,
+    },
+    /// The hash of a record does not match its content.
     #[error("record {index} was edited: its hash does not match its content")]
-    Edited { index: u64 },
+    Edited {
+        /// The position of the record in its chain.
+        index: u64,
+    },
+    /// A row is not a valid record.
     #[error("the row at {index} is not a valid record: {error}")]
-    Unreadable { index: u64, error: String },
+    Unreadable {
+        /// The position of the record in its chain.
+        index: u64,
+        /// What is wrong.
+        error: String,
+    },
+    /// A record is stored under the wrong index.
     #[error("record {holds} is stored in the place of record {index}")]
-    Misplaced { index: u64, holds: u64 },
+    Misplaced {
+        /// Where it is stored.
+        index: u64,
+        /// The index that the record itself has.
+        holds: u64,
+    },
+    /// A record does not follow from the one before it.
     #[error(
         "record {index} does not follow from the record before it: one of the two was replaced, and its hash was \
          recomputed"
     )]
-    Unlinked { index: u64 },
+    Unlinked {
+        /// The position of the record in its chain.
+        index: u64,
+    },
+    /// A record exists twice.
     #[error("record {index} exists twice")]
-    Duplicate { index: u64 },
+    Duplicate {
+        /// The position of the record in its chain.
+        index: u64,
+    },
+    /// A record is stored after a later one.
     #[error("record {index} is stored after a later record")]
-    OutOfOrder { index: u64 },
+    OutOfOrder {
+        /// The position of the record in its chain.
+        index: u64,
+    },
+    /// A row does not belong to this chain.
     #[error("the row with the key {key} does not belong to this chain")]
-    Foreign { key: String },
+    Foreign {
+        /// Its key, as text.
+        key: String,
+    },
+    /// Records are older than the start of the chain.
     #[error(
         "records {first} to {last} are older than the chain's base: their removal was interrupted, or somebody put \
          them back"
     )]
-    Leftover { first: u64, last: u64 },
+    Leftover {
+        /// The index of the first one.
+        first: u64,
+        /// The index of the last one.
+        last: u64,
+    },
+    /// The start of the chain is not valid.
     #[error("the chain's base is not valid: {error}")]
-    BadBase { error: String },
+    BadBase {
+        /// What is wrong.
+        error: String,
+    },
     /// The anchored record and all later ones are missing.
     #[error(
         "the end of the chain is missing: record {anchored} is anchored, but {}{}",
         ends(.stored), explained(.started)
     )]
-    Truncated { stored: Option<u64>, anchored: u64, started: Option<u64> },
+    Truncated {
+        /// The index of the last stored record.
+        stored: Option<u64>,
+        /// The index that the anchor names.
+        anchored: u64,
+        /// The record of a restart that may explain this.
+        started: Option<u64>,
+    },
+    /// A record differs from its anchor.
     #[error(
         "record {anchored} differs from its anchor: {} were rewritten{}",
         stretch(.after), explained(.started)
     )]
-    Rewritten { after: Option<u64>, anchored: u64, started: Option<u64> },
+    Rewritten {
+        /// The last record that is still proven.
+        after: Option<u64>,
+        /// The index that the anchor names.
+        anchored: u64,
+        /// The record of a restart that may explain this.
+        started: Option<u64>,
+    },
+    /// The node signed two different records with one index.
     #[error(
         "the node signed two different records with the index {index}: its data directory was copied, or an old copy \
          was restored"
     )]
-    Forked { index: u64 },
+    Forked {
+        /// The position of the record in its chain.
+        index: u64,
+    },
+    /// An anchor was not signed by the node of the chain.
     #[error("an anchor of record {index} was not signed by the chain's node: find out who provided this anchor")]
-    RefusedAnchor { index: u64 },
+    RefusedAnchor {
+        /// The index that the anchor names.
+        index: u64,
+    },
 }
 
 fn ends(stored: &Option<u64>) -> String {
@@ -78,7 +149,9 @@ fn explained(started: &Option<u64>) -> String {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[schemars(inline)]
 pub struct Span {
+    /// The index of the first record.
     pub first: u64,
+    /// The index of the last record, inclusive.
     pub last: u64,
 }
 
@@ -103,6 +176,7 @@ pub struct Report {
     /// The ranges of proven records. A record is proven if an unbroken series of hashes links it to a matching anchor.
     /// All other records may have been changed.
     pub proven: Vec<Span>,
+    /// The faults that the check found.
     pub findings: Vec<Finding>,
     /// The number of findings that are not listed.
     pub more_findings: u64,

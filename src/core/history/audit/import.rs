@@ -15,10 +15,13 @@ pub const ANCHORS_MAX: usize = 65_536;
 /// A chain that was read completely and has no damage.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Imported {
+    /// The node that wrote the chain.
     pub node: NodeId,
+    /// The start of the chain, if older records were removed.
     pub base: Option<Base>,
     /// The newest record. If the chain contains only a base, this is the last removed record.
     pub head: Option<Head>,
+    /// The anchors in the file.
     pub anchors: Vec<Anchor>,
     /// Shows which records the anchors prove. This report never has findings.
     pub report: Report,
@@ -26,39 +29,95 @@ pub struct Imported {
 
 /// The import failed. The caller must discard all rows that it has received.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ImportError {
+    /// A line cannot be parsed.
     #[error("line {line} is not a line of an exported audit: {error}")]
-    Malformed { line: u64, error: String },
+    Malformed {
+        /// The number of the line in the file.
+        line: u64,
+        /// What is wrong.
+        error: String,
+    },
+    /// A line exceeds the size limit.
     #[error("line {line} is longer than {LINE_BYTES_MAX} bytes")]
-    Long { line: u64 },
+    Long {
+        /// The number of the line in the file.
+        line: u64,
+    },
+    /// A line is in the wrong position.
     #[error("line {line} should be {wanted}")]
-    Order { line: u64, wanted: &'static str },
+    Order {
+        /// The number of the line in the file.
+        line: u64,
+        /// What was expected there.
+        wanted: &'static str,
+    },
+    /// The hash of a record does not match its content.
     #[error("line {line}: record {index} was edited: its hash does not match its content")]
-    Edited { line: u64, index: u64 },
+    Edited {
+        /// The number of the line in the file.
+        line: u64,
+        /// The position of the record in its chain.
+        index: u64,
+    },
+    /// The chain in the file is damaged.
     #[error("line {line}: {finding}")]
-    Found { line: u64, finding: Finding },
+    Found {
+        /// The number of the line in the file.
+        line: u64,
+        /// The damage.
+        finding: Finding,
+    },
+    /// An anchor was not signed by the node of the chain.
     #[error("line {line}: the anchor was not signed by the chain's node")]
-    ForeignAnchor { line: u64 },
+    ForeignAnchor {
+        /// The number of the line in the file.
+        line: u64,
+    },
+    /// The file has too many anchors.
     #[error("line {line}: there are more than {ANCHORS_MAX} anchors")]
-    ManyAnchors { line: u64 },
+    ManyAnchors {
+        /// The number of the line in the file.
+        line: u64,
+    },
+    /// The end line does not match the records.
     #[error("line {line}: the end line does not match the records before it")]
-    WrongEnd { line: u64 },
+    WrongEnd {
+        /// The number of the line in the file.
+        line: u64,
+    },
+    /// The end line is missing.
     #[error("the file was cut off after line {line}: its end line is missing")]
-    CutShort { line: u64 },
+    CutShort {
+        /// The number of the last line.
+        line: u64,
+    },
+    /// The file holds the chain of this node itself.
     #[error(
         "this is the audit of this node itself: check it with `folkmoot audit verify`, and keep the file on another \
          host"
     )]
     Own,
+    /// A record differs from what this node already has.
     #[error(
         "line {line}: record {index} differs from the record with this index in an earlier import for the same node"
     )]
-    Contradicts { line: u64, index: u64 },
+    Contradicts {
+        /// The number of the line in the file.
+        line: u64,
+        /// The position of the record in its chain.
+        index: u64,
+    },
+    /// The file lacks the end of an earlier import.
     #[error(
         "an earlier import for the same node goes up to record {held}, which is missing in this file: export the audit \
          again"
     )]
-    NotBeyond { held: u64 },
+    NotBeyond {
+        /// The index of the last record of that import.
+        held: u64,
+    },
 }
 
 /// Reads the lines of an export. Checks them against the anchors in the file and the anchors in `known`. Calls `keep`

@@ -134,10 +134,12 @@ impl Index {
         self.first += gone;
     }
 
+    /// The number of indexed records.
     pub fn len(&self) -> usize {
         self.digests.len()
     }
 
+    /// True if nothing is indexed.
     pub fn is_empty(&self) -> bool {
         self.digests.is_empty()
     }

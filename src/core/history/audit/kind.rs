@@ -20,7 +20,9 @@ named! {
         Overruled = 5 => "overruled",
         /// A resolver settled a conflict with the value from before the concurrent writes.
         RolledBack = 6 => "rolled_back",
+        /// A policy was written or removed.
         PolicyChanged = 7 => "policy_changed",
+        /// The membership of a node changed.
         MemberChanged = 8 => "member_changed",
         /// A settled conflict is open again.
         Reopened = 9 => "reopened",
@@ -36,10 +38,12 @@ named! {
 }
 
 impl Kind {
+    /// The number of the kind in a stored record.
     pub fn code(self) -> u8 {
         self as u8
     }
 
+    /// The inverse of [`Self::code`].
     pub fn from_code(code: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.code() == code)
     }

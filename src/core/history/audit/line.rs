@@ -42,20 +42,30 @@ pub(super) struct Header {
 #[schemars(rename = "AuditRecord")]
 #[serde(deny_unknown_fields)]
 pub struct RecordLine {
+    /// The position of the record in its chain.
     pub index: u64,
+    /// The time of the event, in milliseconds since the Unix epoch.
     pub at_ms: u64,
+    /// What happened.
     #[schemars(with = "Kind")]
     pub kind: String,
+    /// The person or node that caused the event.
     pub actor: String,
+    /// The id of the conflict, if the event is about one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conflict: Option<String>,
+    /// The affected document, as `collection/id`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub document: Option<String>,
+    /// The affected field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
+    /// Further facts. Their form depends on the kind.
     #[serde(default, skip_serializing_if = "Value::is_null")]
     pub detail: Value,
+    /// The hash of the record before this one.
     pub previous: String,
+    /// The hash of this record, in hexadecimal.
     pub hash: String,
 }
 
@@ -69,6 +79,7 @@ pub(super) struct End {
 }
 
 impl RecordLine {
+    /// Converts a record to its form in JSON.
     pub fn of(record: Record) -> Self {
         Self {
             index: record.index,

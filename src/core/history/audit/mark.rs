@@ -17,6 +17,7 @@ pub const MARK_REPLICAS_MAX: usize = 512;
 /// A state to go back to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mark {
+    /// The stamp of the marked moment.
     pub at: HybridTime,
     /// The highest seq of each replica. `None` if there were too many replicas or if the clock is unknown. Without a
     /// clock, only the time `at` identifies the state.
@@ -24,6 +25,7 @@ pub struct Mark {
 }
 
 impl Mark {
+    /// Marks a moment. A clock with too many replicas is left out.
     pub fn new(at: HybridTime, clock: BTreeMap<ReplicaId, u64>) -> Self {
         Self { at, clock: Some(clock).filter(|clock| clock.len() <= MARK_REPLICAS_MAX) }
     }
@@ -51,23 +53,31 @@ impl Mark {
 /// A record whose change can be undone, together with its mark.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RollbackPoint {
+    /// The change that the point precedes.
     pub record: Record,
+    /// The moment to go back to.
     pub mark: Mark,
 }
 
 /// A rollback point without the details of its record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Summary {
+    /// The position of the record in its chain.
     pub index: u64,
+    /// The time of the event, in milliseconds since the Unix epoch.
     pub at_ms: u64,
+    /// The kind of the record that the point precedes.
     pub before: String,
+    /// The affected document, as `collection/id`.
     pub document: Option<String>,
+    /// The person or node that caused the event.
     pub actor: String,
     /// True if the exact clock is known, and not only the time.
     pub exact: bool,
 }
 
 impl RollbackPoint {
+    /// Leaves out the details of the record.
     pub fn summary(&self) -> Summary {
         let Record { index, at_ms, kind, document, actor, .. } = self.record.clone();
         Summary { index, at_ms, before: kind.name().to_owned(), document, actor, exact: self.mark.clock.is_some() }

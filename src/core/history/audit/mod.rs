@@ -19,33 +19,34 @@
 //!
 //! Start reading in [`chain`]. `docs/audit.md` explains what a chain can prove and what it cannot.
 
-pub mod anchor;
-pub mod archive;
+pub(crate) mod anchor;
+pub(crate) mod archive;
 pub mod chain;
-pub mod detail;
+pub(crate) mod detail;
 pub mod export;
 pub mod finding;
 mod flapping;
 mod hash;
 pub mod import;
-pub mod index;
-pub mod kind;
+pub(crate) mod index;
+pub(crate) mod kind;
 mod line;
 pub mod mark;
 #[cfg(test)]
 mod mutation_tests;
 pub mod patterns;
-pub mod query;
+pub(crate) mod query;
 mod reader;
-pub mod record;
-pub mod retention;
+pub(crate) mod record;
+pub(crate) mod retention;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub mod row;
 pub mod survey;
-pub mod tally;
+pub(crate) mod tally;
 #[cfg(test)]
 mod test_chain;
 pub mod verify;
-pub mod walk;
+pub(crate) mod walk;
 
 pub use anchor::{Anchor, Check, Sign};
 pub use archive::Archive;
@@ -59,7 +60,7 @@ pub use kind::Kind;
 pub use line::RecordLine;
 pub use mark::{Mark, RollbackPoint, rollback_points};
 pub use query::{Page, Query};
-pub use record::{Entry, Record, RecordRef};
+pub use record::{Entry, Record, RecordError, RecordRef};
 pub use retention::{Base, Retention};
 pub use row::Row;
 pub use survey::{Survey, Window};

@@ -19,6 +19,7 @@ pub struct Window {
 }
 
 impl Window {
+    /// A period in milliseconds since the Unix epoch, with the default thresholds.
     pub fn new(from_ms: u64, until_ms: u64) -> Self {
         Self { from_ms, until_ms, recurring: 3, flaps: 2, top: 20 }
     }
@@ -28,7 +29,9 @@ impl Window {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[schemars(inline)]
 pub struct Count {
+    /// What was counted.
     pub name: String,
+    /// How often it occurred.
     pub count: u64,
 }
 
@@ -36,8 +39,11 @@ pub struct Count {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[schemars(inline)]
 pub struct FieldCount {
+    /// The document or the collection.
     pub of: String,
+    /// The field that had concurrent values.
     pub field: String,
+    /// The number of conflicts.
     pub count: u64,
 }
 
@@ -45,7 +51,9 @@ pub struct FieldCount {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[schemars(inline)]
 pub struct PairCount {
+    /// The two nodes whose writes conflicted.
     pub nodes: [String; 2],
+    /// The number of conflicts.
     pub count: u64,
 }
 
@@ -53,10 +61,13 @@ pub struct PairCount {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 #[schemars(inline)]
 pub struct Flapping {
+    /// The document, as `collection/id`.
     pub document: String,
+    /// The field that had concurrent values.
     pub field: String,
     /// The two values as JSON text, shortened. The later one comes first.
     pub values: [String; 2],
+    /// How often the field went back to its earlier value.
     pub returns: u64,
 }
 
@@ -64,17 +75,24 @@ pub struct Flapping {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
 #[schemars(rename = "AuditPatterns")]
 pub struct Patterns {
+    /// The number of records in the period.
     pub records: u64,
+    /// The number of conflicts that were found.
     pub detected: u64,
+    /// The number of resolutions.
     pub resolved: u64,
+    /// The documents with the most conflicts.
     pub documents: Vec<Count>,
     /// The fields with the most conflicts, counted per document.
     pub fields: Vec<FieldCount>,
+    /// The pairs of nodes with the most conflicts.
     pub pairs: Vec<PairCount>,
     /// The fields with recurring conflicts, counted per collection. A field is listed if its count reaches the
     /// threshold `recurring`.
     pub recurring: Vec<FieldCount>,
+    /// The fields that keep changing between two values.
     pub flapping: Vec<Flapping>,
+    /// How often each resolver was used.
     pub strategies: Vec<Count>,
     /// The number of manually resolved conflicts, divided by the number of all resolved conflicts. It is 0 if no
     /// conflict was resolved.

@@ -15,19 +15,23 @@ pub const PAGE_READS_MAX: usize = 20_000;
 /// The conditions for records. An absent condition matches all records.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Query {
+    /// Selects the records about the conflict with this id.
     pub conflict: Option<String>,
     /// `collection/id`.
     pub document: Option<String>,
     /// A prefix of the document's name. For example, `vms/` selects a collection.
     pub document_prefix: Option<String>,
+    /// Selects the records about this field.
     pub field: Option<String>,
     /// Any of these kinds. An empty list matches all kinds.
     pub kinds: Vec<Kind>,
+    /// Selects the records that this person or node caused.
     pub actor: Option<String>,
     /// The start of the time range, inclusive.
     pub from_ms: Option<u64>,
     /// The end of the time range, exclusive.
     pub until_ms: Option<u64>,
+    /// Reads the chain backwards.
     pub newest_first: bool,
     /// The maximum number of records in a page. It is capped at [`PAGE_RECORDS_MAX`]. The value 0 selects this cap.
     pub limit: usize,
@@ -38,6 +42,7 @@ pub struct Query {
 /// A part of the matching records.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Page {
+    /// The matching records.
     pub records: Vec<Record>,
     /// The cursor for the next page. Even a short or empty page can have a next one.
     pub next: Option<u64>,

@@ -27,34 +27,43 @@ pub const TEXT_BYTES_MAX: usize = 1024;
 pub struct Entry {
     /// Milliseconds since the Unix epoch, by this node's clock. If the clock is wrong, so is this time.
     pub at_ms: u64,
+    /// What happened.
     pub kind: Kind,
     /// The operator, node or policy that caused the event.
     pub actor: String,
+    /// The id of the conflict, if the event is about one.
     pub conflict: Option<String>,
     /// `collection/id`.
     pub document: Option<String>,
+    /// The affected field.
     pub field: Option<String>,
+    /// Further facts. Their form depends on the kind.
     pub detail: Value,
 }
 
 impl Entry {
+    /// An entry without a subject or details. `at_ms` counts from the Unix epoch.
     pub fn new(kind: Kind, actor: impl Into<String>, at_ms: u64) -> Self {
         let actor = actor.into();
         Self { at_ms, kind, actor, conflict: None, document: None, field: None, detail: Value::Null }
     }
 
+    /// Names the conflict that the entry is about.
     pub fn conflict(self, id: impl Into<String>) -> Self {
         Self { conflict: Some(id.into()), ..self }
     }
 
+    /// Names the affected document.
     pub fn document(self, name: impl Into<String>) -> Self {
         Self { document: Some(name.into()), ..self }
     }
 
+    /// Names the affected field.
     pub fn field(self, name: impl Into<String>) -> Self {
         Self { field: Some(name.into()), ..self }
     }
 
+    /// Attaches further facts.
     pub fn detail(self, detail: Value) -> Self {
         Self { detail, ..self }
     }
@@ -94,30 +103,43 @@ fn bounded(text: &str) -> std::borrow::Cow<'_, str> {
 pub struct Record {
     /// The position in the chain, starting at 0.
     pub index: u64,
+    /// The time of the event, in milliseconds since the Unix epoch.
     pub at_ms: u64,
+    /// What happened.
     pub kind: Kind,
+    /// The person or node that caused the event.
     pub actor: String,
+    /// The id of the conflict, if the event is about one.
     pub conflict: Option<String>,
+    /// The affected document, as `collection/id`.
     pub document: Option<String>,
+    /// The affected field.
     pub field: Option<String>,
+    /// Further facts. Their form depends on the kind.
     pub detail: Value,
     /// The hash of the previous record.
     pub previous: Hash,
+    /// The hash of the record, which also covers all earlier ones.
     pub hash: Hash,
 }
 
 /// The row is not a valid record. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum RecordError {
+    /// The bytes do not have the format of a record.
     #[error("the record cannot be decoded: {0}")]
     Decode(#[from] DecodeError),
+    /// The hash does not match the content.
     #[error("the record's hash does not match its content")]
     Edited,
+    /// The detail is not valid JSON.
     #[error("the record's detail is not JSON: {0}")]
     Detail(String),
 }
 
 impl Record {
+    /// Reads a stored row.
     pub fn decode(row: &[u8]) -> Result<Self, RecordError> {
         let read = RecordRef::decode(row)?;
         if !read.is_sealed() {
@@ -136,15 +158,23 @@ impl Record {
 /// A record that borrows from its row. Its hash was not checked, see [`RecordRef::is_sealed`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RecordRef<'a> {
+    /// The position of the record in its chain.
     pub index: u64,
+    /// The time of the event, in milliseconds since the Unix epoch.
     pub at_ms: u64,
+    /// What happened.
     pub kind: Kind,
+    /// The person or node that caused the event.
     pub actor: &'a str,
+    /// The id of the conflict, if the event is about one.
     pub conflict: Option<&'a str>,
+    /// The affected document, as `collection/id`.
     pub document: Option<&'a str>,
+    /// The affected field.
     pub field: Option<&'a str>,
     /// The detail as JSON text.
     pub detail: &'a str,
+    /// The hash of the record before this one.
     pub previous: Hash,
     /// The hash in the row, which may be wrong.
     pub hash: Hash,
@@ -152,6 +182,7 @@ pub struct RecordRef<'a> {
 }
 
 impl<'a> RecordRef<'a> {
+    /// Reads a stored row without copying its texts.
     pub fn decode(row: &'a [u8]) -> Result<Self, DecodeError> {
         let (body, hash) = row.split_last_chunk::<32>().ok_or(DecodeError::Truncated)?;
         let mut reader = Reader::new(body);
@@ -217,9 +248,10 @@ fn optional<'a>(reader: &mut Reader<'a>) -> Result<Option<&'a str>, DecodeError>
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
     use serde_json::json;
+
+    use super::*;
 
     fn entry() -> Entry {
         Entry::new(Kind::Resolved, "alice", 1_700_000_000_000)

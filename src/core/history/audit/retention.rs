@@ -18,9 +18,11 @@ const VERSION: u8 = 1;
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Base {
+    /// The anchor of the last removed record.
     pub anchor: Anchor,
     /// The time when the old records were removed.
     pub cut_at_ms: u64,
+    /// Made with the key of the node.
     pub signature: [u8; 64],
 }
 
@@ -41,6 +43,7 @@ impl Base {
         Tag::Base.hash(&[&self.anchor.fields()[..], &self.anchor.signature, &cut_at].concat())
     }
 
+    /// The bytes that are stored and sent.
     pub fn encode(&self) -> Vec<u8> {
         let mut writer = Writer::new();
         writer.u8(VERSION);

@@ -42,6 +42,7 @@ pub struct Survey {
 }
 
 impl Survey {
+    /// Starts a search for patterns in this period.
     pub fn new(window: Window) -> Self {
         Self {
             window,

@@ -24,6 +24,7 @@ impl<K> Default for Tally<K> {
 }
 
 impl<K: Ord + Clone> Tally<K> {
+    #[cfg(test)]
     pub fn new(keys_max: usize) -> Self {
         Self { keys_max: keys_max.max(1), ..Self::default() }
     }

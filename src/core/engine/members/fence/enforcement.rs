@@ -13,12 +13,15 @@ use crate::engine::replica::Replica;
 /// A replica as this node sees it.
 #[derive(Clone, Debug)]
 pub struct ReplicaStatus {
+    /// The replica that is described.
     pub replica: ReplicaId,
     /// This node has applied the replica's ops up to this seq.
     pub seq: u64,
+    /// The latest decision to fence it, if any.
     pub fence: Option<Fence>,
     /// The last seq that the fenced node reported. Set only if this seq is beyond the fence.
     pub told: Option<u64>,
+    /// Its writes that this node keeps in quarantine.
     pub quarantine: QuarantineSize,
 }
 

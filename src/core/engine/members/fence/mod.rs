@@ -34,10 +34,12 @@ use crate::engine::consensus::{Fields, FieldsChange};
 use crate::engine::disk::persist::{Tree, WriteBatch};
 use crate::engine::disk::rows::Loaded;
 
+/// The collection that holds the fences.
 pub const COLLECTION: &str = "replicas";
 /// The decided field that holds a [`Fence`].
 pub const FIELD: &str = "fence";
 
+/// How the cluster treats the later writes of a fenced replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum FenceState {
@@ -58,11 +60,14 @@ pub struct Fence {
     pub version: u64,
     /// The seq of the last op that the other nodes accept.
     pub seq: u64,
+    /// How the cluster treats the later writes of a fenced replica.
     pub state: FenceState,
     /// The author of the decision. Only for display.
     pub by: String,
+    /// The explanation that the operator gave.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub reason: String,
+    /// The time of the decision, in milliseconds since the Unix epoch.
     pub at_ms: u64,
 }
 

@@ -24,7 +24,9 @@ pub struct Quarantine {
 /// The size of one replica's quarantined batches.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct QuarantineSize {
+    /// The number of batches of writes.
     pub batches: usize,
+    /// Their total size.
     pub bytes: usize,
     /// The number of batches that did not fit into the quarantine since this node started.
     pub dropped: u64,
@@ -81,6 +83,7 @@ impl Quarantine {
         !gone.is_empty()
     }
 
+    /// How much of one replica is in quarantine.
     pub fn size(&self, slot: Slot) -> QuarantineSize {
         let rows = self.batches.range((slot, 0)..=(slot, u64::MAX));
         let bytes = rows.clone().map(|(_, row)| row.len()).sum();
