@@ -13,13 +13,16 @@ use super::Receipt;
 /// The advisor of a node.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Advisor {
+    /// True if the advisor gives advice.
     pub on: bool,
     /// The reason why the advisor is off.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
     /// The number of recorded decisions.
     pub decisions: usize,
+    /// The lowest confidence at which it answers, from 0 to 1.
     pub answers_from: f64,
+    /// The model in use, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub model: Option<AdvisorModel>,
     /// The rating of a model that was trained on the earlier decisions and tested on the later ones.
@@ -33,12 +36,19 @@ pub struct Advisor {
 /// The active model.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AdvisorModel {
+    /// Grows with each training.
     pub version: u64,
+    /// The time of the training, in milliseconds since the Unix epoch.
     pub trained_ms: u64,
+    /// Who started the training.
     pub by: String,
+    /// The number of decisions that the training had.
     pub decisions: usize,
+    /// How many of them the model learned from.
     pub learned_from: usize,
+    /// How many of them were kept back to measure the accuracy.
     pub held_out: usize,
+    /// The resolvers that the model can suggest.
     pub strategies: Vec<String>,
     /// For each field, the fraction of earlier decisions that chose each strategy.
     pub habits: BTreeMap<String, BTreeMap<String, f64>>,
@@ -48,10 +58,12 @@ pub struct AdvisorModel {
 /// `answered` and `right` are counts.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AdvisorRating {
+    /// The share of the decisions that got advice, from 0 to 1.
     #[schemars(range(min = 0, max = 1))]
     pub coverage: f64,
     /// The fraction of answers that were correct. Null if the advisor gave no answers.
     pub accuracy: Option<f64>,
+    /// The detailed results.
     #[serde(flatten)]
     #[schemars(with = "Map<String, Value>")]
     pub evaluation: Evaluation,
@@ -80,12 +92,16 @@ impl From<&TrainedModel> for AdvisorModel {
     }
 }
 
+/// The result of a training.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AdvisorTrained {
+    /// The new model.
     pub model: AdvisorModel,
+    /// Confirms the write.
     pub receipt: Receipt,
 }
 
+/// Asks the advisor about a conflict.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AdvisorQuestion {
@@ -98,12 +114,16 @@ pub struct AdvisorQuestion {
 pub struct AdvisorExplanation {
     /// The strategy. Null if the advisor abstains.
     pub advice: Option<String>,
+    /// The estimated probability that the strategy is right, from 0 to 1.
     pub confidence: f64,
     /// The reason for abstaining.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub abstains: Option<String>,
+    /// The version of the model that answered.
     pub version: u64,
+    /// The reasons for the answer.
     pub explanation: AdvisorVoices,
+    /// The conflict as the model sees it.
     #[schemars(with = "Map<String, Value>")]
     pub case: Case,
 }
@@ -112,19 +132,28 @@ pub struct AdvisorExplanation {
 /// choice. The strongest feature comes first.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AdvisorVoices {
+    /// The best strategy, even if its confidence is too low for advice.
     #[schemars(with = "Option<String>")]
     pub nearest: Option<Resolver>,
+    /// The estimated probability that the strategy is right, from 0 to 1.
     pub confidence: f64,
+    /// The second best strategy.
     #[schemars(with = "Option<String>")]
     pub rather_than: Option<Resolver>,
+    /// The features that favour the best strategy.
     pub for_it: Vec<AdvisorVoice>,
+    /// The features that favour the second best strategy.
     pub against_it: Vec<AdvisorVoice>,
 }
 
+/// The influence of one feature on the advice.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AdvisorVoice {
+    /// The name of a property of the conflict.
     pub feature: String,
+    /// The value of the feature in this conflict.
     pub value: f64,
+    /// How strongly the feature affects the choice.
     pub weight: f64,
 }
 

@@ -11,12 +11,14 @@ use serde_json::Value;
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AgentRole {
+    /// The function of the agent in its task, as free text.
     pub role: Option<String>,
 }
 
 /// The agents of a task, in the order of their names.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Agents {
+    /// One entry for each agent.
     pub items: Vec<Agent>,
 }
 

@@ -11,6 +11,7 @@ use serde_json::{Map, Value};
 pub struct AlertList {
     /// The name of the node.
     pub name: String,
+    /// The health score of the node.
     pub health: HealthScore,
     /// The firing alerts, and then the pending ones. Within each group, the most severe alerts come first.
     pub alerts: Vec<AlertView>,
@@ -24,7 +25,9 @@ pub struct AlertList {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct WebhookStatus {
+    /// The notifications that the webhook accepted.
     pub delivered: u64,
+    /// The notifications that are not delivered yet.
     pub waiting: u64,
     /// The webhook refused these notifications, or did not answer any attempt.
     pub failed: u64,
@@ -42,12 +45,16 @@ pub struct AlertView {
     pub kind: String,
     /// Separates the alerts of one kind, for example by the name of a member. It can be empty.
     pub subject: String,
+    /// Where the alert is in its life cycle.
     pub state: AlertState,
+    /// How urgent the alert is.
     pub severity: AlertSeverity,
     /// The time at which the node first saw the problem, in milliseconds since the Unix epoch.
     pub at: u64,
+    /// When the alert stopped firing, in milliseconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub resolved_at: Option<u64>,
+    /// What is wrong, as readable text.
     pub text: String,
     /// The measured value, if the alert has one.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -65,6 +72,7 @@ pub struct AlertView {
 pub struct HealthScore {
     /// The sum of the points of all parts, from 0 to 100.
     pub score: u32,
+    /// The points of each area.
     pub parts: Vec<HealthScorePart>,
 }
 
@@ -72,8 +80,11 @@ pub struct HealthScore {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct HealthScorePart {
+    /// The area that is rated.
     pub name: String,
+    /// The points that the area has now.
     pub points: u32,
+    /// The points of the area when it is healthy.
     pub points_max: u32,
     /// The kinds of the alerts that cost points.
     pub alerts: Vec<String>,
@@ -83,6 +94,7 @@ pub struct HealthScorePart {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct AlertRules {
+    /// The built-in alerts and the configured rules.
     pub rules: Vec<AlertRuleView>,
 }
 
@@ -90,11 +102,14 @@ pub struct AlertRules {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct AlertRuleView {
+    /// The name of the alert.
     pub kind: String,
+    /// False for a rule from the configuration.
     pub built_in: bool,
     /// `ok`, `pending`, `firing` or `off`. A rule over a metric can also be `warming_up` while its window fills, and
     /// `no_data` while no series matches it.
     pub status: String,
+    /// How urgent the alert is.
     pub severity: AlertSeverity,
     /// The part of the health score that the alert lowers.
     pub part: String,
@@ -107,6 +122,7 @@ pub struct AlertRuleView {
     /// The latest value of a rule over a metric.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<f64>,
+    /// Where to read what to do about the alert.
     pub runbook: String,
 }
 
@@ -118,9 +134,12 @@ pub struct AlertNotification {
     pub id: String,
     /// The name of the node.
     pub name: String,
+    /// The node that raised the alert.
     pub node: String,
+    /// The cluster of that node, if it has one.
     pub cluster_id: Option<String>,
     /// One line for people. Chat services such as Slack and Mattermost show this field.
     pub text: String,
+    /// The alert that changed.
     pub alert: AlertView,
 }

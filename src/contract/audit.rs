@@ -20,22 +20,28 @@ pub struct AuditQuery {
     pub document: Option<String>,
     /// A prefix of document names. For example, `vms/` selects a whole collection.
     pub prefix: Option<String>,
+    /// Selects the records about this field.
     pub field: Option<String>,
     /// The kinds of records, separated by commas.
     pub kind: Option<String>,
+    /// Selects the records that this person or node caused.
     pub actor: Option<String>,
+    /// The start of the period, in milliseconds since the Unix epoch.
     pub since_ms: Option<u64>,
+    /// The end of the period, in milliseconds since the Unix epoch.
     pub until_ms: Option<u64>,
     /// If true, the newest record comes first.
     pub newest: bool,
     /// The value of `next` from the previous page.
     pub after: Option<u64>,
+    /// The maximum number of records in the page.
     pub limit: Option<u64>,
 }
 
 /// A page of records.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AuditPage {
+    /// The matching records.
     pub items: Vec<RecordLine>,
     /// The position of the next page. More pages can follow even if this page is short or empty.
     pub next: Option<u64>,
@@ -49,6 +55,7 @@ pub struct AuditPage {
 /// The result of verifying a chain.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AuditReport {
+    /// The result of checking the chain.
     #[serde(flatten)]
     pub verified: Verified,
     /// The findings as readable text.
@@ -58,28 +65,36 @@ pub struct AuditReport {
 /// The signed head of an audit.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AuditAnchor {
+    /// The node that wrote the chain.
     pub node: String,
+    /// The number of the signed record.
     pub index: u64,
+    /// The time of the signature, in milliseconds since the Unix epoch.
     pub at_ms: u64,
     /// The anchor with its signature, in hex.
     pub anchor: String,
 }
 
+/// Signed statements about the ends of audit chains.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AuditAnchors {
+    /// One entry for each anchor.
     pub items: Vec<AuditAnchor>,
 }
 
 /// A page of rollback points, the newest first. Each point is a change. The audit also has the state before it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RollbackPoints {
+    /// The entries of this page.
     pub items: Vec<RollbackPoint>,
+    /// The cursor for the next page, if there is one.
     pub next: Option<u64>,
 }
 
 /// A change that can be undone.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct RollbackPoint {
+    /// The change that the point precedes.
     #[serde(flatten)]
     pub summary: Summary,
     /// The time just before the change. A restore accepts it as `at`.
@@ -89,9 +104,13 @@ pub struct RollbackPoint {
 /// The chain that was imported.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct AuditImported {
+    /// The node that wrote the chain.
     pub node: String,
+    /// The number of imported records.
     pub records: u64,
+    /// The number of imported anchors.
     pub anchors: usize,
+    /// The ranges of records that a signature proves.
     pub proven: Vec<Span>,
     /// The index of the newest anchored record. It is set only if the imported chain ends before that record.
     pub later: Option<u64>,

@@ -8,9 +8,13 @@ use serde_json::Value;
 /// A value from the cache.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct CacheHit {
+    /// The cached result.
     pub value: Value,
+    /// The labels by which the entry can be invalidated.
     pub tags: Vec<String>,
+    /// The milliseconds since the entry was stored.
     pub age_ms: u64,
+    /// The milliseconds until the entry expires.
     pub expires_in_ms: u64,
 }
 
@@ -18,6 +22,7 @@ pub struct CacheHit {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CacheLookup {
+    /// Identifies the entry among those of its tool.
     pub key: String,
     /// After this time without a value or a renewal, another caller takes over the computation.
     #[serde(default = "ten_seconds")]
@@ -40,9 +45,11 @@ impl CacheLookup {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum CacheAnswer {
+    /// The cache has the value.
     Hit(CacheHit),
     /// Compute the value, and store it at the same node with this lease.
     Fill {
+        /// Send this back with the computed value.
         lease: String,
     },
     /// Another caller still computes the value. Ask again, or compute it without storing it.
@@ -55,7 +62,9 @@ pub enum CacheAnswer {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CacheEntry {
+    /// Identifies the entry among those of its tool.
     pub key: String,
+    /// The result to cache: any JSON value.
     pub value: Value,
     /// The lease from the lookup. With it, the node drops a value that was invalidated during its computation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -72,8 +81,10 @@ pub struct CacheEntry {
     pub replicate: bool,
 }
 
+/// The answer to storing an entry.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
 pub struct CacheStored {
+    /// Whether the cache took the value.
     pub outcome: Stored,
 }
 
@@ -81,10 +92,13 @@ pub struct CacheStored {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CacheLease {
+    /// Identifies the entry among those of its tool.
     pub key: String,
+    /// The lease from the answer to the lookup.
     pub lease: String,
 }
 
+/// The answer to a request about a lease.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
 pub struct CacheLeaseState {
     /// True if the caller has the lease after this request.
@@ -99,6 +113,7 @@ pub struct CacheSelection {
     #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub key: Option<String>,
+    /// Selects the entries with this tag.
     #[serde(default, deserialize_with = "not_null", skip_serializing_if = "Option::is_none")]
     #[schemars(with = "String")]
     pub tag: Option<String>,
@@ -109,6 +124,7 @@ fn not_null<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>
     String::deserialize(deserializer).map(Some)
 }
 
+/// The answer to an invalidation.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
 pub struct CacheInvalidated {
     /// The number of entries that were in the memory of this node. The invalidation also reaches the other nodes.
@@ -118,16 +134,22 @@ pub struct CacheInvalidated {
 /// The entries of a tool in the memory of one node. The most recently used one comes first.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct CacheKeys {
+    /// The entries, without their values.
     pub items: Vec<CacheKey>,
 }
 
+/// An entry of the cache without its value.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct CacheKey {
+    /// Identifies the entry among those of its tool.
     pub key: String,
+    /// The labels by which the entry can be invalidated.
     pub tags: Vec<String>,
     /// The length of the value as JSON.
     pub bytes: usize,
+    /// The milliseconds since the entry was stored.
     pub age_ms: u64,
+    /// The milliseconds until the entry expires.
     pub expires_in_ms: u64,
 }
 

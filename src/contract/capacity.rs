@@ -13,13 +13,17 @@ use super::Page;
 /// The capacity of a worker as one node sees it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Capacity {
+    /// The name of the worker.
     pub worker: String,
+    /// How much the worker has of each resource.
     pub limits: Amounts,
     /// The capacity that is not reserved for any replica.
     pub free: Amounts,
+    /// The sum of the placements.
     pub used: Amounts,
     /// The capacity that is reserved for each replica. Such a reservation is called a right.
     pub rights: BTreeMap<String, Amounts>,
+    /// The things that use the capacity.
     pub placements: Vec<Placed>,
     /// The placements that no longer count, because the capacity of their replica was reclaimed.
     pub void: Vec<Placed>,
@@ -40,14 +44,17 @@ impl From<capacity::Capacity> for Capacity {
 /// A page of capacities, sorted by worker name. It lists only workers that have limits.
 pub type Capacities = Page<Capacity>;
 
+/// The answer to releasing a placement.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Released {
+    /// What the release did.
     pub released: Release,
 }
 
 /// The amounts that the node gave back.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct GivenBack {
+    /// The amount of each resource.
     pub given: Amounts,
 }
 
@@ -55,5 +62,6 @@ pub struct GivenBack {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CapacityReclaim {
+    /// The lost replica whose rights are taken back.
     pub replica: String,
 }

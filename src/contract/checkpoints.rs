@@ -10,11 +10,13 @@ use super::Page;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Checkpoint")]
 pub struct CheckpointView {
+    /// Identifies the checkpoint.
     pub id: String,
     /// The path or the URL of the file.
     pub file: String,
     /// The size of the file.
     pub bytes: u64,
+    /// True if reading the file needs a key.
     #[serde(default)]
     pub encrypted: bool,
     /// True if the file is encrypted, and the reader does not have its key. `unreadable` is then set too.
@@ -24,6 +26,7 @@ pub struct CheckpointView {
     pub unreadable: Option<String>,
     /// An incremental checkpoint has only the changes since this checkpoint. Null for a full checkpoint.
     pub parent: Option<String>,
+    /// The id of the cluster whose state was saved.
     pub cluster: String,
     /// The name of the node that wrote the file.
     pub node: String,
@@ -40,6 +43,7 @@ pub struct CheckpointView {
 }
 
 impl CheckpointView {
+    /// Describes a file by its header, name and size.
     pub fn new(header: Header, file: String, bytes: u64) -> Self {
         let Header { id, parent, node, at_ms: at, documents, changed, missing, .. } = header;
         let (cluster, quorum) = (header.cluster.to_string(), header.registers.is_some());
@@ -47,6 +51,7 @@ impl CheckpointView {
     }
 }
 
+/// A page of the list of checkpoints.
 pub type CheckpointPage = Page<CheckpointView>;
 
 /// A request for a checkpoint.
@@ -86,7 +91,9 @@ pub struct ForgetCheckpoints {
 /// The checkpoints that were deleted, or that would be deleted without `dry_run`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ForgottenCheckpoints {
+    /// The checkpoints that were removed.
     pub ids: Vec<String>,
+    /// The total size of their files.
     pub bytes: u64,
 }
 

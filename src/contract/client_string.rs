@@ -28,6 +28,7 @@ const CHECKSUM_BYTES: usize = 4;
 pub struct ClientString {
     /// The URLs of some nodes, in the order in which a client tries them.
     pub addresses: Vec<String>,
+    /// The secret of the access token.
     pub token: String,
     /// The SHA-256 of the CA's public key (`SubjectPublicKeyInfo`). `None` if the operator provides the certificates.
     pub ca: Option<[u8; 32]>,
@@ -35,16 +36,20 @@ pub struct ClientString {
 
 /// A text is not a client string. The message never quotes the text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ParseClientStringError {
+    /// The text does not begin like a client string.
     #[error(
         "this is not a client string: a client string starts with `{PREFIX}`, and `folkmoot token create` prints one"
     )]
     Prefix,
+    /// The text was cut off or changed.
     #[error("the client string is incomplete or damaged: copy it again")]
     Damaged,
 }
 
 impl ClientString {
+    /// The text to give to a client. It contains the secret.
     pub fn encode(&self) -> String {
         let mut bytes = vec![u8::from(self.ca.is_some())];
         bytes.extend(self.ca.iter().flatten());

@@ -10,9 +10,12 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Cluster")]
 pub struct ClusterView {
+    /// The id of the node.
     pub node: String,
+    /// The id under which the node writes now.
     #[serde(default)]
     pub replica: String,
+    /// The readable name of the node.
     #[serde(default)]
     pub name: String,
     /// The version of the node's program.
@@ -27,26 +30,35 @@ pub struct ClusterView {
     /// True if any current member is unreachable from this node.
     #[serde(default)]
     pub partitioned: bool,
+    /// The members that this node cannot reach.
     #[serde(default)]
     pub unreachable: Vec<String>,
+    /// Equal on nodes that have received the same writes.
     pub clock_digest: String,
+    /// Equal on nodes that have the same data.
     pub state_digest: String,
+    /// The members that this node knows, including itself.
     #[serde(default)]
     pub members: Vec<MemberView>,
     /// The number of visible documents in each collection.
     #[serde(default)]
     pub collections: BTreeMap<String, u64>,
+    /// The number of documents on this node.
     #[serde(default)]
     pub documents: u64,
+    /// The number of cells. A cell is the unit that merges, such as a register or an element of a set.
     #[serde(default)]
     pub cells: u64,
+    /// The number of entries in these cells. Concurrent writes leave several in one cell.
     #[serde(default)]
     pub entries: u64,
+    /// The number of removals that the node remembers for its peers.
     #[serde(default)]
     pub removal_records: u64,
     /// The estimated size of the state in memory.
     #[serde(default)]
     pub bytes: u64,
+    /// The number of received batches that wait for earlier ones.
     #[serde(default)]
     pub parked_batches: u64,
     /// The number of replicas in the clock. Each start of a node creates a new replica.
@@ -55,10 +67,13 @@ pub struct ClusterView {
     /// True until a new or rebuilt node has received the data of its cluster.
     #[serde(default)]
     pub lacks_data: bool,
+    /// True while this node catches up from a peer.
     #[serde(default)]
     pub pulling: bool,
+    /// The number of peers that catch up from this node now.
     #[serde(default)]
     pub serving: u64,
+    /// True if the node cannot write to its disk.
     #[serde(default)]
     pub storage_failed: bool,
     /// Null if the node has no place for checkpoints.
@@ -68,6 +83,7 @@ pub struct ClusterView {
     // Older nodes use the alias.
     #[serde(default, alias = "alarms")]
     pub alerts: Vec<super::AlertView>,
+    /// The milliseconds since the node started.
     #[serde(default)]
     pub uptime_ms: u64,
 }
@@ -78,10 +94,12 @@ impl ClusterView {
         self.clock_digest == other.clock_digest && self.state_digest == other.state_digest
     }
 
+    /// True if the node has founded or reached a cluster.
     pub fn has_cluster(&self) -> bool {
         self.cluster_id.is_some()
     }
 
+    /// The number of members in the state `alive`.
     pub fn alive(&self) -> usize {
         self.members.iter().filter(|member| member.state == "alive").count()
     }
@@ -96,6 +114,7 @@ impl ClusterView {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct JoiningView {
+    /// The address that the node tries to reach.
     pub address: String,
     /// The error of the last attempt, if it failed.
     pub last_error: Option<String>,
@@ -105,17 +124,23 @@ pub struct JoiningView {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct MemberView {
+    /// The id of the node.
     pub node: String,
+    /// The readable name of the node.
     pub name: String,
     /// `alive`, `suspect`, `down`, `left` or `unlinked`. In a large cluster, `unlinked` means that this node does not
     /// connect to the member.
     pub state: String,
+    /// True for the node that answers.
     #[serde(rename = "self")]
     pub is_self: bool,
+    /// Where other nodes can connect to it.
     pub addresses: Vec<String>,
+    /// The address of its HTTP API.
     pub api: String,
     /// How many of this node's writes the member has on its disk.
     pub has_of_us: u64,
+    /// How many of this node's writes the member has not confirmed.
     pub lacks_of_us: u64,
 }
 
@@ -137,10 +162,13 @@ pub struct Lag {
 /// The writes that one member lacks. For a peer, this is what its disk lacked at its last report.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct MemberLag {
+    /// The id of the node.
     pub node: String,
+    /// The readable name of the node.
     pub name: String,
     /// `alive`, `suspect` or `down`. `unlinked` if the cluster is so large that this node does not connect to it.
     pub state: String,
+    /// True for the node that answers.
     #[serde(rename = "self")]
     pub is_self: bool,
     /// The number of writes that this member has made.
@@ -161,6 +189,7 @@ pub struct MemberLag {
 /// The peers of a node.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Peers {
+    /// One entry for each peer.
     pub peers: Vec<PeerView>,
 }
 
@@ -168,7 +197,9 @@ pub struct Peers {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct PeerView {
+    /// The id of the node.
     pub node: String,
+    /// The readable name of the node.
     pub name: String,
     /// The version of the peer's program, as it was at the last connection. Null if the peer has not reported it.
     pub version: Option<String>,
@@ -176,20 +207,28 @@ pub struct PeerView {
     pub link: String,
     /// `alive`, `suspect` or `down`.
     pub liveness: String,
+    /// True if this node was told to refuse the peer.
     pub blocked: bool,
+    /// Where other nodes can connect to it.
     pub addresses: Vec<String>,
+    /// The bytes received from the peer.
     pub bytes_in: u64,
+    /// The bytes sent to the peer.
     pub bytes_out: u64,
+    /// The bytes that wait to be sent.
     pub queue_bytes: u64,
     /// The number of bytes that were sent to the peer, but are not yet confirmed to be on its disk.
     pub window_bytes: u64,
+    /// True if the peer is too far behind to get new writes at once. It must catch up first.
     pub lagging: bool,
+    /// The latest failure of the connection.
     pub last_error: Option<String>,
 }
 
 /// The id of a member that a quorum evicted from the cluster.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Evicted {
+    /// The member that was removed.
     pub evicted: String,
     /// The rotation of the cluster key that followed the eviction.
     #[serde(default)]
@@ -202,8 +241,10 @@ pub struct Evicted {
 /// The node has left its cluster.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Left {
+    /// True if the node is no longer a member.
     #[schemars(extend("const" = true))]
     pub left: bool,
+    /// The id of the node.
     pub node: String,
 }
 
@@ -234,5 +275,6 @@ pub const CLOCK_OFFSET_MS_MAX: i64 = 365 * 24 * 3_600_000;
 /// The ids of the peers that a node is now cut off from.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Blocked {
+    /// The peers that this node refuses now.
     pub blocked: Vec<String>,
 }

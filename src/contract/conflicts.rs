@@ -28,10 +28,13 @@ pub struct Conflict {
     /// The violated rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rule: Option<String>,
+    /// The kind of conflict.
     #[schemars(extend("enum" = Class::ALL.map(Class::name)))]
     pub class: String,
+    /// How serious the conflict is.
     #[schemars(extend("enum" = Severity::ALL.map(Severity::name)))]
     pub severity: String,
+    /// Whether the conflict still needs a decision.
     #[schemars(extend("enum" = Status::ALL.map(Status::name)))]
     pub status: String,
     /// The complexity of the conflict. It grows with the number of siblings, conflicting fields and JSON types. It is
@@ -61,6 +64,7 @@ pub struct Conflict {
     /// Changes that some siblings made, but that are missing from the merged value.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overruled: Vec<Overruled>,
+    /// Explains the status, for example why a resolver failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
     /// If the conflict waits for a person, this is the advisor's suggestion. If the advisor resolved the conflict, this
@@ -69,9 +73,12 @@ pub struct Conflict {
     pub advice: Option<Advice>,
 }
 
+/// The advisor's suggestion for a conflict.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Advice {
+    /// The suggested resolver.
     pub strategy: String,
+    /// The estimated probability that the strategy is right, from 0 to 1.
     pub confidence: f64,
 }
 
@@ -79,7 +86,9 @@ pub struct Advice {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "ConflictListing")]
 pub struct Conflicts {
+    /// The entries of this page.
     pub items: Vec<Conflict>,
+    /// The cursor for the next page, if there is one.
     pub next: Option<String>,
     /// True if the list does not reflect a new policy or schema yet: ask again.
     pub behind: bool,
@@ -91,8 +100,10 @@ pub struct Conflicts {
 pub struct Resolution {
     /// The dot of a sibling.
     pub choose: Option<String>,
+    /// Resolves the conflict with this value.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub value: Option<Value>,
+    /// Resolves the conflict with the result of this resolver.
     pub resolver: Option<String>,
     /// The person or program that resolves the conflict. This name is recorded.
     pub by: Option<String>,
@@ -101,9 +112,13 @@ pub struct Resolution {
 /// The value that was written, or that a dry run would write.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Resolved {
+    /// The conflict that the request was about.
     pub conflict: Conflict,
+    /// The chosen value.
     pub value: Value,
+    /// False for a dry run.
     pub written: bool,
+    /// Confirms the write, if there was one.
     pub receipt: Option<Receipt>,
 }
 
@@ -111,11 +126,14 @@ pub struct Resolved {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct By {
+    /// The name of the person who acts, for the audit log.
     pub by: Option<String>,
 }
 
+/// The answer to reopening a conflict.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Reopened {
+    /// Confirms the write.
     #[serde(flatten)]
     pub receipt: Receipt,
     /// The new id of the conflict. Null if this node does not list the conflict yet.
@@ -128,16 +146,22 @@ pub struct Reopened {
 pub struct Undo {
     /// The dot of the value to restore. Required if several values were overruled.
     pub dot: Option<String>,
+    /// The name of the person who acts, for the audit log.
     pub by: Option<String>,
 }
 
 /// A value that was written concurrently with others, as one node saw it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct LedgerItem {
+    /// The position in this node's ledger.
     pub number: u64,
+    /// The document, as `collection/id`.
     pub document: String,
+    /// The field that had concurrent values.
     pub field: String,
+    /// The id of the write, `<replica>:<seq>`.
     pub dot: String,
+    /// What was written.
     pub value: Value,
     /// The time when the value was written, in milliseconds since the Unix epoch.
     pub at: u64,
@@ -145,21 +169,27 @@ pub struct LedgerItem {
     pub seen_ms: u64,
     /// The dot of the value that readers saw. Null if they saw a merge of several values.
     pub winner: Option<String>,
+    /// What became of the value.
     #[schemars(extend("enum" = ["stood", "kept", "merged", "overruled", "waits"]))]
     pub outcome: String,
     /// The outcome as readable text.
     pub says: String,
     /// The field's current value.
     pub now: Value,
+    /// True if the value lost against another one.
     pub overruled: bool,
+    /// The resolver or field type that decided.
     pub rule: String,
+    /// The policy that chose the resolver, if any.
     pub policy: Option<String>,
 }
 
 /// A page of the ledger. The newest item comes first.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Ledger {
+    /// The entries of this page.
     pub items: Vec<LedgerItem>,
+    /// The cursor for the next page, if there is one.
     pub next: Option<u64>,
 }
 
@@ -197,8 +227,11 @@ impl From<conflict::Conflict> for Conflict {
 /// Selects conflicts. The default filter selects all conflicts.
 #[derive(Debug, Clone, Default)]
 pub struct ConflictFilter {
+    /// Selects conflicts by their status.
     pub status: Option<Status>,
+    /// Selects conflicts by their severity.
     pub severity: Option<Severity>,
+    /// Selects the conflicts of one collection.
     pub collection: Option<String>,
     /// The newest sibling must be at least this old, by this host's clock.
     pub older_than_ms: Option<u64>,

@@ -19,7 +19,9 @@ pub struct Document {
     /// The collection of the document. Absent in a list, because the request already names the collection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub collection: Option<String>,
+    /// The name of the document within its collection.
     pub id: String,
+    /// The value of each field.
     pub fields: Map<String, Value>,
     /// The concurrent values of each field that has more than one value. The newest value comes first.
     pub siblings: BTreeMap<String, Vec<Sibling>>,
@@ -50,13 +52,16 @@ pub struct Document {
 /// A page of documents, in the order of their ids unless the request has `sort`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Listing {
+    /// The matching documents.
     pub items: Vec<Document>,
     /// To get the next page, send this as `after`. Null on the last page.
     pub next: Option<String>,
+    /// The session token after this request, as in the header `Folkmoot-Clock`.
     pub clock: String,
     /// Present if the request has `at`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub coverage: Option<Coverage>,
+    /// What the search reports beside the documents.
     #[serde(flatten)]
     pub findings: Findings,
 }
@@ -66,20 +71,27 @@ pub struct Listing {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Op {
+    /// The field to change.
     pub field: String,
+    /// The key to change, if the field is a map.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key: Option<String>,
+    /// Writes this value.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub set: Option<Value>,
     /// The only allowed value is `true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub unset: Option<bool>,
+    /// Adds this amount to a counter. It may be negative.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub incr: Option<i64>,
+    /// Adds this element to a set.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub add: Option<Value>,
+    /// Removes this element from a set.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub remove: Option<Value>,
+    /// Replaces a part of a text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub splice: Option<Splice>,
 }
@@ -88,9 +100,12 @@ pub struct Op {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Splice {
+    /// The position at which the edit begins, counted from 0.
     pub at: usize,
+    /// The length of the part to remove there.
     #[serde(default)]
     pub delete: usize,
+    /// The text to put in its place.
     #[serde(default)]
     pub insert: String,
 }
@@ -101,6 +116,7 @@ pub struct Splice {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "Batch")]
 pub struct Batch<W = BatchWrite> {
+    /// The changes. Either all are applied, or none.
     #[schemars(extend("minItems" = 1))]
     pub writes: Indexed<W, WRITES_MAX>,
 }
@@ -110,11 +126,16 @@ pub struct Batch<W = BatchWrite> {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "BatchWrite")]
 pub struct BatchWrite<O = Op> {
+    /// What a write does to its document.
     pub op: Verb,
+    /// The collection that holds the document.
     pub collection: String,
+    /// The name of the document within its collection.
     pub id: String,
+    /// The values to write, by field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fields: Option<Map<String, Value>>,
+    /// The edits of a patch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ops: Option<Indexed<O, PATCH_OPS_MAX>>,
     /// The ETag that the document must have, or `*` for any ETag.
@@ -125,19 +146,25 @@ pub struct BatchWrite<O = Op> {
     pub upsert: Option<bool>,
 }
 
+/// What a write does to its document.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(inline)]
 pub enum Verb {
+    /// Creates or replaces a document.
     #[default]
     Put,
+    /// Changes some fields of a document.
     Patch,
+    /// Deletes a document.
     Delete,
 }
 
+/// A part of a backup to load.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Import {
+    /// The documents, as an export wrote them.
     pub documents: Indexed<Exported, WRITES_MAX>,
 }
 
@@ -146,8 +173,11 @@ pub struct Import {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "ExportedDocument")]
 pub struct Exported {
+    /// The collection that holds the document.
     pub collection: String,
+    /// The name of the document within its collection.
     pub id: String,
+    /// The value of each field.
     pub fields: Map<String, Value>,
     /// The fields that had expired at the time of the backup. An import writes them again, which restarts their
     /// `ttl_ms`.
@@ -164,6 +194,7 @@ pub struct Imported {
     pub refused: Vec<RefusedDocument>,
     /// Documents that were written, but still differ from the backup in some fields.
     pub kept: Vec<KeptFields>,
+    /// The session token after this request, as in the header `Folkmoot-Clock`.
     pub clock: String,
 }
 
@@ -172,17 +203,21 @@ pub struct Imported {
 pub struct RefusedDocument {
     /// The index of the document in the request.
     pub index: usize,
+    /// The document, as `collection/id`.
     pub document: String,
+    /// Why the document was not imported.
     pub cause: String,
     /// True if only a part of the document was written. It then has old and new values.
     #[serde(default)]
     pub partial: bool,
 }
 
+/// Fields that an import left unchanged.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct KeptFields {
     /// The index of the document in the request.
     pub index: usize,
+    /// The document, as `collection/id`.
     pub document: String,
     /// The fields that differ from the backup.
     pub fields: Vec<String>,

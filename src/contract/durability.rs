@@ -28,6 +28,7 @@ impl fmt::Display for Durability {
     }
 }
 
+/// A text does not name a durability.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a durability: use memory, local, replicas:N or quorum")]
 pub struct ParseDurabilityError(String);

@@ -14,7 +14,9 @@ pub struct Search {
     pub sort: Option<String>,
     /// A comma-separated list of fields.
     pub select: Option<String>,
+    /// Counts the matches for each value of this field.
     pub count_by: Option<String>,
+    /// Also reports how the search ran.
     pub explain: bool,
 }
 
@@ -40,6 +42,7 @@ pub struct Findings {
 pub struct Group {
     /// Null also stands for a missing field.
     pub value: Value,
+    /// The number of matches with this value.
     pub count: u64,
 }
 
@@ -54,5 +57,6 @@ pub struct Explanation {
     pub reason: Option<String>,
     /// The number of documents that the node read.
     pub examined: u64,
+    /// The duration of the search, in microseconds.
     pub took_us: u64,
 }

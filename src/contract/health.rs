@@ -11,12 +11,14 @@ pub const CATCHING_UP: &str = "catching up: this node has not yet received the c
 
 /// A node without the data of its cluster adds this header to its answers. Its value is [`LACKS_DATA`].
 pub const WARNING_HEADER: &str = "folkmoot-warning";
+/// The explanation that a node gives while it lacks the data of its cluster.
 pub const LACKS_DATA: &str =
     "this node has not received the data of its cluster yet. Ask another node, or wait: `folkmoot status` says why";
 
 /// The process is running and responds to requests.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Health {
+    /// The condition of the node, in one word.
     #[schemars(extend("const" = "ok"))]
     pub status: String,
 }
@@ -24,7 +26,9 @@ pub struct Health {
 /// The node is ready for requests. A node that is not ready returns an error (problem+json) with the same fields.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Ready {
+    /// True if the node should get requests.
     #[schemars(extend("const" = true))]
     pub ready: bool,
+    /// Why the node is not ready.
     pub reasons: Vec<String>,
 }

@@ -61,9 +61,11 @@ impl Coverage {
 /// A page of the versions of a document, the newest first.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct History {
+    /// The versions in this page.
     pub items: Vec<DocumentVersion>,
     /// To get the next page, send this time as `before`. Null on the last page.
     pub next: Option<Time>,
+    /// How complete the history behind this answer is.
     pub coverage: Coverage,
 }
 
@@ -89,10 +91,13 @@ pub struct DocumentVersion {
 /// A page of the documents that differ between two times, in the order of their names.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Diff {
+    /// The documents that differ.
     pub items: Vec<DocumentDiff>,
     /// To get the next page, send this name as `after`. Null on the last page.
     pub next: Option<String>,
+    /// How complete the history is at the first moment.
     pub from: Coverage,
+    /// How complete the history is at the second moment.
     pub to: Coverage,
 }
 
@@ -101,25 +106,34 @@ pub struct Diff {
 pub struct DocumentDiff {
     /// The document, as `collection/id`.
     pub document: String,
+    /// What happened to a document between two moments.
     pub change: DiffKind,
+    /// The fields that differ.
     pub fields: Vec<FieldDiff>,
 }
 
+/// What happened to a document between two moments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 #[schemars(inline)]
 pub enum DiffKind {
+    /// It exists only at the second moment.
     Created,
+    /// It exists at both moments, with different values.
     Changed,
+    /// It exists only at the first moment.
     Deleted,
 }
 
 /// The two values of a field. A value is absent if the field did not exist.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct FieldDiff {
+    /// The name of the field.
     pub field: String,
+    /// Its value at the first moment, if it had one.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub before: Option<Value>,
+    /// Its value at the second moment, if it had one.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub after: Option<Value>,
 }
@@ -179,8 +193,11 @@ impl RestoreRequest {
 /// The result of a restore, or a page of a dry run.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct RestoreReport {
+    /// The number of documents that the restore brings back.
     pub created: u64,
+    /// The number of documents whose fields it changes.
     pub changed: u64,
+    /// The number of documents that it deletes.
     pub deleted: u64,
     /// The number of documents that still differ from their past state.
     pub left_alone_count: u64,
@@ -195,15 +212,18 @@ pub struct RestoreReport {
     /// The members that did not answer. Do not run the same restore on them: counters and texts would change twice.
     #[serde(default)]
     pub unreached_members: Vec<String>,
+    /// How complete the history behind this answer is.
     pub coverage: Coverage,
 }
 
 /// A document that a restore did not restore completely.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct LeftAlone {
+    /// The document, as `collection/id`.
     pub document: String,
     /// The fields that differ from their past values. Empty if the reason applies to the whole document.
     pub fields: Vec<String>,
+    /// Why the restore skips it.
     pub reason: String,
     /// True if only a part of the document was written. It then has old and new values.
     #[serde(default)]

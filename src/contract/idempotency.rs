@@ -11,6 +11,7 @@ pub const KEY_BYTES_MAX: usize = 255;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IdempotencyKey(String);
 
+/// A text is not a valid idempotency key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the idempotency key {0}: use 1 to {KEY_BYTES_MAX} ASCII characters without spaces, `\"` and `\\`, for example a \
@@ -19,6 +20,7 @@ pub struct IdempotencyKey(String);
 pub struct ParseKeyError(&'static str);
 
 impl IdempotencyKey {
+    /// The key as it is sent in the header.
     pub fn as_str(&self) -> &str {
         &self.0
     }

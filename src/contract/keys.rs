@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 pub struct Invitation {
     /// The string for `folkmoot run --join`. It is a secret: its holder can become a member.
     pub join: String,
+    /// The number of the cluster key in the invitation. Each rotation raises it.
     pub key_number: u64,
     /// The addresses that a new host dials.
     pub addresses: Vec<String>,
@@ -27,6 +28,7 @@ pub struct ClusterKey {
     pub number: u64,
     /// A hash of the key. Nodes with the same key show the same fingerprint.
     pub fingerprint: String,
+    /// Which key each member has.
     pub members: Vec<MemberKey>,
 }
 
@@ -41,7 +43,9 @@ impl ClusterKey {
 /// The keys of a member, as it last reported them.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct MemberKey {
+    /// The id of the node.
     pub node: String,
+    /// The readable name of the node.
     pub name: String,
     /// The number of the key that the member uses. Null if this node has no report of the member.
     pub number: Option<u64>,
@@ -54,6 +58,7 @@ pub struct MemberKey {
 pub struct Rotation {
     /// The number of the new key.
     pub number: u64,
+    /// Identifies the new key without revealing it.
     pub fingerprint: String,
     /// True if the certificate authority of the API was replaced too.
     pub ca_replaced: bool,

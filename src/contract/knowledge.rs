@@ -17,7 +17,9 @@ pub struct KnowledgeItem {
     /// The type of the item. An item is compared only with items of the same type.
     #[serde(rename = "type")]
     pub kind: String,
+    /// The statement, as text.
     pub content: String,
+    /// Where the statement comes from.
     pub source: Option<String>,
     /// The confidence, from 0 (a guess) to 1 (certain). Null is refused, because many programs write a NaN as null.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -27,6 +29,7 @@ pub struct KnowledgeItem {
     pub urgency: Option<i64>,
     /// The importance of the item. A larger number means a more important item.
     pub priority: Option<i64>,
+    /// A vector for the meaning of the text, from the caller's own model.
     #[schemars(length(max = EMBEDDING_MAX))]
     pub embedding: Option<Vec<f32>>,
     /// Also sends the item as a message: to `all`, to `group:NAME`, or to one name. The urgency gives its priority.
@@ -37,19 +40,24 @@ pub struct KnowledgeItem {
 /// The result of adding an item.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct KnowledgeAdded {
+    /// Identifies the item.
     pub id: String,
+    /// The stored items that are related to it.
     pub findings: Vec<Finding>,
     /// The ids of the messages that a broadcast has dropped from its full mailbox.
     #[serde(default)]
     pub dropped: Vec<String>,
+    /// Confirms the write.
     pub receipt: Receipt,
 }
 
 /// A filter for items. A condition that is not set matches all items.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct KnowledgeFilter {
+    /// Selects the items of this type.
     #[serde(rename = "type")]
     pub kind: Option<String>,
+    /// Selects the items from this source.
     pub source: Option<String>,
     /// The content must contain all these words, ignoring case.
     pub text: Option<String>,
@@ -70,19 +78,26 @@ pub struct KnowledgeListing {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KnowledgeQuestion {
+    /// A stored item to compare.
     pub id: Option<String>,
+    /// The type of the new text.
     #[serde(rename = "type")]
     pub kind: Option<String>,
+    /// The new text.
     pub content: Option<String>,
     // This accepts any JSON, because `Item::from_json` gives better error messages than serde.
+    /// A vector for the meaning of the text, from the caller's own model.
     #[schemars(with = "Option<Vec<f32>>", length(max = EMBEDDING_MAX))]
     pub embedding: Option<Value>,
     /// Two items are compared only if their write times differ by at most this many milliseconds.
     pub window_ms: Option<u64>,
+    /// The similarity from which two texts are duplicates, from 0 to 1.
     #[schemars(range(min = 0, max = 1))]
     pub duplicate: Option<f64>,
+    /// The similarity from which two texts overlap, from 0 to 1.
     #[schemars(range(min = 0, max = 1))]
     pub overlap: Option<f64>,
+    /// The cosine similarity from which two embeddings are related.
     #[schemars(range(min = 0, max = 1))]
     pub cosine: Option<f64>,
 }
@@ -90,16 +105,20 @@ pub struct KnowledgeQuestion {
 /// The duplicates, contradictions and overlaps of an item, the most likely first.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct KnowledgeSimilar {
+    /// The stored items that are related to it.
     pub findings: Vec<Finding>,
+    /// The state of the index that answered.
     pub index: KnowledgeIndex,
 }
 
 /// A page of a node's findings, the newest first.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct KnowledgeFindings {
+    /// The entries of this page.
     pub items: Vec<KnowledgeFound>,
     /// To get the next page, send this number as `before`. Null on the last page.
     pub next: Option<u64>,
+    /// The state of the index that answered.
     pub index: KnowledgeIndex,
 }
 
@@ -110,6 +129,7 @@ pub struct KnowledgeFound {
     pub number: u64,
     /// The item that was added or changed.
     pub id: String,
+    /// The related item, and the kind of relation.
     #[serde(flatten)]
     pub finding: Finding,
     /// The time when this node made the finding, in milliseconds since the Unix epoch.
@@ -119,6 +139,7 @@ pub struct KnowledgeFound {
 /// The state of the index that a node uses to compare items.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KnowledgeIndex {
+    /// The number of indexed items.
     pub items: usize,
     /// The number of items that are not compared, because the index was full.
     pub left_out: usize,

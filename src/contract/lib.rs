@@ -3,6 +3,8 @@
 //! The API, the client and the command line share these types, so each type is defined only once. The OpenAPI
 //! description is generated from them.
 
+#![warn(missing_docs)]
+
 mod advisor;
 mod agents;
 mod alerts;

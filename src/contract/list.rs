@@ -12,6 +12,7 @@ use serde::de::{Deserialize, Deserializer, Error, SeqAccess, Visitor};
 #[derive(Debug, Clone, Serialize, serde::Deserialize, JsonSchema)]
 #[schemars(rename = "{T}Page")]
 pub struct Page<T> {
+    /// The entries of this page.
     pub items: Vec<T>,
     /// Send this with the next request to get the next page. Null on the last page.
     pub next: Option<String>,

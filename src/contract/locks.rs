@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 pub struct LockRequest {
     /// The name of the holder, as shown to people.
     pub holder: String,
+    /// The length of the lease, in milliseconds.
     #[schemars(range(min = 100, max = 86_400_000))]
     pub lease_ms: u64,
     /// The maximum time to wait in the queue if somebody else holds the lock.
@@ -29,26 +30,34 @@ pub struct LockRequest {
 pub struct LockGrant {
     /// The fencing token. It grows whenever the holder changes, and never shrinks.
     pub token: u64,
+    /// The name of the client that has the lock.
     pub holder: String,
+    /// The name of the lock.
     pub name: String,
     /// The remaining time of the lease. The node starts to count before it sends the request to the voters.
     pub expires_in_ms: u64,
 }
 
+/// The answer to releasing a lock.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct LockReleased {
+    /// True if the lock was given up.
     #[schemars(extend("const" = true))]
     pub released: bool,
+    /// The name of the lock.
     pub name: String,
 }
 
 /// The state of a lock, as reported by a quorum or by a single voter.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Lock {
+    /// The name of the lock.
     pub name: String,
+    /// The latest fencing token. Each grant raises it.
     pub token: u64,
     /// Null if the lock is free.
     pub holder: Option<String>,
+    /// The length of the lease, in milliseconds.
     pub lease_ms: Option<u64>,
     /// The state of the lease, as the answering node knows it.
     pub lease: Option<LeaseState>,
@@ -74,6 +83,7 @@ impl Lock {
 /// A page of locks that are held, in the order of their names.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Locks {
+    /// The entries of this page.
     pub items: Vec<Lock>,
     /// To get the next page, send this name as `after`. Null on the last page.
     pub next: Option<String>,
@@ -93,7 +103,9 @@ pub struct Voters {
     /// The name of each voter, by its id. A voter is missing until this node knows it as a member.
     #[serde(default)]
     pub names: BTreeMap<String, String>,
+    /// True while one set of voters replaces another.
     pub changing: bool,
+    /// True if the node that answers can vote.
     pub is_voter: bool,
     /// True if the node reaches a majority of the voters.
     pub quorum: bool,
@@ -103,5 +115,6 @@ pub struct Voters {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VotersVersion {
+    /// Grows with each change of the voters.
     pub version: u64,
 }

@@ -30,6 +30,7 @@ pub struct NewMessage {
 }
 
 impl NewMessage {
+    /// A message with the default options.
     pub fn new(to: &str, body: impl Into<Value>) -> Self {
         Self { to: to.to_owned(), body: body.into(), ..Self::default() }
     }
@@ -38,16 +39,19 @@ impl NewMessage {
 /// The result of sending a message.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Sent {
+    /// Identifies the message.
     pub id: String,
     /// The ids of older messages that the full mailbox has dropped, although a receiver may not have them yet.
     #[serde(default)]
     pub dropped: Vec<String>,
+    /// Confirms the write.
     pub receipt: Receipt,
 }
 
 /// A page of an inbox: the highest priority first, and the oldest message first within a priority.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct InboxPage {
+    /// The messages, in the order of delivery.
     pub items: Vec<InboxItem>,
     /// The position after this page. Send it as `since`, or acknowledge it.
     pub next: String,
@@ -59,19 +63,24 @@ pub struct InboxPage {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum InboxItem {
+    /// A message for the receiver.
     Message(InboxMessage),
+    /// A notice that a full mailbox lost messages.
     Dropped(DroppedMessages),
 }
 
 /// A message that a receiver gets.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct InboxMessage {
+    /// Identifies the message.
     pub id: String,
     /// The name that the sender chose.
     pub from: String,
     /// The name of the receiver, `group:NAME`, or `all`.
     pub to: String,
+    /// How urgent the message is.
     pub priority: Priority,
+    /// The content: any JSON value.
     pub body: Value,
     /// `knowledge`, `contradiction` or `conflict` if a node made the body. Otherwise null.
     pub kind: Option<String>,
@@ -88,6 +97,7 @@ pub struct InboxMessage {
 pub struct DroppedMessages {
     /// The mailbox: the name of the receiver, `group:NAME`, or `all`.
     pub to: String,
+    /// The priority of the lost messages.
     pub priority: Priority,
     /// Covers this notice, and all earlier items.
     pub position: String,
@@ -104,6 +114,7 @@ pub struct Acknowledgement {
 }
 
 impl InboxItem {
+    /// Combines a delivery with the position after it.
     pub fn new(delivery: Delivery, position: &Position) -> Self {
         let position = position.to_string();
         match delivery {
@@ -128,6 +139,7 @@ impl InboxItem {
         }
     }
 
+    /// The position from which to continue after this item.
     pub fn position(&self) -> &str {
         match self {
             Self::Message(message) => &message.position,

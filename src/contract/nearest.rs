@@ -16,7 +16,9 @@ pub const NEAREST_MAX: usize = 1_000;
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged, expecting = "a vector is an array of numbers, or a Base64 string of little-endian 32-bit floats")]
 pub enum Embedding {
+    /// One number for each dimension.
     Numbers(Vec<f64>),
+    /// Little-endian 32-bit floats in Base64.
     Packed(String),
 }
 
@@ -31,10 +33,12 @@ impl Embedding {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NearestQuery {
+    /// The embedding to compare the documents with.
     pub vector: Embedding,
     /// The field that has the embedding of each document, or a list of embeddings.
     #[serde(default = "embedding")]
     pub field: String,
+    /// The maximum number of results.
     #[serde(default = "ten")]
     #[schemars(range(min = 1, max = NEAREST_MAX))]
     pub limit: usize,
@@ -59,16 +63,19 @@ impl NearestQuery {
 /// The most similar document comes first. Documents with equal scores are in the order of their ids.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Neighbours {
+    /// The results, the nearest first.
     pub items: Vec<Neighbour>,
     /// Names a document that is left out, because its embedding is not valid or the filter failed for it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
 
+/// One result of a vector search.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Neighbour {
     /// The cosine similarity, from -1 to 1. If the field has several embeddings, the most similar one counts.
     pub score: f64,
+    /// The document that was found.
     #[serde(flatten)]
     pub document: Document,
 }

@@ -10,15 +10,21 @@ use super::{Page, present};
 /// The summary of a partition.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PartitionSummary {
+    /// Identifies the report.
     pub id: String,
+    /// When the partition began, in milliseconds since the Unix epoch.
     pub from_ms: u64,
+    /// When the partition ended, in milliseconds since the Unix epoch.
     pub until_ms: u64,
     /// True if every member that could not be reached has sent its own report.
     pub complete: bool,
     /// The names of the members on each side.
     pub sides: Vec<Vec<String>>,
+    /// The number of documents in which the sides came to differ.
     pub diverged: u64,
+    /// The number of changed work documents, such as tasks.
     pub work: u64,
+    /// The number of conflicts between the sides.
     pub conflicts: u64,
 }
 
@@ -43,9 +49,11 @@ pub struct PartitionResolution {
 /// A field or a document with conflicting writes from the sides of a partition.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ResolvedClash {
+    /// The document, as `collection/id`.
     pub document: String,
     /// `field` or `field.key`. Null if one side deleted the document. Then the values are whole documents.
     pub field: Option<String>,
+    /// What the request did with it.
     pub outcome: ClashOutcome,
     /// The side whose value the rule selects, from 1.
     pub side: Option<usize>,
@@ -65,9 +73,13 @@ pub struct ResolvedClash {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ClashOutcome {
+    /// The selected value was written, or would be written in a dry run.
     Resolved,
+    /// The selected value is already the only one.
     Unchanged,
+    /// A write after the partition stays.
     WrittenSince,
+    /// The value could not be written. See `cause`.
     Refused,
 }
 

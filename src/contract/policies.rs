@@ -12,9 +12,11 @@ use super::Conflict;
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Policy")]
 pub struct NamedPolicy {
+    /// The name of the policy.
     pub name: String,
     /// The version changes whenever the policy changes.
     pub version: String,
+    /// Its rules.
     pub definition: Policy,
 }
 
@@ -22,6 +24,7 @@ pub struct NamedPolicy {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "PolicyListing")]
 pub struct Policies {
+    /// One entry for each policy.
     pub items: Vec<NamedPolicy>,
 }
 
@@ -32,12 +35,15 @@ pub struct PolicyTest {
     /// The policy to test. It is parsed separately, so that an error can point to a position in the policy.
     #[schemars(with = "Policy")]
     pub policy: Value,
+    /// The made-up conflicts to try the policy on.
     #[schemars(with = "Vec<Map<String, Value>>")]
     pub cases: Vec<Sample>,
 }
 
+/// The results of trying a policy on made-up conflicts.
 #[derive(Debug, Clone, Serialize, JsonSchema)]
 pub struct PolicyTested {
+    /// True if every case met its expectation.
     pub passed: bool,
     /// The result of each case, with the fields `passed` and `missed`. `missed` lists the wrong results. In each of
     /// them, `what` is `value`, `rule` or `resolver`. `expected` is the expected result, and `came` is the actual
@@ -49,17 +55,21 @@ pub struct PolicyTested {
 /// A conflict that a policy would change. In the field `then`, this policy has the name `previewed`.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PolicyChange {
+    /// The conflict under the current policies.
     pub now: Conflict,
+    /// The conflict as it would be with the new policy.
     pub then: Conflict,
 }
 
 /// A page of conflicts whose rule, resolver, value or status would change.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct PolicyPreview {
+    /// The conflicts that would end differently.
     pub changed: Vec<PolicyChange>,
     /// The number of conflicts that would change, on all pages.
     pub count: u64,
     /// The number of conflicts to which policies apply. Violations of schema rules are not counted.
     pub of: u64,
+    /// The cursor for the next page, if there is one.
     pub next: Option<String>,
 }

@@ -26,5 +26,6 @@ pub struct Receipt {
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "LockToken")]
 pub struct Token {
+    /// The fencing token that the holder got with its lease.
     pub token: u64,
 }

@@ -34,6 +34,7 @@ pub struct FenceReason {
 pub struct Replica {
     /// 32 hex digits.
     pub id: String,
+    /// The id of the node.
     pub node: String,
     /// The name of the member. Empty if the node is not a member.
     pub name: String,
@@ -47,13 +48,16 @@ pub struct Replica {
     /// The highest seq of the fenced replica, as reported by the replica's own node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub told: Option<u64>,
+    /// Its writes that this node keeps in quarantine.
     pub aside: Aside,
 }
 
 /// The quarantined batches of a fenced replica.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
 pub struct Aside {
+    /// The number of batches of writes.
     pub batches: u64,
+    /// Their total size.
     pub bytes: u64,
     /// The number of batches that were dropped because the quarantine was full. The count begins when the node starts.
     pub dropped: u64,

@@ -9,15 +9,20 @@ use serde_json::{Map, Value};
 /// The types of a collection's fields, and the rules between them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct SchemaDefinition {
+    /// The declared fields, by name.
     pub fields: BTreeMap<String, FieldDefinition>,
+    /// Conditions that the documents should meet. A violation is reported as a conflict.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<Value>,
 }
 
+/// The declaration of one field in a schema.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct FieldDefinition {
+    /// The type, which decides how concurrent writes merge.
     #[serde(rename = "type")]
     pub kind: String,
+    /// Chooses or merges concurrent values.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resolver: Option<String>,
     /// More settings of the type and of the resolver.
@@ -29,10 +34,12 @@ pub struct FieldDefinition {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "Schema")]
 pub struct CollectionSchema {
+    /// The collection that the schema describes.
     pub collection: String,
     /// The origin of the schema. Without a schema, the types are inferred.
     #[schemars(extend("enum" = ["declared", "builtin", "inferred"]))]
     pub origin: String,
+    /// The fields and rules of the schema.
     #[serde(flatten)]
     #[schemars(with = "SchemaDefinition")]
     pub definition: Value,
@@ -41,10 +48,12 @@ pub struct CollectionSchema {
     pub clock: Option<String>,
 }
 
+/// The schemas that a node knows.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[schemars(rename = "SchemaListing")]
 pub struct CollectionSchemas {
     /// The schemas, sorted by collection name.
     pub items: Vec<CollectionSchema>,
+    /// The session token after this request, as in the header `Folkmoot-Clock`.
     pub clock: String,
 }

@@ -9,6 +9,7 @@ use super::Page;
 /// A service as one node sees it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ServiceStatus {
+    /// The definition and the health of the service.
     #[serde(flatten)]
     pub service: Service,
     /// True if clients should use the service: it has passed a check, the breaker is closed, and a recent check
@@ -28,5 +29,6 @@ pub type Services = Page<ServiceStatus>;
 /// The latest changes of a service, oldest first.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct ServiceEvents {
+    /// The recorded changes of the service.
     pub items: Vec<ServiceEvent>,
 }

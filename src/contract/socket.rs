@@ -19,14 +19,19 @@ pub const CLOSE_TIMEOUT: u16 = 4408;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ClientFrame {
+    /// Starts a subscription.
     Subscribe(Subscribe),
+    /// Ends a subscription.
     Unsubscribe {
+        /// The name that the client gave the subscription.
         sub: String,
     },
     /// The client has processed all events up to `seq`.
     Ack {
+        /// The number of the last processed event.
         seq: u64,
     },
+    /// Keeps the connection open. The node answers with `pong`.
     Ping,
 }
 
@@ -65,37 +70,49 @@ pub struct Subscribe {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "kebab-case")]
 pub enum ServerFrame {
+    /// The first frame of a connection.
     Hello {
         /// The name of the node.
         node: String,
+        /// The node closes the connection if the client is silent for this many milliseconds.
         timeout_ms: u64,
+        /// How many bytes of events the node sends before it waits for an `ack`.
         window_bytes: u64,
     },
+    /// A subscription has started.
     Subscribed {
+        /// The name that the client gave the subscription.
         sub: String,
     },
+    /// A subscription has ended.
     Unsubscribed {
+        /// The name that the client gave the subscription.
         sub: String,
     },
+    /// Carries one event of a subscription.
     Event {
         /// Counts the events of the connection, from 1.
         seq: u64,
+        /// The name that the client gave the subscription.
         sub: String,
         /// A clock like the header `Folkmoot-Clock`. It covers this event and all earlier ones.
         clock: String,
         /// Like the header `Folkmoot-Clock-Dropped`: `reads` or `writes`, if `clock` was full.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         clock_dropped: Option<String>,
+        /// What happened.
         #[serde(flatten)]
         event: Box<SubscriptionEvent>,
     },
     /// Ends the subscription `sub`. If `sub` is missing, the node then closes the connection.
     Error {
+        /// The subscription that failed, if the error is about one.
         #[serde(skip_serializing_if = "Option::is_none")]
         sub: Option<String>,
         /// The same object as in a refusal over HTTP.
         problem: Value,
     },
+    /// The answer to `ping`.
     Pong,
     /// A frame of a newer node. Ignore it.
     #[serde(other)]
@@ -106,32 +123,44 @@ pub enum ServerFrame {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "kebab-case")]
 pub enum SubscriptionEvent {
+    /// A document began to match the subscription.
     Enter(DocumentPut),
+    /// A matching document changed.
     Update(DocumentPut),
+    /// A document no longer matches.
     Leave(DocumentLeft),
     /// At least one document has changed. The event does not say which.
     Changed {
+        /// The position from which to resume after this event.
         position: String,
     },
     /// A conflict began or changed.
     Conflict(ConflictNote),
+    /// A conflict no longer exists.
     ConflictEnded(ConflictNote),
+    /// A message for the receiver.
     Message(InboxMessage),
+    /// A notice that a full mailbox lost messages.
     Dropped(DroppedMessages),
     /// All firing alerts of the node.
     Alerts {
         // Older nodes use the alias.
+        /// The current alerts of the node.
         #[serde(alias = "alarms")]
         alerts: Vec<AlertView>,
+        /// The position from which to resume after this event.
         position: String,
     },
     /// The subscription has sent the current state.
     Synced {
+        /// The position from which to resume after this event.
         position: String,
     },
     /// The subscription cannot continue. It now sends the current state and `synced` again.
     Gap {
+        /// The cause, as readable text.
         detail: String,
+        /// The position from which to resume after this event.
         position: String,
     },
 }
@@ -154,9 +183,13 @@ impl SubscriptionEvent {
 /// The WebSocket connections of one node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SocketSummary {
+    /// The number of open WebSockets.
     pub connections: u64,
+    /// The most WebSockets that the node accepts.
     pub connections_max: u64,
+    /// The number of subscriptions on them.
     pub subscriptions: u64,
+    /// The most subscriptions that the node accepts.
     pub subscriptions_max: u64,
     /// The connections whose next event waits for an acknowledgement.
     pub waiting: u64,
@@ -173,7 +206,10 @@ pub struct SocketSummary {
 /// The WebSocket connections of one token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct SocketToken {
+    /// The id of the access token.
     pub id: String,
+    /// The number of open WebSockets.
     pub connections: u64,
+    /// The number of subscriptions on them.
     pub subscriptions: u64,
 }

@@ -16,7 +16,9 @@ pub type Tasks = Page<Task>;
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TaskClaimRequest {
+    /// The worker that gets the lease.
     pub worker: String,
+    /// The length of the lease, in milliseconds.
     #[schemars(range(min = 100, max = 86_400_000))]
     pub lease_ms: u64,
 }
@@ -24,16 +26,20 @@ pub struct TaskClaimRequest {
 /// A worker's claim on a task. It is valid until the lease ends.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TaskClaim {
+    /// The task after the claim.
     pub task: Task,
     /// The fencing token. It grows whenever another worker gets the task, and never shrinks.
     pub token: u64,
+    /// The milliseconds until the lease ends, unless it is renewed.
     pub expires_in_ms: u64,
 }
 
 /// The renewed lease of a task.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TaskRenewed {
+    /// The fencing token that the holder got with its lease.
     pub token: u64,
+    /// The milliseconds until the lease ends, unless it is renewed.
     pub expires_in_ms: u64,
     /// True if the worker must stop.
     pub cancel: bool,
@@ -43,12 +49,14 @@ pub struct TaskRenewed {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TaskGivenBack {
+    /// The fencing token that the holder got with its lease.
     pub token: u64,
     /// True if the worker stopped because the task has to be cancelled.
     #[serde(default)]
     pub cancelled: bool,
 }
 
+/// A worker's report on a task that is not finished.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TaskProgress {
@@ -60,7 +68,9 @@ pub struct TaskProgress {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TaskResult {
+    /// The fencing token that the holder got with its lease.
     pub token: u64,
+    /// The output of the task: any JSON value.
     #[serde(default)]
     pub result: Value,
 }
@@ -69,7 +79,9 @@ pub struct TaskResult {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TaskFailure {
+    /// The fencing token that the holder got with its lease.
     pub token: u64,
+    /// Why the attempt failed.
     pub error: String,
     /// If false, the task fails permanently, even if it has attempts left.
     #[serde(default = "yes")]
@@ -83,6 +95,7 @@ fn yes() -> bool {
 /// A new task in a queue.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct TaskPushed {
+    /// Identifies the task.
     pub id: String,
     /// The clock of the session after the write: the same as the header `Folkmoot-Clock`.
     pub clock: String,
@@ -92,7 +105,9 @@ pub struct TaskPushed {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct QueueClaimRequest {
+    /// The worker that gets the lease.
     pub worker: String,
+    /// The length of the lease, in milliseconds.
     #[schemars(range(min = 100, max = 86_400_000))]
     pub lease_ms: u64,
     /// The maximum time to wait if the queue has no available task.
@@ -105,20 +120,28 @@ pub struct QueueClaimRequest {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged)]
 pub enum QueueClaim {
+    /// The worker got a task.
     Claimed(Box<TaskClaim>),
-    Nothing { task: () },
+    /// No task was ready.
+    Nothing {
+        /// Always null.
+        task: (),
+    },
 }
 
 /// How many tasks of a queue are in each state.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Queue {
+    /// The name of the queue.
     pub queue: String,
+    /// The number of tasks in each state.
     pub tasks: BTreeMap<TaskState, u64>,
 }
 
 /// The queues that have at least one task, sorted by name.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Queues {
+    /// One entry for each queue.
     pub items: Vec<Queue>,
     /// True if this node reaches no quorum, so the numbers may be out of date.
     pub stale: bool,

@@ -23,8 +23,10 @@ pub enum Role {
 }
 
 impl Role {
+    /// All variants, in the order of their declaration.
     pub const ALL: [Self; 3] = [Self::Read, Self::Write, Self::Admin];
 
+    /// The spelling in JSON and on the command line.
     pub fn name(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -60,6 +62,7 @@ pub struct Scope {
 }
 
 impl Scope {
+    /// The collection to which the scope gives access.
     pub fn collection(&self) -> &str {
         collection_of(&self.start)
     }
@@ -129,6 +132,7 @@ pub struct NewToken {
     /// Names the user of the token: up to 48 characters of a-z, 0-9 and `-`. Several tokens can have the same name.
     #[schemars(pattern(r"^[a-z0-9][a-z0-9-]{0,47}$"))]
     pub name: String,
+    /// What the token allows.
     pub role: Role,
     /// Limits the token to these documents. Leave it out to allow all collections.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -147,7 +151,9 @@ pub struct NewToken {
 pub struct AccessToken {
     /// The name, a dot, and eight hex digits.
     pub id: String,
+    /// The label that its creator gave the token.
     pub name: String,
+    /// What the token allows.
     pub role: Role,
     /// Null if the token allows all collections.
     pub collections: Option<Vec<Scope>>,
@@ -157,6 +163,7 @@ pub struct AccessToken {
     pub created_ms: u64,
     /// Milliseconds since 1970. Null if the token never expires.
     pub expires_ms: Option<u64>,
+    /// Whether the token is still valid.
     pub state: TokenState,
 }
 
@@ -164,14 +171,18 @@ pub struct AccessToken {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TokenState {
+    /// Nodes accept the token.
     Active,
+    /// Its lifetime has ended.
     Expired,
+    /// An admin has withdrawn it.
     Revoked,
 }
 
 /// A new token. No node stores its secret, so this answer is the only copy.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
 pub struct CreatedToken {
+    /// The properties of the token, without its secret.
     #[serde(flatten)]
     pub token: AccessToken,
     /// Send it in the header `Authorization: Bearer SECRET`.

@@ -15,7 +15,9 @@ use super::Page;
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmRunRequest {
+    /// The worker that gets the lease.
     pub worker: String,
+    /// The length of the lease, in milliseconds.
     #[schemars(range(min = 100, max = 86_400_000))]
     pub lease_ms: u64,
     /// The maximum time to wait if another worker runs the VM.
@@ -29,7 +31,9 @@ pub struct VmRunRequest {
 pub struct VmRun {
     /// The fencing token. It grows whenever another worker runs the VM, and never shrinks.
     pub token: u64,
+    /// The worker that runs the VM.
     pub worker: String,
+    /// The milliseconds until the lease ends, unless it is renewed.
     pub expires_in_ms: u64,
 }
 
@@ -37,10 +41,13 @@ pub struct VmRun {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmStopRequest {
+    /// The worker that runs the VM.
     pub worker: String,
+    /// The fencing token that the holder got with its lease.
     pub token: u64,
 }
 
+/// The answer to stopping a VM.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct VmStopped {
     /// True if another worker can run the VM now.
@@ -54,7 +61,9 @@ pub struct VmStopped {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmMigration {
+    /// The fencing token that the holder got with its lease.
     pub token: u64,
+    /// The worker to which the VM moves.
     pub to: String,
 }
 
@@ -62,7 +71,9 @@ pub struct VmMigration {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmDisk {
+    /// The name of the disk.
     pub disk: String,
+    /// Its size in MiB. A disk cannot shrink.
     pub size_mb: u64,
 }
 
@@ -70,16 +81,22 @@ pub struct VmDisk {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VmSnapshot {
+    /// Identifies the snapshot within its VM.
     pub name: String,
+    /// True if the snapshot is left out of the VM's `snapshots`.
     #[serde(default)]
     pub hidden: bool,
 }
 
+/// The power state of a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum VmState {
+    /// The VM is on.
     Running,
+    /// The VM is suspended.
     Paused,
+    /// The VM is off.
     Stopped,
     /// The host's lease ran out before the host reported a stop. Another worker can run the VM.
     Expired,
@@ -88,18 +105,25 @@ pub enum VmState {
 /// A VM as one node sees it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Vm {
+    /// The name of the VM.
     pub id: String,
+    /// The power state of a VM.
     pub power: VmState,
     /// The worker that a quorum has allowed to run the VM.
     pub host: Option<String>,
+    /// The move to another worker, if one is in progress.
     pub migration: Option<Migration>,
+    /// The cores and the memory, if they are known.
     pub size: Option<Size>,
     /// The size of each disk in MiB, by the disk's id.
     pub disks: BTreeMap<String, u64>,
     /// The settings of each network interface, by its name.
     pub network: BTreeMap<String, Value>,
+    /// The names of the visible snapshots.
     pub snapshots: BTreeSet<String>,
+    /// The names of the snapshots that were hidden. They cannot be used again.
     pub hidden_snapshots: BTreeSet<String>,
+    /// The restarts that clients have counted, over all nodes.
     pub restarts: i64,
     /// The workers that report that they run the VM.
     pub running_on: BTreeSet<String>,

@@ -25,9 +25,13 @@ pub fn event_too_large(document: &str) -> String {
 #[serde(tag = "event", rename_all = "kebab-case")]
 #[schemars(rename = "Change")]
 pub enum Event {
+    /// A document was created or changed.
     Put(DocumentPut),
+    /// A document no longer exists.
     Delete(DocumentDeleted),
+    /// A conflict appeared or changed.
     Conflict(ConflictNote),
+    /// A conflict no longer exists.
     ConflictEnded(ConflictNote),
     /// The first event of a watch with `from`.
     Replay(Replay),
@@ -35,14 +39,18 @@ pub enum Event {
     Enter(DocumentPut),
     /// A document has changed, and still matches the filter.
     Update(DocumentPut),
+    /// A document no longer matches.
     Leave(DocumentLeft),
+    /// The watch has caught up with the node.
     Synced(Synced),
 }
 
 /// A document that has entered the filter does not match anymore, or was deleted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DocumentLeft {
+    /// The collection that holds the document.
     pub collection: String,
+    /// The name of the document within its collection.
     pub id: String,
     /// True if the document was deleted. A node always sends this field. The client leaves it out if it had to begin a
     /// new watch, and so does not know the reason.
@@ -64,6 +72,7 @@ pub struct Synced {
 /// The start of a replay.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Replay {
+    /// How complete the history behind this answer is.
     #[serde(flatten)]
     pub coverage: Coverage,
     /// The live changes after the replay begin at this position. To resume the replay, send it as `live_since`.
@@ -73,7 +82,9 @@ pub struct Replay {
 /// A document as it is now, or as it was after a replayed change.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct DocumentPut {
+    /// The collection that holds the document.
     pub collection: String,
+    /// The document after the change.
     #[serde(flatten)]
     pub document: Document,
     /// The time of a replayed change. Such a change has an empty position: resume with this time as `from`.
@@ -83,9 +94,12 @@ pub struct DocumentPut {
     pub position: String,
 }
 
+/// A document no longer exists.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DocumentDeleted {
+    /// The collection that holds the document.
     pub collection: String,
+    /// The name of the document within its collection.
     pub id: String,
     /// The time of a replayed change. Such a change has an empty position: resume with this time as `from`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -97,16 +111,21 @@ pub struct DocumentDeleted {
 /// A conflict that began or ended. Read the conflict to see its values.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct ConflictNote {
+    /// Identifies the conflict.
     pub id: String,
     /// The document, as `collection/id`.
     pub document: String,
+    /// The field, if the conflict is about one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
     /// The violated rule. Present only if the conflict is a rule violation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rule: Option<String>,
+    /// The kind of conflict.
     pub class: String,
+    /// How serious the conflict is.
     pub severity: String,
+    /// Whether the conflict still needs a decision.
     pub status: String,
     /// The position of this event. Use it to resume a watch.
     pub position: String,

@@ -13,6 +13,7 @@ use super::Page;
 /// A worker as one node sees it.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Worker {
+    /// The state that is read from the worker's document.
     #[serde(flatten)]
     pub worker: workers::Worker,
     /// A single word that summarizes `status` and `alive`.
@@ -50,6 +51,7 @@ pub struct PublishedMetrics {
 /// The metrics of the workers, by name.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct WorkerMetrics {
+    /// The statistics of each metric, by its name.
     pub metrics: BTreeMap<String, Summary>,
 }
 
@@ -57,8 +59,10 @@ pub struct WorkerMetrics {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WorkNeeds {
+    /// The resources that a worker must have free.
     #[serde(default)]
     pub needs: Resources,
+    /// The labels that a worker must have.
     #[serde(default)]
     pub labels: Selector,
     /// Ranks the workers by a metric, and not by their free capacity.
