@@ -134,7 +134,7 @@ impl World {
             Durability::Local => 1,
             Durability::Replicas(n) => n,
         };
-        process.waiting.push(Waiting { seq, disks, client });
+        process.waiting.push(Waiting { seq, disks });
         self.acknowledge(home);
         true
     }

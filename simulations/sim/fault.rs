@@ -40,8 +40,11 @@ pub enum FaultKind {
     Kill,
     /// The process is paused, and continues later. It does not notice the pause.
     Pause,
+    /// Writes to the disk fail for lack of space.
     DiskFull,
+    /// Writes to the disk fail with an I/O error.
     DiskError,
+    /// The disk takes longer for each write.
     DiskSlow,
     /// A bit of a row flips. The node restarts at once and finds the damage.
     BitFlip,
@@ -110,7 +113,9 @@ pub enum Attack {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fault {
+    /// When the fault begins, from the start of the run.
     pub at: Millis,
+    /// What goes wrong.
     pub kind: FaultKind,
     /// The time when the fault ends. By default, the fault lasts until the simulator ends all faults. A crashed node is
     /// an exception: by default, it restarts at once.
@@ -119,18 +124,25 @@ pub struct Fault {
     /// The node that has the fault. The default is a random node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<usize>,
+    /// The index of the node at the other end of the link.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer: Option<usize>,
+    /// The sides of a partition, as indexes of nodes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub groups: Option<Vec<Vec<usize>>>,
+    /// The interval of a fault that repeats.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub period: Option<Millis>,
+    /// The probability of a loss, from 0 to 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub p: Option<f64>,
+    /// How many times longer each delay is.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub factor: Option<f64>,
+    /// The size of a clock error or of a rollback, in milliseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ms: Option<i64>,
+    /// How a hostile member breaks the protocol.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub does: Option<Attack>,
 }

@@ -23,19 +23,26 @@ pub struct Spread {
 pub struct Figures {
     /// The number of deliveries. Each write counts once for each node that it reached.
     pub deliveries: u64,
+    /// The median delay of a delivery, in milliseconds.
     pub p50_ms: f64,
+    /// The 99th percentile of that delay.
     pub p99_ms: f64,
+    /// The longest such delay.
     pub max_ms: f64,
     /// The number of received batches divided by the number of applied batches. Without duplicates, the ratio is 1.
     pub copies: f64,
+    /// The total size of the messages between nodes.
     pub bytes: u64,
     /// The share of `bytes` that carried neither batches nor cells of a catch-up.
     pub control_share: f64,
+    /// The same bytes, for each kind of message.
     pub bytes_by_kind: BTreeMap<&'static str, u64>,
+    /// The control traffic of one node, in bytes per second.
     pub control_bytes_per_node_s: f64,
 }
 
 impl Spread {
+    /// Records that a write reached a node after `us` microseconds.
     pub fn delivered(&mut self, us: u64) {
         self.delays_us.push(u32::try_from(us).unwrap_or(u32::MAX));
     }

@@ -131,7 +131,6 @@ pub struct Waiting {
     pub seq: u64,
     /// The number of disks that must store the transaction.
     pub disks: usize,
-    pub client: usize,
 }
 
 impl Host {

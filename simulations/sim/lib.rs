@@ -3,7 +3,7 @@
 //! step.
 //!
 //! ```
-//! use folkmoot_sim::{RunOptions, Scenario, run};
+//! use folkmoot_sim::{RunOptions, Scenario, report, run};
 //!
 //! let scenario = Scenario::parse(
 //!     r#"
@@ -19,19 +19,28 @@
 //! let outcome = run(&scenario, 1, RunOptions::default());
 //! assert_eq!(outcome.finding, None);
 //! assert_eq!(outcome.hash, run(&scenario, 1, RunOptions::default()).hash, "a seed replays to the byte");
+//! println!("{}", report::json(&outcome));
 //! # Ok::<(), folkmoot_sim::ScenarioError>(())
 //! ```
+//!
+//! A [`Scenario`] describes a cluster, its clients and its faults. A seed turns it into a [`Plan`]. [`run()`] runs that
+//! plan and returns the [`Outcome`], with a [`Finding`] if an invariant broke. [`shrink()`] reduces a failing plan, and
+//! [`report`] formats results as JSON or JUnit XML.
+//!
+//! # A map of the source
+//!
+//! The hidden modules are public only for the lab, the benchmarks and the fuzzer.
 //!
 //! | | |
 //! |---|---|
 //! | [`scenario`], [`fault`] | the scenario file |
-//! | [`plan`] | the choices that a seed makes |
-//! | [`mod@run`] | the phases of a run (faults, then healing) and its result |
+//! | `plan` | the choices that a seed makes |
+//! | `run` | the phases of a run (faults, then healing) and its result |
 //! | `world`, `events` | the event queue; the events that replicas emit |
 //! | `links`, `processes` | the transport; processes and disks |
 //! | `client`, `conflict_actions` | clients; people who resolve conflicts |
-//! | `asking`, [`flows`] | questions to the voters; the workflows that a node runs |
-//! | [`network`], [`disk`], [`host`], [`keys`], [`rng`] | the parts of a simulated world |
+//! | `asking`, `flows` | questions to the voters; the workflows that a node runs |
+//! | `network`, `disk`, `host`, `keys`, `rng` | the parts of a simulated world |
 //! | `inject`, `evictions`, `hostile` | faults; members that are evicted and come back; a hostile member |
 //! | [`workload`], `disputes`, `locks`, `decisions`, `tasks`, `placements`, `vms`, `fences` | the work of clients |
 //! | `cache`, `metrics` | clients of the cache; workers that publish metrics, and get work by them |
@@ -39,11 +48,13 @@
 //! | `services` | mock services that the nodes check |
 //! | `checkpoints` | chains of checkpoints, and a restore at the end |
 //! | `alert_tests` | tests that cause the condition of each built-in alert |
-//! | [`oracle`] | the invariants, one file each |
-//! | [`shrink`](mod@shrink), [`report`] | reducing a failing run; JSON and JUnit reports |
+//! | `oracle` | the invariants, one file each |
+//! | `shrink`, [`report`] | reducing a failing run; JSON and JUnit reports |
 //! | [`probe`], [`trace`] | events that must occur in at least one run; the steps of a run |
 //!
 //! Nothing here does I/O or reads a clock. All randomness comes from the seed.
+
+#![warn(missing_docs)]
 
 #[cfg(test)]
 mod alert_tests;
@@ -52,40 +63,43 @@ mod cache;
 mod checkpoints;
 mod client;
 mod conflict_actions;
+#[doc(hidden)]
 pub mod decisions;
-pub mod disk;
+mod disk;
 mod disputes;
 mod events;
 mod evictions;
 pub mod fault;
 mod fences;
-pub mod figures;
-pub mod flows;
+mod figures;
+mod flows;
 #[doc(hidden)]
 pub mod fuzz;
 mod history;
-pub mod host;
+mod host;
 mod hostile;
 mod inject;
-pub mod keys;
+mod keys;
 mod links;
 mod locks;
 mod merges;
 mod messages;
 mod metrics;
+#[doc(hidden)]
 pub mod network;
-pub mod oracle;
+mod oracle;
 mod placements;
-pub mod plan;
+mod plan;
 mod preset_members;
 pub mod probe;
 mod processes;
 pub mod report;
+#[doc(hidden)]
 pub mod rng;
-pub mod run;
+mod run;
 pub mod scenario;
 mod services;
-pub mod shrink;
+mod shrink;
 mod tasks;
 #[cfg(test)]
 mod tests;
@@ -94,8 +108,11 @@ mod vms;
 pub mod workload;
 mod world;
 
+pub use figures::Figures;
+pub use folkmoot_core::engine::Mutant;
 pub use oracle::Finding;
 pub use plan::Plan;
 pub use run::{Outcome, RunOptions, run, run_plan};
 pub use scenario::{Scenario, ScenarioError};
+pub use shrink::{Shrunk, shrink};
 pub use world::{HookChoice, Tally};

@@ -14,13 +14,16 @@ use super::scenario::{Expectation, Scenario};
 /// A scenario with fixed faults and limits. Other random choices are made during the run.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
+    /// The scenario with the choices of the seed filled in.
     pub scenario: Scenario,
+    /// The source of all randomness in the run.
     pub seed: u64,
     /// The options that the swarm turned off or made small, as text for people.
     pub drawn: Vec<String>,
 }
 
 impl Plan {
+    /// Makes the random choices that the scenario leaves open.
     pub fn new(scenario: &Scenario, seed: u64) -> Self {
         let mut builder = PlanBuilder { rng: Rng::of(seed, "plan"), scenario: scenario.clone(), drawn: Vec::new() };
         // The limits in `LATER` use a separate random generator, so that they do not change the other choices of a
@@ -37,6 +40,7 @@ impl Plan {
         Self { scenario: builder.scenario, seed, drawn: builder.drawn }
     }
 
+    /// The limits with which the replicas run.
     pub fn limits(&self) -> Limits {
         // A run is short and writes little. With the default limits, it would never flush.
         let mut limits =

@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 
 macro_rules! probes {
     ($($variant:ident, $name:literal;)*) => {
+        /// A rare situation that the simulation is meant to reach.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-        pub enum Probe { $($variant,)* }
+        pub enum Probe { $(#[doc = $name] $variant,)* }
 
         impl Probe {
+            /// All variants, in the order of their declaration.
             pub const ALL: &[Probe] = &[$(Probe::$variant,)*];
 
+            /// Describes the situation.
             pub fn name(self) -> &'static str {
                 match self { $(Probe::$variant => $name,)* }
             }
@@ -162,26 +165,31 @@ pub struct Probes {
 }
 
 impl Probes {
+    /// Counts one occurrence.
     pub fn reached(&mut self, probe: Probe) {
         *self.counts.entry(probe).or_default() += 1;
     }
 
+    /// Counts one occurrence if `holds` is true.
     pub fn reached_if(&mut self, probe: Probe, holds: bool) {
         if holds {
             self.reached(probe);
         }
     }
 
+    /// How often the situation occurred.
     pub fn count(&self, probe: Probe) -> u64 {
         self.counts.get(&probe).copied().unwrap_or(0)
     }
 
+    /// Adds the counts of another run.
     pub fn add(&mut self, other: &Probes) {
         for (probe, count) in &other.counts {
             *self.counts.entry(*probe).or_default() += count;
         }
     }
 
+    /// The situations that never occurred.
     pub fn missed(&self) -> Vec<Probe> {
         Probe::ALL.iter().copied().filter(|probe| self.count(*probe) == 0).collect()
     }

@@ -38,18 +38,25 @@ const SKEW_MS_MAX: u64 = 500;
 /// The result of one seed.
 #[derive(Debug, Default)]
 pub struct Outcome {
+    /// The source of all randomness in the run.
     pub seed: u64,
     /// The hash of all steps. With the same build, a seed always gives the same hash.
     pub hash: u64,
+    /// The first broken invariant. `None` if the run passed.
     pub finding: Option<Finding>,
     /// The duration of the run in virtual time.
     pub took_us: u64,
     /// The time that the nodes needed to agree after all faults and writes had ended.
     pub converged_us: Option<u64>,
+    /// Counts of writes, messages and faults.
     pub tally: Tally,
+    /// The rare situations that the run reached.
     pub probes: Probes,
+    /// The measured delays and traffic.
     pub figures: Figures,
+    /// The choices that the seed made.
     pub plan: Plan,
+    /// The steps of the run. Empty without [`RunOptions::record`].
     pub entries: Vec<Entry>,
     /// The number of entries that were not kept.
     pub dropped: u64,
@@ -60,6 +67,7 @@ pub struct Outcome {
 pub struct RunOptions {
     /// If true, the run records every step for a report.
     pub record: bool,
+    /// Changes the behaviour of the replicas, to test the checks themselves.
     #[serde(skip)]
     pub hooks: HookChoice,
 }

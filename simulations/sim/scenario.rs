@@ -16,7 +16,9 @@ use super::workload::{Durability, Kind, Recording};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scenario {
+    /// The version of the file format. It must be [`Scenario::VERSION`].
     pub version: u32,
+    /// Identifies the scenario in reports.
     pub name: String,
     /// The purpose of the scenario, in a line or two.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -27,23 +29,31 @@ pub struct Scenario {
     /// If false, the seed adds no faults to those of the scenario, and no bystander, relay trees or earlier starts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub extra_faults: Option<bool>,
+    /// The simulated nodes and their settings.
     #[serde(default)]
     pub cluster: Cluster,
+    /// The behaviour of the links without faults.
     #[serde(default)]
     pub network: Network,
+    /// The speed of the disks.
     #[serde(default)]
     pub disk: DiskTimes,
+    /// What the clients do.
     #[serde(default)]
     pub workload: Workload,
     /// Limits of the engine that differ from the defaults, see `engine/limits.rs`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<String, u64>,
+    /// Faults at fixed times.
     #[serde(default, rename = "fault", skip_serializing_if = "Vec::is_empty")]
     pub faults: Vec<Fault>,
+    /// Faults at random times.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storm: Option<Storm>,
+    /// What a run must achieve, in addition to the invariants.
     #[serde(default, rename = "expect", skip_serializing_if = "Vec::is_empty")]
     pub expects: Vec<Expect>,
+    /// Lets each seed turn off some features.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub swarm: Option<Swarm>,
     /// Workers that compete for a lock or a VM. Only the lab with real processes runs a contest, see
@@ -52,9 +62,11 @@ pub struct Scenario {
     pub contest: Option<Contest>,
 }
 
+/// The simulated nodes and their settings.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Cluster {
+    /// The size of the cluster.
     pub nodes: usize,
     /// All nodes start within this time.
     pub start_within: Millis,
@@ -68,6 +80,7 @@ pub struct Cluster {
     pub earlier_starts: u16,
 }
 
+/// The behaviour of the links without faults.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Network {
@@ -101,9 +114,11 @@ pub struct Network {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct DiskTimes {
+    /// Both times, in milliseconds.
     pub sync_ms: [f64; 2],
 }
 
+/// What the clients do.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Workload {
@@ -111,9 +126,13 @@ pub struct Workload {
     pub mix: BTreeMap<Kind, u64>,
     /// Writes per second, over all clients.
     pub rate: f64,
+    /// The number of documents over which the writes are spread.
     pub keys: u64,
+    /// The number of clients.
     pub clients: usize,
+    /// When the clients begin, from the start of the run.
     pub from: Millis,
+    /// When the clients stop.
     pub until: Millis,
     /// The relative frequency of each durability.
     pub durability: BTreeMap<String, u64>,
@@ -128,21 +147,28 @@ pub struct Workload {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Storm {
+    /// The relative frequency of each kind of fault.
     pub kinds: BTreeMap<FaultKind, u64>,
     /// The average time between two faults.
     pub every: Millis,
+    /// When the storm begins, from the start of the run.
     pub from: Millis,
+    /// When the storm ends.
     pub until: Millis,
     /// The shortest and the longest duration of a fault.
     pub hold: [Millis; 2],
 }
 
+/// A result that a run must achieve.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Expect {
+    /// What is checked.
     pub oracle: Expectation,
+    /// The time limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub within: Option<Millis>,
+    /// Only informs the reader: the time limit always counts from the end of both the faults and the writes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<After>,
     /// The kind of the alert, like `rolled_back`. Only for `alert`.
@@ -168,6 +194,7 @@ pub enum Expectation {
     Quorum,
 }
 
+/// The event after which an expectation should hold.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum After {
@@ -182,17 +209,22 @@ pub enum After {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Contest {
+    /// What the workers compete for.
     pub over: Over,
+    /// The length of the lease.
     pub lease: Millis,
     /// For each worker, the node that it uses. A worker is paused together with its node. The first worker in the list
     /// is the first holder.
     pub workers: Vec<usize>,
 }
 
+/// What the workers compete for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Over {
+    /// The right to hold a lock.
     Lock,
+    /// The right to run a VM.
     Vm,
 }
 
@@ -200,6 +232,7 @@ pub enum Over {
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Swarm {
+    /// The probability that a feature is turned off, from 0 to 1.
     pub disable_p: f64,
 }
 
@@ -267,13 +300,17 @@ fn default_seeds() -> String {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("line {line}: {cause}")]
 pub struct ScenarioError {
+    /// The line of the mistake, counted from 1.
     pub line: usize,
+    /// What is wrong.
     pub cause: String,
 }
 
 impl Scenario {
+    /// The version of the file format that this program reads.
     pub const VERSION: u32 = 1;
 
+    /// Reads a scenario from TOML, and validates it.
     pub fn parse(text: &str) -> Result<Self, ScenarioError> {
         let line_of = |at: usize| text[..at.min(text.len())].matches('\n').count() + 1;
         let syntax = |error: toml::de::Error| ScenarioError {
@@ -292,6 +329,7 @@ impl Scenario {
         toml::to_string(self).unwrap_or_else(|error| format!("# cannot be written down: {error}\n"))
     }
 
+    /// The seeds to run. Empty if the field `seeds` is not valid.
     pub fn seeds(&self) -> RangeInclusive<u64> {
         parse_seeds(&self.seeds).unwrap_or(RangeInclusive::new(1, 0))
     }

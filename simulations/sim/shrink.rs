@@ -20,6 +20,7 @@ const RUNS_MAX: usize = 400;
 pub struct Shrunk {
     /// The reduced scenario. It has no `storm` and no `swarm`, so with the same seed it runs exactly as written.
     pub scenario: Scenario,
+    /// The number of runs that the search took.
     pub runs: usize,
 }
 

@@ -13,27 +13,45 @@ pub struct Entry {
     /// The other node of a message or a link.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub peer: Option<usize>,
+    /// The kind of a step.
     pub what: What,
+    /// The step as readable text.
     pub text: String,
 }
 
+/// The kind of a step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum What {
+    /// A process started.
     Start,
+    /// A process ended.
     Stop,
+    /// A client wrote.
     Write,
+    /// A client read.
     Read,
+    /// A write reached its durability.
     Acknowledged,
+    /// A node sent a message.
     Send,
+    /// A message reached its receiver.
     Arrive,
+    /// A message was dropped.
     Lost,
+    /// A link went up or down.
     Link,
+    /// A disk did some work.
     Disk,
+    /// A replica emitted an event.
     Event,
+    /// A node raised an alert.
     Alert,
+    /// A fault began.
     Fault,
+    /// A fault ended.
     Healed,
+    /// A check failed.
     Finding,
     /// A client learned that its write failed. `Failed` and `Unknown` occur only in runs with real processes.
     Failed,
@@ -54,14 +72,17 @@ pub struct Trace {
 const ENTRIES_MAX: usize = 1_000_000;
 
 impl Trace {
+    /// A trace that keeps its steps, and not only their hash.
     pub fn recording() -> Self {
         Self { entries: Some(Vec::new()), ..Self::default() }
     }
 
+    /// A digest of all steps so far.
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
+    /// Returns the kept steps, and the number of dropped ones.
     pub fn into_entries(self) -> (Vec<Entry>, u64) {
         (self.entries.unwrap_or_default(), self.dropped)
     }

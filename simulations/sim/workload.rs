@@ -20,6 +20,7 @@ use super::{disputes, merges};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
+    /// Adds an element to a set.
     Add,
     /// Activates an advisor model, or removes it.
     Advise,
@@ -27,17 +28,21 @@ pub enum Kind {
     Batch,
     /// Calls a tool through the cache, or invalidates entries.
     Cache,
+    /// Writes a `contested` register.
     Contested,
     /// Increments a counter in a document that other clients may delete.
     Count,
     /// Asks a quorum to read or change a field.
     Decide,
+    /// Deletes a document.
     Delete,
     /// Writes a register in the collection for conflict tests. This collection uses every resolver.
     Dispute,
     /// Fences a replica, releases it, or discards its writes beyond the fence.
     Fence,
+    /// Writes a register in which the first writer wins.
     First,
+    /// Turns a flag on or off.
     Flag,
     /// Writes the same few fields of the client's own document, over and over.
     Heartbeat,
@@ -45,14 +50,19 @@ pub enum Kind {
     Incr,
     /// Changes the indexes and a resolver in the schema of the collection that most writes go to.
     Index,
+    /// Edits a `json` field.
     Json,
     /// Writes a hundred new documents at once.
     Load,
     /// Acquires, renews or releases a lock, or writes to the resource that it protects.
     Lock,
+    /// Changes a counter in a map.
     MapIncr,
+    /// Writes a key of a map.
     MapSet,
+    /// Removes a key of a map.
     MapUnset,
+    /// Writes a field that keeps the maximum.
     Max,
     /// Writes or removes a field whose resolver needs a base. It is never part of a batch, because the ledger cannot
     /// tell a removal and a write in one transaction from an overwrite.
@@ -61,12 +71,15 @@ pub enum Kind {
     Message,
     /// Publishes a metric of a worker, or assigns work by a metric.
     Metric,
+    /// Writes a field that keeps the minimum.
     Min,
     /// Reserves or releases capacity on a worker, or reclaims the share of a replica that seems lost.
     Place,
     /// Writes a policy, or deletes it.
     Policy,
+    /// Creates or replaces a document.
     Put,
+    /// Removes an element from a set.
     Remove,
     /// A person reopens a conflict that was resolved before.
     Reopen,
@@ -74,6 +87,7 @@ pub enum Kind {
     Schema,
     /// Adds or removes a service that the nodes check, or lets a service fail or recover.
     Service,
+    /// Writes a register.
     Set,
     /// A person resolves a conflict that their node lists.
     Settle,
@@ -81,9 +95,11 @@ pub enum Kind {
     Shape,
     /// Creates a task, works on it, cancels it or retries it.
     Task,
+    /// Edits a `text` field.
     Text,
     /// Writes the next step of a [`Recording`].
     Trace,
+    /// Removes a field.
     Unset,
     /// Creates, runs, stops or migrates a VM, or writes to its disk.
     Vm,
@@ -98,13 +114,17 @@ impl fmt::Display for Kind {
 /// The durability that a write waits for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Durability {
+    /// The node has applied the write.
     Memory,
+    /// The write is on the disk of the node.
     #[default]
     Local,
+    /// The write is on the disks of this many nodes.
     Replicas(usize),
 }
 
 impl Durability {
+    /// Parses a durability as a scenario spells it.
     pub fn named(name: &str) -> Option<Self> {
         match name {
             "memory" => Some(Self::Memory),
@@ -117,7 +137,9 @@ impl Durability {
 /// A transaction, as a client requests it.
 #[derive(Clone, Debug, Default)]
 pub struct Transaction {
+    /// The changes, which are applied together.
     pub writes: Vec<(Address, Write)>,
+    /// What the client waits for.
     pub durability: Durability,
     /// The increments of counters that are never deleted. Each pair is a document name and an amount.
     pub increments: Vec<(String, i64)>,
@@ -130,7 +152,9 @@ pub struct Transaction {
 /// An action of a person on a conflict.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConflictAction {
+    /// Resolves an open conflict.
     Settle,
+    /// Opens a resolved conflict again.
     Reopen,
 }
 
@@ -164,15 +188,18 @@ const LOAD_LEN: usize = 100;
 
 /// Most writes go to this collection. `SCHEMA` declares the field types that cannot be inferred.
 pub const COLLECTION: &str = "things";
+/// The schema of [`COLLECTION`], as JSON.
 pub const SCHEMA: &str = r#"{"fields":{
     "armed":{"type":"flag"},"high":{"type":"max"},"low":{"type":"min"},"born":{"type":"fww"},"beat":{"type":"lww"},
     "notes":{"type":"text"},"tree":{"type":"json"},"host":{"type":"contested","resolver":"manual"},"by":{"type":"map"},
     "count":{"type":"pncounter"},"tags":{"type":"orset"},"state":{"type":"contested","resolver":"last_writer"}}}"#;
 /// The collection of the counters that are never deleted or unset.
 pub const COUNTERS: &str = "counters";
+/// The field that clients increment in the documents of [`COUNTERS`].
 pub const COUNTER: &str = "n";
 
 impl WorkloadGenerator {
+    /// The same workload and seed always give the same transactions.
     pub fn new(workload: &Workload, seed: u64) -> Self {
         let level = |(name, weight): (&String, &u64)| Durability::named(name).map(|level| (level, *weight));
         let steps = workload.recording.as_ref().map_or(0, |recording| recording.0.len());

@@ -130,6 +130,7 @@ pub struct World {
 /// The hooks of all nodes in a run.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HookChoice {
+    /// The bug to plant. It has an effect only with debug assertions.
     pub mutant: Option<folkmoot_core::engine::hooks::Mutant>,
     /// A rare code path is taken with the probability `rare / 256`.
     pub rare: u8,
@@ -138,20 +139,31 @@ pub struct HookChoice {
 /// The statistics of a run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Tally {
+    /// The number of steps that the simulator processed.
     pub events: u64,
+    /// The number of messages between nodes.
     pub messages: u64,
+    /// The total size of the messages between nodes.
     pub bytes: u64,
     /// The total size of the batches and of the cells in catch-ups. The rest of `bytes` is control data.
     pub payload_bytes: u64,
+    /// The number of writes by clients.
     pub writes: u64,
+    /// The number of injected faults.
     pub faults: u64,
+    /// How often a process started.
     pub starts: u64,
+    /// How often a host lost power.
     pub power_cuts: u64,
+    /// How often a process was killed.
     pub kills: u64,
     /// The number of complete answers about the past that were checked.
     pub past_answers: u64,
+    /// The number of catch-ups that covered the whole state.
     pub full_paths: u64,
+    /// How often a node had to rebuild its data.
     pub rebuilt: u64,
+    /// How often a list of conflicts was checked.
     pub conflict_checks: u64,
 }
 

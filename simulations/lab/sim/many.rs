@@ -10,11 +10,10 @@ use std::thread;
 use std::time::Instant;
 
 use clap::Args;
-use folkmoot_sim::figures::Figures;
 use folkmoot_sim::probe::{Probe, Probes};
 use folkmoot_sim::report::{Case, junit};
 use folkmoot_sim::scenario::parse_seeds;
-use folkmoot_sim::{Outcome, RunOptions, run as run_seed};
+use folkmoot_sim::{Figures, Outcome, RunOptions, run as run_seed};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, word};
 use folkmoot_terminal::signals::{Signals, stopped};

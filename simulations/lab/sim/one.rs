@@ -71,7 +71,7 @@ pub fn shrink(args: &ShrinkArgs, output: Output) -> Result<(), Error> {
         return Ok(());
     };
     let options = args.run.planted.options();
-    let shrunk = folkmoot_sim::shrink::shrink(&outcome.plan, finding.oracle, options);
+    let shrunk = folkmoot_sim::shrink(&outcome.plan, finding.oracle, options);
     let text = shrunk.scenario.to_toml();
     let name = format!("{}-seed-{}.toml", shrunk.scenario.name, args.run.seed);
     let path = args.out.clone().unwrap_or_else(|| name.into());

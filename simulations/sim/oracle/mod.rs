@@ -72,9 +72,13 @@ use serde::Serialize;
 /// A violation of an invariant.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Finding {
+    /// The name of the check that failed.
     pub oracle: &'static str,
+    /// The index of the node at which it failed.
     pub node: usize,
+    /// The virtual time of the failure, in microseconds.
     pub at_us: u64,
+    /// What is wrong, as readable text.
     pub text: String,
 }
 

@@ -5,6 +5,7 @@ use serde_json::{Map, Value as Json, json};
 use crate::Outcome;
 use crate::probe::Probe;
 
+/// Describes one run: its plan, its result and its recorded steps.
 pub fn json(outcome: &Outcome) -> Json {
     let reached = Probe::ALL.iter().map(|probe| (probe.name().to_owned(), json!(outcome.probes.count(*probe))));
     json!({

@@ -5,13 +5,17 @@ use std::fmt::Write as _;
 /// A scenario and the seeds that it ran with.
 #[derive(Clone, Debug)]
 pub struct Case {
+    /// The name of the scenario.
     pub scenario: String,
+    /// The seeds that ran, as text.
     pub seeds: String,
+    /// The real time that the runs took.
     pub seconds: f64,
     /// For each failure: the seed, the finding, and the command that reproduces it.
     pub failures: Vec<(u64, String, String)>,
 }
 
+/// Formats results as JUnit XML, which CI systems can show.
 pub fn junit(cases: &[Case]) -> String {
     let failures: usize = cases.iter().filter(|case| !case.failures.is_empty()).count();
     let mut xml = String::from("<?xml version=\"1.0\" encoding=\"UTF-8\"?>\n");
