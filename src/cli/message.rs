@@ -216,8 +216,12 @@ async fn list(client: &Client, name: Option<&str>, inbox: &InboxArgs, limit: u64
         }
     }
     let advice = if inbox.groups.is_empty() { ". To read the messages to a group, add --group" } else { "" };
-    output.table(table.if_empty(format!("no new message for {}{advice}", word(&inbox.name))))?;
+    let empty = name.map_or("no messages".to_owned(), |name| format!("no new message for {}{advice}", word(name)));
+    output.table(table.if_empty(empty))?;
     if page.items.is_empty() {
+        if let Some(task) = &inbox.task {
+            say_if_unknown(client, task, name, output).await;
+        }
         return Ok(());
     }
     if let Some(name) = name.filter(|_| inbox.ack) {

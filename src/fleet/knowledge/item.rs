@@ -11,12 +11,15 @@ pub const CONTENT_BYTES_MAX: usize = 64 << 10;
 /// The maximum length of a type, a source or an id.
 pub const NAME_BYTES_MAX: usize = 256;
 
+/// A statement that agents share.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Item {
+    /// Identifies the item.
     pub id: String,
     /// Only items of the same kind are compared. Examples: `fact`, `warning`, `runbook`. In JSON, this field is named
     /// `type`.
     pub kind: String,
+    /// The statement, as text.
     pub content: String,
     /// The author of the statement.
     pub source: String,
@@ -26,6 +29,7 @@ pub struct Item {
     pub urgency: i64,
     /// How important the item is. A higher number means more important.
     pub priority: i64,
+    /// A vector for the meaning of the text, from the caller's own model.
     pub embedding: Option<Embedding>,
     /// The time of the statement, in milliseconds since 1970. It comes from the caller, not from the document.
     pub at_ms: u64,
@@ -33,19 +37,39 @@ pub struct Item {
 
 /// The reason why a document is not a valid item. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
+#[non_exhaustive]
 pub enum Invalid {
+    /// The document is another kind of JSON value.
     #[error("a knowledge document must be a JSON object, with `type` and `content`")]
     NotAnObject,
+    /// This required field is absent.
     #[error("`{0}` is missing: a knowledge document needs `type` and `content`")]
     Missing(&'static str),
+    /// A field has the wrong JSON type.
     #[error("`{field}` must be {expected}")]
-    WrongType { field: &'static str, expected: &'static str },
+    WrongType {
+        /// Its name.
+        field: &'static str,
+        /// What it must be.
+        expected: &'static str,
+    },
+    /// This field has no text.
     #[error("`{0}` is empty: give it a text")]
     Empty(&'static str),
+    /// A field exceeds its size limit.
     #[error("`{field}` has {bytes} bytes, but at most {max} are allowed: shorten it")]
-    TooLong { field: &'static str, bytes: usize, max: usize },
+    TooLong {
+        /// Its name.
+        field: &'static str,
+        /// Its size.
+        bytes: usize,
+        /// The limit, in bytes.
+        max: usize,
+    },
+    /// The confidence is not between 0 and 1.
     #[error("`confidence` is {0}: it must be a number from 0 to 1")]
     Confidence(f64),
+    /// The confidence is null.
     #[error("`confidence` is null: give a number from 0 to 1, or leave it out")]
     NoConfidence,
     /// The embedding is not a valid vector.

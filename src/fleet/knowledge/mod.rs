@@ -21,7 +21,7 @@
 
 mod align;
 mod compare;
-pub mod index;
+pub(crate) mod index;
 pub mod item;
 mod lexicon;
 mod quantity;

@@ -218,7 +218,7 @@ impl From<AuditError> for Problem {
             AuditError::NotHeld(_) => Kind::NotFound,
             AuditError::Import(ChainImportError::Import(error)) => refused_for(error),
             AuditError::Import(ChainImportError::Full { .. }) => Kind::BodyTooLarge,
-            AuditError::Export(_) => Kind::BadAudit,
+            AuditError::Import(_) | AuditError::Export(_) => Kind::BadAudit,
             _ => Kind::Internal,
         };
         match kind {
@@ -242,6 +242,7 @@ fn refused_for(error: &ImportError) -> Kind {
         | ImportError::WrongEnd { .. }
         | ImportError::CutShort { .. }
         | ImportError::Contradicts { .. } => Kind::AuditTampered,
+        _ => Kind::BadAudit,
     }
 }
 
