@@ -1,7 +1,6 @@
 """Checks the clients against three real nodes: first in fixed scenes, and then under random faults.
 
-`cargo test --test it clients` runs this script for all three clients. It needs only Python 3.11, and installs the
-packages of the clients into a cache.
+`just clients` runs this script for all three clients. It needs the packages that `.ci/install python npm` installs.
 """
 
 import argparse
@@ -31,20 +30,13 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=1, help="chooses the faults")
     parser.add_argument("--clients", default="python,typescript", help="the clients to check, besides Rust")
     parser.add_argument("--rust", metavar="COMMAND", help="the command of the Rust adapter")
-    parser.add_argument("--cache", type=Path, default=tools.HERE / "../../target/clients", help="keeps the packages")
-    parser.add_argument("--may-skip", action="store_true", help="skip a client whose tools cannot be installed")
     return parser.parse_args()
 
 
 async def adapters(args: argparse.Namespace, directory: Path) -> dict[str, tools.Adapter]:
     found: dict[str, tools.Adapter] = {"rust": (shlex.split(args.rust), {})} if args.rust else {}
     for name in filter(None, args.clients.split(",")):
-        try:
-            found[name] = await asyncio.to_thread(getattr(tools, name), args.cache, directory)
-        except tools.Missing as missing:
-            if not args.may_skip:
-                raise
-            print(f"skipped the {name} client: {missing}")
+        found[name] = await asyncio.to_thread(getattr(tools, name), directory)
     return found
 
 

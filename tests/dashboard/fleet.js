@@ -1,6 +1,6 @@
 // Starts real nodes, a proxy in front of the first one, and a browser.
 //
-// With FOLKMOOT_DASHBOARD=src, the browser gets the files from `src/api/dashboard`. So a change needs no new build.
+// With FOLKMOOT_DASHBOARD=src, the browser gets the files from `src/server/dashboard`. So a change needs no new build.
 
 import assert from 'node:assert/strict';
 import { execFileSync, spawn } from 'node:child_process';
@@ -50,7 +50,7 @@ export function launch() {
 
 function fromSource(route) {
   const name = route.request().url().split('/dashboard/')[1];
-  return route.fulfill({ path: fileURLToPath(new URL(`../../src/api/dashboard/${name}`, import.meta.url)) });
+  return route.fulfill({ path: fileURLToPath(new URL(`../../src/server/dashboard/${name}`, import.meta.url)) });
 }
 
 function nodesOf(cluster, count) {

@@ -2,7 +2,7 @@
 //!
 //! `FOLKMOOT_FAULTS=1000` makes the run longer, and `FOLKMOOT_SEED` chooses other faults.
 
-use std::io::{ErrorKind, Write};
+use std::io::Write;
 use std::process::Command;
 use std::time::Duration;
 
@@ -20,29 +20,34 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use crate::harness::Cluster;
 
 #[tokio::test]
+#[ignore = "needs Python and the packages of .ci/install"]
+async fn the_store_for_langgraph_passes_its_tests() {
+    let _room = Cluster::empty().await;
+    let mut pytest = Command::new("python3");
+    pytest.args(["-m", "pytest", "--quiet", "-p", "no:cacheprovider"]);
+    pytest.args(["tests/test_any_store.py", "tests/test_folkmoot_store.py", "tests/test_manual.py"]);
+    pytest.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/python"));
+    pytest.env("FOLKMOOT_PROGRAM", env!("CARGO_BIN_EXE_folkmoot"));
+    let output = pytest.output().expect("this test needs `python3`");
+    print!("{}", String::from_utf8_lossy(&output.stdout));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
+
+#[tokio::test]
+#[ignore = "needs Python, Node and the packages of .ci/install"]
 async fn all_clients_lose_and_repeat_nothing_while_connections_and_nodes_fail() {
     let _room = Cluster::empty().await;
-    let has_python = Command::new("python3").args(["-c", "import sys; sys.exit(sys.version_info < (3, 11))"]).status();
-    if has_python.map_or_else(|error| error.kind() == ErrorKind::NotFound, |status| !status.success()) {
-        return report("skipped all clients: the script needs python3, in version 3.11 or newer\n");
-    }
     let adapter =
         format!("'{}' --ignored --exact clients::conformance::adapter", std::env::current_exe().unwrap().display());
     let mut script = Command::new("python3");
     script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/conformance/run.py"));
-    script.args([env!("CARGO_BIN_EXE_folkmoot"), "--may-skip", "--rust", &adapter]);
-    script.args(["--cache", concat!(env!("CARGO_TARGET_TMPDIR"), "/clients")]);
+    script.args([env!("CARGO_BIN_EXE_folkmoot"), "--rust", &adapter]);
     for (variable, flag) in [("FOLKMOOT_FAULTS", "--faults"), ("FOLKMOOT_SEED", "--seed")] {
         script.args(std::env::var(variable).map(|value| format!("{flag}={value}")));
     }
-    let output = script.output().unwrap();
-    report(&String::from_utf8_lossy(&output.stdout));
+    let output = script.output().expect("this test needs `python3`");
+    print!("{}", String::from_utf8_lossy(&output.stdout));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-}
-
-/// The test harness would hide the output of `eprintln!`, and with it the names of skipped clients.
-fn report(text: &str) {
-    std::io::stderr().write_all(text.as_bytes()).unwrap();
 }
 
 /// The adapter of the Rust client. `clients/conformance/driver.py` describes its protocol. It is a test, and not a

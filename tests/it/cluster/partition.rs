@@ -18,11 +18,9 @@ async fn after_a_cut_of_five_seconds_all_nodes_are_equal_within_two() {
 }
 
 #[tokio::test]
+#[ignore = "slow: takes 90 s"]
 async fn after_a_cut_of_ninety_seconds_all_nodes_are_equal_within_two() {
-    match std::env::var_os("FOLKMOOT_LONG") {
-        Some(_) => cut_for(Duration::from_secs(90)).await,
-        None => eprintln!("skipped: a cut of 90 s takes too long for every day; set FOLKMOOT_LONG=1"),
-    }
+    cut_for(Duration::from_secs(90)).await;
 }
 
 async fn cut_for(span: Duration) {

@@ -48,12 +48,10 @@ impl Top {
 }
 
 #[tokio::test]
+#[ignore = "needs `script`"]
 async fn top_survives_a_restart_of_its_node_and_restores_the_terminal() {
     let mut cluster = Cluster::voting(1).await;
     assert!(cluster[0].cli(&["top"]).await.failed(2).contains("needs a terminal"));
-    if Command::new("script").arg("--version").output().is_err() {
-        return std::io::stderr().write_all(b"skipped `top`: `script` is not on PATH\n").unwrap();
-    }
     let api = cluster[0].http.base.clone();
     for (name, signal) in [("term", Signal::TERM), ("hup", Signal::HUP)] {
         let top = Top::start(&cluster.dir().join(name), &api).await;
@@ -120,13 +118,10 @@ async fn top_says_why_its_node_is_not_ready() {
     assert!(finding["advice"].as_str().unwrap().contains("cluster"), "{finding}");
 }
 
-/// Starts 33 nodes, so it runs only with `FOLKMOOT_LONG=1`.
 #[tokio::test]
+#[ignore = "slow: starts 33 nodes"]
 async fn a_node_of_a_large_cluster_calls_an_unlinked_member_down_only_if_it_is() {
-    if std::env::var_os("FOLKMOOT_LONG").is_none() {
-        return;
-    }
-    let mut cluster = Cluster::empty().await;
+    let mut cluster = Cluster::start_alone(0).await;
     for index in 0..33 {
         cluster.launch(cluster.next("memory").with(format!("--region=r{}", index % 4))).await;
     }

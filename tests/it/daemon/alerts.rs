@@ -280,14 +280,11 @@ fn the_runbook_has_exactly_one_entry_for_each_alert() {
 }
 
 #[test]
+#[ignore = "needs `promtool`"]
 fn the_rules_for_prometheus_pass_their_tests() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("packaging/monitoring");
     let mut promtool = Command::new("promtool");
-    match promtool.current_dir(directory).args(["test", "rules", "prometheus-rules.test.yml"]).output() {
-        Ok(output) => assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr)),
-        // The test harness would hide the output of `eprintln!`.
-        Err(_) => std::io::stderr()
-            .write_all(b"skipped the rules for Prometheus: `promtool` is not on PATH. Run `just prometheus`\n")
-            .unwrap(),
-    }
+    promtool.current_dir(directory).args(["test", "rules", "prometheus-rules.test.yml"]);
+    let output = promtool.output().expect("this test needs `promtool`");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

@@ -9,10 +9,9 @@ fn may_use_huge_pages(pid: u32) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "needs transparent huge pages"]
 async fn a_node_turns_huge_pages_on_when_its_heap_has_grown() {
-    if !may_use_huge_pages(std::process::id()) {
-        return eprintln!("skipped: huge pages are turned off for this process");
-    }
+    assert!(may_use_huge_pages(std::process::id()), "huge pages are turned off for this process");
     let cluster = Cluster::start(1).await;
     let node = &cluster[0];
     assert!(!may_use_huge_pages(node.pid()));

@@ -56,10 +56,9 @@ async fn systemd_follows_a_node_from_its_start_to_its_end() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn root_does_not_run_a_node_in_the_directory_of_another_user() {
-    if !rustix::process::geteuid().is_root() {
-        return eprintln!("skipped: this test needs root, to give a directory to another user");
-    }
+    assert!(rustix::process::geteuid().is_root(), "this test needs root, to give a directory to another user");
     let dir = tempfile::tempdir().unwrap();
     let launch = Launch::new(dir.path(), "oak", "redb");
     std::fs::create_dir(&launch.data_dir).unwrap();
@@ -89,10 +88,9 @@ async fn commands_have_man_pages_with_their_examples() {
 
 /// The unit restarts a node after the exit code 1, but not after 2. The address of a VPN can come late at a boot.
 #[tokio::test]
+#[ignore = "needs a host with net.ipv4.ip_nonlocal_bind = 0"]
 async fn an_address_that_the_host_does_not_have_yet_is_not_a_wrong_setting() {
-    if std::net::TcpListener::bind("198.51.100.77:0").is_ok() {
-        return eprintln!("skipped: this host lets programs listen on any address");
-    }
+    assert!(std::net::TcpListener::bind("198.51.100.77:0").is_err(), "this host lets programs listen on any address");
     let dir = tempfile::tempdir().unwrap();
     let (mut api, mut peers) = (Launch::new(dir.path(), "oak", "memory"), Launch::new(dir.path(), "ash", "memory"));
     (api.api, peers.listen) = ("198.51.100.77:7117".to_owned(), "/ip4/198.51.100.77/tcp/7118".to_owned());
@@ -111,15 +109,17 @@ async fn a_node_announces_a_limited_number_of_addresses() {
 }
 
 #[tokio::test]
+#[ignore = "needs root and `unshare`"]
 async fn a_signal_ends_a_command_that_is_the_first_process_of_a_container() {
     let unshare = || {
         let mut command = Command::new("unshare");
         command.args(["--pid", "--fork", "--kill-child"]).stderr(Stdio::null());
         command
     };
-    if !unshare().arg("true").status().is_ok_and(|status| status.success()) {
-        return eprintln!("skipped: this test needs root and `unshare`, to create a namespace for process ids");
-    }
+    assert!(
+        unshare().arg("true").status().is_ok_and(|status| status.success()),
+        "this test needs root and `unshare`, to create a namespace for process ids"
+    );
     // The command waits for its document.
     let mut command = unshare();
     command.args([env!("CARGO_BIN_EXE_folkmoot"), "put", "a/b", "-"]).stdin(Stdio::piped());
@@ -135,6 +135,7 @@ async fn a_signal_ends_a_command_that_is_the_first_process_of_a_container() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, `unshare` and `ip`"]
 async fn a_host_with_many_addresses_uses_no_mdns() {
     let unshare = |script: &str| {
         let mut command = Command::new("unshare");
@@ -143,9 +144,10 @@ async fn a_host_with_many_addresses_uses_no_mdns() {
     };
     let addresses = "ip link add d0 type veth peer name d1; ip link set lo up
         for n in $(seq 100); do echo addr add 10.96.0.$n/32 dev d0; done | ip -batch -";
-    if !unshare(addresses).stderr(Stdio::null()).status().is_ok_and(|status| status.success()) {
-        return eprintln!("skipped: this test needs root, `unshare` and `ip`, to create a network namespace");
-    }
+    assert!(
+        unshare(addresses).stderr(Stdio::null()).status().is_ok_and(|status| status.success()),
+        "this test needs root, `unshare` and `ip`, to create a network namespace"
+    );
     let dir = tempfile::tempdir().unwrap();
     let run = r#"exec "$0" run --exit-with-parent --config /dev/null --listen /ip4/0.0.0.0/tcp/7118 --data-dir data"#;
     let mut command = unshare(&format!("{addresses}\n{run}"));
@@ -158,10 +160,9 @@ async fn a_host_with_many_addresses_uses_no_mdns() {
 }
 
 #[tokio::test]
+#[ignore = "needs root"]
 async fn the_settings_of_another_user_in_the_working_directory_are_refused() {
-    if !rustix::process::geteuid().is_root() {
-        return eprintln!("skipped: this test needs root, to give a file to another user");
-    }
+    assert!(rustix::process::geteuid().is_root(), "this test needs root, to give a file to another user");
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("folkmoot.toml");
     std::fs::write(&file, "name = 'planted'").unwrap();

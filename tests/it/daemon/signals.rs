@@ -94,6 +94,7 @@ async fn a_node_continues_when_its_stdout_and_stderr_are_closed() {
 }
 
 #[tokio::test]
+#[ignore = "needs `script`"]
 async fn a_node_ends_with_its_terminal() {
     let cluster = Cluster::empty().await;
     let api = format!("127.0.0.1:{}", free_port());

@@ -1,5 +1,6 @@
-//! Finds files in the data directory of a node.
+//! Finds files in the data directory of a node, and in the project.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -10,6 +11,29 @@ pub const FLUSH_BYTES: u64 = 8 << 20;
 pub fn below(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     entries.flat_map(|path| if path.is_dir() { below(&path) } else { vec![path] }).collect()
+}
+
+/// The text files of the project, by their paths from its root. It needs no git, because an archive of the source has
+/// none.
+pub fn project_texts() -> BTreeMap<String, String> {
+    const FOLDERS: [&str; 10] =
+        [".ci", ".github", "benches", "clients", "docs", "examples", "packaging", "simulations", "src", "tests"];
+    const GENERATED: [&str; 6] = ["corpus", "dist", "found", "grown", "node_modules", "target"];
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let (mut dirs, mut texts) = (vec![root.to_owned()], BTreeMap::new());
+    while let Some(dir) = dirs.pop() {
+        for path in fs::read_dir(&dir).unwrap().map(|entry| entry.unwrap().path()) {
+            let name = &*path.file_name().unwrap().to_string_lossy();
+            let is_generated = name.starts_with(['.', '_']) || GENERATED.contains(&name);
+            let is_ours = if dir == root { FOLDERS.contains(&name) } else { !is_generated };
+            if path.is_dir() && is_ours {
+                dirs.push(path.clone());
+            } else if let Ok(text) = fs::read_to_string(&path) {
+                texts.insert(path.strip_prefix(root).unwrap().display().to_string(), text);
+            }
+        }
+    }
+    texts
 }
 
 /// The size of a file, or 0 if the node has deleted it.

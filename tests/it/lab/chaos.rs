@@ -3,7 +3,7 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use crate::harness::{Ended, run};
+use crate::harness::run;
 
 const SCENARIO: &str = r#"
 version = 1
@@ -50,25 +50,14 @@ within = "10s"
 after = "heal"
 "#;
 
-/// Returns true if the lab cannot run here, and prints the reason.
-fn skipped(ended: &Ended) -> bool {
-    let cannot = ended.code == Some(1) && ended.stderr.contains("cannot run here");
-    if cannot {
-        eprintln!("skipped: {}", ended.stderr.trim());
-    }
-    cannot
-}
-
 #[tokio::test]
+#[ignore = "needs root, `ip` and /dev/net/tun"]
 async fn a_scenario_passes_on_real_processes() {
     let dir = tempfile::tempdir().unwrap();
     let (scenario, page) = (dir.path().join("scenario.toml"), dir.path().join("run.html"));
     std::fs::write(&scenario, SCENARIO).unwrap();
     let words = ["chaos", "--json", scenario.to_str().unwrap(), "--report", page.to_str().unwrap()];
     let ended = run(&words, Duration::from_secs(90)).await;
-    if skipped(&ended) {
-        return;
-    }
     assert_eq!(ended.code, Some(0), "{}\n{}", ended.stdout, ended.stderr);
     assert!(!ended.stderr.contains("not done on real processes"), "{}", ended.stderr);
     let report: serde_json::Value = serde_json::from_str(&ended.stdout).unwrap();
@@ -87,13 +76,10 @@ async fn a_scenario_passes_on_real_processes() {
     }
 }
 
-/// Runs one of the lab's contests once. `None` if the lab cannot run here.
-async fn contest(name: &str) -> Option<serde_json::Value> {
+/// Runs one of the lab's contests once.
+async fn contest(name: &str) -> serde_json::Value {
     let scenario = format!("{}/simulations/chaos/{name}.toml", env!("CARGO_MANIFEST_DIR"));
     let ended = run(&["chaos", "--json", &scenario], Duration::from_secs(180)).await;
-    if skipped(&ended) {
-        return None;
-    }
     assert_eq!(ended.code, Some(0), "{}\n{}", ended.stdout, ended.stderr);
     let report: serde_json::Value = serde_json::from_str(&ended.stdout).unwrap();
     let checked = |oracle: &str| {
@@ -104,21 +90,23 @@ async fn contest(name: &str) -> Option<serde_json::Value> {
     assert_eq!(checked("one holder at a time"), 2, "{report}");
     assert_eq!(checked("another worker takes over in time"), 1, "{report}");
     assert!(checked("stale writes are refused") > 20, "{report}");
-    Some(report["contest"].clone())
+    report["contest"].clone()
 }
 
 /// For a lease of 5 s, other nodes wait half a second longer than the holder.
 #[tokio::test]
+#[ignore = "needs root, `ip` and /dev/net/tun"]
 async fn an_owner_in_the_minority_is_told_to_stop_before_its_vm_is_taken_over() {
-    let Some(contest) = contest("vm-owner-is-cut-off").await else { return };
+    let contest = contest("vm-owner-is-cut-off").await;
     assert!(contest["told_before_end_ms"].as_f64().unwrap() > 0.0, "{contest}");
     assert!(contest["end_to_takeover_ms"].as_f64().unwrap() >= 400.0, "{contest}");
     assert_eq!((&contest["late_refused"], &contest["late_taken"]), (&0.into(), &0.into()), "{contest}");
 }
 
 #[tokio::test]
+#[ignore = "needs root, `ip` and /dev/net/tun"]
 async fn the_fence_refuses_a_holder_that_was_paused_beyond_its_lease() {
-    let Some(contest) = contest("holder-stands-still").await else { return };
+    let contest = contest("holder-stands-still").await;
     assert!(contest["told_before_end_ms"].as_f64().unwrap() < 0.0, "told before its lease ended: {contest}");
     assert!(contest["end_to_takeover_ms"].as_f64().unwrap() >= 400.0, "{contest}");
     assert!(contest["late_refused"].as_u64().unwrap() >= 1, "{contest}");
@@ -127,14 +115,13 @@ async fn the_fence_refuses_a_holder_that_was_paused_beyond_its_lease() {
 
 /// `--clean` removes the devices and namespaces that a killed lab leaves behind.
 #[tokio::test]
+#[ignore = "needs root, `ip` and /dev/net/tun"]
 async fn a_killed_lab_is_cleaned_up() {
     let dir = tempfile::tempdir().unwrap();
     let scenario = dir.path().join("scenario.toml");
     std::fs::write(&scenario, SCENARIO).unwrap();
     let first = run(&["chaos", "--clean"], Duration::from_secs(30)).await;
-    if skipped(&first) {
-        return;
-    }
+    assert_eq!(first.code, Some(0), "{}", first.stderr);
     let mut lab = std::process::Command::new(env!("CARGO_BIN_EXE_folkmoot"));
     let lab = lab.args(["chaos", scenario.to_str().unwrap(), "--dir", dir.path().to_str().unwrap()]);
     let mut lab = lab.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();

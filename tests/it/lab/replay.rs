@@ -128,11 +128,9 @@ async fn a_trace_with_a_wrong_row_is_a_usage_error_and_writes_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "needs the openb trace in $FOLKMOOT_TRACES"]
 async fn the_openb_trace_gives_equal_digests_and_correct_counts_on_three_nodes() {
-    let Some(dir) = std::env::var_os("FOLKMOOT_TRACES").map(PathBuf::from) else {
-        eprintln!("skipped: FOLKMOOT_TRACES does not name the folder of the openb traces");
-        return;
-    };
+    let dir = PathBuf::from(std::env::var_os("FOLKMOOT_TRACES").expect("FOLKMOOT_TRACES must name a folder"));
     let cluster = Cluster::start(3).await;
     let (workers, tasks) = (dir.join("openb_nodes.csv"), dir.join("openb_pods.csv"));
     let summary = replay(&cluster, &workers, &tasks, Duration::from_secs(240)).await.json();

@@ -8,8 +8,8 @@
 //! - `fails` in a comment: the command must fail. Every other command must succeed.
 //! - A `toml` block that begins with a `# folkmoot …` comment is saved under the file name in that command.
 //!   Then the command runs.
-//! - A block marked `sh by-hand` does not run, because it needs root, several hosts, or minutes. [`BY_HAND`] counts
-//!   these blocks.
+//! - A block marked `sh by-hand` does not run, because it needs root, several hosts, or minutes. `.ci/skips.txt`
+//!   counts these blocks.
 //!
 //! A page that starts no node gets one on the default port. The test replaces all ports by free ones.
 
@@ -21,10 +21,9 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
+use crate::harness::files::below;
 use crate::harness::{Cluster, free_port};
 
-/// The number of blocks that are not tested. Adding one needs a good reason.
-const BY_HAND: usize = 26;
 /// The commands of a page mostly wait, so several pages run at once.
 const PAGES_AT_ONCE: usize = 3;
 /// A command with a wrong argument ends within this time.
@@ -234,7 +233,7 @@ impl Drop for Page {
 
 fn pages() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let docs = fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
+    let docs = below(&root.join("docs")).into_iter();
     let mut pages: Vec<PathBuf> = docs.filter(|path| path.extension().is_some_and(|kind| kind == "md")).collect();
     pages.push(root.join("README.md"));
     pages.sort();
@@ -252,18 +251,26 @@ fn every_page_with_a_rust_block_is_a_doctest() {
     }
 }
 
+#[test]
+fn the_blocks_that_do_not_run_are_listed() {
+    let all = pages().into_iter().flat_map(|page| blocks(&fs::read_to_string(page).unwrap()));
+    let count = all.filter(|block| block.info == "sh by-hand").count();
+    let line = format!("({count} blocks of the manual that are marked `sh by-hand`)");
+    assert!(include_str!("../../../.ci/skips.txt").contains(&line), ".ci/skips.txt lacks the line {line}");
+}
+
 #[tokio::test]
+#[ignore = "needs `bash`, `curl` and `jq`"]
 async fn every_command_of_the_docs_does_what_its_page_says() {
     let _room = Cluster::empty().await;
     let read = |path: PathBuf| {
         (path.file_name().unwrap().to_string_lossy().into_owned(), blocks(&fs::read_to_string(&path).unwrap()))
     };
     let pages: Vec<(String, Vec<Block>)> = pages().into_iter().map(read).collect();
-    let by_hand = pages.iter().flat_map(|(_, blocks)| blocks).filter(|block| block.info == "sh by-hand").count();
-    assert_eq!(by_hand, BY_HAND, "blocks marked `sh by-hand`");
     // Set this variable to test a single page.
     let only = std::env::var("FOLKMOOT_PAGE").unwrap_or_default();
     let to_run = pages.iter().filter(|(name, blocks)| name.contains(&only) && blocks.iter().any(|it| it.info == "sh"));
+    assert!(to_run.clone().next().is_some(), "no page with commands has `{only}` in its name");
     // The pages choose their ports one after the other, because each page needs consecutive ports.
     let queue = Mutex::new(to_run.map(|(name, blocks)| (Page::new(name), blocks)));
     let next = || queue.lock().unwrap().next();

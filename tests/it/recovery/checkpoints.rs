@@ -205,18 +205,16 @@ async fn a_build_without_s3_says_so() {
     }
 }
 
-#[cfg(feature = "s3")]
 #[tokio::test]
+#[ignore = "needs the feature s3, and `moto_server`"]
 async fn a_lost_cluster_is_restored_from_s3() {
     use std::process::{Command, Stdio};
 
     use crate::harness::{Http, Reaped, free_port, run_with_input, until};
 
-    let Some(moto) = std::env::var_os("MOTO_SERVER") else {
-        return eprintln!("SKIPPED: $MOTO_SERVER does not name the program moto_server; `just s3` installs it");
-    };
     let (cluster, port) = (Cluster::empty().await, free_port().to_string());
-    let _moto = Reaped(Command::new(moto).args(["-p", &port]).stderr(Stdio::null()).spawn().unwrap());
+    let moto = Command::new("moto_server").args(["-p", &port]).stderr(Stdio::null()).spawn();
+    let _moto = Reaped(moto.expect("this test needs `moto_server`"));
     let s3 = Http::new(&format!("http://127.0.0.1:{port}"));
     let create_bucket = async || s3.send("PUT", "/backups", &[], "").await.map_err(|error| error.to_string());
     assert_eq!(until("the start of moto", 3 * LIMIT, create_bucket).await.status, 200);

@@ -1,10 +1,5 @@
 //! Tests the dashboard in a real browser, with the scripts in `tests/dashboard`.
-//!
-//! `just dashboard` installs the packages of the browser test. `FOLKMOOT_LONG=1` adds the tests of a large fleet
-//! and of the simulator's report.
 
-use std::io::Write;
-use std::path::Path;
 use std::process::Command;
 
 use serde_json::Value;
@@ -14,33 +9,31 @@ use crate::harness::Cluster;
 const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/dashboard");
 
 #[tokio::test]
+#[ignore = "needs Chromium, Node and the packages of .ci/install"]
 async fn an_operator_sees_a_partition_resolves_a_conflict_and_restores_a_document() {
-    let _room = Cluster::empty().await;
+    let _room = Cluster::start_alone(0).await;
     run("operator.js");
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium, Node and the packages of .ci/install"]
 async fn a_large_fleet_does_not_block_the_browser() {
-    if std::env::var_os("FOLKMOOT_LONG").is_some() {
-        let _room = Cluster::empty().await;
-        run("large.js");
-    }
+    let _room = Cluster::start_alone(0).await;
+    run("large.js");
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium, Node and the packages of .ci/install"]
 async fn conflicts_that_did_not_fit_into_the_page_appear_later() {
-    if std::env::var_os("FOLKMOOT_LONG").is_some() {
-        let _room = Cluster::empty().await;
-        run("conflicts.js");
-    }
+    let _room = Cluster::start_alone(0).await;
+    run("conflicts.js");
 }
 
 #[tokio::test]
+#[ignore = "needs Chromium, Node and the packages of .ci/install"]
 async fn the_report_of_a_simulation_works_without_a_network() {
-    if std::env::var_os("FOLKMOOT_LONG").is_some() {
-        let _room = Cluster::empty().await;
-        run("report.js");
-    }
+    let _room = Cluster::start_alone(0).await;
+    run("report.js");
 }
 
 #[tokio::test]
@@ -57,20 +50,9 @@ async fn a_browser_loads_only_the_files_that_have_changed() {
 }
 
 fn run(script: &str) {
-    let is_missing = |program: &&str| Command::new(program).arg("--version").output().is_err();
-    if let Some(program) = ["chromium", "node"].into_iter().find(is_missing) {
-        return report(&format!("skipped the dashboard: `{program}` is not on PATH\n"));
-    }
-    if !Path::new(SCRIPTS).join("node_modules").exists() {
-        return report("skipped the dashboard: its test needs packages from npm. Run `just dashboard`\n");
-    }
     let mut node = Command::new("node");
-    let output = node.current_dir(SCRIPTS).args([script, env!("CARGO_BIN_EXE_folkmoot")]).output().unwrap();
-    report(&String::from_utf8_lossy(&output.stdout));
+    let output = node.current_dir(SCRIPTS).args([script, env!("CARGO_BIN_EXE_folkmoot")]).output();
+    let output = output.expect("this test needs `node`");
+    print!("{}", String::from_utf8_lossy(&output.stdout));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-}
-
-/// The test harness would hide the output of `eprintln!`, and with it the reason for a skip.
-fn report(text: &str) {
-    std::io::stderr().write_all(text.as_bytes()).unwrap();
 }

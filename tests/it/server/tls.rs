@@ -21,27 +21,24 @@ async fn cli(args: &[&str], variables: &[(&str, &str)]) -> Ended {
     run_with_input(args, variables, "", LIMIT).await
 }
 
-/// Starts a node that listens on all addresses. Returns `None` if this host has only loopback addresses.
-async fn open_node(launch: Launch) -> Option<Node> {
+/// Starts a node that listens on all addresses.
+async fn open_node(launch: Launch) -> Node {
     let node = Launch { api: "0.0.0.0:0".to_owned(), ..launch }.start().await;
-    if node.ready.api.contains("//127.0.0.1:") {
-        eprintln!("skipped: this host has no address besides loopback");
-        return None;
-    }
-    Some(node)
+    assert!(!node.ready.api.contains("//127.0.0.1:"), "this host has no address besides loopback");
+    node
 }
 
 /// Starts two such nodes that share a cluster key, and waits until each knows the URL of the other.
-async fn keyed_pair() -> Option<Cluster> {
+async fn keyed_pair() -> Cluster {
     let mut cluster = Cluster::empty().await;
     // A node creates a cluster key if other hosts can connect to it as peers.
     let first = Launch { listen: "/ip4/0.0.0.0/tcp/0".to_owned(), ..cluster.next("sled") };
-    cluster.nodes.push(open_node(first).await?);
+    cluster.nodes.push(open_node(first).await);
     let second = cluster.next("sled").joining(cluster[0].cli(&["invite"]).await.ok().trim());
-    cluster.nodes.push(open_node(second).await?);
+    cluster.nodes.push(open_node(second).await);
     cluster.all_joined().await;
     cluster.agree().await;
-    Some(cluster)
+    cluster
 }
 
 /// The client string of a new token.
@@ -71,8 +68,9 @@ fn client_string(addresses: &[&str], token: &str, ca: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs a network address besides loopback, and `curl`"]
 async fn other_hosts_need_tls_and_verify_the_node_with_the_ca_of_any_member() {
-    let Some(cluster) = keyed_pair().await else { return };
+    let cluster = keyed_pair().await;
     let node = &cluster[1];
     let (url, ca, token) = (&node.ready.api, save_ca(&cluster[0]).await, token(node).await);
     assert!(url.starts_with("https://") && !url.contains("0.0.0.0"), "{url}");
@@ -91,8 +89,9 @@ async fn other_hosts_need_tls_and_verify_the_node_with_the_ca_of_any_member() {
 }
 
 #[tokio::test]
+#[ignore = "needs a network address besides loopback"]
 async fn a_printed_client_string_survives_the_loss_of_a_node_but_not_a_new_ca() {
-    let Some(mut cluster) = keyed_pair().await else { return };
+    let mut cluster = keyed_pair().await;
     let old = printed_string(&cluster[0]).await;
     cli(&["put", "vms/a", "{}"], &[("FOLKMOOT_CONNECT", &old)]).await.ok();
     cluster[0].cli(&["keys", "rotate", "--ca"]).await.ok();
@@ -107,9 +106,10 @@ async fn a_printed_client_string_survives_the_loss_of_a_node_but_not_a_new_ca() 
 }
 
 #[tokio::test]
+#[ignore = "needs a network address besides loopback"]
 async fn without_a_cluster_key_a_client_string_names_only_its_own_node() {
     let mut cluster = Cluster::start(1).await;
-    let Some(other) = open_node(cluster.next("memory")).await else { return };
+    let other = open_node(cluster.next("memory")).await;
     cluster.nodes.push(other);
     cluster.all_joined().await;
     cluster.agree().await;
@@ -119,9 +119,10 @@ async fn without_a_cluster_key_a_client_string_names_only_its_own_node() {
 }
 
 #[tokio::test]
+#[ignore = "needs a network address besides loopback"]
 async fn an_insecure_node_accepts_plain_http_and_tls_from_other_hosts() {
     let cluster = Cluster::empty().await;
-    let Some(node) = open_node(cluster.next("memory").with("--insecure")).await else { return };
+    let node = open_node(cluster.next("memory").with("--insecure")).await;
     Http::new(&node.ready.api).put("vms/a", json!({})).await.ok();
     let url = node.ready.api.replace("http:", "https:");
     cli(&["get", "vms/a", "--api", &url, "--ca-file", &save_ca(&node).await], &[]).await.ok();

@@ -53,20 +53,19 @@ impl Drop for Mounted {
 }
 
 #[tokio::test]
+#[ignore = "needs root, `mount` and `mkfs.ext4`"]
 async fn a_power_cut_loses_no_acknowledged_write_on_sled() {
     power_is_cut("sled").await;
 }
 
 #[tokio::test]
+#[ignore = "needs root, `mount` and `mkfs.ext4`"]
 async fn a_power_cut_loses_no_acknowledged_write_on_redb() {
     power_is_cut("redb").await;
 }
 
 async fn power_is_cut(store: &str) {
-    if let Some(why) = obstacle() {
-        eprintln!("skipped: {why}");
-        return;
-    }
+    assert_eq!(obstacle(), None);
     let dir = tempfile::tempdir().unwrap();
     let image = |round: usize| dir.path().join(format!("image-{round}"));
     let file = std::fs::File::create(image(0)).unwrap();
@@ -110,20 +109,19 @@ async fn power_is_cut(store: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs root, `mount` and `mkfs.ext4`"]
 async fn a_full_disk_refuses_writes_serves_reads_and_recovers_with_sled() {
     disk_is_full("sled").await;
 }
 
 #[tokio::test]
+#[ignore = "needs root, `mount` and `mkfs.ext4`"]
 async fn a_full_disk_refuses_writes_serves_reads_and_recovers_with_redb() {
     disk_is_full("redb").await;
 }
 
 async fn disk_is_full(store: &str) {
-    if let Some(why) = obstacle() {
-        eprintln!("skipped: {why}");
-        return;
-    }
+    assert_eq!(obstacle(), None);
     let mut cluster = Cluster::start_on(&["sled"]).await;
     let dir = tempfile::tempdir().unwrap();
     let mounted = Mounted::new(&dir.path().join("disk"), &["-t", "tmpfs", "-o", "size=160m"], "tmpfs");

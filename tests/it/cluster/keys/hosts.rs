@@ -27,11 +27,9 @@ fn start(mut command: Command, log: &Path) -> Reaped {
 }
 
 #[tokio::test]
+#[ignore = "needs root, `ip`, `script` and /dev/net/tun"]
 async fn a_second_host_joins_with_the_printed_command_and_a_third_reads_with_a_token() {
-    let no_terminal = Command::new("script").arg("-V").output().is_err().then(|| "`script` cannot be run".to_owned());
-    if let Some(why) = obstacle().or(no_terminal) {
-        return eprintln!("skipped: {why}");
-    }
+    assert_eq!(obstacle(), None);
     // The names of the namespaces contain the id of this process. So no other test may use them now.
     let room = Cluster::start_alone(0).await;
     let hosts = Hosts::new(3, Network::default(), 1).unwrap();

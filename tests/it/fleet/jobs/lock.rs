@@ -139,6 +139,7 @@ async fn a_command_gets_signals_and_leaves_nothing_behind() {
 }
 
 #[tokio::test]
+#[ignore = "needs `script`"]
 async fn a_command_reads_the_terminal_and_gets_ctrl_c() {
     let cluster = Cluster::start(1).await;
     let dir = cluster.dir();
