@@ -1,15 +1,33 @@
 # `just` lists the recipes. `just check` is exactly what CI runs.
 
+set shell := ["bash", "-cu"]
+
+# Runs integration tests, also the ignored ones, with the tools of `just install`.
+it := "source .ci/env && cargo test --locked --test it -- --include-ignored --nocapture"
+
 default:
     @just --list
 
-# Check the format, the dependencies and the lints, and run every test.
-check:
-    ./.ci/run
+# Run all steps of CI, or only some: `just check format clippy`.
+check *steps:
+    .ci/run {{steps}}
 
-# Run every test, or only the tests with this word in their name.
+# Install the tools that the ignored tests need. Uses sudo for missing system packages.
+install *parts:
+    .ci/install {{parts}}
+
+# Run the tests that need only Rust and a C compiler, or only those with this word in their name.
 test *words:
     cargo test --locked {{words}}
+
+# Like `test`, with the ignored tests that CI runs. Needs `just install`.
+test-all *words:
+    source .ci/env && cargo test --locked -- --include-ignored $(.ci/skips) {{words}}
+
+# Run the tests that measure time. Needs `just install` and an idle machine.
+timed:
+    cargo test --locked --release -p folkmoot-fleet --test knowledge -- --ignored --nocapture --test-threads 1
+    {{it}} a_large_fleet_does_not_block_the_browser
 
 # Run the unit tests of the core. Takes seconds.
 core *words:
@@ -49,7 +67,7 @@ soak-nodes *args:
 
 # Count the instructions of the hot paths, and store the counts as the baseline for CI. Needs valgrind.
 instructions-baseline:
-    CARGO_INCREMENTAL=0 FOLKMOOT_INSTRUCTIONS=write cargo test --locked --test instructions
+    CARGO_INCREMENTAL=0 FOLKMOOT_INSTRUCTIONS=write cargo test --locked --test instructions -- --ignored no_hot_path
 
 # Run the simulator: `just sim run simulations`.
 sim *args:
@@ -59,26 +77,25 @@ sim *args:
 soak *args:
     cargo run --release -- sim run simulations --forever {{args}}
 
-# Plant each bug of engine/hooks.rs. The simulator must find it. Writes simulations/MUTANTS.md.
+# Plant each bug of src/core/engine/hooks.rs. The simulator must find it. Writes simulations/MUTANTS.md.
 mutants *args:
-    cargo run --release --features mutants -- sim mutants --out simulations/MUTANTS.md {{args}}
+    cargo run --profile mutants -- sim mutants --out simulations/MUTANTS.md {{args}}
 
 # Simulate a thousand nodes in 19 regions. Takes minutes, and 16 GB of memory.
 scale:
     cargo run --release -- sim run simulations/scale --seeds 1..1 --jobs 1 --figures
 
-# Test power cuts, full disks, and damaged stores and logs. Some tests need root, and say so.
+# Test power cuts, full disks, and damaged stores and logs. Needs root.
 crash rounds="20":
-    FOLKMOOT_CRASH_ROUNDS={{rounds}} FOLKMOOT_KILL_ROUNDS={{rounds}} cargo test --locked --test it -- --nocapture crash durability damage log::
+    export FOLKMOOT_CRASH_ROUNDS={{rounds}} FOLKMOOT_KILL_ROUNDS={{rounds}}; {{it}} storage::
 
 # Run a nightly job on three hosts, with kills, pauses and partitions. No night may run twice.
 nights count="100" seed="1":
     FOLKMOOT_NIGHTS={{count}} FOLKMOOT_SEED={{seed}} cargo test --locked --test it -- --nocapture jobs::nights
 
-# Test checkpoints in S3 against moto, an imitation of S3. Installs moto from PyPI.
-s3 venv="target/moto":
-    test -x {{venv}}/bin/moto_server || { python3 -m venv {{venv}} && {{venv}}/bin/pip install 'moto[s3]==5.2.7' flask flask-cors; }
-    MOTO_SERVER={{venv}}/bin/moto_server cargo test --locked --features s3 --test it -- --nocapture checkpoints::
+# Test checkpoints in S3 against moto, an imitation of S3. Needs `just install`.
+s3:
+    .ci/run s3
 
 # Run scenarios with real processes in network namespaces. Needs root.
 lab *args:
@@ -90,8 +107,8 @@ lab *args:
 # Fuzz a decoder: message, conversation, store, page, scenario or body. Needs a C++ compiler for libFuzzer. The flags are
 # the ones of cargo-fuzz, which needs a nightly toolchain.
 fuzz target seconds="180":
-    mkdir -p fuzz/found fuzz/grown/{{target}}
-    cd fuzz && RUSTFLAGS="-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
+    mkdir -p tests/fuzz/found tests/fuzz/grown/{{target}}
+    cd tests/fuzz && RUSTFLAGS="-Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
         -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table \
         -Cllvm-args=-sanitizer-coverage-trace-compares -Cdebug-assertions --cfg fuzzing" \
         cargo run --release --target "$(rustc -vV | sed -n 's/host: //p')" --bin {{target}} -- \
@@ -101,28 +118,21 @@ fuzz target seconds="180":
 fuzz-api venv="target/schemathesis":
     test -x {{venv}}/bin/schemathesis || { python3 -m venv {{venv}} && {{venv}}/bin/pip install schemathesis==4.32.5; }
     cargo build --locked
-    {{venv}}/bin/python fuzz/api.py "${CARGO_TARGET_DIR:-target}/debug/folkmoot"
+    {{venv}}/bin/python tests/fuzz/api.py "${CARGO_TARGET_DIR:-target}/debug/folkmoot"
 
-# Check the types of the Python client. Then test all three clients under random faults. Installs mypy from PyPI.
-clients faults="1000" seed="1" venv="target/mypy":
-    test -x {{venv}}/bin/mypy || { python3 -m venv {{venv}} && {{venv}}/bin/pip install mypy==2.5.0 -r clients/conformance/requirements.txt; }
-    {{venv}}/bin/mypy --strict clients/python/folkmoot_client/*.py clients/conformance/*.py
-    FOLKMOOT_FAULTS={{faults}} FOLKMOOT_SEED={{seed}} cargo test --locked --test it clients::
+# Test all three clients under random faults. Needs `just install`.
+clients faults="1000" seed="1":
+    export FOLKMOOT_FAULTS={{faults}} FOLKMOOT_SEED={{seed}}; {{it}} conformance::all_clients
 
-# Run one test suite against the Python client's store for LangGraph and against InMemoryStore. Installs both from PyPI.
-langgraph venv="target/langgraph":
-    test -x {{venv}}/bin/pytest || { python3 -m venv {{venv}} && {{venv}}/bin/pip install langgraph==1.3.6 \
-        langgraph-checkpoint==4.4.2 mypy==2.5.0 -r clients/conformance/requirements.txt; }
-    {{venv}}/bin/mypy --strict clients/python/folkmoot_client clients/python/tests examples/two_agents.py
-    cargo build --locked
-    FOLKMOOT_PROGRAM="${CARGO_TARGET_DIR:-target}/debug/folkmoot" {{venv}}/bin/pytest clients/python
+# Run one test suite against the Python client's store for LangGraph and against InMemoryStore. Needs `just install`.
+langgraph:
+    {{it}} langgraph
 
-# Test the dashboard in a browser. Needs `chromium` and Node 20. Installs playwright-core and axe-core from npm.
+# Test the dashboard in a browser. Needs `just install`.
 dashboard:
-    npm ci --prefix tests/dashboard
-    FOLKMOOT_LONG=1 cargo test --locked --test it -- --test-threads 1 dashboard:: top::
+    {{it}} server::dashboard::
 
-# Save a picture of each page of the dashboard, in light and dark, wide and narrow. Run `just dashboard` first.
+# Save a picture of each page of the dashboard, in light and dark, wide and narrow. Needs `just install`.
 screenshots folder="target/screenshots":
     cargo build --locked
     node tests/dashboard/screenshots.js "${CARGO_TARGET_DIR:-target}/debug/folkmoot" {{folder}}
@@ -130,25 +140,27 @@ screenshots folder="target/screenshots":
 # Check that no alert fires in a simulated day of normal operation.
 alerts duration="24h" seed="1":
     FOLKMOOT_QUIET_FOR={{duration}} FOLKMOOT_QUIET_SEED={{seed}} \
-        cargo test --locked -p folkmoot-core --lib no_alert_fires_in_normal_operation -- --nocapture
+        cargo test --locked -p folkmoot-sim --lib no_alert_fires_in_normal_operation -- --nocapture
 
-# Test the rules for Prometheus. Installs Debian's package `prometheus` if `promtool` is missing.
+# Test the rules for Prometheus. Needs `just install`.
 prometheus:
-    command -v promtool || sudo apt-get install --no-install-recommends prometheus
-    promtool test rules packaging/monitoring/prometheus-rules.test.yml
+    source .ci/env && promtool test rules packaging/monitoring/prometheus-rules.test.yml
 
-# Test the MCP server with the official client, and compare it with the reference memory server. Installs both from npm.
+# Test the MCP server with the official client, and compare it with the reference memory server. Needs `just install`.
 mcp:
-    npm ci --prefix tests/mcp
-    FOLKMOOT_LONG=1 cargo test --locked --test it mcp::
+    export FOLKMOOT_LONG=1; {{it}} server::mcp::
 
 # Run the example that embeds two nodes.
 embed:
     cargo run --release --example embed
 
-# Check the licences and known vulnerabilities of all dependencies.
+# Check the licences and known vulnerabilities of all dependencies. Needs `just install`.
 deny:
-    .ci/deny
+    .ci/run dependencies
+
+# Build the manual into target/manual. Needs `just install`.
+manual:
+    .ci/run manual
 
 # Build the documentation of the library, and run its examples.
 doc:
@@ -163,8 +175,7 @@ package *kinds:
 package-test *old:
     packaging/test {{old}}
 
-# Before a release: everything of `just check`, and the features that CI does not build.
-release-check: check s3 fuzz-api
-    cargo clippy --locked --workspace --all-targets --features quic,s3,folkmoot/mutants -- -D warnings
+# Before a release: everything of `just check`, and the tests that it leaves out.
+release-check: check s3 timed fuzz-api
     cargo test --locked --features quic --test it
-    cargo run --release --locked --features mutants -- sim mutants
+    cargo run --locked --profile mutants -- sim mutants
