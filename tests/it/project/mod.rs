@@ -1,5 +1,7 @@
 //! The source and the manual keep their own rules.
 
 pub mod layers;
+pub mod links;
 pub mod mentions;
 pub mod pages;
+pub mod skips;
