@@ -236,6 +236,7 @@ fn conflicts_of_a_partition_are_a_backlog_until_somebody_resolves_them() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn a_divergence_fires_until_it_is_repaired() {
     let fork = scenario(
         "fault = [{ at = '1s', kind = 'hostile', does = 'fork', node = 3, heal = '1200ms' },

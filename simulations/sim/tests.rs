@@ -92,6 +92,7 @@ fn every_scenario_passes_and_every_probe_is_hit() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn rare_paths_taken_often_change_nothing() {
     let mut scenarios = scenarios();
     // This test makes nodes miss live batches. A node waits a second before it requests a missed batch.
@@ -121,6 +122,7 @@ fn seeds_that_once_failed_pass_now() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn planted_bugs_are_found() {
     // The simulator finds these mutants quickly. `just mutants` runs all mutants.
     let scenarios = scenarios();
@@ -145,6 +147,7 @@ fn planted_bugs_are_found() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn a_partition_report_is_checked_against_the_planned_cut() {
     let scenario = scenario("split-brain-heals");
     let is_told = |seed| run(&scenario, seed, RunOptions::default()).probes.count(Probe::PartitionTold) > 0;
@@ -162,6 +165,7 @@ fn check_found(name: &str, mutant: Mutant, oracle: &str) {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn merges_are_right_and_a_stable_value_as_the_base_is_found() {
     let (scenario, mut probes) = (scenario("merges-find-their-base"), Probes::default());
     for seed in 1..=4 {
@@ -177,6 +181,7 @@ fn merges_are_right_and_a_stable_value_as_the_base_is_found() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn a_full_session_token_that_drops_an_own_write_is_found() {
     let scenario = scenario("session-tokens-fill-up");
     let outcome = run(&scenario, 1, RunOptions::default());
@@ -187,6 +192,7 @@ fn a_full_session_token_that_drops_an_own_write_is_found() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn planted_bugs_of_the_log_are_found() {
     for mutant in
         [Mutant::AckBeforeDisk, Mutant::TornRecordReplayed, Mutant::RecordReplayedTwice, Mutant::StoreAheadOfLog]
@@ -197,6 +203,7 @@ fn planted_bugs_of_the_log_are_found() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn planted_bugs_of_the_history_are_found() {
     for mutant in [Mutant::AnyBase, Mutant::ReplacedAcrossCells, Mutant::StampBelowReplaced] {
         check_found("clocks-go-wrong", mutant, "history");
@@ -206,6 +213,7 @@ fn planted_bugs_of_the_history_are_found() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn planted_bugs_of_the_indexes_are_found() {
     for (name, mutant) in
         [("indexes-follow", Mutant::IndexKeepsDeleted), ("conflicts-settle-alike", Mutant::IndexMissesResolution)]
@@ -242,6 +250,7 @@ fn the_fleet_at_work_gives_the_same_result_for_the_same_seed() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn planted_bugs_of_the_cache_and_the_metrics_are_found() {
     for mutant in [
         Mutant::StaleFillStored,
@@ -255,6 +264,7 @@ fn planted_bugs_of_the_cache_and_the_metrics_are_found() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn planted_bugs_of_the_messages_are_found() {
     let scenario = scenario("messages-arrive");
     let of_messages =
@@ -270,6 +280,7 @@ fn planted_bugs_of_the_messages_are_found() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn planted_bugs_of_the_services_are_found() {
     for mutant in [Mutant::FailuresAddedUp, Mutant::StandbyTrusted, Mutant::NeverTakenOver, Mutant::ChecksSkipped] {
         check_found("services-are-watched", mutant, "services");
@@ -277,6 +288,7 @@ fn planted_bugs_of_the_services_are_found() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn planted_bugs_about_absent_members_are_found() {
     check_found("relay-trees", Mutant::UnlinkedIsDown, "members");
     check_found("relay-trees", Mutant::StaleTimers, "timers");
@@ -286,6 +298,7 @@ fn planted_bugs_about_absent_members_are_found() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn a_vm_that_two_hosts_run_at_once_is_found() {
     for mutant in [Mutant::OwnerGoesOn, Mutant::LeaseNotAwaited] {
         check_found("vms-run-once", mutant, "vms");
@@ -293,6 +306,7 @@ fn a_vm_that_two_hosts_run_at_once_is_found() {
 }
 
 #[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn eviction_needs_a_quorum_and_the_member_returns_below_the_collection_floor() {
     // Another fault could hit the host that is to be evicted.
     let scenario = Scenario { extra_faults: Some(false), ..scenario("evicted-returns") };

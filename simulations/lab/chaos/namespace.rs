@@ -160,12 +160,10 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root, `ip`, `ping` and /dev/net/tun"]
     fn pings_have_the_configured_delay_and_a_cut_blocks_them() {
-        let missing = Command::new("ping").arg("-V").output().is_err().then(|| "`ping` cannot be run".to_owned());
-        if let Some(why) = obstacle().or(missing) {
-            eprintln!("skipped: {why}");
-            return;
-        }
+        assert_eq!(obstacle(), None);
+        Command::new("ping").arg("-V").output().expect("this test needs `ping`");
         let settings = Settings { delay_ms: [20.0, 20.0], jitter_ms: 0.0, ..Settings::default() };
         let hosts = Hosts::new(3, settings, 1).unwrap();
         let took = round_trips(&hosts, 0, 1);

@@ -64,11 +64,13 @@ fn run_and_kill(dir: &Path, kind: StoreKind, batches: usize, delay_us: u64) -> O
 const CHILD: &str = "FOLKMOOT_CRASH_CHILD_DIR";
 const CHILD_KIND: &str = "FOLKMOOT_CRASH_CHILD_KIND";
 
-/// Runs in the child process. Does nothing when run by hand.
+/// Runs in the child process.
 #[test]
 #[ignore = "run by the tests above in a process of its own"]
 fn writes_until_killed() {
-    let (Ok(dir), Ok(kind)) = (std::env::var(CHILD), std::env::var(CHILD_KIND)) else { return };
+    let (Ok(dir), Ok(kind)) = (std::env::var(CHILD), std::env::var(CHILD_KIND)) else {
+        panic!("only `run_and_kill` starts this test");
+    };
     let mut store = open(Path::new(&dir), kind.parse().unwrap(), None).unwrap();
     let mut out = std::io::stdout();
     for n in generation(&store) + 1.. {

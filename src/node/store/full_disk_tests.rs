@@ -1,13 +1,9 @@
 //! Tests a disk that fills up while the backend writes. A node prevents this with a reserve of free space, so this test
-//! opens the store without the reserve. Run it as root:
-//!
-//! ```sh
-//! mount -t tmpfs -o size=192m tmpfs /mnt/small
-//! FOLKMOOT_SMALL_DISK=/mnt/small cargo test --lib store::full -- --ignored
-//! ```
+//! opens the store without the reserve.
 
 use std::fs;
 use std::ops::ControlFlow;
+use std::process::Command;
 
 use folkmoot_core::engine::disk::persist::{Tree, WriteBatch};
 
@@ -15,11 +11,11 @@ use super::open::backend;
 use super::{Changed, Durability, Store, StoreError, StoreKind};
 
 #[test]
-#[ignore = "needs a small disk of its own"]
+#[ignore = "needs root and `mount`"]
 fn a_full_disk_takes_writes_again_when_there_is_room() {
-    let Ok(disk) = std::env::var("FOLKMOOT_SMALL_DISK") else { return };
+    let disk = SmallDisk::mount();
     for kind in [StoreKind::Sled, StoreKind::Redb] {
-        let dir = tempfile::tempdir_in(&disk).unwrap();
+        let dir = tempfile::tempdir_in(disk.0.path()).unwrap();
         let (ballast, store_dir) = (dir.path().join("ballast"), dir.path().join("store"));
         fs::write(&ballast, vec![1; 64 << 20]).unwrap();
         fs::create_dir(&store_dir).unwrap();
@@ -39,6 +35,23 @@ fn a_full_disk_takes_writes_again_when_there_is_room() {
         check(&store, full_at + 5);
         drop(store);
         check(&open(), full_at + 5);
+    }
+}
+
+struct SmallDisk(tempfile::TempDir);
+
+impl SmallDisk {
+    fn mount() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let mount = Command::new("mount").args(["-t", "tmpfs", "-o", "size=192m", "tmpfs"]).arg(dir.path()).status();
+        assert!(mount.is_ok_and(|status| status.success()), "this test needs root and `mount`");
+        Self(dir)
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("-l").arg(self.0.path()).status();
     }
 }
 

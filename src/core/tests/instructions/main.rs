@@ -30,13 +30,11 @@ struct Counts {
 }
 
 #[test]
+#[ignore = "needs valgrind, CARGO_INCREMENTAL=0, and the compiler and C library of the baseline"]
 fn no_hot_path_needs_more_instructions_than_its_baseline() {
     let mode = env::var(MODE).unwrap_or_default();
     assert!(["", "write", "print"].contains(&mode.as_str()), "{MODE} is `{mode}`: use `write` or `print`");
-    if output_of("valgrind", "--version").is_none() {
-        assert!(mode.is_empty(), "valgrind is not installed");
-        return say("skipped the instruction counts: valgrind is not installed");
-    }
+    assert!(output_of("valgrind", "--version").is_some(), "this test needs valgrind");
     if !mode.is_empty() {
         let text = toml::to_string(&count()).unwrap();
         if mode == "write" {
@@ -45,10 +43,7 @@ fn no_hot_path_needs_more_instructions_than_its_baseline() {
         return say(&text);
     }
     let baseline: Counts = toml::from_str(&fs::read_to_string(BASELINE).unwrap()).unwrap();
-    if baseline.build != build() {
-        let (theirs, ours) = (baseline.build, build());
-        return say(&format!("skipped the instruction counts: the baseline is for `{theirs}`, but this is `{ours}`"));
-    }
+    assert_eq!(baseline.build, build(), "the baseline is for another build, so the counts cannot be compared");
     let failures = failures(&baseline, &count());
     assert!(
         failures.is_empty(),
@@ -58,7 +53,7 @@ fn no_hot_path_needs_more_instructions_than_its_baseline() {
     );
 }
 
-/// With another compiler, the comparison is skipped. So without this test, an upgrade of Rust would turn it off.
+/// With another compiler, CI leaves the comparison out. So without this test, an upgrade of Rust would turn it off.
 #[test]
 fn the_baseline_is_for_the_rust_version_of_the_project() {
     let baseline: Counts = toml::from_str(include_str!("baseline.toml")).unwrap();
@@ -69,7 +64,7 @@ fn the_baseline_is_for_the_rust_version_of_the_project() {
 
 #[test]
 #[ignore = "the first test runs this one under callgrind"]
-fn cases() {
+fn cases_under_callgrind() {
     CASES.iter().for_each(|(_, case)| case());
 }
 
@@ -92,7 +87,7 @@ fn count() -> Counts {
         .args(["--tool=callgrind", "--toggle-collect=instructions::counted", "--dump-after=instructions::counted"])
         .args(["--read-inline-info=no", "--callgrind-out-file=case"])
         .arg(env::current_exe().unwrap())
-        .args(["--ignored", "--exact", "cases"])
+        .args(["--ignored", "--exact", "cases_under_callgrind"])
         .current_dir(profiles())
         .output()
         .unwrap();
