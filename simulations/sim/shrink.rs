@@ -147,6 +147,7 @@ mod tests {
     const STORMY: &str = include_str!("../everything-at-once.toml");
 
     #[test]
+    #[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
     fn a_failing_run_gets_smaller_and_fails_when_read_back() {
         let scenario = Scenario::parse(STORMY).unwrap();
         let options =
