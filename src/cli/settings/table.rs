@@ -137,7 +137,7 @@ settings! {
 
     /// Keep the history of documents on this node. With `off`, the node asks a member that keeps it.
     ///
-    /// See [history](history.md).
+    /// See [history](../data/history.md).
     history: bool = one("on|off", on_off).default("on")
         => ToSetup(|setup, on| setup.keeps_history = on);
 
@@ -154,7 +154,7 @@ settings! {
     /// Remember idempotency keys for this long. Choose more than the time for which your clients repeat a write. Use
     /// the same value on all nodes.
     ///
-    /// See [retries](retries.md).
+    /// See [retries](../data/retries.md).
     idempotency_age: Millis = one("DURATION", parse::key_age).default("24h")
         => ToSetup(|setup, age| setup.idempotency.age = duration(age));
 
@@ -166,7 +166,7 @@ settings! {
     /// The maximum number of entries in the cache. Raise it if `folkmoot cache stats` shows many evicted entries and a
     /// low hit rate.
     ///
-    /// The [cache](cache.md) can have up to 100,000 entries.
+    /// The [cache](../fleet/cache.md) can have up to 100,000 entries.
     cache_entries: usize = one("N", parse::cache_entries).default("1000")
         => ToSetup(|setup, count| setup.cache.entries = count);
 
@@ -183,13 +183,13 @@ settings! {
     /// The addresses that health checks of services may connect to: loopback, private, internal (both), public, none,
     /// or a network like 10.1.0.0/16. Allow only what every writer may reach.
     ///
-    /// See [targets](services.md#restrict-the-targets).
+    /// See [targets](../fleet/services.md#restrict-the-targets).
     check_targets: Vec<CheckTarget> = list("TARGET", str::parse).default("internal")
         => ToSetup(|setup, targets| setup.checks.targets = targets);
 
     /// Define a shell command that a service can name as its check.
     ///
-    /// Write each [command](services.md#check-with-a-command-and-restart-a-service) as `NAME=COMMAND` or
+    /// Write each [command](../fleet/services.md#check-with-a-command-and-restart-a-service) as `NAME=COMMAND` or
     /// `NAME for SERVICES=COMMAND`. In an environment variable, a command cannot contain a comma.
     check_commands: Vec<NamedCommand> = list("NAME=COMMAND", str::parse)
         => ToSetup(|setup, commands| setup.checks.check_commands = commands);
@@ -228,7 +228,7 @@ settings! {
     /// Replace a voter with another member if the voter is unreachable for this long.
     ///
     /// The minimum is `5s`. Choose a time that is a little longer than a restart of a host. Until the replacement, the
-    /// cluster can survive fewer failures of [voters](locks.md#voters).
+    /// cluster can survive fewer failures of [voters](../fleet/locks.md#voters).
     replace_voters_after: Millis = one("DURATION", parse::patience).default("2m")
         => ToBuilder(|node, time| node.replace_voters_after(duration(time)));
 
@@ -262,7 +262,7 @@ settings! {
     keep_daily: usize = one("N", parse::kept).default("7")
         => ToSetup(|setup, count| setup.checkpoints.keep.daily = count);
 
-    /// A TOML file that tunes the built-in alerts, adds your own rules, and names a webhook. See docs/alerts.md.
+    /// A TOML file that tunes the built-in alerts, adds your own rules, and names a webhook. See docs/cluster/alerts.md.
     ///
     /// It shows how to [tune an alert](alerts.md#tune-a-built-in-alert).
     alerts_file: Option<PathBuf> = optional("FILE", parse::path)

@@ -8,7 +8,7 @@ use folkmoot_core::clock::NodeId;
 use super::{NodeSettings, SETTINGS, Setting, Shape, keys};
 use crate::config::defaults;
 
-const PAGE: &str = "docs/configuration.md";
+const PAGE: &str = "docs/cluster/configuration.md";
 const HEAD: &str = "\
 <!-- Generated from src/cli/settings/table.rs. -->
 
