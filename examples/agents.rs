@@ -11,7 +11,7 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use folkmoot::agents::AgentChange;
-use folkmoot::messages::{Delivery, Inbox, InboxEvent, Letter, Message, Position};
+use folkmoot::messages::{Delivery, Inbox, InboxEvent, Message, OutgoingMessage, Position};
 use folkmoot::{Durability, Node, SessionToken};
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -38,13 +38,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
         page.map(|page| page.messages().cloned().collect::<Vec<_>>())
     };
     let (here, there) = (read(&hall)?, read(&field)?);
-    for Message { letter, .. } in &here {
-        println!("{} -> {}: {}", letter.from, letter.to, letter.body);
+    for Message { outgoing, .. } in &here {
+        println!("{} -> {}: {}", outgoing.from, outgoing.to, outgoing.body);
     }
     assert_eq!(here, there, "both nodes have the same order");
     // The request comes first, and then the reports: an answer never comes before its question.
     assert_eq!(here.len(), 1 + SHARDS.len());
-    assert_eq!(here[0].letter.from, "ada");
+    assert_eq!(here[0].outgoing.from, "ada");
     for agent in field.agents(TASK).list()? {
         println!("{}, the {}, is {}", agent.agent, agent.role.unwrap_or_default(), agent.state.unwrap_or_default());
     }
@@ -85,7 +85,7 @@ async fn work(node: &Node) -> Result<SessionToken, Box<dyn Error>> {
 
 /// Sends a message among the agents of the task. It is also a heartbeat of its sender.
 async fn send(node: &Node, from: &str, to: &str, body: Value) -> Result<(), Box<dyn Error>> {
-    let message = Letter { task: Some(TASK.into()), ..Letter::new(from, to, body) };
+    let message = OutgoingMessage { task: Some(TASK.into()), ..OutgoingMessage::new(from, to, body) };
     node.messages().send(&message, Durability::Local).await?;
     Ok(())
 }
@@ -98,7 +98,7 @@ fn inbox_of(agent: &str) -> Inbox {
 async fn next_body(inbox: &mut BoxStream<'static, InboxEvent>) -> Result<Value, Box<dyn Error>> {
     loop {
         match tokio::time::timeout(PATIENCE, inbox.next()).await?.ok_or("the subscription ended")? {
-            InboxEvent::Delivery(Delivery::Message(message), _) => return Ok(message.letter.body),
+            InboxEvent::Delivery(Delivery::Message(message), _) => return Ok(message.outgoing.body),
             InboxEvent::Delivery(Delivery::Dropped(_), _) => return Err("the mailbox was full".into()),
             InboxEvent::Synced(_) => {}
         }

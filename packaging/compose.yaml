@@ -1,11 +1,11 @@
-# Three nodes on one machine. docs/install.md shows how to start them.
+# Three nodes on one machine. docs/cluster/install.md shows how to start them.
 name: folkmoot
 
 x-node: &node
   image: localhost/folkmoot:0.1.0
   pull_policy: never
   environment:
-    FOLKMOOT_JOIN: ${FOLKMOOT_JOIN:?write a join string to the file .env, as in docs/install.md}
+    FOLKMOOT_JOIN: ${FOLKMOOT_JOIN:?write a join string to the file .env, as in docs/cluster/install.md}
   restart: unless-stopped
   # A node needs up to 10 s to stop.
   stop_grace_period: 15s

@@ -1,4 +1,4 @@
-# One Folkmoot node on each host of a Kubernetes cluster. docs/install.md shows how to create the Secret.
+# One Folkmoot node on each host of a Kubernetes cluster. docs/cluster/install.md shows how to create the Secret.
 apiVersion: v1
 kind: Namespace
 metadata:

@@ -228,9 +228,9 @@ pub mod cluster {
 /// # Ok(()) }
 /// ```
 pub mod partitions {
-    pub use folkmoot_core::engine::partition::{Disputed, Lost, Moved};
+    pub use folkmoot_core::engine::partition::{ConflictRef, Lost, Moved};
     pub use folkmoot_fleet::partitions::account::Counted;
-    pub use folkmoot_fleet::partitions::{Dispute, ObservationSummary, OneWay, Partition, Side};
+    pub use folkmoot_fleet::partitions::{ObservationSummary, OneWay, Partition, PartitionConflict, Side};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{Chaos, PartitionError, Partitions};
 }
@@ -251,7 +251,7 @@ pub mod partitions {
 /// ```
 pub mod quorum {
     pub use folkmoot_core::engine::consensus::lock::RequestId;
-    pub use folkmoot_core::engine::consensus::{AskError, Decision, LeaseState, Take};
+    pub use folkmoot_core::engine::consensus::{Decision, LeaseState, QuorumError, Take};
     pub use folkmoot_fleet::deciding::DecideError;
     pub use folkmoot_fleet::leases::{LockError, Lost};
     #[cfg(feature = "node")]
@@ -356,7 +356,7 @@ pub mod storage {
 #[cfg(feature = "node")]
 pub mod alerts {
     pub use folkmoot_fleet::alerts::{RuleError, RuleSpec, Rules};
-    pub use folkmoot_node::{AlertSettings, AlertSettingsError, Alerts, Figure, FigureKind, Webhook};
+    pub use folkmoot_node::{AlertSettings, AlertSettingsError, Alerts, Metric, MetricKind, Webhook};
 }
 
 /// Task queues. One worker at a time has a task. See also `examples/task_queue.rs`.
@@ -480,12 +480,12 @@ pub mod agents {
 ///
 /// ```
 /// use folkmoot::Durability;
-/// use folkmoot::messages::{Inbox, Letter, Position};
+/// use folkmoot::messages::{Inbox, OutgoingMessage, Position};
 ///
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let node = folkmoot::Node::builder().start().await?;
 /// let (messages, inbox) = (node.messages(), Inbox::of("bob"));
-/// let hello = Letter { from: "ada".into(), to: "bob".into(), body: "hello".into(), ..Default::default() };
+/// let hello = OutgoingMessage { from: "ada".into(), to: "bob".into(), body: "hello".into(), ..Default::default() };
 /// messages.send(&hello, Durability::Local).await?;
 /// let page = messages.read(&inbox, &Position::default(), 10).await?;
 /// assert_eq!(page.messages().count(), 1);
@@ -494,7 +494,7 @@ pub mod agents {
 /// ```
 pub mod messages {
     pub use folkmoot_fleet::messages::{
-        Delivery, Dropped, Inbox, Letter, Message, MessageError, Page, Position, Priority, Recipient,
+        Delivery, Dropped, Inbox, Message, MessageError, OutgoingMessage, Page, Position, Priority, Recipient,
     };
     #[cfg(feature = "node")]
     pub use folkmoot_node::{InboxEvent, Messages, MessagesError, Sent};
@@ -563,28 +563,28 @@ pub mod server {
 mod pages {
     #[doc = include_str!("../README.md")]
     mod readme {}
-    #[doc = include_str!("../docs/cache.md")]
+    #[doc = include_str!("../docs/fleet/cache.md")]
     mod cache {}
-    #[doc = include_str!("../docs/capacity.md")]
+    #[doc = include_str!("../docs/fleet/capacity.md")]
     mod capacity {}
-    #[doc = include_str!("../docs/clients.md")]
+    #[doc = include_str!("../docs/data/clients.md")]
     mod clients {}
-    #[doc = include_str!("../docs/conflicts.md")]
+    #[doc = include_str!("../docs/data/conflicts.md")]
     mod conflicts {}
-    #[doc = include_str!("../docs/find.md")]
+    #[doc = include_str!("../docs/data/find.md")]
     mod find {}
-    #[doc = include_str!("../docs/locks.md")]
+    #[doc = include_str!("../docs/fleet/locks.md")]
     mod locks {}
-    #[doc = include_str!("../docs/messages.md")]
+    #[doc = include_str!("../docs/fleet/messages.md")]
     mod messages {}
-    #[doc = include_str!("../docs/partitions.md")]
+    #[doc = include_str!("../docs/cluster/partitions.md")]
     mod partitions {}
-    #[doc = include_str!("../docs/replicas.md")]
+    #[doc = include_str!("../docs/cluster/replicas.md")]
     mod replicas {}
-    #[doc = include_str!("../docs/teams.md")]
+    #[doc = include_str!("../docs/fleet/teams.md")]
     mod teams {}
-    #[doc = include_str!("../docs/vms.md")]
+    #[doc = include_str!("../docs/fleet/vms.md")]
     mod vms {}
-    #[doc = include_str!("../docs/workers.md")]
+    #[doc = include_str!("../docs/fleet/workers.md")]
     mod workers {}
 }

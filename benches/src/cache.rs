@@ -18,7 +18,7 @@ use serde_json::json;
 
 use crate::cluster;
 use crate::command::profile;
-use crate::figure::{Figure, Target, table};
+use crate::measurement::{Measurement, Target, table};
 
 const WORKLOAD: &str = include_str!("../cache.toml");
 const TOOL: &str = "bench";
@@ -70,9 +70,9 @@ impl Workload {
         format!("{key:.<width$}", width = self.value_bytes)
     }
 
-    fn hit_rate(&self, name: String, hits: u64) -> Figure {
-        let figure = Figure::once(name, 100.0 * hits as f64 / f64::from(self.requests), "%");
-        Figure { samples: self.requests.into(), ..figure }.with_target(Target::AtLeast(70.0))
+    fn hit_rate(&self, name: String, hits: u64) -> Measurement {
+        let figure = Measurement::once(name, 100.0 * hits as f64 / f64::from(self.requests), "%");
+        Measurement { samples: self.requests.into(), ..figure }.with_target(Target::AtLeast(70.0))
     }
 }
 
@@ -84,7 +84,7 @@ pub async fn cache(args: &CacheArgs, output: Output) -> Result<(), Error> {
     output.either(&answer, || table(&figures))
 }
 
-async fn measure(args: &CacheArgs) -> Measured<Vec<Figure>> {
+async fn measure(args: &CacheArgs) -> Measured<Vec<Measurement>> {
     let mut workload: Workload = toml::from_str(WORKLOAD)?;
     workload.requests = args.requests.unwrap_or(workload.requests);
     let (dir, _temporary) = directory(None)?;
@@ -97,7 +97,7 @@ async fn measure(args: &CacheArgs) -> Measured<Vec<Figure>> {
     Ok(figures)
 }
 
-async fn over_http(workload: &Workload, client: &Client) -> Measured<Vec<Figure>> {
+async fn over_http(workload: &Workload, client: &Client) -> Measured<Vec<Measurement>> {
     let (cache, mut hits, mut misses) = (client.cache(), Vec::new(), Vec::new());
     for key in workload.keys(workload.exponent) {
         let (value, asked) = (json!(workload.value(&key)), Instant::now());
@@ -112,12 +112,12 @@ async fn over_http(workload: &Workload, client: &Client) -> Measured<Vec<Figure>
     }
     Ok(vec![
         workload.hit_rate(format!("hits over HTTP, exponent {}", workload.exponent), hits.len() as u64),
-        Figure::times("a hit over HTTP", &hits).with_target(Target::AtMost(1.0)),
-        Figure::times("a miss and its store over HTTP", &misses),
+        Measurement::times("a hit over HTTP", &hits).with_target(Target::AtMost(1.0)),
+        Measurement::times("a miss and its store over HTTP", &misses),
     ])
 }
 
-async fn in_process(workload: &Workload, exponent: f64) -> Measured<Figure> {
+async fn in_process(workload: &Workload, exponent: f64) -> Measured<Measurement> {
     let node = Node::builder().history(None).start().await?;
     let (cache, options) = (node.cache(), EntryOptions::default());
     for key in workload.keys(exponent) {

@@ -16,9 +16,9 @@ use futures::future::try_join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
-pub async fn measure(store: Option<&String>, quick: bool, output: Output) -> Result<Vec<Figure>, Error> {
+pub async fn measure(store: Option<&String>, quick: bool, output: Output) -> Result<Vec<Measurement>, Error> {
     let (samples, wire_writes, heal_documents) = if quick { (200, 300, 1_000) } else { (2_000, 2_000, 10_000) };
     let (write_length, heal_cut) = if quick { (2, 5) } else { (8, 20) };
     let mut figures = Vec::new();
@@ -62,7 +62,7 @@ async fn put(client: &Client, path: &str, fields: Value) -> Result<Answer, folkm
 /// A client writes to the first node. It then reads from all other nodes at once, with the clock of the receipt. Each
 /// node answers as soon as it has the write. The first figure starts at the receipt, and includes one HTTP round trip.
 /// The second figure starts at the write request, and includes two round trips.
-pub async fn visible(cluster: &LocalCluster, samples: u32) -> Result<[Figure; 2], Error> {
+pub async fn visible(cluster: &LocalCluster, samples: u32) -> Result<[Measurement; 2], Error> {
     let clients = cluster.clients();
     let (mut commit, mut sent) = (Vec::new(), Vec::new());
     // The first 20 writes are not measured, because they also open the connections.
@@ -80,8 +80,8 @@ pub async fn visible(cluster: &LocalCluster, samples: u32) -> Result<[Figure; 2]
     }
     let nodes = clients.len();
     Ok([
-        Figure::times(format!("commit → readable on all, {nodes} nodes"), &commit),
-        Figure::times(format!("request → readable on all, {nodes} nodes"), &sent),
+        Measurement::times(format!("commit → readable on all, {nodes} nodes"), &commit),
+        Measurement::times(format!("request → readable on all, {nodes} nodes"), &sent),
     ])
 }
 
@@ -100,14 +100,14 @@ async fn read_visible(client: &Client, terms: &Terms, expected: u32) -> Result<(
 const DOCUMENTS_PER_CLIENT: u64 = 100;
 
 /// Measures durable writes of 100 bytes to one node. `clients` is the number of concurrent writers.
-async fn durable(cluster: &LocalCluster, clients: u64, length: Duration) -> Result<[Figure; 2], Error> {
+async fn durable(cluster: &LocalCluster, clients: u64, length: Duration) -> Result<[Measurement; 2], Error> {
     let start = Instant::now();
     let write = |index| write_durably(cluster.processes[0].client.clone(), index, start + length);
     let times = spawn_all((0..clients).map(write)).await?.concat();
     let took = start.elapsed();
     Ok([
-        Figure::rate(format!("durable writes on one node, {clients} HTTP clients"), times.len() as u64, took),
-        Figure::times(format!("… one such write, {clients} HTTP clients"), &times),
+        Measurement::rate(format!("durable writes on one node, {clients} HTTP clients"), times.len() as u64, took),
+        Measurement::times(format!("… one such write, {clients} HTTP clients"), &times),
     ])
 }
 
@@ -124,7 +124,7 @@ async fn write_durably(client: Client, index: u64, until: Instant) -> Result<Vec
 }
 
 /// Measures the bytes that all nodes send for one write of 100 bytes. The result includes heartbeats.
-pub async fn wire_bytes(cluster: &LocalCluster, writes: u64) -> Result<Option<Figure>, Error> {
+pub async fn wire_bytes(cluster: &LocalCluster, writes: u64) -> Result<Option<Measurement>, Error> {
     let clients = cluster.clients();
     let before = cluster.bytes_sent(0).await?.unwrap_or(0);
     for n in 0..writes {
@@ -133,7 +133,7 @@ pub async fn wire_bytes(cluster: &LocalCluster, writes: u64) -> Result<Option<Fi
     cluster.wait_equal(Duration::from_secs(30)).await?;
     let sent = cluster.bytes_sent(before).await?;
     let name = format!("bytes sent cluster-wide per 100-byte write, {} nodes", clients.len());
-    Ok(sent.map(|sent| Figure { samples: writes, ..Figure::once(name, sent as f64 / writes as f64, "B") }))
+    Ok(sent.map(|sent| Measurement { samples: writes, ..Measurement::once(name, sent as f64 / writes as f64, "B") }))
 }
 
 /// Returns 100 bytes that differ for each write and do not compress well.
@@ -148,7 +148,7 @@ const HEAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Splits five nodes into groups of two and three. Measures how fast they detect the split, and how fast they catch up
 /// after it ends.
-pub async fn heal(cluster: &LocalCluster, documents_per_side: u64, cut: Duration) -> Result<Vec<Figure>, Error> {
+pub async fn heal(cluster: &LocalCluster, documents_per_side: u64, cut: Duration) -> Result<Vec<Measurement>, Error> {
     let clients = cluster.clients();
     let cut_at = Instant::now();
     cluster.split(&[0, 1], &[2, 3, 4]).await?;
@@ -167,10 +167,10 @@ pub async fn heal(cluster: &LocalCluster, documents_per_side: u64, cut: Duration
     let what =
         format!("2|3 split, {documents_per_side} documents per side, cut for {:.0} s", (start - cut_at).as_secs_f64());
     let mut figures = vec![
-        Figure::once("a split is noticed by all of 5 nodes", noticed.as_secs_f64() * 1e3, "ms"),
-        Figure::once(format!("heal: {what}"), took.as_secs_f64() * 1e3, "ms"),
+        Measurement::once("a split is noticed by all of 5 nodes", noticed.as_secs_f64() * 1e3, "ms"),
+        Measurement::once(format!("heal: {what}"), took.as_secs_f64() * 1e3, "ms"),
     ];
-    figures.extend(sent.map(|sent| Figure::once("… bytes sent, all nodes", sent as f64, "B")));
+    figures.extend(sent.map(|sent| Measurement::once("… bytes sent, all nodes", sent as f64, "B")));
     Ok(figures)
 }
 

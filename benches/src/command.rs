@@ -10,7 +10,7 @@ use folkmoot_terminal::output::{Block, Output};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use crate::figure::{Figure, table};
+use crate::measurement::{Measurement, table};
 use crate::{cache, cluster, core, find, growth, history, load, locks, nearest, part, peers, sockets, writes};
 
 /// Measure this build on this machine.
@@ -132,7 +132,7 @@ async fn bench(args: BenchArgs, output: Output) -> Result<(), Error> {
     })
 }
 
-async fn measure(args: &BenchArgs, output: Output) -> Result<Vec<Figure>, Error> {
+async fn measure(args: &BenchArgs, output: Output) -> Result<Vec<Measurement>, Error> {
     let mut figures = Vec::new();
     let (quick, wants) = (args.quick, |half: &str| args.only.as_deref().is_none_or(|only| only == half));
     if wants("core") {

@@ -7,7 +7,7 @@ use folkmoot_terminal::output::{Block, Table};
 use serde::Serialize;
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Figure {
+pub struct Measurement {
     pub name: String,
     pub value: f64,
     pub unit: &'static str,
@@ -23,7 +23,7 @@ pub struct Figure {
     pub of_target: Option<f64>,
 }
 
-impl Figure {
+impl Measurement {
     pub fn once(name: impl Into<String>, value: f64, unit: &'static str) -> Self {
         Self { name: name.into(), value, unit, p99: None, samples: 1, target: None, of_target: None }
     }
@@ -66,7 +66,7 @@ pub fn median(mut values: Vec<f64>) -> f64 {
     }
 }
 
-pub fn table(figures: &[Figure]) -> Block {
+pub fn table(figures: &[Measurement]) -> Block {
     let mut table = Table::new(["FIGURE", "VALUE", "UNIT", "TARGET", "P99", "SAMPLES"]);
     for figure in figures {
         let target = figure.target.iter().zip(figure.of_target).map(|(target, miss)| format!("{target} ({miss:.1} ×)"));
@@ -98,14 +98,14 @@ mod tests {
     #[test]
     fn quantiles_are_in_milliseconds() {
         let times: Vec<Duration> = (1..=100).rev().map(Duration::from_millis).collect();
-        let figure = Figure::times("x", &times);
+        let figure = Measurement::times("x", &times);
         assert_eq!((figure.value, figure.p99, figure.samples), (50.0, Some(99.0), 100));
         assert_eq!(percentile_ms(&[], 99), 0.0);
     }
 
     #[test]
     fn a_rate_is_a_count_over_a_time() {
-        assert_eq!(Figure::rate("x", 500, Duration::from_millis(250)).value, 2_000.0);
+        assert_eq!(Measurement::rate("x", 500, Duration::from_millis(250)).value, 2_000.0);
         assert_eq!((round(1234.5), round(12.34), round(0.5)), ("1234".into(), "12.3".into(), "0.50".into()));
     }
 

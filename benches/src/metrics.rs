@@ -20,7 +20,7 @@ use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
 
 use crate::command::profile;
-use crate::figure::{Figure, Target, table};
+use crate::measurement::{Measurement, Target, table};
 use crate::scratch::Scratch;
 use crate::writes::{Protocol, Server};
 
@@ -57,7 +57,7 @@ pub async fn metrics(args: &MetricsArgs, output: Output) -> Result<(), Error> {
     output.either(&answer, || table(&figures))
 }
 
-async fn measure(args: &MetricsArgs) -> Result<Vec<Figure>, Error> {
+async fn measure(args: &MetricsArgs) -> Result<Vec<Measurement>, Error> {
     let data = Scratch::new(None)?;
     let dir = data.path().to_owned();
     // Checkpoints and history would make a write look more expensive, and the share of the metrics smaller.
@@ -77,16 +77,16 @@ async fn measure(args: &MetricsArgs) -> Result<Vec<Figure>, Error> {
     let (request_s, lock_s) = costs_of_updates();
     let shares = [(request_s + locks * lock_s) / write_s, scrape_s * SCRAPES_PER_S, evaluation_s];
     Ok(vec![
-        Figure::once(format!("processor time of a durable write, {CLIENTS} clients"), write_s * 1e6, "µs"),
-        Figure::once("count and time a request", request_s * 1e9, "ns"),
-        Figure::once("time one use of the replica's lock", lock_s * 1e9, "ns"),
-        Figure::once("uses of the lock for a write", locks, ""),
-        Figure::once(format!("scrape, {} more documents", args.documents), scrape_s * 1e6, "µs"),
-        Figure::once("evaluate the alerts", evaluation_s * 1e6, "µs"),
-        Figure::once("share of the updates", shares[0] * 100.0, "%"),
-        Figure::once("share of the scrapes and samples", shares[1] * 100.0, "%"),
-        Figure::once("share of the evaluations", shares[2] * 100.0, "%"),
-        Figure::once("all metrics and alerts", shares.iter().sum::<f64>() * 100.0, "%")
+        Measurement::once(format!("processor time of a durable write, {CLIENTS} clients"), write_s * 1e6, "µs"),
+        Measurement::once("count and time a request", request_s * 1e9, "ns"),
+        Measurement::once("time one use of the replica's lock", lock_s * 1e9, "ns"),
+        Measurement::once("uses of the lock for a write", locks, ""),
+        Measurement::once(format!("scrape, {} more documents", args.documents), scrape_s * 1e6, "µs"),
+        Measurement::once("evaluate the alerts", evaluation_s * 1e6, "µs"),
+        Measurement::once("share of the updates", shares[0] * 100.0, "%"),
+        Measurement::once("share of the scrapes and samples", shares[1] * 100.0, "%"),
+        Measurement::once("share of the evaluations", shares[2] * 100.0, "%"),
+        Measurement::once("all metrics and alerts", shares.iter().sum::<f64>() * 100.0, "%")
             .with_target(Target::AtMost(1.0)),
     ])
 }

@@ -8,7 +8,7 @@ from typing import Any
 from cluster import ENVIRONMENT, LIMIT, Cluster, expect, until
 from tools import HERE, Adapter
 
-PAGES = ("clients", "messages", "nearest", "cache")
+PAGES = ("data/clients", "fleet/messages", "data/nearest", "fleet/cache")
 
 
 async def check(cluster: Cluster, adapters: dict[str, Adapter]) -> None:

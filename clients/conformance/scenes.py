@@ -1,4 +1,4 @@
-"""Fixed scenes. Each checks one promise of docs/clients.md, with each client."""
+"""Fixed scenes. Each checks one promise of docs/data/clients.md, with each client."""
 
 import asyncio
 from typing import Any

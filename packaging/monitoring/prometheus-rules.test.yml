@@ -20,7 +20,7 @@ tests:
           - exp_labels: { job: folkmoot, instance: oak, kind: no_quorum, severity: critical }
             exp_annotations:
               summary: no_quorum fires on oak. Run `folkmoot alerts` there.
-              runbook: docs/alerts.md#no_quorum
+              runbook: docs/cluster/alerts.md#no_quorum
       - { eval_time: 4m, alertname: FolkmootAlert, exp_alerts: [] }
 
   - name: an alert of your own rule links to a section that exists
@@ -35,7 +35,7 @@ tests:
           - exp_labels: { job: folkmoot, instance: oak, kind: lag_of_jobs, severity: warning }
             exp_annotations:
               summary: lag_of_jobs fires on oak. Run `folkmoot alerts` there.
-              runbook: docs/alerts.md#add-your-own-rules
+              runbook: docs/cluster/alerts.md#add-your-own-rules
 
   - name: a node is down, but one failed scrape does not count
     interval: 1m
@@ -53,7 +53,7 @@ tests:
           - exp_labels: { job: folkmoot, instance: oak, severity: critical }
             exp_annotations:
               summary: Prometheus cannot scrape oak.
-              runbook: docs/alerts.md#folkmootnodedown
+              runbook: docs/cluster/alerts.md#folkmootnodedown
       - { eval_time: 3m, alertname: FolkmootNodeDown, exp_alerts: [] }
 
   - name: a new split brain fires, but an old one and a restart do not
@@ -70,7 +70,7 @@ tests:
           - exp_labels: { job: folkmoot, instance: oak, severity: critical }
             exp_annotations:
               summary: oak has found a VM that ran on two hosts.
-              runbook: docs/alerts.md#folkmootsplitbrain
+              runbook: docs/cluster/alerts.md#folkmootsplitbrain
       - { eval_time: 20m, alertname: FolkmootSplitBrain, exp_alerts: [] }
 
   - name: failing requests fire, but failing health checks and errors of clients do not
@@ -94,7 +94,7 @@ tests:
           - exp_labels: { job: folkmoot, instance: oak, severity: warning }
             exp_annotations:
               summary: 10% of the requests to oak fail.
-              runbook: docs/alerts.md#folkmootrequestsfail
+              runbook: docs/cluster/alerts.md#folkmootrequestsfail
 
   - name: a lost notification fires
     interval: 1m
@@ -110,7 +110,7 @@ tests:
           - exp_labels: { job: folkmoot, instance: oak, severity: warning }
             exp_annotations:
               summary: oak could not deliver an alert to its webhook.
-              runbook: docs/alerts.md#folkmootwebhookfails
+              runbook: docs/cluster/alerts.md#folkmootwebhookfails
       - { eval_time: 20m, alertname: FolkmootWebhookFails, exp_alerts: [] }
 
   - name: a voter runs out of registers
@@ -128,4 +128,4 @@ tests:
           - exp_labels: { job: folkmoot, instance: oak, severity: warning }
             exp_annotations:
               summary: The voter oak uses more than 80 % of its registers.
-              runbook: docs/alerts.md#folkmootregistersrunout
+              runbook: docs/cluster/alerts.md#folkmootregistersrunout

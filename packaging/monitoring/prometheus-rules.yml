@@ -1,5 +1,5 @@
 # Alerting rules for Prometheus. Add this file to `rule_files`, and scrape every node in a job called `folkmoot`.
-# docs/alerts.md has a runbook entry for each alert.
+# docs/cluster/alerts.md has a runbook entry for each alert.
 
 groups:
   - name: folkmoot
@@ -11,7 +11,7 @@ groups:
         annotations:
           summary: "{{ $labels.kind }} fires on {{ $labels.instance }}. Run `folkmoot alerts` there."
           # Only the built-in alerts have an entry of their own.
-          runbook: "docs/alerts.md#{{ if match `^(\
+          runbook: "docs/cluster/alerts.md#{{ if match `^(\
             no_quorum|voter_lost|not_voting|key_rotated|set_back|partition|not_joined|name_shared|\
             second_cluster|cloned|lag|diverged|mended|forked|forged|fenced|discarded|storage_failed|\
             rolled_back|writes_waiting|history_failed|history_damaged|checkpoint_stale|checkpoint_failed|\
@@ -26,7 +26,7 @@ groups:
           severity: critical
         annotations:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
-          runbook: docs/alerts.md#folkmootnodedown
+          runbook: docs/cluster/alerts.md#folkmootnodedown
 
       - alert: FolkmootSplitBrain
         expr: increase(folkmoot_split_brain_total[15m]) > 0
@@ -34,7 +34,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.instance }} has found a VM that ran on two hosts."
-          runbook: docs/alerts.md#folkmootsplitbrain
+          runbook: docs/cluster/alerts.md#folkmootsplitbrain
 
       - alert: FolkmootRequestsFail
         expr: |
@@ -45,7 +45,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.instance }} fail."
-          runbook: docs/alerts.md#folkmootrequestsfail
+          runbook: docs/cluster/alerts.md#folkmootrequestsfail
 
       - alert: FolkmootWebhookFails
         expr: sum by (job, instance) (increase(folkmoot_alert_notifications_total{outcome!="delivered"}[15m])) > 0
@@ -53,7 +53,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} could not deliver an alert to its webhook."
-          runbook: docs/alerts.md#folkmootwebhookfails
+          runbook: docs/cluster/alerts.md#folkmootwebhookfails
 
       # A voter accepts no new locks or tasks at 1,048,576 registers.
       - alert: FolkmootRegistersRunOut
@@ -63,4 +63,4 @@ groups:
           severity: warning
         annotations:
           summary: "The voter {{ $labels.instance }} uses more than 80 % of its registers."
-          runbook: docs/alerts.md#folkmootregistersrunout
+          runbook: docs/cluster/alerts.md#folkmootregistersrunout

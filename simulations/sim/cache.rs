@@ -107,7 +107,7 @@ fn observe(host: &SimHost, check: impl FnOnce(&mut History, ProcessId, &Shadow, 
         let Some(process) = &world.hosts[index].process else { return };
         let at = (index, world.hosts[index].generation);
         let verdict = check(&mut world.caches.history, at, &process.shadow, world.now_us / 1_000);
-        world.judge(index, verdict);
+        world.record_verdict(index, verdict);
     });
 }
 
@@ -123,7 +123,7 @@ async fn compute(host: &SimHost, call: &Call, lease: Duration) -> u64 {
         let (at, now_ms) = ((index, world.hosts[index].generation), world.now_us / 1_000);
         let (verdict, took_over) = world.caches.history.leased(at, &leased, value, now_ms, lease.as_millis() as u64);
         world.probes.reached_if(Probe::CacheLeaseTakenOver, took_over);
-        world.judge(index, verdict);
+        world.record_verdict(index, verdict);
     });
     host.sleep(call.takes).await;
     value
@@ -200,7 +200,7 @@ async fn tend(cache: Cache<SimHost>, until: Duration) {
             world.probes.reached_if(Probe::CacheCopyRead, statistics.hits_from_copies > 0);
             world.probes.reached_if(Probe::CacheWaited, statistics.hits_after_wait > 0);
             world.probes.reached_if(Probe::CacheEvicted, statistics.evicted > 0);
-            world.judge(index, check_bounds(&statistics));
+            world.record_verdict(index, check_bounds(&statistics));
         });
         host.sleep(TEND_EVERY).await;
     }

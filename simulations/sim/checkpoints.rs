@@ -49,7 +49,7 @@ impl World {
         let lost: Vec<_> = self.hosts.iter().filter_map(|host| host.replica()).collect();
         if !chain.is_empty() && !self.is_large() {
             let verdict = check_restores(chain, &lost, self.now(*host));
-            self.judge(*host, verdict);
+            self.record_verdict(*host, verdict);
         }
         self.take_checkpoint();
     }
@@ -67,6 +67,6 @@ impl World {
         own.chain.push(snapshot.to_bytes());
         own.mark = Some(snapshot.mark());
         let verdict = check_chain(&own.chain, &process.replica, &registers.unwrap_or_default());
-        self.judge(host, verdict);
+        self.record_verdict(host, verdict);
     }
 }

@@ -124,7 +124,7 @@ impl World {
         let Some(process) = &mut self.hosts[home].process else { return true };
         let dot = (self.ledger.number(&process.replica.id()), seq);
         let verdict = self.clients.sessions[client].wrote(dot, &process.replica, &process.shadow);
-        self.judge(home, verdict);
+        self.record_verdict(home, verdict);
         let Some(process) = &mut self.hosts[home].process else { return true };
         for (document, by) in &transaction.increments {
             self.clients.increments.incremented(document, dot, *by);
@@ -160,7 +160,7 @@ impl World {
         let me = self.ledger.number(&process.replica.id());
         let digest = self.ledger.digest_from(me, from);
         self.happened(host, None, What::Write, digest, || documents.join(", "));
-        self.judge(host, verdict);
+        self.record_verdict(host, verdict);
         self.receive_reports(host);
         self.flush(host);
     }
@@ -190,7 +190,7 @@ impl World {
                 self.promises.local(dot, self.disk_epoch(host));
             } else {
                 let verdict = self.check_copies(dot, waiting.disks);
-                self.judge(host, verdict);
+                self.record_verdict(host, verdict);
                 let disks = self.disks_that_reported(host, waiting.seq);
                 self.promises.wide(dot, disks);
             }
@@ -246,7 +246,7 @@ impl World {
         self.probes.reached_if(Probe::SessionDroppedWrites, session.token.dropped() == Some(Dropped::Writes));
         if let Some(process) = self.hosts[host].process.as_ref().filter(|_| session.is_served_by(&self.hosts[host])) {
             let verdict = session.check(&process.replica, &process.shadow, &self.ledger);
-            self.judge(host, verdict);
+            self.record_verdict(host, verdict);
         }
     }
 
@@ -266,6 +266,6 @@ impl World {
             let view = process.replica.view(document);
             self.probes.reached_if(Probe::Siblings, view.is_some_and(|view| !view.siblings.is_empty()));
         }
-        self.judge(home, verdict);
+        self.record_verdict(home, verdict);
     }
 }

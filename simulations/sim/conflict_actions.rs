@@ -91,7 +91,7 @@ impl World {
             }
         };
         if let Some(text) = text {
-            self.judge(home, wrong("conflicts", text));
+            self.record_verdict(home, wrong("conflicts", text));
         }
     }
 }

@@ -129,7 +129,7 @@ pub fn model(rng: &mut Rng) -> Option<Json> {
 mod tests {
     use folkmoot_core::conflict::advisor::Advice;
     use folkmoot_core::conflict::advisor::simulated::case;
-    use folkmoot_core::conflict::{Judge, Policy};
+    use folkmoot_core::conflict::{ConflictDetector, Policy};
     use folkmoot_core::document::Schema;
 
     use super::*;
@@ -154,7 +154,7 @@ mod tests {
         let mut rng = Rng::new(7);
         for _ in 0..200 {
             let schema = Schema::from_json(&schema(&mut rng).to_string()).unwrap();
-            Judge::check(&schema).unwrap();
+            ConflictDetector::check(&schema).unwrap();
             if let Some(policy) = policy(&mut rng) {
                 Policy::parse(&policy.to_string()).unwrap();
             }

@@ -6,12 +6,12 @@ use folkmoot_core::crdt::Value;
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
 use folkmoot_core::engine::consensus::lock::{LockChange, RequestId, Waiter};
-use folkmoot_core::engine::consensus::{AskReply, FieldsChange, FieldsOutcome, FieldsVerdict, Outcome};
+use folkmoot_core::engine::consensus::{FieldsChange, FieldsOutcome, FieldsVerdict, QuorumReply, QuorumResult};
 use serde_json::json;
 
-use super::asking::Question;
 use super::oracle::decisions::Asked;
 use super::probe::Probe;
+use super::quorum_requests::Question;
 use super::rng::Rng;
 use super::trace::What;
 use super::workload::Transaction;
@@ -93,11 +93,11 @@ impl World {
     }
 
     /// A client receives the answer of its node.
-    pub(super) fn decision_told(&mut self, host: usize, place: (usize, usize), asked: &Asked, outcome: Outcome) {
-        let Ok(AskReply::Fields(verdict)) = outcome else { return };
+    pub(super) fn decision_told(&mut self, host: usize, place: (usize, usize), asked: &Asked, outcome: QuorumResult) {
+        let Ok(QuorumReply::Fields(verdict)) = outcome else { return };
         self.probes.reached(Probe::FieldDecided);
         let checked = self.decided.told(asked, &verdict);
-        self.judge(host, checked);
+        self.record_verdict(host, checked);
         self.learn(place, asked, &verdict);
     }
 

@@ -27,7 +27,7 @@ impl World {
                 let verdict = process.removed_entries.check(&process.replica, process.shadow.slots(), &names);
                 // After a fork without a majority, removed values may come back. An incident reports such a fork.
                 if !process.shadow.is_blind() {
-                    self.judge(host, verdict);
+                    self.record_verdict(host, verdict);
                 }
                 self.notify_flows(host, |sim_host| sim_host.changed(&names));
                 self.check_conflicts(host, &names);
@@ -49,7 +49,7 @@ impl World {
                 if verdict.is_ok() && !is_large {
                     verdict = process.shadow.check_entries(&process.replica, &self.ledger);
                 }
-                self.judge(host, verdict);
+                self.record_verdict(host, verdict);
             }
             Event::Incident(incident) => {
                 let discarded = matches!(incident, Incident::Discarded { .. });
@@ -69,11 +69,11 @@ impl World {
             Event::ConflictTurned(_) => probes.reached(Probe::ConflictTurned),
             Event::ConflictEscalated(_) => probes.reached(Probe::Escalated),
             Event::ConflictEnded(_) => probes.reached(Probe::ConflictEnded),
-            Event::Asked { id, outcome } => self.told(host, id, outcome),
+            Event::Answered { id, outcome } => self.told(host, id, outcome),
             Event::VotersChanged(voters) => {
                 probes.reached_if(Probe::VotersChanged, voters.next.is_none());
                 let verdict = self.locks.history.voters(&voters);
-                self.judge(host, verdict);
+                self.record_verdict(host, verdict);
             }
             Event::LockPassed(_) => probes.reached(Probe::LockHandedOn),
             Event::Refused { refusal: Refusal::NameTaken { .. }, .. } => self.due_at(host, self.now_us, Due::Refused),
@@ -84,7 +84,7 @@ impl World {
     fn check_departures(&mut self, host: usize, names: &[Arc<str>]) {
         let Some(replica) = self.hosts[host].replica() else { return };
         let verdict = self.evictions.history.check(replica, names);
-        self.judge(host, verdict);
+        self.record_verdict(host, verdict);
     }
 
     fn check_conflicts(&mut self, host: usize, names: &[Arc<str>]) {
@@ -101,7 +101,7 @@ impl World {
         if self.tally.conflict_checks.is_multiple_of(32) {
             verdict = verdict.and_then(|()| conflicts::check_open(&process.replica));
         }
-        self.judge(host, verdict);
+        self.record_verdict(host, verdict);
     }
 
     fn on_incident(&mut self, host: usize, incident: Incident) {
@@ -122,13 +122,13 @@ impl World {
         };
         probe.into_iter().for_each(|probe| self.probes.reached(probe));
         if matches!(incident, Incident::ClockBehind { .. }) && !self.hosts[host].clock.went_back {
-            self.judge(
+            self.record_verdict(
                 host,
                 super::oracle::wrong("clock", format!("an incident about a clock that was never set back: {incident}")),
             );
         }
         if matches!(incident, Incident::Diverged { .. }) && !self.faults.divergence_is_planned() {
-            self.judge(host, super::oracle::wrong("agreement", format!("silent divergence: {incident}")));
+            self.record_verdict(host, super::oracle::wrong("agreement", format!("silent divergence: {incident}")));
         }
         self.incidents.push((host, incident));
     }

@@ -7,13 +7,13 @@ use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
 use folkmoot_core::engine::consensus::lock::RequestId;
-use folkmoot_core::engine::consensus::{AskError, AskReply, FieldsOutcome, Outcome, Voters};
+use folkmoot_core::engine::consensus::{FieldsOutcome, QuorumError, QuorumReply, QuorumResult, Voters};
 use folkmoot_core::engine::members::eviction::departure;
 
-use super::asking::Question;
 use super::oracle::decisions::Asked;
 use super::oracle::evictions::History;
 use super::probe::Probe;
+use super::quorum_requests::Question;
 use super::rng::Rng;
 use super::trace::What;
 use super::world::{Due, Next, World};
@@ -97,10 +97,10 @@ impl World {
     }
 
     /// Handles the answer of the voters to an attempt.
-    pub(super) fn eviction_told(&mut self, attempt: Attempt, outcome: Outcome) {
+    pub(super) fn eviction_told(&mut self, attempt: Attempt, outcome: QuorumResult) {
         let host = attempt.host;
         match &outcome {
-            Ok(AskReply::Fields(verdict)) => {
+            Ok(QuorumReply::Fields(verdict)) => {
                 let mut checked = self.decided.told(&attempt.asked, verdict);
                 if checked.is_ok() && verdict.outcome == FieldsOutcome::Done {
                     // The set of voters may have changed while they decided.
@@ -111,9 +111,9 @@ impl World {
                     let (history, version) = (&mut self.evictions.history, verdict.guard.fields.version);
                     checked = history.agreed(attempt.member, &attempt.address, version, &voters, &replicas);
                 }
-                self.judge(host, checked);
+                self.record_verdict(host, checked);
             }
-            Err(AskError::NoQuorum { .. } | AskError::LostVote | AskError::NoVoters) => {
+            Err(QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters) => {
                 self.probes.reached(Probe::EvictionRefused)
             }
             _ => {}

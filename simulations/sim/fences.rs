@@ -7,13 +7,13 @@ use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::crdt::Value;
 use folkmoot_core::document::plan::{Edit, Write};
 use folkmoot_core::engine::consensus::lock::RequestId;
-use folkmoot_core::engine::consensus::{AskReply, FieldsChange, FieldsOutcome, Outcome};
+use folkmoot_core::engine::consensus::{FieldsChange, FieldsOutcome, QuorumReply, QuorumResult};
 use folkmoot_core::engine::members::fence::{FIELD, Fence, FenceState};
 use serde_json::json;
 
-use super::asking::Question;
 use super::oracle::replicas::FencedWrites;
 use super::probe::Probe;
+use super::quorum_requests::Question;
 use super::rng::Rng;
 use super::trace::What;
 use super::workload::Transaction;
@@ -121,8 +121,8 @@ impl World {
     }
 
     /// A client receives the answer of its node.
-    pub(super) fn fence_told(&mut self, replica: ReplicaId, next: Option<FenceState>, outcome: Outcome) {
-        let Ok(AskReply::Fields(verdict)) = outcome else { return };
+    pub(super) fn fence_told(&mut self, replica: ReplicaId, next: Option<FenceState>, outcome: QuorumResult) {
+        let Ok(QuorumReply::Fields(verdict)) = outcome else { return };
         let released = verdict.outcome == FieldsOutcome::Done && next == Some(FenceState::Released);
         self.probes.reached_if(Probe::Released, released);
         let decided = verdict.guard.fields.get(FIELD).and_then(|bytes| Value::decode(bytes).ok());

@@ -12,7 +12,7 @@ use std::time::Duration;
 use folkmoot_core::document::plan::Write;
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_core::engine::consensus::lock::RequestId;
-use folkmoot_core::engine::consensus::{Ask, AskId, AskReply, Outcome};
+use folkmoot_core::engine::consensus::{QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult};
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::{Awaited, Now, Replica};
 use folkmoot_fleet::capacity::Accounts;
@@ -21,11 +21,11 @@ use folkmoot_fleet::tasks::queue_index::QueueIndex;
 use folkmoot_fleet::write::WriteError;
 use folkmoot_fleet::{Host, capacity, tasks, vms};
 
-use super::asking::Question;
 use super::host::Lent;
 use super::oracle::Verdict;
 use super::oracle::decisions::Asked;
 use super::probe::Probe;
+use super::quorum_requests::Question;
 use super::trace::What;
 use super::world::{Due, World};
 
@@ -67,7 +67,7 @@ struct HostState {
     lent: Mutex<Option<Box<Replica>>>,
     /// Workflows that can continue.
     ready: Arc<Mutex<BTreeSet<u64>>>,
-    answers: Mutex<BTreeMap<AskId, Answer>>,
+    answers: Mutex<BTreeMap<QuorumRequestId, Answer>>,
     timers: Mutex<BTreeMap<Duration, Vec<Waker>>>,
     /// Workflows that wait for the disk.
     disk: Mutex<Vec<Waker>>,
@@ -87,8 +87,8 @@ struct HostState {
 type Changed = (Vec<Arc<str>>, Vec<Waker>);
 
 enum Answer {
-    OpenAsk(Waker),
-    Received(Box<Outcome>),
+    OpenRequest(Waker),
+    Received(Box<QuorumResult>),
 }
 
 struct Ready {
@@ -110,9 +110,9 @@ impl fmt::Debug for SimHost {
 
 /// A question of a workflow. Dropping this value removes the question from `answers`, so a cancelled workflow leaks no
 /// memory.
-struct OpenAsk(SimHost, AskId);
+struct OpenRequest(SimHost, QuorumRequestId);
 
-impl Drop for OpenAsk {
+impl Drop for OpenRequest {
     fn drop(&mut self) {
         locked(&self.0.0.answers).remove(&self.1);
     }
@@ -172,11 +172,11 @@ impl SimHost {
         Arc::new(Ready { flow, ready: self.0.ready.clone() }).into()
     }
 
-    fn told(&self, id: AskId, outcome: Outcome) {
+    fn told(&self, id: QuorumRequestId, outcome: QuorumResult) {
         let mut answers = locked(&self.0.answers);
         // The workflow that asked may be gone.
         if let Some(answer) = answers.get_mut(&id)
-            && let Answer::OpenAsk(waker) = std::mem::replace(answer, Answer::Received(Box::new(outcome)))
+            && let Answer::OpenRequest(waker) = std::mem::replace(answer, Answer::Received(Box::new(outcome)))
         {
             waker.wake();
         }
@@ -239,20 +239,20 @@ impl Host for SimHost {
         look(lent.as_deref().expect("a workflow looks at the replica only while it is polled"))
     }
 
-    async fn ask(&self, name: &str, ask: Ask) -> Outcome {
+    async fn ask(&self, name: &str, request: QuorumRequest) -> QuorumResult {
         let id = {
             let mut lent = locked(&self.0.lent);
             let replica = lent.as_deref_mut().expect("a workflow asks only while it is polled");
-            replica.ask_about(name, ask.clone(), self.now())
+            replica.ask_about(name, request.clone(), self.now())
         };
-        let (host, name, _awaited) = (self.index(), name.to_owned(), OpenAsk(self.clone(), id));
-        self.report(move |world| world.record_flow_question(host, id, name, ask));
+        let (host, name, _awaited) = (self.index(), name.to_owned(), OpenRequest(self.clone(), id));
+        self.report(move |world| world.record_flow_question(host, id, name, request));
         poll_fn(|context| {
             let mut answers = locked(&self.0.answers);
             if let Some(Answer::Received(outcome)) = answers.remove(&id) {
                 return Poll::Ready(*outcome);
             }
-            answers.insert(id, Answer::OpenAsk(context.waker().clone()));
+            answers.insert(id, Answer::OpenRequest(context.waker().clone()));
             Poll::Pending
         })
         .await
@@ -424,31 +424,38 @@ impl World {
         reports.into_iter().for_each(|report| report(self));
     }
 
-    fn record_flow_question(&mut self, host: usize, id: AskId, name: String, ask: Ask) {
-        let asked = match ask {
-            Ask::Fields(change) => Some(self.decided.asks(&name, change).into()),
+    fn record_flow_question(&mut self, host: usize, id: QuorumRequestId, name: String, request: QuorumRequest) {
+        let asked = match request {
+            QuorumRequest::Fields(change) => Some(self.decided.asks(&name, change).into()),
             _ => None,
         };
         self.record_question(host, id, Question::Flow(name, asked));
     }
 
     /// Checks the answer of a node, and passes it to the workflow that asked.
-    pub(super) fn flow_told(&mut self, host: usize, id: AskId, name: &str, asked: Option<&Asked>, outcome: Outcome) {
+    pub(super) fn flow_told(
+        &mut self,
+        host: usize,
+        id: QuorumRequestId,
+        name: &str,
+        asked: Option<&Asked>,
+        outcome: QuorumResult,
+    ) {
         let checked = self.check_told(name, asked, &outcome);
-        self.judge(host, checked);
+        self.record_verdict(host, checked);
         if let Some(process) = &self.hosts[host].process {
             process.sim_host.told(id, outcome);
         }
         self.due_at(host, self.now_us, Due::Workflows);
     }
 
-    fn check_told(&mut self, name: &str, asked: Option<&Asked>, outcome: &Outcome) -> Verdict {
+    fn check_told(&mut self, name: &str, asked: Option<&Asked>, outcome: &QuorumResult) -> Verdict {
         let collection = name.split('/').next();
         match (outcome, asked) {
-            (Ok(AskReply::Lock(verdict)), _) if collection == Some(vms::COLLECTION) => {
+            (Ok(QuorumReply::Lock(verdict)), _) if collection == Some(vms::COLLECTION) => {
                 self.vms.history.told_lock(name, verdict.lock())
             }
-            (Ok(AskReply::Fields(verdict)), Some(asked)) => {
+            (Ok(QuorumReply::Fields(verdict)), Some(asked)) => {
                 self.decided.told(asked, verdict)?;
                 match collection {
                     Some(vms::COLLECTION) => self.vms.history.decided(name, &verdict.guard),

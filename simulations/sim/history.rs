@@ -113,7 +113,7 @@ impl World {
         self.probes.reached_if(Probe::PastIncomplete, !past.is_complete());
         self.tally.past_answers += u64::from(past.is_complete());
         let mut verdict = if past.is_complete() { past::check(&past, at, replica, &self.ledger) } else { Ok(()) };
-        // A word says nothing about the ops of a restarted member, or of a copy of the member.
+        // A clock report says nothing about the ops of a restarted member, or of a copy of the member.
         if replica.unheard(at).next().is_none() && self.hosts.iter().all(|host| host.copy_of.is_none()) {
             let first = self.hosts.iter().take(self.plan.scenario.cluster.nodes);
             let writers = first.filter(|other| !other.disturbed).filter_map(|other| Some(other.replica()?.id()));
@@ -124,7 +124,7 @@ impl World {
                 verdict = verdict.and_then(|()| past::check_final(at, replica, &writer, &self.ledger));
             }
         }
-        self.judge(host, verdict);
+        self.record_verdict(host, verdict);
     }
 
     /// Checks that each node gives a complete answer if it and its neighbours have the data for one.
@@ -132,7 +132,7 @@ impl World {
         for host in self.stayers() {
             let at = self.draw_time(host);
             if !self.pursue(self.now_us + FETCH_US, TICK_US / 2, |world| !world.could_know_more(host, at), |_| ()) {
-                self.judge(
+                self.record_verdict(
                     host,
                     wrong("history", format!("the state at {at:?} stays incomplete, although peers have the data")),
                 );

@@ -24,8 +24,8 @@
 //! ```
 //!
 //! A [`Scenario`] describes a cluster, its clients and its faults. A seed turns it into a [`Plan`]. [`run()`] runs that
-//! plan and returns the [`Outcome`], with a [`Finding`] if an invariant broke. [`shrink()`] reduces a failing plan, and
-//! [`report`] formats results as JSON or JUnit XML.
+//! plan and returns the [`RunOutcome`], with a [`Finding`] if an invariant broke. [`shrink()`] reduces a failing plan,
+//! and [`report`] formats results as JSON or JUnit XML.
 //!
 //! # A map of the source
 //!
@@ -39,10 +39,10 @@
 //! | `world`, `events` | the event queue; the events that replicas emit |
 //! | `links`, `processes` | the transport; processes and disks |
 //! | `client`, `conflict_actions` | clients; people who resolve conflicts |
-//! | `asking`, `flows` | questions to the voters; the workflows that a node runs |
+//! | `quorum_requests`, `flows` | questions to the voters; the workflows that a node runs |
 //! | `network`, `disk`, `host`, `keys`, `rng` | the parts of a simulated world |
 //! | `inject`, `evictions`, `hostile` | faults; members that are evicted and come back; a hostile member |
-//! | [`workload`], `disputes`, `locks`, `decisions`, `tasks`, `placements`, `vms`, `fences` | the work of clients |
+//! | [`workload`], `conflicting_writes`, `locks`, `decisions`, `tasks`, `placements`, `vms`, `fences` | clients |
 //! | `cache`, `metrics` | clients of the cache; workers that publish metrics, and get work by them |
 //! | `messages` | senders and receivers of messages |
 //! | `services` | mock services that the nodes check |
@@ -58,20 +58,18 @@
 
 #[cfg(test)]
 mod alert_tests;
-mod asking;
 mod cache;
 mod checkpoints;
 mod client;
 mod conflict_actions;
+mod conflicting_writes;
 #[doc(hidden)]
 pub mod decisions;
 mod disk;
-mod disputes;
 mod events;
 mod evictions;
 pub mod fault;
 mod fences;
-mod figures;
 mod flows;
 #[doc(hidden)]
 pub mod fuzz;
@@ -93,10 +91,12 @@ mod plan;
 mod preset_members;
 pub mod probe;
 mod processes;
+mod quorum_requests;
 pub mod report;
 #[doc(hidden)]
 pub mod rng;
 mod run;
+mod run_metrics;
 pub mod scenario;
 mod services;
 mod shrink;
@@ -108,11 +108,11 @@ mod vms;
 pub mod workload;
 mod world;
 
-pub use figures::Figures;
 pub use folkmoot_core::engine::Mutant;
 pub use oracle::Finding;
 pub use plan::Plan;
-pub use run::{Outcome, RunOptions, run, run_plan};
+pub use run::{RunOptions, RunOutcome, run, run_plan};
+pub use run_metrics::RunMetrics;
 pub use scenario::{Scenario, ScenarioError};
 pub use shrink::{Shrunk, shrink};
 pub use world::{HookChoice, Tally};

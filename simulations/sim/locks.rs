@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
-use folkmoot_core::engine::consensus::{AskError, AskReply, Outcome};
+use folkmoot_core::engine::consensus::{QuorumError, QuorumReply, QuorumResult};
 
-use super::asking::Question;
 use super::oracle::fence::Resources;
 use super::oracle::locks::{History, Place};
 use super::oracle::wrong;
 use super::probe::Probe;
+use super::quorum_requests::Question;
 use super::rng::Rng;
 use super::trace::What;
 use super::world::World;
@@ -104,16 +104,16 @@ impl World {
     }
 
     /// Handles the answer to a client's request.
-    pub(super) fn lock_told(&mut self, host: usize, asked: Asked, outcome: Outcome) {
+    pub(super) fn lock_told(&mut self, host: usize, asked: Asked, outcome: QuorumResult) {
         let place = (asked.client, asked.lock);
         match outcome {
-            Ok(AskReply::Lock(verdict)) => {
+            Ok(QuorumReply::Lock(verdict)) => {
                 self.probes.reached(Probe::Decided);
                 let checked = self.locks.history.told(asked.lock, asked.floor, asked.request, &verdict);
-                self.judge(host, checked);
+                self.record_verdict(host, checked);
                 self.follow(place, asked.request, &verdict);
             }
-            Err(AskError::Unknown) => self.locks.again.extend(asked.request.map(|request| (place, request))),
+            Err(QuorumError::Unknown) => self.locks.again.extend(asked.request.map(|request| (place, request))),
             _ => {}
         }
     }
@@ -157,7 +157,7 @@ impl World {
         });
         if !is_alive {
             let text = "no ballot was decided in the 20 s after the last fault, although a majority of the voters runs";
-            self.judge(home, wrong("liveness", text));
+            self.record_verdict(home, wrong("liveness", text));
         }
     }
 }

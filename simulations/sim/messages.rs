@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use folkmoot_core::document::{Address, Write};
 use folkmoot_core::engine::Now;
 use folkmoot_fleet::messages;
-use folkmoot_fleet::messages::{Delivery, Inbox, Letter, Position, Priority, plan_send};
+use folkmoot_fleet::messages::{Delivery, Inbox, OutgoingMessage, Position, Priority, plan_send};
 
 use super::oracle::ledger::GlobalDot;
 use super::oracle::messages::{History, Sent, check_priorities};
@@ -43,13 +43,13 @@ impl Messages {
         Self { rng: Rng::of(seed, "messages"), ..Self::default() }
     }
 
-    fn new_letter(&mut self, client: usize) -> Letter {
+    fn new_message(&mut self, client: usize) -> OutgoingMessage {
         let (rng, index) = (&mut self.rng, self.history.sent.len());
-        Letter {
+        OutgoingMessage {
             priority: if rng.happens(0.25) { Priority::Urgent } else { Priority::Normal },
             ttl_ms: rng.happens(0.1).then(|| rng.between(300, 1_500)),
             id: rng.happens(0.3).then(|| format!("m{index}")),
-            ..Letter::new(&format!("s{client}"), RECIPIENTS[rng.index(RECIPIENTS.len())], index)
+            ..OutgoingMessage::new(&format!("s{client}"), RECIPIENTS[rng.index(RECIPIENTS.len())], index)
         }
     }
 }
@@ -102,17 +102,17 @@ impl World {
     }
 
     /// Returns the id, the document and the first op of the new message.
-    fn write_letter(
+    fn write_message(
         &mut self,
         home: usize,
         client: usize,
-        letter: &Letter,
+        outgoing: &OutgoingMessage,
         durability: Durability,
     ) -> Option<(String, (String, GlobalDot))> {
-        let sending = match plan_send(self.hosts[home].replica()?, letter, KEPT_MAX, self.now(home)) {
+        let sending = match plan_send(self.hosts[home].replica()?, outgoing, KEPT_MAX, self.now(home)) {
             Ok(sending) => sending,
             Err(error) => {
-                self.judge(home, wrong("messages", format!("a valid message is refused: {error}")));
+                self.record_verdict(home, wrong("messages", format!("a valid message is refused: {error}")));
                 return None;
             }
         };
@@ -131,19 +131,21 @@ impl World {
         if last.is_some() && continued.is_none() && self.messages.rng.happens(0.7) {
             return;
         }
-        let letter = self.messages.new_letter(client);
-        let Some((id, copy)) = self.write_letter(home, client, &letter, durability) else { return };
+        let outgoing = self.messages.new_message(client);
+        let Some((id, copy)) = self.write_message(home, client, &outgoing, durability) else { return };
         let sender = continued.map_or(self.messages.history.sent.len() as u64, |(sender, _)| sender);
         self.probes.reached_if(Probe::SenderMoved, continued.is_some_and(|(_, (writer, _))| writer != copy.1.0));
         self.messages.senders.insert(client, (sender, copy.1));
-        self.messages.history.sent.push(Sent { letter, id, sender, at_us: self.now_us, copies: vec![copy] });
+        self.messages.history.sent.push(Sent { outgoing, id, sender, at_us: self.now_us, copies: vec![copy] });
     }
 
     /// Repeats the last message with a chosen id, as if its answer was lost.
     fn repeat_message(&mut self, home: usize, client: usize, durability: Durability) {
-        let Some(index) = self.messages.history.sent.iter().rposition(|sent| sent.letter.id.is_some()) else { return };
-        let letter = self.messages.history.sent[index].letter.clone();
-        let Some((_, copy)) = self.write_letter(home, client, &letter, durability) else { return };
+        let Some(index) = self.messages.history.sent.iter().rposition(|sent| sent.outgoing.id.is_some()) else {
+            return;
+        };
+        let outgoing = self.messages.history.sent[index].outgoing.clone();
+        let Some((_, copy)) = self.write_message(home, client, &outgoing, durability) else { return };
         self.probes.reached(Probe::MessageCopied);
         self.messages.history.sent[index].copies.push(copy);
     }
@@ -172,7 +174,7 @@ impl World {
         let page = match since.and_then(|since| inbox.read(replica, &since, limit, &|_| true, now)) {
             Ok(page) => page,
             Err(error) => {
-                self.judge(home, wrong("messages", format!("a valid read is refused: {error}")));
+                self.record_verdict(home, wrong("messages", format!("a valid read is refused: {error}")));
                 return false;
             }
         };
@@ -186,7 +188,7 @@ impl World {
             self.probes.reached(if is_notice { Probe::DropNoticed } else { Probe::MessageReceived });
             *receiver = Receiver { position: position.to_string(), stored: None };
         }
-        self.judge(home, verdict);
+        self.record_verdict(home, verdict);
         page.more || handled < deliveries.len()
     }
 
@@ -210,7 +212,7 @@ impl World {
             while self.finding.is_none() && self.receive(home, receiver, KEPT_MAX) {}
             let Some(process) = &self.hosts[home].process else { return };
             let verdict = self.messages.history.check_none_lost(&inbox(receiver), &process.shadow);
-            self.judge(home, verdict);
+            self.record_verdict(home, verdict);
         }
     }
 }

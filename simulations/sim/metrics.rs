@@ -81,6 +81,6 @@ impl World {
         if is_burst {
             verdict = verdict.and_then(|()| check_spread(&std::array::from_fn(|_| self.metrics.assign(&workers))));
         }
-        self.judge(home, verdict);
+        self.record_verdict(home, verdict);
     }
 }

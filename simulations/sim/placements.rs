@@ -126,7 +126,7 @@ async fn place(host: SimHost, at: Place, amounts: Amounts, releases: u64) {
                 host.report(move |world| {
                     let disk = world.disk_epoch(index);
                     let verdict = world.placements.placed(at, placed, releases, disk);
-                    world.judge(index, verdict);
+                    world.record_verdict(index, verdict);
                 });
             }
         }
@@ -248,7 +248,7 @@ impl World {
             let (_, void) = read.placements();
             let is_void = void.iter().any(|placed| !read.escrow.rights.contains_key(&placed.by));
             self.probes.reached_if(Probe::PlacementVoid, is_void);
-            self.judge(host, History::check_read(&read));
+            self.record_verdict(host, History::check_read(&read));
         }
     }
 
@@ -257,7 +257,7 @@ impl World {
         for (host, worker) in stayers.iter().flat_map(|host| (0..WORKERS).map(move |worker| (*host, worker))) {
             let Some(read) = self.capacity_at(host, worker) else { continue };
             let verdict = self.placements.history.check_end(worker, &read, &disks);
-            self.judge(host, verdict);
+            self.record_verdict(host, verdict);
         }
     }
 }

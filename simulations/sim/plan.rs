@@ -69,7 +69,7 @@ pub fn set_limit(limits: &mut Limits, name: &str, value: u64) -> Option<()> {
     set!(
         group_us group_bytes batch_ops live_window_bytes report_bytes parked_batches parked_bytes missing_ms
         chunk_bytes chunks_unacked staged_bytes serves session_stall_ms session_resume_ms removal_records
-        mesh_members group_members self_check_ms collect_ms judged_at_once incidents registers registers_max
+        mesh_members group_members self_check_ms collect_ms checked_at_once incidents registers registers_max
         flush_bytes flush_ms record_bytes kept_log_bytes token_replicas away_ms voters
     );
     // Keep reports frequent enough for the window. A scenario can still set `report_bytes`.
@@ -96,7 +96,7 @@ const SMALL: [(&str, u64, u64); 11] = [
 ];
 
 const LATER: [(&str, u64, u64); 5] = [
-    ("judged_at_once", 1, 4),
+    ("checked_at_once", 1, 4),
     ("batch_ops", 1, 4),
     ("flush_bytes", 1_000, 10_000),
     ("flush_ms", 10, 500),

@@ -46,7 +46,7 @@ impl World {
             let (before, from) = (copies(&replica, &[name]), replica.own_seq());
             let _ = replica.write(&[(address, Write::Put(fields))], Awaited::Here, now);
             let verdict = self.ledger.record(&replica, from, &before, 0);
-            self.judge(0, verdict);
+            self.record_verdict(0, verdict);
             self.persist(&mut replica);
         }
         replica.flush_store(now);

@@ -75,10 +75,10 @@ impl World {
         self.ledger.number(&replica.id());
         let shadow = match Shadow::start(&replica, &mut self.ledger) {
             Ok(shadow) => shadow,
-            Err(wrong) => return self.judge(host, Err(wrong)),
+            Err(wrong) => return self.record_verdict(host, Err(wrong)),
         };
         let verdict = self.promises.check(&[self.disk_epoch(host)], &shadow, &self.ledger);
-        self.judge(host, verdict);
+        self.record_verdict(host, verdict);
         let id = replica.id();
         let removed_entries = RemovedEntries::default();
         let sim_host = SimHost::new(host, self.hosts[host].generation, now);
@@ -159,7 +159,7 @@ impl World {
     /// Reads the disk of a host, and lets the oracle check the result.
     pub(super) fn load(&mut self, host: usize) -> Result<Loaded, Damage> {
         let loaded = self.hosts[host].disk.load(&Hooks::new(self.hooks.mutant, 0, 0));
-        self.judge(host, durability::check_loaded(&self.hosts[host].disk, &loaded));
+        self.record_verdict(host, durability::check_loaded(&self.hosts[host].disk, &loaded));
         self.probes.reached_if(Probe::TornRecord, loaded.as_ref().is_ok_and(|loaded| !loaded.log.warnings.is_empty()));
         self.probes.reached_if(Probe::LogDamaged, matches!(loaded, Err(Damage::Load(LoadError::Log { .. }))));
         loaded
@@ -168,7 +168,7 @@ impl World {
     fn set_aside(&mut self, host: usize) -> Loaded {
         let Host { disk, node, .. } = &mut self.hosts[host];
         let loaded = disk.quarantine(*node, &Hooks::new(self.hooks.mutant, 0, 0));
-        self.judge(host, durability::check_loaded(&self.hosts[host].disk, &loaded));
+        self.record_verdict(host, durability::check_loaded(&self.hosts[host].disk, &loaded));
         let mut loaded = loaded.unwrap_or_default();
         self.hosts[host].was_rebuilt = true;
         self.tally.rebuilt += 1;

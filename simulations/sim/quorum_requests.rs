@@ -1,7 +1,7 @@
 //! Records each request to the voters, and passes its result to the right handler.
 
 use folkmoot_core::clock::ReplicaId;
-use folkmoot_core::engine::consensus::{AskError, AskId, FieldsChange, Outcome};
+use folkmoot_core::engine::consensus::{FieldsChange, QuorumError, QuorumRequestId, QuorumResult};
 use folkmoot_core::engine::members::fence::FenceState;
 
 use super::evictions::Attempt;
@@ -30,7 +30,7 @@ impl World {
     /// Lets a node ask the voters about the fields of a document. The question is recorded before the answer can come.
     pub(super) fn ask_fields(&mut self, host: usize, name: &str, change: FieldsChange, question: Question) {
         let Some(sim_host) = self.hosts[host].process.as_ref().map(|process| process.sim_host.clone()) else { return };
-        let mut asked = AskId(0);
+        let mut asked = QuorumRequestId(0);
         self.locally(host, &[name.to_owned()], |replica, now| {
             let id = replica.ask_fields(name, change, now);
             sim_host.report(move |world| world.record_question(host, id, question));
@@ -39,19 +39,19 @@ impl World {
         self.trace.step(self.now_us, host, What::Write, asked.0);
     }
 
-    pub(super) fn record_question(&mut self, host: usize, id: AskId, question: Question) {
+    pub(super) fn record_question(&mut self, host: usize, id: QuorumRequestId, question: Question) {
         self.asked.insert((host, self.hosts[host].generation, id), question);
     }
 
     /// Handles the result of a request at the node that made it.
-    pub(super) fn told(&mut self, host: usize, id: AskId, outcome: Outcome) {
+    pub(super) fn told(&mut self, host: usize, id: QuorumRequestId, outcome: QuorumResult) {
         let Some(question) = self.asked.remove(&(host, self.hosts[host].generation, id)) else { return };
         match &outcome {
             _ if matches!(question, Question::Eviction(_)) => {}
-            Err(AskError::NoQuorum { .. } | AskError::LostVote | AskError::NoVoters) => {
+            Err(QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters) => {
                 self.probes.reached(Probe::NoQuorum)
             }
-            Err(AskError::Unknown) => self.probes.reached(Probe::Undecided),
+            Err(QuorumError::Unknown) => self.probes.reached(Probe::Undecided),
             _ => {}
         }
         match question {

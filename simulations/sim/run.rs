@@ -7,13 +7,13 @@ use folkmoot_core::engine::{Loaded, Replica};
 use serde::Serialize;
 
 use super::fault::FaultKind;
-use super::figures::Figures;
 use super::host::{EPOCH_MS, Host, Process};
 use super::oracle::durability::DiskEpoch;
 use super::oracle::partitions::{self, Cut};
 use super::oracle::{Finding, Verdict, ages, agreement, audit, conflicts, locks, members, wrong};
 use super::plan::Plan;
 use super::probe::{Probe, Probes};
+use super::run_metrics::RunMetrics;
 use super::scenario::{Expectation, Scenario};
 use super::trace::{Entry, Trace};
 use super::workload::COUNTER;
@@ -37,7 +37,7 @@ const SKEW_MS_MAX: u64 = 500;
 
 /// The result of one seed.
 #[derive(Debug, Default)]
-pub struct Outcome {
+pub struct RunOutcome {
     /// The source of all randomness in the run.
     pub seed: u64,
     /// The hash of all steps. With the same build, a seed always gives the same hash.
@@ -53,7 +53,7 @@ pub struct Outcome {
     /// The rare situations that the run reached.
     pub probes: Probes,
     /// The measured delays and traffic.
-    pub figures: Figures,
+    pub metrics: RunMetrics,
     /// The choices that the seed made.
     pub plan: Plan,
     /// The steps of the run. Empty without [`RunOptions::record`].
@@ -73,23 +73,23 @@ pub struct RunOptions {
 }
 
 /// Runs one seed of a scenario.
-pub fn run(scenario: &Scenario, seed: u64, options: RunOptions) -> Outcome {
+pub fn run(scenario: &Scenario, seed: u64, options: RunOptions) -> RunOutcome {
     run_plan(Plan::new(scenario, seed), options)
 }
 
 /// Runs the plan of a seed, or a changed copy of it. A panic in the code under test is reported as a finding.
-pub fn run_plan(plan: Plan, options: RunOptions) -> Outcome {
+pub fn run_plan(plan: Plan, options: RunOptions) -> RunOutcome {
     let again = plan.clone();
     catch_unwind(AssertUnwindSafe(|| run_acts(plan, options))).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_default();
         // The panic destroyed the world. Only the plan is left.
         let finding = Some(Finding { oracle: "panic", node: 0, at_us: 0, text });
-        Outcome { seed: again.seed, finding, plan: again, ..Outcome::default() }
+        RunOutcome { seed: again.seed, finding, plan: again, ..RunOutcome::default() }
     })
 }
 
-fn run_acts(plan: Plan, options: RunOptions) -> Outcome {
+fn run_acts(plan: Plan, options: RunOptions) -> RunOutcome {
     let trace = if options.record { Trace::recording() } else { Trace::default() };
     let mut world = World::new(plan, options.hooks, trace);
     let scenario = &world.plan.scenario;
@@ -112,7 +112,7 @@ impl World {
         }
         if !self.pursue(deadline_us, LOOK_MS * 1_000, Self::agreed, |_| ()) {
             let text = self.disagreement(within_ms);
-            self.judge(0, wrong("liveness", text));
+            self.record_verdict(0, wrong("liveness", text));
         }
         if self.finding.is_some() {
             return None;
@@ -148,7 +148,7 @@ impl World {
             if world.has_quorum() { members::check(world.staying_replicas(), &running) } else { Ok(()) }
         };
         self.pursue(self.now_us + MEMBERS_KNOWN_WITHIN_MS * 1_000, 100_000, |world| verdict(world).is_ok(), |_| ());
-        self.judge(0, verdict(self));
+        self.record_verdict(0, verdict(self));
     }
 
     fn disks_write(&self) -> bool {
@@ -190,7 +190,7 @@ impl World {
     fn check_end(&mut self) {
         let stayers = self.stayers();
         if self.finding.is_none() && !self.agreed() {
-            self.judge(0, wrong("agreement", "the nodes were equal and differ again, although nobody wrote"));
+            self.record_verdict(0, wrong("agreement", "the nodes were equal and differ again, although nobody wrote"));
         }
         let verdicts = [
             locks::check_ballots(self.hosts.iter().filter_map(|host| host.replica())),
@@ -198,23 +198,23 @@ impl World {
             conflicts::check_alike(self.staying_replicas()),
             partitions::check_alike(self.staying_replicas()),
         ];
-        verdicts.into_iter().for_each(|verdict| self.judge(0, verdict));
+        verdicts.into_iter().for_each(|verdict| self.record_verdict(0, verdict));
         self.check_partition();
         for host in stayers.iter().copied() {
             let verdict = self.hosts[host].replica().map_or(Ok(()), |replica| self.decided.check_published(replica));
-            self.judge(host, verdict);
+            self.record_verdict(host, verdict);
         }
         self.check_placements_at_end(&stayers);
         for host in stayers.iter().copied() {
             let verdict = self.hosts[host].replica().map_or(Ok(()), |replica| ages::check(replica, self.now(host)));
-            self.judge(host, verdict);
+            self.record_verdict(host, verdict);
         }
         let in_use: Vec<_> = stayers.iter().map(|host| self.disk_epoch(*host)).collect();
         for host in stayers {
             self.collect_probes(host);
             let Some(process) = &self.hosts[host].process else { continue };
             let verdict = self.check_process(process, &in_use);
-            self.judge(host, verdict);
+            self.record_verdict(host, verdict);
             self.check_disk(host);
         }
         self.check_expectations();
@@ -239,7 +239,7 @@ impl World {
             ),
             Err(damage) => wrong("durability", format!("the disk cannot be read: {damage}")),
         };
-        self.judge(host, verdict);
+        self.record_verdict(host, verdict);
     }
 
     /// Checks that the audit on the disk is the one that the node signed. Skips a node if its disk was changed, if the
@@ -259,7 +259,7 @@ impl World {
                 Ok(())
             }
         };
-        self.judge(host, verdict);
+        self.record_verdict(host, verdict);
     }
 
     /// True if a node has not yet reported a partition that has ended.
@@ -272,7 +272,7 @@ impl World {
         let (Some(cut), Some(replica)) = (self.planned_cut(), self.hosts[0].replica()) else { return };
         let verdict = partitions::check_planned(&cut, replica, &self.ledger);
         self.probes.reached(Probe::PartitionTold);
-        self.judge(0, verdict);
+        self.record_verdict(0, verdict);
     }
 
     fn planned_cut(&self) -> Option<Cut> {
@@ -311,16 +311,16 @@ impl World {
             };
             if !met {
                 let what = serde_json::to_string(&expect).unwrap_or_default();
-                self.judge(0, wrong("expectation", format!("expected, but did not happen: {what}")));
+                self.record_verdict(0, wrong("expectation", format!("expected, but did not happen: {what}")));
             }
         }
     }
 
-    fn outcome(mut self, converged_us: Option<u64>) -> Outcome {
+    fn outcome(mut self, converged_us: Option<u64>) -> RunOutcome {
         self.probes.reached_if(Probe::AckUnknown, self.promises.unknown > 0);
-        let (hash, figures) = (self.trace.hash(), self.figures());
+        let (hash, metrics) = (self.trace.hash(), self.metrics());
         let (entries, dropped) = self.trace.into_entries();
-        Outcome {
+        RunOutcome {
             seed: self.plan.seed,
             hash,
             finding: self.finding,
@@ -328,7 +328,7 @@ impl World {
             converged_us,
             tally: self.tally,
             probes: self.probes,
-            figures,
+            metrics,
             plan: self.plan,
             entries,
             dropped,

@@ -20,7 +20,7 @@ pub struct Spread {
 
 /// The results of the measurements.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct Figures {
+pub struct RunMetrics {
     /// The number of deliveries. Each write counts once for each node that it reached.
     pub deliveries: u64,
     /// The median delay of a delivery, in milliseconds.
@@ -63,7 +63,7 @@ impl World {
         self.spread = Spread { began_us: self.now_us, applied_before, received_before, ..Spread::default() };
     }
 
-    pub fn figures(&mut self) -> Figures {
+    pub fn metrics(&mut self) -> RunMetrics {
         let (applied, received) = self.batches();
         // A restarted node counts from zero again.
         let applied = applied.saturating_sub(self.spread.applied_before);
@@ -78,7 +78,7 @@ impl World {
         let payload: u64 =
             ["batch", "sync chunk"].iter().filter_map(|kind| self.spread.sent.get(kind)).map(|s| s.1).sum();
         let seconds = (self.now_us - self.spread.began_us) as f64 / 1e6;
-        Figures {
+        RunMetrics {
             deliveries: delays.len() as u64,
             p50_ms: at(0.5),
             p99_ms: at(0.99),

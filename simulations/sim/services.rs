@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use folkmoot_core::document::{Address, Write};
 use folkmoot_fleet::host::{either, locked};
-use folkmoot_fleet::services::{Answer, COLLECTION, Check, Outcome, Prober, ServiceSpec};
+use folkmoot_fleet::services::{Answer, COLLECTION, Check, CheckOutcome, Prober, ServiceSpec};
 use folkmoot_fleet::{Host, services};
 
 use super::flows::SimHost;
@@ -203,11 +203,11 @@ impl World {
         let (is_local, is_owner) = (mock.spec.check.is_local(), mock.spec.is_owner(&self.hosts[host].name));
         let has_route = is_local || self.has_route(host, mock.near);
         let (truth, outcome) = match mock.mode {
-            _ if mock.blocked_at == Some(host) => (Truth::WrongHost, Some(Outcome::Forbidden)),
-            _ if is_local && !is_owner => (Truth::WrongHost, Some(Outcome::Refused)),
-            Mode::Up if has_route => (Truth::Up, Some(Outcome::Passed)),
+            _ if mock.blocked_at == Some(host) => (Truth::WrongHost, Some(CheckOutcome::Forbidden)),
+            _ if is_local && !is_owner => (Truth::WrongHost, Some(CheckOutcome::Refused)),
+            Mode::Up if has_route => (Truth::Up, Some(CheckOutcome::Passed)),
             Mode::Up => (Truth::CutOff, None),
-            Mode::Erring if has_route => (Truth::Down, Some(Outcome::Refused)),
+            Mode::Erring if has_route => (Truth::Down, Some(CheckOutcome::Refused)),
             Mode::Erring | Mode::Hanging => (Truth::Down, None),
         };
         self.services.history.checked(at, host, self.hosts[host].generation, truth);
@@ -221,7 +221,7 @@ impl World {
             state.set_mode(at, Mode::Up, self.now_us);
             self.probes.reached(Probe::ServiceRestarted);
         }
-        let answer = if works { Outcome::Passed.into() } else { Outcome::Exited.with_code(1) };
+        let answer = if works { CheckOutcome::Passed.into() } else { CheckOutcome::Exited.with_code(1) };
         Some((state.rng.below(2 * INTERVAL_MS), answer))
     }
 
@@ -231,7 +231,7 @@ impl World {
             let (Some(at), Some(replica)) = (self.services.find(name), self.hosts[host].replica()) else { continue };
             let (mock, process) = (&self.services.mocks[at], (host, self.hosts[host].generation));
             let verdict = self.services.history.check_events(at, mock, process, replica, &mut self.probes);
-            self.judge(host, verdict);
+            self.record_verdict(host, verdict);
         }
     }
 }

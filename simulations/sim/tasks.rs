@@ -232,7 +232,7 @@ impl World {
         if !in_time {
             let open = open(self);
             let text = format!("{} tasks have still not ended long after the last fault: {open:?}", open.len());
-            return self.judge(home, wrong("tasks", text));
+            return self.record_verdict(home, wrong("tasks", text));
         }
         if self.finding.is_none() {
             self.decided.complete.push(COLLECTION);

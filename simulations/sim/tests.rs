@@ -133,7 +133,7 @@ fn planted_bugs_are_found() {
         Mutant::AckBeforeDisk,
         Mutant::ResolvedByArrival,
         Mutant::LedgerForgets,
-        Mutant::JudgedBeyondClock,
+        Mutant::DetectedBeyondClock,
         Mutant::UnknownFieldLost,
         Mutant::AuditSkips,
         Mutant::CheckpointForgetsDeletion,

@@ -200,7 +200,7 @@ impl World {
         self.begin_flow(home, None, vec![name(vm)], move |sim_host| async move {
             if Workflows::on(sim_host.clone()).stop(&id(vm), &worker, u64::MAX).await.is_ok() {
                 let text = format!("{worker} stopped v{vm} with a token that was never granted");
-                sim_host.report(move |world| world.judge(home, wrong("vms", text)));
+                sim_host.report(move |world| world.record_verdict(home, wrong("vms", text)));
             }
         });
     }
@@ -275,7 +275,7 @@ impl World {
         for vm in (0..self.vms.made).filter(|vm| names.iter().any(|changed| **changed == *name(*vm))) {
             let Some(read) = self.vm_at((host, vm)) else { continue };
             let verdict = self.vms.history.check_read(&name(vm), &read);
-            self.judge(host, verdict);
+            self.record_verdict(host, verdict);
         }
     }
 
@@ -287,7 +287,7 @@ impl World {
         let others: Vec<(usize, u64)> =
             others.filter(|(other, owner)| counts(other, owner)).map(|(other, owner)| (other.0, owner.token)).collect();
         let verdict = self.vms.history.runs(&name(place.1), place.0, token, &others);
-        self.judge(place.0, verdict);
+        self.record_verdict(place.0, verdict);
     }
 
     /// A guest writes to the disk of its VM. The disk checks the token.
@@ -295,7 +295,7 @@ impl World {
         let Some(token) = self.vms.owners.get(&place).map(|owner| owner.token) else { return };
         match self.vms.history.write(&name(place.1), place.0, token) {
             Ok(refused) => self.probes.reached_if(Probe::VmWriteRefused, refused),
-            Err(wrong) => self.judge(place.0, Err(wrong)),
+            Err(wrong) => self.record_verdict(place.0, Err(wrong)),
         }
     }
 
@@ -313,7 +313,7 @@ impl World {
         let mut vms = (0..self.vms.made).filter_map(|vm| self.vm_at((home, vm)));
         if let Some(vm) = vms.find(|vm| !vm.running_on.is_empty() && vm.power == Power::Stopped) {
             let text = format!("{} runs on {:?}, but a read shows it as stopped", vm.id, vm.running_on);
-            return self.judge(home, wrong("vms", text));
+            return self.record_verdict(home, wrong("vms", text));
         }
         self.vms.closing = Some(BTreeSet::new());
         let owned: Vec<Place> = self.vms.owners.keys().copied().collect();
@@ -337,7 +337,7 @@ impl World {
             let text = format!(
                 "long after the last fault, these VMs cannot run: {left:?}; this capacity is still reserved: {taken:?}"
             );
-            return self.judge(home, wrong("vms", text));
+            return self.record_verdict(home, wrong("vms", text));
         }
         if self.finding.is_none() {
             self.decided.complete.extend([COLLECTION, capacity::COLLECTION]);

@@ -13,7 +13,7 @@ use serde_json::{Map, Value as Json, json};
 use super::fault::name_of;
 use super::rng::Rng;
 use super::scenario::Workload;
-use super::{disputes, merges};
+use super::{conflicting_writes, merges};
 
 /// A kind of write in the `mix` of a scenario. Keep the names in alphabetical order: a seed draws from the kinds in
 /// this order.
@@ -272,13 +272,13 @@ impl WorkloadGenerator {
                 return;
             }
             Kind::Dispute => {
-                let (field, value) = disputes::write(&mut self.rng, n);
-                (disputes::COLLECTION, id, Write::Upsert(vec![set(&field, value)]))
+                let (field, value) = conflicting_writes::write(&mut self.rng, n);
+                (conflicting_writes::COLLECTION, id, Write::Upsert(vec![set(&field, value)]))
             }
             Kind::Merge => (merges::COLLECTION, id, merges::write(&mut self.rng)),
             Kind::Schema => {
-                let schema = disputes::schema(&mut self.rng);
-                (schemas::COLLECTION, disputes::COLLECTION.to_owned(), definition(schema))
+                let schema = conflicting_writes::schema(&mut self.rng);
+                (schemas::COLLECTION, conflicting_writes::COLLECTION.to_owned(), definition(schema))
             }
             Kind::Index => {
                 let Ok(mut schema) = serde_json::from_str::<Json>(SCHEMA) else { return };
@@ -288,11 +288,11 @@ impl WorkloadGenerator {
                 (schemas::COLLECTION, COLLECTION.to_owned(), definition(schema))
             }
             Kind::Policy => {
-                let (name, policy) = (["first", "second"][n as usize % 2], disputes::policy(&mut self.rng));
+                let (name, policy) = (["first", "second"][n as usize % 2], conflicting_writes::policy(&mut self.rng));
                 (schemas::POLICIES, name.to_owned(), policy.map_or(Write::Delete, definition))
             }
             Kind::Advise => {
-                let model = disputes::model(&mut self.rng);
+                let model = conflicting_writes::model(&mut self.rng);
                 (schemas::ADVISOR, schemas::ADVISOR_MODEL.to_owned(), model.map_or(Write::Delete, definition))
             }
             Kind::Trace => {

@@ -8,21 +8,19 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::consensus::AskId;
+use folkmoot_core::engine::consensus::QuorumRequestId;
 use folkmoot_core::engine::incident::Incident;
 use folkmoot_core::engine::keys::Keys;
 use folkmoot_core::engine::message::Message;
 use folkmoot_core::engine::own::OwnWrite;
 use folkmoot_core::engine::{Input, Limits, Now, Output, Replica, Ticket};
 
-use super::asking::Question;
 use super::cache::Caches;
 use super::checkpoints::Checkpoints;
 use super::client::Clients;
 use super::decisions::Decisions;
 use super::evictions::Evictions;
 use super::fences::Fences;
-use super::figures::Spread;
 use super::flows::Flows;
 use super::host::Host;
 use super::locks::Locks;
@@ -35,7 +33,9 @@ use super::oracle::{Finding, Verdict, bounds, decisions};
 use super::placements::Placements;
 use super::plan::Plan;
 use super::probe::{Probe, Probes};
+use super::quorum_requests::Question;
 use super::rng::Rng;
+use super::run_metrics::Spread;
 use super::services::Services;
 use super::tasks::Tasks;
 use super::trace::{Entry, Trace, What};
@@ -119,7 +119,7 @@ pub struct World {
     pub(super) checkpoints: Checkpoints,
     pub(super) evictions: Evictions,
     /// The questions that the voters have not answered yet. The key is (host, generation of the host, question id).
-    pub(super) asked: BTreeMap<(usize, u64, AskId), Question>,
+    pub(super) asked: BTreeMap<(usize, u64, QuorumRequestId), Question>,
     /// The quorum decisions about fields. A decision is recorded when any client learns of it.
     pub(super) decided: decisions::History,
     /// The first violation that an oracle found.
@@ -425,7 +425,7 @@ impl World {
     fn check_indexes(&mut self, host: usize) {
         let Some(process) = &mut self.hosts[host].process else { return };
         let verdict = process.index_scan.check(&process.replica, &mut self.probes);
-        self.judge(host, verdict);
+        self.record_verdict(host, verdict);
     }
 
     /// Carries out the outputs of a replica, in order. Returns the inputs that follow from them.
@@ -486,7 +486,7 @@ impl World {
         let undisturbed = !self.hosts[host].disturbed;
         let written = arrived.iter().filter_map(|dot| self.ledger.op(*dot)).filter(|op| op.ends && op.at_us > 0);
         written.filter(|_| undisturbed).for_each(|op| self.spread.delivered(self.now_us - op.at_us));
-        self.judge(host, verdict);
+        self.record_verdict(host, verdict);
         self.check_timers(host);
     }
 
@@ -494,7 +494,7 @@ impl World {
         let Some(process) = &self.hosts[host].process else { return };
         let Some(thaw) = &process.thaw else { return };
         let verdict = thaw.check(&process.replica, self.other_replicas(host), self.now(host));
-        self.judge(host, verdict);
+        self.record_verdict(host, verdict);
     }
 
     /// The replicas of all processes except that of `host`.
@@ -502,7 +502,7 @@ impl World {
         self.hosts.iter().enumerate().filter(move |(other, _)| *other != host).filter_map(|(_, other)| other.replica())
     }
 
-    pub(super) fn judge(&mut self, host: usize, verdict: Verdict) {
+    pub(super) fn record_verdict(&mut self, host: usize, verdict: Verdict) {
         let Err(wrong) = verdict else { return };
         if self.finding.is_none() {
             self.note(host, None, What::Finding, || format!("{}: {}", wrong.oracle, wrong.text));

@@ -9,8 +9,8 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, many, word};
 use serde::Serialize;
 
-use crate::ask::Ask;
 use crate::conflicts::{IdSource, actor_name, whole};
+use crate::shared_args::RemoteArgs;
 
 /// Suggest how to resolve conflicts, based on past decisions.
 ///
@@ -54,7 +54,7 @@ struct Ratings {
     since: Option<AdvisorRating>,
 }
 
-pub async fn advisor(Ask { api, command }: Ask<AdvisorCommand>, output: Output) -> Result<(), Error> {
+pub async fn advisor(RemoteArgs { api, command }: RemoteArgs<AdvisorCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     match command {
         AdvisorCommand::Show => output.answer(client.advisor().get().await?, shown),

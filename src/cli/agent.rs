@@ -5,8 +5,8 @@ use folkmoot_fleet::agents::{Agent, AgentChange};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, word};
 
-use crate::ask::Ask;
 use crate::input;
+use crate::shared_args::RemoteArgs;
 
 /// Manage the agents of a task.
 ///
@@ -70,7 +70,7 @@ pub struct AgentArgs {
     agent: String,
 }
 
-pub async fn agent(Ask { api, command }: Ask<AgentCommand>, output: Output) -> Result<(), Error> {
+pub async fn agent(RemoteArgs { api, command }: RemoteArgs<AgentCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let agents = client.agents();
     match command {

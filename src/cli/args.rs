@@ -10,7 +10,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output};
 use folkmoot_terminal::signals::end_at_signal_in_container;
 
-use crate::ask::Ask;
+use crate::shared_args::RemoteArgs;
 use crate::{
     about, cache, checkpoint, flags, groups, history, job, keys, lock, ls, mcp, members, message, nearest, overview,
     partition, read, run as node, schema, secrets, service, status, task, token, top, transfer, usage, vm, watch,
@@ -67,7 +67,7 @@ pub struct Cli {
 enum Command {
     Run(Box<node::RunArgs>),
     Invite(keys::InviteArgs),
-    Keys(Ask<keys::KeysCommand>),
+    Keys(RemoteArgs<keys::KeysCommand>),
     Demo(demo::DemoArgs),
     Cluster(cluster::ClusterArgs),
     /// Show the cluster as this node sees it.
@@ -93,26 +93,26 @@ enum Command {
     #[command(subcommand)]
     Set(write::SetCommand),
     Watch(watch::WatchArgs),
-    Schema(Ask<schema::SchemaCommand>),
+    Schema(RemoteArgs<schema::SchemaCommand>),
     History(Box<history::HistoryArgs>),
     Restore(history::RestoreArgs),
-    Conflicts(Ask<groups::Conflicts>),
-    Lock(Ask<lock::LockCommand>),
+    Conflicts(RemoteArgs<groups::Conflicts>),
+    Lock(RemoteArgs<lock::LockCommand>),
     /// List the voters, and check whether this node reaches a majority.
     Voters(ApiArg),
-    Vm(Ask<vm::VmCommand>),
-    Task(Ask<task::TaskCommand>),
-    Queue(Ask<task::QueueCommand>),
-    Worker(Ask<groups::Worker>),
-    Service(Ask<service::ServiceCommand>),
-    Agent(Ask<groups::Agent>),
+    Vm(RemoteArgs<vm::VmCommand>),
+    Task(RemoteArgs<task::TaskCommand>),
+    Queue(RemoteArgs<task::QueueCommand>),
+    Worker(RemoteArgs<groups::Worker>),
+    Service(RemoteArgs<service::ServiceCommand>),
+    Agent(RemoteArgs<groups::Agent>),
     Mcp(mcp::McpArgs),
-    Message(Ask<message::MessageCommand>),
-    Partition(Ask<partition::PartitionCommand>),
-    Cache(Ask<cache::CacheCommand>),
-    Members(Ask<members::MembersCommand>),
-    Token(Ask<token::TokenCommand>),
-    Checkpoint(Ask<checkpoint::CheckpointCommand>),
+    Message(RemoteArgs<message::MessageCommand>),
+    Partition(RemoteArgs<partition::PartitionCommand>),
+    Cache(RemoteArgs<cache::CacheCommand>),
+    Members(RemoteArgs<members::MembersCommand>),
+    Token(RemoteArgs<token::TokenCommand>),
+    Checkpoint(RemoteArgs<checkpoint::CheckpointCommand>),
     Export(transfer::ExportArgs),
     Import(transfer::ImportArgs),
     Sim(sim::SimArgs),
@@ -179,8 +179,8 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
             | Command::Top(_)
             | Command::Chaos(_)
             | Command::Sim(_)
-            | Command::Lock(Ask { command: lock::LockCommand::Run(_), .. })
-            | Command::Queue(Ask { command: task::QueueCommand::Work(_), .. })
+            | Command::Lock(RemoteArgs { command: lock::LockCommand::Run(_), .. })
+            | Command::Queue(RemoteArgs { command: task::QueueCommand::Work(_), .. })
     ) {
         end_at_signal_in_container()?;
     }

@@ -17,7 +17,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, brief, many, word};
 use jiff::Timestamp;
 
-use crate::ask::Ask;
+use crate::shared_args::RemoteArgs;
 use crate::{input, time};
 
 /// Read and verify the audit.
@@ -147,7 +147,7 @@ const TAIL_EVERY: Duration = Duration::from_secs(1);
 /// The maximum number of records that a node returns in one answer.
 const PAGE: u64 = 1_000;
 
-pub async fn audit(Ask { api, command }: Ask<AuditCommand>, output: Output) -> Result<(), Error> {
+pub async fn audit(RemoteArgs { api, command }: RemoteArgs<AuditCommand>, output: Output) -> Result<(), Error> {
     match command {
         AuditCommand::Tail { lines, once } => tail(&api.client()?, lines, once, output).await,
         AuditCommand::Ls { conflict, document, prefix, field, kind, actor, period, newest, limit, node } => {

@@ -6,7 +6,7 @@ use folkmoot_fleet::capacity::Amounts;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table};
 
-use crate::ask::{Ask, amount};
+use crate::shared_args::{RemoteArgs, amount};
 
 /// Reserve capacity on workers. The limits are enforced even if both sides of a network partition make
 /// reservations.
@@ -72,7 +72,7 @@ pub struct WorkerArg {
     worker: String,
 }
 
-pub async fn capacity(Ask { api, command }: Ask<CapacityCommand>, output: Output) -> Result<(), Error> {
+pub async fn capacity(RemoteArgs { api, command }: RemoteArgs<CapacityCommand>, output: Output) -> Result<(), Error> {
     let client = match command {
         CapacityCommand::GiveBack(_) => api.client_of_one_node()?,
         _ => api.client()?,

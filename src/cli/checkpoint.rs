@@ -16,9 +16,9 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, bytes, each, many};
 use jiff::Timestamp;
 
-use crate::ask::Ask;
 use crate::encryption::KeyArg;
 use crate::history::print_diffs;
+use crate::shared_args::RemoteArgs;
 
 /// Create and check the backups of a cluster.
 ///
@@ -122,7 +122,10 @@ pub struct ForgetArgs {
     dry_run: bool,
 }
 
-pub async fn checkpoint(Ask { api, command }: Ask<CheckpointCommand>, output: Output) -> Result<(), Error> {
+pub async fn checkpoint(
+    RemoteArgs { api, command }: RemoteArgs<CheckpointCommand>,
+    output: Output,
+) -> Result<(), Error> {
     match command {
         CheckpointCommand::Create { full, wait } => {
             let request = NewCheckpoint { full, wait_ms: wait.map(|wait| wait.0) };

@@ -11,8 +11,8 @@ use folkmoot_core::document::rule::Severity;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, brief, each, word, word_of};
 
-use crate::ask::Ask;
 use crate::input;
+use crate::shared_args::RemoteArgs;
 
 /// List and resolve conflicts: by hand, by policy, or with advice.
 ///
@@ -108,7 +108,7 @@ pub enum ConflictsCommand {
     },
 }
 
-pub async fn conflicts(Ask { api, command }: Ask<ConflictsCommand>, output: Output) -> Result<(), Error> {
+pub async fn conflicts(RemoteArgs { api, command }: RemoteArgs<ConflictsCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let conflicts = client.conflicts();
     match command {

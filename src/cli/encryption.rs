@@ -8,8 +8,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use clap::Args;
-use folkmoot_node::secret::Secret;
 use folkmoot_node::RunError;
+use folkmoot_node::secret::Secret;
 use folkmoot_node::store::{Cipher, DataDir, durable};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::variable;

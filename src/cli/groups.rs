@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 
-use crate::ask::Ask;
+use crate::shared_args::RemoteArgs;
 use crate::{about, advisor, agent, bundle, capacity, conflicts, doctor, knowledge, man, policy, worker};
 
 #[derive(Debug, Subcommand)]
@@ -19,11 +19,11 @@ pub enum Conflicts {
     Advisor(advisor::AdvisorCommand),
 }
 
-pub async fn conflicts(Ask { api, command }: Ask<Conflicts>, output: Output) -> Result<(), Error> {
+pub async fn conflicts(RemoteArgs { api, command }: RemoteArgs<Conflicts>, output: Output) -> Result<(), Error> {
     match command {
-        Conflicts::Own(command) => conflicts::conflicts(Ask { api, command }, output).await,
-        Conflicts::Policy(command) => policy::policy(Ask { api, command }, output).await,
-        Conflicts::Advisor(command) => advisor::advisor(Ask { api, command }, output).await,
+        Conflicts::Own(command) => conflicts::conflicts(RemoteArgs { api, command }, output).await,
+        Conflicts::Policy(command) => policy::policy(RemoteArgs { api, command }, output).await,
+        Conflicts::Advisor(command) => advisor::advisor(RemoteArgs { api, command }, output).await,
     }
 }
 
@@ -35,10 +35,10 @@ pub enum Worker {
     Capacity(capacity::CapacityCommand),
 }
 
-pub async fn worker(Ask { api, command }: Ask<Worker>, output: Output) -> Result<(), Error> {
+pub async fn worker(RemoteArgs { api, command }: RemoteArgs<Worker>, output: Output) -> Result<(), Error> {
     match command {
-        Worker::Own(command) => worker::worker(Ask { api, command }, output).await,
-        Worker::Capacity(command) => capacity::capacity(Ask { api, command }, output).await,
+        Worker::Own(command) => worker::worker(RemoteArgs { api, command }, output).await,
+        Worker::Capacity(command) => capacity::capacity(RemoteArgs { api, command }, output).await,
     }
 }
 
@@ -51,10 +51,10 @@ pub enum Agent {
     Knowledge(knowledge::KnowledgeCommand),
 }
 
-pub async fn agent(Ask { api, command }: Ask<Agent>, output: Output) -> Result<(), Error> {
+pub async fn agent(RemoteArgs { api, command }: RemoteArgs<Agent>, output: Output) -> Result<(), Error> {
     match command {
-        Agent::Own(command) => agent::agent(Ask { api, command }, output).await,
-        Agent::Knowledge(command) => knowledge::knowledge(Ask { api, command }, output).await,
+        Agent::Own(command) => agent::agent(RemoteArgs { api, command }, output).await,
+        Agent::Knowledge(command) => knowledge::knowledge(RemoteArgs { api, command }, output).await,
     }
 }
 

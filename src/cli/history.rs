@@ -13,7 +13,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, many, word};
 use serde_json::Value;
 
-use crate::ask::Ask;
+use crate::shared_args::RemoteArgs;
 use crate::{audit, time};
 
 /// The number of versions to request at once.
@@ -49,7 +49,7 @@ pub struct HistoryArgs {
 #[derive(Debug, Subcommand)]
 enum HistoryCommand {
     Diff(DiffArgs),
-    Audit(Box<Ask<audit::AuditCommand>>),
+    Audit(Box<RemoteArgs<audit::AuditCommand>>),
 }
 
 fn one_document(text: &str) -> Result<Address, String> {

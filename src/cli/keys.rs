@@ -8,8 +8,8 @@ use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, word};
 
-use crate::ask::Ask;
 use crate::ca;
+use crate::shared_args::RemoteArgs;
 
 /// Print the join string for a new host.
 ///
@@ -61,7 +61,7 @@ pub enum KeysCommand {
     Ca(ca::CaArgs),
 }
 
-pub async fn keys(Ask { api, command }: Ask<KeysCommand>, output: Output) -> Result<(), Error> {
+pub async fn keys(RemoteArgs { api, command }: RemoteArgs<KeysCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     match command {
         KeysCommand::Show => output.answer(client.keys().show().await?, shown),

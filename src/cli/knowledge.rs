@@ -7,8 +7,8 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, word, word_of};
 use serde_json::{Map, Value};
 
-use crate::ask::{Ask, KeyArg};
 use crate::message::{say_if_dropped, say_if_mistyped};
+use crate::shared_args::{KeyArg, RemoteArgs};
 
 /// Share facts among agents, and find duplicates and contradictions.
 ///
@@ -89,7 +89,7 @@ pub enum KnowledgeCommand {
     },
 }
 
-pub async fn knowledge(Ask { api, command }: Ask<KnowledgeCommand>, output: Output) -> Result<(), Error> {
+pub async fn knowledge(RemoteArgs { api, command }: RemoteArgs<KnowledgeCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let knowledge = client.knowledge();
     match command {

@@ -8,9 +8,9 @@ use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table};
 
-use crate::ask::{Ask, HoldArgs, Id, describe_id};
 use crate::conflicts::actor_name;
-use crate::{ask, job};
+use crate::shared_args::{HoldArgs, Id, RemoteArgs, describe_id};
+use crate::{job, shared_args};
 
 /// Acquire, renew and release cluster-wide locks.
 ///
@@ -73,7 +73,7 @@ A run is unknown if its holder has lost the lock without reporting the end.")]
     Show(Id),
 }
 
-pub async fn lock(Ask { api, command }: Ask<LockCommand>, output: Output) -> Result<(), Error> {
+pub async fn lock(RemoteArgs { api, command }: RemoteArgs<LockCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let locks = client.locks();
     match command {
@@ -118,7 +118,7 @@ fn cells(lock: &Lock) -> [String; 6] {
     let holder = lock.holder.as_deref().unwrap_or("nobody");
     let lease = lock.lease_ms.map(|ms| Millis(ms).to_string()).unwrap_or_default();
     let (token, waiting) = (lock.token.to_string(), lock.waiting.len().to_string());
-    [&lock.name, holder, &token, &lease, &waiting, ask::lease(lock.lease)].map(str::to_owned)
+    [&lock.name, holder, &token, &lease, &waiting, shared_args::lease(lock.lease)].map(str::to_owned)
 }
 
 pub async fn voters(api: ApiArg, output: Output) -> Result<(), Error> {

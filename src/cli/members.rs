@@ -9,9 +9,9 @@ use folkmoot_terminal::output::{Block, Output, Table, bytes, word};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::ask::Ask;
 use crate::conflicts::actor_name;
 use crate::keys::rotated;
+use crate::shared_args::RemoteArgs;
 use crate::status::address_list;
 use crate::{connections, replica};
 
@@ -73,7 +73,7 @@ pub enum MembersCommand {
     Replica(replica::ReplicaCommand),
 }
 
-pub async fn members(Ask { api, command }: Ask<MembersCommand>, output: Output) -> Result<(), Error> {
+pub async fn members(RemoteArgs { api, command }: RemoteArgs<MembersCommand>, output: Output) -> Result<(), Error> {
     let client = match command {
         MembersCommand::Leave(_) | MembersCommand::Recover { .. } => api.client_of_one_node()?,
         _ => api.client()?,

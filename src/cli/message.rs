@@ -11,8 +11,8 @@ use folkmoot_terminal::output::{Output, Table, word, word_of};
 use futures::TryStreamExt;
 use serde_json::Value;
 
-use crate::ask::{Ask, KeyArg};
 use crate::input;
+use crate::shared_args::{KeyArg, RemoteArgs};
 
 /// Send messages to one worker or agent, to a group, or to all.
 ///
@@ -129,7 +129,7 @@ fn group(text: &str) -> Result<String, String> {
     }
 }
 
-pub async fn message(Ask { api, command }: Ask<MessageCommand>, output: Output) -> Result<(), Error> {
+pub async fn message(RemoteArgs { api, command }: RemoteArgs<MessageCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     match command {
         MessageCommand::Send { to, body, from, priority, ttl, id, task, key } => {

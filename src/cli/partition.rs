@@ -3,14 +3,14 @@
 use clap::Subcommand;
 use folkmoot_client::Client;
 use folkmoot_contract::{ClashOutcome, PartitionResolution, PartitionSummary, ResolvedClash};
-use folkmoot_fleet::partitions::{Dispute, Partition};
+use folkmoot_fleet::partitions::{Partition, PartitionConflict};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, each, many, word};
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::ask::Ask;
 use crate::conflicts::actor_name;
+use crate::shared_args::RemoteArgs;
 
 const NO_REPORT: &str =
     "there is no report of a finished partition: reports appear a few seconds after the end of a partition";
@@ -56,7 +56,7 @@ Examples:
     },
 }
 
-pub async fn partition(Ask { api, command }: Ask<PartitionCommand>, output: Output) -> Result<(), Error> {
+pub async fn partition(RemoteArgs { api, command }: RemoteArgs<PartitionCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let partitions = client.partitions();
     let newest = async || partitions.list(None, Some(1)).await.map(|mut page| page.items.pop().map(|it| it.id));
@@ -171,7 +171,7 @@ fn told(partition: &Partition) -> Block {
     lines
         .extend(locks.map(|lock| format!("  lock {} has a new holder; its token is {}", word(&lock.name), lock.token)));
     lines.push(format!("\nconflicts between the sides: {}", partition.conflict_count));
-    lines.extend(partition.conflicts.iter().map(|conflict| format!("  {}", dispute(conflict))));
+    lines.extend(partition.conflicts.iter().map(|conflict| format!("  {}", conflict_line(conflict))));
     if partition.sides.len() > 1 {
         lines.push(format!(
             "\nThis list lacks documents and fields that one side deleted and another side changed. To see them, \
@@ -182,7 +182,7 @@ fn told(partition: &Partition) -> Block {
     Block(lines.join("\n"))
 }
 
-fn dispute(Dispute { id, document, field, status, by, policy, value }: &Dispute) -> String {
+fn conflict_line(PartitionConflict { id, document, field, status, by, policy, value }: &PartitionConflict) -> String {
     let part = |before: &str, text: &Option<String>| {
         text.as_ref().map(|text| format!("{before}{}", word(text))).unwrap_or_default()
     };

@@ -13,8 +13,8 @@ use folkmoot_terminal::output::{Block, Output, Table, each, many};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::ask::Ask;
 use crate::input;
+use crate::shared_args::RemoteArgs;
 
 /// Test and activate rules that choose how conflicts are resolved.
 ///
@@ -76,7 +76,7 @@ struct Cases {
     cases: Vec<Sample>,
 }
 
-pub async fn policy(Ask { api, command }: Ask<PolicyCommand>, output: Output) -> Result<(), Error> {
+pub async fn policy(RemoteArgs { api, command }: RemoteArgs<PolicyCommand>, output: Output) -> Result<(), Error> {
     match command {
         PolicyCommand::Ls => {
             let items = api.client()?.policies().list().await?.items;

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use clap::Args;
 use folkmoot_node::cluster::keys::wait_for_open_address;
 use folkmoot_node::runtime::supervisor::{Ends, Supervisor};
-use clap::Args;
 use folkmoot_node::{Node, Ready, was_restored};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::log;

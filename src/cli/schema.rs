@@ -14,8 +14,8 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, many, word};
 use serde_json::{Value, json};
 
-use crate::ask::Ask;
 use crate::input;
+use crate::shared_args::RemoteArgs;
 
 /// Declare the types, indexes and rules of a collection.
 ///
@@ -74,7 +74,7 @@ pub struct SchemaFile {
     file: PathBuf,
 }
 
-pub async fn schema(Ask { api, command }: Ask<SchemaCommand>, output: Output) -> Result<(), Error> {
+pub async fn schema(RemoteArgs { api, command }: RemoteArgs<SchemaCommand>, output: Output) -> Result<(), Error> {
     match command {
         SchemaCommand::Ls => {
             let items = api.client()?.schemas().list().await?.items;

@@ -6,12 +6,12 @@ use clap::{Args, Subcommand};
 use folkmoot_client::Client;
 use folkmoot_contract::ServiceStatus;
 use folkmoot_core::clock::Millis;
-use folkmoot_fleet::services::{Check, Health, LastCheck, Outcome, Service, ServiceEvent, ServiceSpec};
+use folkmoot_fleet::services::{Check, CheckOutcome, Health, LastCheck, Service, ServiceEvent, ServiceSpec};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, each, many};
 use jiff::Timestamp;
 
-use crate::ask::Ask;
+use crate::shared_args::RemoteArgs;
 
 /// `service add` waits at most this long for the first check, so that it can show a wrong definition at once.
 const FIRST_CHECK_WAIT: Duration = Duration::from_secs(1);
@@ -131,7 +131,7 @@ impl AddArgs {
     }
 }
 
-pub async fn service(Ask { api, command }: Ask<ServiceCommand>, output: Output) -> Result<(), Error> {
+pub async fn service(RemoteArgs { api, command }: RemoteArgs<ServiceCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let services = client.services();
     match command {
@@ -216,7 +216,7 @@ fn health(service: &Service) -> String {
 
 fn last(check: Option<&LastCheck>) -> String {
     let Some(LastCheck { node, age_ms, took_ms, answer, .. }) = check else { return "none yet".to_owned() };
-    let has_run = !matches!(answer.outcome, Outcome::Forbidden | Outcome::UnknownCommand);
+    let has_run = !matches!(answer.outcome, CheckOutcome::Forbidden | CheckOutcome::UnknownCommand);
     let took = if has_run { format!(" after {took_ms} ms") } else { String::new() };
     format!("{answer}{took}, {} s ago on {node}", age_ms / 1_000)
 }
@@ -260,16 +260,16 @@ fn advice(service: &Service) -> Option<String> {
              reachable"
         ),
         _ if service.stale => format!("the reports of {node} have stopped: `folkmoot status` shows if it is reachable"),
-        (_, Outcome::Forbidden) if is_unspecified(&service.spec.check) => {
+        (_, CheckOutcome::Forbidden) if is_unspecified(&service.spec.check) => {
             "a service can listen on this address, but a check cannot connect to it: write 127.0.0.1 or [::1]"
                 .to_owned()
         }
-        (_, Outcome::Forbidden) => format!(
+        (_, CheckOutcome::Forbidden) => format!(
             "add the target's address to the setting check_targets of {node}, whose default allows only loopback and \
              private addresses"
         ),
-        (_, Outcome::NotStarted) => format!("check the DNS resolver, the free sockets and the commands of {node}"),
-        (_, Outcome::UnknownCommand) => {
+        (_, CheckOutcome::NotStarted) => format!("check the DNS resolver, the free sockets and the commands of {node}"),
+        (_, CheckOutcome::UnknownCommand) => {
             format!("a service only names a command: define it as NAME=COMMAND in the setting check_commands of {node}")
         }
         (Health::Unconfirmed, _) => format!("the breaker ignores this failure, because {node} may be cut off"),

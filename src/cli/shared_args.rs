@@ -9,7 +9,7 @@ use folkmoot_terminal::api::ApiArg;
 // A command whose subcommands send requests to a node. This is not a doc comment, because clap would print it as the
 // help of every such command. `command` must be the last field: clap takes the help from the type of the last field.
 #[derive(Debug, Args)]
-pub struct Ask<C: Subcommand> {
+pub struct RemoteArgs<C: Subcommand> {
     #[command(flatten)]
     pub api: ApiArg,
     #[command(subcommand)]

@@ -9,8 +9,8 @@ use folkmoot_fleet::tasks::{Task, TaskSpec, TaskState};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, brief};
 
-use crate::ask::{Ask, ClaimArgs, HoldArgs, Id, KeyArg, describe_id};
-use crate::{ask, input, job};
+use crate::shared_args::{ClaimArgs, HoldArgs, Id, KeyArg, RemoteArgs, describe_id};
+use crate::{input, job, shared_args};
 
 /// The description of a new task.
 #[derive(Debug, Args)]
@@ -135,7 +135,7 @@ pub enum TaskCommand {
     },
 }
 
-pub async fn task(Ask { api, command }: Ask<TaskCommand>, output: Output) -> Result<(), Error> {
+pub async fn task(RemoteArgs { api, command }: RemoteArgs<TaskCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let tasks = client.tasks();
     let tell = |task: Task| output.either(&task, || format!("task {} is {}", task.id, task.state));
@@ -188,7 +188,7 @@ pub async fn task(Ask { api, command }: Ask<TaskCommand>, output: Output) -> Res
 fn cells(task: &Task) -> [String; 7] {
     let (state, attempt) = (task.state.name(), format!("{}/{}", task.attempt, task.max_attempts));
     let [worker, error] = [&task.worker, &task.error].map(|text| text.as_deref().unwrap_or_default());
-    [&task.id, &task.queue, state, &attempt, worker, &brief(error), ask::lease(task.lease)].map(str::to_owned)
+    [&task.id, &task.queue, state, &attempt, worker, &brief(error), shared_args::lease(task.lease)].map(str::to_owned)
 }
 
 /// The line that `queue work` prints when an attempt has ended.
@@ -239,7 +239,7 @@ pub enum QueueCommand {
     Ls,
 }
 
-pub async fn queue(Ask { api, command }: Ask<QueueCommand>, output: Output) -> Result<(), Error> {
+pub async fn queue(RemoteArgs { api, command }: RemoteArgs<QueueCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let queues = client.queues();
     match command {

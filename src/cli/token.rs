@@ -7,8 +7,8 @@ use folkmoot_contract::{AccessToken, ClientString, CreatedToken, NewToken, Role,
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, each};
 
-use crate::ask::Ask;
 use crate::settings::age_ms;
+use crate::shared_args::RemoteArgs;
 
 /// Create, list and revoke the access tokens of clients.
 ///
@@ -70,7 +70,7 @@ fn ttl(text: &str) -> Result<Ttl, &'static str> {
     }
 }
 
-pub async fn token(Ask { api, command }: Ask<TokenCommand>, output: Output) -> Result<(), Error> {
+pub async fn token(RemoteArgs { api, command }: RemoteArgs<TokenCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let tokens = client.tokens();
     match command {

@@ -9,8 +9,8 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, word_of};
 use serde_json::json;
 
-use crate::ask::{Ask, ClaimArgs, HoldArgs, Id, KeyArg, amount, describe_id};
 use crate::input;
+use crate::shared_args::{ClaimArgs, HoldArgs, Id, KeyArg, RemoteArgs, amount, describe_id};
 
 /// Create and manage VMs. Each VM runs on only one worker at a time.
 #[derive(Debug, Subcommand)]
@@ -102,7 +102,7 @@ pub enum VmCommand {
     Ls,
 }
 
-pub async fn vm(Ask { api, command }: Ask<VmCommand>, output: Output) -> Result<(), Error> {
+pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let vms = client.vms();
     match command {

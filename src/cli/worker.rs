@@ -10,7 +10,7 @@ use folkmoot_fleet::workers::{Candidate, REASONS, Resources, Selector, WorkerSpe
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table};
 
-use crate::ask::{Ask, Id, amount, describe_id};
+use crate::shared_args::{Id, RemoteArgs, amount, describe_id};
 
 /// Register workers, find one for a job, and reserve their capacity.
 ///
@@ -174,7 +174,7 @@ impl SpecArgs {
     }
 }
 
-pub async fn worker(Ask { api, command }: Ask<WorkerCommand>, output: Output) -> Result<(), Error> {
+pub async fn worker(RemoteArgs { api, command }: RemoteArgs<WorkerCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let workers = client.workers();
     let tell = |receipt: Receipt, id: &str, now: &str| output.either(&receipt, || format!("worker {id} {now}"));

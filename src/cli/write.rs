@@ -9,8 +9,8 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use serde_json::Value;
 
-use crate::ask::KeyArg;
 use crate::input;
+use crate::shared_args::KeyArg;
 
 /// The arguments that all write commands share.
 #[derive(Debug, Args)]

@@ -1,4 +1,4 @@
-//! The messages of a session. docs/messages.md lists the guarantees.
+//! The messages of a session. docs/fleet/messages.md lists the guarantees.
 
 use folkmoot_contract::{Acknowledgement, InboxItem, NewMessage, Receipt, Sent, Subscribe};
 use futures::{StreamExt, TryStreamExt};

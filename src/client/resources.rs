@@ -63,14 +63,14 @@ resources! {
         nearest[collection](query: &NearestQuery) -> Neighbours = POST "/v1/nearest/{collection}" query;
     }
 
-    /// The past states of documents. See `docs/history.md` for how to name times and documents.
+    /// The past states of documents. See `docs/data/history.md` for how to name times and documents.
     HistoryClient = history {
         /// Returns a page of the documents that differ. The page starts after the given name.
         diff(documents: &str, from: &str, to: &str, after: Option<String>) -> Diff
             = GET "/v1/diff" json!({ "documents": documents, "from": from, "to": to, "after": after, "limit": 1_000 });
     }
 
-    /// The checkpoints in the node's destination. See `docs/checkpoints.md`.
+    /// The checkpoints in the node's destination. See `docs/cluster/checkpoints.md`.
     CheckpointClient = checkpoints {
         /// Writes a checkpoint of the current state.
         create(request: &NewCheckpoint) -> CheckpointView = POST "/v1/checkpoints" request;
@@ -84,7 +84,7 @@ resources! {
         forget(request: &ForgetCheckpoints) -> ForgottenCheckpoints = POST "/v1/checkpoints/forget" request;
     }
 
-    /// The VMs of a cluster. See `docs/vms.md` for what each call means.
+    /// The VMs of a cluster. See `docs/fleet/vms.md` for what each call means.
     VmClient = vms {
         /// Defines a VM.
         create[id](spec: &VmSpec) -> Receipt = POST "/v1/vms/{id}" spec;
@@ -95,7 +95,7 @@ resources! {
         /// Gets the lease to run a VM.
         run[id](request: &VmRunRequest) -> VmRun = POST "/v1/vms/{id}/run" request;
         /// Extends the lease of a running VM.
-        renew[id](token: u64) -> VmRun = PUT "/v1/vms/{id}/run" Token { token };
+        renew[id](token: u64) -> VmRun = PUT "/v1/vms/{id}/run" FencingToken { token };
         /// Reports that a VM has stopped, and ends its lease.
         stop[id](request: &VmStopRequest) -> VmStopped = DELETE "/v1/vms/{id}/run" request;
         /// Sets the migration target. It can start the VM after you stop it here.
@@ -106,7 +106,7 @@ resources! {
         snapshot[id](request: &VmSnapshot) -> Receipt = POST "/v1/vms/{id}/snapshots" request;
     }
 
-    /// The workers of a cluster. See `docs/workers.md` for what each call means.
+    /// The workers of a cluster. See `docs/fleet/workers.md` for what each call means.
     WorkerClient = workers {
         /// Adds a worker, or brings it back.
         register[id](spec: &WorkerSpec) -> Receipt = PUT "/v1/workers/{id}" spec;
@@ -135,7 +135,7 @@ resources! {
         assign(needs: &WorkNeeds) -> Assignment = POST "/v1/assign" needs;
     }
 
-    /// The cache of a node. See `docs/cache.md` for what each call means.
+    /// The cache of a node. See `docs/fleet/cache.md` for what each call means.
     CacheClient = cache {
         /// Reads a cached value.
         get[tool](key: &str) -> CacheHit = GET "/v1/cache/{tool}/entry" json!({ "key": key });
@@ -157,7 +157,7 @@ resources! {
         statistics -> CacheStatistics = GET "/v1/cache";
     }
 
-    /// The services of a cluster, and their health. See `docs/services.md` for what each call means.
+    /// The services of a cluster, and their health. See `docs/fleet/services.md` for what each call means.
     ServiceClient = services {
         /// Defines a service, or replaces its definition.
         add[name](spec: &ServiceSpec) -> Receipt = PUT "/v1/services/{name}" spec;
@@ -171,7 +171,7 @@ resources! {
         remove[name] -> Receipt = DELETE "/v1/services/{name}";
     }
 
-    /// The tasks of a cluster. See `docs/tasks.md` for what each call means.
+    /// The tasks of a cluster. See `docs/fleet/tasks.md` for what each call means.
     TaskClient = tasks {
         /// Creates a task with this id.
         create[id](spec: &TaskSpec) -> Receipt = POST "/v1/tasks/{id}" spec;
@@ -183,11 +183,11 @@ resources! {
         /// Gets the lease to work on a task.
         claim[id](request: &TaskClaimRequest) -> TaskClaim = POST "/v1/tasks/{id}/claim" request;
         /// Extends a claim. The answer says whether the task must be cancelled.
-        renew[id](token: u64) -> TaskRenewed = PUT "/v1/tasks/{id}/claim" Token { token };
+        renew[id](token: u64) -> TaskRenewed = PUT "/v1/tasks/{id}/claim" FencingToken { token };
         /// Ends a claim, so that another worker can take the task.
         give_back[id](request: &TaskGivenBack) -> Task = DELETE "/v1/tasks/{id}/claim" request;
         /// Reports that the work has begun.
-        start[id](token: u64) -> Task = POST "/v1/tasks/{id}/start" Token { token };
+        start[id](token: u64) -> Task = POST "/v1/tasks/{id}/start" FencingToken { token };
         /// Reports the progress of the work.
         progress[id](request: &TaskProgress) -> Receipt = POST "/v1/tasks/{id}/progress" request;
         /// Ends a task with its result.
@@ -212,7 +212,7 @@ resources! {
         list -> Queues = GET "/v1/queues";
     }
 
-    /// The agents of a task. See `docs/teams.md` for what each call means.
+    /// The agents of a task. See `docs/fleet/teams.md` for what each call means.
     AgentClient = agents {
         /// Adds an agent to a task, or brings it back.
         join[task, agent](role: Option<String>) -> Receipt = PUT "/v1/tasks/{task}/agents/{agent}" AgentRole { role };
@@ -247,16 +247,16 @@ resources! {
         /// Takes a lock. The grant has the fencing token.
         acquire[name](request: &LockRequest) -> LockGrant = POST "/v1/locks/{name}" request;
         /// Extends the lease of a lock.
-        renew[name](token: u64) -> LockGrant = PUT "/v1/locks/{name}" Token { token };
+        renew[name](token: u64) -> LockGrant = PUT "/v1/locks/{name}" FencingToken { token };
         /// Frees a lock.
-        release[name](token: u64) -> LockReleased = DELETE "/v1/locks/{name}" Token { token };
+        release[name](token: u64) -> LockReleased = DELETE "/v1/locks/{name}" FencingToken { token };
         /// Reads the state of a lock.
         get[name] -> Lock = GET "/v1/locks/{name}";
         /// Returns a page of the locks that are held. The page starts after the given name.
         list(after: Option<String>) -> Locks = GET "/v1/locks" json!({ "after": after });
     }
 
-    /// The capacity of workers. See `docs/capacity.md` for what each call means.
+    /// The capacity of workers. See `docs/fleet/capacity.md` for what each call means.
     CapacityClient = capacity {
         /// Sets the limits of a worker.
         set[worker](limits: &Amounts) -> Capacity = PUT "/v1/capacity/{worker}" limits;
@@ -296,7 +296,7 @@ resources! {
             = GET "/v1/ledger" json!({ "document": document, "limit": limit });
     }
 
-    /// The schemas of the collections. See `docs/documents.md` for what a schema declares.
+    /// The schemas of the collections. See `docs/data/documents.md` for what a schema declares.
     SchemaClient = schemas {
         /// Lists the schemas.
         list -> CollectionSchemas = GET "/v1/schemas";
@@ -337,7 +337,7 @@ resources! {
         explain(question: &AdvisorQuestion) -> AdvisorExplanation = POST "/v1/advisor/explain" question;
     }
 
-    /// Items that agents share. See `docs/knowledge.md` for how items are compared.
+    /// Items that agents share. See `docs/fleet/knowledge.md` for how items are compared.
     KnowledgeClient = knowledge {
         /// Stores an item, and compares it with the others.
         add(item: &KnowledgeItem) -> KnowledgeAdded = POST "/v1/knowledge" item;
@@ -366,7 +366,7 @@ resources! {
         discard[id, by](reason: String) -> Replica = POST "/v1/replicas/{id}/discard?by={by}" FenceReason { reason };
     }
 
-    /// The audit chain of a node, and the chains that it imported. See `docs/audit.md` for what a chain proves.
+    /// The audit chain of a node, and the chains that it imported. See `docs/cluster/audit.md` for what a chain proves.
     AuditClient = audit {
         /// Returns a page of the records that match.
         records(asked: &AuditQuery) -> AuditPage = GET "/v1/audit" asked;
@@ -380,7 +380,7 @@ resources! {
         rollback_points(limit: u64) -> RollbackPoints = GET "/v1/audit/rollback-points" json!({ "limit": limit });
     }
 
-    /// The access tokens of a cluster. See `docs/tokens.md`.
+    /// The access tokens of a cluster. See `docs/cluster/tokens.md`.
     TokenClient = tokens {
         /// Creates a token. Only this answer has its secret.
         create(request: &NewToken) -> CreatedToken = POST "/v1/tokens" request;
@@ -414,7 +414,7 @@ resources! {
         peers -> Peers = GET "/v1/peers";
         /// Lists the voters.
         voters -> Voters = GET "/v1/voters";
-        /// Declares that a majority of the voters is lost. Read `docs/locks.md` first.
+        /// Declares that a majority of the voters is lost. Read `docs/fleet/locks.md` first.
         recover(version: u64) -> Voters = POST "/v1/voters/recover" VotersVersion { version };
         /// Asks a quorum to evict a lost member from the cluster. `by` is recorded as the author of the request.
         /// Then rotates the cluster key, unless `keep_key` is true.

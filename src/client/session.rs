@@ -1,4 +1,4 @@
-//! A client for programs that keep running while nodes and networks fail. docs/clients.md has its promises.
+//! A client for programs that keep running while nodes and networks fail. docs/data/clients.md has its promises.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -119,7 +119,7 @@ impl Session {
         changes(self.events(Subscribe { kind: "docs".to_owned(), prefix, filter, ..Subscribe::default() }))
     }
 
-    /// Yields the raw events of any subscription. docs/websocket.md describes them. You must handle `gap`.
+    /// Yields the raw events of any subscription. docs/data/websocket.md describes them. You must handle `gap`.
     pub fn events(&self, subscribe: Subscribe) -> Subscription<Value> {
         events(self.nodes.clone(), subscribe)
     }

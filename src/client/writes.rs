@@ -20,11 +20,11 @@ const QUEUE_BYTES_MAX: usize = 16 << 20;
 /// A write is never repeated later than this. By default, the nodes forget its key after twice this time.
 const REPEAT_AGE_MAX: Duration = Duration::from_secs(12 * 3_600);
 
-type Outcome = Result<Answer, SessionError>;
+type WriteResult = Result<Answer, SessionError>;
 
 /// The result of a queued write. If you drop it, the write stays in the queue.
 #[derive(Debug)]
-pub struct Pending<T>(oneshot::Receiver<Outcome>, PhantomData<fn() -> T>);
+pub struct Pending<T>(oneshot::Receiver<WriteResult>, PhantomData<fn() -> T>);
 
 impl<T: DeserializeOwned> Future for Pending<T> {
     type Output = Result<T, SessionError>;
@@ -48,7 +48,7 @@ struct Load {
 #[derive(Debug, Clone)]
 pub(super) struct Writes {
     /// `load` bounds this channel.
-    queue: mpsc::UnboundedSender<(Request, oneshot::Sender<Outcome>)>,
+    queue: mpsc::UnboundedSender<(Request, oneshot::Sender<WriteResult>)>,
     load: watch::Sender<Load>,
     queue_max: usize,
 }
@@ -100,7 +100,7 @@ fn size(request: &Request) -> usize {
     request.body.as_ref().map_or(0, Body::size)
 }
 
-async fn deliver_unless_closed(nodes: &Nodes, request: &Request) -> Outcome {
+async fn deliver_unless_closed(nodes: &Nodes, request: &Request) -> WriteResult {
     if *nodes.is_closed.borrow() {
         return Err(SessionError::Unavailable("the session was closed before it sent this write".to_owned()));
     }
@@ -113,7 +113,7 @@ async fn deliver_unless_closed(nodes: &Nodes, request: &Request) -> Outcome {
 }
 
 /// Tries the nodes in turn, until one may have received the write.
-async fn deliver(nodes: &Nodes, request: &Request) -> Outcome {
+async fn deliver(nodes: &Nodes, request: &Request) -> WriteResult {
     let (mut node, mut retry) = (nodes.current(), nodes.retry());
     loop {
         match nodes.send(node, request, nodes.clock()).await {
@@ -127,7 +127,7 @@ async fn deliver(nodes: &Nodes, request: &Request) -> Outcome {
     }
 }
 
-async fn repeat(nodes: &Nodes, node: usize, request: &Request) -> Outcome {
+async fn repeat(nodes: &Nodes, node: usize, request: &Request) -> WriteResult {
     // The wall clock also runs while the host is suspended.
     let (since, mut retry) = (SystemTime::now(), nodes.retry());
     let age = || since.elapsed().unwrap_or_default();

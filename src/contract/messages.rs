@@ -1,6 +1,6 @@
 //! `/v1/messages` and `/v1/inboxes`: messages between workers and agents.
 
-use folkmoot_fleet::messages::{Delivery, Letter, Position, Priority, TTL_MS_MAX};
+use folkmoot_fleet::messages::{Delivery, OutgoingMessage, Position, Priority, TTL_MS_MAX};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -119,7 +119,7 @@ impl InboxItem {
         match delivery {
             Delivery::Message(message) => {
                 let (id, at_ms) = (message.id, message.at_ms);
-                let Letter { from, to, priority, body, kind, token, .. } = message.letter;
+                let OutgoingMessage { from, to, priority, body, kind, token, .. } = message.outgoing;
                 Self::Message(InboxMessage {
                     id,
                     from,

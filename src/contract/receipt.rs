@@ -25,7 +25,7 @@ pub struct Receipt {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 #[schemars(rename = "LockToken")]
-pub struct Token {
+pub struct FencingToken {
     /// The fencing token that the holder got with its lease.
     pub token: u64,
 }

@@ -1,4 +1,4 @@
-//! `/v1/ws`: the frames of the WebSocket, and the summary of its connections. docs/websocket.md has the protocol.
+//! `/v1/ws`: the frames of the WebSocket, and the summary of its connections. docs/data/websocket.md has the protocol.
 
 use std::collections::BTreeMap;
 

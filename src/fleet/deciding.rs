@@ -4,7 +4,7 @@ use folkmoot_core::crdt::Value;
 use folkmoot_core::document::Address;
 use folkmoot_core::engine::consensus::lock::RequestId;
 use folkmoot_core::engine::consensus::{
-    Ask, AskError, AskReply, Decision, Fields, FieldsChange, FieldsOutcome, FieldsVerdict, Unfit,
+    Decision, Fields, FieldsChange, FieldsOutcome, FieldsVerdict, QuorumError, QuorumReply, QuorumRequest, Unfit,
 };
 use serde_json::{Map, Value as Json};
 
@@ -77,7 +77,7 @@ pub enum DecideError {
     Invalid(String),
     /// The voters gave no decision.
     #[error(transparent)]
-    Ask(#[from] AskError),
+    Quorum(#[from] QuorumError),
     /// Only a built-in command may change the document.
     #[error(transparent)]
     Reserved(#[from] Reserved),
@@ -133,7 +133,7 @@ pub async fn decide_ahead<H: Host>(
         }
         FieldsOutcome::Differs(field) => Err(DecideError::Differs { address, field }),
         FieldsOutcome::TooLarge => Err(DecideError::TooLarge(address)),
-        FieldsOutcome::Unknown => Err(AskError::Unknown.into()),
+        FieldsOutcome::Unknown => Err(QuorumError::Unknown.into()),
     }
 }
 
@@ -152,9 +152,9 @@ pub async fn ask_fields<H: Host>(
     if host.is_stopping() {
         return Err(DecideError::ShuttingDown);
     }
-    match host.ask(address.as_str(), Ask::Fields(change)).await? {
-        AskReply::Fields(verdict) => Ok(verdict),
-        _ => Err(AskError::Unknown.into()),
+    match host.ask(address.as_str(), QuorumRequest::Fields(change)).await? {
+        QuorumReply::Fields(verdict) => Ok(verdict),
+        _ => Err(QuorumError::Unknown.into()),
     }
 }
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::consensus::lock::RequestId;
-use folkmoot_core::engine::consensus::{Ask, Outcome};
+use folkmoot_core::engine::consensus::{QuorumRequest, QuorumResult};
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json};
@@ -61,7 +61,7 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
     fn look<R>(&self, look: impl FnOnce(&Replica) -> R) -> R;
 
     /// Asks the voters about a lock, or about the decided fields of a document, and waits for the outcome.
-    fn ask(&self, name: &str, ask: Ask) -> impl Future<Output = Outcome> + Send;
+    fn ask(&self, name: &str, request: QuorumRequest) -> impl Future<Output = QuorumResult> + Send;
 
     /// Edits a document that exists. `edits` computes the edits from the current state. Nobody changes the document
     /// until the edits are written.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use folkmoot_core::engine::consensus::decision::check_lock;
 use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict};
-use folkmoot_core::engine::consensus::{Ask, AskError, AskReply, Duty, Lease, LeaseState, Lock, Unfit};
+use folkmoot_core::engine::consensus::{Duty, Lease, LeaseState, Lock, QuorumError, QuorumReply, QuorumRequest, Unfit};
 use folkmoot_core::engine::hooks::Mutant;
 
 use super::host::{Host, either};
@@ -55,7 +55,7 @@ pub enum LockError {
     Invalid(String),
     /// The voters gave no decision.
     #[error(transparent)]
-    Ask(#[from] AskError),
+    Quorum(#[from] QuorumError),
     /// Only a built-in command may change the document.
     #[error(transparent)]
     Reserved(#[from] Reserved),
@@ -87,10 +87,10 @@ pub fn held(lock: &Lock) -> LockError {
 }
 
 /// Proposes a change of a lock, and waits for the decision.
-pub async fn ask_lock<H: Host>(host: &H, name: &str, change: LockChange) -> Result<LockVerdict, AskError> {
-    match host.ask(name, Ask::Lock(change)).await? {
-        AskReply::Lock(verdict) => Ok(verdict),
-        _ => Err(AskError::Unknown),
+pub async fn ask_lock<H: Host>(host: &H, name: &str, change: LockChange) -> Result<LockVerdict, QuorumError> {
+    match host.ask(name, QuorumRequest::Lock(change)).await? {
+        QuorumReply::Lock(verdict) => Ok(verdict),
+        _ => Err(QuorumError::Unknown),
     }
 }
 

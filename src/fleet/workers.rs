@@ -8,7 +8,7 @@
 //! | `labels` | `map` | each label merges separately |
 //! | `running_tasks` | `orset` | reported by the worker itself |
 //! | `tasks_started`, `tasks_finished` | `pncounter` | increments on both sides of a partition add up |
-//! | [`FIGURES`], `node` | `lww` | only the host's own node writes them |
+//! | [`HOST_METRICS`], `node` | `lww` | only the host's own node writes them |
 //! | `metrics` | `map` of `lww` | each metric merges separately: see [`metrics`] |
 //!
 //! This module does not enforce the declared capacity. Both sides of a partition can assign the same memory.
@@ -39,7 +39,7 @@ pub const RESOURCES_MAX: usize = 16;
 pub const RUNNING_MAX: usize = 1_024;
 
 /// The fields that hold the measurements of a host. The node on this host writes them every two seconds.
-pub const FIGURES: [&str; 8] = [
+pub const HOST_METRICS: [&str; 8] = [
     "cpu_count",
     "cpu_percent",
     "disk_free_bytes",
@@ -52,7 +52,7 @@ pub const FIGURES: [&str; 8] = [
 
 /// True if only the worker itself or its node writes this field.
 pub fn is_own(field: &str) -> bool {
-    FIGURES.contains(&field) || ["heartbeat", metrics::FIELD, "node", "running_tasks"].contains(&field)
+    HOST_METRICS.contains(&field) || ["heartbeat", metrics::FIELD, "node", "running_tasks"].contains(&field)
 }
 
 /// The declared status of a worker. Only the heartbeat shows whether the worker is alive.
@@ -270,7 +270,7 @@ impl Worker {
             tasks_started: integer("tasks_started"),
             tasks_finished: integer("tasks_finished"),
             node: fields.get("node").and_then(Json::as_str).map(str::to_owned),
-            figures: FIGURES.into_iter().filter_map(figure).collect(),
+            figures: HOST_METRICS.into_iter().filter_map(figure).collect(),
             metrics: BTreeMap::new(),
         }
     }

@@ -74,7 +74,7 @@ pub use runtime::alerts::{AlertSettings, AlertSettingsError, Alerts, Webhook};
 pub use runtime::builder::Builder;
 pub use runtime::chaos::Chaos;
 pub use runtime::driver::FREE_BYTES_MIN;
-pub use runtime::figures::{Figure, FigureKind};
 pub use runtime::handle::{Node, StorageTrouble};
+pub use runtime::measurements::{Metric, MetricKind};
 pub use runtime::settings::{Join, Ready, RunError};
 pub use runtime::status::Partitions;

@@ -7,7 +7,7 @@
 //! In `http/`, a request passes `front` (one thread for all connections) → `connection` (deadlines) → `gate`
 //! (host and size) → `caller` (token and rate) → `operation` (`permission`, parameters, the session's
 //! clock, permits) → the handler. Every step reports errors as `Problem`s.
-//! `room` limits what all clients together can use.
+//! `budget` limits what all clients together can use.
 //!
 //! A connection is a `stream`: TCP with or without `tls`, or a `unix` socket. A request can turn it into a
 //! WebSocket (`socket/`). [`mcp`] offers the operations as tools for AI agents.

@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use super::http::room::RequestLimits;
+use super::http::permits::RequestLimits;
 use super::http::serve::{Options, serve_within};
 
 pub(super) struct Server {
@@ -37,8 +37,8 @@ impl Server {
         Self::within(RequestLimits::of_this_process()).await
     }
 
-    pub async fn within(rooms: RequestLimits) -> Self {
-        Self::of(node(false).await, Options::default(), rooms).await
+    pub async fn within(pools: RequestLimits) -> Self {
+        Self::of(node(false).await, Options::default(), pools).await
     }
 
     /// A server that needs a token for every request. It allows six watches.
@@ -55,12 +55,12 @@ impl Server {
         Self::of(node(true).await, Options::default(), RequestLimits::of_this_process()).await
     }
 
-    async fn of(node: Node, options: Options, rooms: RequestLimits) -> Self {
+    async fn of(node: Node, options: Options, pools: RequestLimits) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let (stop, stopped) = oneshot::channel::<()>();
         let shutdown = async { drop(stopped.await) };
-        let task = tokio::spawn(serve_within(node.clone(), listener.into(), options, rooms, shutdown));
+        let task = tokio::spawn(serve_within(node.clone(), listener.into(), options, pools, shutdown));
         Self { node, address, stop: Some(stop), task }
     }
 

@@ -1,6 +1,6 @@
 // Saves a picture of each page: light and dark, wide and narrow. Usage: node screenshots.js PROGRAM FOLDER
 //
-// `partition-light-wide.png` is the picture of the manual, docs/dashboard.png.
+// `partition-light-wide.png` is the picture of the manual, docs/cluster/dashboard.png.
 
 import { ask, fill, logIn, until, withFleet } from './fleet.js';
 

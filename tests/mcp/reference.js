@@ -164,7 +164,7 @@ const lines = (text) =>
 command('import', file);
 assert.deepEqual(lines(command('export')), lines(readFileSync(file, 'utf8')));
 
-// The differences that docs/agents.md lists.
+// The differences that docs/fleet/agents.md lists.
 let different = 0;
 async function differs(name, args, check) {
   const [theirs, ours] = await both(name, args);

@@ -131,7 +131,7 @@ function descriptions(value) {
   return Object.entries(value).flatMap(([key, it]) => (key === 'description' ? [it] : descriptions(it)));
 }
 
-const page = readFileSync('../../docs/agents.md', 'utf8');
+const page = readFileSync('../../docs/fleet/agents.md', 'utf8');
 let runs = 0;
 for (const [version, options] of Object.entries(VERSIONS)) {
   for (const [transport, open] of Object.entries(TRANSPORTS)) {

@@ -12,7 +12,7 @@ use folkmoot_core::history::audit::{
 use serde_json::json;
 
 use super::harness::{Harness, timed};
-use crate::figure::Target;
+use crate::measurement::Target;
 
 /// The number of records in the chain. Their rows take 14 MB. The time of a query grows linearly with this number.
 const RECORDS: usize = 100_000;

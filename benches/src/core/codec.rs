@@ -10,7 +10,7 @@ use folkmoot_core::engine::message::Message;
 
 use super::fixture::{document, field_key, value};
 use super::harness::{Harness, timed};
-use crate::figure::Target;
+use crate::measurement::Target;
 
 /// The number of fields that change in each document. A worker's report changes the same number of fields.
 const FIELDS: usize = 4;

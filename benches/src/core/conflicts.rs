@@ -5,15 +5,15 @@ use std::sync::Arc;
 
 use folkmoot_core::conflict::advisor::{explain, simulated, train};
 use folkmoot_core::conflict::detect::within;
-use folkmoot_core::conflict::judge::InForce;
+use folkmoot_core::conflict::detector::InForce;
 use folkmoot_core::conflict::merge::{Rules, Side, merge};
 use folkmoot_core::conflict::variables::Spent;
-use folkmoot_core::conflict::{CustomResolvers, Judge, Policies, Policy};
+use folkmoot_core::conflict::{ConflictDetector, CustomResolvers, Policies, Policy};
 use folkmoot_core::document::{DocumentView, Schema, Sibling};
 use serde_json::{Map, Value as Json, json};
 
 use super::harness::Harness;
-use crate::figure::Target;
+use crate::measurement::Target;
 
 const RESOLVERS: &str = "last_writer first_writer keep_all max min union priority prioritize discard rollback \
                          deep_merge text expr";
@@ -23,28 +23,28 @@ pub fn resolvers(harness: &mut impl Harness) {
     let mut policies = Policies::default();
     for resolver in RESOLVERS.split(' ') {
         let (settings, values) = case(resolver);
-        let judge = judge(&format!("[fields.f]\ntype = 'contested'\nresolver = '{resolver}'\n{settings}"));
+        let detector = detector(&format!("[fields.f]\ntype = 'contested'\nresolver = '{resolver}'\n{settings}"));
         let target = if resolver == "last_writer" { Target::AtMost(5.0) } else { Target::None };
-        settle(harness, &format!("settle two siblings by {resolver}"), target, &judge, &policies, &values);
+        settle(harness, &format!("settle two siblings by {resolver}"), target, &detector, &policies, &values);
     }
     let text = "[[rules]]\nname = 'r'\nwhen = \"size(siblings) > 1 && doc.f != 'x'\"\nresolver = 'min'";
     if let Ok(policy) = Policy::parse(text) {
         policies.put("p", policy);
     }
-    let judge = judge("[fields.f]\ntype = 'contested'\nresolver = 'max'");
+    let detector = detector("[fields.f]\ntype = 'contested'\nresolver = 'max'");
     settle(
         harness,
         "settle two siblings by a policy with one condition",
         Target::None,
-        &judge,
+        &detector,
         &policies,
         &case("max").1,
     );
-    list(harness, &judge);
+    list(harness, &detector);
 }
 
-fn judge(schema: &str) -> Judge {
-    Judge::of(&Arc::new(Schema::parse(schema).unwrap_or_default()))
+fn detector(schema: &str) -> ConflictDetector {
+    ConflictDetector::of(&Arc::new(Schema::parse(schema).unwrap_or_default()))
 }
 
 /// The settings of a resolver, and two siblings to resolve.
@@ -80,14 +80,21 @@ fn view(values: &[Json]) -> DocumentView {
     }
 }
 
-fn settle(harness: &mut impl Harness, name: &str, target: Target, judge: &Judge, policies: &Policies, values: &[Json]) {
+fn settle(
+    harness: &mut impl Harness,
+    name: &str,
+    target: Target,
+    detector: &ConflictDetector,
+    policies: &Policies,
+    values: &[Json],
+) {
     let (custom_resolvers, view) = (CustomResolvers::default(), view(values));
     let in_force = InForce { policies, custom_resolvers: &custom_resolvers, advisor: None, spent: None };
-    harness.over(name, target, |_| view.clone(), |view| judge.settle("things/1", view, in_force));
+    harness.over(name, target, |_| view.clone(), |view| detector.settle("things/1", view, in_force));
 }
 
 /// Measures how long it takes to find, resolve and list one conflict.
-fn list(harness: &mut impl Harness, judge: &Judge) {
+fn list(harness: &mut impl Harness, detector: &ConflictDetector) {
     let (policies, custom_resolvers, view) = (Policies::default(), CustomResolvers::default(), view(&case("max").1));
     let in_force = InForce { policies: &policies, custom_resolvers: &custom_resolvers, advisor: None, spent: None };
     let name = "detect, settle and list one conflict";
@@ -96,8 +103,8 @@ fn list(harness: &mut impl Harness, judge: &Judge) {
         Target::AtMost(1_000.0),
         |_| view.clone(),
         |view| {
-            let settlements = judge.settle("things/1", view, in_force);
-            within("things/1", view, &settlements, judge, &Spent::default())
+            let settlements = detector.settle("things/1", view, in_force);
+            within("things/1", view, &settlements, detector, &Spent::default())
         },
     );
 }

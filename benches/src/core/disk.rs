@@ -16,7 +16,7 @@ use folkmoot_terminal::exit::Error;
 
 use super::fixture;
 use super::harness::Harness;
-use crate::figure::Target;
+use crate::measurement::Target;
 
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error>>;
 

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use super::fixture::{self, Disk, document, field, field_key, now};
 use super::harness::Harness;
-use crate::figure::Target;
+use crate::measurement::Target;
 use crate::plot::short;
 
 pub const FIELDS: usize = 20;

@@ -3,7 +3,7 @@
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use crate::figure::Target;
+use crate::measurement::Target;
 
 /// A batch repeats its case at most this many times, so that all its inputs fit in memory.
 pub const BATCH_LEN_MAX: u64 = 1 << 18;

@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::fixture::{document, field, field_key, now, replica, state};
 use super::harness::{Harness, timed};
-use crate::figure::{Target, median};
+use crate::measurement::{Target, median};
 
 const FIELDS: usize = 20;
 const RUNS: usize = 3;
@@ -92,14 +92,14 @@ fn meeting(apart: usize) -> (f64, f64) {
     write_all(&mut pair, 1, apart, "side-1");
     let met = timed(|| {
         pair.meet();
-        pair.judge();
+        pair.detect();
     });
     let expected = if apart == 0 { CONTESTED } else { 0 };
     assert!(pair.agree() && listed(&pair) == [expected; 2], "{:?}", listed(&pair));
     let written_over = timed(|| {
         write_all(&mut pair, 0, 0, "settled");
         pair.meet();
-        pair.judge();
+        pair.detect();
     });
     assert_eq!(listed(&pair), [0; 2]);
     (met.as_secs_f64() * 1e3, written_over.as_secs_f64() * 1e3)
@@ -154,7 +154,7 @@ impl Pair {
     }
 
     /// Sends ticks until both replicas have checked all changed documents for conflicts.
-    pub fn judge(&mut self) {
+    pub fn detect(&mut self) {
         for side in [0, 1] {
             while self.replicas[side].conflicts().is_behind() {
                 self.handle(side, Input::Tick, now());

@@ -6,7 +6,7 @@ use std::time::Duration;
 use folkmoot_terminal::output::Output;
 
 use super::harness::{BATCH_LEN_MAX, Harness};
-use crate::figure::{Figure, Target, median};
+use crate::measurement::{Measurement, Target, median};
 
 /// Measures cases one after another, and collects their figures.
 #[derive(Debug)]
@@ -16,7 +16,7 @@ pub struct Meter {
     batch_min: Duration,
     output: Output,
     group: &'static str,
-    pub figures: Vec<Figure>,
+    pub figures: Vec<Measurement>,
 }
 
 impl Meter {
@@ -25,7 +25,7 @@ impl Meter {
         Self { batches, batch_min: Duration::from_millis(batch_ms), output, group: "", figures: Vec::new() }
     }
 
-    fn add(&mut self, figure: Figure) {
+    fn add(&mut self, figure: Measurement) {
         self.output.say(format!("{}: {}", self.group, figure.name));
         self.figures.push(figure);
     }
@@ -44,11 +44,11 @@ impl Harness for Meter {
         }
         let times = (0..self.batches).map(|_| run(len).as_nanos() as f64 / len as f64).collect();
         let samples = len * self.batches as u64;
-        self.add(Figure { samples, ..Figure::once(name, median(times), "ns") }.with_target(target));
+        self.add(Measurement { samples, ..Measurement::once(name, median(times), "ns") }.with_target(target));
     }
 
     fn value(&mut self, name: impl Into<String>, target: Target, unit: &'static str, value: f64) {
-        self.add(Figure::once(name, value, unit).with_target(target));
+        self.add(Measurement::once(name, value, unit).with_target(target));
     }
 }
 

@@ -20,7 +20,7 @@ pub use harness::{BATCH_LEN_MAX, Harness};
 use meter::Meter;
 pub use sized::{CellCosts, cell_costs, field_read_ns};
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
 /// Measures the operations that each read, write or message needs.
 pub fn hot_paths(harness: &mut impl Harness) {
@@ -33,7 +33,7 @@ pub fn hot_paths(harness: &mut impl Harness) {
     group(harness, "writes", documents::writes);
 }
 
-pub fn measure(quick: bool, output: Output) -> Vec<Figure> {
+pub fn measure(quick: bool, output: Output) -> Vec<Measurement> {
     let mut meter = Meter::new(quick, output);
     // This group must be first, because it measures how much the process grows. After other groups, the process would
     // reuse the memory that they freed.

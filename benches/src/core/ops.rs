@@ -18,7 +18,7 @@ use folkmoot_sim::rng::Rng;
 
 use super::fixture::{self, Disk, document, field_key, now, value};
 use super::harness::{Harness, timed};
-use crate::figure::Target;
+use crate::measurement::Target;
 
 const DOCUMENTS: usize = 50_000;
 const FIELDS: usize = 20;
@@ -227,7 +227,7 @@ impl Set {
             replica_table: &self.state.replica_table,
             me: self.slot,
             versioning: Versioning { tips: &Tips::default(), next_seq: self.seq + 1, document: Self::NAME },
-            drafts: &Drafts::patient(),
+            drafts: &Drafts::inline(),
         };
         let document = self.state.document(Self::NAME);
         let planned = plan(document, planner, &self.writes[element][usize::from(add)], &mut self.planned);

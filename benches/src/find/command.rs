@@ -14,7 +14,7 @@ use serde_json::json;
 use super::sqlite::Sqlite;
 use super::{Measured, data, searches, writes};
 use crate::command::profile;
-use crate::figure::{Figure, table};
+use crate::measurement::{Measurement, table};
 
 /// The node on the disk has at most this many documents. Storing more would take most of the run.
 const DURABLE_DOCUMENTS_MAX: u64 = 50_000;
@@ -50,7 +50,7 @@ pub async fn find(args: &FindArgs, output: Output) -> Result<(), Error> {
     output.either(&answer, || table(&figures))
 }
 
-async fn measure(args: &FindArgs, output: Output) -> Measured<Vec<Figure>> {
+async fn measure(args: &FindArgs, output: Output) -> Measured<Vec<Measurement>> {
     let FindArgs { documents, rounds, .. } = *args;
     output.say(format!("writing {documents} documents…"));
     let mut sqlite = Sqlite::start(documents).await?;
@@ -83,7 +83,7 @@ async fn measure_writes(
     durability: Durability,
     documents: u64,
     rounds: u64,
-) -> Measured<[Figure; 3]> {
+) -> Measured<[Measurement; 3]> {
     let figures = writes::measure(&nodes, durability, documents, rounds).await;
     for node in nodes {
         node.shutdown().await;

@@ -12,7 +12,7 @@ use serde_json::Value as Json;
 use super::Measured;
 use super::data::{COLLECTION, HOSTS, INDEXED, set_indexes};
 use super::sqlite::Sqlite;
-use crate::figure::{Figure, Target};
+use crate::measurement::{Measurement, Target};
 
 /// Queries with an index are fast, so each round has this many.
 const FAST_PER_ROUND: u64 = 40;
@@ -45,7 +45,12 @@ const INTERPRETED: Case = |_| {
 const SORTED: Case =
     |_| (Query::default().sort("-memory_mb"), "SELECT * FROM machines ORDER BY memory_mb DESC, id;".to_owned());
 
-pub async fn measure(node: &Node, sqlite: &mut Option<Sqlite>, documents: u64, rounds: u64) -> Measured<Vec<Figure>> {
+pub async fn measure(
+    node: &Node,
+    sqlite: &mut Option<Sqlite>,
+    documents: u64,
+    rounds: u64,
+) -> Measured<Vec<Measurement>> {
     let mut figures = Vec::new();
     for (name, case, samples, target) in [
         ("no index: running machines of one host", OF_HOST, rounds, Target::AtMost(1_500.0)),
@@ -57,16 +62,16 @@ pub async fn measure(node: &Node, sqlite: &mut Option<Sqlite>, documents: u64, r
         figures.extend(compare(node, sqlite, name, case, samples, target).await?);
     }
     let scan = async { rows(node, &OF_HOST(0).0).await.map(drop) };
-    figures.push(Figure::once("slowest write during a scan", slowest_write_ms(node, scan).await?, "ms"));
+    figures.push(Measurement::once("slowest write during a scan", slowest_write_ms(node, scan).await?, "ms"));
     let start = Instant::now();
     let slowest_ms = slowest_write_ms(node, set_indexes(node, &INDEXED)).await?;
-    figures.push(Figure::times("build two indexes", &[start.elapsed()]));
+    figures.push(Measurement::times("build two indexes", &[start.elapsed()]));
     if let Some(sqlite) = sqlite {
         let start = Instant::now();
         sqlite.ask("CREATE INDEX a ON machines(host); CREATE INDEX b ON machines(memory_mb);").await?;
-        figures.push(Figure::times("  SQLite", &[start.elapsed()]));
+        figures.push(Measurement::times("  SQLite", &[start.elapsed()]));
     }
-    figures.push(Figure::once("slowest write during the build", slowest_ms, "ms"));
+    figures.push(Measurement::once("slowest write during the build", slowest_ms, "ms"));
     for (name, case, samples) in [
         ("index: running machines of one host", OF_HOST, rounds * FAST_PER_ROUND),
         ("index: the first 100 of a wide range", RANGE, rounds * FAST_PER_ROUND),
@@ -86,7 +91,7 @@ async fn compare(
     case: Case,
     samples: u64,
     target: Target,
-) -> Measured<Vec<Figure>> {
+) -> Measured<Vec<Measurement>> {
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
     for sample in 0..samples {
         let ((query, sql), start) = (case(sample * 37 % HOSTS), Instant::now());
@@ -102,8 +107,8 @@ async fn compare(
             );
         }
     }
-    let theirs = (!theirs.is_empty()).then(|| Figure::times("  SQLite", &theirs));
-    Ok([Figure::times(name, &ours).with_target(target)].into_iter().chain(theirs).collect())
+    let theirs = (!theirs.is_empty()).then(|| Measurement::times("  SQLite", &theirs));
+    Ok([Measurement::times(name, &ours).with_target(target)].into_iter().chain(theirs).collect())
 }
 
 /// All results of a query, formatted like the rows of SQLite.

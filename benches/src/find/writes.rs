@@ -11,7 +11,7 @@ use futures::future::try_join_all;
 
 use super::Measured;
 use super::data::{INDEXED, Machine, document, set_indexes};
-use crate::figure::{Figure, Target, median};
+use crate::measurement::{Measurement, Target, median};
 
 /// The maximum number of writes in one turn.
 const TURN_MAX: u64 = 4_000;
@@ -21,7 +21,12 @@ const PAIRS_PER_ROUND: u64 = 8;
 const DURABLE_WRITERS: u64 = 64;
 
 /// Both nodes must have the same documents. The second node gets the indexes.
-pub async fn measure(nodes: &[Node; 2], durability: Durability, documents: u64, rounds: u64) -> Measured<[Figure; 3]> {
+pub async fn measure(
+    nodes: &[Node; 2],
+    durability: Durability,
+    documents: u64,
+    rounds: u64,
+) -> Measured<[Measurement; 3]> {
     set_indexes(&nodes[0], &[]).await?;
     set_indexes(&nodes[1], &INDEXED).await?;
     let (name, writers) = match durability {
@@ -39,10 +44,10 @@ pub async fn measure(nodes: &[Node; 2], durability: Durability, documents: u64, 
     }
     let ratio = median(took[0].iter().zip(&took[1]).map(|(without, with)| with / without).collect());
     let [without, with] = took.map(median);
-    let rate = |name: String, took: f64| Figure::rate(name, each * writers, Duration::from_secs_f64(took));
-    let slower = Figure {
+    let rate = |name: String, took: f64| Measurement::rate(name, each * writers, Duration::from_secs_f64(took));
+    let slower = Measurement {
         samples: PAIRS_PER_ROUND * rounds,
-        ..Figure::once("  time per write, more by", (ratio - 1.0) * 100.0, "%")
+        ..Measurement::once("  time per write, more by", (ratio - 1.0) * 100.0, "%")
     };
     Ok([rate(name, without), rate("  with two indexes".to_owned(), with), slower.with_target(Target::AtMost(20.0))])
 }

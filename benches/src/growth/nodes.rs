@@ -32,7 +32,7 @@ pub fn node_costs(nodes: usize) -> Result<NodeCosts, Box<dyn std::error::Error>>
     if let Some(finding) = outcome.finding {
         return Err(format!("the check `{}` failed: {}", finding.oracle, finding.text).into());
     }
-    let (figures, receivers) = (outcome.figures, nodes as f64 - 1.0);
+    let (figures, receivers) = (outcome.metrics, nodes as f64 - 1.0);
     let writes = figures.deliveries as f64 / receivers;
     Ok(NodeCosts {
         nodes,

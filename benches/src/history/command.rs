@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::{Measured, embedded, writes};
 use crate::command::profile;
-use crate::figure::{Figure, table};
+use crate::measurement::{Measurement, table};
 
 /// Measure the cost of history and checkpoints.
 ///
@@ -45,7 +45,7 @@ pub async fn history(args: &HistoryArgs, output: Output) -> Result<(), Error> {
     output.either(&answer, || table(&figures))
 }
 
-async fn measure(args: &HistoryArgs, output: Output) -> Measured<Vec<Figure>> {
+async fn measure(args: &HistoryArgs, output: Output) -> Measured<Vec<Measurement>> {
     let (parent, _temporary) = directory(args.dir.clone())?;
     let data = tempfile::Builder::new().prefix("folkmoot-").tempdir_in(parent)?;
     let mut figures = writes::measure(data.path(), args.rounds, args.writes, output).await?;

@@ -14,7 +14,7 @@ use serde_json::{Map, json};
 
 use super::Measured;
 use super::writes::archive_size;
-use crate::figure::{Figure, Target};
+use crate::measurement::{Measurement, Target};
 
 const COLLECTION: &str = "bench";
 /// Each document has this many versions. The reads ask for the one in the middle.
@@ -33,7 +33,7 @@ pub async fn past_ms(dir: &Path, documents: u64) -> Measured<[f64; 2]> {
     Ok(figures?.map(|figure| figure.value))
 }
 
-pub async fn measure(dir: &Path, rounds: u64, documents: u64) -> Measured<Vec<Figure>> {
+pub async fn measure(dir: &Path, rounds: u64, documents: u64) -> Measured<Vec<Measurement>> {
     let (node, past, size) = with_history(dir, documents).await?;
     let mut figures = vec![size];
     let measured = async {
@@ -49,7 +49,7 @@ pub async fn measure(dir: &Path, rounds: u64, documents: u64) -> Measured<Vec<Fi
 }
 
 /// Starts a node that has all versions of the documents. Also returns the time of version 1, and the archive's size.
-async fn with_history(dir: &Path, documents: u64) -> Measured<(Node, Moment, Figure)> {
+async fn with_history(dir: &Path, documents: u64) -> Measured<(Node, Moment, Measurement)> {
     let data_dir = dir.join("embedded");
     let start =
         || Node::builder().data_dir(&data_dir).checkpoints(Schedule { every: None, ..Schedule::default() }).start();
@@ -83,7 +83,7 @@ async fn write(node: &Node, documents: u64, version: u64) -> Measured<()> {
 }
 
 /// Reads single documents, and then all. Fails unless each has the expected version.
-async fn reads(node: &Node, rounds: u64, documents: u64, state: (&str, &Moment, u64)) -> Measured<[Figure; 2]> {
+async fn reads(node: &Node, rounds: u64, documents: u64, state: (&str, &Moment, u64)) -> Measured<[Measurement; 2]> {
     let (when, at, version) = state;
     let (mut one, mut all, mut right) = (Vec::new(), Vec::new(), 0);
     for _ in 0..BATCH {
@@ -104,11 +104,11 @@ async fn reads(node: &Node, rounds: u64, documents: u64, state: (&str, &Moment, 
     if right as u64 != BATCH + rounds * documents {
         return Err(format!("some reads {when} gave wrong answers: please report this bug").into());
     }
-    let all = Figure::times(format!("read all {documents} documents {when}"), &all);
-    Ok([Figure::times(format!("read one document {when}"), &one), all])
+    let all = Measurement::times(format!("read all {documents} documents {when}"), &all);
+    Ok([Measurement::times(format!("read one document {when}"), &one), all])
 }
 
-async fn checkpoints(node: &Node, dir: &Path, rounds: u64, changed: u64) -> Measured<Vec<Figure>> {
+async fn checkpoints(node: &Node, dir: &Path, rounds: u64, changed: u64) -> Measured<Vec<Measurement>> {
     let (mut samples, mut bytes) = (Vec::new(), 0);
     let raw_bytes = capture(node, None, Duration::ZERO).await?.raw_bytes();
     for round in 0..rounds {
@@ -120,11 +120,11 @@ async fn checkpoints(node: &Node, dir: &Path, rounds: u64, changed: u64) -> Meas
         samples.push([raw, full, full_verified, incremental, incremental_verified]);
         bytes = view.bytes;
     }
-    let times = |n: usize, name: &str| Figure::times(name, &samples.iter().map(|it| it[n]).collect::<Vec<_>>());
+    let times = |n: usize, name: &str| Measurement::times(name, &samples.iter().map(|it| it[n]).collect::<Vec<_>>());
     let (raw, full) = (times(0, "raw write and sync of the uncompressed state"), times(1, "full checkpoint"));
-    let ratio = Figure::once("full checkpoint, compared", full.value / raw.value, "× raw");
+    let ratio = Measurement::once("full checkpoint, compared", full.value / raw.value, "× raw");
     Ok(vec![
-        Figure::once("size of a full checkpoint", bytes as f64 / 1e6, "MB"),
+        Measurement::once("size of a full checkpoint", bytes as f64 / 1e6, "MB"),
         full,
         raw,
         ratio.with_target(Target::AtMost(1.2)),

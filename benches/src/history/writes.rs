@@ -7,13 +7,13 @@ use folkmoot_lab::processes::{LocalCluster, Plan, Process};
 use folkmoot_terminal::output::Output;
 
 use super::Measured;
-use crate::figure::{Figure, Target};
+use crate::measurement::{Measurement, Target};
 use crate::writes::{KEYS, Protocol, Server};
 
 /// A `put` writes its one field, and the existence of the document.
 const OPS_PER_WRITE: u64 = 2;
 
-pub async fn measure(dir: &Path, rounds: u64, writes: u64, output: Output) -> Measured<Vec<Figure>> {
+pub async fn measure(dir: &Path, rounds: u64, writes: u64, output: Output) -> Measured<Vec<Measurement>> {
     let (mut processes, mut servers) = (Vec::new(), Vec::new());
     for history in ["off", "on"] {
         let flags = vec![format!("--history={history}")];
@@ -34,8 +34,10 @@ pub async fn measure(dir: &Path, rounds: u64, writes: u64, output: Output) -> Me
                 take_turn(&mut servers[index], clients, writes, &mut totals[index]).await?;
             }
         }
-        let [off, on] = [0, 1].map(|n| Figure::rate(format!("{name}, {}", servers[n].name), totals[n].0, totals[n].1));
-        let slower = Figure::once(format!("{name}: slower with history"), 100.0 * (1.0 - on.value / off.value), "%");
+        let [off, on] =
+            [0, 1].map(|n| Measurement::rate(format!("{name}, {}", servers[n].name), totals[n].0, totals[n].1));
+        let slower =
+            Measurement::once(format!("{name}: slower with history"), 100.0 * (1.0 - on.value / off.value), "%");
         figures.extend([off, on, slower.with_target(Target::AtMost(10.0))]);
     }
     LocalCluster { processes }.stop().await?;
@@ -54,9 +56,9 @@ async fn take_turn(server: &mut Server, clients: usize, writes: u64, total: &mut
 }
 
 /// Measures the archive of a node that has stopped.
-pub fn archive_size(workload: &str, data_dir: &Path, ops: u64) -> Measured<Figure> {
+pub fn archive_size(workload: &str, data_dir: &Path, ops: u64) -> Measured<Measurement> {
     let sizes = data_dir.join("history").read_dir()?.map(|entry| Ok(entry?.metadata()?.len()));
     let bytes = sizes.sum::<Measured<u64>>()?;
     let name = format!("archive for a million ops, {workload}");
-    Ok(Figure { samples: ops, ..Figure::once(name, bytes as f64 / ops as f64, "MB") })
+    Ok(Measurement { samples: ops, ..Measurement::once(name, bytes as f64 / ops as f64, "MB") })
 }

@@ -9,13 +9,13 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use super::generator::{Generator, Outcome, Pace, Phase, READ, REFUSED_WRITE, WRITE};
+use super::generator::{Generator, LoadOutcome, Pace, Phase, READ, REFUSED_WRITE, WRITE};
 use super::ledger::Ledger;
 use super::nodes::{NODES, Nodes, NodesArgs};
 use super::report::{Criterion, Report};
 use super::sampler::{CURVE_FILE, LAG, LOG, MEMORY, P50, Sampler};
 use crate::command::profile;
-use crate::figure::{Figure, round};
+use crate::measurement::{Measurement, round};
 use crate::plot::{Axis, Lines};
 
 /// Test three nodes under a high load, and under an overload.
@@ -26,7 +26,8 @@ use crate::plot::{Axis, Lines};
 /// the maximum. Each write must succeed or be refused clearly, and reads must stay fast. At the end, the command kills
 /// all nodes, starts them again, and counts the writes.
 ///
-/// The exit code is 9 if a criterion is missed. Use a release build on an idle machine. docs/load.md defines the terms.
+/// The exit code is 9 if a criterion is missed. Use a release build on an idle machine. docs/testing/load.md defines
+/// the terms.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -98,7 +99,7 @@ struct Run<'a> {
     generator: Generator,
     report: Report,
     /// The rate and the outcome of each open loop.
-    curve: Vec<(f64, Outcome)>,
+    curve: Vec<(f64, LoadOutcome)>,
 }
 
 impl Run<'_> {
@@ -123,7 +124,13 @@ impl Run<'_> {
         Ok(self.report)
     }
 
-    async fn phase(&mut self, name: &str, pace: Pace, connections: usize, length: Duration) -> Result<Outcome, Error> {
+    async fn phase(
+        &mut self,
+        name: &str,
+        pace: Pace,
+        connections: usize,
+        length: Duration,
+    ) -> Result<LoadOutcome, Error> {
         self.output.say(format!("{name}: {} s…", round(length.as_secs_f64())));
         let connections = connections.min(self.args.connections as usize);
         let running = self.generator.run(Phase { pace, connections, length, has_reads: true });
@@ -139,12 +146,12 @@ impl Run<'_> {
             let ended = Instant::now();
             self.nodes.wait_equal().await?;
             let (writes, took) = (outcome.latencies.of(WRITE).count(), outcome.took + ended.elapsed());
-            let rate = Figure::rate(format!("{name}: writes"), writes, took);
+            let rate = Measurement::rate(format!("{name}: writes"), writes, took);
             maximum = maximum.max(rate.value);
             self.report.figures.push(rate);
             self.add_latencies(&name, &outcome);
         }
-        self.report.figures.push(Figure::once("maximum", maximum, "/s"));
+        self.report.figures.push(Measurement::once("maximum", maximum, "/s"));
         if maximum > 0.0 {
             Ok(maximum)
         } else {
@@ -156,7 +163,11 @@ impl Run<'_> {
     async fn open_loop(&mut self, name: &str, per_s: f64, length: Duration) -> Result<f64, Error> {
         let outcome = self.phase(name, Pace::Open(per_s), OPEN_CONNECTIONS, length).await?;
         let writes = outcome.latencies.of(WRITE);
-        self.report.figures.push(Figure::rate(format!("{name}: writes"), writes.count(), outcome.took.max(length)));
+        self.report.figures.push(Measurement::rate(
+            format!("{name}: writes"),
+            writes.count(),
+            outcome.took.max(length),
+        ));
         self.add_latencies(name, &outcome);
         self.curve.push((per_s, outcome));
         Ok(writes.percentile_ms(99))
@@ -168,7 +179,7 @@ impl Run<'_> {
         let sent = self.curve.last().map_or(0, |(_, outcome)| outcome.writes_sent);
         // The product is rounded down, so the generator may have sent one more.
         let (due, factor) = (sent.max((per_s * self.args.minutes.as_secs_f64()) as u64), p99_ms / unloaded_ms);
-        let level = |name, measure, noise| self.sampler.judge_level(name, STEADY, measure, noise);
+        let level = |name, measure, noise| self.sampler.check_level(name, STEADY, measure, noise);
         self.report.criteria.extend([
             Criterion::new("80 %: every write succeeds", succeeded >= due, format!("{succeeded} of {due}")),
             level("80 %: the wait of requests does not grow", P50, unloaded_ms),
@@ -190,17 +201,18 @@ impl Run<'_> {
         let (per_s, length) = (maximum * OVERLOAD_FACTOR, self.args.minutes / 10);
         let outcome = self.phase("overload", Pace::Flood(per_s), usize::MAX, length).await?;
         let [writes, refused, reads] = [WRITE, REFUSED_WRITE, READ].map(|kind| outcome.latencies.of(kind));
-        let sent = Figure::rate("overload: writes sent", outcome.writes_sent, length);
-        let reached = Figure::once("overload: writes sent, as a multiple of the maximum", sent.value / maximum, "×");
+        let sent = Measurement::rate("overload: writes sent", outcome.writes_sent, length);
+        let reached =
+            Measurement::once("overload: writes sent, as a multiple of the maximum", sent.value / maximum, "×");
         self.report.figures.extend([
-            Figure::once("overload: writers", (self.args.connections as usize * NODES) as f64, "connections"),
-            Figure::once("overload: writes due", per_s, "/s"),
+            Measurement::once("overload: writers", (self.args.connections as usize * NODES) as f64, "connections"),
+            Measurement::once("overload: writes due", per_s, "/s"),
             sent,
             reached,
-            Figure::rate("overload: writes", writes.count(), outcome.took),
+            Measurement::rate("overload: writes", writes.count(), outcome.took),
         ]);
         self.add_latencies("overload", &outcome);
-        let Outcome { failed_writes, failed_reads, first_failure, .. } = outcome;
+        let LoadOutcome { failed_writes, failed_reads, first_failure, .. } = outcome;
         let first = first_failure.map(|failure| format!("; first failure: {failure}")).unwrap_or_default();
         let untested = if refused.count() == 0 { "; so refusals were not tested" } else { "" };
         let (slowest, read_ms) = (writes.max().max(refused.max()), reads.percentile_ms(99));
@@ -226,7 +238,7 @@ impl Run<'_> {
 
     async fn verify(&mut self) -> Result<(), Error> {
         let (nodes, ledger, criteria) = (&self.nodes, &self.generator.ledger, &mut self.report.criteria);
-        criteria.push(nodes.judge_equal("the nodes become equal").await);
+        criteria.push(nodes.check_equal("the nodes become equal").await);
         criteria.push(ledger.check("no acknowledged write is lost", &nodes.clients).await);
         for node in 0..NODES {
             nodes.kill(node).await;
@@ -234,17 +246,17 @@ impl Run<'_> {
         for node in 0..NODES {
             nodes.restart(node).await?;
         }
-        criteria.push(nodes.judge_equal("the nodes become equal after kill -9 of all").await);
+        criteria.push(nodes.check_equal("the nodes become equal after kill -9 of all").await);
         criteria.push(ledger.check("no acknowledged write is lost after kill -9 of all", &nodes.clients).await);
         Ok(())
     }
 
-    fn add_latencies(&mut self, phase: &str, outcome: &Outcome) {
+    fn add_latencies(&mut self, phase: &str, outcome: &LoadOutcome) {
         let figures = outcome.latencies.0.iter().map(|(kind, times)| times.figure(format!("{phase}: one {kind}")));
         self.report.figures.extend(figures);
         // A failed request has no latency, so the times alone would look too good.
         let failed = outcome.failed_writes + outcome.failed_reads;
-        let figure = Figure::once(format!("{phase}: failed"), failed as f64, "requests");
+        let figure = Measurement::once(format!("{phase}: failed"), failed as f64, "requests");
         self.report.figures.extend((failed > 0).then_some(figure));
     }
 

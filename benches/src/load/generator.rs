@@ -57,7 +57,7 @@ pub struct Phase {
 }
 
 #[derive(Debug, Default)]
-pub struct Outcome {
+pub struct LoadOutcome {
     pub latencies: Latencies,
     pub writes_sent: u64,
     /// Writes that got no clear answer, and reads that failed.
@@ -77,7 +77,7 @@ pub struct Generator {
 }
 
 impl Generator {
-    pub async fn run(&self, phase: Phase) -> Result<Outcome, Error> {
+    pub async fn run(&self, phase: Phase) -> Result<LoadOutcome, Error> {
         let (generator, (done, outcome)) = (self.clone(), tokio::sync::oneshot::channel());
         // A runtime would wait for a blocking task, so Ctrl-C could not end the command.
         std::thread::spawn(move || done.send(Run::new(generator, phase).and_then(Run::finish)));
@@ -134,7 +134,7 @@ struct Run {
     waiting: usize,
     letters: String,
     start: Instant,
-    outcome: Outcome,
+    outcome: LoadOutcome,
 }
 
 impl Run {
@@ -154,11 +154,11 @@ impl Run {
         let mut random = vec![0_u8; LETTERS];
         rand::fill(&mut random[..]);
         let letters = random.into_iter().map(|byte| char::from(b'a' + byte % 26)).collect();
-        let (length, outcome) = (phase.length, Outcome::default());
+        let (length, outcome) = (phase.length, LoadOutcome::default());
         Ok(Self { generator, length, epoll, lanes, slots, waiting: 0, letters, start: Instant::now(), outcome })
     }
 
-    fn finish(mut self) -> io::Result<Outcome> {
+    fn finish(mut self) -> io::Result<LoadOutcome> {
         let (mut events, mut scratch) = (Vec::with_capacity(EVENTS_MAX), vec![0; 4 << 10]);
         let end = self.length + DRAIN_TIME_MAX;
         while self.start.elapsed() < end {

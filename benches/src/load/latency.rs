@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
 /// A longer latency counts as one hour.
 const LATENCY_US_MAX: u64 = 3_600_000_000;
@@ -33,9 +33,9 @@ impl Histogram {
         if self.0.is_empty() { f64::NAN } else { self.0.value_at_percentile(percent as f64) as f64 / 1e3 }
     }
 
-    pub fn figure(&self, name: String) -> Figure {
-        let median = Figure::once(name, self.percentile_ms(50), "ms p50");
-        Figure { p99: Some(self.percentile_ms(99)), samples: self.count(), ..median }
+    pub fn figure(&self, name: String) -> Measurement {
+        let median = Measurement::once(name, self.percentile_ms(50), "ms p50");
+        Measurement { p99: Some(self.percentile_ms(99)), samples: self.count(), ..median }
     }
 }
 

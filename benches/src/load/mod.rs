@@ -1,5 +1,5 @@
-//! Long runs of three node processes: `folkmoot-bench load` and `folkmoot-bench soak`. `docs/load.md` defines their
-//! criteria.
+//! Long runs of three node processes: `folkmoot-bench load` and `folkmoot-bench soak`. `docs/testing/load.md` defines
+//! their criteria.
 //!
 //! | | |
 //! |---|---|

@@ -90,7 +90,7 @@ impl Nodes {
     }
 
     /// Like [`Nodes::wait_equal`], but the run continues after a failure.
-    pub async fn judge_equal(&self, criterion: &str) -> Criterion {
+    pub async fn check_equal(&self, criterion: &str) -> Criterion {
         let start = std::time::Instant::now();
         match self.wait_equal().await {
             Ok(()) => Criterion::new(criterion, true, format!("after {} ms", start.elapsed().as_millis())),

@@ -6,7 +6,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table};
 use serde::Serialize;
 
-use crate::figure::{Figure, table};
+use crate::measurement::{Measurement, table};
 
 pub const TEXT_FILE: &str = "report.txt";
 pub const JSON_FILE: &str = "report.json";
@@ -35,7 +35,7 @@ impl Criterion {
 pub struct Report {
     version: &'static str,
     profile: &'static str,
-    pub figures: Vec<Figure>,
+    pub figures: Vec<Measurement>,
     pub criteria: Vec<Criterion>,
 }
 

@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 use super::latency::Recent;
 use super::nodes::{NODES, Nodes, name};
 use super::report::{Criterion, JSON_FILE, TEXT_FILE, cannot_write};
-use crate::figure::{Figure, median, round};
+use crate::measurement::{Measurement, median, round};
 use crate::plot::{Axis, Lines};
 
 /// A measured quantity. `key` names it in the samples, and names its plot.
@@ -190,17 +190,17 @@ impl Sampler {
     }
 
     /// The mean processor time of each process.
-    pub fn cpu_figures(&self) -> impl Iterator<Item = Figure> + use<> {
+    pub fn cpu_figures(&self) -> impl Iterator<Item = Measurement> + use<> {
         series(&self.samples.iter().collect::<Vec<_>>(), CPU).into_iter().map(|(name, points)| {
             let mean = points.iter().map(|point| point.1).sum::<f64>() / points.len() as f64;
-            let figure = Figure::once(format!("processor time of {name}"), mean, CPU.unit);
-            Figure { samples: points.len() as u64, ..figure }
+            let figure = Measurement::once(format!("processor time of {name}"), mean, CPU.unit);
+            Measurement { samples: points.len() as u64, ..figure }
         })
     }
 
-    /// Judges whether a measure levels off during a phase. `noise` is the allowance for noise, in the measure's unit.
-    /// The result shows the series that comes nearest to its limit.
-    pub fn judge_level(&self, criterion: &str, phase: &str, measure: Measure, noise: f64) -> Criterion {
+    /// Evaluates whether a measure levels off during a phase. `noise` is the allowance for noise, in the measure's
+    /// unit. The result shows the series that comes nearest to its limit.
+    pub fn check_level(&self, criterion: &str, phase: &str, measure: Measure, noise: f64) -> Criterion {
         let samples: Vec<&Sample> = self.samples.iter().filter(|sample| sample.phase == phase).collect();
         let Growth { series, middle, last, limit } = match worst_growth(&samples, measure, noise) {
             Ok(growth) => growth,

@@ -13,20 +13,20 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::CLIENTS;
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 
 /// The time limit of one measurement.
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// Measures one round.
-pub async fn measure(cluster: &LocalCluster, round: u64, length: Duration) -> Result<Vec<Figure>, Error> {
+pub async fn measure(cluster: &LocalCluster, round: u64, length: Duration) -> Result<Vec<Measurement>, Error> {
     let mut figures = voted(cluster, round).await?;
     for workers in [1, CLIENTS] {
         figures.push(claimed(cluster, round, workers, length).await?);
     }
     for (name, silent) in [("all connections cut", false), ("all other nodes silent", true)] {
         let took = told(cluster, silent).await?;
-        figures.push(Figure::once(format!("{name} → no_quorum"), took.as_secs_f64() * 1e3, "ms"));
+        figures.push(Measurement::once(format!("{name} → no_quorum"), took.as_secs_f64() * 1e3, "ms"));
     }
     Ok(figures)
 }
@@ -34,7 +34,7 @@ pub async fn measure(cluster: &LocalCluster, round: u64, length: Duration) -> Re
 /// Voters resolve the conflicts of this collection.
 const VOTED: &str = "bench-votes";
 /// The number of conflicts that each cut creates. It is small because the voters resolve all of them at the same time.
-const DISPUTES: u64 = 8;
+const CONFLICTS: u64 = 8;
 /// The pause between two reads of the documents.
 const LOOK: Duration = Duration::from_millis(1);
 
@@ -47,9 +47,9 @@ pub async fn declare_votes(cluster: &LocalCluster) -> Result<(), Error> {
 
 /// Creates conflicts: cuts the first node off, and writes the same documents on both sides. Then reconnects the node,
 /// and measures how long the voters take to resolve the conflicts.
-async fn voted(cluster: &LocalCluster, round: u64) -> Result<Vec<Figure>, Error> {
+async fn voted(cluster: &LocalCluster, round: u64) -> Result<Vec<Measurement>, Error> {
     let clients = cluster.clients();
-    let paths: Vec<String> = (0..DISPUTES).map(|n| format!("/v1/docs/{VOTED}/{round}-{n}")).collect();
+    let paths: Vec<String> = (0..CONFLICTS).map(|n| format!("/v1/docs/{VOTED}/{round}-{n}")).collect();
     let write = async |client: &Client, method: Method, value: u64| {
         for path in &paths {
             client.call::<Value>(method.clone(), path, &json!({ "f": value })).await?;
@@ -66,8 +66,8 @@ async fn voted(cluster: &LocalCluster, round: u64) -> Result<Vec<Figure>, Error>
     cluster.rejoin().await?;
     let (after_seen, after_heal) = watch(&clients[0], paths, healed).await?;
     cluster.wait_equal(LIMIT).await?;
-    let seen = Figure::times("vote: both values seen → outcome", &after_seen);
-    let heal = Figure::times("vote: heal → outcome", &after_heal);
+    let seen = Measurement::times("vote: both values seen → outcome", &after_seen);
+    let heal = Measurement::times("vote: heal → outcome", &after_heal);
     Ok(if after_seen.is_empty() { vec![heal] } else { vec![seen, heal] })
 }
 
@@ -82,14 +82,14 @@ async fn watch(client: &Client, paths: Vec<String>, healed: Instant) -> Result<(
         }
         for (path, mut seen) in std::mem::take(&mut waiting) {
             let document: Value = client.read(&path).await?;
-            let disputed = !document["siblings"]["f"].is_null();
-            if !disputed && document["fields"]["f"] == 9 {
+            let has_siblings = !document["siblings"]["f"].is_null();
+            if !has_siblings && document["fields"]["f"] == 9 {
                 after_heal.push(healed.elapsed());
                 // This time is unknown if the conflict began and ended between two reads.
                 after_seen.extend(seen.map(|seen| seen.elapsed()));
                 continue;
             }
-            if disputed {
+            if has_siblings {
                 seen.get_or_insert_with(Instant::now);
             }
             waiting.insert(path, seen);
@@ -106,7 +106,7 @@ const BATCH_LEN: usize = 500;
 const TASKS_PER_S: u64 = 2_000;
 
 /// The rate at which workers claim and complete the tasks of one queue. The workers are spread over the nodes.
-async fn claimed(cluster: &LocalCluster, round: u64, workers: u64, length: Duration) -> Result<Figure, Error> {
+async fn claimed(cluster: &LocalCluster, round: u64, workers: u64, length: Duration) -> Result<Measurement, Error> {
     let (clients, queue) = (cluster.clients(), format!("bench-{workers}-{round}"));
     let task = |n: u64| put(&format!("tasks/{queue}-{n:06}"), json!({ "queue": queue }));
     let tasks: Vec<_> = (0..length.as_secs().max(1) * TASKS_PER_S).map(task).collect();
@@ -117,7 +117,7 @@ async fn claimed(cluster: &LocalCluster, round: u64, workers: u64, length: Durat
     let start = Instant::now();
     let work = (0..workers).zip(clients.iter().cycle()).map(|(n, client)| work(client, &queue, n, start + length));
     let done = try_join_all(work).await?.into_iter().sum();
-    Ok(Figure::rate(format!("tasks claimed and completed, {workers} at once"), done, start.elapsed()))
+    Ok(Measurement::rate(format!("tasks claimed and completed, {workers} at once"), done, start.elapsed()))
 }
 
 async fn work(client: &Client, queue: &str, worker: u64, until: Instant) -> Result<u64, Error> {

@@ -3,7 +3,7 @@
 use folkmoot_terminal::output::{Block, Table};
 use serde::Serialize;
 
-use crate::figure::{Figure, median, round};
+use crate::measurement::{Measurement, median, round};
 
 /// A row of the table.
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -29,7 +29,7 @@ pub struct Row {
 
 /// The figures of all rounds. Each entry has the number of voters, the name of the service, and the figure.
 #[derive(Debug, Default)]
-pub struct Rounds(Vec<(usize, &'static str, Figure)>);
+pub struct Rounds(Vec<(usize, &'static str, Measurement)>);
 
 /// The service name that the table shows for the disk sync.
 pub const DISK: &str = "disk";
@@ -37,13 +37,14 @@ pub const OURS: &str = "folkmoot";
 pub const SYNC: &str = "4 KiB written and synced";
 
 impl Rounds {
-    pub fn add(&mut self, nodes: usize, service: &'static str, figure: Figure) {
+    pub fn add(&mut self, nodes: usize, service: &'static str, figure: Measurement) {
         self.0.push((nodes, service, figure));
     }
 
     /// The figures of one measurement, one for each round.
-    fn of<'a>(&'a self, nodes: usize, service: &'a str, name: &'a str) -> impl Iterator<Item = &'a Figure> {
-        let is_it = move |known: &&(usize, &str, Figure)| (known.0, known.1, &*known.2.name) == (nodes, service, name);
+    fn of<'a>(&'a self, nodes: usize, service: &'a str, name: &'a str) -> impl Iterator<Item = &'a Measurement> {
+        let is_it =
+            move |known: &&(usize, &str, Measurement)| (known.0, known.1, &*known.2.name) == (nodes, service, name);
         self.0.iter().filter(is_it).map(|(_, _, figure)| figure)
     }
 
@@ -51,7 +52,7 @@ impl Rounds {
     /// were first measured.
     pub fn rows(&self) -> Vec<Row> {
         let mut rows: Vec<Row> = Vec::new();
-        for (nodes, service, Figure { name, unit, p99, .. }) in &self.0 {
+        for (nodes, service, Measurement { name, unit, p99, .. }) in &self.0 {
             if rows.iter().any(|row| (row.nodes, row.service, &row.figure) == (*nodes, *service, name)) {
                 continue;
             }
@@ -102,12 +103,12 @@ pub fn table(rows: &[Row]) -> Block {
 mod tests {
     use super::*;
 
-    fn time(name: &str, value: f64) -> Figure {
-        Figure { p99: Some(value * 3.0), ..Figure::once(name, value, "ms p50") }
+    fn time(name: &str, value: f64) -> Measurement {
+        Measurement { p99: Some(value * 3.0), ..Measurement::once(name, value, "ms p50") }
     }
 
-    fn rate(name: &str, value: f64) -> Figure {
-        Figure::once(name, value, "/s")
+    fn rate(name: &str, value: f64) -> Measurement {
+        Measurement::once(name, value, "/s")
     }
 
     #[test]

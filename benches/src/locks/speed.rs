@@ -10,7 +10,7 @@ use folkmoot_terminal::exit::Error;
 use super::CLIENTS;
 use super::rows::{DISK, SYNC};
 use super::service::{Kind, Service};
-use crate::figure::Figure;
+use crate::measurement::Measurement;
 use crate::sync;
 
 /// Runs one round: takes each measurement at all services in turn.
@@ -20,8 +20,8 @@ pub async fn measure(
     round: u64,
     samples: u64,
     length: Duration,
-) -> Result<Vec<(&'static str, Figure)>, Error> {
-    let mut figures = vec![(DISK, Figure::times(SYNC, &sync::append(dir, 4 << 10, samples)?))];
+) -> Result<Vec<(&'static str, Measurement)>, Error> {
+    let mut figures = vec![(DISK, Measurement::times(SYNC, &sync::append(dir, 4 << 10, samples)?))];
     // Each round begins with a different service.
     let turn = || services.iter().cycle().skip(round as usize % services.len()).take(services.len());
     for service in turn() {
@@ -41,7 +41,7 @@ pub async fn measure(
 }
 
 /// Acquires locks that were never used. Their names are numbered, starting at `first`.
-async fn acquire_new(service: &Service, first: u64, samples: u64) -> Result<Figure, Error> {
+async fn acquire_new(service: &Service, first: u64, samples: u64) -> Result<Measurement, Error> {
     let mut times = Vec::new();
     for n in first..first + samples {
         let name = format!("cold-{n}");
@@ -49,11 +49,11 @@ async fn acquire_new(service: &Service, first: u64, samples: u64) -> Result<Figu
         service.acquire(&name).await?;
         times.push(before.elapsed());
     }
-    Ok(Figure::times("lock acquire, new", &times))
+    Ok(Measurement::times("lock acquire, new", &times))
 }
 
 /// Acquires a lock that was just released at the same node.
-async fn acquire_again(service: &Service, samples: u64) -> Result<Figure, Error> {
+async fn acquire_again(service: &Service, samples: u64) -> Result<Measurement, Error> {
     let mut times = Vec::new();
     let mut held = service.acquire("warm").await?;
     for _ in 0..samples {
@@ -63,10 +63,10 @@ async fn acquire_again(service: &Service, samples: u64) -> Result<Figure, Error>
         times.push(before.elapsed());
     }
     service.release(&held).await?;
-    Ok(Figure::times("lock acquire, just released", &times))
+    Ok(Measurement::times("lock acquire, just released", &times))
 }
 
-async fn renew(service: &Service, samples: u64) -> Result<Figure, Error> {
+async fn renew(service: &Service, samples: u64) -> Result<Measurement, Error> {
     let mut times = Vec::new();
     let held = service.acquire("renewed").await?;
     for _ in 0..samples {
@@ -75,12 +75,12 @@ async fn renew(service: &Service, samples: u64) -> Result<Figure, Error> {
         times.push(before.elapsed());
     }
     service.release(&held).await?;
-    Ok(Figure::times("lock renew", &times))
+    Ok(Measurement::times("lock renew", &times))
 }
 
 /// Measures the decisions per second at one node. Each client acquires and releases its own lock in a loop. Each
 /// acquisition and each release counts as one decision.
-async fn decide(service: &Service, length: Duration) -> Result<Figure, Error> {
+async fn decide(service: &Service, length: Duration) -> Result<Measurement, Error> {
     let start = Instant::now();
     let client = |n| {
         let service = service.clone();
@@ -95,5 +95,5 @@ async fn decide(service: &Service, length: Duration) -> Result<Figure, Error> {
         }
     };
     let decided = spawn_all((0..CLIENTS).map(client)).await?.into_iter().sum();
-    Ok(Figure::rate(format!("decisions, {CLIENTS} clients"), decided, start.elapsed()))
+    Ok(Measurement::rate(format!("decisions, {CLIENTS} clients"), decided, start.elapsed()))
 }

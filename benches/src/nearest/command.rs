@@ -14,7 +14,7 @@ use serde_json::{Map, json};
 
 use super::vectors::{clustered, read_fvecs, recall, scores};
 use crate::command::profile;
-use crate::figure::{Figure, table};
+use crate::measurement::{Measurement, table};
 
 const COLLECTION: &str = "notes";
 /// The number of results of each search.
@@ -82,14 +82,14 @@ pub async fn nearest(args: &NearestArgs, output: Output) -> Result<(), Error> {
     output.either(&answer, || table(&figures))
 }
 
-async fn measure(queries: &[Vec<f32>], documents: &[Vec<f32>]) -> Result<Vec<Figure>, Error> {
+async fn measure(queries: &[Vec<f32>], documents: &[Vec<f32>]) -> Result<Vec<Measurement>, Error> {
     let node = Node::builder().history(None).start().await.map_err(failed)?;
     for (batch, vectors) in documents.chunks(BATCH).enumerate() {
         put(&node, batch * BATCH, vectors).await?;
     }
     let (_, first) = search(&node, &CASES[0], &queries[0]).await?;
     let mut figures =
-        vec![Figure::once("the first search, which reads all documents", first.as_secs_f64() * 1e3, "ms")];
+        vec![Measurement::once("the first search, which reads all documents", first.as_secs_f64() * 1e3, "ms")];
     let (mut results, mut brute_force) = (CASES.map(|_| (Vec::new(), 0.0)), Vec::new());
     for query in queries {
         let start = Instant::now();
@@ -102,16 +102,17 @@ async fn measure(queries: &[Vec<f32>], documents: &[Vec<f32>]) -> Result<Vec<Fig
         }
     }
     for (case, (times, recalls)) in CASES.iter().zip(results) {
-        let recall = Figure::once("  recall", 100.0 * recalls / queries.len() as f64, "%");
-        figures.extend([Figure::times(case.name, &times), Figure { samples: queries.len() as u64, ..recall }]);
+        let recall = Measurement::once("  recall", 100.0 * recalls / queries.len() as f64, "%");
+        figures
+            .extend([Measurement::times(case.name, &times), Measurement { samples: queries.len() as u64, ..recall }]);
     }
     let mut after_write = Vec::new();
     for (n, query) in queries.iter().enumerate() {
         put(&node, documents.len() + n, std::slice::from_ref(query)).await?;
         after_write.push(search(&node, &CASES[0], query).await?.1);
     }
-    figures.push(Figure::times("all documents, after a write", &after_write));
-    figures.push(Figure::times("the check: brute force, not optimized", &brute_force));
+    figures.push(Measurement::times("all documents, after a write", &after_write));
+    figures.push(Measurement::times("the check: brute force, not optimized", &brute_force));
     node.shutdown().await;
     Ok(figures)
 }

@@ -20,7 +20,7 @@ use super::hostile::{self, Hostile};
 use super::peer::Peer;
 use crate::cluster;
 use crate::command::profile;
-use crate::figure::{Figure, Target, table};
+use crate::measurement::{Measurement, Target, table};
 
 const AGREE_TIME_MAX: Duration = Duration::from_secs(120);
 
@@ -64,7 +64,7 @@ pub async fn sockets(args: &SocketsArgs, output: Output) -> Result<(), Error> {
     output.either(&answer, || table(&figures))
 }
 
-async fn measure(args: &SocketsArgs, output: Output) -> Measured<Vec<Figure>> {
+async fn measure(args: &SocketsArgs, output: Output) -> Measured<Vec<Measurement>> {
     let part = if args.quick { 10 } else { 1 };
     let (idle, changes) = (usize::from(args.idle) / part, u64::from(args.changes).div_ceil(part as u64));
     let (dir, _temporary) = directory(None)?;
@@ -83,17 +83,22 @@ async fn measure(args: &SocketsArgs, output: Output) -> Measured<Vec<Figure>> {
         clients.shutdown().await;
         let ratio = percentile_ms(&beside, 99) / percentile_ms(&alone, 99);
         figures.extend([
-            Figure::once(format!("p99 beside {count} {name}, against p99 alone"), ratio, "×")
+            Measurement::once(format!("p99 beside {count} {name}, against p99 alone"), ratio, "×")
                 .with_target(Target::AtMost(2.0)),
-            Figure::times("  alone", &alone),
-            Figure::times("  beside them", &beside),
+            Measurement::times("  alone", &alone),
+            Measurement::times("  beside them", &beside),
         ]);
     }
     let _ = cluster.stop().await;
     Ok(figures)
 }
 
-async fn beside_idle(cluster: &LocalCluster, subscribers: usize, idle: usize, changes: u64) -> Measured<Vec<Figure>> {
+async fn beside_idle(
+    cluster: &LocalCluster,
+    subscribers: usize,
+    idle: usize,
+    changes: u64,
+) -> Measured<Vec<Measurement>> {
     let (node, mut readers) = (&cluster.processes[0], JoinSet::new());
     let before = resident_bytes(node)?;
     for n in 0..idle {
@@ -109,9 +114,9 @@ async fn beside_idle(cluster: &LocalCluster, subscribers: usize, idle: usize, ch
     readers.shutdown().await;
     let name = format!("write → {subscribers} subscribers on 3 nodes, {idle} idle connections");
     Ok(vec![
-        Figure::once(name, percentile_ms(&delays, 99), "ms p99").with_target(Target::AtMost(100.0)),
-        Figure::times("  all delays", &delays),
-        Figure::once("memory of an idle connection with a subscription", each_kib, "KiB")
+        Measurement::once(name, percentile_ms(&delays, 99), "ms p99").with_target(Target::AtMost(100.0)),
+        Measurement::times("  all delays", &delays),
+        Measurement::once("memory of an idle connection with a subscription", each_kib, "KiB")
             .with_target(Target::AtMost(32.0)),
     ])
 }

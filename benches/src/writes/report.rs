@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::CLIENTS;
 use super::load::{KEYS, Protocol, Server};
-use crate::figure::{Figure, Target, median, round, table};
+use crate::measurement::{Measurement, Target, median, round, table};
 
 /// The measurements of all rounds.
 #[derive(Debug, Default)]
@@ -56,7 +56,7 @@ struct Row {
 pub struct Report {
     rows: Vec<Row>,
     /// The sync times and the targets.
-    figures: Vec<Figure>,
+    figures: Vec<Measurement>,
     notes: Vec<String>,
 }
 
@@ -67,9 +67,9 @@ impl Report {
             let speeds = CLIENTS.map(|clients| rounds.median(index, clients));
             rows.push(Row { server: server.name.clone(), protocol: server.protocol, speeds });
         }
-        let append = Figure::times("sync of an append, 128 bytes", &rounds.appends);
+        let append = Measurement::times("sync of an append, 128 bytes", &rounds.appends);
         let targets = targets(&rows, append.value);
-        let mut figures = vec![append, Figure::times("sync of an overwrite, 512 bytes", &rounds.overwrites)];
+        let mut figures = vec![append, Measurement::times("sync of an overwrite, 512 bytes", &rounds.overwrites)];
         figures.extend(targets);
         Self { rows, figures, notes }
     }
@@ -85,12 +85,12 @@ impl Report {
     }
 }
 
-fn targets(rows: &[Row], sync_ms: f64) -> Vec<Figure> {
+fn targets(rows: &[Row], sync_ms: f64) -> Vec<Measurement> {
     let speeds = |protocol: Protocol| rows.iter().find(|row| row.protocol == protocol).map(|row| row.speeds);
     let mut figures = Vec::new();
     for row in rows.iter().filter(|row| row.protocol == Protocol::Folkmoot) {
         let mut add = |name: &str, value: f64, unit: &'static str, target: Target| {
-            figures.push(Figure::once(format!("{}, {name}", row.server), value, unit).with_target(target));
+            figures.push(Measurement::once(format!("{}, {name}", row.server), value, unit).with_target(target));
         };
         let [one, _, many] = row.speeds;
         add("1 client: latency minus sync of an append", one.p50_ms - sync_ms, "ms", Target::AtMost(0.1));

@@ -1,4 +1,4 @@
-//! The tiny forms of `load` and `soak`. They are too short to judge speed or growth. `just load` and
+//! The tiny forms of `load` and `soak`. They are too short to evaluate speed or growth. `just load` and
 //! `just soak-nodes` run the long forms.
 
 use std::fs::File;

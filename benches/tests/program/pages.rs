@@ -27,9 +27,10 @@ fn page(dir: &Path, name: &str, plots: usize) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs `etcd` and `nats-server`"]
 async fn the_comparison_measures_every_target_and_names_a_broken_peer() {
     let dir = tempfile::tempdir().unwrap();
-    // This program hides the real Redis. The other peers take part if they are installed.
+    // This program hides the real Redis.
     let broken = dir.path().join("redis-server");
     fs::write(&broken, "#!/bin/sh\nexit 1\n").unwrap();
     fs::set_permissions(&broken, fs::Permissions::from_mode(0o755)).unwrap();
@@ -38,7 +39,7 @@ async fn the_comparison_measures_every_target_and_names_a_broken_peer() {
 
     let list = |value: &Value| value.as_array().unwrap().clone();
     let systems = list(&results["systems"]).len();
-    list(&results["left_out"]).iter().for_each(|reason| eprintln!("skipped: {reason}"));
+    assert_eq!(list(&results["left_out"]).len(), 1, "only Redis may be left out: {}", results["left_out"]);
     assert_eq!((list(&results["comparisons"]).len(), list(&results["memory"]).len()), (5, systems));
     for comparison in list(&results["comparisons"]) {
         let rows = list(&comparison["rows"]);

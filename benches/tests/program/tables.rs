@@ -3,14 +3,13 @@
 use crate::harness::run;
 
 #[tokio::test]
+#[ignore = "needs `sqlite3`"]
 async fn find_measures_every_target() {
     let ended = run(&["--json", "find", "--rounds=1", "--documents=200"], &[]).await;
     let report = ended.json();
     let figures = report["figures"].as_array().unwrap();
     assert_eq!(figures.iter().filter(|figure| figure["target"].is_string()).count(), 10, "{report}");
-    if figures.iter().all(|figure| figure["name"] != "  SQLite") {
-        eprintln!("skipped the comparison with SQLite: sqlite3 is not installed");
-    }
+    assert!(figures.iter().any(|figure| figure["name"] == "  SQLite"), "this test needs `sqlite3`: {report}");
 }
 
 #[tokio::test]

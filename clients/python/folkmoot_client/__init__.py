@@ -1,4 +1,4 @@
-"""An asyncio client for Folkmoot. Start with `Client`. The manual is docs/clients.md in the repository."""
+"""An asyncio client for Folkmoot. Start with `Client`. The manual is docs/data/clients.md in the repository."""
 
 from .cache import Cache, Hit
 from .client import Client

@@ -1,4 +1,4 @@
-"""Messages between workers and agents. The manual is docs/messages.md in the repository."""
+"""Messages between workers and agents. The manual is docs/fleet/messages.md in the repository."""
 
 from asyncio import Future
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence

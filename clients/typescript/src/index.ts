@@ -1,4 +1,4 @@
-// The entry point for browsers. The manual is docs/clients.md in the repository.
+// The entry point for browsers. The manual is docs/data/clients.md in the repository.
 
 export type { Cache, ComputeOptions, EntryOptions, Hit } from "./cache.js";
 export { Client, type ClientOptions } from "./client.js";

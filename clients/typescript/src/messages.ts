@@ -1,4 +1,4 @@
-// Messages between workers and agents. The manual is docs/messages.md in the repository.
+// Messages between workers and agents. The manual is docs/fleet/messages.md in the repository.
 
 import { request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";

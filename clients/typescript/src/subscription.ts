@@ -12,7 +12,7 @@ export type Change<F = Fields> =
   | { event: "leave"; id: string }
   | { event: "synced" };
 
-/** A frame of the node, as docs/websocket.md describes it. */
+/** A frame of the node, as docs/data/websocket.md describes it. */
 export type Frame = Record<string, any>;
 
 /** After a gap, the node sends all documents again. Only the differences reach the caller. */

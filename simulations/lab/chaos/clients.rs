@@ -120,10 +120,10 @@ impl Clients {
 
     /// Checks the requests that need a quorum, and prints their results. These requests use locks, or fields that a
     /// quorum decides. If the scenario has no such requests, there are no verdicts.
-    pub async fn judge_verbs(&self, stage: &Stage, output: Output) -> Vec<Verdict> {
+    pub async fn check_verbs(&self, stage: &Stage, output: Output) -> Vec<Verdict> {
         let mut verdicts = Vec::new();
-        for (judged, text) in [self.lockers.judge(), self.deciders.judge(stage).await].into_iter().flatten() {
-            verdicts.extend(judged);
+        for (evaluated, text) in [self.lockers.evaluate(), self.deciders.evaluate(stage).await].into_iter().flatten() {
+            verdicts.extend(evaluated);
             output.say(text);
         }
         verdicts

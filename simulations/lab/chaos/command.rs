@@ -157,14 +157,14 @@ async fn run(args: &ChaosArgs, dir: Option<PathBuf>, plan: &Plan, output: Output
     let late = late.then(|| format!("not all nodes are equal {} s after the last fault", within.as_secs()));
 
     let history = std::mem::take(&mut *clients.history.lock());
-    let mut verdicts = verdict::judge(&stage, &history, timeline).await?;
+    let mut verdicts = verdict::evaluate(&stage, &history, timeline).await?;
     report.add_history(history);
     verdicts.push(Verdict::new("all nodes become equal", report.nodes, late.into_iter().collect()));
     verdicts.extend(stage.verdicts(report.nodes, report.done.len()));
-    verdicts.extend(clients.judge_verbs(&stage, output).await);
+    verdicts.extend(clients.check_verbs(&stage, output).await);
     if let Some(contest) = contest {
         let record = contest.close(&stage).await;
-        verdicts.extend(record.judge());
+        verdicts.extend(record.evaluate());
         report.contest = Some(record.figures());
     }
     (report.memory_mib_max, report.packets) = (stage.memory_kib_max / 1024, stage.hosts.switch().tally.clone());

@@ -31,7 +31,7 @@ pub struct ContestRecord {
 
 /// The figures of one run.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct Figures {
+pub struct ContestMetrics {
     /// The time that was left on the lease when the holder learned that it would lose the lease. Negative if the lease
     /// had already ended.
     pub told_before_end_ms: Option<f64>,
@@ -46,7 +46,7 @@ pub struct Figures {
 }
 
 impl ContestRecord {
-    pub fn judge(&self) -> Vec<Verdict> {
+    pub fn evaluate(&self) -> Vec<Verdict> {
         let fence = &self.fence;
         let (grants, takeovers) = (fence.lease_periods.len(), fence.takeovers().count());
         let stops = fence.lease_periods.values().filter(|period| stopped(period)).count();
@@ -123,10 +123,10 @@ impl ContestRecord {
         wrong
     }
 
-    pub fn figures(&self) -> Figures {
+    pub fn figures(&self) -> ContestMetrics {
         let late_taken = self.fence.stale().len();
         let first = self.fence.takeovers().next();
-        Figures {
+        ContestMetrics {
             told_before_end_ms: first.and_then(|(before, _)| Some(ms(before.told_us?, before.until_us))),
             hurt_to_takeover_ms: first.and_then(|(_, after)| Some(ms(self.hurt_us?, after.from_us))),
             end_to_takeover_ms: first.map(|(before, after)| ms(before.until_us, after.from_us)),
@@ -137,7 +137,7 @@ impl ContestRecord {
     }
 }
 
-impl Figures {
+impl ContestMetrics {
     pub fn text(&self) -> String {
         let told = match self.told_before_end_ms {
             Some(ms) if ms >= 0.0 => format!("the owner learned of the loss {ms:.0} ms before its lease ended"),
@@ -187,7 +187,12 @@ mod tests {
     fn wrong(change: impl FnOnce(&mut ContestRecord)) -> Vec<&'static str> {
         let mut record = record();
         change(&mut record);
-        record.judge().into_iter().filter(|verdict| !verdict.wrong.is_empty()).map(|verdict| verdict.oracle).collect()
+        record
+            .evaluate()
+            .into_iter()
+            .filter(|verdict| !verdict.wrong.is_empty())
+            .map(|verdict| verdict.oracle)
+            .collect()
     }
 
     fn of(record: &mut ContestRecord, token: u64) -> &mut LeasePeriod {
@@ -235,14 +240,14 @@ mod tests {
             of(record, 1).told_us = Some(10_100_000);
         };
         assert_eq!(wrong(stop), ["late writes of a stopped worker are refused"]);
-        let judge = |accepted| {
+        let evaluate = |accepted| {
             wrong(|record| {
                 stop(record);
                 write_late(record, accepted);
             })
         };
-        assert_eq!(judge(false), [""; 0]);
-        assert_eq!(judge(true), ["stale writes are refused"]);
+        assert_eq!(evaluate(false), [""; 0]);
+        assert_eq!(evaluate(true), ["stale writes are refused"]);
     }
 
     #[test]

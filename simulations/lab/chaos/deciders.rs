@@ -75,9 +75,9 @@ impl Deciders {
         (did, is_done)
     }
 
-    /// Reads every document at every node, and judges the history. Returns the verdicts and a summary, or `None` if no
-    /// client asked for a decision.
-    pub async fn judge(&self, stage: &Stage) -> Option<(Vec<Verdict>, String)> {
+    /// Reads every document at every node, and evaluates the history. Returns the verdicts and a summary, or `None` if
+    /// no client asked for a decision.
+    pub async fn evaluate(&self, stage: &Stage) -> Option<(Vec<Verdict>, String)> {
         if self.0.lock().requests == 0 {
             return None;
         }

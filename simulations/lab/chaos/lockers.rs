@@ -105,7 +105,7 @@ impl Lockers {
     }
 
     /// Returns the verdicts and a summary, or `None` if no client asked for a lock.
-    pub fn judge(&self) -> Option<(Vec<Verdict>, String)> {
+    pub fn evaluate(&self) -> Option<(Vec<Verdict>, String)> {
         let state = self.0.lock();
         let State { done, refused, no_quorum, unknown, fences, longest_us: (gap_us, until_us), .. } = &*state;
         let asked = done + refused + no_quorum + unknown;

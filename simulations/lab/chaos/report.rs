@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde_json::{Value as Json, json};
 
 use crate::chaos::clients::History;
-use crate::chaos::contest_record::Figures;
+use crate::chaos::contest_record::ContestMetrics;
 use crate::chaos::switch::Tally;
 use crate::chaos::timeline::{Timeline, entry};
 use crate::chaos::verdict::Verdict;
@@ -39,7 +39,7 @@ pub struct Report {
     pub verdicts: Vec<Verdict>,
     /// The measurements of the contest, if the scenario has one.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub contest: Option<Figures>,
+    pub contest: Option<ContestMetrics>,
     /// All events, sorted by time. The HTML report shows them.
     #[serde(skip)]
     pub entries: Vec<Entry>,
@@ -167,9 +167,9 @@ pub struct Spread {
     pub max_ms: f64,
 }
 
-type Figure = (&'static str, fn(&Figures) -> Option<f64>);
+type Metric = (&'static str, fn(&ContestMetrics) -> Option<f64>);
 
-const FIGURES: [Figure; 3] = [
+const FIGURES: [Metric; 3] = [
     ("told before the lease's end", |figures| figures.told_before_end_ms),
     ("from the fault to the takeover", |figures| figures.hurt_to_takeover_ms),
     ("from the lease's end to the takeover", |figures| figures.end_to_takeover_ms),
@@ -178,7 +178,8 @@ const FIGURES: [Figure; 3] = [
 impl Series {
     pub fn of(scenario: &str, repeats: Vec<Report>) -> Self {
         let failed = repeats.iter().filter(|report| report.wrong().next().is_some()).count();
-        let all_ms = |of: fn(&Figures) -> _| repeats.iter().filter_map(|report| of(report.contest.as_ref()?)).collect();
+        let all_ms =
+            |of: fn(&ContestMetrics) -> _| repeats.iter().filter_map(|report| of(report.contest.as_ref()?)).collect();
         let spread = FIGURES.into_iter().filter_map(|(name, of)| Spread::of(name, all_ms(of))).collect();
         Self { scenario: scenario.to_owned(), failed, spread, repeats }
     }

@@ -211,13 +211,13 @@ impl Stage {
         }
     }
 
-    /// Judges the processes themselves, after `steps` steps of the timeline.
+    /// Evaluates the processes themselves, after `steps` steps of the timeline.
     pub fn verdicts(&self, nodes: usize, steps: usize) -> Vec<Verdict> {
-        let judge = |oracle, checked| {
+        let evaluate = |oracle, checked| {
             let failures = self.failures.iter().filter(|failure| failure.oracle == oracle);
             Verdict::new(oracle, checked, failures.map(|failure| failure.text.clone()).collect())
         };
-        vec![judge(SPLITS, steps), judge(DEATHS, nodes), Verdict::new("nothing panics", nodes, self.panics())]
+        vec![evaluate(SPLITS, steps), evaluate(DEATHS, nodes), Verdict::new("nothing panics", nodes, self.panics())]
     }
 
     /// Converts the failures to entries for the HTML report. `start` is the start time of the run.

@@ -50,8 +50,8 @@ async fn held(client: &Client) -> Result<StoredDocuments, folkmoot_client::Error
     Ok(held)
 }
 
-/// Reads all documents of every node, and judges them.
-pub async fn judge(stage: &Stage, history: &History, timeline: &Timeline) -> Result<Vec<Verdict>, Error> {
+/// Reads all documents of every node, and evaluates them.
+pub async fn evaluate(stage: &Stage, history: &History, timeline: &Timeline) -> Result<Vec<Verdict>, Error> {
     let mut all: Vec<(usize, StoredDocuments)> = Vec::new();
     let mut differ = Vec::new();
     for (node, process) in stage.running() {

@@ -85,7 +85,7 @@ async fn work(args: WorkerArgs) -> Result<(), folkmoot_client::Error> {
 
 /// The common part of a lock grant and a VM grant.
 #[derive(Deserialize)]
-struct Token {
+struct FencingToken {
     token: u64,
 }
 
@@ -124,7 +124,7 @@ impl Claim {
         let asked = Instant::now();
         loop {
             match self.ask(Method::POST, body.clone()).await {
-                Ok(Token { token }) => {
+                Ok(FencingToken { token }) => {
                     let (at_us, until_us) = (self.us(Instant::now()), self.us(asked + self.lease()));
                     self.say(Message::Granted { token, at_us, until_us }).await?;
                     return Ok((token, asked));
@@ -154,7 +154,7 @@ impl Claim {
     /// Renews the lease. The new lease starts at `asked`, the time just before the request.
     async fn renew_from(&self, token: u64, asked: Instant) -> Result<(), folkmoot_client::Error> {
         self.say(Message::Renews { token, at_us: self.us(asked) }).await?;
-        let _: Token = self.ask(Method::PUT, json!({ "token": token })).await?;
+        let _: FencingToken = self.ask(Method::PUT, json!({ "token": token })).await?;
         self.say(Message::Renewed { token, until_us: self.us(asked + self.lease()) }).await.map(drop)
     }
 

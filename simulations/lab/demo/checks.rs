@@ -11,7 +11,7 @@ use crate::documents;
 
 /// Reads the demo's documents from every node, and compares them with the expected values.
 pub async fn all(clients: &[Client]) -> Result<Vec<Check>, Error> {
-    Ok(judge(&try_join_all(clients.iter().map(holding)).await?))
+    Ok(evaluate(&try_join_all(clients.iter().map(holding)).await?))
 }
 
 /// Asks one node for the values that the script wrote.
@@ -72,7 +72,7 @@ fn expected() -> [(&'static str, Value, String); 6] {
     ]
 }
 
-fn judge(holdings: &[Value]) -> Vec<Check> {
+fn evaluate(holdings: &[Value]) -> Vec<Check> {
     let check = |(part, expected, claim): (&str, Value, String)| {
         let shown: Vec<Value> = holdings.iter().map(|holding| holding[part].clone()).collect();
         Check::on_each(claim, &shown, |shown| *shown == expected)
@@ -88,11 +88,11 @@ mod tests {
     fn a_check_fails_and_names_the_node_that_differs() {
         let good: Value = expected().into_iter().map(|(part, value, _)| (part.to_owned(), value)).collect();
         assert_eq!(good["documents"], json!([29, 120]));
-        assert!(judge(&[good.clone(), good.clone()]).iter().all(|check| check.held));
+        assert!(evaluate(&[good.clone(), good.clone()]).iter().all(|check| check.held));
         for (index, (part, ..)) in expected().into_iter().enumerate() {
             let mut wrong = good.clone();
             wrong[part] = json!("other");
-            let checks = judge(&[good.clone(), wrong]);
+            let checks = evaluate(&[good.clone(), wrong]);
             let broken: Vec<usize> = (0..checks.len()).filter(|at| !checks[*at].held).collect();
             assert_eq!((broken, &checks[index].found), (vec![index], &vec!["ash: \"other\"".to_owned()]));
         }

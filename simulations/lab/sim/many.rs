@@ -13,7 +13,7 @@ use clap::Args;
 use folkmoot_sim::probe::{Probe, Probes};
 use folkmoot_sim::report::{Case, junit};
 use folkmoot_sim::scenario::parse_seeds;
-use folkmoot_sim::{Figures, Outcome, RunOptions, run as run_seed};
+use folkmoot_sim::{RunMetrics, RunOptions, RunOutcome, run as run_seed};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, word};
 use folkmoot_terminal::signals::{Signals, stopped};
@@ -99,7 +99,7 @@ struct Sum {
 }
 
 impl Sum {
-    fn add(&mut self, outcome: &Outcome) {
+    fn add(&mut self, outcome: &RunOutcome) {
         self.seeds += 1;
         self.failed += u64::from(outcome.finding.is_some());
         self.events += outcome.tally.events;
@@ -163,7 +163,7 @@ fn run_scenario(
     bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
     // For each failure: the seed, the finding, and the command that reproduces it.
     let mut failures: Vec<(u64, String, String)> = Vec::new();
-    let mut take = |outcome: Outcome| {
+    let mut take = |outcome: RunOutcome| {
         sum.add(&outcome);
         bar.inc(1);
         if args.figures {
@@ -207,12 +207,12 @@ fn run_scenario(
     Ok(Some(Case { scenario: name.clone(), seeds, seconds, failures }))
 }
 
-fn tell_figures(outcome: &Outcome, output: Output) {
-    let Outcome { seed, figures, .. } = outcome;
-    let Figures { p50_ms, p99_ms, max_ms, deliveries, copies, control_bytes_per_node_s, .. } = figures;
+fn tell_figures(outcome: &RunOutcome, output: Output) {
+    let RunOutcome { seed, metrics, .. } = outcome;
+    let RunMetrics { p50_ms, p99_ms, max_ms, deliveries, copies, control_bytes_per_node_s, .. } = metrics;
     // Continue if stdout is closed.
-    let _ = output.either(&json!({"seed": seed, "figures": figures}), || {
-        let (megabytes, control) = (figures.bytes as f64 / 1e6, figures.control_share * 100.0);
+    let _ = output.either(&json!({"seed": seed, "figures": metrics}), || {
+        let (megabytes, control) = (metrics.bytes as f64 / 1e6, metrics.control_share * 100.0);
         format!(
             "seed {seed}: visible after {p50_ms:.1} / {p99_ms:.1} / {max_ms:.1} ms (p50, p99, last of {deliveries}); \
              {copies:.2} copies; {megabytes:.1} MB, {control:.1} % control traffic, {control_bytes_per_node_s:.0} \

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use folkmoot_sim::report::json;
-use folkmoot_sim::{Finding, Outcome, RunOptions};
+use folkmoot_sim::{Finding, RunOptions, RunOutcome};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output};
 
@@ -42,7 +42,7 @@ fn end(finding: Option<Finding>) -> Result<(), Error> {
     })
 }
 
-fn run_one(run: &OneRun, record: bool) -> Result<Outcome, Error> {
+fn run_one(run: &OneRun, record: bool) -> Result<RunOutcome, Error> {
     let mut read = file::read_one(&run.scenario)?;
     read.attach_recording(run.recorded.read()?.as_ref())?;
     Ok(folkmoot_sim::run(&read.scenario, run.seed, RunOptions { record, ..run.planted.options() }))

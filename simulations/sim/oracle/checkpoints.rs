@@ -7,7 +7,7 @@ use std::sync::Arc;
 use folkmoot_core::clock::{ClusterId, Incarnation, NodeId};
 use folkmoot_core::engine::checkpoint::Checkpoint;
 use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
-use folkmoot_core::engine::consensus::{AskReply, Registers};
+use folkmoot_core::engine::consensus::{QuorumReply, Registers};
 use folkmoot_core::engine::hooks::Hooks;
 use folkmoot_core::engine::{Config, Event, Input, Now, Output, Replica};
 use folkmoot_fleet::capacity::Capacity;
@@ -91,7 +91,9 @@ fn acquire(replica: &mut Replica, lock: &str, now: Now) -> Option<u64> {
         for output in Some(replica.drain().collect::<Vec<Output>>()).filter(|outputs| !outputs.is_empty())? {
             match output {
                 Output::Persist { ticket, .. } => replica.handle(Input::Persisted { ticket }, now),
-                Output::Emit(Event::Asked { outcome: Ok(AskReply::Lock(LockVerdict::Granted(lock))), .. }) => {
+                Output::Emit(Event::Answered {
+                    outcome: Ok(QuorumReply::Lock(LockVerdict::Granted(lock))), ..
+                }) => {
                     return Some(lock.token);
                 }
                 _ => {}

@@ -48,7 +48,7 @@ pub fn check_list(replica: &Replica) -> Verdict {
         }
     }
     for (name, document) in replica.state().names_from(Bound::Unbounded) {
-        let (kept, anew) = (replica.conflicts().of(name), replica.judged(name));
+        let (kept, anew) = (replica.conflicts().of(name), replica.detect_conflicts(name));
         if kept != anew {
             return wrong("conflicts", format!("{name}: the list has {kept:?}, but the state gives {anew:?}"));
         }
@@ -61,7 +61,7 @@ pub fn check_list(replica: &Replica) -> Verdict {
 /// reads are checked.
 pub fn check_open(replica: &Replica) -> Verdict {
     for conflict in replica.conflicts().within() {
-        let anew = replica.judged(&conflict.document);
+        let anew = replica.detect_conflicts(&conflict.document);
         if !replica.conflicts().is_behind() && !anew.iter().any(|other| **other == *conflict) {
             return wrong("conflicts", format!("the list has {conflict:?}, but the state gives {anew:?}"));
         }

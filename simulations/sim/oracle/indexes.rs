@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use folkmoot_core::conflict::judge::id_of;
+use folkmoot_core::conflict::detector::id_of;
 use folkmoot_core::document::Document;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::indexes::FieldIndex;

@@ -12,7 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_core::engine::Replica;
-use folkmoot_fleet::messages::{Delivery, Inbox, Letter, Priority, Recipient, TTL_MS_DEFAULT};
+use folkmoot_fleet::messages::{Delivery, Inbox, OutgoingMessage, Priority, Recipient, TTL_MS_DEFAULT};
 
 use super::ledger::GlobalDot;
 use super::state::Shadow;
@@ -23,7 +23,7 @@ const ORACLE: &str = "messages";
 /// A message as its sender knows it. Its body is its index in [`History::sent`].
 #[derive(Debug)]
 pub struct Sent {
-    pub letter: Letter,
+    pub outgoing: OutgoingMessage,
     pub id: String,
     /// Messages have the same sender if each was sent at a node that had the previous one.
     pub sender: u64,
@@ -51,17 +51,17 @@ struct Receiver {
 
 impl Sent {
     fn ttl_us(&self) -> u64 {
-        self.letter.ttl_ms.unwrap_or(TTL_MS_DEFAULT) * 1_000
+        self.outgoing.ttl_ms.unwrap_or(TTL_MS_DEFAULT) * 1_000
     }
 
     /// True if some node may treat the message as expired. A wrong clock can end a time to live early. The simulated
     /// clocks are wrong by hours, so the default of a week never ends.
     fn may_expire(&self) -> bool {
-        self.letter.ttl_ms.is_some()
+        self.outgoing.ttl_ms.is_some()
     }
 
     fn is_for(&self, inbox: &Inbox) -> bool {
-        match &self.letter.to {
+        match &self.outgoing.to {
             Recipient::One(name) => *name == inbox.name,
             Recipient::Group(group) => inbox.groups.contains(group),
             Recipient::All => true,
@@ -85,7 +85,7 @@ impl History {
             Delivery::Dropped(dropped) => {
                 receiver.notices_us.insert((dropped.to.clone(), dropped.priority), now_us);
                 let is_cause = |sent: &Sent| {
-                    (&sent.letter.to, sent.letter.priority) == (&dropped.to, dropped.priority)
+                    (&sent.outgoing.to, sent.outgoing.priority) == (&dropped.to, dropped.priority)
                         && self.dropped.contains(&sent.id)
                 };
                 if !self.sent.iter().any(is_cause) {
@@ -94,8 +94,9 @@ impl History {
                 return Ok(());
             }
         };
-        let index = message.letter.body.as_u64().map_or(usize::MAX, |index| index as usize);
-        let Some(sent) = self.sent.get(index).filter(|sent| sent.letter == message.letter && sent.is_for(inbox)) else {
+        let index = message.outgoing.body.as_u64().map_or(usize::MAX, |index| index as usize);
+        let Some(sent) = self.sent.get(index).filter(|sent| sent.outgoing == message.outgoing && sent.is_for(inbox))
+        else {
             return wrong(ORACLE, format!("{name} gets a message that nobody sent to it: {message:?}"));
         };
         let has_all_copies = sent.copies.iter().all(|(document, _)| replica.state().is_visible(document));
@@ -107,7 +108,7 @@ impl History {
         if writer == number && now_us - sent.at_us > 2 * sent.ttl_us() {
             return wrong(ORACLE, format!("{name} gets the message {index} long after its time to live"));
         }
-        let last = receiver.last.entry((sent.sender, sent.letter.priority)).or_default();
+        let last = receiver.last.entry((sent.sender, sent.outgoing.priority)).or_default();
         if *last > index && !sent.may_expire() {
             return wrong(ORACLE, format!("{name} gets the message {index} after {last}, which its sender sent later"));
         }
@@ -121,7 +122,7 @@ impl History {
         let receiver = self.receivers.get(&inbox.name).unwrap_or(&none);
         for (index, sent) in self.sent.iter().enumerate() {
             let is_due = sent.is_for(inbox) && sent.copies.iter().any(|(_, dot)| shadow.covers(*dot));
-            let notice_us = receiver.notices_us.get(&(sent.letter.to.clone(), sent.letter.priority));
+            let notice_us = receiver.notices_us.get(&(sent.outgoing.to.clone(), sent.outgoing.priority));
             let both_know = self.dropped.contains(&sent.id) && notice_us.is_some_and(|at_us| *at_us >= sent.at_us);
             if is_due && !receiver.acknowledged.contains(&index) && !both_know && !sent.may_expire() {
                 return wrong(ORACLE, format!("{} never gets the message {index}, and is not told why", inbox.name));
@@ -134,7 +135,7 @@ impl History {
 /// Checks that a page has the higher priorities first.
 pub fn check_priorities<'a>(page: impl Iterator<Item = &'a Delivery>) -> Verdict {
     let priority = |delivery: &Delivery| match delivery {
-        Delivery::Message(message) => message.letter.priority,
+        Delivery::Message(message) => message.outgoing.priority,
         Delivery::Dropped(dropped) => dropped.priority,
     };
     if page.map(priority).is_sorted_by(|a, b| a >= b) {

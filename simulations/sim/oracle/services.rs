@@ -118,7 +118,7 @@ impl World {
         for at in 0..self.services.mocks.len() {
             match self.compare_status(host, &group, &self.services.mocks[at]) {
                 Ok(probe) => probe.into_iter().for_each(|probe| self.probes.reached(probe)),
-                Err(text) => return self.judge(host, wrong("services", text)),
+                Err(text) => return self.record_verdict(host, wrong("services", text)),
             }
         }
     }

@@ -2,11 +2,11 @@
 
 use serde_json::{Map, Value as Json, json};
 
-use crate::Outcome;
+use crate::RunOutcome;
 use crate::probe::Probe;
 
 /// Describes one run: its plan, its result and its recorded steps.
-pub fn json(outcome: &Outcome) -> Json {
+pub fn json(outcome: &RunOutcome) -> Json {
     let reached = Probe::ALL.iter().map(|probe| (probe.name().to_owned(), json!(outcome.probes.count(*probe))));
     json!({
         "scenario": outcome.plan.scenario.name,

@@ -6,8 +6,8 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::about::build;
+use crate::doctor::diagnose;
 use crate::doctor::gather::{Entry, Facts, Listing, NodeFacts, Probe, Silence, answer};
-use crate::doctor::judge;
 use crate::settings::keys;
 
 /// The requests to the node. Never add a request whose answer has a secret or the content of a document. For example,
@@ -36,7 +36,7 @@ pub async fn collect(facts: &Facts, log: Probe<String>) -> Vec<Part> {
     let part = |name, about, content| Part { name, about, content };
     let node = facts.node.as_ref().map_err(|_| "the settings cannot be read: see doctor.txt".to_owned());
     let files = node.clone().and_then(|node| node.files.as_ref().map_err(String::clone));
-    let report = judge(facts);
+    let report = diagnose(facts);
     let mut parts = vec![
         part("versions.json", "versions of this command and of the node", to_json(&versions(facts))),
         part("doctor.txt", "findings of `folkmoot doctor`", Ok(Content::Text(format!("{report}\n")))),

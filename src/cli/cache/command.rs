@@ -9,8 +9,8 @@ use folkmoot_terminal::output::{Block, Output, Table, bytes};
 use serde_json::Value;
 
 use super::run::{self, RunArgs, WarmArgs};
-use crate::ask::Ask;
 use crate::input;
+use crate::shared_args::RemoteArgs;
 
 /// Cache the results of tools and commands.
 ///
@@ -122,7 +122,7 @@ impl KeepArgs {
     }
 }
 
-pub async fn cache(Ask { api, command }: Ask<CacheCommand>, output: Output) -> Result<(), Error> {
+pub async fn cache(RemoteArgs { api, command }: RemoteArgs<CacheCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let cache = client.cache();
     match command {

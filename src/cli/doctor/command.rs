@@ -5,9 +5,9 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::variable;
 use folkmoot_terminal::output::{Block, Output, many};
 
+use super::diagnose::diagnose;
 use super::finding::Level;
 use super::gather::Facts;
-use super::judge::judge;
 use crate::settings::{SettingArgs, hide_most_settings};
 
 /// Check this host and its node, and say how to fix each problem.
@@ -41,7 +41,7 @@ pub struct DoctorArgs {
 
 pub async fn doctor(args: DoctorArgs, output: Output) -> Result<(), Error> {
     say_if_string_unused(&args.settings, output);
-    let report = judge(&Facts::gather(args.settings).await);
+    let report = diagnose(&Facts::gather(args.settings).await);
     output.either(&report, || Block(report.to_string()))?;
     match report.count(Level::Failure) {
         0 => Ok(()),

@@ -50,12 +50,12 @@ pub struct Job<'a> {
 }
 
 #[derive(Debug)]
-pub struct Outcome {
+pub struct JobOutcome {
     pub ending: Ending,
     lost: Option<Lost>,
 }
 
-impl Outcome {
+impl JobOutcome {
     /// Explains why the lease was not kept.
     pub fn loss(&self) -> String {
         match &self.lost {
@@ -74,7 +74,7 @@ impl Job<'_> {
         holding: &Holding<'_>,
         orders: impl Stream<Item = Order>,
         output: Output,
-    ) -> Result<Outcome, Error> {
+    ) -> Result<JobOutcome, Error> {
         let mut keeper = holding.keeper();
         let command = self.command;
         let (mut process, mut guard) = self.start_guard(holding, keeper.stop_at()).map_err(cannot_start)?;
@@ -122,7 +122,7 @@ impl Job<'_> {
         while ending == Ending::GuardDied && signal_descendants(&[Signal::KILL]) {
             tokio::time::sleep(KILL_AGAIN).await;
         }
-        Ok(Outcome { ending, lost: lost.or_else(|| keeper.check().err()) })
+        Ok(JobOutcome { ending, lost: lost.or_else(|| keeper.check().err()) })
     }
 
     fn start_guard(self, holding: &Holding<'_>, stop_at: Duration) -> io::Result<(Child, Channel)> {

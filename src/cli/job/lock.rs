@@ -17,7 +17,7 @@ use folkmoot_terminal::signals::Relay;
 use futures::FutureExt;
 use rustix::process::Signal;
 
-use super::holder::{Job, LOCK, Outcome, PERIOD, cannot_start, parse_lease};
+use super::holder::{Job, JobOutcome, LOCK, PERIOD, cannot_start, parse_lease};
 use super::once::{Once, Start};
 use super::processes::{has_terminal, is_in_foreground};
 use super::protocol::{Ending, Order};
@@ -186,7 +186,7 @@ impl<'a> Runner<'a> {
         }))
     }
 
-    async fn run_command(&self, holding: &Holding<'a>, signals: &mut Relay) -> Result<Outcome, Error> {
+    async fn run_command(&self, holding: &Holding<'a>, signals: &mut Relay) -> Result<JobOutcome, Error> {
         let mut variables = vec![(LOCK, self.args.name.clone())];
         variables.extend(self.args.once.clone().map(|period| (PERIOD, period)));
         let stdin = std::io::stdin().as_fd().try_clone_to_owned().map_err(cannot_start)?;

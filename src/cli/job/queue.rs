@@ -17,7 +17,7 @@ use futures::future::join_all;
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
-use super::holder::{ATTEMPT, Job, Outcome, QUEUE, REPORT_TIME, TASK, cannot_start, parse_lease};
+use super::holder::{ATTEMPT, Job, JobOutcome, QUEUE, REPORT_TIME, TASK, cannot_start, parse_lease};
 use super::protocol::{Ending, Order};
 use super::result::{Captured, payload_file};
 use crate::config::host_name;
@@ -176,7 +176,7 @@ impl Worker {
         let (ended, result) = match holding.refresh().await.is_ok() && self.stage() == Stage::Working {
             false => (Ended::GivenBack, Ok(())),
             true => match self.run_command(task, &holding, &mut captured).await {
-                Ok(outcome) => self.judge(&outcome, &holding, &captured),
+                Ok(outcome) => self.evaluate(&outcome, &holding, &captured),
                 Err(error) => (Ended::GivenBack, Err(error)),
             },
         };
@@ -204,7 +204,12 @@ impl Worker {
         printed.map_err(|error| Error::Failed(format!("cannot print a task: {error}")))?
     }
 
-    async fn run_command(&self, task: &Task, holding: &Holding<'_>, captured: &mut Captured) -> Result<Outcome, Error> {
+    async fn run_command(
+        &self,
+        task: &Task,
+        holding: &Holding<'_>,
+        captured: &mut Captured,
+    ) -> Result<JobOutcome, Error> {
         let (writer, mut reader) = pipe::pipe().map_err(cannot_start)?;
         let job = Job {
             command: &self.args.command,
@@ -221,7 +226,7 @@ impl Worker {
         });
         let read = async {
             captured.read(&mut reader).await;
-            std::future::pending::<Result<Outcome, Error>>().await
+            std::future::pending::<Result<JobOutcome, Error>>().await
         };
         let outcome = tokio::select! {
             outcome = job.run(holding, stop, self.output) => outcome,
@@ -232,7 +237,7 @@ impl Worker {
     }
 
     /// Returns the report for the task, and the error if the worker cannot go on.
-    fn judge(&self, outcome: &Outcome, holding: &Holding<'_>, captured: &Captured) -> (Ended, Result<(), Error>) {
+    fn evaluate(&self, outcome: &JobOutcome, holding: &Holding<'_>, captured: &Captured) -> (Ended, Result<(), Error>) {
         let failed = |error: String| Ended::Failed { error, retry: true };
         let ended = match &outcome.ending {
             Ending::Exited(0) => Ended::Done { result: captured.result() },

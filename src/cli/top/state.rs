@@ -58,11 +58,12 @@ impl Snapshot {
         let (voters, alerts, pages) = tokio::try_join!(voters, client.read("/v1/alerts"), try_join_all(pages))?;
         let more_conflicts = pages.iter().any(|page| page.next.is_some());
         let conflicts = pages.into_iter().flat_map(|page| page.items).collect();
-        Ok(Self { api, findings: Vec::new(), lag, quorum: voters.quorum, alerts, conflicts, more_conflicts }.judged())
+        Ok(Self { api, findings: Vec::new(), lag, quorum: voters.quorum, alerts, conflicts, more_conflicts }
+            .evaluated())
     }
 
     /// Adds the findings.
-    pub fn judged(self) -> Self {
+    pub fn evaluated(self) -> Self {
         Self { findings: findings(&self), ..self }
     }
 

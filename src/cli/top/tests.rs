@@ -24,7 +24,7 @@ fn snapshot(members: Vec<Value>, alerts: Value, conflicts: Value) -> Snapshot {
     let lag = serde_json::from_value(lag).unwrap();
     let (alerts, conflicts) = (answer(alerts), serde_json::from_value(conflicts).unwrap());
     let api = "here".to_owned();
-    Snapshot { api, findings: Vec::new(), lag, quorum: true, alerts, conflicts, more_conflicts: false }.judged()
+    Snapshot { api, findings: Vec::new(), lag, quorum: true, alerts, conflicts, more_conflicts: false }.evaluated()
 }
 
 fn whole() -> Snapshot {

@@ -31,12 +31,12 @@ pub struct Case<'a> {
     /// The resolvers that the program has registered.
     pub custom_resolvers: &'a CustomResolvers,
     /// Inputs that only some resolvers need.
-    pub asks: Asked<'a>,
+    pub inputs: ResolverInputs<'a>,
 }
 
 /// The extra inputs of the resolver `advisor`, and the evaluation budget of expressions.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Asked<'a> {
+pub struct ResolverInputs<'a> {
     /// The active model. `None` if the advisor is off.
     pub trained_model: Option<&'a TrainedModel>,
     /// The number of registers in the document that have siblings, including this register.
@@ -74,7 +74,7 @@ impl<'a> Case<'a> {
 
     /// The case as the advisor sees it.
     pub fn contested(&self) -> Contested<'a> {
-        let Self { document, field, siblings, asks: Asked { contested, score, .. }, .. } = *self;
+        let Self { document, field, siblings, inputs: ResolverInputs { contested, score, .. }, .. } = *self;
         Contested { document, field, siblings, contested, score }
     }
 

@@ -13,7 +13,7 @@ use serde_json::{Map, Value as Json};
 
 use super::advice::{Contested, tell};
 use super::advisor::{Case as AdvisorCase, Decision, Habits, STRATEGIES};
-use super::case::{Asked, Case, CustomResolvers};
+use super::case::{Case, CustomResolvers, ResolverInputs};
 use super::detect::score;
 use super::resolver::{Prepared, resolve_with};
 use crate::crdt::Resolver;
@@ -69,10 +69,10 @@ impl Recorded {
             fields: &none,
             holds: &|_| Ok(()),
             custom_resolvers: &custom_resolvers,
-            asks: Asked::default(),
+            inputs: ResolverInputs::default(),
         };
         let contested = number("contested").map_or(1, |n| n.clamp(1, 1_000) as usize);
-        case.asks.contested = contested;
+        case.inputs.contested = contested;
         let score = number("score").and_then(|n| n.try_into().ok()).unwrap_or_else(|| score(&case, contested, false));
         let told = tell(Contested { document, field, siblings: &siblings, contested, score });
         told.check().ok()?;

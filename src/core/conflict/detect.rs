@@ -20,7 +20,7 @@ use smallvec::SmallVec;
 
 use super::advice::Advised;
 use super::case::{Case, Lost, Verdict, WaitsFor};
-use super::judge::{Judge, Settlement, of_document};
+use super::detector::{ConflictDetector, Settlement, of_document};
 use super::policy::{Escalate, To};
 use super::variables::Spent;
 use crate::crdt::named::named;
@@ -191,7 +191,7 @@ pub fn within(
     document: &str,
     view: &DocumentView,
     settlements: &[Settlement],
-    judge: &Judge,
+    detector: &ConflictDetector,
     spent: &Spent,
 ) -> Vec<Conflict> {
     let mut found = Vec::new();
@@ -203,7 +203,7 @@ pub fn within(
         }
     }
     let variables = of_document(document, &view.fields, spent);
-    for ready in judge.rules().iter().filter(|ready| ready.rule.over.is_none() && ready.rule.check.is_some()) {
+    for ready in detector.rules().iter().filter(|ready| ready.rule.over.is_none() && ready.rule.check.is_some()) {
         if let Some(cause) = ready.broken(&variables) {
             found.push(of_rule(&ready.rule, document, cause));
         }

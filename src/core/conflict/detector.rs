@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde_json::{Map, Value as Json};
 
 use super::advisor::TrainedModel;
-use super::case::{Asked, Case, CustomResolvers, Verdict};
+use super::case::{Case, CustomResolvers, ResolverInputs, Verdict};
 use super::detect::{read, score};
 use super::expression::Expression;
 use super::merge::{Rules, Strategy};
@@ -20,7 +20,7 @@ use crate::document::{DocumentView, Schema};
 
 /// Resolves contested registers and checks the rules of one collection.
 #[derive(Debug, Default)]
-pub struct Judge {
+pub struct ConflictDetector {
     schema: Arc<Schema>,
     prepared: BTreeMap<String, Prepared>,
     rules: Vec<Ready>,
@@ -73,7 +73,7 @@ pub struct Settlement {
     pub escalate: Option<Escalate>,
 }
 
-/// The inputs that a [`Judge`] needs in addition to its schema.
+/// The inputs that a [`ConflictDetector`] needs in addition to its schema.
 #[derive(Clone, Copy, Debug)]
 pub struct InForce<'a> {
     /// The policies in use.
@@ -86,7 +86,7 @@ pub struct InForce<'a> {
     pub spent: Option<&'a Spent>,
 }
 
-impl Judge {
+impl ConflictDetector {
     /// Parses the expressions of a schema once, for use on many documents.
     pub fn of(schema: &Arc<Schema>) -> Self {
         let parse = |text: &String| Expression::parse(text).map_err(|error| error.to_string());
@@ -203,7 +203,7 @@ impl Judge {
                 failed,
                 lacks_base,
                 adds_up,
-                score: case.asks.score,
+                score: case.inputs.score,
                 escalate: choice.and_then(|choice| choice.escalate),
             }
         })
@@ -226,11 +226,11 @@ impl Judge {
             fields: &view.fields,
             holds: &|value| self.keeps_invariants(document, view, field, value, in_force.spent),
             custom_resolvers: in_force.custom_resolvers,
-            asks: Asked::default(),
+            inputs: ResolverInputs::default(),
         };
         let contested = view.siblings.len();
         let score = score(&case, contested, self.has_invariants());
-        case.asks = Asked { trained_model: in_force.advisor, contested, score, spent: in_force.spent };
+        case.inputs = ResolverInputs { trained_model: in_force.advisor, contested, score, spent: in_force.spent };
         let (choice, failed) = in_force.policies.choose(&case, score);
         let unprepared = Prepared::default();
         answer(&case, choice, failed, self.prepared(field).unwrap_or(&unprepared))

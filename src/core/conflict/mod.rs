@@ -4,7 +4,7 @@
 //! turns the siblings into one value. It chooses a sibling ([`choosing`]), merges all siblings ([`merging`]), or
 //! evaluates an [`expression`]. The module [`merge`](mod@merge) merges objects and lists.
 //!
-//! The schema or a [`policy`] sets the resolver of a register. A [`judge`] applies a schema to documents. [`detect`]
+//! The schema or a [`policy`] sets the resolver of a register. A [`detector`] applies a schema to documents. [`detect`]
 //! derives the conflicts from the siblings and from the schema's rules. An [`advisor`] learns from people's decisions:
 //! [`decisions`] turns them into training data, and [`advice`] asks the advisor.
 //!
@@ -18,9 +18,9 @@ pub(crate) mod choosing;
 mod cost;
 pub mod decisions;
 pub mod detect;
+pub mod detector;
 pub(crate) mod expression;
 mod failure;
-pub mod judge;
 pub mod merge;
 pub(crate) mod merging;
 pub mod policies;
@@ -32,7 +32,7 @@ pub mod variables;
 
 pub use case::{Case, Custom, CustomResolvers, Verdict, WaitsFor};
 pub use detect::{Class, Conflict, Status};
+pub use detector::ConflictDetector;
 pub use expression::{Expression, ExpressionError};
-pub use judge::Judge;
 pub use policies::Policies;
 pub use policy::Policy;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde_json::{Value as Json, json};
 
 use super::case::Case;
+use super::detector::id_of;
 use super::expression::Expression;
-use super::judge::id_of;
 use super::policy::{Escalate, Policy, Rule};
 use super::resolver::Prepared;
 use super::variables::{Spent, Variables};
@@ -104,7 +104,7 @@ impl Policies {
         }
         let collection = collection_of(case.document);
         let own = Spent::default();
-        let variables = Variables::new(case.asks.spent.unwrap_or(&own))
+        let variables = Variables::new(case.inputs.spent.unwrap_or(&own))
             .with("collection", collection)
             .with("id", id_of(case.document))
             .with("field", case.field)
@@ -161,7 +161,7 @@ fn is_about(rule: &Rule, collection: &str, field: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::conflict::case::{Asked, CustomResolvers};
+    use crate::conflict::case::{CustomResolvers, ResolverInputs};
     use crate::conflict::sample::siblings;
 
     const TEXT: &str = "\
@@ -182,9 +182,9 @@ resolver = \"first_writer\"
     fn chosen(policies: &Policies, field: &str, doc: &Json) -> (Option<String>, Vec<String>) {
         let (siblings, fields, custom_resolvers) =
             (siblings(&[json!(1), json!(2)], None), doc.as_object().unwrap(), CustomResolvers::default());
-        let (document, holds, asks) = ("vms/1", &|_: &Json| Ok(()), Asked::default());
+        let (document, holds, inputs) = ("vms/1", &|_: &Json| Ok(()), ResolverInputs::default());
         let case =
-            Case { document, field, siblings: &siblings, fields, holds, custom_resolvers: &custom_resolvers, asks };
+            Case { document, field, siblings: &siblings, fields, holds, custom_resolvers: &custom_resolvers, inputs };
         let (choice, failed) = policies.choose(&case, 4);
         (choice.map(|choice| choice.rule.to_owned()), failed)
     }

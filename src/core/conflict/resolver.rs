@@ -129,7 +129,7 @@ pub fn resolve_with(case: &Case<'_>, resolver: Resolver, prepared: &Prepared) ->
 
 /// Applies the strategy that people would likely choose. If the advisor abstains, the fallback is tried.
 fn by_advice(case: &Case<'_>, prepared: &Prepared) -> Verdict {
-    let Some(trained_model) = case.asks.trained_model else {
+    let Some(trained_model) = case.inputs.trained_model else {
         return Verdict::Unable("the advisor is off: no model is trained".into());
     };
     match advise(trained_model, case.contested()) {
@@ -143,7 +143,7 @@ fn by_advice(case: &Case<'_>, prepared: &Prepared) -> Verdict {
 
 fn by_expression(case: &Case<'_>, expression: &Expression) -> Verdict {
     let own = Spent::default();
-    let variables = Variables::new(case.asks.spent.unwrap_or(&own))
+    let variables = Variables::new(case.inputs.spent.unwrap_or(&own))
         .with("siblings", case.siblings)
         .with("base", case.base().unwrap_or(&Json::Null))
         .with("doc", case.fields)
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
     use crate::conflict::advisor::simulated::{self, BY_FIELD};
     use crate::conflict::advisor::{Habits, TrainedModel, train};
-    use crate::conflict::case::{Asked, CustomResolvers};
+    use crate::conflict::case::{CustomResolvers, ResolverInputs};
     use crate::document::Sibling;
 
     /// Trains a model on simulated decisions. The simulated operator chooses the larger number and the newest state.
@@ -199,7 +199,7 @@ mod tests {
             fields: &none,
             holds: &|_| Ok(()),
             custom_resolvers: &custom_resolvers,
-            asks: Asked { trained_model, contested: 1, score: 2, spent: None },
+            inputs: ResolverInputs { trained_model, contested: 1, score: 2, spent: None },
         };
         let resolved = resolve(&case, Resolver::Advisor, &Prepared::of(&settings));
         (resolved.resolver, resolved.verdict)

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Value as Json, json};
 
-use super::case::{Asked, Case, CustomResolvers, Verdict};
+use super::case::{Case, CustomResolvers, ResolverInputs, Verdict};
 use super::detect::score;
 use super::policies::Policies;
 use super::policy::Policy;
@@ -114,7 +114,7 @@ impl Policy {
             fields: &fields,
             holds: &|_| Ok(()),
             custom_resolvers: &custom_resolvers,
-            asks: Asked::default(),
+            inputs: ResolverInputs::default(),
         };
         let mut policies = Policies::default();
         policies.put("tried", self.clone());

@@ -47,7 +47,7 @@ pub enum NoBase {
     #[error("there is no base, because the values were created independently")]
     Independent,
     /// A value was written without its ancestry.
-    #[error("the base is unknown, because a write did not record it: see `keeps_base` in docs/conflicts.md")]
+    #[error("the base is unknown, because a write did not record it: see `keeps_base` in docs/data/conflicts.md")]
     NotRecorded,
     /// The siblings no longer store the base.
     #[error("the base is unknown, because it is too large, or too many writers have changed the value since")]

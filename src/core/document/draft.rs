@@ -40,7 +40,7 @@ pub struct Drafts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Mode {
     /// Computes missing drafts, however long that takes.
-    Patient,
+    Inline,
     /// Computes missing drafts, and records them.
     Recording,
     /// Computes only edits that are fast.
@@ -53,8 +53,8 @@ impl Drafts {
     }
 
     /// Computes every edit when it is planned.
-    pub fn patient() -> Self {
-        Self::new(Mode::Patient)
+    pub fn inline() -> Self {
+        Self::new(Mode::Inline)
     }
 
     /// Computes every edit, and records it for a second plan.

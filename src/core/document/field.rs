@@ -118,7 +118,7 @@ impl FieldPlan<'_> {
         // array.
         if let Some(used) = used.filter(|used| used.kind.is_set() && self.declared.is_none())
             && intent != Intent::Edit
-            && reading::rivals(seen, &used).is_empty()
+            && reading::kind_siblings(seen, &used).is_empty()
             && reading::read(seen, &used).as_ref() == Some(value)
         {
             return Ok(());

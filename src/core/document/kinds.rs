@@ -1,7 +1,7 @@
 //! Finds fields that have values of several types.
 //!
 //! After a write, all values of a field have the same type. But concurrent writes can use different types. For example,
-//! one side of a partition writes a text, and the other side writes an object. These values are *rivals*: one is shown,
+//! one side of a partition writes a text, and the other side writes an object. These values conflict: one is shown,
 //! and the others are its siblings. Counters and sets that continue from an earlier value are the exception, see
 //! [`reading`].
 
@@ -22,7 +22,12 @@ pub fn kinds_of(document: &Document, field: &str) -> Kinds {
 }
 
 /// Returns how the types of a register relate to each other. The register is a field, or one key of a map.
-pub fn rivalry(document: &Document, field: &str, key: Option<&str>, replica_table: &ReplicaTable) -> Rivalry {
+pub fn kind_relation(
+    document: &Document,
+    field: &str,
+    key: Option<&str>,
+    replica_table: &ReplicaTable,
+) -> KindRelation {
     let first = match key {
         None => CellKey { field, tag: 0, sub: b"" }.encode(),
         Some(_) => CellKey { field, tag: FieldKind::Map.tag(), sub: &[0] }.encode(),
@@ -30,24 +35,24 @@ pub fn rivalry(document: &Document, field: &str, key: Option<&str>, replica_tabl
     // This function runs at every change, so do the cheap check first. Searching for a live element is slow in a large
     // set that is being emptied.
     if tags(document, &first, false).nth(1).is_none() {
-        return Rivalry::None;
+        return KindRelation::None;
     }
     let kinds = match key {
         None => kinds_of(document, field),
         Some(key) => kinds_of_key(document, field, key),
     };
     match kinds.as_slice() {
-        [] | [_] => Rivalry::None,
+        [] | [_] => KindRelation::None,
         kinds if continued(kinds, contested_cell(document, field, key, replica_table).as_ref()).is_some() => {
-            Rivalry::Continues
+            KindRelation::Continues
         }
-        _ => Rivalry::Rivals,
+        _ => KindRelation::Conflict,
     }
 }
 
-/// Finds the registers that may have rivals, in one pass over the document. Returns their cell keys. Check each
-/// register with [`rivalry`].
-pub fn possible_rivals(document: &Document) -> Vec<Vec<u8>> {
+/// Finds the registers that may have siblings of different types, in one pass over the document. Returns their cell
+/// keys. Check each register with [`kind_relation`].
+pub fn possible_kind_conflicts(document: &Document) -> Vec<Vec<u8>> {
     let mut found = Vec::new();
     // Describes the previous cell: its field, its tag, and the type of the first key in its map. The type is 0 if the
     // cell is not a map key.
@@ -73,12 +78,12 @@ pub fn possible_rivals(document: &Document) -> Vec<Vec<u8>> {
 
 /// How the types of one register relate to each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Rivalry {
+pub enum KindRelation {
     /// The register has at most one type.
     None,
     /// A counter or a set continues from the other types.
     Continues,
-    Rivals,
+    Conflict,
 }
 
 /// The types of one key of a map.

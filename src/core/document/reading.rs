@@ -2,7 +2,7 @@
 //!
 //! A field can have cells of several kinds if two nodes inferred different types, or if the type was changed. Readers
 //! see the declared kind if it has a live entry. If it has none, they see the kind that was written last. The values of
-//! the other kinds are siblings ([`rivals`]).
+//! the other kinds are siblings ([`kind_siblings`]).
 //!
 //! Counters and sets are the exception: they *continue* from an earlier value, which stays in its own cell.
 //!
@@ -96,7 +96,7 @@ fn live_kinds(seen: &[Seen<'_>]) -> SmallVec<[FieldKind; 2]> {
     kinds
 }
 
-/// Returns the counter or set that continues from all other kinds, or `None` if the kinds are rivals. `kinds` must be
+/// Returns the counter or set that continues from all other kinds, or `None` if the kinds conflict. `kinds` must be
 /// sorted by tag. `register` is the contested cell, if it is live.
 pub fn continued(kinds: &[FieldKind], register: Option<&State<'_>>) -> Option<FieldKind> {
     let (kind, rest) = match kinds {
@@ -226,14 +226,14 @@ fn settled(live: &[Live<'_>], resolver: Resolver) -> Option<Json> {
 /// Returns the values of a field that was written concurrently with different types. Each value comes with its newest
 /// entry. The newest value is first. The result is empty if there is only one type, or if one type continues from the
 /// others.
-pub fn rivals<'a>(seen: &[Seen<'a>], used: &Field) -> Vec<(Live<'a>, Json)> {
+pub fn kind_siblings<'a>(seen: &[Seen<'a>], used: &Field) -> Vec<(Live<'a>, Json)> {
     let kinds = live_kinds(seen);
     if kinds.len() < 2 || continued(&kinds, cell_of(seen, FieldKind::Contested)).is_some() {
         return Vec::new();
     }
-    let mut rivals: Vec<_> = kinds.into_iter().flat_map(|kind| values_of(seen, kind, used)).collect();
-    rivals.sort_by_key(|(entry, _)| std::cmp::Reverse(entry.rank()));
-    rivals
+    let mut kind_siblings: Vec<_> = kinds.into_iter().flat_map(|kind| values_of(seen, kind, used)).collect();
+    kind_siblings.sort_by_key(|(entry, _)| std::cmp::Reverse(entry.rank()));
+    kind_siblings
 }
 
 /// All entries of a contested register, or the single value of any other kind.

@@ -417,7 +417,7 @@ fn one_element_of_a_large_set_is_edited_without_reading_the_set() {
         replica_table: &replica.replica_table,
         me: Slot(0),
         versioning: Versioning { tips: &Tips::default(), next_seq: 1, document: "a/1" },
-        drafts: &Drafts::patient(),
+        drafts: &Drafts::inline(),
     };
     plan(Some(&replica.document), planner, &Write::Edits(vec![add("s", json!(1))]), &mut ops).unwrap();
     let removed: BTreeMap<_, _> = ops.iter().map(|op| (op.key.clone(), op.value.is_none())).collect();

@@ -128,9 +128,10 @@ impl DocumentView {
     }
 
     fn add_siblings(&mut self, name: &str, seen: &[Seen<'_>], used: &Field, replica_table: &ReplicaTable) {
-        let rivals = reading::rivals(seen, used);
-        if !rivals.is_empty() {
-            let siblings = rivals.into_iter().map(|(entry, value)| sibling(&entry, value, replica_table)).collect();
+        let kind_siblings = reading::kind_siblings(seen, used);
+        if !kind_siblings.is_empty() {
+            let siblings =
+                kind_siblings.into_iter().map(|(entry, value)| sibling(&entry, value, replica_table)).collect();
             self.siblings.insert(name.to_owned(), siblings);
             return;
         }

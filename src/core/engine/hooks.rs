@@ -92,7 +92,7 @@ mutants! {
     FloorIgnored, "floor-ignored", "R3: a peer below the collection floor is served incrementally";
     FloorStays, "floor-stays", "R3: a catch-up does not transfer the collection floor";
     IncarnationReused, "incarnation-reused", "R4: a node starts again under its last incarnation";
-    ApplyJudges, "apply-judges", "R5: applying keeps only the latest entry of a cell";
+    ApplyResolves, "apply-resolves", "R5: applying keeps only the latest entry of a cell";
     PartialTakenForWhole, "partial-taken-for-whole", "a partial diff counts as complete: missing entries are deleted";
     ReconcileForgets, "reconcile-forgets", "a full comparison keeps removed entries that only the asking node has";
     TouchedCompared, "touched-compared", "the self-check also compares shards that changed meanwhile";
@@ -115,9 +115,9 @@ mutants! {
     CreationNotAwaited, "creation-not-awaited", "a write of a document does not wait for the document's creation";
     ResolvedByArrival, "resolved-by-arrival", "resolvers see siblings in the order in which they arrived at this node";
     LedgerForgets, "ledger-forgets", "every second concurrent value is missing in the ledger";
-    JudgedBeyondClock, "judged-beyond-clock", "conflicts are detected with parked ops, which are not in the clock";
+    DetectedBeyondClock, "detected-beyond-clock", "conflicts are detected with parked ops, which are not in the clock";
     UnknownFieldLost, "unknown-field-lost", "an op on a field that the schema in force does not declare is dropped";
-    JudgedOnce, "judged-once", "a document is checked when its conflict begins, but not again later";
+    DetectedOnce, "detected-once", "a document is checked when its conflict begins, but not again later";
     SettledOnce, "settled-once", "reads return the resolved values from before the document changed";
     StableBase, "stable-base", "the base of a merge is the last value that every member had";
     SessionCutByHash, "session-cut-by-hash", "a full session token silently drops the replicas with the highest hashes";

@@ -177,7 +177,7 @@ impl Replica {
         left
     }
 
-    /// Does the indexing that is due at the end of a step. Call this after the changed documents were judged.
+    /// Does the indexing that is due at the end of a step. Call this after the changed documents were checked.
     pub(super) fn index_if_due(&mut self) {
         let Some(touched) = &self.state.touched else { return };
         let last = touched.last().and_then(|(_, number)| self.state.numbered(*number));
@@ -247,7 +247,7 @@ impl Replica {
             }
             return 1;
         };
-        // Resolving is slow. Judging caches the result and then indexes the document again, so wait for that.
+        // Resolving is slow. Detection caches the result and then indexes the document again, so wait for that.
         if self.conflicts.is_waiting(name) {
             return 1;
         }

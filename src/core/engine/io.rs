@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Incident;
 use super::consensus::lock::RequestId;
-use super::consensus::{AskId, Outcome, Voters};
+use super::consensus::{QuorumRequestId, QuorumResult, Voters};
 use super::disk::persist::DiskWrite;
 use super::members::detector::Liveness;
 use super::message::Refusal;
@@ -210,11 +210,11 @@ pub enum Event {
     /// A conflict ended, because a write resolved it or its documents changed.
     ConflictEnded(Arc<Conflict>),
     /// The answer to a request to the quorum.
-    Asked {
+    Answered {
         /// Identifies the request.
-        id: AskId,
+        id: QuorumRequestId,
         /// The decision, or why there is none.
-        outcome: Outcome,
+        outcome: QuorumResult,
     },
     /// A lock was handed over to this request. The client that waits for the request must claim the lock.
     LockPassed(RequestId),

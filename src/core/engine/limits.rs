@@ -94,7 +94,7 @@ pub struct Limits {
     /// The maximum number of documents to check for conflicts in one step. Each takes 20 to 40 µs, so a step takes up
     /// to 10 ms by default. A catch-up or a change of policy can affect more documents. These are checked in later
     /// steps, between other inputs.
-    pub judged_at_once: usize,
+    pub checked_at_once: usize,
     /// The maximum number of values to index in one step. Each takes 0.2 to 1 µs, so a step takes up to 2 ms by
     /// default. The default covers the largest batch of the API in a collection with two indexes.
     pub indexed_at_once: usize,
@@ -152,7 +152,7 @@ impl Default for Limits {
             replicas: 1 << 16,
             peers: 4096,
             token_replicas: TOKEN_REPLICAS_MAX,
-            judged_at_once: 256,
+            checked_at_once: 256,
             indexed_at_once: 2_048,
             indexed_together: 64,
             incidents: 64,

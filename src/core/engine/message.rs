@@ -9,7 +9,7 @@ use super::consensus::{BallotMessage, DurabilityEvidence, Freed, StoreId};
 use super::fingerprint::{SHARDS, Shards};
 use super::members::freshness::Timestamps;
 use super::members::overview::Overview;
-use super::past::Word;
+use super::past::ClockReport;
 use super::sync::iblt;
 use crate::clock::{Clock, ClusterId, Dot, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::{BATCH_BYTES_MAX, Batch, Naming, OPS_MAX, OwnSlots, PeerSlots};
@@ -71,7 +71,7 @@ pub struct ClockEntry {
 
 /// A replica in a request's clock. Eight bytes of the hash at the end of its chain are enough to notice a fork.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AskEntry {
+pub struct RequestEntry {
     pub slot: Slot,
     pub seq: u64,
     pub head: [u8; 8],
@@ -95,7 +95,7 @@ pub enum Message<'a> {
     Heartbeat { digests: Digests, report: Vec<(Slot, u64)>, voters: u64, has_data: bool, times: Timestamps },
     /// Asks for a catch-up. `resume`: the chunk to continue with, after the session's link broke. `repair`: the shards
     /// to repair; only these are sent.
-    SyncRequest { session: u64, resume: Option<u32>, repair: Option<Shards>, clock: Vec<AskEntry> },
+    SyncRequest { session: u64, resume: Option<u32>, repair: Option<Shards>, clock: Vec<RequestEntry> },
     /// Begins a catch-up. `clock`: the entries that differ from the request's clock. `floor`: the sender's whole
     /// collection floor. `latest`: the latest stamp of all its ops.
     SyncStart { session: u64, mode: Mode, clock: Vec<ClockEntry>, floor: Vec<(Slot, u64)>, latest: HybridTime },
@@ -113,7 +113,7 @@ pub enum Message<'a> {
     /// Ends the comparison. `wanted`: the entries to send. `whole`: the difference is too large, so send everything.
     SyncFound { session: u64, whole: bool, wanted: Vec<u64> },
     /// The clock of the sender at one time.
-    Word(Word),
+    ClockReport(ClockReport),
     /// A voter's view of all members.
     Overview(Overview),
     /// Asks a voter how many nodes have these ops on their disks.
@@ -127,7 +127,7 @@ pub enum Message<'a> {
     /// A consensus message to or from a voter.
     Ballot(BallotMessage),
     /// Asks for the digests of the peer's shards.
-    Check { session: u64, clock: Vec<AskEntry> },
+    Check { session: u64, clock: Vec<RequestEntry> },
     /// The digests of the sender's shards, without the `touched` ones.
     ShardDigests {
         session: u64,
@@ -171,7 +171,7 @@ const SYNC_FOUND: u8 = 15;
 const CHECK: u8 = 16;
 const SHARD_DIGESTS: u8 = 17;
 const BALLOT: u8 = 18;
-const WORD: u8 = 19;
+const CLOCK_REPORT: u8 = 19;
 const ARCHIVE: u8 = 20;
 const OVERVIEW: u8 = 21;
 const COUNT_COPIES: u8 = 22;
@@ -203,7 +203,7 @@ impl Message<'_> {
             Some(&CHECK) => "check",
             Some(&SHARD_DIGESTS) => "sums",
             Some(&BALLOT) => "ballot",
-            Some(&WORD) => "word",
+            Some(&CLOCK_REPORT) => "word",
             Some(&ARCHIVE) => "archive",
             Some(&OVERVIEW) => "overview",
             Some(&COUNT_COPIES) => "count copies",
@@ -267,14 +267,14 @@ impl Message<'_> {
                 write_pairs(&mut w, floor);
                 w.u64(latest.0);
             }
-            Message::Word(word) => {
-                w.u8(WORD);
-                w.u8(u8::from(word.asks));
-                w.u64(word.at.0);
-                w.u64(word.final_until.0);
-                write_clock(&mut w, &word.clock);
-                w.varint(word.down.len() as u64);
-                for (node, heard) in &word.down {
+            Message::ClockReport(report) => {
+                w.u8(CLOCK_REPORT);
+                w.u8(u8::from(report.asks));
+                w.u64(report.at.0);
+                w.u64(report.final_until.0);
+                write_clock(&mut w, &report.clock);
+                w.varint(report.down.len() as u64);
+                for (node, heard) in &report.down {
                     w.raw(&node.0);
                     w.u64(heard.0);
                 }
@@ -428,7 +428,7 @@ impl Message<'_> {
                 }
                 Message::SyncFound { session, whole, wanted }
             }
-            WORD => Message::Word(Word {
+            CLOCK_REPORT => Message::ClockReport(ClockReport {
                 asks: r.u8()? != 0,
                 at: HybridTime(r.u64()?),
                 final_until: HybridTime(r.u64()?),
@@ -495,7 +495,7 @@ fn read_size(r: &mut Reader<'_>, max: usize) -> Result<usize, DecodeError> {
     usize::try_from(size).ok().filter(|size| *size <= max).ok_or(DecodeError::Bounds("a size"))
 }
 
-fn write_asked(w: &mut Writer, clock: &[AskEntry]) {
+fn write_asked(w: &mut Writer, clock: &[RequestEntry]) {
     w.varint(clock.len() as u64);
     for entry in clock {
         OwnSlots.write(entry.slot, w);
@@ -504,8 +504,8 @@ fn write_asked(w: &mut Writer, clock: &[AskEntry]) {
     }
 }
 
-fn read_asked(r: &mut Reader<'_>, names: PeerSlots<'_>) -> Result<Vec<AskEntry>, DecodeError> {
-    read_all(r, 10, |r| Ok(AskEntry { slot: names.read(r)?, seq: read_seq(r)?, head: r.array()? }))
+fn read_asked(r: &mut Reader<'_>, names: PeerSlots<'_>) -> Result<Vec<RequestEntry>, DecodeError> {
+    read_all(r, 10, |r| Ok(RequestEntry { slot: names.read(r)?, seq: read_seq(r)?, head: r.array()? }))
 }
 
 /// Reads a count, then that many items. Each takes at least `bytes_each` bytes.

@@ -1,8 +1,8 @@
 //! Connects the replica to the [`archive`](crate::history::archive), and finds out when a past time is final.
 //!
 //! The past can still change while a member has old ops that this node lacks. So each member regularly sends its
-//! *word*: its whole clock at one time. A time is *final* when every member has sent a word after that time, and this
-//! node has all ops of these words.
+//! *clock report*: its whole clock at one time. A time is *final* when every member has sent a clock report after that
+//! time, and this node has all ops of these clock reports.
 
 use std::collections::BTreeMap;
 
@@ -12,12 +12,12 @@ use super::{Event, Mutant, Now, Replica};
 use crate::clock::{Clock, HybridTime, NodeId};
 use crate::history::archive::{Archive, Flaw, Live, Omitted, Snapshot, Surroundings};
 
-const WORD_EVERY_MS: u64 = 5_000;
+const REPORT_EVERY_MS: u64 = 5_000;
 
 /// A member had this clock at this time. Its later ops have later stamps.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Word {
-    /// True if the receiver must answer with its own word.
+pub struct ClockReport {
+    /// True if the receiver must answer with its own clock report.
     pub asks: bool,
     pub at: HybridTime,
     /// The sender has heard from all members up to this time, except those in `down`. Through it, a node also hears
@@ -29,14 +29,14 @@ pub struct Word {
 }
 
 #[derive(Debug, Default)]
-pub struct Words {
-    /// The last word of each member, until the durable clock covers it.
-    waiting: BTreeMap<NodeId, Word>,
-    /// The time of each member's last covered word, whether it went to this node or to a voter.
+pub struct ClockReports {
+    /// The last clock report of each member, until the durable clock covers it.
+    waiting: BTreeMap<NodeId, ClockReport>,
+    /// The time of each member's last covered clock report, whether it went to this node or to a voter.
     heard: BTreeMap<NodeId, HybridTime>,
-    /// The latest final time that a member has reported in a covered word.
+    /// The latest final time that a member has reported in a covered clock report.
     final_until: HybridTime,
-    /// The time by which each member's last word was ahead of this host's clock, in ms.
+    /// The time by which each member's last clock report was ahead of this host's clock, in ms.
     ahead_ms: BTreeMap<NodeId, u64>,
     due_ms: u64,
 }
@@ -105,32 +105,33 @@ impl Replica {
     }
 
     fn heard(&self) -> impl Iterator<Item = (NodeId, HybridTime)> {
-        let heard = |node| self.words.heard.get(&node).copied().unwrap_or_default().max(self.words.final_until);
+        let heard =
+            |node| self.clock_reports.heard.get(&node).copied().unwrap_or_default().max(self.clock_reports.final_until);
         self.members.present().filter(|node| *node != self.id.node).map(move |node| (node, heard(node)))
     }
 
-    /// The time by which a member's timestamps were ahead of this host's clock at its last word. A delay of the word
-    /// only makes the result smaller.
+    /// The time by which a member's timestamps were ahead of this host's clock at its last clock report. A delay of the
+    /// clock report only makes the result smaller.
     pub fn clock_ahead_ms(&self, member: &NodeId) -> u64 {
-        self.words.ahead_ms.get(member).copied().unwrap_or_default()
+        self.clock_reports.ahead_ms.get(member).copied().unwrap_or_default()
     }
 
-    /// Asks the neighbours for a word that is later than `at`.
-    pub fn ask_for_words(&mut self, at: HybridTime, now: Now) {
+    /// Asks the neighbours for a clock report that is later than `at`.
+    pub fn request_clock_reports(&mut self, at: HybridTime, now: Now) {
         let _ = self.hybrid.observe(at, now.wall_ms);
         self.persistence.hurry();
-        self.send_word(&Vec::from_iter(self.neighbours()), true, now);
+        self.send_clock_report(&Vec::from_iter(self.neighbours()), true, now);
         self.settle(now);
     }
 
-    pub(super) fn send_word_if_due(&mut self, now: Now) {
-        if now.mono_ms() >= self.words.due_ms {
-            self.words.due_ms = now.mono_ms() + WORD_EVERY_MS;
-            self.send_word(&Vec::from_iter(self.neighbours()), false, now);
+    pub(super) fn send_clock_report_if_due(&mut self, now: Now) {
+        if now.mono_ms() >= self.clock_reports.due_ms {
+            self.clock_reports.due_ms = now.mono_ms() + REPORT_EVERY_MS;
+            self.send_clock_report(&Vec::from_iter(self.neighbours()), false, now);
         }
     }
 
-    fn send_word(&mut self, to: &[NodeId], asks: bool, now: Now) {
+    fn send_clock_report(&mut self, to: &[NodeId], asks: bool, now: Now) {
         self.flush_group(now);
         let at = self.hybrid.stamp(now.wall_ms);
         // A node that has not caught up may not know all members.
@@ -138,39 +139,39 @@ impl Replica {
         let (down, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
             heard.partition(|(node, _)| self.overviews.own.down.contains(node));
         let final_until = others.into_values().min().unwrap_or_default().min(at);
-        let word = Word { asks, at, final_until, clock: self.state.clock.clone(), down };
-        let message = Message::Word(word).encode().into();
+        let report = ClockReport { asks, at, final_until, clock: self.state.clock.clone(), down };
+        let message = Message::ClockReport(report).encode().into();
         to.iter().for_each(|peer| self.send_bytes(*peer, std::sync::Arc::clone(&message)));
     }
 
-    pub(super) fn on_word(&mut self, peer: NodeId, mut word: Word, now: Now) {
-        let ahead_ms = word.at.ms().saturating_sub(now.wall_ms);
+    pub(super) fn on_clock_report(&mut self, peer: NodeId, mut report: ClockReport, now: Now) {
+        let ahead_ms = report.at.ms().saturating_sub(now.wall_ms);
         // If the sender's clock is ahead, somebody may correct it. Its next ops then have earlier stamps.
-        if !self.hybrid.observe(word.at, now.wall_ms) {
-            word.at = HybridTime::end_of_ms(now.wall_ms);
+        if !self.hybrid.observe(report.at, now.wall_ms) {
+            report.at = HybridTime::end_of_ms(now.wall_ms);
         }
-        if word.asks {
-            self.send_word(&[peer], false, now);
+        if report.asks {
+            self.send_clock_report(&[peer], false, now);
         }
         if self.members.get(&peer).is_some() {
-            self.words.ahead_ms.insert(peer, ahead_ms);
-            self.words.waiting.insert(peer, word);
-            self.note_covered_words();
+            self.clock_reports.ahead_ms.insert(peer, ahead_ms);
+            self.clock_reports.waiting.insert(peer, report);
+            self.note_covered_reports();
             self.emit(Event::Reported { peer });
         }
     }
 
-    pub(super) fn note_covered_words(&mut self) {
-        let Words { waiting, heard, final_until, .. } = &mut self.words;
-        waiting.retain(|node, word| {
-            let is_covered = self.persistence.durable.covers_all(&word.clock);
+    pub(super) fn note_covered_reports(&mut self) {
+        let ClockReports { waiting, heard, final_until, .. } = &mut self.clock_reports;
+        waiting.retain(|node, report| {
+            let is_covered = self.persistence.durable.covers_all(&report.clock);
             if is_covered {
-                heard.insert(*node, word.at);
-                let until = word.final_until.min(word.at);
-                *final_until = word.down.values().copied().fold(until, Ord::min).max(*final_until);
-                for member in self.members.present().take_while(|_| !word.down.is_empty()) {
+                heard.insert(*node, report.at);
+                let until = report.final_until.min(report.at);
+                *final_until = report.down.values().copied().fold(until, Ord::min).max(*final_until);
+                for member in self.members.present().take_while(|_| !report.down.is_empty()) {
                     let known = heard.entry(member).or_default();
-                    *known = word.down.get(&member).map_or(until, |at| until.min(*at)).max(*known);
+                    *known = report.down.get(&member).map_or(until, |at| until.min(*at)).max(*known);
                 }
             }
             !is_covered

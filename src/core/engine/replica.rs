@@ -27,7 +27,7 @@ use super::members::overview::Overviews;
 use super::members::peer::{Link, Peer};
 use super::message::{Digests, Founding, Message};
 use super::partition::Cuts;
-use super::past::Words;
+use super::past::ClockReports;
 use super::schemas::Schemas;
 use super::state::State;
 use super::sync::check::{Checker, ShardDigests};
@@ -136,7 +136,7 @@ pub struct Replica {
     pub(super) audit: Audit,
     pub(super) consensus: Consensus,
     pub(super) cuts: Cuts,
-    pub(super) words: Words,
+    pub(super) clock_reports: ClockReports,
     pub(super) group: Group,
     pub(super) parked: Parked,
     pub(super) puller: Puller,
@@ -201,7 +201,7 @@ impl Replica {
             audit: Audit::load(id.node, audit, &|node, message, signature| keys.verify(node, message, signature)),
             consensus: Consensus::load(ballots, config.disk_id, id, replicas),
             cuts: Cuts::default(),
-            words: Words::default(),
+            clock_reports: ClockReports::default(),
             parked: Parked::default(),
             puller: Puller::new(&config.incarnation),
             server: Server::default(),
@@ -338,22 +338,22 @@ impl Replica {
         if now.mono_us >= self.collect_due_us || self.config.hooks.rare() {
             self.collect_removals(now);
         }
-        self.judge_waiting(now);
+        self.detect_in_waiting(now);
         self.index_backlog();
-        self.judge_across_if_due(now);
+        self.detect_across_if_due(now);
         self.tick_audit(now);
         self.tick_ballots(now);
         self.tick_cuts();
-        self.send_word_if_due(now);
+        self.send_clock_report_if_due(now);
         self.retry_persist(now);
     }
 
     fn schedule(&mut self, now: Now) {
         let group = self.group_due_us().unwrap_or(u64::MAX);
         let waits = self.conflicts.is_behind() || self.has_index_backlog() || self.has_released();
-        let judging = if waits { now.mono_us } else { u64::MAX };
+        let detection = if waits { now.mono_us } else { u64::MAX };
         let due_us = self.heartbeat_due_us.min(self.collect_due_us).min(self.consensus.due_us());
-        let at_us = due_us.min(group).min(judging).min(self.persistence.lazy_due_us).max(now.mono_us + 1);
+        let at_us = due_us.min(group).min(detection).min(self.persistence.lazy_due_us).max(now.mono_us + 1);
         if at_us != self.scheduled_us {
             self.scheduled_us = at_us;
             self.output(Output::Schedule { at_us });
@@ -455,7 +455,7 @@ impl Replica {
                 self.pull_mut(peer, session).into_iter().for_each(|pull| pull.latest = latest);
                 self.on_sync_start(peer, session, mode, &clock, &floor, now);
             }
-            Message::Word(word) => self.on_word(peer, word, now),
+            Message::ClockReport(report) => self.on_clock_report(peer, report, now),
             Message::Overview(overview) => self.on_overview(peer, overview),
             Message::CountCopies(clock) => self.on_count_copies(peer, clock),
             Message::Copies { copies, clock } => self.on_copies(peer, copies, &clock),

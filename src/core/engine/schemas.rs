@@ -11,7 +11,7 @@ use super::members::fence;
 use super::{Event, Now, Replica};
 use crate::conflict::advisor::TrainedModel;
 use crate::conflict::detect::across;
-use crate::conflict::{Judge, Policies, Policy};
+use crate::conflict::{ConflictDetector, Policies, Policy};
 use crate::document::address::split_name;
 use crate::document::builtin::{builtins, in_force};
 use crate::document::collections::Property;
@@ -42,18 +42,18 @@ pub enum Origin {
 
 /// The documents that must be checked for conflicts again.
 #[derive(Debug)]
-enum ToJudge {
+enum ToCheck {
     Nothing,
     Collection(String),
     Everything,
 }
 
-impl ToJudge {
+impl ToCheck {
     fn and(self, other: Self) -> Self {
         match (self, other) {
-            (ToJudge::Nothing, other) | (other, ToJudge::Nothing) => other,
-            (ToJudge::Collection(a), ToJudge::Collection(b)) if a == b => ToJudge::Collection(a),
-            _ => ToJudge::Everything,
+            (ToCheck::Nothing, other) | (other, ToCheck::Nothing) => other,
+            (ToCheck::Collection(a), ToCheck::Collection(b)) if a == b => ToCheck::Collection(a),
+            _ => ToCheck::Everything,
         }
     }
 }
@@ -64,12 +64,12 @@ pub struct Schemas {
     declared: BTreeMap<Box<str>, Arc<Schema>>,
     builtin: BTreeMap<&'static str, Arc<Schema>>,
     none: Arc<Schema>,
-    /// The judge of each collection that has a schema.
-    judges: BTreeMap<Box<str>, Arc<Judge>>,
-    no_judge: Arc<Judge>,
+    /// The detector of each collection that has a schema.
+    detectors: BTreeMap<Box<str>, Arc<ConflictDetector>>,
+    default_detector: Arc<ConflictDetector>,
     pub(super) policies: Policies,
     /// The collections that have rules, and the collections that these rules read.
-    pub(super) ruled: BTreeSet<Box<str>>,
+    pub(super) with_rules: BTreeSet<Box<str>>,
     /// The hash of each declared schema.
     hashes: BTreeMap<Box<str>, u64>,
     /// `None`: no model was trained, and the advisor is off.
@@ -82,17 +82,17 @@ impl Default for Schemas {
     fn default() -> Self {
         let builtin: BTreeMap<_, _> =
             builtins().iter().map(|(name, schema)| (name.as_str(), Arc::new(schema.clone()))).collect();
-        let judge = |(name, schema): (&&str, &Arc<Schema>)| ((*name).into(), Arc::new(Judge::of(schema)));
-        let judges: BTreeMap<Box<str>, Arc<Judge>> = builtin.iter().map(judge).collect();
-        let ruled = ruled_collections(&judges);
+        let detector = |(name, schema): (&&str, &Arc<Schema>)| ((*name).into(), Arc::new(ConflictDetector::of(schema)));
+        let detectors: BTreeMap<Box<str>, Arc<ConflictDetector>> = builtin.iter().map(detector).collect();
+        let with_rules = collections_with_rules(&detectors);
         Self {
             declared: BTreeMap::new(),
             builtin,
             none: Arc::default(),
-            judges,
-            no_judge: Arc::default(),
+            detectors,
+            default_detector: Arc::default(),
             policies: Policies::default(),
-            ruled,
+            with_rules,
             hashes: BTreeMap::new(),
             advisor: None,
             changes: 0,
@@ -122,19 +122,19 @@ impl Schemas {
     }
 
     /// Finds and resolves the conflicts of a collection.
-    pub fn judge(&self, collection: &str) -> Arc<Judge> {
-        self.judges.get(collection).unwrap_or(&self.no_judge).clone()
+    pub fn detector(&self, collection: &str) -> Arc<ConflictDetector> {
+        self.detectors.get(collection).unwrap_or(&self.default_detector).clone()
     }
 
-    /// The judges of collections that have a schema, in order.
-    pub(super) fn judges(&self) -> impl Iterator<Item = (&str, &Arc<Judge>)> {
-        self.judges.iter().map(|(name, judge)| (&**name, judge))
+    /// The detectors of collections that have a schema, in order.
+    pub(super) fn detectors(&self) -> impl Iterator<Item = (&str, &Arc<ConflictDetector>)> {
+        self.detectors.iter().map(|(name, detector)| (&**name, detector))
     }
 
     /// The collections with a rule that adds up values from `collection`.
     pub(super) fn collections_that_sum(&self, collection: &str) -> Vec<Box<str>> {
-        let looks = |judge: &Judge| across::looks_at(judge).any(|other| other == collection);
-        self.judges.iter().filter(|(_, judge)| looks(judge)).map(|(name, _)| name.clone()).collect()
+        let looks = |detector: &ConflictDetector| across::looks_at(detector).any(|other| other == collection);
+        self.detectors.iter().filter(|(_, detector)| looks(detector)).map(|(name, _)| name.clone()).collect()
     }
 
     fn declare(&mut self, collection: &str, schema: Option<(Schema, u64)>) {
@@ -150,17 +150,17 @@ impl Schemas {
         }
         let schema = self.of(collection).0.clone();
         if *schema == Schema::default() {
-            self.judges.remove(collection);
+            self.detectors.remove(collection);
         } else {
-            self.judges.insert(collection.into(), Arc::new(Judge::of(&schema)));
+            self.detectors.insert(collection.into(), Arc::new(ConflictDetector::of(&schema)));
         }
-        self.ruled = ruled_collections(&self.judges);
+        self.with_rules = collections_with_rules(&self.detectors);
     }
 }
 
-fn ruled_collections(judges: &BTreeMap<Box<str>, Arc<Judge>>) -> BTreeSet<Box<str>> {
-    let with_rules = judges.iter().filter(|(_, judge)| !judge.rules().is_empty());
-    with_rules.flat_map(|(name, judge)| across::looks_at(judge).map(Box::from).chain([name.clone()])).collect()
+fn collections_with_rules(detectors: &BTreeMap<Box<str>, Arc<ConflictDetector>>) -> BTreeSet<Box<str>> {
+    let with_rules = detectors.iter().filter(|(_, detector)| !detector.rules().is_empty());
+    with_rules.flat_map(|(name, detector)| across::looks_at(detector).map(Box::from).chain([name.clone()])).collect()
 }
 
 impl Replica {
@@ -185,9 +185,9 @@ impl Replica {
         self.schemas.changes
     }
 
-    /// The judge of a collection. It finds and resolves the conflicts of the collection's documents.
-    pub fn judge(&self, collection: &str) -> Arc<Judge> {
-        self.schemas.judge(collection)
+    /// The detector of a collection. It finds and resolves the conflicts of the collection's documents.
+    pub fn detector(&self, collection: &str) -> Arc<ConflictDetector> {
+        self.schemas.detector(collection)
     }
 
     /// The current model of the advisor. `None`: the advisor is off.
@@ -243,23 +243,23 @@ impl Replica {
             let names: Vec<_> = self.state.collection(collection).map(|(name, _)| name.clone()).collect();
             names.iter().for_each(|name| drop(self.reread(name, now)));
         }
-        self.judge_everything(now);
+        self.detect_in_all(now);
         self.declare_all_indexes();
     }
 
     /// Counts the members again, because policies may depend on their number.
-    fn recount_members(&mut self) -> ToJudge {
+    fn recount_members(&mut self) -> ToCheck {
         let members = self.members.present().count();
         if std::mem::replace(&mut self.schemas.policies.members, members) == members || self.schemas.policies.is_empty()
         {
-            return ToJudge::Nothing;
+            return ToCheck::Nothing;
         }
-        ToJudge::Everything
+        ToCheck::Everything
     }
 
     /// Reads a changed document, if the engine uses it. Returns the documents that must now be checked for conflicts
     /// again.
-    fn reread(&mut self, name: &str, now: Now) -> ToJudge {
+    fn reread(&mut self, name: &str, now: Now) -> ToCheck {
         match split_name(name) {
             Some((super::members::member::COLLECTION, _)) => {
                 self.reread_member(name, now);
@@ -267,21 +267,21 @@ impl Replica {
             }
             Some((fence::COLLECTION, _)) => {
                 self.reread_fence(name, now);
-                ToJudge::Nothing
+                ToCheck::Nothing
             }
             Some((COLLECTION, collection)) => {
                 self.reread_schema(collection, name);
-                ToJudge::Collection(collection.to_owned())
+                ToCheck::Collection(collection.to_owned())
             }
             Some((POLICIES, policy)) => {
                 self.reread_policy(policy, name);
-                ToJudge::Everything
+                ToCheck::Everything
             }
             Some((ADVISOR, ADVISOR_MODEL)) => {
                 self.reread_advisor(name);
-                ToJudge::Everything
+                ToCheck::Everything
             }
-            _ => ToJudge::Nothing,
+            _ => ToCheck::Nothing,
         }
     }
 
@@ -291,18 +291,18 @@ impl Replica {
         if changed.is_empty() {
             return;
         }
-        let mut to_judge = ToJudge::Nothing;
+        let mut to_check = ToCheck::Nothing;
         for name in &changed {
-            to_judge = to_judge.and(self.reread(name, now));
+            to_check = to_check.and(self.reread(name, now));
             self.record_document(name, now);
         }
-        self.schemas.changes += u64::from(!matches!(to_judge, ToJudge::Nothing));
-        match &to_judge {
-            ToJudge::Nothing => {}
-            ToJudge::Collection(collection) => self.judge_all(Some(collection)),
-            ToJudge::Everything => self.judge_all(None),
+        self.schemas.changes += u64::from(!matches!(to_check, ToCheck::Nothing));
+        match &to_check {
+            ToCheck::Nothing => {}
+            ToCheck::Collection(collection) => self.queue_detection(Some(collection)),
+            ToCheck::Everything => self.queue_detection(None),
         }
-        self.judge_changed(&changed, now);
+        self.detect_in_changed(&changed, now);
         // A join may change a document many times. Only consecutive duplicates are removed.
         changed.dedup();
         self.emit(Event::Changed(changed));

@@ -202,7 +202,7 @@ impl Replica {
     /// Applies `writes` as one transaction: either all succeed or none does. They are visible on this node when the
     /// call returns.
     pub fn write(&mut self, writes: &[(Address, Write)], awaited: Awaited, now: Now) -> Result<Written, WriteError> {
-        self.write_drafted(writes, &Drafts::patient(), awaited, now)
+        self.write_drafted(writes, &Drafts::inline(), awaited, now)
     }
 
     /// Like [`Replica::write`], but uses the edits in `drafts`. Fails with [`PlanError::Undrafted`] if a slow edit is

@@ -46,7 +46,7 @@ pub struct Entry {
 named! {
     /// The outcome for one of several concurrent values, at the time when this node recorded it.
     #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-    pub enum Outcome {
+    pub enum LedgerOutcome {
         /// Readers saw this value.
         Stood => "stood",
         /// Readers saw all values.
@@ -62,22 +62,22 @@ named! {
 
 impl Entry {
     /// Returns the outcome for the value, and a description of the outcome. Other entries are not considered.
-    fn outcome(&self) -> (Outcome, String) {
+    fn outcome(&self) -> (LedgerOutcome, String) {
         let (outcome, told) = match (&self.winner, self.rule.parse()) {
-            (Some(winner), _) if *winner == self.dot => (Outcome::Stood, "stood"),
+            (Some(winner), _) if *winner == self.dot => (LedgerOutcome::Stood, "stood"),
             // A multi-value register also has a last writer, but readers see all its values.
-            _ if self.rule == FieldKind::Mv.name() => (Outcome::Kept, "kept with the other values"),
-            (_, Ok(Resolver::KeepAll)) => (Outcome::Kept, "kept with the other values"),
+            _ if self.rule == FieldKind::Mv.name() => (LedgerOutcome::Kept, "kept with the other values"),
+            (_, Ok(Resolver::KeepAll)) => (LedgerOutcome::Kept, "kept with the other values"),
             // A union always counts as a merge, even if the result equals one of the concurrent values.
             (_, Ok(Resolver::Union))
             | (None, Ok(Resolver::DeepMerge | Resolver::ThreeWay | Resolver::Text | Resolver::Advisor)) => {
-                (Outcome::Merged, "merged with others")
+                (LedgerOutcome::Merged, "merged with others")
             }
-            (Some(winner), _) => return (Outcome::Overruled, format!("overruled by {winner}")),
+            (Some(winner), _) => return (LedgerOutcome::Overruled, format!("overruled by {winner}")),
             (None, Ok(Resolver::Discard | Resolver::Rollback)) => {
-                (Outcome::Overruled, "overruled by the value from before the conflict")
+                (LedgerOutcome::Overruled, "overruled by the value from before the conflict")
             }
-            (None, _) => return (Outcome::Overruled, format!("overruled by the result of {}", self.rule)),
+            (None, _) => return (LedgerOutcome::Overruled, format!("overruled by the result of {}", self.rule)),
         };
         (outcome, told.to_owned())
     }
@@ -158,13 +158,13 @@ impl Ledger {
     }
 
     /// Returns the outcome for a value, and a description of the outcome.
-    pub fn outcome(&self, entry: &Entry) -> (Outcome, String) {
+    pub fn outcome(&self, entry: &Entry) -> (LedgerOutcome, String) {
         let of_winner = |winner: &String| self.get(*self.known.get(&(winner.clone(), entry.field.clone()))?);
         match (entry.outcome(), entry.winner.as_ref()) {
-            ((Outcome::Overruled, _), Some(winner))
+            ((LedgerOutcome::Overruled, _), Some(winner))
                 if of_winner(winner).is_some_and(|other| other.value == entry.value) =>
             {
-                (Outcome::Stood, format!("stood: {winner} has the same value"))
+                (LedgerOutcome::Stood, format!("stood: {winner} has the same value"))
             }
             (outcome, _) => outcome,
         }
@@ -230,7 +230,7 @@ mod tests {
         assert_eq!(read.get(0), Some(&entry(1, "\"a\"")));
         assert_eq!(
             (read.get(0).map(|entry| entry.outcome().0), read.get(1).map(|entry| entry.outcome().0)),
-            (Some(Outcome::Overruled), Some(Outcome::Stood))
+            (Some(LedgerOutcome::Overruled), Some(LedgerOutcome::Stood))
         );
         assert!(read.load(b"ledger/x", &rows.put[0].1).is_err());
         assert!(read.load(&rows.put[0].0, &rows.put[0].1[..9]).is_err());
@@ -264,9 +264,9 @@ mod tests {
             ledger.enter(entry(n, value), &mut rows);
         }
         let outcome = |number| ledger.get(number).map(|entry| ledger.outcome(entry));
-        assert_eq!(outcome(0), Some((Outcome::Stood, "stood: r:7 has the same value".to_owned())));
-        assert_eq!(outcome(1), Some((Outcome::Overruled, "overruled by r:7".to_owned())));
-        assert_eq!(outcome(2), Some((Outcome::Stood, "stood".to_owned())));
+        assert_eq!(outcome(0), Some((LedgerOutcome::Stood, "stood: r:7 has the same value".to_owned())));
+        assert_eq!(outcome(1), Some((LedgerOutcome::Overruled, "overruled by r:7".to_owned())));
+        assert_eq!(outcome(2), Some((LedgerOutcome::Stood, "stood".to_owned())));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use serde_json::Value as Json;
 
 use super::{Fields, Key, Path};
 use crate::clock::ReplicaTable;
-use crate::conflict::judge::id_of;
+use crate::conflict::detector::id_of;
 use crate::crdt::collaborative::WHOLE_BYTES_MAX;
 use crate::document::address::collection_of;
 use crate::document::{Document, DocumentView, FieldValue, Schema};

@@ -1,4 +1,4 @@
-//! The built-in alerts, with their default settings. `docs/alerts.md` has a runbook entry for each of them.
+//! The built-in alerts, with their default settings. `docs/cluster/alerts.md` has a runbook entry for each of them.
 
 use super::health::Area::{self, Checkpoints, Clocks, Conflicts, Members, Quorum, Replication, Storage};
 use super::rules::AlertSeverity::{self, Critical, Info, Warning};

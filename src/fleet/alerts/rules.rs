@@ -42,7 +42,7 @@ named! {
     }
 }
 
-/// The settings of one alert, as the user writes them. `docs/alerts.md` describes the keys.
+/// The settings of one alert, as the user writes them. `docs/cluster/alerts.md` describes the keys.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct RuleSpec {

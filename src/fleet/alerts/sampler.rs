@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use folkmoot_core::clock::{NodeId, ReplicaId};
-use folkmoot_core::engine::consensus::AskError;
+use folkmoot_core::engine::consensus::QuorumError;
 use folkmoot_core::engine::incident::{Incident, NodeIdText, ReplicaIdText};
 use folkmoot_core::engine::members::detector::Liveness;
 use folkmoot_core::engine::members::peer::Peer;
@@ -158,14 +158,14 @@ fn partition(replica: &Replica) -> Option<Condition> {
 
 fn quorum(replica: &Replica) -> Option<Condition> {
     match replica.check_quorum() {
-        Err(AskError::NoQuorum { reached, voters }) => {
+        Err(QuorumError::NoQuorum { reached, voters }) => {
             let text = format!(
                 "this node reaches {reached} of {voters} voters, so it cannot grant locks, VMs or tasks. Start the \
                  other voters, or repair the network. {RECOVER}"
             );
             Some(with(Condition::new("no_quorum", text), json!({ "reached": reached, "voters": voters })))
         }
-        Err(AskError::LostVote) => Some(Condition::new(
+        Err(QuorumError::LostVote) => Some(Condition::new(
             "not_voting",
             "this node is no longer a voter, because its disk was restored, copied or replaced. It reaches no other \
              voter. If none comes back, read `folkmoot members recover --help`",
@@ -232,7 +232,7 @@ fn storage(replica: &Replica, host: &HostFacts) -> Option<Condition> {
 fn salvage(replica: &Replica) -> Option<Condition> {
     let text = "some writes of this node are only in its directory store.damaged-<time>, so keep that directory. They \
                 depend on writes that this node lacks. Start the members that are away. If the alert stays, see \"The \
-                store is damaged\" in docs/operate.md";
+                store is damaged\" in docs/cluster/operate.md";
     replica.has_waiting_salvage().then(|| Condition::new("writes_waiting", text))
 }
 

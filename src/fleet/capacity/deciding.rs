@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::consensus::{AskError, Decision};
+use folkmoot_core::engine::consensus::{Decision, QuorumError};
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::members::detector::Liveness;
 use folkmoot_core::engine::members::member;
@@ -114,7 +114,7 @@ impl<H: Host> Capacities<H> {
                 Ok(given)
             }
             // The request may have been decided. The quorum's next answer shows the outcome.
-            Err(error @ EscrowError::Decide(DecideError::Ask(AskError::Unknown))) => Err(error),
+            Err(error @ EscrowError::Decide(DecideError::Quorum(QuorumError::Unknown))) => Err(error),
             Err(error) => {
                 account.raise_again();
                 Err(error)

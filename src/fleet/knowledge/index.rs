@@ -158,13 +158,13 @@ impl Index {
         slots.dedup();
         let entries = slots.into_iter().filter_map(|slot| kind_index.entry(slot));
         let mut findings: Vec<Finding> =
-            entries.filter_map(|entry| judge(item, &reading, probe.as_ref(), &entry.item, options)).collect();
+            entries.filter_map(|entry| evaluate(item, &reading, probe.as_ref(), &entry.item, options)).collect();
         findings.sort_by(|a, b| b.score.total_cmp(&a.score).then_with(|| a.id.cmp(&b.id)));
         findings
     }
 }
 
-fn judge(item: &Item, reading: &Reading, probe: Option<&Probe>, other: &Item, options: &Options) -> Option<Finding> {
+fn evaluate(item: &Item, reading: &Reading, probe: Option<&Probe>, other: &Item, options: &Options) -> Option<Finding> {
     let cosine = probe.and_then(|probe| probe.unit.cosine(&other.unit()?));
     let equal = item.content == other.content;
     let verdict = read_and_compare(reading, &Reading::of(&other.content), equal, cosine, options)?;

@@ -19,13 +19,13 @@ use folkmoot_core::engine::{Now, Replica};
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
-use super::letter::{Letter, Message, Priority, Recipient, TTL_MS_MAX};
+use super::message::{Message, OutgoingMessage, Priority, Recipient, TTL_MS_MAX};
 use super::position::{Mark, stream_hash};
 
 /// The id of the counter's document.
 pub const COUNTER: &str = "order";
 pub(super) const NUMBER: &str = "number";
-pub(super) const LETTER: &str = "letter";
+pub(super) const ENVELOPE: &str = "letter";
 pub(super) const BODY: &str = "body";
 pub(super) const TTL_MS: &str = "ttl_ms";
 pub(super) const POSITION: &str = "position";
@@ -37,7 +37,8 @@ const NUMBER_LEN: usize = 12;
 pub(super) struct Envelope {
     pub id: String,
     pub at_ms: u64,
-    pub letter: Letter,
+    #[serde(rename = "letter")]
+    pub outgoing: OutgoingMessage,
 }
 
 /// The name of a message or a notice, taken apart.
@@ -103,9 +104,9 @@ pub(super) fn mailbox(task: Option<&str>, to: &Recipient) -> String {
 }
 
 /// Reports have their own lanes. A writer of documents can cause many reports, and must not displace messages.
-pub(super) fn lane(letter: &Letter) -> String {
-    let digit = letter.priority as usize + if letter.is_report() { Priority::ALL.len() } else { 0 };
-    format!("{}{digit}/", mailbox(letter.task.as_deref(), &letter.to))
+pub(super) fn lane(outgoing: &OutgoingMessage) -> String {
+    let digit = outgoing.priority as usize + if outgoing.is_report() { Priority::ALL.len() } else { 0 };
+    format!("{}{digit}/", mailbox(outgoing.task.as_deref(), &outgoing.to))
 }
 
 pub(super) fn acknowledged(task: Option<&str>, name: &str) -> String {
@@ -118,8 +119,8 @@ pub(super) fn entry_name(stream: &str, number: u64, suffix: &str) -> String {
 
 /// Anybody can choose `from`. Without the token in the hash, a sender could suppress the message of another sender by
 /// using its id first. The hash is cryptographic, so nobody can compute another id with the same suffix.
-pub(super) fn id_suffix(letter: &Letter, id: &str) -> String {
-    let text = format!("{}\n{}\n{id}", letter.from, letter.token.as_deref().unwrap_or_default());
+pub(super) fn id_suffix(outgoing: &OutgoingMessage, id: &str) -> String {
+    let text = format!("{}\n{}\n{id}", outgoing.from, outgoing.token.as_deref().unwrap_or_default());
     format!("-{}", &blake3::hash(text.as_bytes()).to_hex()[..16])
 }
 
@@ -146,8 +147,8 @@ pub(super) fn values<'d>(document: &'d Document, field: &'d str) -> impl Iterato
 
 /// Reads a message without its body. Returns `None` if the document is not a message or a notice.
 pub(super) fn envelope(document: &Document) -> Option<Message> {
-    let Envelope { id, at_ms, letter } = serde_json::from_value(values(document, LETTER).next()?).ok()?;
-    Some(Message { id, at_ms, letter })
+    let Envelope { id, at_ms, outgoing } = serde_json::from_value(values(document, ENVELOPE).next()?).ok()?;
+    Some(Message { id, at_ms, outgoing })
 }
 
 /// True if a document of the collection has expired. `age_ms` returns the age of one of its fields.
@@ -164,7 +165,7 @@ pub fn is_over(document: &Document, age_ms: impl Fn(&str) -> Option<u64>) -> boo
 pub fn sent_by(replica: &Replica, task: &str, agent: &str) -> Vec<Address> {
     let (state, space) = (replica.state(), space(Some(task)));
     let is_own = |entry: &Entry<'_>| {
-        !entry.is_notice() && state.document(entry.name).and_then(envelope).is_some_and(|it| it.letter.from == agent)
+        !entry.is_notice() && state.document(entry.name).and_then(envelope).is_some_and(|it| it.outgoing.from == agent)
     };
     entries(state, &space, &space).filter(is_own).filter_map(|entry| Address::parse(entry.name).ok()).collect()
 }

@@ -121,7 +121,7 @@ impl fmt::Display for Recipient {
 /// A message to send.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Letter {
+pub struct OutgoingMessage {
     /// The name of the sender. Nobody checks it.
     pub from: String,
     /// Who gets the message.
@@ -145,13 +145,13 @@ pub struct Letter {
     pub token: Option<String>,
 }
 
-impl Letter {
-    /// A letter of normal priority. `to` is `NAME`, `group:NAME` or `all`.
+impl OutgoingMessage {
+    /// A message of normal priority. `to` is `NAME`, `group:NAME` or `all`.
     pub fn new(from: &str, to: &str, body: impl Into<Json>) -> Self {
         Self { from: from.to_owned(), to: to.into(), body: body.into(), ..Self::default() }
     }
 
-    /// True if a node sends the letter by itself.
+    /// True if a node sends the message by itself.
     pub(super) fn is_report(&self) -> bool {
         matches!(self.kind.as_deref(), Some("conflict" | "contradiction"))
     }
@@ -178,12 +178,12 @@ pub(super) fn check_task(task: Option<&str>) -> Result<(), MessageError> {
 /// A message that was sent.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Message {
-    /// The id of the letter, or else an id that the node generated.
+    /// The id of the message, or else an id that the node generated.
     pub id: String,
     /// The time of the send, by the clock of the sender's node.
     pub at_ms: u64,
     /// What the sender submitted.
-    pub letter: Letter,
+    pub outgoing: OutgoingMessage,
 }
 
 /// A full mailbox has dropped at least one message that the receiver had not acknowledged.

@@ -3,7 +3,7 @@
 //! A *mailbox* has the messages for one name, for one group, or for all. An *inbox* is the set of mailboxes that one
 //! receiver reads. A *stream* has the messages that one replica wrote into one mailbox with one priority.
 //!
-//! Three rules give the guarantees of `docs/messages.md`:
+//! Three rules give the guarantees of `docs/fleet/messages.md`:
 //!
 //! 1. Each send raises one counter of the whole cluster, and uses the new value as the message's *number*. This write
 //!    replaces the counter's old entries. So no node applies a message before the messages that its writer had (rule R1
@@ -14,14 +14,14 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `letter` | the types of a message, and their limits. Start reading here |
+//! | `message` | the types of a message, and their limits. Start reading here |
 //! | `layout` | the names and fields of the documents |
 //! | `sending` | plans a send, and makes room in a full mailbox |
 //! | `reading` | reads an inbox, and plans an acknowledgement |
 //! | `position` | what a receiver has acknowledged |
 
 mod layout;
-mod letter;
+mod message;
 mod position;
 mod reading;
 mod sending;
@@ -29,9 +29,9 @@ mod sending;
 mod tests;
 
 pub use layout::{COLLECTION, COUNTER, is_over, sent_by};
-pub use letter::{
-    BODY_BYTES_MAX, Dropped, GROUPS_MAX, KEPT_MAX, Letter, MESSAGES_MAX, Message, MessageError, Priority, Recipient,
-    TTL_MS_DEFAULT, TTL_MS_MAX,
+pub use message::{
+    BODY_BYTES_MAX, Dropped, GROUPS_MAX, KEPT_MAX, MESSAGES_MAX, Message, MessageError, OutgoingMessage, Priority,
+    Recipient, TTL_MS_DEFAULT, TTL_MS_MAX,
 };
 pub use position::{Position, STREAMS_PRESENTED_MAX, STREAMS_STORED_MAX};
 pub use reading::{Delivery, Inbox, PAGE_MAX, Page, read_task};

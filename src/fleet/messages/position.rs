@@ -12,7 +12,7 @@ use std::str::FromStr;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::letter::MessageError;
+use super::message::MessageError;
 
 /// The number of streams in the text that a client presents. So the text has at most 4,097 bytes.
 pub const STREAMS_PRESENTED_MAX: usize = 256;

@@ -9,7 +9,7 @@ use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::{Now, Replica};
 
 use super::layout::{self, BODY, Entry, POSITION};
-use super::letter::{Dropped, GROUPS_MAX, Letter, Message, MessageError, Priority, Recipient, check_task};
+use super::message::{Dropped, GROUPS_MAX, Message, MessageError, OutgoingMessage, Priority, Recipient, check_task};
 use super::position::{Mark, Position, STREAMS_PRESENTED_MAX, STREAMS_STORED_MAX, stream_hash};
 use super::sending::{check_room, planted, put};
 
@@ -124,9 +124,9 @@ impl Inbox {
         if !planted(replica, Mutant::PositionIgnored) {
             start.merge(since);
         }
-        let is_wanted = |letter: &Letter| {
-            let is_echo = letter.from == self.name && !matches!(letter.to, Recipient::One(_));
-            !is_echo && letter.about.as_deref().is_none_or(may_read)
+        let is_wanted = |outgoing: &OutgoingMessage| {
+            let is_echo = outgoing.from == self.name && !matches!(outgoing.to, Recipient::One(_));
+            !is_echo && outgoing.about.as_deref().is_none_or(may_read)
         };
         let reader = Reader { replica, is_wanted: &is_wanted, reads_space: false, now };
         Ok(Page { unstored, ..reader.page(&firsts, start, limit) })
@@ -161,7 +161,7 @@ pub fn read_task(
     may_read: &dyn Fn(&str) -> bool,
     now: Now,
 ) -> Page {
-    let is_wanted = |letter: &Letter| letter.about.as_deref().is_none_or(may_read);
+    let is_wanted = |outgoing: &OutgoingMessage| outgoing.about.as_deref().is_none_or(may_read);
     let space = layout::space(Some(task));
     let firsts: Vec<_> = first_entries(replica, &space).collect();
     Reader { replica, is_wanted: &is_wanted, reads_space: true, now }.page(&firsts, since.clone(), limit)
@@ -185,7 +185,7 @@ pub(super) fn stored_position(replica: &Replica, task: Option<&str>, name: &str)
 
 struct Reader<'a> {
     replica: &'a Replica,
-    is_wanted: &'a dyn Fn(&Letter) -> bool,
+    is_wanted: &'a dyn Fn(&OutgoingMessage) -> bool,
     /// A reader of all mailboxes needs one mark for each writer and priority, however many mailboxes there are.
     reads_space: bool,
     now: Now,
@@ -243,12 +243,12 @@ impl<'a> Reader<'a> {
         let document = self.replica.state().document(entry.name)?;
         let mut message = layout::envelope(document)?;
         if entry.is_notice() {
-            return Some(Delivery::Dropped(Dropped { to: message.letter.to, priority: entry.priority }));
+            return Some(Delivery::Dropped(Dropped { to: message.outgoing.to, priority: entry.priority }));
         }
-        if entry.is_over(self.replica, self.now) || !(self.is_wanted)(&message.letter) {
+        if entry.is_over(self.replica, self.now) || !(self.is_wanted)(&message.outgoing) {
             return None;
         }
-        message.letter.body = layout::values(document, BODY).next().unwrap_or_default();
+        message.outgoing.body = layout::values(document, BODY).next().unwrap_or_default();
         Some(Delivery::Message(Box::new(message)))
     }
 

@@ -8,8 +8,8 @@ use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Value as Json, json};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::layout::{self, BODY, COLLECTION, COUNTER, DROPPED, Entry, Envelope, LETTER, NUMBER, TTL_MS};
-use super::letter::{Letter, MESSAGES_MAX, MessageError, Recipient, TTL_MS_DEFAULT, TTL_MS_MAX};
+use super::layout::{self, BODY, COLLECTION, COUNTER, DROPPED, ENVELOPE, Entry, Envelope, NUMBER, TTL_MS};
+use super::message::{MESSAGES_MAX, MessageError, OutgoingMessage, Recipient, TTL_MS_DEFAULT, TTL_MS_MAX};
 use super::position::{NUMBER_MAX, Position};
 use super::reading::stored_position;
 
@@ -22,21 +22,26 @@ const DROPS_MAX: usize = 64;
 pub struct Sending {
     /// Identifies the message.
     pub id: String,
-    /// The first write creates the message. There are no writes if the mailbox already has the letter's id.
+    /// The first write creates the message. There are no writes if the mailbox already has the message's id.
     pub writes: Vec<(Address, Write)>,
     /// The ids of the messages that this send drops, although a receiver may not have them yet.
     pub dropped: Vec<String>,
 }
 
-/// Plans a send. The mailbox keeps `kept_max` messages of the letter's priority.
-pub fn plan_send(replica: &Replica, letter: &Letter, kept_max: usize, now: Now) -> Result<Sending, MessageError> {
-    letter.check()?;
-    let lane = layout::lane(letter);
+/// Plans a send. The mailbox keeps `kept_max` messages of the message's priority.
+pub fn plan_send(
+    replica: &Replica,
+    outgoing: &OutgoingMessage,
+    kept_max: usize,
+    now: Now,
+) -> Result<Sending, MessageError> {
+    outgoing.check()?;
+    let lane = layout::lane(outgoing);
     let mut kept: Vec<Entry<'_>> = layout::entries(replica.state(), &lane, &lane).collect();
-    let suffix = letter.id.as_ref().map_or_else(String::new, |id| layout::id_suffix(letter, id));
-    let is_copy = |entry: &Entry<'_>| letter.id.is_some() && entry.suffix == suffix;
+    let suffix = outgoing.id.as_ref().map_or_else(String::new, |id| layout::id_suffix(outgoing, id));
+    let is_copy = |entry: &Entry<'_>| outgoing.id.is_some() && entry.suffix == suffix;
     let is_repeated = kept.iter().any(|entry| is_copy(entry) && !entry.is_over(replica, now));
-    if let Some(id) = letter.id.clone().filter(|_| is_repeated) {
+    if let Some(id) = outgoing.id.clone().filter(|_| is_repeated) {
         return Ok(Sending { id, ..Sending::default() });
     }
     check_room(replica)?;
@@ -47,25 +52,25 @@ pub fn plan_send(replica: &Replica, letter: &Letter, kept_max: usize, now: Now) 
     // messages.
     let last = kept.iter().rfind(|entry| entry.stream == stream).map_or(0, |entry| entry.number);
     let number = next_number(replica, &counter, now).max(last + 1);
-    let id = letter.id.clone().unwrap_or_else(|| format!("{number:x}-{}", &writer[..8]));
+    let id = outgoing.id.clone().unwrap_or_else(|| format!("{number:x}-{}", &writer[..8]));
     let name = layout::entry_name(&stream, number, &suffix);
-    let envelope = Envelope { id: id.clone(), at_ms: now.wall_ms, letter: letter.clone() };
-    let ttl_ms = letter.ttl_ms.unwrap_or(TTL_MS_DEFAULT);
-    let message = put([(LETTER, json!(envelope)), (BODY, letter.body.clone()), (TTL_MS, ttl_ms.into())]);
+    let envelope = Envelope { id: id.clone(), at_ms: now.wall_ms, outgoing: outgoing.clone() };
+    let ttl_ms = outgoing.ttl_ms.unwrap_or(TTL_MS_DEFAULT);
+    let message = put([(ENVELOPE, json!(envelope)), (BODY, outgoing.body.clone()), (TTL_MS, ttl_ms.into())]);
     let mut writes = vec![(Address::parse(&name)?, message), (counter, put([(NUMBER, number.into())]))];
     // Receivers would take the new message for a repeat of an expired copy.
     for expired in kept.extract_if(.., |entry| is_copy(entry)) {
         writes.push((Address::parse(expired.name)?, Write::Delete));
     }
     let mut sending = Sending { id, writes, dropped: Vec::new() };
-    sending.make_room(replica, letter, &kept, kept_max, now)?;
+    sending.make_room(replica, outgoing, &kept, kept_max, now)?;
     Ok(sending)
 }
 
-/// True if the letter's mailbox is full of messages from after `at_ms`. So it may have dropped an earlier copy of the
-/// letter, and cannot recognise a repeat.
-pub fn may_have_dropped(replica: &Replica, letter: &Letter, kept_max: usize, at_ms: u64) -> bool {
-    let lane = layout::lane(letter);
+/// True if the message's mailbox is full of messages from after `at_ms`. So it may have dropped an earlier copy of the
+/// message, and cannot recognise a repeat.
+pub fn may_have_dropped(replica: &Replica, outgoing: &OutgoingMessage, kept_max: usize, at_ms: u64) -> bool {
+    let lane = layout::lane(outgoing);
     let messages = layout::entries(replica.state(), &lane, &lane).filter(|entry| !entry.is_notice());
     messages.filter(|entry| entry.number >= at_ms).count() >= kept_max
 }
@@ -88,7 +93,7 @@ impl Sending {
     fn make_room(
         &mut self,
         replica: &Replica,
-        letter: &Letter,
+        outgoing: &OutgoingMessage,
         kept: &[Entry<'_>],
         kept_max: usize,
         now: Now,
@@ -99,8 +104,8 @@ impl Sending {
             return Ok(());
         }
         // Nobody knows who reads a shared mailbox.
-        let acknowledged = match &letter.to {
-            Recipient::One(name) => stored_position(replica, letter.task.as_deref(), name),
+        let acknowledged = match &outgoing.to {
+            Recipient::One(name) => stored_position(replica, outgoing.task.as_deref(), name),
             _ => Position::default(),
         };
         let is_unread = |entry: &Entry<'_>| acknowledged.number(entry.mark().stream) < entry.number;
@@ -123,9 +128,10 @@ impl Sending {
             for old in notices.iter().filter(|old| old.stream == *stream && old.number < *number) {
                 self.writes.push((Address::parse(old.name)?, Write::Delete));
             }
-            let letter = Letter { to: letter.to.clone(), priority: letter.priority, ..Letter::default() };
-            let envelope = Envelope { id: String::new(), at_ms: now.wall_ms, letter };
-            let notice = put([(LETTER, json!(envelope)), (TTL_MS, TTL_MS_MAX.into())]);
+            let outgoing =
+                OutgoingMessage { to: outgoing.to.clone(), priority: outgoing.priority, ..OutgoingMessage::default() };
+            let envelope = Envelope { id: String::new(), at_ms: now.wall_ms, outgoing };
+            let notice = put([(ENVELOPE, json!(envelope)), (TTL_MS, TTL_MS_MAX.into())]);
             self.writes.push((Address::parse(&layout::entry_name(stream, *number, DROPPED))?, notice));
         }
         Ok(())

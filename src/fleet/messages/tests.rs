@@ -7,9 +7,9 @@ use super::*;
 
 const KEPT: usize = 3;
 
-fn send(net: &mut TestCluster, node: usize, letter: Letter) -> Sending {
+fn send(net: &mut TestCluster, node: usize, outgoing: OutgoingMessage) -> Sending {
     let (now, replica) = (net.now, &mut net.nodes[node].replica);
-    let sending = plan_send(replica, &letter, KEPT, now).unwrap();
+    let sending = plan_send(replica, &outgoing, KEPT, now).unwrap();
     replica.write(&sending.writes, Awaited::Here, now).unwrap();
     net.pass(1);
     sending
@@ -25,7 +25,7 @@ fn unread(net: &TestCluster, node: usize, inbox: &Inbox) -> Vec<String> {
 
 fn bodies(page: &Page) -> Vec<String> {
     let body = |(delivery, _): (&Delivery, Position)| match delivery {
-        Delivery::Message(message) => message.letter.body.as_str().unwrap().to_owned(),
+        Delivery::Message(message) => message.outgoing.body.as_str().unwrap().to_owned(),
         Delivery::Dropped(dropped) => format!("dropped in {}", dropped.to),
     };
     page.deliveries().map(body).collect()
@@ -40,11 +40,15 @@ fn acknowledge(net: &mut TestCluster, node: usize, inbox: &Inbox, position: &Pos
 fn an_inbox_has_only_its_own_mailboxes_and_the_highest_priority_comes_first() {
     let mut net = TestCluster::new(1);
     for (from, to) in [("ada", "bob"), ("ada", "bob/1"), ("ada", "group:a"), ("ada", "group:b"), ("bob", "all")] {
-        send(&mut net, 0, Letter::new(from, to, to));
+        send(&mut net, 0, OutgoingMessage::new(from, to, to));
     }
-    send(&mut net, 0, Letter { priority: Priority::High, ..Letter::new("ada", "all", "high") });
-    send(&mut net, 0, Letter { task: Some("7".into()), ..Letter::new("ada", "bob", "task") });
-    send(&mut net, 0, Letter { about: Some("secrets/1".into()), ..Letter::new("ada", "bob", "secret") });
+    send(&mut net, 0, OutgoingMessage { priority: Priority::High, ..OutgoingMessage::new("ada", "all", "high") });
+    send(&mut net, 0, OutgoingMessage { task: Some("7".into()), ..OutgoingMessage::new("ada", "bob", "task") });
+    send(
+        &mut net,
+        0,
+        OutgoingMessage { about: Some("secrets/1".into()), ..OutgoingMessage::new("ada", "bob", "secret") },
+    );
     let bob = Inbox { groups: vec!["a".into(), "a".into()], ..Inbox::of("bob") };
     assert_eq!(unread(&net, 0, &bob), ["high", "bob", "group:a"]);
     assert_eq!(unread(&net, 0, &Inbox { task: Some("7".into()), ..bob }), ["task"]);
@@ -55,9 +59,9 @@ fn an_inbox_has_only_its_own_mailboxes_and_the_highest_priority_comes_first() {
 fn a_late_message_is_shown_and_the_acknowledgements_of_both_sides_merge() {
     let (mut net, bob) = (TestCluster::new(2), Inbox::of("bob"));
     net.partition(&[0], &[1]);
-    send(&mut net, 1, Letter::new("eve", "bob", "early"));
-    send(&mut net, 1, Letter::new("eve", "bob", "late"));
-    send(&mut net, 0, Letter::new("ada", "bob", "here"));
+    send(&mut net, 1, OutgoingMessage::new("eve", "bob", "early"));
+    send(&mut net, 1, OutgoingMessage::new("eve", "bob", "late"));
+    send(&mut net, 0, OutgoingMessage::new("ada", "bob", "here"));
     let here = read(&net, 0, &bob, &Position::default()).next();
     let (_, early) = read(&net, 1, &bob, &Position::default()).deliveries().next().unwrap();
     acknowledge(&mut net, 0, &bob, &here);
@@ -73,7 +77,7 @@ fn a_late_message_is_shown_and_the_acknowledgements_of_both_sides_merge() {
 fn a_full_mailbox_reports_only_the_drops_of_unacknowledged_messages() {
     let (mut net, bob) = (TestCluster::new(1), Inbox::of("bob"));
     let to_bob = |net: &mut TestCluster, id: &str| {
-        send(net, 0, Letter { id: Some(id.into()), ..Letter::new("ada", "bob", id) }).dropped
+        send(net, 0, OutgoingMessage { id: Some(id.into()), ..OutgoingMessage::new("ada", "bob", id) }).dropped
     };
     to_bob(&mut net, "1");
     let first = read(&net, 0, &bob, &Position::default()).next();
@@ -88,12 +92,12 @@ fn a_full_mailbox_reports_only_the_drops_of_unacknowledged_messages() {
 fn a_node_that_lags_does_not_show_a_dropped_message_after_a_later_one() {
     let (mut net, bob) = (TestCluster::new(2), Inbox::of("bob"));
     for (to, body) in [("bob", "1"), ("all", "2"), ("bob", "3")] {
-        send(&mut net, 0, Letter::new("ada", to, body));
+        send(&mut net, 0, OutgoingMessage::new("ada", to, body));
     }
     net.settle();
     net.partition(&[0], &[1]);
     for body in ["4", "5", "6"] {
-        send(&mut net, 0, Letter::new("ada", "bob", body));
+        send(&mut net, 0, OutgoingMessage::new("ada", "bob", body));
     }
     let page = read(&net, 0, &bob, &Position::default());
     assert_eq!(bodies(&page), ["dropped in bob", "2", "4", "5", "6"]);
@@ -104,8 +108,8 @@ fn a_node_that_lags_does_not_show_a_dropped_message_after_a_later_one() {
 #[test]
 fn an_expired_message_is_hidden_and_the_counter_never_expires() {
     let mut net = TestCluster::new(1);
-    send(&mut net, 0, Letter { ttl_ms: Some(500), ..Letter::new("ada", "bob", "short") });
-    send(&mut net, 0, Letter::new("ada", "bob", "long"));
+    send(&mut net, 0, OutgoingMessage { ttl_ms: Some(500), ..OutgoingMessage::new("ada", "bob", "short") });
+    send(&mut net, 0, OutgoingMessage::new("ada", "bob", "long"));
     assert_eq!(unread(&net, 0, &Inbox::of("bob")), ["short", "long"]);
     net.pass(600);
     assert_eq!(unread(&net, 0, &Inbox::of("bob")), ["long"]);
@@ -118,12 +122,16 @@ fn an_expired_message_is_hidden_and_the_counter_never_expires() {
 #[test]
 fn the_id_of_an_expired_message_is_free_before_the_message_is_deleted() {
     let (mut net, bob) = (TestCluster::new(1), Inbox::of("bob"));
-    let letter = |body: &str| Letter { id: Some("x".into()), ttl_ms: Some(500), ..Letter::new("ada", "bob", body) };
-    send(&mut net, 0, letter("old"));
+    let outgoing = |body: &str| OutgoingMessage {
+        id: Some("x".into()),
+        ttl_ms: Some(500),
+        ..OutgoingMessage::new("ada", "bob", body)
+    };
+    send(&mut net, 0, outgoing("old"));
     let position = read(&net, 0, &bob, &Position::default()).next();
     net.pass(600);
-    send(&mut net, 0, letter("new"));
-    send(&mut net, 0, letter("repeat"));
+    send(&mut net, 0, outgoing("new"));
+    send(&mut net, 0, outgoing("repeat"));
     assert_eq!(bodies(&read(&net, 0, &bob, &position)), ["new"]);
 }
 
@@ -134,7 +142,7 @@ fn numbers_rise_after_the_counter_falls_or_is_forged() {
     let (mut position, ahead) = (Position::default(), net.now.wall_ms + 3_600_000);
     for counter in [count(ahead), Write::Delete, count(position::NUMBER_MAX - 1), count(1)] {
         net.write(0, "mailboxes/order", counter);
-        send(&mut net, 0, Letter::new("ada", "bob", "new"));
+        send(&mut net, 0, OutgoingMessage::new("ada", "bob", "new"));
         let page = read(&net, 0, &bob, &position);
         assert_eq!(bodies(&page), ["new"]);
         position = page.next().to_string().parse().unwrap();
@@ -148,8 +156,12 @@ fn a_token_cannot_suppress_the_message_of_another_token() {
     // This id was computed to collide with the one of `ops` in a fast hash, xxh3.
     let colliding = ("e62303", "eve", "xGD8PFrg");
     for (from, token, id) in [same_id, colliding, of_ops, of_ops] {
-        let letter = Letter { token: Some(token.into()), id: Some(id.into()), ..Letter::new(from, "bob", token) };
-        send(&mut net, 0, letter);
+        let outgoing = OutgoingMessage {
+            token: Some(token.into()),
+            id: Some(id.into()),
+            ..OutgoingMessage::new(from, "bob", token)
+        };
+        send(&mut net, 0, outgoing);
     }
     assert_eq!(unread(&net, 0, &Inbox::of("bob")), ["eve", "eve", "ops"]);
 }
@@ -157,8 +169,9 @@ fn a_token_cannot_suppress_the_message_of_another_token() {
 #[test]
 fn reports_displace_only_reports() {
     let mut net = TestCluster::new(1);
-    let report = |body| Letter { kind: Some("conflict".into()), ..Letter::new("folkmoot", "bob", body) };
-    send(&mut net, 0, Letter::new("ada", "bob", "mail"));
+    let report =
+        |body| OutgoingMessage { kind: Some("conflict".into()), ..OutgoingMessage::new("folkmoot", "bob", body) };
+    send(&mut net, 0, OutgoingMessage::new("ada", "bob", "mail"));
     let before_ms = net.now.wall_ms;
     let is_full = ["1", "2", "3", "4"].map(|body| {
         send(&mut net, 0, report(body));
@@ -173,7 +186,11 @@ fn reports_displace_only_reports() {
 fn a_reader_of_a_task_with_many_mailboxes_gets_each_message_once() {
     let mut net = TestCluster::new(1);
     for n in 0..300 {
-        send(&mut net, 0, Letter { task: Some("7".into()), ..Letter::new("ada", &format!("r{n}"), "hello") });
+        send(
+            &mut net,
+            0,
+            OutgoingMessage { task: Some("7".into()), ..OutgoingMessage::new("ada", &format!("r{n}"), "hello") },
+        );
     }
     let mut position = Position::default();
     let counts = [(); 3].map(|()| {
@@ -192,7 +209,7 @@ fn a_position_with_too_many_streams_must_be_acknowledged() {
     let mailboxes = bob.groups.iter().map(|group| format!("group:{group}")).chain(["all".to_owned()]);
     for (to, node) in mailboxes.flat_map(|to| (0..4).map(move |node| (to.clone(), node))) {
         for priority in Priority::ALL {
-            send(&mut net, node, Letter { priority, ..Letter::new("eve", &to, "hello") });
+            send(&mut net, node, OutgoingMessage { priority, ..OutgoingMessage::new("eve", &to, "hello") });
         }
     }
     net.settle();
@@ -209,8 +226,8 @@ fn a_position_with_too_many_streams_must_be_acknowledged() {
 #[test]
 fn skipped_messages_do_not_displace_a_delivered_one_from_the_position() {
     let (mut net, eve) = (TestCluster::new(1), Inbox::of("eve"));
-    send(&mut net, 0, Letter::new("ada", "eve", "for eve"));
-    send(&mut net, 0, Letter::new("eve", "all", "her own"));
+    send(&mut net, 0, OutgoingMessage::new("ada", "eve", "for eve"));
+    send(&mut net, 0, OutgoingMessage::new("eve", "all", "her own"));
     let page = read(&net, 0, &eve, &Position::default());
     assert_eq!(bodies(&page), ["for eve"]);
     let mut last = page.next();
@@ -219,17 +236,32 @@ fn skipped_messages_do_not_displace_a_delivered_one_from_the_position() {
 }
 
 #[test]
-fn an_invalid_letter_is_refused_and_the_longest_names_fit() {
+fn an_invalid_message_is_refused_and_the_longest_names_fit() {
     let mut net = TestCluster::new(1);
-    let error = |letter: Letter| plan_send(net.replica(0), &letter, KEPT, net.now).unwrap_err();
-    assert!(matches!(error(Letter::new("", "bob", 1)), MessageError::Name(_)));
-    assert!(matches!(error(Letter::new("ada", "group:", 1)), MessageError::Name(_)));
-    assert!(matches!(error(Letter::new("ada", "bob", "x".repeat(BODY_BYTES_MAX))), MessageError::TooLong(_)));
-    assert_eq!(error(Letter { ttl_ms: Some(0), ..Letter::new("ada", "bob", 1) }), MessageError::Ttl(0));
-    assert_eq!(error(Letter { task: Some("t".repeat(513)), ..Letter::new("ada", "bob", 1) }), MessageError::Task);
+    let error = |outgoing: OutgoingMessage| plan_send(net.replica(0), &outgoing, KEPT, net.now).unwrap_err();
+    assert!(matches!(error(OutgoingMessage::new("", "bob", 1)), MessageError::Name(_)));
+    assert!(matches!(error(OutgoingMessage::new("ada", "group:", 1)), MessageError::Name(_)));
+    assert!(matches!(error(OutgoingMessage::new("ada", "bob", "x".repeat(BODY_BYTES_MAX))), MessageError::TooLong(_)));
+    assert_eq!(
+        error(OutgoingMessage { ttl_ms: Some(0), ..OutgoingMessage::new("ada", "bob", 1) }),
+        MessageError::Ttl(0)
+    );
+    assert_eq!(
+        error(OutgoingMessage { task: Some("t".repeat(513)), ..OutgoingMessage::new("ada", "bob", 1) }),
+        MessageError::Task
+    );
     let name = "/".repeat(128);
     let (task, to) = (Some("t".repeat(512)), Recipient::Group(name.clone()));
-    send(&mut net, 0, Letter { task: task.clone(), to, id: Some(name.clone()), ..Letter::new("ada", "", json!(null)) });
+    send(
+        &mut net,
+        0,
+        OutgoingMessage {
+            task: task.clone(),
+            to,
+            id: Some(name.clone()),
+            ..OutgoingMessage::new("ada", "", json!(null))
+        },
+    );
     let page = read(&net, 0, &Inbox { name: "..".into(), groups: vec![name], task }, &Position::default());
-    assert_eq!(page.messages().map(|message| &message.letter.body).collect::<Vec<_>>(), [&json!(null)]);
+    assert_eq!(page.messages().map(|message| &message.outgoing.body).collect::<Vec<_>>(), [&json!(null)]);
 }

@@ -7,10 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::partition::{Disputed, Lost, Moved, Observation};
+use folkmoot_core::engine::partition::{ConflictRef, Lost, Moved, Observation};
 use serde::{Deserialize, Serialize};
 
-use super::dispute::Dispute;
+use super::conflict::PartitionConflict;
 use super::sides::{OneWay, Side, WidestSplit};
 
 /// The maximum time gap between two observations of the same partition. Hosts notice a partition up to two seconds
@@ -50,14 +50,14 @@ pub struct Partition {
     /// The number of conflicts between the sides.
     pub conflict_count: u64,
     /// How these conflicts were resolved.
-    pub conflicts: Vec<Dispute>,
+    pub conflicts: Vec<PartitionConflict>,
     /// The names of the members, by node id.
     pub names: BTreeMap<String, String>,
     /// The observation of each node.
     pub observations: Vec<ObservationSummary>,
     /// The conflicts between the sides, up to a limit.
     #[serde(skip)]
-    pub disputed: Vec<Disputed>,
+    pub disputed: Vec<ConflictRef>,
 }
 
 /// The number of documents, and a sorted list of their names. The list may be incomplete.
@@ -160,7 +160,7 @@ impl Partition {
         let owned = |nodes: BTreeSet<&str>| nodes.into_iter().map(str::to_owned).collect::<Vec<String>>();
         let silent = owned(lost.difference(&observers).copied().collect());
         let WidestSplit { sides, one_way, apart_within } = WidestSplit::of(&told);
-        let disputed: BTreeSet<Disputed> = all().flat_map(|told| told.disputed.iter().cloned()).collect();
+        let disputed: BTreeSet<ConflictRef> = all().flat_map(|told| told.disputed.iter().cloned()).collect();
         Self {
             id: told.first().map(|told| told.id.clone()).unwrap_or_default(),
             from_ms: all().map(|told| told.from_ms).min().unwrap_or_default(),

@@ -4,7 +4,7 @@
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::conflicts::escalation;
-use folkmoot_core::engine::partition::Disputed;
+use folkmoot_core::engine::partition::ConflictRef;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
@@ -15,7 +15,7 @@ const WRITTEN: &str = "written_since";
 
 /// A conflict, and its current state.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Dispute {
+pub struct PartitionConflict {
     /// Identifies the conflict.
     pub id: String,
     /// The document, as `collection/id`.
@@ -42,17 +42,18 @@ pub struct Dispute {
     pub value: Option<Json>,
 }
 
-impl Dispute {
+impl PartitionConflict {
     /// Describes the conflict from this node's replicated state.
-    pub fn of(disputed: &Disputed, replica: &Replica) -> Self {
-        let Disputed { id, document, field } = disputed.clone();
-        let mut dispute = Self { id, document, field, status: WRITTEN.to_owned(), by: None, policy: None, value: None };
+    pub fn of(disputed: &ConflictRef, replica: &Replica) -> Self {
+        let ConflictRef { id, document, field } = disputed.clone();
+        let mut reported =
+            Self { id, document, field, status: WRITTEN.to_owned(), by: None, policy: None, value: None };
         match replica.conflicts().get(&disputed.id) {
-            Some(conflict) => dispute.take_listed(conflict),
-            None => dispute.take_noted(replica),
+            Some(conflict) => reported.take_listed(conflict),
+            None => reported.take_noted(replica),
         }
-        dispute.value.take_if(|value| value.to_string().len() > VALUE_BYTES_MAX);
-        dispute
+        reported.value.take_if(|value| value.to_string().len() > VALUE_BYTES_MAX);
+        reported
     }
 
     fn take_listed(&mut self, conflict: &Conflict) {
@@ -88,9 +89,9 @@ mod tests {
         world.put(0, "conflicts/c1", note("resolved"));
         world.put(0, "conflicts/c2", note("reopened"));
         let told = ["c1", "c2"].map(|id| {
-            let disputed = Disputed { id: id.to_owned(), document: "vms/7".to_owned(), field: None };
-            let dispute = Dispute::of(&disputed, world.replica(0));
-            (dispute.by.unwrap_or_default(), dispute.value)
+            let disputed = ConflictRef { id: id.to_owned(), document: "vms/7".to_owned(), field: None };
+            let reported = PartitionConflict::of(&disputed, world.replica(0));
+            (reported.by.unwrap_or_default(), reported.value)
         });
         assert_eq!(told, [("ada".to_owned(), Some(json!("ash"))), ("bob".to_owned(), None)]);
     }

@@ -6,7 +6,7 @@
 //! | [`account`] | combines the observations of many nodes |
 //! | `sides` | finds out which nodes were on which side |
 //! | [`clash`] | finds the places where the sides made conflicting writes |
-//! | [`dispute`] | describes how a conflict between the sides was resolved |
+//! | [`conflict`] | describes how a conflict between the sides was resolved |
 //!
 //! Each node writes an observation when it reaches the others again ([`engine::partition`](folkmoot_core::engine::partition)).
 //!
@@ -16,11 +16,11 @@
 
 pub(crate) mod account;
 pub mod clash;
-pub(crate) mod dispute;
+pub(crate) mod conflict;
 mod sides;
 
 pub use account::{ObservationSummary, Partition, accounts};
-pub use dispute::Dispute;
+pub use conflict::PartitionConflict;
 use folkmoot_core::engine::Replica;
 pub use sides::{OneWay, Side};
 
@@ -29,7 +29,8 @@ pub fn partitions(replica: &Replica) -> Vec<Partition> {
     let mut partitions = accounts(&replica.observations());
     for partition in &mut partitions {
         partition.tell_names(|node| Some(replica.members().get(node)?.name.clone()));
-        partition.conflicts = partition.disputed.iter().map(|disputed| Dispute::of(disputed, replica)).collect();
+        partition.conflicts =
+            partition.disputed.iter().map(|disputed| PartitionConflict::of(disputed, replica)).collect();
     }
     partitions
 }

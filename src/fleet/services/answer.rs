@@ -9,9 +9,8 @@ named! {
     /// The way in which a check or a recovery command ended.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
     #[derive(schemars::JsonSchema)]
-#[schemars(rename = "CheckOutcome")]
     #[serde(rename_all = "snake_case")]
-    pub enum Outcome {
+    pub enum CheckOutcome {
         /// The check succeeded.
         Passed => "passed",
         /// The HTTP status was not from 200 to 299. `code` has the status.
@@ -40,13 +39,13 @@ named! {
 #[schemars(rename = "CheckAnswer")]
 pub struct Answer {
     /// How the check ended.
-    pub outcome: Outcome,
+    pub outcome: CheckOutcome,
     /// The HTTP status, or the exit code.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub code: Option<i32>,
 }
 
-impl Outcome {
+impl CheckOutcome {
     /// True if the check did not run. Such an outcome says nothing about the service.
     pub fn is_blocked(self) -> bool {
         matches!(self, Self::Forbidden | Self::UnknownCommand | Self::NotStarted)
@@ -63,8 +62,8 @@ impl Outcome {
     }
 }
 
-impl From<Outcome> for Answer {
-    fn from(outcome: Outcome) -> Self {
+impl From<CheckOutcome> for Answer {
+    fn from(outcome: CheckOutcome) -> Self {
         Self { outcome, code: None }
     }
 }
@@ -72,18 +71,18 @@ impl From<Outcome> for Answer {
 impl fmt::Display for Answer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.outcome, self.code) {
-            (Outcome::Passed, _) => f.write_str("passed"),
-            (Outcome::BadStatus, Some(code)) => write!(f, "HTTP status {code}"),
-            (Outcome::BadStatus, None) => f.write_str("bad HTTP status"),
-            (Outcome::Exited, Some(code)) => write!(f, "exit code {code}"),
-            (Outcome::Exited, None) => f.write_str("ended by a signal"),
-            (Outcome::Refused, _) => f.write_str("connection refused"),
-            (Outcome::Broken, _) => f.write_str("no valid response"),
-            (Outcome::TimedOut, _) => f.write_str("timed out"),
-            (Outcome::Unreachable, _) => f.write_str("no address or no route"),
-            (Outcome::Forbidden, _) => f.write_str("target not allowed"),
-            (Outcome::UnknownCommand, _) => f.write_str("command not defined"),
-            (Outcome::NotStarted, _) => f.write_str("could not start"),
+            (CheckOutcome::Passed, _) => f.write_str("passed"),
+            (CheckOutcome::BadStatus, Some(code)) => write!(f, "HTTP status {code}"),
+            (CheckOutcome::BadStatus, None) => f.write_str("bad HTTP status"),
+            (CheckOutcome::Exited, Some(code)) => write!(f, "exit code {code}"),
+            (CheckOutcome::Exited, None) => f.write_str("ended by a signal"),
+            (CheckOutcome::Refused, _) => f.write_str("connection refused"),
+            (CheckOutcome::Broken, _) => f.write_str("no valid response"),
+            (CheckOutcome::TimedOut, _) => f.write_str("timed out"),
+            (CheckOutcome::Unreachable, _) => f.write_str("no address or no route"),
+            (CheckOutcome::Forbidden, _) => f.write_str("target not allowed"),
+            (CheckOutcome::UnknownCommand, _) => f.write_str("command not defined"),
+            (CheckOutcome::NotStarted, _) => f.write_str("could not start"),
         }
     }
 }

@@ -33,7 +33,7 @@ mod status;
 mod tests;
 mod watcher;
 
-pub use answer::{Answer, Outcome};
+pub use answer::{Answer, CheckOutcome};
 pub use breaker::BreakerState;
 pub use events::{EVENTS_MAX, EventKind, ServiceEvent, events};
 pub use jobs::{

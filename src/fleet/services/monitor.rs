@@ -10,7 +10,7 @@ use folkmoot_core::document::Address;
 use folkmoot_core::engine::hooks::Mutant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::answer::{Answer, Outcome};
+use super::answer::{Answer, CheckOutcome};
 use super::events::{EventKind, ServiceEvent, append};
 use super::jobs::{Cost, Job, JobKind, Load, QUICK_MS, RECOVERIES_AT_ONCE_MAX, next_done, within};
 use super::spec::Check;
@@ -42,8 +42,8 @@ pub trait Prober: Clone + Send + Sync + 'static {
     }
 
     /// The outcome of a check that has just timed out. The prober may know that this node caused the delay.
-    fn explain_timeout(&self, _check: &Check, _timeout: Duration) -> Outcome {
-        Outcome::TimedOut
+    fn explain_timeout(&self, _check: &Check, _timeout: Duration) -> CheckOutcome {
+        CheckOutcome::TimedOut
     }
 }
 
@@ -199,7 +199,7 @@ impl<H: Host, P: Prober> Monitor<H, P> {
         let (host, prober, service) = (self.host.clone(), self.prober.clone(), record.address.id().to_owned());
         self.start(name, JobKind::Recovery, async move {
             let answer = within(&host, Duration::from_millis(RECOVERY_MS_MAX), prober.recover(&service, &command));
-            answer.await.unwrap_or(Outcome::TimedOut.into())
+            answer.await.unwrap_or(CheckOutcome::TimedOut.into())
         });
     }
 

@@ -93,18 +93,18 @@ fn a_node_without_a_quorum_counts_refusals_but_not_timeouts() {
     let mut cluster = TestCluster::new(3);
     cluster.put(0, WEB, json!({ "health_check": spec() }));
     cluster.run(5_000);
-    let health = |cluster: &TestCluster, outcome: Outcome| {
+    let health = |cluster: &TestCluster, outcome: CheckOutcome| {
         let (replica, now) = (cluster.replica(0), cluster.now);
         let mut watcher = Watcher::new(Record::read(replica, &address("web").unwrap(), now).unwrap(), now);
         watcher.begin_if_due(replica, now);
         let checked = Checked { answer: outcome.into(), took_ms: 1, was_recovering: false };
         watcher.on_checked(checked, replica, now).unwrap().0.health
     };
-    assert_eq!(health(&cluster, Outcome::TimedOut), Health::Failing);
+    assert_eq!(health(&cluster, CheckOutcome::TimedOut), Health::Failing);
     cluster.partition(&[0], &[1, 2]);
     cluster.run(3_000);
-    assert_eq!(health(&cluster, Outcome::TimedOut), Health::Unconfirmed);
-    assert_eq!(health(&cluster, Outcome::Refused), Health::Failing);
+    assert_eq!(health(&cluster, CheckOutcome::TimedOut), Health::Unconfirmed);
+    assert_eq!(health(&cluster, CheckOutcome::Refused), Health::Failing);
 }
 
 #[test]

@@ -13,7 +13,7 @@
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::{Now, Replica};
 
-use super::answer::{Answer, Outcome};
+use super::answer::{Answer, CheckOutcome};
 use super::breaker::{Breaker, BreakerState};
 use super::events::{EventKind, ServiceEvent};
 use super::status::{Health, Record, Report};
@@ -119,7 +119,7 @@ impl Watcher {
         let is_owner = spec.is_owner(me);
         let is_connected = || is_owner && spec.check.is_local() || replica.has_quorum();
         let health = match answer.outcome {
-            Outcome::Passed => Health::Healthy,
+            CheckOutcome::Passed => Health::Healthy,
             outcome if outcome.is_blocked() => Health::Blocked,
             _ if !is_owner && !duty.has_passed => Health::Unconfirmed,
             outcome if outcome.is_silence() && !is_connected() => Health::Unconfirmed,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use folkmoot_core::document::{Address, AddressError};
-use folkmoot_core::engine::consensus::{AskError, Decision, Lock, Take};
+use folkmoot_core::engine::consensus::{Decision, Lock, QuorumError, Take};
 use serde_json::{Map, Value as Json};
 
 use super::{COLLECTION, Ended, Task, TaskError, TaskState, is_task};
@@ -124,7 +124,7 @@ impl<H: Host> Tasks<H> {
         let request = self.host.draw();
         let take = Take { holder: worker.to_owned(), lease, request };
         let (task, grant) = self.decide(id, |task| task.claim(take.clone(), self.host.now().wall_ms)).await?;
-        let grant = grant.ok_or(TasksError::Decide(AskError::Unknown.into()))?;
+        let grant = grant.ok_or(TasksError::Decide(QuorumError::Unknown.into()))?;
         Ok(Claim { task, lease, grant })
     }
 
@@ -170,7 +170,7 @@ impl<H: Host> Tasks<H> {
         match self.decide(id, Task::cancel).await {
             Ok((task, _)) => Ok(task),
             Err(TasksError::Task(TaskError::State { state, .. })) if state.is_held() => self.get(id),
-            Err(TasksError::Claimed { .. } | TasksError::Decide(DecideError::Ask(_))) => self.get(id),
+            Err(TasksError::Claimed { .. } | TasksError::Decide(DecideError::Quorum(_))) => self.get(id),
             Err(TasksError::Task(TaskError::State { state: TaskState::Cancelled, .. })) => self.get(id),
             Err(error) => Err(error),
         }

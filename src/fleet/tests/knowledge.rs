@@ -1,6 +1,6 @@
 //! Measures how accurately and how fast two items of knowledge are compared. The pairs were labelled by hand.
-//! `docs/knowledge.md` has the results. `SHOW_MISSES=1` prints the pairs that got a wrong class. The speed tests need
-//! `--ignored`.
+//! `docs/fleet/knowledge.md` has the results. `SHOW_MISSES=1` prints the pairs that got a wrong class. The speed tests
+//! need `--ignored`.
 
 use std::collections::BTreeMap;
 use std::path::Path;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use folkmoot_core::document::{Address, AddressError, Edit};
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::consensus::{AskError, Lock, Take};
+use folkmoot_core::engine::consensus::{Lock, QuorumError, Take};
 use folkmoot_core::engine::hooks::Mutant;
 use serde_json::{Map, Value as Json};
 
@@ -249,7 +249,7 @@ impl<H: Host> Vms<H> {
             }
             decided => decided?,
         };
-        let grant = decided.grant.ok_or(DecideError::Ask(AskError::Unknown))?;
+        let grant = decided.grant.ok_or(DecideError::Quorum(QuorumError::Unknown))?;
         let written = self.write(&address, started(&self.get(id)?, worker, grant.token)).await;
         // If the write failed, the worker does not start the VM. So release the VM for other workers. `NotDurable` is
         // an exception: other nodes already see the VM as running, so they must wait until the lease ends.
@@ -294,7 +294,7 @@ impl<H: Host> Vms<H> {
         }
         match decide(&self.host, self.host.draw(), &address, &Vm::free(worker, token)).await {
             Ok(_) => Ok(VmStop { unreleased: None }),
-            Err(error @ (DecideError::Ask(_) | DecideError::NotHolder { .. } | DecideError::Differs { .. })) => {
+            Err(error @ (DecideError::Quorum(_) | DecideError::NotHolder { .. } | DecideError::Differs { .. })) => {
                 Ok(VmStop { unreleased: Some(error) })
             }
             Err(error) => Err(error.into()),

@@ -12,7 +12,7 @@ use folkmoot_core::engine::{Mutant, Now, Replica};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
-use super::{Assignment, COLLECTION, Candidate, FIGURES, Status, Worker, WorkerError};
+use super::{Assignment, COLLECTION, Candidate, HOST_METRICS, Status, Worker, WorkerError};
 use crate::name::check_name;
 
 /// The field of a worker's document that holds its metrics.
@@ -91,10 +91,10 @@ pub fn read(replica: &Replica, worker: &str, fields: &Map<String, Json>, now: No
     let published =
         published.filter_map(|(name, at)| metric(name, at.get("value")?, age(replica, document, name, now)));
     // A host takes all measurements together, but writes only those that changed. Its uptime always changes.
-    let measured_ms = FIGURES.into_iter().filter_map(|name| replica.age_ms(document, name, now)).min();
+    let measured_ms = HOST_METRICS.into_iter().filter_map(|name| replica.age_ms(document, name, now)).min();
     // A host writes its measurements with a heartbeat. Without one, they come from an import, and their age is unknown.
     let measured_ms = replica.age_ms(document, "heartbeat", now).and(measured_ms);
-    let measured = FIGURES.into_iter().filter_map(|name| metric(name, fields.get(name)?, measured_ms));
+    let measured = HOST_METRICS.into_iter().filter_map(|name| metric(name, fields.get(name)?, measured_ms));
     published.chain(measured).collect()
 }
 
@@ -120,7 +120,7 @@ pub fn publish(
         check_name("a metric", name)?;
         let (field, key) = (FIELD.to_owned(), name.clone());
         match value {
-            _ if FIGURES.contains(&name.as_str()) => return Err(WorkerError::Measured(key)),
+            _ if HOST_METRICS.contains(&name.as_str()) => return Err(WorkerError::Measured(key)),
             Some(value) if value.abs() <= VALUE_MAX => {
                 names.insert(name);
                 // Without the time, an unchanged value would make no op, and the metric would become stale.

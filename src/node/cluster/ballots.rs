@@ -5,9 +5,9 @@ use std::ops::Bound;
 use std::time::{Duration, Instant};
 
 use folkmoot_contract::Voters;
-use folkmoot_core::engine::consensus::ask::GUARD;
 use folkmoot_core::engine::consensus::lock::RequestId;
-use folkmoot_core::engine::consensus::{AskError, AskId, Guard, Outcome};
+use folkmoot_core::engine::consensus::request::GUARD;
+use folkmoot_core::engine::consensus::{Guard, QuorumError, QuorumRequestId, QuorumResult};
 use folkmoot_core::engine::timing::Timing;
 use folkmoot_core::engine::{Now, Replica};
 use parking_lot::Mutex;
@@ -29,21 +29,21 @@ const APART_US: u64 = 1_000_000;
 
 /// The tasks that wait for answers.
 #[derive(Debug)]
-pub(crate) struct Asks {
-    waiting: Mutex<BTreeMap<AskId, oneshot::Sender<Outcome>>>,
+pub(crate) struct PendingRequests {
+    waiting: Mutex<BTreeMap<QuorumRequestId, oneshot::Sender<QuorumResult>>>,
     /// Announces the id of a waiting request when that request gets its lock.
     pub(super) passed: broadcast::Sender<RequestId>,
     /// The time from the request of a lock to its grant, in microseconds.
     pub(super) lock_waits: Mutex<Timing>,
 }
 
-impl Default for Asks {
+impl Default for PendingRequests {
     fn default() -> Self {
         Self { waiting: Mutex::default(), passed: broadcast::channel(PASSED_MAX).0, lock_waits: Mutex::default() }
     }
 }
 
-impl Asks {
+impl PendingRequests {
     pub fn on_lock_passed(&self, request: RequestId) {
         // There may be no waiter.
         let _ = self.passed.send(request);
@@ -53,7 +53,7 @@ impl Asks {
         *self.lock_waits.lock()
     }
 
-    pub fn told(&self, id: AskId, outcome: Outcome) {
+    pub fn told(&self, id: QuorumRequestId, outcome: QuorumResult) {
         if let Some(waiter) = self.waiting.lock().remove(&id) {
             // The waiter may be gone.
             let _ = waiter.send(outcome);
@@ -63,7 +63,7 @@ impl Asks {
 
 impl Inner {
     /// Sends a request and returns its outcome.
-    pub async fn ask(&self, ask: impl FnOnce(&mut Replica, Now) -> AskId) -> Outcome {
+    pub async fn ask(&self, ask: impl FnOnce(&mut Replica, Now) -> QuorumRequestId) -> QuorumResult {
         self.may_decide().await?;
         let (told, outcome) = oneshot::channel();
         // Delivering the answer also needs the replica's lock. So the waiter is always registered before the answer
@@ -72,10 +72,10 @@ impl Inner {
             let id = ask(replica, now);
             self.apps.asks.waiting.lock().insert(id, told);
         });
-        asked.map_err(|_| AskError::Broken)?;
+        asked.map_err(|_| QuorumError::Broken)?;
         tokio::select! {
-            outcome = outcome => outcome.unwrap_or(Err(AskError::Unknown)),
-            _ = self.supervisor.broken() => Err(AskError::Broken),
+            outcome = outcome => outcome.unwrap_or(Err(QuorumError::Unknown)),
+            _ = self.supervisor.broken() => Err(QuorumError::Broken),
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 pub use folkmoot_contract::Lock as LockStatus;
 use folkmoot_contract::boot_clock;
 use folkmoot_contract::boot_clock::boot_time;
-use folkmoot_core::engine::consensus::AskError;
+use folkmoot_core::engine::consensus::QuorumError;
 use folkmoot_core::engine::consensus::decision::{check_holder, check_lease, check_lock};
 use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
 use folkmoot_fleet::leases::{LeaseKeeper, NotRenewed, Renewer, held};
@@ -100,7 +100,7 @@ impl Lock {
             let verdict = self.ask(change).await;
             place.taken = match &verdict {
                 Ok(verdict) => matches!(verdict, LockVerdict::Waits { .. }),
-                Err(error) => was_taken || *error == AskError::Unknown,
+                Err(error) => was_taken || *error == QuorumError::Unknown,
             };
             let lock = match verdict? {
                 LockVerdict::Granted(lock) => {
@@ -154,7 +154,7 @@ impl Lock {
         Ok(LockStatus::of(&self.name, &lock, lease))
     }
 
-    async fn ask(&self, change: LockChange) -> Result<LockVerdict, AskError> {
+    async fn ask(&self, change: LockChange) -> Result<LockVerdict, QuorumError> {
         leases::ask_lock(&self.node, &self.name, change).await
     }
 }

@@ -327,7 +327,7 @@ impl Cluster {
                 let outcome = node.inner.ask(|replica, now| replica.ask_fields(address.as_str(), change, now)).await;
                 let agreed = node.inner.replica.read().agreed_to_evict(&outcome);
                 agreed.map_err(|error| match error {
-                    NotAgreed::Ask(error) => DecideError::Ask(error),
+                    NotAgreed::Quorum(error) => DecideError::Quorum(error),
                     NotAgreed::Held { holder, token } => DecideError::Held { address: address.clone(), holder, token },
                 })?;
                 node.write_as_owner(vec![DocumentWrite::edit(address, vec![departure()])], Durability::Local).await?;

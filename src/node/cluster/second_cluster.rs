@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use folkmoot_core::engine::consensus::AskError;
+use folkmoot_core::engine::consensus::QuorumError;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::alerts::Condition;
 use futures::future::join_all;
@@ -114,12 +114,12 @@ impl Cluster {
 
 impl Inner {
     /// Waits until the claims of another cluster had time to arrive. Fails if a claim has stopped this node.
-    pub(crate) async fn may_decide(&self) -> Result<(), AskError> {
+    pub(crate) async fn may_decide(&self) -> Result<(), QuorumError> {
         let SecondCluster { decides_from, reason, .. } = &self.apps.second_cluster;
         if let Some(wait) = decides_from.get().and_then(|from| from.checked_duration_since(Instant::now())) {
             self.wait_until(wait, || reason.get().is_some() || !self.is_alone(&self.replica.read())).await;
         }
-        reason.get().map_or(Ok(()), |_| Err(AskError::NoVoters))
+        reason.get().map_or(Ok(()), |_| Err(QuorumError::NoVoters))
     }
 
     fn is_alone(&self, replica: &Replica) -> bool {

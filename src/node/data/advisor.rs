@@ -182,9 +182,9 @@ impl Advisor {
     fn recorded(&self, fields: &Map<String, Json>) -> Option<Recorded> {
         let (document, field) = (fields.get("document")?.as_str()?, fields.get("field")?.as_str()?);
         let collection = collection_of(document);
-        let judge = self.node.inner.replica.read().judge(collection);
+        let detector = self.node.inner.replica.read().detector(collection);
         let unprepared = Prepared::default();
-        Recorded::read(fields, judge.prepared(field).unwrap_or(&unprepared))
+        Recorded::read(fields, detector.prepared(field).unwrap_or(&unprepared))
     }
 }
 

@@ -3,7 +3,7 @@
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
-use folkmoot_core::conflict::judge::place;
+use folkmoot_core::conflict::detector::place;
 use folkmoot_core::document::{DocumentView, Edit, Write};
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::vms;

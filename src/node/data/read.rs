@@ -15,7 +15,7 @@ use serde_json::{Map, Value as Json};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::runtime::handle::{Inner, Node};
-use crate::runtime::shared::beside_others;
+use crate::runtime::shared::block_in_place;
 use crate::{Broken, SessionToken};
 
 /// The maximum stored size of all documents in one list. The whole list is read into memory.
@@ -120,14 +120,14 @@ impl Inner {
         };
         let (document, replica_table) = (document.clone(), replica_table.clone());
         drop(replica);
-        beside_others(|| load(&document, &replica_table));
+        block_in_place(|| load(&document, &replica_table));
     }
 
     /// Reads a copied document without the lock, so that writers do not wait.
     pub(crate) fn show_copied(&self, copied: &Copied, now: Now) -> Option<Shown> {
         let Copied { name, document, schema_hash, replica_table, .. } = copied;
         let read = || Some((copied.merged()?, document::etag(document, replica_table)));
-        let (merged, entries) = beside_others(read)?;
+        let (merged, entries) = block_in_place(read)?;
         let held = entries.wrapping_add(*schema_hash);
         Some(show_merged(&self.replica.read(), name, document, merged, held, now))
     }
@@ -243,7 +243,7 @@ pub fn read_with<R>(node: &Node, address: &Address, then: impl FnOnce(Read) -> R
         let (has_removed_pages, stable) = (copied.document.has_removed_pages(), node.inner.stable.read().clone());
         let mut token = replica.token_of(stored.filter(|_| has_removed_pages), &stable);
         drop(replica);
-        return beside_others(|| {
+        return block_in_place(|| {
             if !has_removed_pages {
                 token.see_document(&copied.document, &copied.replica_table, &stable);
             }

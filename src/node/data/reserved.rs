@@ -145,7 +145,8 @@ mod tests {
         assert!(builtins().keys().all(|name| collections::find(name).is_some()));
         for row in &collections::ALL {
             let kind = if Property::AdminsOnly.holds_for(row.name) { "| system" } else { "| built-in" };
-            let line = include_str!("../../../docs/documents.md").lines().find(|line| line.starts_with(kind)).unwrap();
+            let line =
+                include_str!("../../../docs/data/documents.md").lines().find(|line| line.starts_with(kind)).unwrap();
             assert!(line.contains(&format!("`{}`", row.name)), "{}", row.name);
         }
     }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use folkmoot_core::conflict::Judge;
+use folkmoot_core::conflict::ConflictDetector;
 use folkmoot_core::conflict::detect::within;
 use folkmoot_core::conflict::variables::Spent;
 use folkmoot_core::crdt::FieldKind;
@@ -70,7 +70,7 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
     if schema.ttl_delete {
         check_ttl_delete(collection, schema).map_err(|cause| error(line_of(text, "ttl_delete"), cause))?;
     }
-    Judge::check(schema).map_err(|bad| {
+    ConflictDetector::check(schema).map_err(|bad| {
         let begin = bad.text.lines().next().unwrap_or_default();
         error(text.lines().position(|line| line.contains(begin)).map(|line| line + 1), bad.to_string())
     })
@@ -100,14 +100,14 @@ pub(crate) fn check_ttl_delete(collection: &str, schema: &Schema) -> Result<(), 
 #[derive(Debug)]
 pub struct Trial {
     schema: Arc<Schema>,
-    judge: Judge,
+    detector: ConflictDetector,
 }
 
 impl Trial {
     /// Prepares `schema` as if it were declared for `collection`.
     pub fn new(collection: &str, schema: Schema) -> Self {
         let schema = Arc::new(builtin::in_force(collection, schema));
-        Self { judge: Judge::of(&schema), schema }
+        Self { detector: ConflictDetector::of(&schema), schema }
     }
 
     /// Describes each value that does not fit its type, and each broken rule. Skips rules over several documents.
@@ -121,7 +121,7 @@ impl Trial {
             }
         }
         let view = DocumentView { fields, ..DocumentView::default() };
-        let broken = within(name, &view, &[], &self.judge, &Spent::default()).into_iter();
+        let broken = within(name, &view, &[], &self.detector, &Spent::default()).into_iter();
         found.extend(broken.map(|it| {
             format!("the rule `{}` is broken: {}", it.rule.unwrap_or_default(), it.cause.unwrap_or_default())
         }));

@@ -8,8 +8,8 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::workflows::workflows_on_node;
-use crate::runtime::figures::{Figure, counter, gauge, labelled};
 use crate::runtime::handle::Node;
+use crate::runtime::measurements::{Metric, counter, gauge, labelled};
 use crate::runtime::sweep::turn;
 
 /// The interval of the cleanup. An expired entry is never returned, so this only decides when its memory is freed.
@@ -51,7 +51,7 @@ impl Cache {
         Ok(computed)
     }
 
-    pub(crate) fn figures(&self) -> Vec<Figure> {
+    pub(crate) fn metrics(&self) -> Vec<Metric> {
         let now = self.statistics();
         let lookups = |result, count| {
             labelled(counter("folkmoot_cache_lookups", "Lookups in the cache, by result", count), [("result", result)])

@@ -13,8 +13,8 @@ use serde_json::Map;
 use super::workflows::workflows_on_node;
 use crate::Broken;
 use crate::cluster::decide::DecideError;
-use crate::runtime::figures::{Figure, gauge, labelled};
 use crate::runtime::handle::Node;
+use crate::runtime::measurements::{Metric, gauge, labelled};
 
 /// The maximum number of workers that the metric `folkmoot_capacity_void` covers. More workers would slow down a
 /// scrape.
@@ -59,7 +59,7 @@ impl Capacities {
         self.limit(worker, limits).await
     }
 
-    pub(crate) fn figures(&self) -> Vec<Figure> {
+    pub(crate) fn metrics(&self) -> Vec<Metric> {
         let unspent = self.host.inner.apps.accounts.unspent();
         let rights = unspent.iter().map(|(resource, amount)| {
             let help = "The unused part of this node's share of worker capacity";

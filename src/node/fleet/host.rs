@@ -27,14 +27,14 @@ pub(crate) async fn report(node: Node) {
     let mut due = tokio::time::interval(EVERY);
     while node.tick(&mut due).await {
         let read = run_blocking(move || {
-            let figures = read_host(&mut system);
-            (system, figures)
+            let metrics = read_host(&mut system);
+            (system, metrics)
         });
-        let (back, figures) = read.await;
+        let (back, metrics) = read.await;
         system = back;
         let heartbeat = ("heartbeat", json!(node.now().wall_ms));
         let node_id = ("node", json!(node.id().to_string()));
-        let edits = figures.into_iter().chain([heartbeat, node_id]);
+        let edits = metrics.into_iter().chain([heartbeat, node_id]);
         let edits = edits.map(|(field, value)| Edit::Set { field: field.to_owned(), value });
         // The first report after a start sets the worker to active again. Later reports do not change its status.
         let known = workers.get(node.name()).ok();
@@ -54,7 +54,7 @@ fn read_host(system: &mut System) -> Vec<(&'static str, Json)> {
     let disks = Disks::new_with_refreshed_list().ok();
     let disk = disks.as_ref().and_then(|disks| disks.iter().max_by_key(|disk| disk.total_space()));
     let hundredths = |value: f64| (value * 100.0).round() / 100.0;
-    let mut figures = vec![
+    let mut metrics = vec![
         ("cpu_count", json!(system.cpus().len())),
         ("cpu_percent", json!(hundredths(f64::from(system.global_cpu_usage())))),
         ("memory_total_bytes", json!(system.total_memory())),
@@ -62,28 +62,28 @@ fn read_host(system: &mut System) -> Vec<(&'static str, Json)> {
     ];
     // Values that the host does not provide are left out.
     if let Some(disk) = disk {
-        figures.push(("disk_total_bytes", json!(disk.total_space())));
-        figures.push(("disk_free_bytes", json!(disk.available_space())));
+        metrics.push(("disk_total_bytes", json!(disk.total_space())));
+        metrics.push(("disk_free_bytes", json!(disk.available_space())));
     }
     if let Ok(load) = System::load_average() {
-        figures.push(("load_1m", json!(hundredths(load.one))));
+        metrics.push(("load_1m", json!(hundredths(load.one))));
     }
     if let Ok(uptime) = System::uptime() {
-        figures.push(("uptime_s", json!(uptime)));
+        metrics.push(("uptime_s", json!(uptime)));
     }
-    figures
+    metrics
 }
 
 #[cfg(test)]
 mod tests {
-    use folkmoot_fleet::workers::FIGURES;
+    use folkmoot_fleet::workers::HOST_METRICS;
 
     use super::*;
 
     #[test]
     fn every_measurement_is_a_known_worker_field() {
-        let figures = read_host(&mut System::new().unwrap());
-        let unknown: Vec<_> = figures.iter().filter(|(name, _)| !FIGURES.contains(name)).collect();
-        assert!(!figures.is_empty() && unknown.is_empty(), "{unknown:?}");
+        let metrics = read_host(&mut System::new().unwrap());
+        let unknown: Vec<_> = metrics.iter().filter(|(name, _)| !HOST_METRICS.contains(name)).collect();
+        assert!(!metrics.is_empty() && unknown.is_empty(), "{unknown:?}");
     }
 }

@@ -18,7 +18,7 @@ use folkmoot_core::document::{Address, AddressError};
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::knowledge::{Class, Finding, Index, Invalid, Item, Options};
-use folkmoot_fleet::messages::{Letter, Recipient};
+use folkmoot_fleet::messages::{OutgoingMessage, Recipient};
 use futures::StreamExt;
 use parking_lot::{Mutex, RwLock};
 use serde_json::{Map, Value as Json};
@@ -147,8 +147,8 @@ impl Knowledge {
         durability: Durability,
     ) -> Result<Added, KnowledgeError> {
         let (item, write) = self.new_knowledge(id, fields)?;
-        let letter = Letter { token, ..of_knowledge(&item, to) };
-        let sent = self.node.messages().send_with(&letter, vec![write], Some(&item.id), durability).await?;
+        let outgoing = OutgoingMessage { token, ..of_knowledge(&item, to) };
+        let sent = self.node.messages().send_with(&outgoing, vec![write], Some(&item.id), durability).await?;
         added_knowledge(&self.node, sent).await
     }
 

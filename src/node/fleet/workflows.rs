@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::consensus::lock::RequestId;
-use folkmoot_core::engine::consensus::{Ask, Outcome};
+use folkmoot_core::engine::consensus::{QuorumRequest, QuorumResult};
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::Host;
@@ -62,8 +62,8 @@ impl Host for Node {
         look(&self.inner.replica.read())
     }
 
-    fn ask(&self, name: &str, ask: Ask) -> impl Future<Output = Outcome> + Send {
-        self.inner.ask(move |replica, now| replica.ask_about(name, ask, now))
+    fn ask(&self, name: &str, request: QuorumRequest) -> impl Future<Output = QuorumResult> + Send {
+        self.inner.ask(move |replica, now| replica.ask_about(name, request, now))
     }
 
     fn edit_by(&self, address: &Address, edits: impl FnOnce(&Replica) -> Vec<Edit>) -> Result<(), WriteError> {

@@ -10,7 +10,7 @@ const TRY_EVERY: u32 = 32;
 
 /// The result of an attempt to compress a frame.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Outcome<'a> {
+pub(super) enum CompressOutcome<'a> {
     /// Compression was skipped because the frame is too small, or recent frames did not shrink.
     Skipped,
     DidNotPay,
@@ -26,24 +26,24 @@ pub(super) struct Compressor {
 }
 
 impl Compressor {
-    pub fn compress(&mut self, raw: &[u8]) -> Outcome<'_> {
+    pub fn compress(&mut self, raw: &[u8]) -> CompressOutcome<'_> {
         if raw.len() <= COMPRESS_BYTES_MIN {
-            return Outcome::Skipped;
+            return CompressOutcome::Skipped;
         }
         if self.misses >= MISSES_MAX && self.skipped + 1 < TRY_EVERY {
             self.skipped += 1;
-            return Outcome::Skipped;
+            return CompressOutcome::Skipped;
         }
         self.skipped = 0;
         self.output.resize(lz4_flex::block::get_maximum_output_size(raw.len()), 0);
         match lz4_flex::block::compress_into(raw, &mut self.output) {
             Ok(size) if size <= raw.len() / 10 * 9 => {
                 self.misses = 0;
-                Outcome::Paid(&self.output[..size])
+                CompressOutcome::Paid(&self.output[..size])
             }
             _ => {
                 self.misses = self.misses.saturating_add(1);
-                Outcome::DidNotPay
+                CompressOutcome::DidNotPay
             }
         }
     }
@@ -73,7 +73,8 @@ mod tests {
     #[test]
     fn compression_is_rarely_tried_after_several_misses() {
         let mut compressor = Compressor::default();
-        let outcomes: Vec<bool> = (0..100).map(|i| compressor.compress(&noise(i)) == Outcome::DidNotPay).collect();
+        let outcomes: Vec<bool> =
+            (0..100).map(|i| compressor.compress(&noise(i)) == CompressOutcome::DidNotPay).collect();
         assert!(outcomes[..8].iter().all(|tried| *tried));
         assert_eq!(outcomes[8..].iter().filter(|tried| **tried).count(), 2);
     }
@@ -85,14 +86,14 @@ mod tests {
             compressor.compress(&noise(i));
         }
         let text = b"restarts=1 status=idle ".repeat(200);
-        let first = (0..TRY_EVERY).find(|_| matches!(compressor.compress(&text), Outcome::Paid(_)));
+        let first = (0..TRY_EVERY).find(|_| matches!(compressor.compress(&text), CompressOutcome::Paid(_)));
         assert!(first.is_some());
-        assert!(matches!(compressor.compress(&text), Outcome::Paid(_)), "compression stays on");
+        assert!(matches!(compressor.compress(&text), CompressOutcome::Paid(_)), "compression stays on");
     }
 
     #[test]
     fn small_frames_are_never_compressed() {
-        assert_eq!(Compressor::default().compress(&[0; COMPRESS_BYTES_MIN]), Outcome::Skipped);
-        assert!(matches!(Compressor::default().compress(&[0; COMPRESS_BYTES_MIN + 1]), Outcome::Paid(_)));
+        assert_eq!(Compressor::default().compress(&[0; COMPRESS_BYTES_MIN]), CompressOutcome::Skipped);
+        assert!(matches!(Compressor::default().compress(&[0; COMPRESS_BYTES_MIN + 1]), CompressOutcome::Paid(_)));
     }
 }

@@ -13,7 +13,7 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::compress::{Compressor, Outcome, raw_bytes_possible};
+use super::compress::{CompressOutcome, Compressor, raw_bytes_possible};
 
 /// The maximum payload size of a frame that contains several messages. A larger frame would only delay its first
 /// message.
@@ -77,8 +77,8 @@ impl Encoder {
         self.trim();
         self.wire.clear();
         let outcome = self.compressor.compress(&self.payload);
-        let compression_tried = outcome != Outcome::Skipped;
-        let compression_paid = if let Outcome::Paid(block) = outcome {
+        let compression_tried = outcome != CompressOutcome::Skipped;
+        let compression_paid = if let CompressOutcome::Paid(block) = outcome {
             let length = (COMPRESSED_HEADER_BYTES + block.len()) as u32;
             self.wire.extend_from_slice(&length.to_le_bytes());
             self.wire.push(COMPRESSED);

@@ -22,7 +22,7 @@ use crate::History;
 use crate::cluster::membership::names_of;
 use crate::runtime::handle::Inner;
 use crate::runtime::settings::RunError;
-use crate::runtime::shared::beside_others;
+use crate::runtime::shared::block_in_place;
 use crate::runtime::watchdog::{Operation, Watchdog};
 use crate::store::{DataDir, HistoryDir, LogDir};
 
@@ -204,7 +204,7 @@ impl History {
         let is_committed = || inner.replica.read().durable().covers_all(&snapshot.live.clock);
         let _ = inner.wait_durable(is_committed, READ_WAIT).await;
         if archive.keeps_history() && is_committed() {
-            let _ = beside_others(|| archive.add_origin(snapshot, at))
+            let _ = block_in_place(|| archive.add_origin(snapshot, at))
                 .inspect_err(|error| tracing::warn!(%error, "cannot begin the history; trying again later"));
         }
     }
@@ -224,19 +224,19 @@ impl History {
         // If the disk has not taken some writes, they count as missing.
         let mut live = inner.replica.read().live();
         live.clock.join(&clock);
-        let view = beside_others(|| archive.view(live.clone()))?;
+        let view = block_in_place(|| archive.view(live.clone()))?;
         if view.complete_from().is_some_and(|from| from <= view.retained_from()) {
             return Ok(view);
         }
         let (reader, fetched) = oneshot::channel();
         let _ = requests.try_send(Request::Fetch(reader));
         let _ = tokio::time::timeout(READ_WAIT, fetched).await;
-        beside_others(|| archive.view(live))
+        block_in_place(|| archive.view(live))
     }
 
     /// Waits up to `wait` until this node has all ops of the reachable members with stamps up to `at`. Returns the
     /// names of the members that may have more such ops. If there are none, the past up to `at` is final.
-    pub(crate) async fn hear_members(&self, at: HybridTime, wait: Duration) -> Vec<String> {
+    pub(crate) async fn catch_up_with_members(&self, at: HybridTime, wait: Duration) -> Vec<String> {
         let inner = &self.node.inner;
         let is_done = || {
             let replica = inner.replica.read();
@@ -245,7 +245,7 @@ impl History {
             !replica.unheard(at).any(can_answer)
         };
         if !wait.is_zero() && !is_done() {
-            let _ = inner.with_replica(|replica, now| replica.ask_for_words(at, now));
+            let _ = inner.with_replica(|replica, now| replica.request_clock_reports(at, now));
             inner.wait_until(wait, is_done).await;
         }
         let replica = inner.replica.read();

@@ -14,7 +14,7 @@ use folkmoot_fleet::disaster;
 use super::checkpoints::CheckpointsError;
 use crate::runtime::handle::{Node, wall_ms};
 use crate::runtime::settings::RunError;
-use crate::runtime::shared::beside_others;
+use crate::runtime::shared::block_in_place;
 use crate::store::{CheckpointKeys, durable};
 
 /// The time limit for writing the restored state to the store.
@@ -50,10 +50,10 @@ pub(crate) fn load(
     store: &Loaded,
 ) -> Result<Option<Checkpoint>, RunError> {
     let chain =
-        beside_others(|| chain.into_iter().map(|file| checkpoint_keys.decrypt(file)).collect::<Result<Vec<_>, _>>());
+        block_in_place(|| chain.into_iter().map(|file| checkpoint_keys.decrypt(file)).collect::<Result<Vec<_>, _>>());
     let chain = chain.map_err(|error| CheckpointsError::undecrypted("the checkpoint", error))?;
     if store.cluster.is_none() && store.state.replica_table.is_empty() {
-        return beside_others(|| Checkpoint::load(&chain)).map(Some).map_err(|error| unusable(&error));
+        return block_in_place(|| Checkpoint::load(&chain)).map(Some).map_err(|error| unusable(&error));
     }
     let last = Header::read(chain.last().map_or(&[], Vec::as_slice)).map_err(|error| unusable(&error))?;
     match store.log.restored_from {
@@ -88,7 +88,7 @@ pub(crate) async fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dy
         let quorum = registers.is_some();
         tracing::warn!(quorum, ?missing, "this checkpoint may lack the last changes of members that did not answer");
     }
-    let restored = beside_others(|| disaster::restore(checkpoint, config, keys, now));
+    let restored = block_in_place(|| disaster::restore(checkpoint, config, keys, now));
     next_second.await;
     restored.map_err(|error| RunError::Failed(format!("the restore failed ({error}): try an earlier checkpoint")))
 }

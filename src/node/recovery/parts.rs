@@ -18,7 +18,7 @@ use crate::data::write::{TRIES_MAX, WriteError};
 use crate::recovery::import::{decided_fields, fields_here, write_back};
 use crate::recovery::past::show_copy;
 use crate::runtime::handle::Node;
-use crate::runtime::shared::beside_others;
+use crate::runtime::shared::block_in_place;
 
 /// The approximate size of a part.
 const PART_BYTES: usize = 4 << 20;
@@ -91,11 +91,11 @@ impl Writer<'_> {
     async fn write_all(&mut self, here: &Fields, wanted: &Fields, part_bytes: usize) -> Result<(), ImportError> {
         let (node, address) = (self.node, self.address);
         let schema = node.schemas().get(address.collection()).0;
-        let slow = beside_others(|| slow_fields(&schema, &self.known, wanted));
+        let slow = block_in_place(|| slow_fields(&schema, &self.known, wanted));
         // Only `write_back` protects the fields of a running VM, of a worker and of a revoked token.
         let is_protected = Property::OwnFields.holds_for(address.collection());
         let (mut edits, mut whole_writes) = (differences(&schema, here, wanted), 0);
-        while let Some(mut part) = beside_others(|| take_part(address, &mut edits, part_bytes)) {
+        while let Some(mut part) = block_in_place(|| take_part(address, &mut edits, part_bytes)) {
             part.retain(|edit| !self.stays.contains(edit.field()));
             let is_slow = is_protected || part.iter().any(|edit| slow.contains(edit.field()));
             if part.is_empty() || !is_slow && self.edit(&part).await? {

@@ -15,7 +15,7 @@ use crate::{KeyRetention, cluster, data, fleet, recovery};
 pub(crate) struct Applications {
     pub membership: cluster::membership::Membership,
     pub keeper: cluster::keys::Keeper,
-    pub asks: cluster::ballots::Asks,
+    pub asks: cluster::ballots::PendingRequests,
     pub lag_samples: cluster::lag::Samples,
     pub second_cluster: cluster::second_cluster::SecondCluster,
     pub conflicts: data::conflicts::Tracker,

@@ -214,7 +214,7 @@ impl Inner {
                 tracing::warn!(id = conflict.id, document = conflict.document, to, "a conflict waited for too long");
             }
             Event::ConflictDetected(conflict) => self.on_conflict(&conflict, replica),
-            Event::Asked { id, outcome } => self.apps.asks.told(id, outcome),
+            Event::Answered { id, outcome } => self.apps.asks.told(id, outcome),
             Event::LockPassed(request) => self.apps.asks.on_lock_passed(request),
             Event::VotersChanged(voters) => {
                 let changing = voters.next.is_some();

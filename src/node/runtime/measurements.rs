@@ -12,39 +12,39 @@ use folkmoot_fleet::tasks::TaskState;
 use super::handle::Node;
 use super::status::state_of;
 use crate::net;
-pub use crate::runtime::metrics::{Figure, FigureKind};
+pub use crate::runtime::metrics::{Metric, MetricKind};
 
 impl Node {
     /// All metrics in a fixed order. Metrics with the same name are next to each other.
-    pub fn figures(&self) -> Vec<Figure> {
-        let mut figures = engine_figures(self);
+    pub fn metrics(&self) -> Vec<Metric> {
+        let mut metrics = engine_metrics(self);
         let splits = self.inner.apps.conflicts.split_brains();
-        figures.push(counter("folkmoot_split_brain_total", "VMs that two hosts ran at the same time", splits));
-        figures.extend(self.inner.replica.held().into_iter().map(|(mode, held)| {
+        metrics.push(counter("folkmoot_split_brain_total", "VMs that two hosts ran at the same time", splits));
+        metrics.extend(self.inner.replica.held().into_iter().map(|(mode, held)| {
             let help = "Time that one reader or writer held the replica's lock";
             labelled(timing("folkmoot_replica_lock_seconds", help, &held), [("mode", mode)])
         }));
         let longest = self.inner.replica.longest().as_secs_f64();
         let help = "The longest time that the replica's lock was held since the start";
-        figures.push(gauge("folkmoot_replica_lock_longest_seconds", help, longest));
-        figures.extend(queue_figures(self));
-        figures.extend(self.workers().counts().unwrap_or_default().into_iter().map(|(state, count)| {
+        metrics.push(gauge("folkmoot_replica_lock_longest_seconds", help, longest));
+        metrics.extend(queue_metrics(self));
+        metrics.extend(self.workers().counts().unwrap_or_default().into_iter().map(|(state, count)| {
             let help = "Workers by their state, as this node knows them";
             labelled(gauge("folkmoot_workers", help, count as f64), [("state", state)])
         }));
-        figures.extend(self.capacity().figures());
-        figures.extend(self.services().figures());
-        figures.extend(self.cache().figures());
-        figures.extend(self.checkpoints().figures());
-        figures.extend(self.alerts().figures());
+        metrics.extend(self.capacity().metrics());
+        metrics.extend(self.services().metrics());
+        metrics.extend(self.cache().metrics());
+        metrics.extend(self.checkpoints().metrics());
+        metrics.extend(self.alerts().metrics());
         if let Some(net) = &self.inner.effects.net {
-            figures.extend(network_figures(&net.statistics()));
+            metrics.extend(network_metrics(&net.statistics()));
         }
-        figures
+        metrics
     }
 }
 
-fn queue_figures(node: &Node) -> impl Iterator<Item = Figure> {
+fn queue_metrics(node: &Node) -> impl Iterator<Item = Metric> {
     let queues = node.tasks().queues().unwrap_or_default();
     TaskState::ALL.into_iter().map(move |state| {
         let count: u64 = queues.iter().filter_map(|(_, depth)| depth.get(&state)).sum();
@@ -53,7 +53,7 @@ fn queue_figures(node: &Node) -> impl Iterator<Item = Figure> {
     })
 }
 
-fn engine_figures(node: &Node) -> Vec<Figure> {
+fn engine_metrics(node: &Node) -> Vec<Metric> {
     let replica = node.inner.replica.read();
     let (counts, state) = (replica.state().counts(), replica.state());
     let keys = crate::data::idempotency::count(&replica);
@@ -89,15 +89,15 @@ fn engine_figures(node: &Node) -> Vec<Figure> {
         flag("folkmoot_storage_failed", "1 if the store refuses writes", storage_failed),
     ]
     .into_iter()
-    .chain(traffic_figures(&replica))
-    .chain(conflict_figures(&replica))
-    .chain(ballot_figures(&replica))
+    .chain(traffic_metrics(&replica))
+    .chain(conflict_metrics(&replica))
+    .chain(ballot_metrics(&replica))
     .chain([timing("folkmoot_lock_wait_seconds", "Time from the request of a lock to its grant", &lock_waits)])
     .collect()
 }
 
 /// The counters for writes, gossip and catch-up since the node started.
-fn traffic_figures(replica: &Replica) -> Vec<Figure> {
+fn traffic_metrics(replica: &Replica) -> Vec<Metric> {
     let tally = replica.tally();
     vec![
         counter("folkmoot_ops_written", "Ops that this node wrote", tally.ops_written),
@@ -131,10 +131,10 @@ fn traffic_figures(replica: &Replica) -> Vec<Figure> {
 }
 
 /// Counts conflicts and audit records since the start. The counters exclude records from earlier runs.
-fn conflict_figures(replica: &Replica) -> Vec<Figure> {
+fn conflict_metrics(replica: &Replica) -> Vec<Metric> {
     let counts = replica.audit().counts();
     let waiting = replica.conflicts().undecided_len();
-    let mut figures = vec![
+    let mut metrics = vec![
         gauge("folkmoot_conflicts_open", "Conflicts that wait for a decision", waiting as f64),
         counter("folkmoot_conflicts_manual_total", "Conflicts that had to wait for a decision", counts.manual),
         counter("folkmoot_invariant_violations_total", "Violated invariants", counts.invariants),
@@ -145,34 +145,34 @@ fn conflict_figures(replica: &Replica) -> Vec<Figure> {
         ),
     ];
     // The series of the next two counters begin at 0. Otherwise `increase()` in Prometheus misses their first event.
-    figures.extend(audit::Kind::ALL.map(|kind| {
+    metrics.extend(audit::Kind::ALL.map(|kind| {
         let count = counts.records.get(&kind).copied().unwrap_or_default();
         labelled(counter("folkmoot_audit_events_total", "Audit records, by kind", count), [("kind", kind.name())])
     }));
     let kinds = Class::ALL.into_iter().flat_map(|class| Severity::ALL.map(|severity| (class, severity)));
-    figures.extend(kinds.map(|(class, severity)| {
+    metrics.extend(kinds.map(|(class, severity)| {
         let count = counts.detected.get(&(class, severity)).copied().unwrap_or_default();
         let labels = [("class", class.name()), ("severity", severity.name())];
         labelled(counter("folkmoot_conflicts_detected_total", "Conflicts found", count), labels)
     }));
     // The series of the next counters do not begin at 0. Each series appears with its first event.
-    figures.extend(counts.resolutions.iter().map(|((strategy, outcome), count)| {
-        let figure = counter("folkmoot_conflicts_resolutions_total", "Results of conflicts, by strategy", *count);
-        labelled(figure, [("strategy", strategy), ("outcome", outcome)])
+    metrics.extend(counts.resolutions.iter().map(|((strategy, outcome), count)| {
+        let metric = counter("folkmoot_conflicts_resolutions_total", "Results of conflicts, by strategy", *count);
+        labelled(metric, [("strategy", strategy), ("outcome", outcome)])
     }));
-    figures.extend(counts.policies.iter().map(|(policy, count)| {
-        let figure = counter("folkmoot_policy_applications_total", "Conflicts whose resolver a policy chose", *count);
-        labelled(figure, [("policy", policy)])
+    metrics.extend(counts.policies.iter().map(|(policy, count)| {
+        let metric = counter("folkmoot_policy_applications_total", "Conflicts whose resolver a policy chose", *count);
+        labelled(metric, [("policy", policy)])
     }));
-    figures.extend(counts.merges.iter().map(|(kind, count)| {
+    metrics.extend(counts.merges.iter().map(|(kind, count)| {
         let help = "Concurrent values of registers that were merged";
         labelled(counter("folkmoot_crdt_merges_total", help, *count), [("type", kind)])
     }));
-    figures
+    metrics
 }
 
 /// Counts the quorum requests that this node has made since it started.
-fn ballot_figures(replica: &Replica) -> Vec<Figure> {
+fn ballot_metrics(replica: &Replica) -> Vec<Metric> {
     let (consensus, tally) = (replica.ballots(), replica.ballots().tally());
     let outcome = |outcome: &str, count: u64| {
         let help = "Ballots that this node started, by result";
@@ -199,7 +199,7 @@ fn ballot_figures(replica: &Replica) -> Vec<Figure> {
     ]
 }
 
-fn network_figures(net: &net::Statistics) -> Vec<Figure> {
+fn network_metrics(net: &net::Statistics) -> Vec<Metric> {
     vec![
         counter("folkmoot_net_in_bytes", "Bytes of messages received", net.bytes_in),
         counter("folkmoot_net_out_bytes", "Bytes of messages sent", net.bytes_out),
@@ -236,27 +236,27 @@ fn network_figures(net: &net::Statistics) -> Vec<Figure> {
 }
 
 /// Replaces the labels of a metric.
-pub fn labelled<const N: usize>(figure: Figure, labels: [(&'static str, &str); N]) -> Figure {
-    Figure { labels: labels.map(|(label, value)| (label, value.to_owned())).into(), ..figure }
+pub fn labelled<const N: usize>(metric: Metric, labels: [(&'static str, &str); N]) -> Metric {
+    Metric { labels: labels.map(|(label, value)| (label, value.to_owned())).into(), ..metric }
 }
 
-fn flag(name: &'static str, help: &'static str, is_on: bool) -> Figure {
+fn flag(name: &'static str, help: &'static str, is_on: bool) -> Metric {
     gauge(name, help, f64::from(u8::from(is_on)))
 }
 
 /// A metric that can rise and fall.
-pub fn gauge(name: &'static str, help: &'static str, value: f64) -> Figure {
-    Figure { name, help, kind: FigureKind::Gauge, labels: Vec::new(), value }
+pub fn gauge(name: &'static str, help: &'static str, value: f64) -> Metric {
+    Metric { name, help, kind: MetricKind::Gauge, labels: Vec::new(), value }
 }
 
 /// A metric that only rises.
-pub fn counter(name: &'static str, help: &'static str, value: u64) -> Figure {
-    Figure { name, help, kind: FigureKind::Counter, labels: Vec::new(), value: value as f64 }
+pub fn counter(name: &'static str, help: &'static str, value: u64) -> Metric {
+    Metric { name, help, kind: MetricKind::Counter, labels: Vec::new(), value: value as f64 }
 }
 
-fn timing(name: &'static str, help: &'static str, timing: &Timing) -> Figure {
+fn timing(name: &'static str, help: &'static str, timing: &Timing) -> Metric {
     let seconds = |us: u64| us as f64 / 1e6;
     let buckets = timing.ranges().map(|(end_us, count)| (end_us.map_or(f64::INFINITY, seconds), count)).collect();
     let value = seconds(timing.sum_us());
-    Figure { name, help, kind: FigureKind::Histogram { buckets }, labels: Vec::new(), value }
+    Metric { name, help, kind: MetricKind::Histogram { buckets }, labels: Vec::new(), value }
 }

@@ -18,13 +18,13 @@ use rustc_hash::FxHashMap;
 /// A metric that the node reports. In a list of metrics, entries with the same name must be adjacent and have different
 /// labels.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Figure {
+pub struct Metric {
     /// The name follows the rules of Prometheus. It ends with the unit, without `_total`, as in `folkmoot_sent_bytes`.
     pub name: &'static str,
     /// One line that says what is measured.
     pub help: &'static str,
     /// The Prometheus type.
-    pub kind: FigureKind,
+    pub kind: MetricKind,
     /// The name and the value of each label.
     pub labels: Vec<(&'static str, String)>,
     /// The value of the metric. For a histogram, this is the sum of all observed values.
@@ -33,7 +33,7 @@ pub struct Figure {
 
 /// The Prometheus type of a metric.
 #[derive(Debug, Clone, PartialEq)]
-pub enum FigureKind {
+pub enum MetricKind {
     /// Only grows while the process lives.
     Counter,
     /// A value that can grow and shrink.
@@ -77,8 +77,8 @@ struct RouteLabels {
 const DURATION_BUCKETS_S: [f64; 12] = [0.0001, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.1, 0.5, 1.0, 5.0, 30.0];
 
 impl Metrics {
-    /// Calls `figures` at each scrape.
-    pub fn new(figures: impl Fn() -> Vec<Figure> + Send + Sync + 'static) -> Self {
+    /// Calls `metrics` at each scrape.
+    pub fn new(metrics: impl Fn() -> Vec<Metric> + Send + Sync + 'static) -> Self {
         let requests = Family::<RequestLabels, Counter>::default();
         let durations = Family::<RouteLabels, Histogram>::new_with_constructor(|| Histogram::new(DURATION_BUCKETS_S));
         let mut registry = Registry::default();
@@ -88,7 +88,7 @@ impl Metrics {
             "Time from the last byte of the request head to the first byte of the answer",
             durations.clone(),
         );
-        registry.register_collector(Box::new(Figures(Box::new(figures))));
+        registry.register_collector(Box::new(MetricsCollector(Box::new(metrics))));
         Self { registry: Arc::new(registry), requests, durations, series: Arc::default() }
     }
 
@@ -131,33 +131,33 @@ fn render(registry: &Registry) -> Result<String, fmt::Error> {
     Ok(out)
 }
 
-struct Figures(Box<dyn Fn() -> Vec<Figure> + Send + Sync>);
+struct MetricsCollector(Box<dyn Fn() -> Vec<Metric> + Send + Sync>);
 
-impl fmt::Debug for Figures {
+impl fmt::Debug for MetricsCollector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Figures")
+        f.write_str("MetricsCollector")
     }
 }
 
-impl Collector for Figures {
+impl Collector for MetricsCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> fmt::Result {
         for family in (self.0)().chunk_by(|a, b| a.name == b.name) {
-            let Figure { name, help, kind, .. } = &family[0];
+            let Metric { name, help, kind, .. } = &family[0];
             let name = name.strip_suffix("_total").unwrap_or(name);
             let metric_type = match kind {
-                FigureKind::Counter => MetricType::Counter,
-                FigureKind::Gauge => MetricType::Gauge,
-                FigureKind::Histogram { .. } => MetricType::Histogram,
+                MetricKind::Counter => MetricType::Counter,
+                MetricKind::Gauge => MetricType::Gauge,
+                MetricKind::Histogram { .. } => MetricType::Histogram,
             };
-            let mut metric = encoder.encode_descriptor(name, help, None, metric_type)?;
-            for figure in family {
-                let mut sample = metric.encode_family(&figure.labels)?;
-                match &figure.kind {
-                    FigureKind::Counter => ConstCounter::new(figure.value).encode(sample)?,
-                    FigureKind::Gauge => ConstGauge::new(figure.value).encode(sample)?,
-                    FigureKind::Histogram { buckets } => {
+            let mut family_encoder = encoder.encode_descriptor(name, help, None, metric_type)?;
+            for metric in family {
+                let mut sample = family_encoder.encode_family(&metric.labels)?;
+                match &metric.kind {
+                    MetricKind::Counter => ConstCounter::new(metric.value).encode(sample)?,
+                    MetricKind::Gauge => ConstGauge::new(metric.value).encode(sample)?,
+                    MetricKind::Histogram { buckets } => {
                         let count = buckets.iter().map(|(_, count)| count).sum();
-                        sample.encode_histogram::<NoLabelSet>(figure.value, count, buckets, None)?;
+                        sample.encode_histogram::<NoLabelSet>(metric.value, count, buckets, None)?;
                     }
                 }
             }
@@ -170,17 +170,17 @@ impl Collector for Figures {
 mod tests {
     use super::*;
 
-    fn figure(kind: FigureKind, name: &'static str, peer: &str, value: f64) -> Figure {
-        Figure { name, help: "Help", kind, labels: vec![("peer", peer.to_owned())], value }
+    fn metric(kind: MetricKind, name: &'static str, peer: &str, value: f64) -> Metric {
+        Metric { name, help: "Help", kind, labels: vec![("peer", peer.to_owned())], value }
     }
 
     #[test]
     fn metrics_with_the_same_name_share_a_header_and_labels_are_escaped() {
         let metrics = Metrics::new(|| {
             vec![
-                figure(FigureKind::Counter, "folkmoot_sent_bytes_total", "a", 5.0),
-                figure(FigureKind::Counter, "folkmoot_sent_bytes_total", "b\"\n", 7.0),
-                Figure { labels: vec![], ..figure(FigureKind::Gauge, "folkmoot_documents", "", 2.0) },
+                metric(MetricKind::Counter, "folkmoot_sent_bytes_total", "a", 5.0),
+                metric(MetricKind::Counter, "folkmoot_sent_bytes_total", "b\"\n", 7.0),
+                Metric { labels: vec![], ..metric(MetricKind::Gauge, "folkmoot_documents", "", 2.0) },
             ]
         });
         let text = metrics.render().unwrap();
@@ -195,9 +195,9 @@ mod tests {
     fn histogram_buckets_are_cumulative() {
         let metrics = Metrics::new(|| {
             let buckets = vec![(0.5, 2), (1.0, 0), (f64::INFINITY, 3)];
-            let kind = FigureKind::Histogram { buckets };
-            let other = Figure { labels: vec![], ..figure(kind.clone(), "folkmoot_other_seconds", "", 9.5) };
-            vec![figure(kind, "folkmoot_wait_seconds", "a", 9.5), other]
+            let kind = MetricKind::Histogram { buckets };
+            let other = Metric { labels: vec![], ..metric(kind.clone(), "folkmoot_other_seconds", "", 9.5) };
+            vec![metric(kind, "folkmoot_wait_seconds", "a", 9.5), other]
         });
         let text = metrics.render().unwrap();
         for line in [

@@ -135,7 +135,7 @@ impl Shared {
 }
 
 /// Runs slow work so that it does not block other tasks of the runtime.
-pub fn beside_others<R>(work: impl FnOnce() -> R) -> R {
+pub fn block_in_place<R>(work: impl FnOnce() -> R) -> R {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
         _ => work(),

@@ -28,7 +28,7 @@ pub(crate) const BODIES_BYTES_MAX: usize = LINES_BYTES_MAX;
 /// A body up to this size needs no permit, so that small requests get through while large ones are slow.
 const SMALL_BODY_BYTES: usize = 16 << 10;
 const BODY_TIME_MAX: Duration = Duration::from_secs(20);
-const ROOM_TIME_MAX: Duration = Duration::from_secs(2);
+const BUDGET_WAIT_MAX: Duration = Duration::from_secs(2);
 /// If a body is too large, the server reads and drops up to this many bytes before it closes the connection. Otherwise
 /// a client that is still sending would lose the error answer.
 const DISCARDED_BYTES_MAX: usize = 8 * BODY_BYTES_MAX;
@@ -42,7 +42,7 @@ pub(crate) type Accepted = (&'static str, Shape);
 pub(crate) struct Received {
     pub media: &'static str,
     bytes: Vec<u8>,
-    _room: Taken,
+    _permit: Taken,
 }
 
 impl Received {
@@ -101,7 +101,7 @@ pub(crate) async fn receive(
     headers: &HeaderMap,
     body: Body,
     accepts: &'static [Accepted],
-    room: &BodyRoom,
+    budget: &BodyBudget,
 ) -> Result<Received, Problem> {
     let media = media_type(headers, accepts)?;
     let announced = announced_bytes(headers)?;
@@ -113,29 +113,29 @@ pub(crate) async fn receive(
         }
         return Err(too_large(most));
     }
-    let reading = tokio::time::timeout(BODY_TIME_MAX, read(body, announced.unwrap_or(0), most, room));
+    let reading = tokio::time::timeout(BODY_TIME_MAX, read(body, announced.unwrap_or(0), most, budget));
     let Ok(read) = reading.await else {
         let detail = format!("the body did not arrive within {} s: send it without pauses", BODY_TIME_MAX.as_secs());
         return Err(Problem::new(Kind::BodyTimeout, detail));
     };
-    let (mut bytes, room) = read?;
+    let (mut bytes, permit) = read?;
     // Some operations look at the bytes, or pass them to a library.
     if bytes.starts_with(json::BOM.as_bytes()) {
         bytes.drain(..json::BOM.len());
     }
-    Ok(Received { media, bytes, _room: room })
+    Ok(Received { media, bytes, _permit: permit })
 }
 
-/// The memory ("room") that the bodies of all requests share.
+/// The memory that the bodies of all requests share.
 #[derive(Debug, Clone)]
-pub(crate) struct BodyRoom {
+pub(crate) struct BodyBudget {
     bytes: Arc<Semaphore>,
     /// An extra permit that lets one body continue when the shared memory is full. Without this permit, half-received
     /// bodies could block each other.
     last: Arc<Semaphore>,
 }
 
-impl BodyRoom {
+impl BodyBudget {
     pub fn new(bytes: usize) -> Self {
         Self { bytes: Arc::new(Semaphore::new(bytes)), last: Arc::new(Semaphore::new(1)) }
     }
@@ -143,13 +143,13 @@ impl BodyRoom {
     /// Waits for `bytes` of free memory or for the extra permit `last`. The returned flag is true for the extra permit.
     async fn take(&self, bytes: usize) -> Option<(OwnedSemaphorePermit, bool)> {
         let many = u32::try_from(bytes).ok()?;
-        if let Ok(room) = Arc::clone(&self.bytes).try_acquire_many_owned(many) {
-            return Some((room, false));
+        if let Ok(permit) = Arc::clone(&self.bytes).try_acquire_many_owned(many) {
+            return Some((permit, false));
         }
         tokio::select! {
             biased;
             last = Arc::clone(&self.last).acquire_owned() => Some((last.ok()?, true)),
-            room = Arc::clone(&self.bytes).acquire_many_owned(many) => Some((room.ok()?, false)),
+            permit = Arc::clone(&self.bytes).acquire_many_owned(many) => Some((permit.ok()?, false)),
         }
     }
 }
@@ -157,16 +157,16 @@ impl BodyRoom {
 /// The permits that one body holds.
 #[derive(Debug, Default)]
 struct Taken {
-    room: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
     last: Option<OwnedSemaphorePermit>,
 }
 
 /// Reads the body. Reserves memory only for bytes that have arrived. So a client cannot block others just by announcing
 /// a large body.
-async fn read(body: Body, announced: usize, most: usize, room: &BodyRoom) -> Result<(Vec<u8>, Taken), Problem> {
+async fn read(body: Body, announced: usize, most: usize, budget: &BodyBudget) -> Result<(Vec<u8>, Taken), Problem> {
     let mut bytes = Vec::with_capacity(announced.min(64 << 10));
     let mut taken = Taken::default();
-    let mut patience = ROOM_TIME_MAX;
+    let mut patience = BUDGET_WAIT_MAX;
     let mut chunks = body.into_data_stream();
     while let Some(chunk) = chunks.next().await {
         let chunk = chunk.map_err(|error| {
@@ -179,14 +179,14 @@ async fn read(body: Body, announced: usize, most: usize, room: &BodyRoom) -> Res
         let beyond = (bytes.len() + chunk.len()).saturating_sub(SMALL_BODY_BYTES).min(chunk.len());
         if beyond > 0 && taken.last.is_none() {
             let since = Instant::now();
-            let Ok(Some((more, is_last))) = tokio::time::timeout(patience, room.take(beyond)).await else {
+            let Ok(Some((more, is_last))) = tokio::time::timeout(patience, budget.take(beyond)).await else {
                 return Err(Problem::new(Kind::Busy, "this node is receiving too many large requests: try again"));
             };
             patience = patience.saturating_sub(since.elapsed());
-            match &mut taken.room {
+            match &mut taken.permit {
                 _ if is_last => taken.last = Some(more),
-                Some(room) => room.merge(more),
-                None => taken.room = Some(more),
+                Some(permit) => permit.merge(more),
+                None => taken.permit = Some(more),
             }
         }
         bytes.extend_from_slice(&chunk);
@@ -275,21 +275,21 @@ mod tests {
 
     #[tokio::test]
     async fn large_bodies_reserve_memory_until_dropped_and_small_bodies_do_not() {
-        let room = BodyRoom::new(10);
-        let last = Arc::clone(&room.last).acquire_owned().await.unwrap();
+        let budget = BodyBudget::new(10);
+        let last = Arc::clone(&budget.last).acquire_owned().await.unwrap();
         let mut headers = HeaderMap::new();
         headers.insert(header::CONTENT_LENGTH, "8000000".parse().unwrap());
         let body = |beyond: usize| Body::from(vec![b' '; SMALL_BODY_BYTES + beyond]);
-        let first = receive(&headers, body(7), &FIELDS, &room).await.unwrap();
-        assert_eq!(room.bytes.available_permits(), 3, "announced bytes that did not arrive take no room");
-        let refused = receive(&headers, body(7), &FIELDS, &room).await.unwrap_err();
+        let first = receive(&headers, body(7), &FIELDS, &budget).await.unwrap();
+        assert_eq!(budget.bytes.available_permits(), 3, "announced bytes that did not arrive take no room");
+        let refused = receive(&headers, body(7), &FIELDS, &budget).await.unwrap_err();
         assert_eq!(refused.kind(), Kind::Busy);
-        assert!(receive(&headers, body(0), &FIELDS, &room).await.is_ok(), "a small body needs no permit");
+        assert!(receive(&headers, body(0), &FIELDS, &budget).await.is_ok(), "a small body needs no permit");
         drop(last);
-        let beyond = receive(&headers, body(70), &FIELDS, &room).await;
+        let beyond = receive(&headers, body(70), &FIELDS, &budget).await;
         assert!(beyond.is_ok(), "one body at a time may continue without room");
         drop((first, beyond));
-        assert_eq!(room.bytes.available_permits(), 10);
-        assert!(receive(&headers, body(7), &FIELDS, &room).await.is_ok());
+        assert_eq!(budget.bytes.available_permits(), 10);
+        assert!(receive(&headers, body(7), &FIELDS, &budget).await.is_ok());
     }
 }

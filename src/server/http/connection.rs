@@ -196,14 +196,14 @@ enum ConnectionState {
     /// The request holds a permit: it is running, or waits for something.
     Work,
     /// An answer is being sent.
-    Answer { until: Instant, holds_room: bool },
+    Answer { until: Instant, holds_permit: bool },
     /// Events are being sent, for as long as the client wants.
     Events,
 }
 
 impl ConnectionState {
     fn is_replaceable(self) -> bool {
-        !matches!(self, Self::Work | Self::Answer { holds_room: true, .. } | Self::Events)
+        !matches!(self, Self::Work | Self::Answer { holds_permit: true, .. } | Self::Events)
     }
 }
 
@@ -332,10 +332,10 @@ impl Exchange {
     }
 
     /// Records that an answer of `len` bytes is being sent. If `len` is `None`, the answer is a stream of events.
-    pub fn answer(&self, len: Option<u64>, holds_room: bool) {
+    pub fn answer(&self, len: Option<u64>, holds_permit: bool) {
         let time = |len: u64| ANSWER_TIME_MAX + Duration::from_secs(len / ANSWER_BYTES_PER_S);
         self.0.turn(match len {
-            Some(len) => ConnectionState::Answer { until: Instant::now() + time(len), holds_room },
+            Some(len) => ConnectionState::Answer { until: Instant::now() + time(len), holds_permit },
             None => ConnectionState::Events,
         });
     }

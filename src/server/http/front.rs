@@ -7,7 +7,7 @@
 //!
 //! The front accepts every new connection. At the connection limit, it first closes the connections that have waited
 //! longest for their clients. Such a client is idle, is still sending its request, or has not read a small answer. The
-//! front never closes a connection that holds a permit ([`super::room`]). A request that waits for a permit gets the
+//! front never closes a connection that holds a permit ([`super::permits`]). A request that waits for a permit gets the
 //! answer `busy` before its connection is closed.
 
 use std::collections::HashMap;
@@ -32,8 +32,8 @@ use tokio::task::{AbortHandle, Id, JoinSet};
 
 use super::connection::{self, Activity, Exchange};
 use super::gate::gate;
+use super::permits::{DOCUMENT_ROUTE, Share, is_small_write};
 use super::problem::{Kind, Problem};
-use super::room::{DOCUMENT_ROUTE, Share, is_small_write};
 use super::routes::Route;
 use super::serve::Api;
 use super::shortcut::Shortcut;
@@ -91,7 +91,7 @@ async fn accept((tcp, unix): Detached, dispatch: Arc<Dispatch>) -> io::Result<()
     rustix::net::listen(&tcp, BACKLOG)?;
     let (tcp, unix) = (TcpListener::from_std(tcp)?, unix.map(UnixListener::from_std).transpose()?);
     let mut connections =
-        Connections { tasks: JoinSet::new(), open: HashMap::new(), max: dispatch.api.rooms.connections };
+        Connections { tasks: JoinSet::new(), open: HashMap::new(), max: dispatch.api.pools.connections };
     let mut stopping = dispatch.api.stopping.clone();
     loop {
         let accepted = tokio::select! {
@@ -297,7 +297,7 @@ mod tests {
     use serde_json::json;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    use super::super::room::{AnswerRoom, RequestLimits};
+    use super::super::permits::{AnswerBudget, RequestLimits};
     use super::*;
     use crate::test_server::Server;
 
@@ -332,9 +332,9 @@ mod tests {
 
     #[tokio::test]
     async fn under_overload_reads_succeed_and_each_waiting_write_gets_an_answer() {
-        let rooms = RequestLimits::of(CONNECTIONS);
-        let running = futures::future::join_all((0..rooms.work.max).map(|_| rooms.work.enter())).await;
-        let server = Server::within(rooms).await;
+        let pools = RequestLimits::of(CONNECTIONS);
+        let running = futures::future::join_all((0..pools.work.max).map(|_| pools.work.enter())).await;
+        let server = Server::within(pools).await;
         // The answer to the health check shows that the server has read the connection.
         let requests = "GET /healthz HTTP/1.1\r\nhost: HOST\r\n\r\n\
                         PUT /v1/docs/vms/a HTTP/1.1\r\nhost: HOST\r\ncontent-type: application/json\r\n\
@@ -357,9 +357,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_quorum_read_needs_a_permit_to_wait_for_other_nodes_and_a_plain_read_does_not() {
-        let rooms = RequestLimits::of(CONNECTIONS);
-        let _waiting = futures::future::join_all((0..rooms.others.max).map(|_| rooms.others.enter())).await;
-        let server = Server::within(rooms).await;
+        let pools = RequestLimits::of(CONNECTIONS);
+        let _waiting = futures::future::join_all((0..pools.others.max).map(|_| pools.others.enter())).await;
+        let server = Server::within(pools).await;
         let refused = server.get("/v1/docs/vms/a?consistency=quorum").await.problem("busy");
         assert!(refused.contains("wait for other nodes"), "{refused}");
         server.get("/v1/docs/vms/a").await.problem("not-found");
@@ -464,9 +464,9 @@ mod tests {
 
     #[tokio::test]
     async fn only_small_answers_are_sent_while_unread_answers_fill_the_memory() {
-        const ROOM: usize = 64 << 20;
-        let room = AnswerRoom::new(ROOM, 16);
-        let server = Server::within(RequestLimits { answers: room.clone(), ..RequestLimits::of(256) }).await;
+        const BUDGET: usize = 64 << 20;
+        let budget = AnswerBudget::new(BUDGET, 16);
+        let server = Server::within(RequestLimits { answers: budget.clone(), ..RequestLimits::of(256) }).await;
         // The page must be too large to fit into the kernel's socket buffers.
         let text = "x".repeat(900_000);
         for n in 10..30 {
@@ -475,11 +475,11 @@ mod tests {
         }
         server.json("PUT", "/v1/docs/small/a", json!({ "n": 1 })).await;
         let slow = server.begin("GET /v1/docs/vms HTTP/1.1\r\nhost: HOST\r\n\r\n").await;
-        until("reservation for the unread page", async || room.take(ROOM).is_none()).await;
+        until("reservation for the unread page", async || budget.take(BUDGET).is_none()).await;
         drop(slow);
-        until("release of the page's memory", async || room.take(ROOM).is_some()).await;
+        until("release of the page's memory", async || budget.take(BUDGET).is_some()).await;
 
-        let others = room.take(ROOM);
+        let others = budget.take(BUDGET);
         server.get("/v1/docs/vms/10").await.problem("busy");
         let small = server.get("/v1/docs/small").await.value();
         assert_eq!(small["items"][0]["id"], "a");

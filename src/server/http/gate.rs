@@ -15,7 +15,7 @@ use futures::{FutureExt, TryFutureExt};
 
 use super::caller::{Caller, needs_token};
 use super::host::check_site;
-use super::operation::{Outcome, clock_of, with_clock};
+use super::operation::{HandlerResult, clock_of, with_clock};
 use super::problem::{Kind, Problem};
 use super::routes::Route;
 use super::serve::Api;
@@ -82,7 +82,9 @@ fn admit(api: &Api, request: &Request) -> Result<(), Problem> {
     Supervisor::of(&api.node).check().map_err(|_| Problem::new(Kind::NotReady, detail))
 }
 
-fn without_panic(handler: impl Future<Output = Outcome<Response>>) -> impl Future<Output = Outcome<Response>> {
+fn without_panic(
+    handler: impl Future<Output = HandlerResult<Response>>,
+) -> impl Future<Output = HandlerResult<Response>> {
     AssertUnwindSafe(handler).catch_unwind().unwrap_or_else(|_| {
         tracing::error!("a handler panicked; this is a bug");
         Err(Problem::new(Kind::Internal, BUG))

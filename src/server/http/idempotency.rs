@@ -13,7 +13,7 @@ use folkmoot_node::data::idempotency::{KEY_BYTES_MAX, Once, Replay, run_once, wi
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
 
-use super::operation::{Answer, Ask, Asked, CONSISTENCY, Operation, Outcome, Raw, WAIT_MS};
+use super::operation::{Answer, ApiRequest, CONSISTENCY, HandlerResult, Operation, ParsedRequest, Raw, WAIT_MS};
 use super::problem::{Kind, Problem};
 use crate::resources::docs::DURABILITY;
 
@@ -22,7 +22,7 @@ pub(crate) const KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 
 /// Builds the answer to a repeat from the record of the first request.
-pub(crate) type ReplayFn = fn(Ask, Replay) -> BoxFuture<'static, Outcome>;
+pub(crate) type ReplayFn = fn(ApiRequest, Replay) -> BoxFuture<'static, HandlerResult>;
 
 /// Says what an operation does with a key.
 #[derive(Clone, Copy)]
@@ -36,8 +36,8 @@ pub(crate) enum KeyUse {
 
 /// Each caller has its own keys. So a caller cannot get the answer of another caller.
 /// Tokens with the same name share their keys, so a client can repeat a request after it has replaced its token.
-fn scope(ask: &Asked) -> &str {
-    ask.caller.token().map_or("", |token| &token.name)
+fn scope(req: &ParsedRequest) -> &str {
+    req.caller.token().map_or("", |token| &token.name)
 }
 
 impl KeyUse {
@@ -75,10 +75,10 @@ impl KeyUse {
 }
 
 impl Operation {
-    /// Honours `Idempotency-Key`. The handler must make all its changes in one `Node::write` on `ask.node`, and must
+    /// Honours `Idempotency-Key`. The handler must make all its changes in one `Node::write` on `req.node`, and must
     /// answer with the receipt.
     pub fn honours_key(&mut self) -> &mut Self {
-        self.honours_key_with(|ask, replay| Box::pin(async move { Ok(Raw(replay.receipt.respond(&ask))) }))
+        self.honours_key_with(|req, replay| Box::pin(async move { Ok(Raw(replay.receipt.respond(&req))) }))
     }
 
     /// Like [`Operation::honours_key`], for an operation whose answer is more than a receipt.
@@ -94,7 +94,7 @@ impl Operation {
     }
 
     /// Handles a request that has the header.
-    pub async fn handle_with_key(&'static self, mut asked: Asked) -> Outcome<Response> {
+    pub async fn handle_with_key(&'static self, mut asked: ParsedRequest) -> HandlerResult<Response> {
         let replay = match self.key_use {
             KeyUse::Honoured(replay) => replay,
             KeyUse::Ignored => return (self.handler)(Arc::new(asked)).await,
@@ -103,11 +103,11 @@ impl Operation {
         let (key, head) = (key_of(&asked.headers)?, self.head_of(&asked));
         let body = asked.received().map_or(&[][..], |received| received.bytes());
         asked.node = with_key(&asked.node, scope(&asked), &key, &[head.as_bytes(), body])?;
-        let ask = Arc::new(asked);
-        match run_once(&ask.node, ask.durability(), (self.handler)(ask.clone())).await? {
+        let req = Arc::new(asked);
+        match run_once(&req.node, req.durability(), (self.handler)(req.clone())).await? {
             Once::First(response) => Ok(response),
             Once::Repeat(first) => {
-                let Raw(mut response) = replay(ask.clone(), first).await?;
+                let Raw(mut response) = replay(req.clone(), first).await?;
                 response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
                 Ok(response)
             }
@@ -124,7 +124,7 @@ impl Operation {
 
     /// Describes the request without its body. A repeat may change the parameters that only say how long to wait.
     /// Records outlive an upgrade, so do not change this format.
-    fn head_of(&self, asked: &Asked) -> String {
+    fn head_of(&self, asked: &ParsedRequest) -> String {
         let waits = [DURABILITY.name, CONSISTENCY.name, WAIT_MS.name];
         let parameters: Vec<_> = asked.params.all().filter(|(name, _)| !waits.contains(name)).collect();
         let conditions = [header::IF_MATCH, header::IF_NONE_MATCH]
@@ -134,7 +134,7 @@ impl Operation {
     }
 }
 
-fn key_of(headers: &HeaderMap) -> Outcome<IdempotencyKey> {
+fn key_of(headers: &HeaderMap) -> HandlerResult<IdempotencyKey> {
     let refuse = |what: &str| Problem::new(Kind::BadIdempotencyKey, format!("{what}; nothing was written"));
     let values: Vec<_> = headers.get_all(KEY).iter().collect();
     let [value] = values[..] else { return Err(refuse("Idempotency-Key is given twice: give it once")) };

@@ -7,7 +7,7 @@ use schemars::generate::{SchemaGenerator, SchemaSettings};
 use schemars::{JsonSchema, Schema, json_schema};
 use serde_json::{Map, Value, json};
 
-use super::operation::{Ask, Operation, Operations, Outcome, answer};
+use super::operation::{ApiRequest, HandlerResult, Operation, Operations, answer};
 use super::permission::{Permission, Subject};
 use super::problem::{Kind, MEDIA_TYPE};
 use super::query::{Parameter, Takes};
@@ -37,8 +37,8 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /openapi.json", "describe", describe).needs(Role::Read, Subject::Nothing).says("This description.");
 }
 
-async fn describe(ask: Ask) -> Outcome {
-    Ok(answer(&ask.clock, &description()))
+async fn describe(req: ApiRequest) -> HandlerResult {
+    Ok(answer(&req.clock, &description()))
 }
 
 pub(crate) fn description() -> Value {

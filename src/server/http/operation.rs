@@ -24,9 +24,9 @@ use super::caller::Caller;
 use super::idempotency::{self, KeyUse};
 use super::openapi::{self, OBJECT, SCHEMA_TEXT, Shape};
 use super::permission::{Permission, Subject};
+use super::permits::{RequestLimits, RequestPermit, Share, is_small_write};
 use super::problem::{ANY, Kind, OF_BODIES, OF_DURABLE_WRITES, OF_WRITES, Problem};
 use super::query::{Parameter, Params, Takes, decoded};
-use super::room::{RequestLimits, RequestPermit, Share, is_small_write};
 use super::serve::Api;
 use super::wire;
 use crate::resources::docs::DURABILITY;
@@ -58,7 +58,7 @@ pub(crate) static WAIT_MS: Parameter = Parameter {
 };
 
 /// The result of a handler.
-pub(crate) type Outcome<T = Raw> = Result<T, Problem>;
+pub(crate) type HandlerResult<T = Raw> = Result<T, Problem>;
 
 /// An operation as data. The router, the checks and the API's description are made from it.
 pub(crate) struct Operation {
@@ -82,7 +82,7 @@ pub(crate) struct Operation {
     pub handler: HandlerFn,
 }
 
-type HandlerFn = Box<dyn Fn(Ask) -> BoxFuture<'static, Result<Response, Problem>> + Send + Sync>;
+type HandlerFn = Box<dyn Fn(ApiRequest) -> BoxFuture<'static, Result<Response, Problem>> + Send + Sync>;
 
 /// Collects the operations of all resources.
 pub(crate) struct Operations {
@@ -99,7 +99,7 @@ impl Operations {
         id: &'static str,
         handler: H,
     ) -> NewOperation<'_> {
-        NewOperation(self.add(route, id, H::BODY, T::SHAPE, Box::new(move |ask| handler.handle(ask))))
+        NewOperation(self.add(route, id, H::BODY, T::SHAPE, Box::new(move |req| handler.handle(req))))
     }
 
     fn add(
@@ -226,35 +226,35 @@ impl Operation {
 pub(crate) trait Handler<Body, T, K>: Copy + Send + Sync + 'static {
     const BODY: Option<Shape>;
 
-    fn handle(self, ask: Ask) -> BoxFuture<'static, Result<Response, Problem>>;
+    fn handle(self, req: ApiRequest) -> BoxFuture<'static, Result<Response, Problem>>;
 }
 
 impl<F, R, T, K> Handler<(), T, K> for F
 where
-    F: Fn(Ask) -> R + Copy + Send + Sync + 'static,
-    R: Future<Output = Outcome<T>> + Send,
+    F: Fn(ApiRequest) -> R + Copy + Send + Sync + 'static,
+    R: Future<Output = HandlerResult<T>> + Send,
     T: Answer<K>,
 {
     const BODY: Option<Shape> = None;
 
-    fn handle(self, ask: Ask) -> BoxFuture<'static, Result<Response, Problem>> {
-        Box::pin(async move { Ok(self(ask.clone()).await?.respond(&ask)) })
+    fn handle(self, req: ApiRequest) -> BoxFuture<'static, Result<Response, Problem>> {
+        Box::pin(async move { Ok(self(req.clone()).await?.respond(&req)) })
     }
 }
 
 impl<F, R, B, T, K> Handler<(B,), T, K> for F
 where
-    F: Fn(Ask, B) -> R + Copy + Send + Sync + 'static,
-    R: Future<Output = Outcome<T>> + Send,
+    F: Fn(ApiRequest, B) -> R + Copy + Send + Sync + 'static,
+    R: Future<Output = HandlerResult<T>> + Send,
     B: DeserializeOwned + JsonSchema,
     T: Answer<K>,
 {
     const BODY: Option<Shape> = Some(openapi::of::<B>());
 
-    fn handle(self, ask: Ask) -> BoxFuture<'static, Result<Response, Problem>> {
+    fn handle(self, req: ApiRequest) -> BoxFuture<'static, Result<Response, Problem>> {
         Box::pin(async move {
-            let body = ask.json()?;
-            Ok(self(ask.clone(), body).await?.respond(&ask))
+            let body = req.json()?;
+            Ok(self(req.clone(), body).await?.respond(&req))
         })
     }
 }
@@ -265,15 +265,15 @@ pub(crate) trait Answer<Kind = ()> {
     /// The schema of the answer in the API's description.
     const SHAPE: Shape;
 
-    fn respond(self, ask: &Asked) -> Response;
+    fn respond(self, req: &ParsedRequest) -> Response;
 }
 
 /// A JSON answer. If [`Operation::session`] is true, the clock in the answer covers all writes that this node has.
 impl<T: Serialize + JsonSchema> Answer for T {
     const SHAPE: Shape = openapi::of::<T>();
 
-    fn respond(self, ask: &Asked) -> Response {
-        let clock = if ask.operation.session { ask.clock_now() } else { ask.clock.clone() };
+    fn respond(self, req: &ParsedRequest) -> Response {
+        let clock = if req.operation.session { req.clock_now() } else { req.clock.clone() };
         answer(&clock, &self).0
     }
 }
@@ -282,8 +282,8 @@ impl<T: Serialize + JsonSchema> Answer for T {
 impl Answer<Receipt> for Receipt {
     const SHAPE: Shape = openapi::of::<folkmoot_contract::Receipt>();
 
-    fn respond(self, ask: &Asked) -> Response {
-        ask.written_with(self, |receipt| receipt).0
+    fn respond(self, req: &ParsedRequest) -> Response {
+        req.written_with(self, |receipt| receipt).0
     }
 }
 
@@ -297,7 +297,7 @@ pub(crate) struct Raw(pub Response);
 impl Answer for Raw {
     const SHAPE: Shape = OBJECT;
 
-    fn respond(self, _: &Asked) -> Response {
+    fn respond(self, _: &ParsedRequest) -> Response {
         self.0
     }
 }
@@ -308,10 +308,10 @@ impl fmt::Debug for Operation {
     }
 }
 
-pub(crate) type Ask = Arc<Asked>;
+pub(crate) type ApiRequest = Arc<ParsedRequest>;
 
 /// A request that is ready for its handler: its parameters are valid, and its body has arrived.
-pub(crate) struct Asked {
+pub(crate) struct ParsedRequest {
     operation: &'static Operation,
     pub node: Node,
     pub api: Arc<Api>,
@@ -328,7 +328,7 @@ pub(crate) struct Asked {
     path: Vec<String>,
 }
 
-impl Asked {
+impl ParsedRequest {
     /// The first name in the path.
     pub fn name(&self) -> &str {
         self.path.first().map_or("", String::as_str)
@@ -371,10 +371,10 @@ impl Asked {
     /// Call this before the request waits for other nodes. The request gives back its permit for local work, so that
     /// another request can use this permit.
     pub async fn wait_for_others(&self) -> Result<(), Problem> {
-        self.turn.enter(&self.api.rooms.others).await
+        self.turn.enter(&self.api.pools.others).await
     }
 
-    /// Like [`Asked::wait_for_others`], for a request with a `wait_ms`. Refuses a `wait_ms` that is too large.
+    /// Like [`ParsedRequest::wait_for_others`], for a request with a `wait_ms`. Refuses a `wait_ms` that is too large.
     pub async fn wait(&self, wait_ms: u64) -> Result<Duration, Problem> {
         if wait_ms > WAIT_MS_MAX {
             let detail = format!(
@@ -384,8 +384,8 @@ impl Asked {
             );
             return Err(Problem::new(Kind::BadParameter, detail));
         }
-        let rooms = &self.api.rooms;
-        self.turn.enter(if wait_ms == 0 { &rooms.others } else { &rooms.patient }).await?;
+        let pools = &self.api.pools;
+        self.turn.enter(if wait_ms == 0 { &pools.others } else { &pools.long_polls }).await?;
         Ok(Duration::from_millis(wait_ms))
     }
 
@@ -461,7 +461,7 @@ impl Operation {
             );
             Err(Problem::new(Kind::TimedOut, detail))
         });
-        self.held(outcome?, &api.rooms)
+        self.held(outcome?, &api.pools)
     }
 
     async fn run(&'static self, api: Arc<Api>, caller: Caller, request: Request) -> Result<Response, Problem> {
@@ -481,7 +481,7 @@ impl Operation {
                 if wait.is_zero() {
                     return Err(behind.into());
                 }
-                turn.enter(&api.rooms.patient).await?;
+                turn.enter(&api.pools.long_polls).await?;
                 api.node.wait_for(&clock, wait).await?;
                 turn.leave();
             }
@@ -489,21 +489,22 @@ impl Operation {
         let is_small = is_small_write(&self.method, self.path, &body);
         let body = match &self.accepts[..] {
             [] => None,
-            accepts => Some(body::receive(&parts.headers, body, accepts, &api.rooms.bodies).await?),
+            accepts => Some(body::receive(&parts.headers, body, accepts, &api.pools.bodies).await?),
         };
         check_replicas(&api.node, params.durability(&DURABILITY))?;
         // Take the permit last. A request must not hold it while waiting for a clock or for a slow client.
         match params.durability(&DURABILITY) {
             _ if health::is_check(self.path) => {}
-            Some(Durability::Replicas(2..)) => turn.enter(&api.rooms.others).await?,
-            _ if self.method == Method::GET => turn.enter(&api.rooms.reads).await?,
-            _ => turn.enter_part(&api.rooms.work, is_small.then_some(&api.rooms.small_writes)).await?,
+            Some(Durability::Replicas(2..)) => turn.enter(&api.pools.others).await?,
+            _ if self.method == Method::GET => turn.enter(&api.pools.reads).await?,
+            _ => turn.enter_part(&api.pools.work, is_small.then_some(&api.pools.small_writes)).await?,
         }
         // A client can delay its body or wait for a clock, to act after its token was revoked.
         caller.check_current(&api.node)?;
         let (node, headers, upgrade) = (api.node.clone(), parts.headers, parts.extensions.get().cloned());
         let (node_after, mut seen) = (node.clone(), clock.clone());
-        let asked = Asked { operation: self, node, api, caller, params, headers, clock, body, turn, upgrade, path };
+        let asked =
+            ParsedRequest { operation: self, node, api, caller, params, headers, clock, body, turn, upgrade, path };
         let outcome = match asked.headers.contains_key(idempotency::KEY) {
             true => Box::pin(self.handle_with_key(asked)).await,
             false => (self.handler)(Arc::new(asked)).await,
@@ -521,13 +522,13 @@ impl Operation {
 
     /// Reserves memory for a large answer until the client has read it. Health checks and answers to writes are sent
     /// even if no memory is left.
-    fn held(&self, mut response: Response, rooms: &RequestLimits) -> Result<Response, Problem> {
+    fn held(&self, mut response: Response, pools: &RequestLimits) -> Result<Response, Problem> {
         let len = response.body().size_hint().exact().and_then(|len| usize::try_from(len).ok()).unwrap_or(0);
         if response.extensions().get::<Arc<Share>>().is_some() {
             return Ok(response);
         }
         let is_read = self.method == Method::GET || response.extensions().get::<OnlyRead>().is_some();
-        match rooms.answers.take(len) {
+        match pools.answers.take(len) {
             Some(share) => _ = response.extensions_mut().insert(Arc::new(share)),
             None if is_read && !health::is_check(self.path) => {
                 let detail = format!(

@@ -1,6 +1,6 @@
-//! Limits the resources that clients can use on this node. Each kind of request has its own fixed pool of permits. The
-//! code calls such a pool a *room*. If no permit is free, the request is refused, and the client may try again. So one
-//! kind of request cannot block the other kinds.
+//! Limits the resources that clients can use on this node. Each kind of request has its own fixed pool of permits. If
+//! no permit is free, the request is refused, and the client may try again. So one kind of request cannot block the
+//! other kinds.
 //!
 //! To accept a new connection, [`super::front`] may close a connection that holds no permit. There are fewer permits
 //! than connections, so a health check can always connect.
@@ -14,7 +14,7 @@ use axum::http::Method;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::body::{BODIES_BYTES_MAX, BodyRoom};
+use super::body::{BODIES_BYTES_MAX, BodyBudget};
 use super::caller::Caller;
 use super::connection::Activity;
 use super::problem::{Kind, Problem};
@@ -54,27 +54,27 @@ pub(crate) struct RequestLimits {
     pub connections: usize,
     pub sockets: usize,
     /// Limits the `GET` requests that need only this node. They do not wait behind writes.
-    pub reads: RequestLimit,
+    pub reads: PermitPool,
     /// Limits the other requests that need only this node.
-    pub work: RequestLimit,
+    pub work: PermitPool,
     /// Limits the small writes of documents. They also count as `work`. A flood of them waits here, so that locks and
     /// tasks still get permits. A token's share of this pool includes its waiting writes.
-    pub small_writes: RequestLimit,
+    pub small_writes: PermitPool,
     /// Limits the requests that wait for other nodes to vote or to store a write.
-    pub others: RequestLimit,
+    pub others: PermitPool,
     /// Limits the requests that wait for a lock, a task or the session's clock.
-    pub patient: RequestLimit,
-    /// Limits the cache lookups that wait for a value. They also count as `patient`, and may take half of those
+    pub long_polls: PermitPool,
+    /// Limits the cache lookups that wait for a value. They also count as `long_polls`, and may take half of those
     /// permits.
-    pub lookups: RequestLimit,
+    pub lookups: PermitPool,
     /// Limits the searches. They also count as `others`, and may take half of those permits.
-    pub searches: RequestLimit,
-    pub watches: RequestLimit,
+    pub searches: PermitPool,
+    pub watches: PermitPool,
     /// Limits the total size of request bodies.
-    pub bodies: BodyRoom,
-    pub answers: AnswerRoom,
+    pub bodies: BodyBudget,
+    pub answers: AnswerBudget,
     /// Watch events have a separate memory budget, so slow watches cannot block other answers.
-    pub events: AnswerRoom,
+    pub events: AnswerBudget,
 }
 
 impl RequestLimits {
@@ -105,27 +105,27 @@ impl RequestLimits {
         Self {
             connections,
             sockets: connections,
-            reads: RequestLimit::new(share(2), "reads are running"),
-            work: RequestLimit::new(share(2), "requests are running"),
-            small_writes: RequestLimit {
+            reads: PermitPool::new(share(2), "reads are running"),
+            work: PermitPool::new(share(2), "requests are running"),
+            small_writes: PermitPool {
                 token_max: share(1),
-                ..RequestLimit::new(share(1).min(SMALL_WRITES_MAX), "small writes are in progress")
+                ..PermitPool::new(share(1).min(SMALL_WRITES_MAX), "small writes are in progress")
             },
-            others: RequestLimit::new(share(2), "requests wait for other nodes"),
-            patient: RequestLimit::new(share(4), "requests wait for a lock, a task or a clock"),
-            lookups: RequestLimit::new(share(2), "lookups wait for a value of the cache"),
-            searches: RequestLimit::new(share(1), "searches are running or waiting"),
-            watches: RequestLimit::new(share(3), "watches are open"),
-            bodies: BodyRoom::new(BODIES_BYTES_MAX),
-            answers: AnswerRoom::new(ANSWERS_BYTES_MAX, share(1)),
-            events: AnswerRoom::new(ANSWERS_BYTES_MAX / 2, share(1)),
+            others: PermitPool::new(share(2), "requests wait for other nodes"),
+            long_polls: PermitPool::new(share(4), "requests wait for a lock, a task or a clock"),
+            lookups: PermitPool::new(share(2), "lookups wait for a value of the cache"),
+            searches: PermitPool::new(share(1), "searches are running or waiting"),
+            watches: PermitPool::new(share(3), "watches are open"),
+            bodies: BodyBudget::new(BODIES_BYTES_MAX),
+            answers: AnswerBudget::new(ANSWERS_BYTES_MAX, share(1)),
+            events: AnswerBudget::new(ANSWERS_BYTES_MAX / 2, share(1)),
         }
     }
 }
 
 /// Permits for requests of one kind.
 #[derive(Debug, Clone)]
-pub(crate) struct RequestLimit {
+pub(crate) struct PermitPool {
     free: Arc<Semaphore>,
     pub max: usize,
     /// The maximum number of requests of one token. The default is half of the permits, so that one token cannot lock
@@ -137,15 +137,15 @@ pub(crate) struct RequestLimit {
     of_tokens: Arc<Mutex<HashMap<String, Weak<()>>>>,
 }
 
-/// A place in a pool. It becomes free when this value is dropped.
+/// A permit of a pool. It becomes free when this value is dropped.
 #[derive(Debug)]
-pub(crate) struct Place {
+pub(crate) struct Permit {
     _permit: OwnedSemaphorePermit,
     _of_token: Option<Arc<()>>,
     _of_part: Option<OwnedSemaphorePermit>,
 }
 
-impl RequestLimit {
+impl PermitPool {
     pub fn new(max: usize, full: &'static str) -> Self {
         Self { free: Arc::new(Semaphore::new(max)), max, token_max: max.div_ceil(2), full, of_tokens: Arc::default() }
     }
@@ -183,20 +183,20 @@ impl RequestLimit {
         Ok(counted)
     }
 
-    /// Like [`RequestLimit::enter`]. Also counts the request for the token with this id.
-    pub async fn enter_as(&self, token: Option<&str>) -> Result<Place, Problem> {
+    /// Like [`PermitPool::enter`]. Also counts the request for the token with this id.
+    pub async fn enter_as(&self, token: Option<&str>) -> Result<Permit, Problem> {
         self.enter_part_as(None, token).await
     }
 
-    /// Like [`RequestLimit::enter_as`], but first waits for a permit of `part`. Only the token's limit in `part`
+    /// Like [`PermitPool::enter_as`], but first waits for a permit of `part`. Only the token's limit in `part`
     /// applies. Otherwise a flood of writes would make the node refuse the lock renewals of the same token.
-    async fn enter_part_as(&self, part: Option<&Self>, token: Option<&str>) -> Result<Place, Problem> {
+    async fn enter_part_as(&self, part: Option<&Self>, token: Option<&str>) -> Result<Permit, Problem> {
         let of_token = token.map(|token| part.unwrap_or(self).count(token)).transpose()?;
         let of_part = match part {
             Some(part) => Some(part.enter().await?),
             None => None,
         };
-        Ok(Place { _permit: self.enter().await?, _of_token: of_token, _of_part: of_part })
+        Ok(Permit { _permit: self.enter().await?, _of_token: of_token, _of_part: of_part })
     }
 
     /// Waits up to a second for a permit. Returns a `busy` problem if no permit becomes free.
@@ -205,11 +205,11 @@ impl RequestLimit {
         entering.await.ok().and_then(Result::ok).ok_or_else(|| self.busy())
     }
 
-    /// Like [`RequestLimit::enter_as`], but does not wait. Use it while the request holds another permit.
-    pub fn try_enter_as(&self, token: Option<&str>) -> Result<Place, Problem> {
+    /// Like [`PermitPool::enter_as`], but does not wait. Use it while the request holds another permit.
+    pub fn try_enter_as(&self, token: Option<&str>) -> Result<Permit, Problem> {
         let of_token = token.map(|token| self.count(token)).transpose()?;
         let permit = Arc::clone(&self.free).try_acquire_owned().map_err(|_| self.busy())?;
-        Ok(Place { _permit: permit, _of_token: of_token, _of_part: None })
+        Ok(Permit { _permit: permit, _of_token: of_token, _of_part: None })
     }
 
     fn busy(&self) -> Problem {
@@ -225,7 +225,7 @@ pub(crate) struct RequestPermit {
     client: Option<ClientConnection>,
     /// The id of the request's token.
     token: Option<String>,
-    room: Mutex<Option<Place>>,
+    permit: Mutex<Option<Permit>>,
 }
 
 /// The connection on which the client waits for its answer. The request of an MCP tool has no connection of its own, so
@@ -236,7 +236,7 @@ pub(crate) struct ClientConnection(Arc<Activity>);
 impl RequestPermit {
     pub fn new(activity: Option<Arc<Activity>>, caller: &Caller) -> Self {
         let client = activity.clone().map(ClientConnection);
-        Self { activity, client, token: caller.token().map(|token| token.id.clone()), room: Mutex::default() }
+        Self { activity, client, token: caller.token().map(|token| token.id.clone()), permit: Mutex::default() }
     }
 
     pub fn client(&self) -> Option<ClientConnection> {
@@ -248,20 +248,20 @@ impl RequestPermit {
         self
     }
 
-    /// Releases the current permit, and waits for a permit from `room`.
-    pub async fn enter(&self, room: &RequestLimit) -> Result<(), Problem> {
-        self.enter_part(room, None).await
+    /// Releases the current permit, and waits for a permit from `pool`.
+    pub async fn enter(&self, pool: &PermitPool) -> Result<(), Problem> {
+        self.enter_part(pool, None).await
     }
 
     /// Like [`RequestPermit::enter`], for a request that also needs a permit of the smaller pool `part`.
-    pub async fn enter_part(&self, room: &RequestLimit, part: Option<&RequestLimit>) -> Result<(), Problem> {
+    pub async fn enter_part(&self, pool: &PermitPool, part: Option<&PermitPool>) -> Result<(), Problem> {
         self.leave();
         self.activity.iter().for_each(|activity| activity.begin_wait());
-        let place = room.enter_part_as(part, self.token.as_deref()).await;
-        if self.activity.as_ref().is_some_and(|activity| !activity.end_wait(place.is_ok())) {
-            return Err(room.busy());
+        let permit = pool.enter_part_as(part, self.token.as_deref()).await;
+        if self.activity.as_ref().is_some_and(|activity| !activity.end_wait(permit.is_ok())) {
+            return Err(pool.busy());
         }
-        *self.room.lock() = Some(place?);
+        *self.permit.lock() = Some(permit?);
         Ok(())
     }
 
@@ -292,8 +292,8 @@ impl RequestPermit {
     }
 
     /// Hands the permit to the caller. A stream needs this, because it continues after the request handler returns.
-    pub fn take(&self) -> Option<Place> {
-        self.room.lock().take()
+    pub fn take(&self) -> Option<Permit> {
+        self.permit.lock().take()
     }
 }
 
@@ -305,14 +305,14 @@ impl Drop for RequestPermit {
 
 /// The memory budget for answers that clients have not read yet.
 #[derive(Debug, Clone)]
-pub(crate) struct AnswerRoom {
+pub(crate) struct AnswerBudget {
     free: Arc<Semaphore>,
     bytes: usize,
     /// Every large answer reserves at least this many bytes. This minimum limits the number of large answers.
     least: usize,
 }
 
-impl AnswerRoom {
+impl AnswerBudget {
     pub fn new(bytes: usize, answers: usize) -> Self {
         Self { free: Arc::new(Semaphore::new(bytes)), bytes, least: (bytes / answers).max(SMALL_ANSWER_BYTES) }
     }
@@ -380,47 +380,48 @@ mod tests {
     #[test]
     fn at_most_seven_eighths_of_the_connections_hold_permits() {
         for connections in [64, 500, CONNECTIONS_MAX] {
-            let rooms = RequestLimits::of(connections);
-            let requests = rooms.reads.max + rooms.work.max + rooms.others.max + rooms.patient.max + rooms.watches.max;
-            let answers = rooms.answers.bytes / rooms.answers.least;
+            let pools = RequestLimits::of(connections);
+            let requests =
+                pools.reads.max + pools.work.max + pools.others.max + pools.long_polls.max + pools.watches.max;
+            let answers = pools.answers.bytes / pools.answers.least;
             assert!(requests + answers <= connections * 7 / 8, "{connections}: {requests} and {answers}");
         }
     }
 
     #[test]
     fn pages_become_smaller_while_others_are_slow_and_their_sum_is_bounded() {
-        let room = RequestLimits::of(CONNECTIONS_MAX).answers;
-        let first = room.take_page(16 << 20);
+        let pool = RequestLimits::of(CONNECTIONS_MAX).answers;
+        let first = pool.take_page(16 << 20);
         assert_eq!(first.len, 16 << 20);
-        let slow: Vec<_> = (0..100).map(|_| room.take_page(16 << 20)).collect();
+        let slow: Vec<_> = (0..100).map(|_| pool.take_page(16 << 20)).collect();
         assert!(slow.windows(2).all(|pair| pair[0].len >= pair[1].len));
         let sum: usize = slow.iter().map(|share| share.len).sum();
         assert!(first.len + sum <= ANSWERS_BYTES_MAX + 100 * SMALL_ANSWER_BYTES, "{sum}");
         assert_eq!(slow[99].len, SMALL_ANSWER_BYTES, "every client gets a page");
-        assert!(room.take(SMALL_ANSWER_BYTES).is_some_and(|share| share.is_small()));
-        assert!(room.take(32 << 20).is_none());
+        assert!(pool.take(SMALL_ANSWER_BYTES).is_some_and(|share| share.is_small()));
+        assert!(pool.take(32 << 20).is_none());
         drop((first, slow));
-        assert!(room.take(1 << 30).is_some(), "an answer larger than the room is sent alone");
+        assert!(pool.take(1 << 30).is_some(), "an answer larger than the room is sent alone");
     }
 
     #[tokio::test]
     async fn a_refusal_names_the_limit_that_was_reached() {
-        let room = RequestLimit::new(1, "requests are running");
-        let _first = room.enter().await.unwrap();
-        let refused = room.enter().await.unwrap_err();
+        let pool = PermitPool::new(1, "requests are running");
+        let _first = pool.enter().await.unwrap();
+        let refused = pool.enter().await.unwrap_err();
         assert_eq!(refused.kind(), Kind::Busy);
         assert!(format!("{refused:?}").contains("1 requests are running already"), "{refused:?}");
     }
 
     #[tokio::test]
     async fn the_waiting_writes_of_a_token_are_bounded_and_leave_room_for_its_other_requests() {
-        let rooms = RequestLimits::of(CONNECTIONS_MAX);
-        let write = || rooms.work.enter_part_as(Some(&rooms.small_writes), Some("ada"));
+        let pools = RequestLimits::of(CONNECTIONS_MAX);
+        let write = || pools.work.enter_part_as(Some(&pools.small_writes), Some("ada"));
         let _running = try_join_all((0..SMALL_WRITES_MAX).map(|_| write())).await.unwrap();
         let mut waiting: Vec<_> = (0..SMALL_WRITES_MAX).map(|_| Box::pin(write())).collect();
         assert!(waiting.iter_mut().all(|write| write.now_or_never().is_none()));
         assert_eq!(write().await.unwrap_err().kind(), Kind::RateLimited);
-        assert!(rooms.work.enter_as(Some("ada")).await.is_ok(), "a lock renewal gets its permit");
+        assert!(pools.work.enter_as(Some("ada")).await.is_ok(), "a lock renewal gets its permit");
     }
 
     #[test]

@@ -398,7 +398,7 @@ impl From<DecideError> for Problem {
             DecideError::TooLarge(_) => Self::new(Kind::BodyTooLarge, said),
             DecideError::Invalid(_) => Self::new(Kind::BadParameter, said),
             DecideError::Reserved(_) => Self::new(Kind::DoesNotFit, said),
-            DecideError::Ask(error) => error.into(),
+            DecideError::Quorum(error) => error.into(),
             DecideError::ShuttingDown => Self::new(Kind::ShuttingDown, format!("{said}; ask another node")),
             _ => Self::new(Kind::Internal, said),
         }

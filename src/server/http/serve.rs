@@ -14,7 +14,7 @@ use tokio::sync::{oneshot, watch};
 use super::caller::Rates;
 use super::front;
 use super::host::Hosts;
-use super::room::RequestLimits;
+use super::permits::RequestLimits;
 use super::tls::{CertificateFiles, Tls};
 use super::urls::ApiName;
 use crate::socket::Sockets;
@@ -57,7 +57,7 @@ pub(crate) struct Api {
     pub hosts: Hosts,
     pub tls: Arc<Tls>,
     pub metrics: Metrics,
-    pub rooms: RequestLimits,
+    pub pools: RequestLimits,
     pub rates: Rates,
     pub sockets: Arc<Sockets>,
     /// Becomes true when the API stops. This signal also ends the open streams.
@@ -69,7 +69,7 @@ impl Api {
         node: Node,
         bound: SocketAddr,
         options: Options,
-        rooms: RequestLimits,
+        pools: RequestLimits,
         stopping: watch::Receiver<bool>,
     ) -> Self {
         let hosts = Hosts {
@@ -80,14 +80,14 @@ impl Api {
         };
         let names = hosts.configured.iter().chain(&hosts.own).cloned();
         let tls = Arc::new(Tls::new(&node, names, options.certificate.clone()));
-        let sockets = Arc::new(Sockets::new(rooms.sockets));
+        let sockets = Arc::new(Sockets::new(pools.sockets));
         let measured = (node.clone(), tls.clone(), sockets.clone());
         let metrics = Metrics::new(move || {
             let (node, tls, sockets) = &measured;
-            node.figures().into_iter().chain(tls.expiry()).chain(sockets.figures()).collect()
+            node.metrics().into_iter().chain(tls.expiry()).chain(sockets.metrics()).collect()
         });
         use_metrics(&node, &metrics);
-        Self { node, options, bound, hosts, tls, metrics, rooms, rates: Rates::default(), sockets, stopping }
+        Self { node, options, bound, hosts, tls, metrics, pools, rates: Rates::default(), sockets, stopping }
     }
 }
 
@@ -108,12 +108,12 @@ pub(crate) async fn serve_within(
     node: Node,
     Listeners { tcp, unix }: Listeners,
     options: Options,
-    rooms: RequestLimits,
+    pools: RequestLimits,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     // If this future is dropped, `stop` is dropped with it, and the API stops, too.
     let (stop, stopping) = watch::channel(false);
-    let api = Api::new(node, tcp.local_addr()?, options, rooms, stopping);
+    let api = Api::new(node, tcp.local_addr()?, options, pools, stopping);
     let listeners = (tcp.into_std()?, unix.map(UnixListener::into_std).transpose()?);
     let (end, mut ended) = oneshot::channel();
     Supervisor::of(&api.node).clone().spawn_thread("api", Ends::WhenDone, move || {

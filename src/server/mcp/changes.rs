@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout_at};
 use super::advice::WATCH_AGAIN;
 use super::call::{Call, Events, Failure, WatchStep, document_path};
 use super::layout::{OBSERVATIONS, entity_id};
-use super::tool::{Outcome, PAGE_LEN_MAX, page_len, wait_ms};
+use super::tool::{PAGE_LEN_MAX, ToolResult, page_len, wait_ms};
 use crate::http::wire;
 
 /// After its first change, a watch collects further changes for this long. It is also the shortest wait.
@@ -33,7 +33,7 @@ pub(super) struct Watch {
     wait_seconds: Option<u64>,
 }
 
-pub(super) async fn watch(call: Call, Watch { prefix, since, wait_seconds }: Watch) -> Outcome {
+pub(super) async fn watch(call: Call, Watch { prefix, since, wait_seconds }: Watch) -> ToolResult {
     let wait = Duration::from_millis(wait_ms(wait_seconds)?).max(COLLECT_TIME);
     let mut events = call.watch(prefix, since).await?;
     let (mut next, _) = next_change(&mut events).await?;
@@ -52,7 +52,7 @@ pub(super) async fn watch(call: Call, Watch { prefix, since, wait_seconds }: Wat
 }
 
 /// Returns the next position, and the change that led to it, if any.
-async fn next_change(events: &mut Events) -> Outcome<(Option<String>, Option<Value>)> {
+async fn next_change(events: &mut Events) -> ToolResult<(Option<String>, Option<Value>)> {
     let ended = || Failure::new("the node has ended the watch: call again with the same `since`");
     let (position, step) = events.next().await.ok_or_else(ended)??;
     match step {
@@ -94,7 +94,7 @@ pub(super) struct ReadHistory {
     limit: Option<usize>,
 }
 
-pub(super) async fn history(call: Call, ReadHistory { document, entity, before, limit }: ReadHistory) -> Outcome {
+pub(super) async fn history(call: Call, ReadHistory { document, entity, before, limit }: ReadHistory) -> ToolResult {
     let address = match (&document, &entity) {
         (Some(document), None) => Address::parse(document)?,
         (None, Some(name)) => Address::new(&call.memory, &entity_id(name))?,

@@ -9,7 +9,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::call::{Call, Failure, segment};
-use super::tool::{Outcome, PAGE_LEN_DEFAULT, check_writable, wait_ms};
+use super::tool::{PAGE_LEN_DEFAULT, ToolResult, check_writable, wait_ms};
 use crate::http::permission::document_of_lock;
 
 /// An agent can renew a lease only between two steps of its work, and a step can take minutes.
@@ -26,7 +26,7 @@ pub(super) struct CreateTask {
     priority: Option<i64>,
 }
 
-pub(super) async fn create_task(call: Call, CreateTask { queue, payload, priority }: CreateTask) -> Outcome {
+pub(super) async fn create_task(call: Call, CreateTask { queue, payload, priority }: CreateTask) -> ToolResult {
     let task = json!({ "payload": payload, "priority": priority.unwrap_or(0) });
     let pushed: TaskPushed = call.post(&format!("/v1/queues/{}", segment(&queue)?), task).await?;
     Ok(json!({ "id": pushed.id }).into())
@@ -45,7 +45,7 @@ pub(super) struct ClaimTask {
     wait_seconds: Option<u64>,
 }
 
-pub(super) async fn claim_task(call: Call, claim: ClaimTask) -> Outcome {
+pub(super) async fn claim_task(call: Call, claim: ClaimTask) -> ToolResult {
     let ClaimTask { queue, worker, lease_seconds, wait_seconds } = claim;
     let request = json!({ "worker": worker, "lease_ms": lease_ms(lease_seconds), "wait_ms": wait_ms(wait_seconds)? });
     let answer = match call.post(&format!("/v1/queues/{}/claim", segment(&queue)?), request).await? {
@@ -70,7 +70,7 @@ pub(super) struct ReportProgress {
     progress: Value,
 }
 
-pub(super) async fn report_progress(call: Call, ReportProgress { id, token, progress }: ReportProgress) -> Outcome {
+pub(super) async fn report_progress(call: Call, ReportProgress { id, token, progress }: ReportProgress) -> ToolResult {
     let (path, token) = (format!("/v1/tasks/{}", segment(&id)?), json!({ "token": token }));
     // Renew first, so that an agent that has lost its task reports nothing.
     let renewed: TaskRenewed = call.send(Method::PUT, &format!("{path}/claim"), token.clone()).await?;
@@ -92,7 +92,7 @@ pub(super) struct CompleteTask {
     error: Option<String>,
 }
 
-pub(super) async fn complete_task(call: Call, CompleteTask { id, token, result, error }: CompleteTask) -> Outcome {
+pub(super) async fn complete_task(call: Call, CompleteTask { id, token, result, error }: CompleteTask) -> ToolResult {
     let (verb, report) = match (result, error) {
         (result, None) => ("complete", json!({ "token": token, "result": result })),
         (None, Some(error)) => ("fail", json!({ "token": token, "error": error })),
@@ -119,7 +119,7 @@ pub(super) struct AcquireLock {
     token: Option<u64>,
 }
 
-pub(super) async fn acquire_lock(call: Call, acquire: AcquireLock) -> Outcome {
+pub(super) async fn acquire_lock(call: Call, acquire: AcquireLock) -> ToolResult {
     let AcquireLock { name, holder, lease_seconds, wait_seconds, token } = acquire;
     let (lease_ms, wait_ms) = (lease_ms(lease_seconds), wait_ms(wait_seconds)?);
     let (method, request) = match token {
@@ -138,7 +138,7 @@ pub(super) struct ReleaseLock {
     token: u64,
 }
 
-pub(super) async fn release_lock(call: Call, ReleaseLock { name, token }: ReleaseLock) -> Outcome {
+pub(super) async fn release_lock(call: Call, ReleaseLock { name, token }: ReleaseLock) -> ToolResult {
     call.send::<IgnoredAny>(Method::DELETE, &lock_path(&name)?, json!({ "token": token })).await?;
     Ok(json!({ "released": true }).into())
 }
@@ -155,7 +155,7 @@ pub(super) struct SendMessage {
     body: Value,
 }
 
-pub(super) async fn send_message(call: Call, SendMessage { from, to, body }: SendMessage) -> Outcome {
+pub(super) async fn send_message(call: Call, SendMessage { from, to, body }: SendMessage) -> ToolResult {
     let sent: Sent = call.post("/v1/messages", json!({ "from": from, "to": to, "body": body })).await?;
     if !sent.dropped.is_empty() {
         call.warn(format!("the mailbox is full, and has dropped these messages: {}", sent.dropped.join(", ")));
@@ -174,7 +174,7 @@ pub(super) struct ReadMessages {
     acknowledge: Option<String>,
 }
 
-pub(super) async fn read_messages(call: Call, ReadMessages { name, groups, acknowledge }: ReadMessages) -> Outcome {
+pub(super) async fn read_messages(call: Call, ReadMessages { name, groups, acknowledge }: ReadMessages) -> ToolResult {
     let path = format!("/v1/inboxes/{}", segment(&name)?);
     if let Some(position) = acknowledge {
         call.post::<IgnoredAny>(&format!("{path}/acknowledge"), json!({ "position": position })).await?;
@@ -199,7 +199,7 @@ pub(super) async fn read_messages(call: Call, ReadMessages { name, groups, ackno
 }
 
 /// The nodes use locks in system collections, for example to rotate the cluster key.
-fn lock_path(name: &str) -> Outcome<String> {
+fn lock_path(name: &str) -> ToolResult<String> {
     check_writable(&document_of_lock(name))?;
     Ok(format!("/v1/locks/{}", segment(name)?))
 }

@@ -13,7 +13,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
 use super::call::{Call, Failure, document_path};
-use super::tool::{Outcome, check_writable, page_len};
+use super::tool::{ToolResult, check_writable, page_len};
 
 /// Reads a shared JSON document. `siblings` lists values that were written concurrently.
 #[derive(Deserialize, JsonSchema)]
@@ -25,7 +25,7 @@ pub(super) struct Read {
     at: Option<String>,
 }
 
-pub(super) async fn read(call: Call, Read { document, at }: Read) -> Outcome {
+pub(super) async fn read(call: Call, Read { document, at }: Read) -> ToolResult {
     let path = document_path("/v1/docs", &Address::parse(&document)?) + &query(&json!({ "at": at }));
     let reply = call.exchange(Method::GET, path, None).await?;
     let document: Document = reply.parse()?;
@@ -52,7 +52,7 @@ pub(super) struct Write {
     if_match: Option<String>,
 }
 
-pub(super) async fn write(call: Call, Write { document, set, increment, delete, if_match }: Write) -> Outcome {
+pub(super) async fn write(call: Call, Write { document, set, increment, delete, if_match }: Write) -> ToolResult {
     let address = Address::parse(&document)?;
     check_writable(&document)?;
     let mut writes = Vec::new();
@@ -98,7 +98,7 @@ pub(super) struct Find {
     limit: Option<usize>,
 }
 
-pub(super) async fn find(call: Call, find: Find) -> Outcome {
+pub(super) async fn find(call: Call, find: Find) -> ToolResult {
     let Find { collection, filter, prefix, sort, select, near, after, limit } = find;
     check_collection(&collection)?;
     let limit = page_len(limit);
@@ -117,7 +117,7 @@ pub(super) async fn find(call: Call, find: Find) -> Outcome {
     Ok(json!({ "items": page.items.into_iter().map(shown).collect::<Vec<_>>(), "next": page.next }).into())
 }
 
-async fn nearest(call: &Call, collection: &str, search: NearestQuery) -> Outcome {
+async fn nearest(call: &Call, collection: &str, search: NearestQuery) -> ToolResult {
     let found: Neighbours = call.post(&format!("/v1/nearest/{collection}"), search).await?;
     found.warning.into_iter().for_each(|warning| call.warn(warning));
     let items = found.items.into_iter().map(|neighbour| {

@@ -23,7 +23,7 @@ use super::call::{Events, Failure, Gateway, Reply, Request, WatchStep};
 use super::server::{MEMORY_DEFAULT, Server};
 use crate::http::body::{BODY_BYTES_MAX, JSON};
 use crate::http::openapi::OBJECT;
-use crate::http::operation::{Ask, CLOCK, OnlyRead, Operations, Outcome, Raw, clock_of, with_clock};
+use crate::http::operation::{ApiRequest, CLOCK, HandlerResult, OnlyRead, Operations, Raw, clock_of, with_clock};
 use crate::http::permission::{Permission, Subject};
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::Parameter;
@@ -49,15 +49,15 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::BadName]);
 }
 
-async fn serve(ask: Ask) -> Outcome {
-    let memory = ask.params.text(&MEMORY).unwrap_or(MEMORY_DEFAULT);
+async fn serve(req: ApiRequest) -> HandlerResult {
+    let memory = req.params.text(&MEMORY).unwrap_or(MEMORY_DEFAULT);
     check_collection(memory)?;
     // This checks the depth, and refuses numbers that parsing would round.
-    ask.received()?.json::<IgnoredAny>()?;
+    req.received()?.json::<IgnoredAny>()?;
     // The requests of the tool need permits for work, so this request must not hold one.
-    ask.turn.enter(&ask.api.rooms.patient).await?;
-    let seen = Mutex::new(ask.clock.clone());
-    let gateway = Arc::new(InProcess { ask: ask.clone(), seen, has_written: AtomicBool::new(false) });
+    req.turn.enter(&req.api.pools.long_polls).await?;
+    let seen = Mutex::new(req.clock.clone());
+    let gateway = Arc::new(InProcess { req: req.clone(), seen, has_written: AtomicBool::new(false) });
     let server = Server::new(gateway.clone(), memory);
     // The gate has checked `Host` and `Origin`. Unlike the check of `rmcp`, it knows all names of this API.
     let config = StreamableHttpServerConfig::default()
@@ -67,30 +67,30 @@ async fn serve(ask: Ask) -> Outcome {
         .with_max_request_body_bytes(BODY_BYTES_MAX);
     let sessions = Arc::new(NeverSessionManager::default());
     let service = StreamableHttpService::new(move || Ok(server.clone()), sessions, config);
-    let mut request = http::Request::new(Body::from(ask.received()?.bytes().to_vec()));
-    (*request.method_mut(), *request.headers_mut()) = (Method::POST, ask.headers.clone());
+    let mut request = http::Request::new(Body::from(req.received()?.bytes().to_vec()));
+    (*request.method_mut(), *request.headers_mut()) = (Method::POST, req.headers.clone());
     let mut response = service.handle(request).await.map(Body::new);
     if !gateway.has_written.load(Ordering::Relaxed) {
         response.extensions_mut().insert(OnlyRead);
     }
-    let clock = ask.clock_with(&gateway.seen.lock());
+    let clock = req.clock_with(&gateway.seen.lock());
     Ok(Raw(with_clock(response, &clock)))
 }
 
 /// Calls the operations of this API as the sender of an MCP request. They check the role and the scopes.
 struct InProcess {
-    ask: Ask,
+    req: ApiRequest,
     seen: Mutex<SessionToken>,
     has_written: AtomicBool,
 }
 
 impl InProcess {
     async fn respond(&self, Request { method, path, body, mut clock }: Request) -> Result<Response, Problem> {
-        clock.merge(&self.ask.clock);
+        clock.merge(&self.req.clock);
         let mut request = http::Request::builder().method(method).uri(path);
         request = request.header(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
         // With this connection, the operation gives back a lock or a task if the client has left.
-        if let Some(client) = self.ask.turn.client() {
+        if let Some(client) = self.req.turn.client() {
             request = request.extension(client);
         }
         if !clock.is_empty() {
@@ -103,14 +103,14 @@ impl InProcess {
         if !matches!(operation.permission, Permission::Needs(Role::Read, _)) {
             self.has_written.store(true, Ordering::Relaxed);
         }
-        operation.serve(self.ask.api.clone(), self.ask.caller.clone(), request).await
+        operation.serve(self.req.api.clone(), self.req.caller.clone(), request).await
     }
 }
 
 impl Gateway for InProcess {
     fn send(&self, request: Request) -> BoxFuture<'_, Result<Reply, Failure>> {
         Box::pin(async move {
-            let warning = self.ask.node.lacks_data().map(str::to_owned);
+            let warning = self.req.node.lacks_data().map(str::to_owned);
             let (head, body) = self.respond(request).await?.into_parts();
             let body = axum::body::to_bytes(body, REPLY_BYTES_MAX).await.map_err(unreadable)?;
             let etag = head.headers.get(header::ETAG).and_then(|etag| etag.to_str().ok()).map(str::to_owned);
@@ -169,21 +169,21 @@ fn unreadable(error: impl std::fmt::Display) -> Failure {
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::http::room::{AnswerRoom, RequestLimits};
+    use crate::http::permits::{AnswerBudget, RequestLimits};
     use crate::test_server::Server;
 
     #[tokio::test]
     async fn a_large_result_needs_memory_unless_the_tool_has_written() {
-        const ROOM: usize = 1 << 20;
-        let room = AnswerRoom::new(ROOM, 4);
-        let server = Server::within(RequestLimits { answers: room.clone(), ..RequestLimits::of(64) }).await;
+        const BUDGET: usize = 1 << 20;
+        let budget = AnswerBudget::new(BUDGET, 4);
+        let server = Server::within(RequestLimits { answers: budget.clone(), ..RequestLimits::of(64) }).await;
         let call = async |tool: &str, arguments: Value| {
             let params = json!({ "name": tool, "arguments": arguments });
             let body = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": params }).to_string();
             let headers = [("content-type", "application/json"), ("accept", "application/json, text/event-stream")];
             server.ask("POST", "/mcp", &headers, body.as_bytes()).await
         };
-        let others = room.take(ROOM);
+        let others = budget.take(BUDGET);
         // The document fits into a small answer. The result does not, because it has the text twice.
         let entity = json!({ "name": "ada", "entityType": "person", "observations": ["x".repeat(40_000)] });
         assert_eq!(call("create_entities", json!({ "entities": [entity] })).await.status, 200);

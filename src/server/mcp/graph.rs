@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::call::{Call, Failure, document_path};
 use super::layout::{ENTITIES, Ends, RELATIONS, StoredEntity, StoredRelation, entity_id, relation_id};
-use super::tool::{Outcome, check_writable, shown, too_large};
+use super::tool::{ToolResult, check_writable, shown, too_large};
 
 /// The maximum number of entities or relations in one change. They must fit into one batch.
 pub const ITEMS_MAX: usize = WRITES_MAX;
@@ -56,13 +56,13 @@ pub struct Graph {
 
 impl Graph {
     /// Reads the whole graph, however large it is.
-    pub async fn export(call: &Call) -> Outcome<Self> {
+    pub async fn export(call: &Call) -> ToolResult<Self> {
         Self::read(call, None, usize::MAX).await
     }
 
     /// Adds everything that the stored graph lacks. Unlike the tool `create_entities`, it also adds observations to
     /// entities that exist. Each list can have up to [`ITEMS_MAX`] items.
-    pub async fn import(&self, call: &Call) -> Outcome<()> {
+    pub async fn import(&self, call: &Call) -> ToolResult<()> {
         Change::new(call).create_entities(&self.entities, Existing::Extend).await?;
         Change::new(call).create_relations(&self.relations).await.map(drop)
     }
@@ -73,9 +73,9 @@ impl Graph {
         call: &Call,
         filter: Option<&(dyn Fn(&Entity) -> bool + Sync)>,
         bytes_max: usize,
-    ) -> Outcome<Self> {
+    ) -> ToolResult<Self> {
         let mut bytes_left = bytes_max;
-        let mut count = |len: usize| -> Outcome<()> {
+        let mut count = |len: usize| -> ToolResult<()> {
             bytes_left = bytes_left.checked_sub(len).ok_or_else(too_large)?;
             Ok(())
         };
@@ -141,7 +141,7 @@ impl<'c> Change<'c> {
     }
 
     /// Returns the entities that were created.
-    pub async fn create_entities(mut self, entities: &[Entity], existing: Existing) -> Outcome<Vec<Entity>> {
+    pub async fn create_entities(mut self, entities: &[Entity], existing: Existing) -> ToolResult<Vec<Entity>> {
         let mut created: Vec<&String> = Vec::new();
         for Entity { name, entity_type, observations } in entities {
             let slot = self.entity(name).await?;
@@ -163,7 +163,7 @@ impl<'c> Change<'c> {
     }
 
     /// Returns the relations that were created.
-    pub async fn create_relations(mut self, relations: &[Relation]) -> Outcome<Vec<Relation>> {
+    pub async fn create_relations(mut self, relations: &[Relation]) -> ToolResult<Vec<Relation>> {
         let (mut created, mut ids) = (Vec::new(), BTreeSet::new());
         for relation in relations {
             let id = relation_id(relation);
@@ -182,7 +182,7 @@ impl<'c> Change<'c> {
     }
 
     /// Takes names of entities with their texts. Returns the texts that were new, for each name.
-    pub async fn add_observations(mut self, additions: &[(String, Vec<String>)]) -> Outcome<Vec<Vec<String>>> {
+    pub async fn add_observations(mut self, additions: &[(String, Vec<String>)]) -> ToolResult<Vec<Vec<String>>> {
         let mut added = Vec::new();
         for (name, texts) in additions {
             // Prompts may rely on these words of the reference server.
@@ -195,7 +195,7 @@ impl<'c> Change<'c> {
         Ok(added)
     }
 
-    pub async fn delete_observations(mut self, deletions: &[(String, Vec<String>)]) -> Outcome<()> {
+    pub async fn delete_observations(mut self, deletions: &[(String, Vec<String>)]) -> ToolResult<()> {
         for (name, texts) in deletions {
             let ops = self.entity(name).await?.as_ref().map(|entity| entity.forget(texts)).unwrap_or_default();
             self.patch(entity_id(name), &ops, false);
@@ -203,14 +203,14 @@ impl<'c> Change<'c> {
         self.commit().await
     }
 
-    pub async fn delete_relations(mut self, relations: &[Relation]) -> Outcome<()> {
+    pub async fn delete_relations(mut self, relations: &[Relation]) -> ToolResult<()> {
         self.delete_existing(relations.iter().map(relation_id).collect()).await?;
         self.commit().await
     }
 
     /// Entities can have more relations than one batch takes. The first batch deletes all entities, and so hides their
     /// relations.
-    pub async fn delete_entities(mut self, names: &[String]) -> Outcome<()> {
+    pub async fn delete_entities(mut self, names: &[String]) -> ToolResult<()> {
         self.delete_existing(names.iter().map(|name| entity_id(name)).collect()).await?;
         let (call, names) = (self.call, names.iter().collect::<BTreeSet<&String>>());
         scan(call, RELATIONS, |id, relation: Relation| {
@@ -226,7 +226,7 @@ impl<'c> Change<'c> {
         Ok(())
     }
 
-    async fn entity(&mut self, name: &str) -> Outcome<&mut Option<StoredEntity>> {
+    async fn entity(&mut self, name: &str) -> ToolResult<&mut Option<StoredEntity>> {
         if !self.entities.contains_key(name) {
             let stored = read(self.call, &entity_id(name)).await?;
             self.entities.insert(name.to_owned(), stored);
@@ -234,11 +234,11 @@ impl<'c> Change<'c> {
         Ok(self.entities.entry(name.to_owned()).or_default())
     }
 
-    async fn creations(&mut self, name: &str) -> Outcome<Vec<String>> {
+    async fn creations(&mut self, name: &str) -> ToolResult<Vec<String>> {
         Ok(self.entity(name).await?.as_ref().map(StoredEntity::creations).unwrap_or_default())
     }
 
-    async fn delete_existing(&mut self, ids: BTreeSet<String>) -> Outcome<()> {
+    async fn delete_existing(&mut self, ids: BTreeSet<String>) -> ToolResult<()> {
         for id in ids {
             if read::<IgnoredAny>(self.call, &id).await?.is_some() {
                 self.delete(id);
@@ -260,17 +260,17 @@ impl<'c> Change<'c> {
         self.writes.push(BatchWrite { op: Verb::Delete, collection, id, ..BatchWrite::default() });
     }
 
-    async fn commit(&self) -> Outcome<()> {
+    async fn commit(&self) -> ToolResult<()> {
         if self.writes.is_empty() { Ok(()) } else { write(self.call, &self.writes).await }
     }
 }
 
-async fn write(call: &Call, writes: &[BatchWrite]) -> Outcome<()> {
+async fn write(call: &Call, writes: &[BatchWrite]) -> ToolResult<()> {
     check_writable(&format!("{}/", call.memory))?;
     call.post::<IgnoredAny>("/v1/batch", json!({ "writes": writes })).await.map(drop)
 }
 
-async fn read<T: DeserializeOwned>(call: &Call, id: &str) -> Outcome<Option<T>> {
+async fn read<T: DeserializeOwned>(call: &Call, id: &str) -> ToolResult<Option<T>> {
     match call.get(&document_path("/v1/docs", &Address::new(&call.memory, id)?), Value::Null).await {
         Ok(document) => parse(call, document).map(Some),
         Err(failure) if failure.is("not-found") => Ok(None),
@@ -282,8 +282,8 @@ async fn read<T: DeserializeOwned>(call: &Call, id: &str) -> Outcome<Option<T>> 
 async fn scan<T: DeserializeOwned>(
     call: &Call,
     prefix: &str,
-    mut visit: impl FnMut(String, T) -> Outcome<()>,
-) -> Outcome<()> {
+    mut visit: impl FnMut(String, T) -> ToolResult<()>,
+) -> ToolResult<()> {
     let (path, mut after) = (format!("/v1/docs/{}", call.memory), None);
     loop {
         let page: Listing = call.get(&path, json!({ "prefix": prefix, "after": after, "limit": SCAN_LEN })).await?;
@@ -301,7 +301,7 @@ async fn scan<T: DeserializeOwned>(
     }
 }
 
-fn parse<T: DeserializeOwned>(call: &Call, Document { id, fields, .. }: Document) -> Outcome<T> {
+fn parse<T: DeserializeOwned>(call: &Call, Document { id, fields, .. }: Document) -> ToolResult<T> {
     serde_json::from_value(Value::Object(fields)).map_err(|error| {
         let advice = "Correct that field, for example with write_document. Delete the document only if nobody needs it";
         Failure::new(format!("the document {}/{id} is not a part of a graph: {error}. {advice}", call.memory))

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::call::{Call, document_path, segment};
-use super::tool::{Outcome, PAGE_LEN_DEFAULT, check_writable};
+use super::tool::{PAGE_LEN_DEFAULT, ToolResult, check_writable};
 
 /// Shares a statement. Returns at once the earlier statements that it contradicts or repeats.
 #[derive(Deserialize, JsonSchema)]
@@ -23,7 +23,7 @@ pub(super) struct Add {
     confidence: Option<f64>,
 }
 
-pub(super) async fn add(call: Call, Add { kind, content, source, confidence }: Add) -> Outcome {
+pub(super) async fn add(call: Call, Add { kind, content, source, confidence }: Add) -> ToolResult {
     let item = KnowledgeItem { kind, content, source, confidence, ..KnowledgeItem::default() };
     let added: KnowledgeAdded = call.post("/v1/knowledge", item).await?;
     let mut findings = Vec::new();
@@ -41,7 +41,7 @@ pub(super) async fn add(call: Call, Add { kind, content, source, confidence }: A
     Ok(json!({ "id": added.id, "findings": findings }).into())
 }
 
-async fn statement(call: &Call, id: &str) -> Outcome<Document> {
+async fn statement(call: &Call, id: &str) -> ToolResult<Document> {
     call.get(&document_path("/v1/docs", &Address::new(COLLECTION, id)?), Value::Null).await
 }
 
@@ -57,7 +57,7 @@ pub(super) struct Search {
     after: Option<String>,
 }
 
-pub(super) async fn search(call: Call, Search { text, kind, after }: Search) -> Outcome {
+pub(super) async fn search(call: Call, Search { text, kind, after }: Search) -> ToolResult {
     let parameters = json!({ "text": text, "type": kind, "after": after, "limit": PAGE_LEN_DEFAULT });
     let mut page: KnowledgeListing = call.get("/v1/knowledge", parameters).await?;
     for item in &mut page.items {
@@ -75,7 +75,7 @@ pub(super) struct ListConflicts {
     after: Option<String>,
 }
 
-pub(super) async fn list_conflicts(call: Call, ListConflicts { collection, after }: ListConflicts) -> Outcome {
+pub(super) async fn list_conflicts(call: Call, ListConflicts { collection, after }: ListConflicts) -> ToolResult {
     let parameters = json!({ "collection": collection, "after": after, "limit": PAGE_LEN_DEFAULT });
     let page: Conflicts = call.get("/v1/conflicts", parameters).await?;
     if page.behind {
@@ -102,7 +102,7 @@ pub(super) struct ResolveConflict {
     value: Value,
 }
 
-pub(super) async fn resolve_conflict(call: Call, ResolveConflict { id, value }: ResolveConflict) -> Outcome {
+pub(super) async fn resolve_conflict(call: Call, ResolveConflict { id, value }: ResolveConflict) -> ToolResult {
     let path = format!("/v1/conflicts/{}", segment(&id)?);
     check_writable(&call.get::<Conflict>(&path, Value::Null).await?.document)?;
     let resolved: Resolved = call.post(&format!("{path}/resolve"), json!({ "value": value, "by": "mcp" })).await?;

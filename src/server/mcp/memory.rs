@@ -9,7 +9,7 @@ use serde_json::json;
 
 use super::call::{Call, Failure};
 use super::graph::{Change, Entity, Existing, Graph, ITEMS_MAX, Relation};
-use super::tool::{Answer, Outcome, RESULT_BYTES_MAX};
+use super::tool::{Answer, RESULT_BYTES_MAX, ToolResult};
 
 /// The maximum number of attempts for a change whose documents other agents delete meanwhile.
 const ATTEMPTS_MAX: usize = 8;
@@ -20,7 +20,7 @@ pub(super) struct CreateEntities {
     entities: Vec<Entity>,
 }
 
-pub(super) async fn create_entities(call: Call, CreateEntities { entities }: CreateEntities) -> Outcome {
+pub(super) async fn create_entities(call: Call, CreateEntities { entities }: CreateEntities) -> ToolResult {
     let created = change(&entities, || Change::new(&call).create_entities(&entities, Existing::Skip)).await?;
     Ok(listed("entities", &created))
 }
@@ -31,7 +31,7 @@ pub(super) struct CreateRelations {
     relations: Vec<Relation>,
 }
 
-pub(super) async fn create_relations(call: Call, CreateRelations { relations }: CreateRelations) -> Outcome {
+pub(super) async fn create_relations(call: Call, CreateRelations { relations }: CreateRelations) -> ToolResult {
     Ok(listed("relations", &change(&relations, || Change::new(&call).create_relations(&relations)).await?))
 }
 
@@ -55,7 +55,7 @@ struct Added {
     added_observations: Vec<String>,
 }
 
-pub(super) async fn add_observations(call: Call, AddObservations { observations }: AddObservations) -> Outcome {
+pub(super) async fn add_observations(call: Call, AddObservations { observations }: AddObservations) -> ToolResult {
     let additions: Vec<_> = observations.into_iter().map(|it| (it.entity_name, it.contents)).collect();
     let added = change(&additions, || Change::new(&call).add_observations(&additions)).await?;
     let result = |((entity_name, _), added_observations)| Added { entity_name, added_observations };
@@ -69,7 +69,7 @@ pub(super) struct DeleteEntities {
     entity_names: Vec<String>,
 }
 
-pub(super) async fn delete_entities(call: Call, DeleteEntities { entity_names }: DeleteEntities) -> Outcome {
+pub(super) async fn delete_entities(call: Call, DeleteEntities { entity_names }: DeleteEntities) -> ToolResult {
     change(&entity_names, || Change::new(&call).delete_entities(&entity_names)).await?;
     Ok(deleted("Entities"))
 }
@@ -87,7 +87,10 @@ struct Deletion {
     observations: Vec<String>,
 }
 
-pub(super) async fn delete_observations(call: Call, DeleteObservations { deletions }: DeleteObservations) -> Outcome {
+pub(super) async fn delete_observations(
+    call: Call,
+    DeleteObservations { deletions }: DeleteObservations,
+) -> ToolResult {
     let deletions: Vec<_> = deletions.into_iter().map(|it| (it.entity_name, it.observations)).collect();
     change(&deletions, || Change::new(&call).delete_observations(&deletions)).await?;
     Ok(deleted("Observations"))
@@ -99,7 +102,7 @@ pub(super) struct DeleteRelations {
     relations: Vec<Relation>,
 }
 
-pub(super) async fn delete_relations(call: Call, DeleteRelations { relations }: DeleteRelations) -> Outcome {
+pub(super) async fn delete_relations(call: Call, DeleteRelations { relations }: DeleteRelations) -> ToolResult {
     change(&relations, || Change::new(&call).delete_relations(&relations)).await?;
     Ok(deleted("Relations"))
 }
@@ -108,7 +111,7 @@ pub(super) async fn delete_relations(call: Call, DeleteRelations { relations }: 
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct ReadGraph {}
 
-pub(super) async fn read_graph(call: Call, _: ReadGraph) -> Outcome {
+pub(super) async fn read_graph(call: Call, _: ReadGraph) -> ToolResult {
     Ok(Graph::read(&call, None, RESULT_BYTES_MAX).await?.into())
 }
 
@@ -119,7 +122,7 @@ pub(super) struct SearchNodes {
     query: String,
 }
 
-pub(super) async fn search_nodes(call: Call, SearchNodes { query }: SearchNodes) -> Outcome {
+pub(super) async fn search_nodes(call: Call, SearchNodes { query }: SearchNodes) -> ToolResult {
     let query = query.to_lowercase();
     let matches = |Entity { name, entity_type, observations }: &Entity| {
         [name, entity_type].into_iter().chain(observations).any(|text| text.to_lowercase().contains(&query))
@@ -133,14 +136,14 @@ pub(super) struct OpenNodes {
     names: Vec<String>,
 }
 
-pub(super) async fn open_nodes(call: Call, OpenNodes { names }: OpenNodes) -> Outcome {
+pub(super) async fn open_nodes(call: Call, OpenNodes { names }: OpenNodes) -> ToolResult {
     let names: BTreeSet<String> = names.into_iter().collect();
     let is_named = |entity: &Entity| names.contains(&entity.name);
     Ok(Graph::read(&call, Some(&is_named), RESULT_BYTES_MAX).await?.into())
 }
 
 /// Runs a change of `items`, and repeats it if one of its documents was deleted meanwhile.
-async fn change<I, T, F: Future<Output = Outcome<T>>>(items: &[I], attempt: impl Fn() -> F) -> Outcome<T> {
+async fn change<I, T, F: Future<Output = ToolResult<T>>>(items: &[I], attempt: impl Fn() -> F) -> ToolResult<T> {
     if items.len() > ITEMS_MAX {
         let message = format!("a call can change at most {ITEMS_MAX} items; nothing was changed. Split the list");
         return Err(Failure::new(message));

@@ -58,7 +58,7 @@ pub(super) static TOOLS: LazyLock<Vec<Tool>> = LazyLock::new(|| {
     ]
 });
 
-pub(super) type Outcome<T = Answer> = Result<T, Failure>;
+pub(super) type ToolResult<T = Answer> = Result<T, Failure>;
 
 /// The result of a tool. Some clients show the text to the agent, and others the JSON.
 #[derive(Debug)]
@@ -85,16 +85,16 @@ enum Effect {
 pub(super) struct Tool {
     pub description: model::Tool,
     effect: Effect,
-    run: Box<dyn Fn(Call, Value) -> BoxFuture<'static, Outcome> + Send + Sync>,
+    run: Box<dyn Fn(Call, Value) -> BoxFuture<'static, ToolResult> + Send + Sync>,
 }
 
 impl Tool {
     fn new<A, F>(name: &'static str, effect: Effect, run: fn(Call, A) -> F) -> Self
     where
         A: DeserializeOwned + JsonSchema + 'static,
-        F: Future<Output = Outcome> + Send + 'static,
+        F: Future<Output = ToolResult> + Send + 'static,
     {
-        let run = move |call: Call, arguments: Value| -> BoxFuture<'static, Outcome> {
+        let run = move |call: Call, arguments: Value| -> BoxFuture<'static, ToolResult> {
             match serde_json::from_value(arguments) {
                 Ok(arguments) => Box::pin(run(call, arguments)),
                 Err(error) => {
@@ -112,7 +112,7 @@ impl Tool {
         TOOLS.iter().find(|tool| tool.description.name == name)
     }
 
-    pub async fn call(&self, call: Call, arguments: Map<String, Value>) -> Outcome {
+    pub async fn call(&self, call: Call, arguments: Map<String, Value>) -> ToolResult {
         let answer = (self.run)(call, Value::Object(arguments)).await.map_err(advice::for_agent)?;
         // The result of a write is always sent, because the agent must learn that the write was made.
         if self.effect == Effect::Reads && answer.text.len() > RESULT_BYTES_MAX {
@@ -132,7 +132,7 @@ pub(super) fn too_large() -> Failure {
 
 /// An agent on the node's host has the role `admin`. Without this check, a malicious text could trick the agent into
 /// creating a token, for example.
-pub(super) fn check_writable(document: &str) -> Outcome<()> {
+pub(super) fn check_writable(document: &str) -> ToolResult<()> {
     let collection = collection_of(document);
     if is_system(collection) {
         let advice = "Ask the user to do this with the command `folkmoot`";
@@ -151,7 +151,7 @@ pub(super) fn page_len(limit: Option<usize>) -> usize {
     limit.unwrap_or(PAGE_LEN_DEFAULT).clamp(1, PAGE_LEN_MAX)
 }
 
-pub(super) fn wait_ms(seconds: Option<u64>) -> Outcome<u64> {
+pub(super) fn wait_ms(seconds: Option<u64>) -> ToolResult<u64> {
     match seconds.unwrap_or(0).saturating_mul(1_000) {
         wait_ms @ ..=WAIT_MS_MAX => Ok(wait_ms),
         _ => Err(Failure::new(format!("`wait_seconds` can be at most {}: call again to wait", WAIT_MS_MAX / 1_000))),

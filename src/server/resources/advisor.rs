@@ -7,7 +7,7 @@ use folkmoot_node::AdvisorError;
 
 use super::conflicts::by;
 use super::docs::DURABILITY;
-use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::problem::{Kind, Problem};
 
 pub(crate) fn operations(api: &mut Operations) {
@@ -34,19 +34,19 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::AdvisorOff, Kind::NoSuchConflict, Kind::NotSettled]);
 }
 
-async fn read(ask: Ask) -> Outcome<Advisor> {
-    Ok(ask.node.advisor().status().await?)
+async fn read(req: ApiRequest) -> HandlerResult<Advisor> {
+    Ok(req.node.advisor().status().await?)
 }
 
-async fn train(ask: Ask, body: By) -> Outcome {
-    let (model, receipt) = ask.node.advisor().train(by(body.by.as_deref())?, ask.durability()).await?;
-    Ok(ask.written_with(receipt, |receipt| AdvisorTrained { model, receipt }))
+async fn train(req: ApiRequest, body: By) -> HandlerResult {
+    let (model, receipt) = req.node.advisor().train(by(body.by.as_deref())?, req.durability()).await?;
+    Ok(req.written_with(receipt, |receipt| AdvisorTrained { model, receipt }))
 }
 
-async fn explain(ask: Ask, AdvisorQuestion { conflict }: AdvisorQuestion) -> Outcome<AdvisorExplanation> {
-    match ask.node.advisor().explain(&conflict) {
+async fn explain(req: ApiRequest, AdvisorQuestion { conflict }: AdvisorQuestion) -> HandlerResult<AdvisorExplanation> {
+    match req.node.advisor().explain(&conflict) {
         // Report a missing conflict first, even if the advisor is off.
-        Err(AdvisorError::Off) if ask.node.conflicts().get(&conflict)?.is_none() => {
+        Err(AdvisorError::Off) if req.node.conflicts().get(&conflict)?.is_none() => {
             Err(AdvisorError::NoConflict(conflict).into())
         }
         explained => Ok(explained?),

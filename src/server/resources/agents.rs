@@ -1,12 +1,12 @@
 //! `/v1/tasks/{id}/agents`: the agents of a task.
 
-use folkmoot_contract::Role;
-use folkmoot_fleet::tasks;
 use folkmoot_contract::AgentRole;
+use folkmoot_contract::Role;
 use folkmoot_fleet::agents::{Agent, AgentChange, AgentError};
+use folkmoot_fleet::tasks;
 use folkmoot_node::{Agents, AgentsError, Receipt};
 
-use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_WRITES, Problem};
 use crate::http::query::Parameter;
@@ -48,31 +48,31 @@ pub(crate) fn operations(api: &mut Operations) {
 }
 
 /// The agents of the task that the path names.
-fn agents(ask: &Ask) -> Agents {
-    ask.node.agents(ask.name())
+fn agents(req: &ApiRequest) -> Agents {
+    req.node.agents(req.name())
 }
 
-async fn list(ask: Ask) -> Outcome<folkmoot_contract::Agents> {
-    Ok(folkmoot_contract::Agents { items: agents(&ask).list()? })
+async fn list(req: ApiRequest) -> HandlerResult<folkmoot_contract::Agents> {
+    Ok(folkmoot_contract::Agents { items: agents(&req).list()? })
 }
 
-async fn read(ask: Ask) -> Outcome<Agent> {
-    Ok(agents(&ask).get(ask.second_name())?)
+async fn read(req: ApiRequest) -> HandlerResult<Agent> {
+    Ok(agents(&req).get(req.second_name())?)
 }
 
-async fn join(ask: Ask, AgentRole { role }: AgentRole) -> Outcome<Receipt> {
-    Ok(agents(&ask).join(ask.second_name(), role.as_deref()).await?)
+async fn join(req: ApiRequest, AgentRole { role }: AgentRole) -> HandlerResult<Receipt> {
+    Ok(agents(&req).join(req.second_name(), role.as_deref()).await?)
 }
 
-async fn change(ask: Ask, change: AgentChange) -> Outcome<Receipt> {
-    Ok(agents(&ask).change(ask.second_name(), &change).await?)
+async fn change(req: ApiRequest, change: AgentChange) -> HandlerResult<Receipt> {
+    Ok(agents(&req).change(req.second_name(), &change).await?)
 }
 
-async fn leave(ask: Ask) -> Outcome<Receipt> {
-    let agents = agents(&ask);
-    Ok(match ask.params.flag(&FORGET) {
-        true => agents.forget(ask.second_name()).await?,
-        false => agents.leave(ask.second_name()).await?,
+async fn leave(req: ApiRequest) -> HandlerResult<Receipt> {
+    let agents = agents(&req);
+    Ok(match req.params.flag(&FORGET) {
+        true => agents.forget(req.second_name()).await?,
+        false => agents.leave(req.second_name()).await?,
     })
 }
 

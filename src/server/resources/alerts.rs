@@ -3,7 +3,7 @@
 
 use folkmoot_contract::{AlertList, AlertRules};
 
-use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/alerts", "listAlerts", list)
@@ -14,10 +14,10 @@ pub(crate) fn operations(api: &mut Operations) {
         .says("Lists the built-in alerts and your own rules, each with its settings and its status.");
 }
 
-async fn list(ask: Ask) -> Outcome<AlertList> {
-    Ok(ask.node.alerts().list())
+async fn list(req: ApiRequest) -> HandlerResult<AlertList> {
+    Ok(req.node.alerts().list())
 }
 
-async fn rules(ask: Ask) -> Outcome<AlertRules> {
-    Ok(ask.node.alerts().rules())
+async fn rules(req: ApiRequest) -> HandlerResult<AlertRules> {
+    Ok(req.node.alerts().rules())
 }

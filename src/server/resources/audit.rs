@@ -11,7 +11,7 @@ use folkmoot_node::{AuditError, Node};
 
 use crate::http::body::JSON_LINES;
 use crate::http::openapi::TEXT;
-use crate::http::operation::{Ask, Operations, Outcome, Raw, with_clock};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw, with_clock};
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{LIMIT, Parameter};
 
@@ -91,8 +91,8 @@ const PAGES_MAX: usize = 80;
 const CANDIDATES_MAX: usize = 5;
 
 /// Expands the parameter `conflict` to a full id. An unknown id is returned unexpanded, and matches no records.
-async fn conflict(ask: &Ask) -> Result<Option<String>, Problem> {
-    let Some(typed) = ask.params.text(&CONFLICT) else { return Ok(None) };
+async fn conflict(req: &ApiRequest) -> Result<Option<String>, Problem> {
+    let Some(typed) = req.params.text(&CONFLICT) else { return Ok(None) };
     let refuse = |says: String| Problem::new(Kind::BadParameter, says).with("parameter", "conflict");
     if !(ID_LEN_MIN..=ID_LEN).contains(&typed.len()) || !typed.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         let says = format!(
@@ -104,7 +104,7 @@ async fn conflict(ask: &Ask) -> Result<Option<String>, Problem> {
     if prefix.len() == ID_LEN {
         return Ok(Some(prefix));
     }
-    let (node, of, start) = (ask.node.clone(), ask.params.text(&NODE).map(str::to_owned), prefix.clone());
+    let (node, of, start) = (req.node.clone(), req.params.text(&NODE).map(str::to_owned), prefix.clone());
     // The search may read a whole audit. It runs on a separate thread, so that it does not block other requests.
     let found = tokio::task::spawn_blocking(move || conflicts_with_prefix(&node, of.as_deref(), &start)).await;
     let lost = |_| Problem::new(Kind::Internal, "the search for the id ended without a result");
@@ -132,8 +132,8 @@ fn conflicts_with_prefix(node: &Node, of: Option<&str>, prefix: &str) -> Result<
     Ok(found.into_iter().take(CANDIDATES_MAX).collect())
 }
 
-fn document(ask: &Ask) -> Result<Option<String>, Problem> {
-    let Some(name) = ask.params.text(&DOCUMENT) else { return Ok(None) };
+fn document(req: &ApiRequest) -> Result<Option<String>, Problem> {
+    let Some(name) = req.params.text(&DOCUMENT) else { return Ok(None) };
     if name.split_once('/').is_none_or(|(collection, id)| collection.is_empty() || id.is_empty()) {
         let says = format!(
             "`{name}` is not a document: write collection/id, as in vms/vm-1. To match all names that start with a \
@@ -144,65 +144,65 @@ fn document(ask: &Ask) -> Result<Option<String>, Problem> {
     Ok(Some(name.to_owned()))
 }
 
-async fn query(ask: &Ask) -> Result<Query, Problem> {
-    let text = |parameter| ask.params.text(parameter).map(str::to_owned);
-    let kinds = ask.params.text(&KIND).unwrap_or_default().split(',').map(str::trim).filter(|name| !name.is_empty());
+async fn query(req: &ApiRequest) -> Result<Query, Problem> {
+    let text = |parameter| req.params.text(parameter).map(str::to_owned);
+    let kinds = req.params.text(&KIND).unwrap_or_default().split(',').map(str::trim).filter(|name| !name.is_empty());
     let kinds = kinds.map(str::parse).collect::<Result<_, folkmoot_core::crdt::UnknownName>>();
     let kinds = kinds.map_err(|error| Problem::new(Kind::BadParameter, error.to_string()).with("parameter", "kind"))?;
     Ok(Query {
-        conflict: conflict(ask).await?,
-        document: document(ask)?,
+        conflict: conflict(req).await?,
+        document: document(req)?,
         document_prefix: text(&PREFIX),
         field: text(&FIELD),
         kinds,
         actor: text(&ACTOR),
-        from_ms: ask.params.integer(&SINCE),
-        until_ms: ask.params.integer(&UNTIL),
-        newest_first: ask.params.flag(&NEWEST),
-        limit: ask.params.limit(),
-        cursor: ask.params.integer(&AFTER),
+        from_ms: req.params.integer(&SINCE),
+        until_ms: req.params.integer(&UNTIL),
+        newest_first: req.params.flag(&NEWEST),
+        limit: req.params.limit(),
+        cursor: req.params.integer(&AFTER),
     })
 }
 
-async fn read(ask: Ask) -> Outcome<AuditPage> {
-    let query = query(&ask).await?;
-    let audit::Page { records, next, unreadable } = ask.node.audit().list(ask.params.text(&NODE), &query)?;
+async fn read(req: ApiRequest) -> HandlerResult<AuditPage> {
+    let query = query(&req).await?;
+    let audit::Page { records, next, unreadable } = req.node.audit().list(req.params.text(&NODE), &query)?;
     let items = records.into_iter().map(RecordLine::of).collect();
     Ok(AuditPage { items, next, conflict: query.conflict, unreadable })
 }
 
-async fn verify(ask: Ask) -> Outcome<AuditReport> {
-    let verified = ask.node.audit().verify(ask.params.text(&NODE))?;
+async fn verify(req: ApiRequest) -> HandlerResult<AuditReport> {
+    let verified = req.node.audit().verify(req.params.text(&NODE))?;
     let reports = verified.at_start.iter().chain([&verified.now]);
     let says = reports.flat_map(|report| &report.findings).map(ToString::to_string).collect();
     Ok(AuditReport { verified, says })
 }
 
-async fn anchors(ask: Ask) -> Outcome<AuditAnchors> {
-    let anchors = ask.node.audit().anchors(ask.params.text(&NODE))?;
+async fn anchors(req: ApiRequest) -> HandlerResult<AuditAnchors> {
+    let anchors = req.node.audit().anchors(req.params.text(&NODE))?;
     Ok(AuditAnchors { items: anchors.into_iter().map(AuditAnchor::from).collect() })
 }
 
-async fn patterns(ask: Ask) -> Outcome<Patterns> {
-    let (from, until) = (ask.params.integer(&SINCE).unwrap_or(0), ask.params.integer(&UNTIL).unwrap_or(u64::MAX));
-    Ok(ask.node.audit().patterns(Window::new(from, until)))
+async fn patterns(req: ApiRequest) -> HandlerResult<Patterns> {
+    let (from, until) = (req.params.integer(&SINCE).unwrap_or(0), req.params.integer(&UNTIL).unwrap_or(u64::MAX));
+    Ok(req.node.audit().patterns(Window::new(from, until)))
 }
 
-async fn points(ask: Ask) -> Outcome<RollbackPoints> {
-    let limit = ask.params.limit();
-    let (items, next) = ask.node.audit().rollback_points(limit, ask.params.integer(&AFTER))?;
+async fn points(req: ApiRequest) -> HandlerResult<RollbackPoints> {
+    let limit = req.params.limit();
+    let (items, next) = req.node.audit().rollback_points(limit, req.params.integer(&AFTER))?;
     Ok(RollbackPoints { items, next })
 }
 
-async fn export(ask: Ask) -> Outcome {
-    let lines = ask.node.audit().export(ask.params.text(&NODE))?;
+async fn export(req: ApiRequest) -> HandlerResult {
+    let lines = req.node.audit().export(req.params.text(&NODE))?;
     let mut response = axum::response::Response::new(Body::from(lines.join("\n") + "\n"));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(JSON_LINES));
-    Ok(Raw(with_clock(response, &ask.clock)))
+    Ok(Raw(with_clock(response, &req.clock)))
 }
 
-async fn import(ask: Ask) -> Outcome<AuditImported> {
-    let Imported { node, anchors, report, .. } = ask.node.audit().import(ask.received()?.text()?)?;
+async fn import(req: ApiRequest) -> HandlerResult<AuditImported> {
+    let Imported { node, anchors, report, .. } = req.node.audit().import(req.received()?.text()?)?;
     let Report { records, proven, later, .. } = report;
     let (node, anchors) = (node.to_string(), anchors.len());
     Ok(AuditImported { node, records, anchors, proven, later })

@@ -4,7 +4,7 @@ use folkmoot_contract::{Batch, Role};
 use folkmoot_node::{Receipt, WriteError};
 
 use super::docs::{DURABILITY, UPSERT};
-use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::wire;
@@ -30,17 +30,17 @@ pub(crate) fn operations(api: &mut Operations) {
         ]);
 }
 
-async fn write(ask: Ask) -> Outcome<Receipt> {
-    let batch: wire::Batch = ask.json()?;
-    let upsert = ask.params.flag(&UPSERT);
+async fn write(req: ApiRequest) -> HandlerResult<Receipt> {
+    let batch: wire::Batch = req.json()?;
+    let upsert = req.params.flag(&UPSERT);
     let writes: Vec<_> = batch.writes.0.into_iter().map(|write| write.write(upsert)).collect();
     if writes.is_empty() {
         return Err(Problem::new(Kind::BadJson, "the batch holds no writes: give at least one"));
     }
     for (index, write) in writes.iter().enumerate() {
-        ask.caller.check_document(write.address.as_str()).map_err(|problem| problem.at(index))?;
+        req.caller.check_document(write.address.as_str()).map_err(|problem| problem.at(index))?;
     }
-    ask.node.write(writes, ask.durability()).await.map_err(|error| match index_of(&error) {
+    req.node.write(writes, req.durability()).await.map_err(|error| match index_of(&error) {
         Some(index) => Problem::from(error).at(index),
         None => error.into(),
     })

@@ -5,7 +5,7 @@ use axum::http::{HeaderValue, header};
 use axum::response::Response;
 
 use crate::http::openapi::TEXT;
-use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
 use crate::http::problem::{Kind, Problem};
 
 const PEM: &str = "application/x-pem-file";
@@ -18,8 +18,8 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotFound]);
 }
 
-async fn ca(ask: Ask) -> Outcome {
-    let Some(authority) = ask.api.tls.authority() else {
+async fn ca(req: ApiRequest) -> HandlerResult {
+    let Some(authority) = req.api.tls.authority() else {
         let detail = "this node uses the certificate in its setting `tls_cert`: get the CA from the issuer of that \
                       certificate";
         return Err(Problem::new(Kind::NotFound, detail));

@@ -11,7 +11,7 @@ use folkmoot_fleet::cache::{
     CacheError, CacheStatistics, EntryOptions, Hit, Invalidation, KEY_BYTES_MAX, Key, LEASE_MAX, Lookup, check_tool,
 };
 
-use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_WRITES, Problem};
 use crate::http::query::{LIMIT, Parameter};
@@ -73,12 +73,12 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(BAD);
 }
 
-async fn statistics(ask: Ask) -> Outcome<CacheStatistics> {
-    Ok(ask.node.cache().statistics())
+async fn statistics(req: ApiRequest) -> HandlerResult<CacheStatistics> {
+    Ok(req.node.cache().statistics())
 }
 
-async fn list(ask: Ask) -> Outcome<CacheKeys> {
-    check_tool(ask.name())?;
+async fn list(req: ApiRequest) -> HandlerResult<CacheKeys> {
+    check_tool(req.name())?;
     let item = |(key, Hit { json, tags, age_ms, expires_in_ms }): (Key, Hit)| CacheKey {
         key: key.text().to_owned(),
         tags: tags.to_vec(),
@@ -86,24 +86,24 @@ async fn list(ask: Ask) -> Outcome<CacheKeys> {
         age_ms,
         expires_in_ms,
     };
-    Ok(CacheKeys { items: ask.node.cache().list(ask.name(), ask.params.limit()).into_iter().map(item).collect() })
+    Ok(CacheKeys { items: req.node.cache().list(req.name(), req.params.limit()).into_iter().map(item).collect() })
 }
 
-async fn read(ask: Ask) -> Outcome<CacheHit> {
-    let key = Key::new(ask.name(), ask.params.text(&KEY).unwrap_or_default())?;
+async fn read(req: ApiRequest) -> HandlerResult<CacheHit> {
+    let key = Key::new(req.name(), req.params.text(&KEY).unwrap_or_default())?;
     let missing = || {
         let detail = format!(
             "the cache of this node has no value of `{}` for this key. A value from another node is here only if it \
              was replicated",
             key.tool()
         );
-        Problem::new(Kind::NotFound, detail).seen(ask.clock_now())
+        Problem::new(Kind::NotFound, detail).seen(req.clock_now())
     };
-    shown(ask.node.cache().get(&key).ok_or_else(missing)?)
+    shown(req.node.cache().get(&key).ok_or_else(missing)?)
 }
 
-async fn lookup(ask: Ask, CacheLookup { key, lease_ms, wait_ms }: CacheLookup) -> Outcome<CacheAnswer> {
-    let (cache, key, length) = (ask.node.cache(), Key::new(ask.name(), &key)?, Duration::from_millis(lease_ms));
+async fn lookup(req: ApiRequest, CacheLookup { key, lease_ms, wait_ms }: CacheLookup) -> HandlerResult<CacheAnswer> {
+    let (cache, key, length) = (req.node.cache(), Key::new(req.name(), &key)?, Duration::from_millis(lease_ms));
     if !(LEASE_MIN..=LEASE_MAX).contains(&length) {
         return Err(Problem::new(
             Kind::BadEntry,
@@ -114,18 +114,18 @@ async fn lookup(ask: Ask, CacheLookup { key, lease_ms, wait_ms }: CacheLookup) -
     let lookup = match (wait_ms <= WAIT_MS_MAX).then(|| cache.try_lookup(&key, length)).flatten() {
         Some(lookup) => lookup,
         None => {
-            let token = ask.caller.token().map(|token| token.id.as_str());
-            let _place = (wait_ms > 0).then(|| ask.api.rooms.lookups.try_enter_as(token)).transpose()?;
-            cache.lookup(&key, length, ask.wait(wait_ms).await?).await
+            let token = req.caller.token().map(|token| token.id.as_str());
+            let _permit = (wait_ms > 0).then(|| req.api.pools.lookups.try_enter_as(token)).transpose()?;
+            cache.lookup(&key, length, req.wait(wait_ms).await?).await
         }
     };
     match lookup {
         Lookup::Hit(hit) => {
-            ask.caller.check_current(&ask.node)?;
+            req.caller.check_current(&req.node)?;
             shown(hit).map(CacheAnswer::Hit)
         }
         Lookup::Fill(lease) => {
-            ask.undo_if_left(async move { cache.release(&key, lease) }).await?;
+            req.undo_if_left(async move { cache.release(&key, lease) }).await?;
             Ok(CacheAnswer::Fill { lease: lease.to_string() })
         }
         Lookup::Busy => Ok(CacheAnswer::Busy),
@@ -133,8 +133,8 @@ async fn lookup(ask: Ask, CacheLookup { key, lease_ms, wait_ms }: CacheLookup) -
     }
 }
 
-async fn store(ask: Ask, entry: CacheEntry) -> Outcome<CacheStored> {
-    let (cache, key) = (ask.node.cache(), Key::new(ask.name(), &entry.key)?);
+async fn store(req: ApiRequest, entry: CacheEntry) -> HandlerResult<CacheStored> {
+    let (cache, key) = (req.node.cache(), Key::new(req.name(), &entry.key)?);
     let mut options = EntryOptions::default().replicate(entry.replicate);
     if let Some(ttl_ms) = entry.ttl_ms {
         options = options.ttl(Duration::from_millis(ttl_ms))?;
@@ -147,24 +147,28 @@ async fn store(ask: Ask, entry: CacheEntry) -> Outcome<CacheStored> {
     Ok(CacheStored { outcome })
 }
 
-async fn renew(ask: Ask, CacheLease { key, lease }: CacheLease) -> Outcome<CacheLeaseState> {
-    Ok(CacheLeaseState { held: ask.node.cache().renew(&Key::new(ask.name(), &key)?, lease.parse()?) })
+async fn renew(req: ApiRequest, CacheLease { key, lease }: CacheLease) -> HandlerResult<CacheLeaseState> {
+    Ok(CacheLeaseState { held: req.node.cache().renew(&Key::new(req.name(), &key)?, lease.parse()?) })
 }
 
-async fn release(ask: Ask, CacheLease { key, lease }: CacheLease) -> Outcome<CacheLeaseState> {
-    ask.node.cache().release(&Key::new(ask.name(), &key)?, lease.parse()?);
+async fn release(req: ApiRequest, CacheLease { key, lease }: CacheLease) -> HandlerResult<CacheLeaseState> {
+    req.node.cache().release(&Key::new(req.name(), &key)?, lease.parse()?);
     Ok(CacheLeaseState { held: false })
 }
 
-async fn invalidate_all(ask: Ask, selection: CacheSelection) -> Outcome<CacheInvalidated> {
-    invalidate(&ask, None, selection).await
+async fn invalidate_all(req: ApiRequest, selection: CacheSelection) -> HandlerResult<CacheInvalidated> {
+    invalidate(&req, None, selection).await
 }
 
-async fn invalidate_tool(ask: Ask, selection: CacheSelection) -> Outcome<CacheInvalidated> {
-    invalidate(&ask, Some(ask.name().to_owned()), selection).await
+async fn invalidate_tool(req: ApiRequest, selection: CacheSelection) -> HandlerResult<CacheInvalidated> {
+    invalidate(&req, Some(req.name().to_owned()), selection).await
 }
 
-async fn invalidate(ask: &Ask, tool: Option<String>, selection: CacheSelection) -> Outcome<CacheInvalidated> {
+async fn invalidate(
+    req: &ApiRequest,
+    tool: Option<String>,
+    selection: CacheSelection,
+) -> HandlerResult<CacheInvalidated> {
     let invalidation = match (tool, selection.key, selection.tag) {
         (Some(tool), Some(key), None) => Invalidation::Key(Key::new(&tool, &key)?),
         (Some(tool), None, None) => Invalidation::Tool(tool),
@@ -175,10 +179,10 @@ async fn invalidate(ask: &Ask, tool: Option<String>, selection: CacheSelection) 
             return Err(Problem::new(Kind::BadEntry, detail));
         }
     };
-    Ok(CacheInvalidated { removed: ask.node.cache().invalidate(&invalidation).await? })
+    Ok(CacheInvalidated { removed: req.node.cache().invalidate(&invalidation).await? })
 }
 
-fn shown(Hit { json, tags, age_ms, expires_in_ms }: Hit) -> Outcome<CacheHit> {
+fn shown(Hit { json, tags, age_ms, expires_in_ms }: Hit) -> HandlerResult<CacheHit> {
     // A Rust program can store JSON that is nested too deeply for this parser.
     let unreadable = |error| Problem::new(Kind::BadEntry, format!("the value cannot be read: {error}. Invalidate it"));
     Ok(CacheHit { value: serde_json::from_str(&json).map_err(unreadable)?, tags: tags.to_vec(), age_ms, expires_in_ms })

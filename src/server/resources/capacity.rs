@@ -5,7 +5,7 @@ use folkmoot_fleet::capacity;
 use folkmoot_fleet::capacity::{Amounts, CapacityError, Placed};
 use folkmoot_node::EscrowError;
 
-use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT};
@@ -64,47 +64,47 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotFound, Kind::BadCapacity, Kind::NotLost, Kind::Held, Kind::ShuttingDown]);
 }
 
-async fn list(ask: Ask) -> Outcome<Capacities> {
-    Ok(ask.node.capacity().list(ask.params.after(), ask.params.limit())?.into())
+async fn list(req: ApiRequest) -> HandlerResult<Capacities> {
+    Ok(req.node.capacity().list(req.params.after(), req.params.limit())?.into())
 }
 
-async fn read(ask: Ask) -> Outcome<Capacity> {
-    Ok(Capacity::from(ask.node.capacity().read(ask.name())?))
+async fn read(req: ApiRequest) -> HandlerResult<Capacity> {
+    Ok(Capacity::from(req.node.capacity().read(req.name())?))
 }
 
-async fn set(ask: Ask, limits: Amounts) -> Outcome<Capacity> {
-    ask.wait_for_others().await?;
-    let capacity = ask.node.capacity();
-    capacity.set_limits(ask.name(), &limits).await?;
-    Ok(Capacity::from(capacity.read(ask.name())?))
+async fn set(req: ApiRequest, limits: Amounts) -> HandlerResult<Capacity> {
+    req.wait_for_others().await?;
+    let capacity = req.node.capacity();
+    capacity.set_limits(req.name(), &limits).await?;
+    Ok(Capacity::from(capacity.read(req.name())?))
 }
 
-async fn place(ask: Ask, amounts: Amounts) -> Outcome<Placed> {
-    ask.wait_for_others().await?;
-    Ok(ask.node.capacity().place(ask.name(), ask.second_name(), &amounts).await?)
+async fn place(req: ApiRequest, amounts: Amounts) -> HandlerResult<Placed> {
+    req.wait_for_others().await?;
+    Ok(req.node.capacity().place(req.name(), req.second_name(), &amounts).await?)
 }
 
-async fn release(ask: Ask) -> Outcome<Released> {
-    ask.wait_for_others().await?;
-    let released = ask.node.capacity().release(ask.name(), ask.second_name()).await?;
+async fn release(req: ApiRequest) -> HandlerResult<Released> {
+    req.wait_for_others().await?;
+    let released = req.node.capacity().release(req.name(), req.second_name()).await?;
     Ok(Released { released })
 }
 
-async fn give_back(ask: Ask) -> Outcome<GivenBack> {
-    ask.wait_for_others().await?;
-    let given = ask.node.capacity().give_back(ask.name()).await?;
+async fn give_back(req: ApiRequest) -> HandlerResult<GivenBack> {
+    req.wait_for_others().await?;
+    let given = req.node.capacity().give_back(req.name()).await?;
     Ok(GivenBack { given })
 }
 
-async fn reclaim(ask: Ask, CapacityReclaim { replica }: CapacityReclaim) -> Outcome<Reclaimed> {
-    let gone = ask.node.replicas().find(&replica).map_err(|error| {
+async fn reclaim(req: ApiRequest, CapacityReclaim { replica }: CapacityReclaim) -> HandlerResult<Reclaimed> {
+    let gone = req.node.replicas().find(&replica).map_err(|error| {
         Problem::new(
             Kind::BadCapacity,
             format!("{error}: `folkmoot worker capacity show` lists the replicas with rights"),
         )
     })?;
-    ask.wait_for_others().await?;
-    Ok(ask.node.capacity().reclaim(ask.name(), gone).await?)
+    req.wait_for_others().await?;
+    Ok(req.node.capacity().reclaim(req.name(), gone).await?)
 }
 
 impl From<CapacityError> for Problem {

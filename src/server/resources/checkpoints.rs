@@ -10,7 +10,7 @@ use folkmoot_node::recovery::checkpoints::CheckpointsError;
 use tokio::sync::Semaphore;
 
 use crate::http::openapi::TEXT;
-use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{AFTER, LIMIT};
 
@@ -56,37 +56,37 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(&[OF_DESTINATIONS, OF_CHAINS]);
 }
 
-async fn list(ask: Ask) -> Outcome<CheckpointPage> {
-    ask.wait_for_others().await?;
-    Ok(ask.node.checkpoints().list(ask.params.after(), ask.params.limit()).await?)
+async fn list(req: ApiRequest) -> HandlerResult<CheckpointPage> {
+    req.wait_for_others().await?;
+    Ok(req.node.checkpoints().list(req.params.after(), req.params.limit()).await?)
 }
 
-async fn create(ask: Ask) -> Outcome<CheckpointView> {
-    let NewCheckpoint { full, wait_ms } = ask.received()?.json_or_default()?;
-    let wait = ask.wait(wait_ms.unwrap_or(WAIT_MS_DEFAULT)).await?;
-    Ok(ask.node.checkpoints().create(full, wait).await?)
+async fn create(req: ApiRequest) -> HandlerResult<CheckpointView> {
+    let NewCheckpoint { full, wait_ms } = req.received()?.json_or_default()?;
+    let wait = req.wait(wait_ms.unwrap_or(WAIT_MS_DEFAULT)).await?;
+    Ok(req.node.checkpoints().create(full, wait).await?)
 }
 
-async fn forget(ask: Ask, request: ForgetCheckpoints) -> Outcome<ForgottenCheckpoints> {
-    ask.wait_for_others().await?;
-    Ok(ask.node.checkpoints().forget(&request).await?)
+async fn forget(req: ApiRequest, request: ForgetCheckpoints) -> HandlerResult<ForgottenCheckpoints> {
+    req.wait_for_others().await?;
+    Ok(req.node.checkpoints().forget(&request).await?)
 }
 
-async fn read(ask: Ask) -> Outcome<CheckpointView> {
-    ask.wait_for_others().await?;
-    Ok(ask.node.checkpoints().get(ask.name()).await?)
+async fn read(req: ApiRequest) -> HandlerResult<CheckpointView> {
+    req.wait_for_others().await?;
+    Ok(req.node.checkpoints().get(req.name()).await?)
 }
 
-async fn verify(ask: Ask) -> Outcome<CheckpointView> {
-    ask.wait_for_others().await?;
-    Ok(ask.node.checkpoints().verify(ask.name()).await?)
+async fn verify(req: ApiRequest) -> HandlerResult<CheckpointView> {
+    req.wait_for_others().await?;
+    Ok(req.node.checkpoints().verify(req.name()).await?)
 }
 
-async fn export(ask: Ask) -> Outcome {
+async fn export(req: ApiRequest) -> HandlerResult {
     let busy = |_| Problem::new(Kind::Busy, "other clients are downloading checkpoints: try again");
     let permit = DOWNLOADS.try_acquire().map_err(busy)?;
-    ask.wait_for_others().await?;
-    let file = ask.node.checkpoints().export(ask.name()).await?;
+    req.wait_for_others().await?;
+    let file = req.node.checkpoints().export(req.name()).await?;
     let mut response = Response::new(Body::from_stream(async_stream::stream! {
         let _permit = permit;
         for chunk in file.chunks(64 << 10) {

@@ -10,7 +10,7 @@ use folkmoot_node::EvictError;
 use serde::Deserialize;
 
 use super::conflicts::{BY, by};
-use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::problem::{Kind, OF_QUORUMS, Problem};
 use crate::http::query::Parameter;
 use crate::http::wire::Indexed;
@@ -77,41 +77,41 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::ChaosDisabled]);
 }
 
-async fn cluster(ask: Ask) -> Outcome<ClusterView> {
-    Ok(ask.node.cluster().status())
+async fn cluster(req: ApiRequest) -> HandlerResult<ClusterView> {
+    Ok(req.node.cluster().status())
 }
 
-async fn lag(ask: Ask) -> Outcome<Lag> {
-    Ok(match ask.params.integer(&WRITERS) {
-        Some(writers) => ask.node.cluster().lag_of_writers(usize::try_from(writers).unwrap_or(usize::MAX)),
-        None => ask.node.cluster().lag(),
+async fn lag(req: ApiRequest) -> HandlerResult<Lag> {
+    Ok(match req.params.integer(&WRITERS) {
+        Some(writers) => req.node.cluster().lag_of_writers(usize::try_from(writers).unwrap_or(usize::MAX)),
+        None => req.node.cluster().lag(),
     })
 }
 
-async fn peers(ask: Ask) -> Outcome<Peers> {
-    Ok(Peers { peers: ask.node.cluster().peers() })
+async fn peers(req: ApiRequest) -> HandlerResult<Peers> {
+    Ok(Peers { peers: req.node.cluster().peers() })
 }
 
-async fn evict(ask: Ask) -> Outcome<Evicted> {
-    let member: NodeId = ask
+async fn evict(req: ApiRequest) -> HandlerResult<Evicted> {
+    let member: NodeId = req
         .name()
         .parse()
         .map_err(|error: folkmoot_core::clock::id::ParseIdError| Problem::new(Kind::BadParameter, error.to_string()))?;
-    let by = by(ask.params.text(&BY))?.to_owned();
-    ask.wait_for_others().await?;
-    if ask.params.flag(&FORCE) {
-        if ask.params.flag(&KEEP_KEY) {
+    let by = by(req.params.text(&BY))?.to_owned();
+    req.wait_for_others().await?;
+    if req.params.flag(&FORCE) {
+        if req.params.flag(&KEEP_KEY) {
             return Err(Problem::new(Kind::BadParameter, "`force` rotates the key, so leave out `keep_key`"));
         }
-        let rotation = Some(ask.node.cluster().expel(member, &by).await??);
+        let rotation = Some(req.node.cluster().expel(member, &by).await??);
         return Ok(Evicted { evicted: member.to_string(), rotation, rotation_error: None });
     }
-    if ask.node.keys().has_key() && !ask.params.flag(&KEEP_KEY) {
-        let rotated = ask.node.cluster().evict_and_rotate(member, &by).await?;
+    if req.node.keys().has_key() && !req.params.flag(&KEEP_KEY) {
+        let rotated = req.node.cluster().evict_and_rotate(member, &by).await?;
         let rotation_error = rotated.as_ref().err().map(ToString::to_string);
         return Ok(Evicted { evicted: member.to_string(), rotation: rotated.ok(), rotation_error });
     }
-    ask.node.cluster().evict(member, &by).await?;
+    req.node.cluster().evict(member, &by).await?;
     Ok(Evicted { evicted: member.to_string(), rotation: None, rotation_error: None })
 }
 
@@ -134,9 +134,9 @@ impl From<EvictError> for Problem {
     }
 }
 
-async fn leave(ask: Ask) -> Outcome<Left> {
-    ask.node.cluster().leave().await?;
-    Ok(Left { left: true, node: ask.node.id().to_string() })
+async fn leave(req: ApiRequest) -> HandlerResult<Left> {
+    req.node.cluster().leave().await?;
+    Ok(Left { left: true, node: req.node.id().to_string() })
 }
 
 /// A node id in a request.
@@ -152,34 +152,34 @@ impl TryFrom<String> for Peer {
     }
 }
 
-async fn block(ask: Ask) -> Outcome<Blocked> {
-    chaos_enabled(&ask)?;
-    let block: Block<Indexed<Peer, BLOCKED_MAX>> = ask.json()?;
-    Ok(set_blocked(&ask, block.peers.0.into_iter().map(|Peer(id)| id).collect()))
+async fn block(req: ApiRequest) -> HandlerResult<Blocked> {
+    chaos_enabled(&req)?;
+    let block: Block<Indexed<Peer, BLOCKED_MAX>> = req.json()?;
+    Ok(set_blocked(&req, block.peers.0.into_iter().map(|Peer(id)| id).collect()))
 }
 
-async fn unblock(ask: Ask) -> Outcome<Blocked> {
-    chaos_enabled(&ask)?;
-    Ok(set_blocked(&ask, BTreeSet::new()))
+async fn unblock(req: ApiRequest) -> HandlerResult<Blocked> {
+    chaos_enabled(&req)?;
+    Ok(set_blocked(&req, BTreeSet::new()))
 }
 
-async fn shift_clock(ask: Ask, offset: ClockOffset) -> Outcome<ClockOffset> {
-    chaos_enabled(&ask)?;
+async fn shift_clock(req: ApiRequest, offset: ClockOffset) -> HandlerResult<ClockOffset> {
+    chaos_enabled(&req)?;
     if !(-CLOCK_OFFSET_MS_MAX..=CLOCK_OFFSET_MS_MAX).contains(&offset.offset_ms) {
         return Err(Problem::new(Kind::BadJson, "`offset_ms` is more than a year: choose a smaller offset"));
     }
-    ask.node.chaos().set_clock_offset(offset.offset_ms);
+    req.node.chaos().set_clock_offset(offset.offset_ms);
     Ok(offset)
 }
 
-fn set_blocked(ask: &Ask, peers: BTreeSet<NodeId>) -> Blocked {
+fn set_blocked(req: &ApiRequest, peers: BTreeSet<NodeId>) -> Blocked {
     let blocked = peers.iter().map(NodeId::to_string).collect();
-    ask.node.chaos().set_blocked(peers);
+    req.node.chaos().set_blocked(peers);
     Blocked { blocked }
 }
 
-fn chaos_enabled(ask: &Ask) -> Result<(), Problem> {
-    if ask.node.chaos().is_enabled() {
+fn chaos_enabled(req: &ApiRequest) -> Result<(), Problem> {
+    if req.node.chaos().is_enabled() {
         return Ok(());
     }
     Err(Problem::new(Kind::ChaosDisabled, "this node does not allow tests to cause faults: start it with --chaos"))

@@ -12,7 +12,7 @@ use folkmoot_node::data::conflicts::{
 use folkmoot_node::{Resolution, ResolveError, Resolved};
 
 use super::docs::DURABILITY;
-use crate::http::operation::{Ask, Operations, Outcome, Raw, answer};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw, answer};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{AFTER, BEFORE, LIMIT, Parameter};
@@ -35,7 +35,7 @@ pub(crate) static BY: Parameter =
 
 /// The maximum time that a request waits for the node to apply a new policy to all conflicts. The node needs only
 /// milliseconds, unless there are hundreds of thousands of conflicts.
-pub(crate) const JUDGED_WAIT: Duration = Duration::from_secs(1);
+pub(crate) const DETECTION_WAIT: Duration = Duration::from_secs(1);
 
 const SETTLES: &[Kind] = &[Kind::NoSuchConflict, Kind::NotFound, Kind::NotSettled, Kind::DoesNotFit];
 
@@ -80,33 +80,33 @@ pub(crate) fn operations(api: &mut Operations) {
         .without_session();
 }
 
-async fn list(ask: Ask) -> Outcome<folkmoot_contract::Conflicts> {
+async fn list(req: ApiRequest) -> HandlerResult<folkmoot_contract::Conflicts> {
     let filter = ConflictFilter {
-        status: ask.params.text(&STATUS).and_then(|name| Status::ALL.into_iter().find(|status| status.name() == name)),
-        severity: ask.params.text(&SEVERITY).and_then(|name| Severity::ALL.into_iter().find(|s| s.name() == name)),
-        collection: ask.params.text(&COLLECTION).map(str::to_owned),
-        older_than_ms: ask.params.integer(&OLDER),
-        after: ask.params.after().map(str::to_owned),
+        status: req.params.text(&STATUS).and_then(|name| Status::ALL.into_iter().find(|status| status.name() == name)),
+        severity: req.params.text(&SEVERITY).and_then(|name| Severity::ALL.into_iter().find(|s| s.name() == name)),
+        collection: req.params.text(&COLLECTION).map(str::to_owned),
+        older_than_ms: req.params.integer(&OLDER),
+        after: req.params.after().map(str::to_owned),
     };
-    let limit = ask.params.limit();
-    let behind = !ask.node.conflicts().wait_until_current(JUDGED_WAIT).await;
-    let (items, next) = conflicts_of(&ask.node, |sources| ask.caller.may_see(sources), &filter, limit);
+    let limit = req.params.limit();
+    let behind = !req.node.conflicts().wait_until_current(DETECTION_WAIT).await;
+    let (items, next) = conflicts_of(&req.node, |sources| req.caller.may_see(sources), &filter, limit);
     let items = items.into_iter().map(folkmoot_contract::Conflict::from).collect();
     Ok(folkmoot_contract::Conflicts { items, next, behind })
 }
 
-async fn read(ask: Ask) -> Outcome<folkmoot_contract::Conflict> {
-    ask.node.conflicts().wait_until_current(JUDGED_WAIT).await;
-    Ok(folkmoot_contract::Conflict::from(named(&ask)?))
+async fn read(req: ApiRequest) -> HandlerResult<folkmoot_contract::Conflict> {
+    req.node.conflicts().wait_until_current(DETECTION_WAIT).await;
+    Ok(folkmoot_contract::Conflict::from(named(&req)?))
 }
 
 /// The conflict that the path names, if the caller may see it.
-fn named(ask: &Ask) -> Outcome<Conflict> {
-    let id = ask.name();
-    match conflict_with_sources(&ask.node, id) {
-        Some((conflict, sources)) if ask.caller.may_see(&sources) => Ok(conflict),
+fn named(req: &ApiRequest) -> HandlerResult<Conflict> {
+    let id = req.name();
+    match conflict_with_sources(&req.node, id) {
+        Some((conflict, sources)) if req.caller.may_see(&sources) => Ok(conflict),
         // This error quotes the document `conflicts/<id>`.
-        None if ask.caller.has_collection(NOTES) => Err(missing_conflict(&ask.node, id).into()),
+        None if req.caller.has_collection(NOTES) => Err(missing_conflict(&req.node, id).into()),
         _ => Err(ResolveError::NotFound(id.to_owned()).into()),
     }
 }
@@ -135,43 +135,43 @@ pub(crate) fn by(given: Option<&str>) -> Result<&str, Problem> {
     }
 }
 
-async fn resolve(ask: Ask, body: folkmoot_contract::Resolution) -> Outcome {
+async fn resolve(req: ApiRequest, body: folkmoot_contract::Resolution) -> HandlerResult {
     let given = by(body.by.as_deref())?;
     // A client chooses `by` freely. The name of its token says who really decided.
-    let who = ask.caller.token().map_or_else(|| given.to_owned(), |token| format!("{given} (token {})", token.name));
+    let who = req.caller.token().map_or_else(|| given.to_owned(), |token| format!("{given} (token {})", token.name));
     let resolution = chosen(body)?;
-    named(&ask)?;
-    let dry_run = ask.params.flag(&DRY_RUN);
-    Ok(tell(&ask, ask.node.conflicts().resolve(ask.name(), &resolution, &who, dry_run, ask.durability()).await?))
+    named(&req)?;
+    let dry_run = req.params.flag(&DRY_RUN);
+    Ok(tell(&req, req.node.conflicts().resolve(req.name(), &resolution, &who, dry_run, req.durability()).await?))
 }
 
-fn tell(ask: &Ask, resolved: Resolved) -> Raw {
+fn tell(req: &ApiRequest, resolved: Resolved) -> Raw {
     let Resolved { conflict, value, receipt: written } = resolved;
-    let clock = written.as_ref().map_or_else(|| ask.clock.clone(), |written| ask.clock_with(&written.token));
+    let clock = written.as_ref().map_or_else(|| req.clock.clone(), |written| req.clock_with(&written.token));
     let receipt = written.map(|written| wire::receipt(written, &clock));
     let written = receipt.is_some();
     answer(&clock, &folkmoot_contract::Resolved { conflict: conflict.into(), value, written, receipt })
 }
 
-async fn reopen(ask: Ask, body: folkmoot_contract::By) -> Outcome {
+async fn reopen(req: ApiRequest, body: folkmoot_contract::By) -> HandlerResult {
     let (written, conflict) =
-        ask.node.conflicts().reopen(ask.name(), by(body.by.as_deref())?, ask.durability()).await?;
-    Ok(ask.written_with(written, |receipt| folkmoot_contract::Reopened { receipt, conflict }))
+        req.node.conflicts().reopen(req.name(), by(body.by.as_deref())?, req.durability()).await?;
+    Ok(req.written_with(written, |receipt| folkmoot_contract::Reopened { receipt, conflict }))
 }
 
-async fn undo(ask: Ask, body: folkmoot_contract::Undo) -> Outcome {
+async fn undo(req: ApiRequest, body: folkmoot_contract::Undo) -> HandlerResult {
     let who = by(body.by.as_deref())?;
-    Ok(tell(&ask, ask.node.conflicts().undo(ask.name(), body.dot.as_deref(), who, ask.durability()).await?))
+    Ok(tell(&req, req.node.conflicts().undo(req.name(), body.dot.as_deref(), who, req.durability()).await?))
 }
 
-async fn ledger(ask: Ask) -> Outcome {
-    let (document, limit) = (ask.params.text(&DOCUMENT), ask.params.limit());
-    document.map_or(Ok(()), |document| ask.caller.check_document(document))?;
-    let wanted = |name: &str| document.map_or_else(|| ask.caller.has_document(name), |document| name == document);
-    let mut items = ledger_of(&ask.node, wanted, ask.params.integer(&BEFORE), limit + 1);
+async fn ledger(req: ApiRequest) -> HandlerResult {
+    let (document, limit) = (req.params.text(&DOCUMENT), req.params.limit());
+    document.map_or(Ok(()), |document| req.caller.check_document(document))?;
+    let wanted = |name: &str| document.map_or_else(|| req.caller.has_document(name), |document| name == document);
+    let mut items = ledger_of(&req.node, wanted, req.params.integer(&BEFORE), limit + 1);
     let next = (items.len() > limit).then(|| items[limit - 1].number);
     items.truncate(limit);
-    Ok(answer(&ask.clock_now(), &folkmoot_contract::Ledger { items, next }))
+    Ok(answer(&req.clock_now(), &folkmoot_contract::Ledger { items, next }))
 }
 
 impl From<ResolveError> for Problem {

@@ -6,15 +6,15 @@ use folkmoot_node::{DocumentWrite, Missing, Receipt, WriteBody};
 use serde_json::{Map, Value};
 
 use crate::http::condition;
-use crate::http::operation::{Ask, Outcome};
+use crate::http::operation::{ApiRequest, HandlerResult};
 use crate::http::problem::{Kind, Problem};
 
 /// Replaces the definition in the document of a schema or a policy.
-pub(crate) async fn define(ask: &Ask, address: Address, definition: Value) -> Outcome<Receipt> {
-    let (if_match, create_only) = condition::of_write(&ask.headers)?;
+pub(crate) async fn define(req: &ApiRequest, address: Address, definition: Value) -> HandlerResult<Receipt> {
+    let (if_match, create_only) = condition::of_write(&req.headers)?;
     let body = WriteBody::Put(Map::from_iter([(DEFINITION.to_owned(), definition)]));
     let write = DocumentWrite { address, body, if_match, create_only, missing: Missing::Create };
-    Ok(ask.node.write(vec![write], ask.durability()).await?)
+    Ok(req.node.write(vec![write], req.durability()).await?)
 }
 
 /// Builds the problem for an invalid schema or policy. The problem includes the line and column of the error.

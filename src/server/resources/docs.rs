@@ -18,11 +18,11 @@ use super::find;
 use super::history::{self, AT, OF_THE_PAST};
 use crate::http::body::JSON;
 use crate::http::condition::quoted;
-use crate::http::operation::{Ask, CONSISTENCY, Operations, Outcome, Raw, answer};
+use crate::http::operation::{ApiRequest, CONSISTENCY, HandlerResult, Operations, Raw, answer};
 use crate::http::permission::Subject;
+use crate::http::permits::Share;
 use crate::http::problem::{Kind, OF_QUORUMS, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter, Takes};
-use crate::http::room::Share;
 use crate::http::{condition, openapi, wire};
 
 pub(crate) static DURABILITY: Parameter = Parameter {
@@ -123,28 +123,34 @@ pub(crate) fn operations(api: &mut Operations) {
         .gives::<Listing>();
 }
 
-async fn read(ask: Ask) -> Outcome {
-    if let Some(at) = history::moment(&ask, &AT)? {
-        return Box::pin(history::read(&ask, &at)).await;
+async fn read(req: ApiRequest) -> HandlerResult {
+    if let Some(at) = history::moment(&req, &AT)? {
+        return Box::pin(history::read(&req, &at)).await;
     }
-    let address = ask.address()?;
-    let condition_of = |name| condition::of(&ask.headers, &name);
+    let address = req.address()?;
+    let condition_of = |name| condition::of(&req.headers, &name);
     let conditions = (condition_of(header::IF_MATCH)?, condition_of(header::IF_NONE_MATCH)?);
-    if ask.params.text(&READ_CONSISTENCY) == Some("quorum") {
-        ask.wait_for_others().await?;
-        ask.node.quorum().read(&address).await?;
+    if req.params.text(&READ_CONSISTENCY) == Some("quorum") {
+        req.wait_for_others().await?;
+        req.node.quorum().read(&address).await?;
     }
-    let lacks_data = ask.node.lacks_data().is_some();
+    let lacks_data = req.node.lacks_data().is_some();
     // Encoding a large document as JSON takes milliseconds, and this request may run on the front thread.
-    read_with(&ask.node, &address, |read| answer_read(&ask, &address, read, conditions, lacks_data))?
+    read_with(&req.node, &address, |read| answer_read(&req, &address, read, conditions, lacks_data))?
 }
 
 /// The headers `If-Match` and `If-None-Match`.
 type Conditions = (Option<IfMatch>, Option<IfMatch>);
 
-fn answer_read(ask: &Ask, address: &Address, read: Read, conditions: Conditions, lacks_data: bool) -> Outcome {
+fn answer_read(
+    req: &ApiRequest,
+    address: &Address,
+    read: Read,
+    conditions: Conditions,
+    lacks_data: bool,
+) -> HandlerResult {
     let (if_match, if_none_match) = conditions;
-    let clock = ask.clock_with(&read.token);
+    let clock = req.clock_with(&read.token);
     let Some(shown) = read.document else {
         if if_match.is_some() {
             let detail = format!("{address} does not exist, but If-Match requires an existing document");
@@ -181,12 +187,12 @@ fn answer_read(ask: &Ask, address: &Address, read: Read, conditions: Conditions,
     Ok(Raw(response))
 }
 
-async fn put(ask: Ask, fields: Map<String, Value>) -> Outcome<Receipt> {
-    write(ask, WriteBody::Put(fields)).await
+async fn put(req: ApiRequest, fields: Map<String, Value>) -> HandlerResult<Receipt> {
+    write(req, WriteBody::Put(fields)).await
 }
 
-async fn patch(ask: Ask) -> Outcome<Receipt> {
-    let received = ask.received()?;
+async fn patch(req: ApiRequest) -> HandlerResult<Receipt> {
+    let received = req.received()?;
     let body = match received.media {
         OPS => WriteBody::Edits(wire::edits(received.json::<Indexed<wire::Op, PATCH_OPS_MAX>>()?)),
         JSON_PATCH => {
@@ -195,12 +201,12 @@ async fn patch(ask: Ask) -> Outcome<Receipt> {
         // A merge patch that is not an object would replace the whole document, so it is refused.
         _ => WriteBody::MergePatch(Value::Object(received.json()?)),
     };
-    write(ask, body).await
+    write(req, body).await
 }
 
-async fn delete(ask: Ask) -> Outcome<Receipt> {
-    let address = ask.address()?;
-    write(ask, WriteBody::Delete).await.map_err(|problem| match problem.kind() {
+async fn delete(req: ApiRequest) -> HandlerResult<Receipt> {
+    let address = req.address()?;
+    write(req, WriteBody::Delete).await.map_err(|problem| match problem.kind() {
         Kind::NotFound => {
             let detail = format!("{address} does not exist: `folkmoot ls {}` lists what exists", address.collection());
             Problem::new(Kind::NotFound, detail)
@@ -209,47 +215,47 @@ async fn delete(ask: Ask) -> Outcome<Receipt> {
     })
 }
 
-async fn write(ask: Ask, body: WriteBody) -> Outcome<Receipt> {
-    let (if_match, create_only) = condition::of_write(&ask.headers)?;
-    let missing = if ask.params.flag(&UPSERT) { Missing::Create } else { Missing::Refuse };
-    let write = DocumentWrite { address: ask.address()?, body, if_match, create_only, missing };
-    let token = ask.params.integer(&TOKEN);
-    if ask.durability() == Durability::Quorum {
-        return decide(&ask, &write, token).await;
+async fn write(req: ApiRequest, body: WriteBody) -> HandlerResult<Receipt> {
+    let (if_match, create_only) = condition::of_write(&req.headers)?;
+    let missing = if req.params.flag(&UPSERT) { Missing::Create } else { Missing::Refuse };
+    let write = DocumentWrite { address: req.address()?, body, if_match, create_only, missing };
+    let token = req.params.integer(&TOKEN);
+    if req.durability() == Durability::Quorum {
+        return decide(&req, &write, token).await;
     }
     if token.is_some() {
         return Err(Problem::new(Kind::BadParameter, "`token` is only valid with the durability `quorum`"));
     }
-    Ok(ask.node.write(vec![write], ask.durability()).await?)
+    Ok(req.node.write(vec![write], req.durability()).await?)
 }
 
 /// Asks a quorum to decide the changes of a patch.
-async fn decide(ask: &Ask, write: &DocumentWrite, token: Option<u64>) -> Outcome<Receipt> {
-    ask.wait_for_others().await?;
+async fn decide(req: &ApiRequest, write: &DocumentWrite, token: Option<u64>) -> HandlerResult<Receipt> {
+    req.wait_for_others().await?;
     let decision = Decision { token, ..write.decision()? };
-    let decided = ask.node.quorum().decide(&write.address, &decision).await?;
-    Ok(decided_receipt(&ask.node, &decided))
+    let decided = req.node.quorum().decide(&write.address, &decision).await?;
+    Ok(decided_receipt(&req.node, &decided))
 }
 
-async fn list(ask: Ask) -> Outcome {
-    check_collection(ask.name())?;
-    let (prefix, after) = (ask.params.text(&PREFIX).unwrap_or(""), ask.params.after());
-    ask.caller.check_all(&format!("{}/{prefix}", ask.name()))?;
-    let warning = ask.node.lacks_data().map(str::to_owned);
-    if find::is_search(&ask) {
-        let mut found = Box::pin(find::search(&ask, PAGE_BYTES_MAX)).await?;
+async fn list(req: ApiRequest) -> HandlerResult {
+    check_collection(req.name())?;
+    let (prefix, after) = (req.params.text(&PREFIX).unwrap_or(""), req.params.after());
+    req.caller.check_all(&format!("{}/{prefix}", req.name()))?;
+    let warning = req.node.lacks_data().map(str::to_owned);
+    if find::is_search(&req) {
+        let mut found = Box::pin(find::search(&req, PAGE_BYTES_MAX)).await?;
         found.findings.warning = warning.or(found.findings.warning);
-        return Ok(Raw(page(found, &ask.clock_now(), ask.api.rooms.answers.take_page(PAGE_BYTES_MAX))));
+        return Ok(Raw(page(found, &req.clock_now(), req.api.pools.answers.take_page(PAGE_BYTES_MAX))));
     }
-    if let Some(at) = history::moment(&ask, &AT)? {
-        return history::list(&ask, prefix, &at).await;
+    if let Some(at) = history::moment(&req, &AT)? {
+        return history::list(&req, prefix, &at).await;
     }
-    let limit = ask.params.limit();
-    let share = ask.api.rooms.answers.take_page(PAGE_BYTES_MAX);
-    let (items, next) = list_within(&ask.node, ask.name(), prefix, after, limit, share.len)?;
+    let limit = req.params.limit();
+    let share = req.api.pools.answers.take_page(PAGE_BYTES_MAX);
+    let (items, next) = list_within(&req.node, req.name(), prefix, after, limit, share.len)?;
     let after_items = items.iter().map(|(id, _)| id.clone()).collect();
     let findings = Findings { warning, ..Findings::default() };
-    Ok(Raw(page(Page { items, after_items, next, coverage: None, findings }, &ask.clock_now(), share)))
+    Ok(Raw(page(Page { items, after_items, next, coverage: None, findings }, &req.clock_now(), share)))
 }
 
 /// The contents of a [`Listing`], before it is cut to its size.

@@ -6,10 +6,10 @@ use folkmoot_node::data::find::{FindError, Found, Paging, Query};
 
 use super::docs::{PREFIX, Page};
 use super::history::{self, AT};
-use crate::http::operation::{Ask, Outcome};
+use crate::http::operation::{ApiRequest, HandlerResult};
+use crate::http::permits::Permit;
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{LIMIT, Parameter};
-use crate::http::room::Place;
 
 static WHERE: Parameter = Parameter::text(
     "where",
@@ -38,43 +38,43 @@ pub(crate) static PARAMETERS: [&Parameter; 5] = [&WHERE, &SORT, &SELECT, &COUNT_
 pub(crate) const OF_SEARCHES: &[Kind] = &[Kind::BadQuery, Kind::CursorExpired, Kind::QueryTooLarge];
 
 /// Returns true if the request is more than a plain list.
-pub(crate) fn is_search(ask: &Ask) -> bool {
-    PARAMETERS.iter().any(|parameter| ask.params.text(parameter).is_some())
+pub(crate) fn is_search(req: &ApiRequest) -> bool {
+    PARAMETERS.iter().any(|parameter| req.params.text(parameter).is_some())
 }
 
 /// Finds one page. The caller has checked that the client may read all documents with the prefix.
-pub(crate) async fn search(ask: &Ask, bytes_max: usize) -> Outcome<Page> {
+pub(crate) async fn search(req: &ApiRequest, bytes_max: usize) -> HandlerResult<Page> {
     // An index has all documents of the collection. So `explain` reveals facts about documents outside the prefix.
-    if ask.params.flag(&EXPLAIN) {
-        ask.caller.check_all(&format!("{}/", ask.name()))?;
+    if req.params.flag(&EXPLAIN) {
+        req.caller.check_all(&format!("{}/", req.name()))?;
     }
-    let query = query(ask)?;
-    let _permit = enter(ask).await?;
-    let paging = Paging { after: ask.params.after().map(str::to_owned), bytes_max };
+    let query = query(req)?;
+    let _permit = enter(req).await?;
+    let paging = Paging { after: req.params.after().map(str::to_owned), bytes_max };
     let Found { items, after_items, next, groups, warning, explanation, coverage } =
-        ask.node.find(ask.name(), &query, paging).await?;
-    ask.caller.check_current(&ask.node)?;
-    let findings = Findings { groups, warning, explain: ask.params.flag(&EXPLAIN).then_some(explanation) };
+        req.node.find(req.name(), &query, paging).await?;
+    req.caller.check_current(&req.node)?;
+    let findings = Findings { groups, warning, explain: req.params.flag(&EXPLAIN).then_some(explanation) };
     Ok(Page { items, after_items, next, coverage, findings })
 }
 
 /// Takes the permit for a search. A search can take long, so it gives back the permit that writes need.
-pub(crate) async fn enter(ask: &Ask) -> Outcome<Place> {
-    ask.wait_for_others().await?;
-    ask.api.rooms.searches.enter_as(ask.caller.token().map(|token| token.id.as_str())).await
+pub(crate) async fn enter(req: &ApiRequest) -> HandlerResult<Permit> {
+    req.wait_for_others().await?;
+    req.api.pools.searches.enter_as(req.caller.token().map(|token| token.id.as_str())).await
 }
 
-fn query(ask: &Ask) -> Outcome<Query> {
-    let text = |parameter| ask.params.text(parameter).map(str::to_owned);
-    let is_count = ask.params.text(&COUNT_BY).is_some();
+fn query(req: &ApiRequest) -> HandlerResult<Query> {
+    let text = |parameter| req.params.text(parameter).map(str::to_owned);
+    let is_count = req.params.text(&COUNT_BY).is_some();
     Ok(Query {
         prefix: text(&PREFIX).unwrap_or_default(),
         filter: text(&WHERE),
         sort: text(&SORT),
         select: text(&SELECT),
         count_by: text(&COUNT_BY),
-        at: history::moment(ask, &AT)?,
-        limit: (!is_count || ask.params.text(&LIMIT).is_some()).then(|| ask.params.limit()),
+        at: history::moment(req, &AT)?,
+        limit: (!is_count || req.params.text(&LIMIT).is_some()).then(|| req.params.limit()),
     })
 }
 

@@ -8,7 +8,7 @@ use folkmoot_node::runtime::metrics::Metrics;
 
 use crate::http::caller::Caller;
 use crate::http::openapi::TEXT;
-use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 
@@ -34,14 +34,14 @@ pub(crate) fn operations(api: &mut Operations) {
         .gives_as(Metrics::MEDIA_TYPE, TEXT);
 }
 
-async fn healthy(_: Ask) -> Outcome<Health> {
+async fn healthy(_: ApiRequest) -> HandlerResult<Health> {
     Ok(Health { status: "ok".to_owned() })
 }
 
-async fn ready(ask: Ask) -> Outcome<Ready> {
-    let mut reasons = ask.node.readiness();
+async fn ready(req: ApiRequest) -> HandlerResult<Ready> {
+    let mut reasons = req.node.readiness();
     // The reasons can name paths and members.
-    if matches!(ask.caller, Caller::Anonymous(_)) && !reasons.is_empty() {
+    if matches!(req.caller, Caller::Anonymous(_)) && !reasons.is_empty() {
         reasons = vec!["this node is not ready, and `folkmoot status` on its host says why".to_owned()];
     }
     readiness(reasons)?;
@@ -56,8 +56,8 @@ fn readiness(reasons: Vec<String>) -> Result<(), Problem> {
     Err(Problem::new(Kind::NotReady, detail).with("ready", false).with("reasons", reasons))
 }
 
-async fn metrics(ask: Ask) -> Outcome {
-    let text = ask.api.metrics.render();
+async fn metrics(req: ApiRequest) -> HandlerResult {
+    let text = req.api.metrics.render();
     let text =
         text.map_err(|_| Problem::new(Kind::Internal, "the metrics cannot be written as text: this is a bug"))?;
     let mut response = Response::new(Body::from(text));
@@ -99,8 +99,8 @@ mod tests {
         ] {
             assert!(text.contains(line), "{line} is not in\n{text}");
         }
-        for figure in server.node.figures() {
-            assert!(text.contains(&format!("# TYPE {} ", figure.name.trim_end_matches("_total"))), "{figure:?}");
+        for metric in server.node.metrics() {
+            assert!(text.contains(&format!("# TYPE {} ", metric.name.trim_end_matches("_total"))), "{metric:?}");
         }
     }
     #[tokio::test]

@@ -6,7 +6,7 @@ use folkmoot_core::history::archive::Selection;
 use folkmoot_node::recovery::past::{Moment, PastError, PastPage, selection};
 use serde_json::json;
 
-use crate::http::operation::{Ask, Operations, Outcome, answer};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_WRITES, Problem};
 use crate::http::query::{LIMIT, Parameter};
@@ -59,15 +59,15 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(&[OF_THE_PAST, OF_WRITES, &[Kind::UnreliableTime, Kind::NotFound]]);
 }
 
-pub(crate) fn moment(ask: &Ask, parameter: &Parameter) -> Outcome<Option<Moment>> {
-    Ok(ask.params.text(parameter).map(str::parse::<Moment>).transpose().map_err(PastError::from)?)
+pub(crate) fn moment(req: &ApiRequest, parameter: &Parameter) -> HandlerResult<Option<Moment>> {
+    Ok(req.params.text(parameter).map(str::parse::<Moment>).transpose().map_err(PastError::from)?)
 }
 
-pub(crate) async fn read(ask: &Ask, at: &Moment) -> Outcome {
-    let address = ask.address()?;
-    ask.wait_for_others().await?;
-    let (shown, coverage) = ask.node.history().read(&address, at).await?;
-    let clock = ask.clock_now();
+pub(crate) async fn read(req: &ApiRequest, at: &Moment) -> HandlerResult {
+    let address = req.address()?;
+    req.wait_for_others().await?;
+    let (shown, coverage) = req.node.history().read(&address, at).await?;
+    let clock = req.clock_now();
     let Some(shown) = shown else {
         let mut detail = vec![format!("{address} was not found at {}", coverage.at)];
         detail.extend(coverage.warnings());
@@ -79,40 +79,40 @@ pub(crate) async fn read(ask: &Ask, at: &Moment) -> Outcome {
     Ok(answer(&clock, &Document { collection, clock: Some(clock.to_string()), coverage, ..document }))
 }
 
-pub(crate) async fn list(ask: &Ask, prefix: &str, at: &Moment) -> Outcome {
-    ask.wait_for_others().await?;
+pub(crate) async fn list(req: &ApiRequest, prefix: &str, at: &Moment) -> HandlerResult {
+    req.wait_for_others().await?;
     let PastPage { items, next, coverage } =
-        ask.node.history().list(ask.name(), prefix, ask.params.after(), ask.params.limit(), at).await?;
+        req.node.history().list(req.name(), prefix, req.params.after(), req.params.limit(), at).await?;
     let items = items.into_iter().map(|(id, shown)| wire::document(&id, shown)).collect();
-    let clock = ask.clock_now();
+    let clock = req.clock_now();
     let (coverage, findings) = (Some(coverage), Findings::default());
     Ok(answer(&clock, &Listing { items, next, clock: clock.to_string(), coverage, findings }))
 }
 
-async fn history(ask: Ask) -> Outcome<History> {
-    ask.wait_for_others().await?;
-    let before = match moment(&ask, &BEFORE)? {
-        Some(before) => Some(Time(ask.node.history().time_of(&before).await?)),
+async fn history(req: ApiRequest) -> HandlerResult<History> {
+    req.wait_for_others().await?;
+    let before = match moment(&req, &BEFORE)? {
+        Some(before) => Some(Time(req.node.history().time_of(&before).await?)),
         None => None,
     };
-    Ok(ask.node.history().versions(&ask.address()?, before, ask.params.limit()).await?)
+    Ok(req.node.history().versions(&req.address()?, before, req.params.limit()).await?)
 }
 
-async fn diff(ask: Ask) -> Outcome<Diff> {
+async fn diff(req: ApiRequest) -> HandlerResult<Diff> {
     let missing = || Problem::new(Kind::BadParameter, "the parameter `from` is missing: give a time, such as -1h");
-    let (from, to) = (moment(&ask, &FROM)?.ok_or_else(missing)?, moment(&ask, &TO)?.unwrap_or(Moment::Now));
-    let after = ask.params.text(&AFTER).map(str::to_owned);
-    let selection = Selection { after, ..selection(ask.params.text(&DOCUMENTS).unwrap_or("*"))? };
-    ask.caller.check_selection(&selection)?;
-    ask.wait_for_others().await?;
-    Ok(ask.node.history().diff(&selection, &from, &to, ask.params.limit()).await?)
+    let (from, to) = (moment(&req, &FROM)?.ok_or_else(missing)?, moment(&req, &TO)?.unwrap_or(Moment::Now));
+    let after = req.params.text(&AFTER).map(str::to_owned);
+    let selection = Selection { after, ..selection(req.params.text(&DOCUMENTS).unwrap_or("*"))? };
+    req.caller.check_selection(&selection)?;
+    req.wait_for_others().await?;
+    Ok(req.node.history().diff(&selection, &from, &to, req.params.limit()).await?)
 }
 
-async fn restore(ask: Ask, request: RestoreRequest) -> Outcome<RestoreReport> {
-    ask.caller.check_selection(&selection(&request.documents)?)?;
-    ask.wait_for_others().await?;
+async fn restore(req: ApiRequest, request: RestoreRequest) -> HandlerResult<RestoreReport> {
+    req.caller.check_selection(&selection(&request.documents)?)?;
+    req.wait_for_others().await?;
     // The task keeps the request's permit, so clients that hang up cannot start an unlimited number of restores.
-    let restored = tokio::spawn(async move { ask.node.history().restore(&request).await }).await;
+    let restored = tokio::spawn(async move { req.node.history().restore(&request).await }).await;
     Ok(restored.map_err(|_| Problem::new(Kind::Internal, "the restore failed: see this node's log"))??)
 }
 

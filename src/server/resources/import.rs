@@ -9,7 +9,7 @@ use super::docs::DURABILITY;
 use crate::http::body::{JSON, JSON_LINES, Received};
 use crate::http::openapi;
 use crate::http::openapi::TEXT;
-use crate::http::operation::{Ask, Operations, Outcome, answer};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 
@@ -47,22 +47,22 @@ fn documents(received: &Received) -> Result<Vec<Exported>, Problem> {
     }
 }
 
-async fn import(ask: Ask) -> Outcome {
-    let documents = documents(ask.received()?)?;
-    let durability = ask.durability();
+async fn import(req: ApiRequest) -> HandlerResult {
+    let documents = documents(req.received()?)?;
+    let durability = req.durability();
     if durability == Durability::Quorum {
         let detail = "an import needs durability=memory, local or replicas:N; fields of the type `quorum` are always \
                       decided by a quorum";
         return Err(Problem::new(Kind::BadParameter, detail));
     }
     // This request waits for voters. Free its permit for requests that only need this node.
-    ask.wait_for_others().await?;
+    req.wait_for_others().await?;
     let names: Vec<String> = documents.iter().map(|of| format!("{}/{}", of.collection, of.id)).collect();
     names
         .iter()
         .enumerate()
-        .try_for_each(|(at, name)| ask.caller.check_document(name).map_err(|error| error.at(at)))?;
-    let restored = stream::iter(documents).map(|document| restore(&ask, document)).buffered(AT_ONCE);
+        .try_for_each(|(at, name)| req.caller.check_document(name).map_err(|error| error.at(at)))?;
+    let restored = stream::iter(documents).map(|document| restore(&req, document)).buffered(AT_ONCE);
     let restored: Vec<Result<Vec<String>, Problem>> = restored.collect().await;
     let (mut refused, mut kept) = (Vec::new(), Vec::new());
     let count = names.len();
@@ -79,14 +79,14 @@ async fn import(ask: Ask) -> Outcome {
         }
     }
     // An empty write waits until all earlier writes are durable.
-    ask.node.write(Vec::new(), durability).await?;
-    let clock = ask.clock_now();
+    req.node.write(Vec::new(), durability).await?;
+    let clock = req.clock_now();
     let imported = Imported { documents: count - refused.len(), refused, kept, clock: clock.to_string() };
     Ok(answer(&clock, &imported))
 }
 
-async fn restore(ask: &Ask, Exported { collection, id, fields, .. }: Exported) -> Result<Vec<String>, Problem> {
-    Ok(ask.node.import(&Address::new(&collection, &id)?, fields).await?)
+async fn restore(req: &ApiRequest, Exported { collection, id, fields, .. }: Exported) -> Result<Vec<String>, Problem> {
+    Ok(req.node.import(&Address::new(&collection, &id)?, fields).await?)
 }
 
 impl From<ImportError> for Problem {
@@ -108,7 +108,7 @@ impl From<ImportError> for Problem {
 
 #[cfg(test)]
 mod tests {
-    use folkmoot_core::engine::consensus::AskError;
+    use folkmoot_core::engine::consensus::QuorumError;
     use folkmoot_node::{DecideError, WriteError};
 
     use super::*;
@@ -123,8 +123,8 @@ mod tests {
 
     #[test]
     fn a_partial_import_does_not_say_that_nothing_was_changed() {
-        for error in [AskError::NoQuorum { reached: 1, voters: 3 }, AskError::NoVoters, AskError::Busy] {
-            let cause = Some(Box::new(ImportError::Decide(DecideError::Ask(error))));
+        for error in [QuorumError::NoQuorum { reached: 1, voters: 3 }, QuorumError::NoVoters, QuorumError::Busy] {
+            let cause = Some(Box::new(ImportError::Decide(DecideError::Quorum(error))));
             let said = ImportError::Partial { address: "c/a".parse().unwrap(), cause }.to_string();
             assert!(said.contains("only partly written") && !said.contains("Nothing was changed"), "{said}");
         }

@@ -3,7 +3,7 @@
 use folkmoot_contract::{ClusterKey, Invitation, Rotation};
 use folkmoot_node::{KeysError, Rotate};
 
-use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::problem::{Kind, OF_QUORUMS, Problem};
 use crate::http::query::Parameter;
 
@@ -30,18 +30,18 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::WrongState, Kind::Behind, Kind::Storage, Kind::ShuttingDown]);
 }
 
-async fn invite(ask: Ask) -> Outcome<Invitation> {
-    Ok(Invitation::from(&ask.node.keys().invite()?))
+async fn invite(req: ApiRequest) -> HandlerResult<Invitation> {
+    Ok(Invitation::from(&req.node.keys().invite()?))
 }
 
-async fn show(ask: Ask) -> Outcome<ClusterKey> {
-    Ok(ask.node.keys().status()?)
+async fn show(req: ApiRequest) -> HandlerResult<ClusterKey> {
+    Ok(req.node.keys().status()?)
 }
 
-async fn rotate(ask: Ask) -> Outcome<Rotation> {
-    let kind = if ask.params.flag(&CA) { Rotate::KeyAndCa } else { Rotate::Key };
-    ask.wait_for_others().await?;
-    Ok(ask.node.keys().rotate(kind).await?)
+async fn rotate(req: ApiRequest) -> HandlerResult<Rotation> {
+    let kind = if req.params.flag(&CA) { Rotate::KeyAndCa } else { Rotate::Key };
+    req.wait_for_others().await?;
+    Ok(req.node.keys().rotate(kind).await?)
 }
 
 impl From<KeysError> for Problem {

@@ -9,14 +9,14 @@ use folkmoot_fleet::knowledge::item::NAME_BYTES_MAX;
 use folkmoot_fleet::knowledge::{Item, Options};
 use folkmoot_fleet::messages::Recipient;
 use folkmoot_node::data::idempotency::Replay;
-use folkmoot_node::fleet::knowledge::added_knowledge;
 use folkmoot_node::fleet::knowledge;
+use folkmoot_node::fleet::knowledge::added_knowledge;
 use folkmoot_node::{Added, KnowledgeError};
 use serde_json::{Map, Value, json};
 
 use super::docs::DURABILITY;
 use super::messages::{check_sender, token_name};
-use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{AFTER, BEFORE, LIMIT, Parameter};
@@ -30,7 +30,7 @@ static CLASS: Parameter =
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/knowledge", "addKnowledge", add)
         .needs(Role::Write, Subject::Collection(knowledge::COLLECTION))
-        .honours_key_with(|ask, first| Box::pin(add_again(ask, first)))
+        .honours_key_with(|req, first| Box::pin(add_again(req, first)))
         .says("Adds an item, and reports the items that it repeats or contradicts. The item is added anyway.")
         .takes(&[&DURABILITY])
         .body::<KnowledgeItem>()
@@ -61,8 +61,8 @@ pub(crate) fn operations(api: &mut Operations) {
 }
 
 /// Reads the body as untyped JSON, because `Item::from_json` gives better error messages than serde.
-async fn add(ask: Ask) -> Outcome {
-    let mut fields: Map<String, Value> = ask.json()?;
+async fn add(req: ApiRequest) -> HandlerResult {
+    let mut fields: Map<String, Value> = req.json()?;
     let mut text = |name: &str| match fields.remove(name) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text)),
@@ -77,30 +77,30 @@ async fn add(ask: Ask) -> Outcome {
     let fields = Value::Object(fields);
     let added = match broadcast.as_deref().map(Recipient::from) {
         Some(to) => {
-            check_sender(&ask.caller, None, &to)?;
-            ask.node.knowledge().broadcast(id, &fields, to, token_name(&ask), ask.durability()).await?
+            check_sender(&req.caller, None, &to)?;
+            req.node.knowledge().broadcast(id, &fields, to, token_name(&req), req.durability()).await?
         }
-        None => ask.node.knowledge().add(id, &fields, ask.durability()).await?,
+        None => req.node.knowledge().add(id, &fields, req.durability()).await?,
     };
-    Ok(shown(&ask, added))
+    Ok(shown(&req, added))
 }
 
 /// Answers a repeat. The record has no findings, so the answer shows the current ones.
-async fn add_again(ask: Ask, first: Replay) -> Outcome {
-    Ok(shown(&ask, added_knowledge(&ask.node, first.into()).await?))
+async fn add_again(req: ApiRequest, first: Replay) -> HandlerResult {
+    Ok(shown(&req, added_knowledge(&req.node, first.into()).await?))
 }
 
-fn shown(ask: &Ask, Added { id, receipt: written, findings, dropped }: Added) -> Raw {
-    ask.written_with(written, |receipt| KnowledgeAdded { id, findings, dropped, receipt })
+fn shown(req: &ApiRequest, Added { id, receipt: written, findings, dropped }: Added) -> Raw {
+    req.written_with(written, |receipt| KnowledgeAdded { id, findings, dropped, receipt })
 }
 
 const FIELDS: [&str; 7] = ["type", "content", "source", "confidence", "urgency", "priority", "embedding"];
 
-async fn list(ask: Ask) -> Outcome<KnowledgeListing> {
-    let text = |parameter| ask.params.text(parameter).map(str::to_owned);
+async fn list(req: ApiRequest) -> HandlerResult<KnowledgeListing> {
+    let text = |parameter| req.params.text(parameter).map(str::to_owned);
     let filter = KnowledgeFilter { kind: text(&TYPE), source: text(&SOURCE), text: text(&TEXT), after: text(&AFTER) };
-    let limit = ask.params.limit();
-    Ok(ask.node.knowledge().list(filter, limit).await?)
+    let limit = req.params.limit();
+    Ok(req.node.knowledge().list(filter, limit).await?)
 }
 
 fn options(question: &KnowledgeQuestion) -> Result<Options, Problem> {
@@ -119,8 +119,8 @@ fn options(question: &KnowledgeQuestion) -> Result<Options, Problem> {
     })
 }
 
-async fn similar(ask: Ask, question: KnowledgeQuestion) -> Outcome<KnowledgeSimilar> {
-    let (node, options) = (&ask.node, options(&question)?);
+async fn similar(req: ApiRequest, question: KnowledgeQuestion) -> HandlerResult<KnowledgeSimilar> {
+    let (node, options) = (&req.node, options(&question)?);
     let item = match question {
         KnowledgeQuestion { id: Some(id), kind: None, content: None, embedding: None, .. } => {
             node.knowledge().get(&id)?
@@ -136,14 +136,14 @@ async fn similar(ask: Ask, question: KnowledgeQuestion) -> Outcome<KnowledgeSimi
     Ok(KnowledgeSimilar { findings, index: node.knowledge().index_status() })
 }
 
-async fn findings(ask: Ask) -> Outcome<KnowledgeFindings> {
-    let limit = ask.params.limit();
-    let (class, before) = (ask.params.text(&CLASS), ask.params.integer(&BEFORE));
-    let mut items = ask.node.knowledge().findings(class, before, limit + 1);
+async fn findings(req: ApiRequest) -> HandlerResult<KnowledgeFindings> {
+    let limit = req.params.limit();
+    let (class, before) = (req.params.text(&CLASS), req.params.integer(&BEFORE));
+    let mut items = req.node.knowledge().findings(class, before, limit + 1);
     let more = items.len() > limit;
     items.truncate(limit);
     let next = items.last().filter(|_| more).map(|last| last.number);
-    Ok(KnowledgeFindings { items, next, index: ask.node.knowledge().index_status() })
+    Ok(KnowledgeFindings { items, next, index: req.node.knowledge().index_status() })
 }
 
 impl From<KnowledgeError> for Problem {

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use folkmoot_contract::{LockGrant, LockReleased, LockRequest, Locks, Role, Token, Voters, VotersVersion};
-use folkmoot_core::engine::consensus::AskError;
+use folkmoot_contract::{FencingToken, LockGrant, LockReleased, LockRequest, Locks, Role, Voters, VotersVersion};
+use folkmoot_core::engine::consensus::QuorumError;
 use folkmoot_core::engine::consensus::lock::RequestId;
 use folkmoot_node::cluster::lock::acquire_for_client;
 use folkmoot_node::{Grant, LockError};
 
-use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::{Subject, document_of_lock};
 use crate::http::problem::{Kind, OF_QUORUMS, Problem};
 use crate::http::query::{AFTER, LIMIT};
@@ -59,17 +59,20 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotLost]);
 }
 
-async fn acquire(ask: Ask, LockRequest { holder, lease_ms, wait_ms, request }: LockRequest) -> Outcome<LockGrant> {
-    let (lease, wait) = (Duration::from_millis(lease_ms), ask.wait(wait_ms).await?);
-    let lock = ask.node.lock(ask.name());
+async fn acquire(
+    req: ApiRequest,
+    LockRequest { holder, lease_ms, wait_ms, request }: LockRequest,
+) -> HandlerResult<LockGrant> {
+    let (lease, wait) = (Duration::from_millis(lease_ms), req.wait(wait_ms).await?);
+    let lock = req.node.lock(req.name());
     let grant = match &request {
         None => lock.acquire(&holder, lease, wait).await?,
-        Some(text) => acquire_for_client(&lock, request_id(text)?, &holder, lease, wait, || ask.client_left()).await?,
+        Some(text) => acquire_for_client(&lock, request_id(text)?, &holder, lease, wait, || req.client_left()).await?,
     };
     // With a request id, keep the grant if the client disconnects: it can repeat the request at any node.
-    if request.is_none() || ask.caller.check_current(&ask.node).is_err() {
+    if request.is_none() || req.caller.check_current(&req.node).is_err() {
         let token = grant.token;
-        ask.undo_if_left(async move { _ = lock.release(token).await }).await?;
+        req.undo_if_left(async move { _ = lock.release(token).await }).await?;
     }
     Ok(granted(grant))
 }
@@ -89,33 +92,33 @@ pub(crate) fn left_ms(expires: Instant) -> u64 {
     expires.saturating_duration_since(Instant::now()).as_millis() as u64
 }
 
-async fn renew(ask: Ask, Token { token }: Token) -> Outcome<LockGrant> {
-    Ok(granted(ask.node.lock(ask.name()).renew(token).await?))
+async fn renew(req: ApiRequest, FencingToken { token }: FencingToken) -> HandlerResult<LockGrant> {
+    Ok(granted(req.node.lock(req.name()).renew(token).await?))
 }
 
-async fn release(ask: Ask, Token { token }: Token) -> Outcome<LockReleased> {
-    ask.node.lock(ask.name()).release(token).await?;
-    Ok(LockReleased { released: true, name: ask.name().to_owned() })
+async fn release(req: ApiRequest, FencingToken { token }: FencingToken) -> HandlerResult<LockReleased> {
+    req.node.lock(req.name()).release(token).await?;
+    Ok(LockReleased { released: true, name: req.name().to_owned() })
 }
 
-async fn read(ask: Ask) -> Outcome<folkmoot_contract::Lock> {
-    Ok(ask.node.lock(ask.name()).read().await?)
+async fn read(req: ApiRequest) -> HandlerResult<folkmoot_contract::Lock> {
+    Ok(req.node.lock(req.name()).read().await?)
 }
 
-async fn list(ask: Ask) -> Outcome<Locks> {
-    let is_visible = |name: &str| ask.caller.has_document(&document_of_lock(name));
-    let (items, next) = ask.node.quorum().locks_held(is_visible, ask.params.after(), ask.params.limit());
-    let voters = ask.node.quorum().voters();
+async fn list(req: ApiRequest) -> HandlerResult<Locks> {
+    let is_visible = |name: &str| req.caller.has_document(&document_of_lock(name));
+    let (items, next) = req.node.quorum().locks_held(is_visible, req.params.after(), req.params.limit());
+    let voters = req.node.quorum().voters();
     Ok(Locks { items, next, is_voter: voters.is_voter, stale: !voters.quorum })
 }
 
-async fn recover(ask: Ask, VotersVersion { version }: VotersVersion) -> Outcome<Voters> {
-    let recovered = ask.node.quorum().recover_voters(version);
+async fn recover(req: ApiRequest, VotersVersion { version }: VotersVersion) -> HandlerResult<Voters> {
+    let recovered = req.node.quorum().recover_voters(version);
     recovered.map_err(|error| Problem::new(Kind::NotLost, format!("{error}; nothing was changed")))
 }
 
-async fn voters(ask: Ask) -> Outcome<Voters> {
-    Ok(ask.node.quorum().voters())
+async fn voters(req: ApiRequest) -> HandlerResult<Voters> {
+    Ok(req.node.quorum().voters())
 }
 
 impl From<LockError> for Problem {
@@ -129,26 +132,26 @@ impl From<LockError> for Problem {
             LockError::Reserved(_) => Self::new(Kind::DoesNotFit, said),
             LockError::Full => Self::new(Kind::Busy, said),
             LockError::Invalid(_) => Self::new(Kind::BadParameter, said),
-            LockError::Ask(error) => error.into(),
+            LockError::Quorum(error) => error.into(),
             _ => Self::new(Kind::Internal, said),
         }
     }
 }
 
-impl From<AskError> for Problem {
-    fn from(error: AskError) -> Self {
+impl From<QuorumError> for Problem {
+    fn from(error: QuorumError) -> Self {
         let kind = match error {
-            AskError::NoQuorum { .. } | AskError::LostVote | AskError::NoVoters => Kind::NoQuorum,
-            AskError::Unknown => Kind::Undecided,
-            AskError::Busy | AskError::Full => Kind::Busy,
-            AskError::Broken => Kind::Internal,
-            AskError::Unreadable => Kind::TooNew,
-            AskError::Behind => Kind::Behind,
+            QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters => Kind::NoQuorum,
+            QuorumError::Unknown => Kind::Undecided,
+            QuorumError::Busy | QuorumError::Full => Kind::Busy,
+            QuorumError::Broken => Kind::Internal,
+            QuorumError::Unreadable => Kind::TooNew,
+            QuorumError::Behind => Kind::Behind,
             _ => Kind::Internal,
         };
         let problem = Self::new(kind, error.to_string());
         match error {
-            AskError::NoQuorum { reached, voters } => problem.with("reached", reached).with("voters", voters),
+            QuorumError::NoQuorum { reached, voters } => problem.with("reached", reached).with("voters", voters),
             _ => problem,
         }
     }

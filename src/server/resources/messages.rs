@@ -2,14 +2,14 @@
 
 use folkmoot_contract::{Acknowledgement, InboxItem, InboxPage, NewMessage, Role};
 use folkmoot_core::document::address::ID_BYTES_MAX;
-use folkmoot_fleet::messages::{GROUPS_MAX, Inbox, Letter, MessageError, Page, Position, Recipient};
+use folkmoot_fleet::messages::{GROUPS_MAX, Inbox, MessageError, OutgoingMessage, Page, Position, Recipient};
 use folkmoot_fleet::name::NAME_MAX;
 use folkmoot_fleet::tasks;
 use folkmoot_node::{Messages, MessagesError, Node, Receipt, Sent};
 
 use super::docs::DURABILITY;
 use crate::http::caller::Caller;
-use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{LIMIT, Parameter};
@@ -35,7 +35,7 @@ static TASK: Parameter = Parameter::text("task", ID_BYTES_MAX, "Read the message
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/messages", "postMessage", send)
         .needs(Role::Write, Subject::Handler)
-        .honours_key_with(|ask, first| Box::pin(async move { Ok(sent(&ask, first.into())) }))
+        .honours_key_with(|req, first| Box::pin(async move { Ok(sent(&req, first.into())) }))
         .says(
             "Sends a message to one receiver, to a group, or to all. A mailbox keeps 1,000 messages of each priority. \
              If it is full, it drops its oldest message, and `dropped` names it.",
@@ -66,40 +66,40 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::BadMessage, Kind::DoesNotFit]);
 }
 
-async fn send(ask: Ask, message: NewMessage) -> Outcome {
+async fn send(req: ApiRequest, message: NewMessage) -> HandlerResult {
     let NewMessage { to, body, from, priority, ttl_ms, id, task } = message;
     let (from, to) = (from.unwrap_or_else(|| ANONYMOUS.to_owned()), Recipient::from(to.as_str()));
-    check_sender(&ask.caller, task.as_deref(), &to)?;
-    let (priority, token) = (priority.unwrap_or_default(), token_name(&ask));
-    let letter = Letter { from, to, task, priority, body, ttl_ms, id, token, ..Letter::default() };
-    Ok(sent(&ask, ask.node.messages().send(&letter, ask.durability()).await?))
+    check_sender(&req.caller, task.as_deref(), &to)?;
+    let (priority, token) = (priority.unwrap_or_default(), token_name(&req));
+    let outgoing = OutgoingMessage { from, to, task, priority, body, ttl_ms, id, token, ..OutgoingMessage::default() };
+    Ok(sent(&req, req.node.messages().send(&outgoing, req.durability()).await?))
 }
 
-pub(crate) fn sent(ask: &Ask, Sent { id, dropped, receipt }: Sent) -> Raw {
-    ask.written_with(receipt, |receipt| folkmoot_contract::Sent { id, dropped, receipt })
+pub(crate) fn sent(req: &ApiRequest, Sent { id, dropped, receipt }: Sent) -> Raw {
+    req.written_with(receipt, |receipt| folkmoot_contract::Sent { id, dropped, receipt })
 }
 
-pub(crate) fn token_name(ask: &Ask) -> Option<String> {
-    ask.caller.token().map(|token| token.name.clone())
+pub(crate) fn token_name(req: &ApiRequest) -> Option<String> {
+    req.caller.token().map(|token| token.name.clone())
 }
 
-async fn read(ask: Ask) -> Outcome<InboxPage> {
-    let groups = ask.params.text(&GROUPS).unwrap_or_default().split(',').filter(|group| !group.is_empty());
-    let (groups, task) = (groups.map(str::to_owned).collect(), ask.params.text(&TASK).map(str::to_owned));
-    let inbox = Inbox { name: ask.name().to_owned(), groups, task };
-    check_receiver(&ask.caller, &inbox)?;
-    let page = for_caller(&ask.node, &ask.caller).read(&inbox, &since(&ask)?, ask.params.limit()).await?;
+async fn read(req: ApiRequest) -> HandlerResult<InboxPage> {
+    let groups = req.params.text(&GROUPS).unwrap_or_default().split(',').filter(|group| !group.is_empty());
+    let (groups, task) = (groups.map(str::to_owned).collect(), req.params.text(&TASK).map(str::to_owned));
+    let inbox = Inbox { name: req.name().to_owned(), groups, task };
+    check_receiver(&req.caller, &inbox)?;
+    let page = for_caller(&req.node, &req.caller).read(&inbox, &since(&req)?, req.params.limit()).await?;
     check_position_fits(&page)?;
     Ok(shown(&page))
 }
 
-async fn list(ask: Ask) -> Outcome<InboxPage> {
-    let Some(task) = ask.params.text(&TASK).filter(|task| !task.is_empty()) else {
+async fn list(req: ApiRequest) -> HandlerResult<InboxPage> {
+    let Some(task) = req.params.text(&TASK).filter(|task| !task.is_empty()) else {
         let detail = "`task` is missing: name a task, or read the messages of one receiver at /v1/inboxes/NAME";
         return Err(Problem::new(Kind::BadParameter, detail).with("parameter", TASK.name));
     };
-    ask.caller.check_document(&document_of_task(task))?;
-    Ok(shown(&for_caller(&ask.node, &ask.caller).read_task(task, &since(&ask)?, ask.params.limit())?))
+    req.caller.check_document(&document_of_task(task))?;
+    Ok(shown(&for_caller(&req.node, &req.caller).read_task(task, &since(&req)?, req.params.limit())?))
 }
 
 fn shown(page: &Page) -> InboxPage {
@@ -107,15 +107,15 @@ fn shown(page: &Page) -> InboxPage {
     InboxPage { items, next: page.next().to_string(), more: page.more }
 }
 
-async fn acknowledge(ask: Ask, Acknowledgement { position, task }: Acknowledgement) -> Outcome<Receipt> {
-    let inbox = Inbox { task, ..Inbox::of(ask.name()) };
-    check_receiver(&ask.caller, &inbox)?;
+async fn acknowledge(req: ApiRequest, Acknowledgement { position, task }: Acknowledgement) -> HandlerResult<Receipt> {
+    let inbox = Inbox { task, ..Inbox::of(req.name()) };
+    check_receiver(&req.caller, &inbox)?;
     let position = position.parse::<Position>().map_err(MessagesError::from)?;
-    Ok(ask.node.messages().acknowledge(&inbox, &position, ask.durability()).await?)
+    Ok(req.node.messages().acknowledge(&inbox, &position, req.durability()).await?)
 }
 
 /// Without this check, a reader that never acknowledges would get the same messages again and again.
-fn check_position_fits(page: &Page) -> Outcome<()> {
+fn check_position_fits(page: &Page) -> HandlerResult<()> {
     if !page.overflows() {
         return Ok(());
     }
@@ -124,11 +124,11 @@ fn check_position_fits(page: &Page) -> Outcome<()> {
     Err(Problem::new(Kind::BadParameter, detail).with("parameter", SINCE.name))
 }
 
-fn since(ask: &Ask) -> Outcome<Position> {
-    position(ask.params.text(&SINCE))
+fn since(req: &ApiRequest) -> HandlerResult<Position> {
+    position(req.params.text(&SINCE))
 }
 
-pub(crate) fn position(since: Option<&str>) -> Outcome<Position> {
+pub(crate) fn position(since: Option<&str>) -> HandlerResult<Position> {
     since.unwrap_or_default().parse().map_err(|_| {
         let detail = "`since` is not a valid position: send the `next` of an earlier answer unchanged, or leave it out";
         Problem::new(Kind::BadParameter, detail).with("parameter", SINCE.name)
@@ -141,11 +141,11 @@ pub(crate) fn for_caller(node: &Node, caller: &Caller) -> Messages {
     node.messages().limited_to(move |sources| caller.may_see(sources))
 }
 
-pub(crate) fn check_sender(caller: &Caller, task: Option<&str>, to: &Recipient) -> Outcome<()> {
+pub(crate) fn check_sender(caller: &Caller, task: Option<&str>, to: &Recipient) -> HandlerResult<()> {
     caller.check_document(&task.map_or_else(|| format!("{SENDS}/{to}"), document_of_task))
 }
 
-pub(crate) fn check_receiver(caller: &Caller, inbox: &Inbox) -> Outcome<()> {
+pub(crate) fn check_receiver(caller: &Caller, inbox: &Inbox) -> HandlerResult<()> {
     if let Some(task) = &inbox.task {
         return caller.check_document(&document_of_task(task));
     }

@@ -10,7 +10,7 @@ use folkmoot_node::data::find::Nearest;
 use serde_json::{Map, Value};
 
 use super::find;
-use crate::http::operation::{Ask, Operations, Outcome, answer};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::{condition, wire};
@@ -28,24 +28,24 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::BadVector, Kind::BadQuery, Kind::QueryTooLarge]);
 }
 
-async fn nearest(ask: Ask) -> Outcome {
-    check_collection(ask.name())?;
+async fn nearest(req: ApiRequest) -> HandlerResult {
+    check_collection(req.name())?;
     // As in other operations, a missing permission is reported before a mistake in the request.
-    let body: Map<String, Value> = ask.json()?;
+    let body: Map<String, Value> = req.json()?;
     let prefix = body.get("prefix").and_then(Value::as_str).unwrap_or_default();
-    ask.caller.check_all(&format!("{}/{prefix}", ask.name()))?;
+    req.caller.check_all(&format!("{}/{prefix}", req.name()))?;
     let query: NearestQuery = serde_json::from_value(Value::Object(body))
         .map_err(|error| Problem::new(Kind::BadJson, format!("the body does not fit this operation: {error}")))?;
 
-    let lacks_data = ask.node.lacks_data().map(str::to_owned);
-    let _permit = find::enter(&ask).await?;
-    let Nearest { items, warning } = ask.node.nearest(ask.name(), query).await?;
-    ask.caller.check_current(&ask.node)?;
+    let lacks_data = req.node.lacks_data().map(str::to_owned);
+    let _permit = find::enter(&req).await?;
+    let Nearest { items, warning } = req.node.nearest(req.name(), query).await?;
+    req.caller.check_current(&req.node)?;
     let items = items.into_iter().map(|(score, id, shown)| Neighbour { score, document: listed(&id, shown) });
-    let mut answer = answer(&ask.clock_now(), &Neighbours { items: items.collect(), warning: lacks_data.or(warning) });
+    let mut answer = answer(&req.clock_now(), &Neighbours { items: items.collect(), warning: lacks_data.or(warning) });
 
     // Other answers to a POST are sent even if no memory is left, because they report a write.
-    let share = ask.api.rooms.answers.take(answer.0.body().size_hint().lower() as usize).ok_or_else(|| {
+    let share = req.api.pools.answers.take(answer.0.body().size_hint().lower() as usize).ok_or_else(|| {
         Problem::new(Kind::Busy, "slow clients occupy the memory for large answers: try again, or request less")
     })?;
     answer.0.extensions_mut().insert(Arc::new(share));

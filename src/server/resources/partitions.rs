@@ -4,8 +4,8 @@ use folkmoot_contract::{Page, PartitionResolution, Partitions, ResolvedClash};
 use folkmoot_fleet::partitions::Partition;
 use folkmoot_node::PartitionError;
 
-use super::conflicts::{JUDGED_WAIT, by};
-use crate::http::operation::{Ask, Operations, Outcome};
+use super::conflicts::{DETECTION_WAIT, by};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::problem::{Kind, OF_WRITES, Problem};
 use crate::http::query::{LIMIT, Parameter};
 
@@ -36,21 +36,21 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(&[OF_WRITES, &[Kind::NotFound, Kind::NotSettled, Kind::NoHistory]]);
 }
 
-async fn list(ask: Ask) -> Outcome<Partitions> {
-    Ok(ask.node.partitions().list(ask.params.text(&BEFORE), ask.params.limit()).into())
+async fn list(req: ApiRequest) -> HandlerResult<Partitions> {
+    Ok(req.node.partitions().list(req.params.text(&BEFORE), req.params.limit()).into())
 }
 
-async fn read(ask: Ask) -> Outcome<Partition> {
-    let (node, id) = (&ask.node, ask.name());
-    node.conflicts().wait_until_current(JUDGED_WAIT).await;
+async fn read(req: ApiRequest) -> HandlerResult<Partition> {
+    let (node, id) = (&req.node, req.name());
+    node.conflicts().wait_until_current(DETECTION_WAIT).await;
     node.partitions().get(id).ok_or_else(|| PartitionError::NotFound(id.to_owned()).into())
 }
 
-async fn resolve(ask: Ask, body: PartitionResolution) -> Outcome<Page<ResolvedClash>> {
+async fn resolve(req: ApiRequest, body: PartitionResolution) -> HandlerResult<Page<ResolvedClash>> {
     by(body.by.as_deref())?;
-    ask.wait_for_others().await?;
-    ask.node.conflicts().wait_until_current(JUDGED_WAIT).await;
-    Ok(ask.node.partitions().resolve(ask.name(), &body).await?)
+    req.wait_for_others().await?;
+    req.node.conflicts().wait_until_current(DETECTION_WAIT).await;
+    Ok(req.node.partitions().resolve(req.name(), &body).await?)
 }
 
 impl From<PartitionError> for Problem {

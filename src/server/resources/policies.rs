@@ -12,7 +12,7 @@ use serde_json::json;
 use super::definition;
 use super::docs::DURABILITY;
 use crate::http::body::{JSON, Received};
-use crate::http::operation::{Ask, Operations, Outcome, answer};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{AFTER, LIMIT};
 
@@ -53,23 +53,23 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::BadPolicy]);
 }
 
-async fn list(ask: Ask) -> Outcome<Policies> {
-    Ok(Policies { items: ask.node.conflicts().policies().into_iter().take(LIST_MAX).collect() })
+async fn list(req: ApiRequest) -> HandlerResult<Policies> {
+    Ok(Policies { items: req.node.conflicts().policies().into_iter().take(LIST_MAX).collect() })
 }
 
-async fn read(ask: Ask) -> Outcome<NamedPolicy> {
-    let name = ask.name();
-    let found = ask.node.conflicts().policies().into_iter().find(|policy| policy.name == name);
+async fn read(req: ApiRequest) -> HandlerResult<NamedPolicy> {
+    let name = req.name();
+    let found = req.node.conflicts().policies().into_iter().find(|policy| policy.name == name);
     let missing = || {
         Problem::new(Kind::NotFound, format!("there is no policy `{name}`: `folkmoot conflicts policy ls` lists them"))
     };
     found.ok_or_else(missing)
 }
 
-async fn put(ask: Ask) -> Outcome<Receipt> {
-    let address = Address::new(POLICIES, ask.name())?;
-    let policy = parse(ask.received()?)?;
-    definition::define(&ask, address, json!(policy)).await
+async fn put(req: ApiRequest) -> HandlerResult<Receipt> {
+    let address = Address::new(POLICIES, req.name())?;
+    let policy = parse(req.received()?)?;
+    definition::define(&req, address, json!(policy)).await
 }
 
 fn parse(received: &Received) -> Result<Policy, Problem> {
@@ -84,14 +84,14 @@ fn refused(error: &SchemaError) -> Problem {
     definition::not_valid(Kind::BadPolicy, "policy", error)
 }
 
-async fn test(ask: Ask, PolicyTest { policy, cases }: PolicyTest) -> Outcome {
+async fn test(req: ApiRequest, PolicyTest { policy, cases }: PolicyTest) -> HandlerResult {
     let policy = Policy::parse(&policy.to_string()).map_err(|error| refused(&error))?;
     let cases: Vec<_> = cases.iter().map(|sample| policy.try_on(sample)).collect();
     let tested = PolicyTested { passed: cases.iter().all(|tried| tried.passed), cases };
-    Ok(answer(&ask.clock_now(), &tested))
+    Ok(answer(&req.clock_now(), &tested))
 }
 
-async fn preview(ask: Ask) -> Outcome<PolicyPreview> {
-    let policy = parse(ask.received()?)?;
-    Ok(ask.node.conflicts().preview(policy, ask.params.after(), ask.params.limit()))
+async fn preview(req: ApiRequest) -> HandlerResult<PolicyPreview> {
+    let policy = parse(req.received()?)?;
+    Ok(req.node.conflicts().preview(policy, req.params.after(), req.params.limit()))
 }

@@ -4,7 +4,7 @@ use folkmoot_contract::{FenceReason, NewFence, Replica, Replicas};
 use folkmoot_node::FenceError;
 
 use super::conflicts::{BY, by};
-use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter};
 
@@ -53,41 +53,41 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(DECIDES);
 }
 
-async fn list(ask: Ask) -> Outcome<Replicas> {
-    Ok(ask.node.replicas().list(ask.params.text(&OF), ask.params.after(), ask.params.limit())?.into())
+async fn list(req: ApiRequest) -> HandlerResult<Replicas> {
+    Ok(req.node.replicas().list(req.params.text(&OF), req.params.after(), req.params.limit())?.into())
 }
 
-async fn read(ask: Ask) -> Outcome<Replica> {
-    Ok(ask.node.replicas().get(ask.name())?)
+async fn read(req: ApiRequest) -> HandlerResult<Replica> {
+    Ok(req.node.replicas().get(req.name())?)
 }
 
-async fn fence(ask: Ask) -> Outcome<Replica> {
-    let NewFence { seq, reason } = ask.received()?.json_or_default()?;
-    let by = begin(&ask, &reason).await?;
-    Ok(ask.node.replicas().fence(ask.name(), seq, by, &reason).await?)
+async fn fence(req: ApiRequest) -> HandlerResult<Replica> {
+    let NewFence { seq, reason } = req.received()?.json_or_default()?;
+    let by = begin(&req, &reason).await?;
+    Ok(req.node.replicas().fence(req.name(), seq, by, &reason).await?)
 }
 
-async fn release(ask: Ask) -> Outcome<Replica> {
-    let FenceReason { reason } = ask.received()?.json_or_default()?;
-    let by = begin(&ask, &reason).await?;
-    Ok(ask.node.replicas().release(ask.name(), by, &reason).await?)
+async fn release(req: ApiRequest) -> HandlerResult<Replica> {
+    let FenceReason { reason } = req.received()?.json_or_default()?;
+    let by = begin(&req, &reason).await?;
+    Ok(req.node.replicas().release(req.name(), by, &reason).await?)
 }
 
-async fn discard(ask: Ask) -> Outcome<Replica> {
-    let FenceReason { reason } = ask.received()?.json_or_default()?;
-    let by = begin(&ask, &reason).await?;
-    Ok(ask.node.replicas().discard(ask.name(), by, &reason).await?)
+async fn discard(req: ApiRequest) -> HandlerResult<Replica> {
+    let FenceReason { reason } = req.received()?.json_or_default()?;
+    let by = begin(&req, &reason).await?;
+    Ok(req.node.replicas().discard(req.name(), by, &reason).await?)
 }
 
 /// Prepares a request to the quorum. Checks the length of the reason, because the reason is stored permanently. Returns
 /// the name of the person or program that sent the request.
-async fn begin<'a>(ask: &'a Ask, reason: &str) -> Result<&'a str, Problem> {
-    let by = by(ask.params.text(&BY))?;
+async fn begin<'a>(req: &'a ApiRequest, reason: &str) -> Result<&'a str, Problem> {
+    let by = by(req.params.text(&BY))?;
     if reason.len() > REASON_BYTES_MAX {
         let detail = format!("`reason` can have at most {REASON_BYTES_MAX} bytes; nothing was changed");
         return Err(Problem::new(Kind::BadFence, detail));
     }
-    ask.wait_for_others().await?;
+    req.wait_for_others().await?;
     Ok(by)
 }
 

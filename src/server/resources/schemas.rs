@@ -15,7 +15,7 @@ use folkmoot_node::data::schemas;
 use super::definition;
 use super::docs::DURABILITY;
 use crate::http::body::{JSON, Received};
-use crate::http::operation::{Ask, Operations, Outcome, answer};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
 use crate::http::problem::{Kind, Problem};
 
 /// The maximum number of declared schemas in one list.
@@ -46,25 +46,25 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::BadSchema]);
 }
 
-async fn list(ask: Ask) -> Outcome {
-    let (declared, _) = ask.node.list(COLLECTION, "", None, LIST_MAX)?;
-    let clock = ask.clock_now();
+async fn list(req: ApiRequest) -> HandlerResult {
+    let (declared, _) = req.node.list(COLLECTION, "", None, LIST_MAX)?;
+    let clock = req.clock_now();
     let declared = declared.iter().map(|(id, _)| id.as_str());
     let collections: BTreeSet<&str> = declared.chain(builtins().keys().map(String::as_str)).collect();
-    let items = collections.into_iter().map(|collection| described(&ask, collection)).collect();
+    let items = collections.into_iter().map(|collection| described(&req, collection)).collect();
     Ok(answer(&clock, &CollectionSchemas { items, clock: clock.to_string() }))
 }
 
-async fn read(ask: Ask) -> Outcome {
-    check_collection(ask.name())?;
-    let seen = ask.node.read(&Address::new(COLLECTION, ask.name())?)?.token;
-    let clock = ask.clock_with(&seen);
-    let schema = CollectionSchema { clock: Some(clock.to_string()), ..described(&ask, ask.name()) };
+async fn read(req: ApiRequest) -> HandlerResult {
+    check_collection(req.name())?;
+    let seen = req.node.read(&Address::new(COLLECTION, req.name())?)?.token;
+    let clock = req.clock_with(&seen);
+    let schema = CollectionSchema { clock: Some(clock.to_string()), ..described(&req, req.name()) };
     Ok(answer(&clock, &schema))
 }
 
-fn described(ask: &Ask, collection: &str) -> CollectionSchema {
-    let (schema, origin) = ask.node.schemas().get(collection);
+fn described(req: &ApiRequest, collection: &str) -> CollectionSchema {
+    let (schema, origin) = req.node.schemas().get(collection);
     let origin = match origin {
         Origin::Declared => "declared",
         Origin::Builtin => "builtin",
@@ -74,10 +74,10 @@ fn described(ask: &Ask, collection: &str) -> CollectionSchema {
     CollectionSchema { collection, origin, definition: schema.to_json(), clock: None }
 }
 
-async fn put(ask: Ask) -> Outcome<Receipt> {
-    check_collection(ask.name())?;
-    let schema = parse(ask.name(), ask.received()?)?;
-    definition::define(&ask, Address::new(COLLECTION, ask.name())?, schema.to_json()).await
+async fn put(req: ApiRequest) -> HandlerResult<Receipt> {
+    check_collection(req.name())?;
+    let schema = parse(req.name(), req.received()?)?;
+    definition::define(&req, Address::new(COLLECTION, req.name())?, schema.to_json()).await
 }
 
 /// Returns status 400 if the body is not valid JSON or TOML. Returns status 422 if the body parses but is not a valid

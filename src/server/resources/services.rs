@@ -5,7 +5,7 @@ use folkmoot_fleet::services;
 use folkmoot_fleet::services::{ServiceError, ServiceSpec};
 use folkmoot_node::{Receipt, ServicesError};
 
-use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT};
@@ -40,24 +40,24 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotFound, Kind::BadService]);
 }
 
-async fn list(ask: Ask) -> Outcome<Services> {
-    Ok(ask.node.services().list(ask.params.after(), ask.params.limit())?.into())
+async fn list(req: ApiRequest) -> HandlerResult<Services> {
+    Ok(req.node.services().list(req.params.after(), req.params.limit())?.into())
 }
 
-async fn read(ask: Ask) -> Outcome<ServiceStatus> {
-    Ok(ask.node.services().get(ask.name())?.into())
+async fn read(req: ApiRequest) -> HandlerResult<ServiceStatus> {
+    Ok(req.node.services().get(req.name())?.into())
 }
 
-async fn add(ask: Ask, spec: ServiceSpec) -> Outcome<Receipt> {
-    Ok(ask.node.services().add(ask.name(), &spec).await?)
+async fn add(req: ApiRequest, spec: ServiceSpec) -> HandlerResult<Receipt> {
+    Ok(req.node.services().add(req.name(), &spec).await?)
 }
 
-async fn remove(ask: Ask) -> Outcome<Receipt> {
-    Ok(ask.node.services().remove(ask.name()).await?)
+async fn remove(req: ApiRequest) -> HandlerResult<Receipt> {
+    Ok(req.node.services().remove(req.name()).await?)
 }
 
-async fn events(ask: Ask) -> Outcome<ServiceEvents> {
-    Ok(ServiceEvents { items: ask.node.services().events(ask.name())? })
+async fn events(req: ApiRequest) -> HandlerResult<ServiceEvents> {
+    Ok(ServiceEvents { items: req.node.services().events(req.name())? })
 }
 
 impl From<ServicesError> for Problem {

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use folkmoot_contract::{
-    Queue, QueueClaim, QueueClaimRequest, Queues, Role, TaskClaim, TaskClaimRequest, TaskFailure, TaskGivenBack,
-    TaskProgress, TaskPushed, TaskRenewed, TaskResult, Tasks, Token,
+    FencingToken, Queue, QueueClaim, QueueClaimRequest, Queues, Role, TaskClaim, TaskClaimRequest, TaskFailure,
+    TaskGivenBack, TaskProgress, TaskPushed, TaskRenewed, TaskResult, Tasks,
 };
 use folkmoot_fleet::leases::LockError;
 use folkmoot_fleet::tasks;
@@ -13,7 +13,7 @@ use folkmoot_fleet::tasks::{Ended, NAME_MAX, QUEUE_DEFAULT, Task, TaskError, Tas
 use folkmoot_node::{Claim, DecideError, Depth, Receipt, TasksError};
 
 use super::locks::left_ms;
-use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter};
@@ -112,7 +112,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .says("Counts the tasks of a queue in each state, as this node knows them.");
     api.on("POST /v1/queues/{queue}", "pushTask", push)
         .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
-        .honours_key_with(|ask, first| Box::pin(async move { Ok(pushed(&ask, first.created_id, first.receipt)) }))
+        .honours_key_with(|req, first| Box::pin(async move { Ok(pushed(&req, first.created_id, first.receipt)) }))
         .says("Creates a task in this queue, with a generated id.")
         .gives::<TaskPushed>()
         .problems_of(WRITES);
@@ -125,42 +125,42 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(DECIDES);
 }
 
-async fn list(ask: Ask) -> Outcome<Tasks> {
-    let state = ask.params.text(&STATE).and_then(|name| name.parse().ok());
-    let queue = ask.params.text(&QUEUE);
-    Ok(ask.node.tasks().list(queue, state, ask.params.after(), ask.params.limit())?.into())
+async fn list(req: ApiRequest) -> HandlerResult<Tasks> {
+    let state = req.params.text(&STATE).and_then(|name| name.parse().ok());
+    let queue = req.params.text(&QUEUE);
+    Ok(req.node.tasks().list(queue, state, req.params.after(), req.params.limit())?.into())
 }
 
-async fn read(ask: Ask) -> Outcome<Task> {
-    Ok(ask.node.tasks().get(ask.name())?)
+async fn read(req: ApiRequest) -> HandlerResult<Task> {
+    Ok(req.node.tasks().get(req.name())?)
 }
 
-async fn create(ask: Ask, spec: TaskSpec) -> Outcome<Receipt> {
-    Ok(ask.node.tasks().create(ask.name(), &spec).await?)
+async fn create(req: ApiRequest, spec: TaskSpec) -> HandlerResult<Receipt> {
+    Ok(req.node.tasks().create(req.name(), &spec).await?)
 }
 
-async fn claim(ask: Ask, TaskClaimRequest { worker, lease_ms }: TaskClaimRequest) -> Outcome<TaskClaim> {
-    ask.wait_for_others().await?;
-    let claim = ask.node.tasks().claim(ask.name(), &worker, Duration::from_millis(lease_ms)).await?;
-    undo_if_left(&ask, &claim).await?;
+async fn claim(req: ApiRequest, TaskClaimRequest { worker, lease_ms }: TaskClaimRequest) -> HandlerResult<TaskClaim> {
+    req.wait_for_others().await?;
+    let claim = req.node.tasks().claim(req.name(), &worker, Duration::from_millis(lease_ms)).await?;
+    undo_if_left(&req, &claim).await?;
     Ok(claimed(claim))
 }
 
-async fn undo_if_left(ask: &Ask, claim: &Claim) -> Outcome<()> {
-    let (tasks, id, token) = (ask.node.tasks(), claim.task.id.clone(), claim.grant.token);
-    ask.undo_if_left(async move { _ = tasks.end(&id, token, &Ended::GivenBack).await }).await
+async fn undo_if_left(req: &ApiRequest, claim: &Claim) -> HandlerResult<()> {
+    let (tasks, id, token) = (req.node.tasks(), claim.task.id.clone(), claim.grant.token);
+    req.undo_if_left(async move { _ = tasks.end(&id, token, &Ended::GivenBack).await }).await
 }
 
 fn claimed(claim: Claim) -> TaskClaim {
     TaskClaim { task: claim.task, token: claim.grant.token, expires_in_ms: left_ms(claim.grant.expires) }
 }
 
-async fn renew(ask: Ask, Token { token }: Token) -> Outcome<TaskRenewed> {
-    ask.wait_for_others().await?;
-    let renewed = match ask.node.tasks().renew(ask.name(), token).await {
+async fn renew(req: ApiRequest, FencingToken { token }: FencingToken) -> HandlerResult<TaskRenewed> {
+    req.wait_for_others().await?;
+    let renewed = match req.node.tasks().renew(req.name(), token).await {
         // Unlike the lock's error, this one names the task.
         Err(TasksError::Lock(LockError::NotHolder { token, now })) => {
-            Err(DecideError::NotHolder { address: address(ask.name())?, token, now }.into())
+            Err(DecideError::NotHolder { address: address(req.name())?, token, now }.into())
         }
         renewed => renewed,
     }?;
@@ -168,40 +168,40 @@ async fn renew(ask: Ask, Token { token }: Token) -> Outcome<TaskRenewed> {
     Ok(TaskRenewed { token, expires_in_ms, cancel: renewed.cancel })
 }
 
-async fn give_back(ask: Ask, TaskGivenBack { token, cancelled }: TaskGivenBack) -> Outcome<Task> {
-    end(ask, token, if cancelled { Ended::Cancelled } else { Ended::GivenBack }).await
+async fn give_back(req: ApiRequest, TaskGivenBack { token, cancelled }: TaskGivenBack) -> HandlerResult<Task> {
+    end(req, token, if cancelled { Ended::Cancelled } else { Ended::GivenBack }).await
 }
 
-async fn complete(ask: Ask, TaskResult { token, result }: TaskResult) -> Outcome<Task> {
-    end(ask, token, Ended::Done { result }).await
+async fn complete(req: ApiRequest, TaskResult { token, result }: TaskResult) -> HandlerResult<Task> {
+    end(req, token, Ended::Done { result }).await
 }
 
-async fn fail(ask: Ask, TaskFailure { token, error, retry }: TaskFailure) -> Outcome<Task> {
-    end(ask, token, Ended::Failed { error, retry }).await
+async fn fail(req: ApiRequest, TaskFailure { token, error, retry }: TaskFailure) -> HandlerResult<Task> {
+    end(req, token, Ended::Failed { error, retry }).await
 }
 
-async fn end(ask: Ask, token: u64, ended: Ended) -> Outcome<Task> {
-    ask.wait_for_others().await?;
-    Ok(ask.node.tasks().end(ask.name(), token, &ended).await?)
+async fn end(req: ApiRequest, token: u64, ended: Ended) -> HandlerResult<Task> {
+    req.wait_for_others().await?;
+    Ok(req.node.tasks().end(req.name(), token, &ended).await?)
 }
 
-async fn start(ask: Ask, Token { token }: Token) -> Outcome<Task> {
-    ask.wait_for_others().await?;
-    Ok(ask.node.tasks().start(ask.name(), token).await?)
+async fn start(req: ApiRequest, FencingToken { token }: FencingToken) -> HandlerResult<Task> {
+    req.wait_for_others().await?;
+    Ok(req.node.tasks().start(req.name(), token).await?)
 }
 
-async fn progress(ask: Ask, TaskProgress { progress }: TaskProgress) -> Outcome<Receipt> {
-    Ok(ask.node.tasks().progress(ask.name(), progress).await?)
+async fn progress(req: ApiRequest, TaskProgress { progress }: TaskProgress) -> HandlerResult<Receipt> {
+    Ok(req.node.tasks().progress(req.name(), progress).await?)
 }
 
-async fn cancel(ask: Ask) -> Outcome<Task> {
-    ask.wait_for_others().await?;
-    Ok(ask.node.tasks().cancel(ask.name()).await?)
+async fn cancel(req: ApiRequest) -> HandlerResult<Task> {
+    req.wait_for_others().await?;
+    Ok(req.node.tasks().cancel(req.name()).await?)
 }
 
-async fn retry(ask: Ask) -> Outcome<Task> {
-    ask.wait_for_others().await?;
-    Ok(ask.node.tasks().retry(ask.name()).await?)
+async fn retry(req: ApiRequest) -> HandlerResult<Task> {
+    req.wait_for_others().await?;
+    Ok(req.node.tasks().retry(req.name()).await?)
 }
 
 fn counted(queue: &str, depth: &Depth) -> Queue {
@@ -209,38 +209,38 @@ fn counted(queue: &str, depth: &Depth) -> Queue {
     Queue { queue: queue.to_owned(), tasks: TaskState::ALL.map(count).into() }
 }
 
-async fn queues(ask: Ask) -> Outcome<Queues> {
-    let items = ask.node.tasks().queues()?.iter().map(|(queue, depth)| counted(queue, depth)).collect();
-    Ok(Queues { items, stale: !ask.node.quorum().voters().quorum })
+async fn queues(req: ApiRequest) -> HandlerResult<Queues> {
+    let items = req.node.tasks().queues()?.iter().map(|(queue, depth)| counted(queue, depth)).collect();
+    Ok(Queues { items, stale: !req.node.quorum().voters().quorum })
 }
 
-async fn queue(ask: Ask) -> Outcome<Queue> {
-    Ok(counted(ask.name(), &ask.node.queue(ask.name()).depth()?))
+async fn queue(req: ApiRequest) -> HandlerResult<Queue> {
+    Ok(counted(req.name(), &req.node.queue(req.name()).depth()?))
 }
 
-async fn push(ask: Ask, spec: TaskSpec) -> Outcome {
-    if spec.queue != QUEUE_DEFAULT && spec.queue != ask.name() {
-        let (named, path) = (&spec.queue, ask.name());
+async fn push(req: ApiRequest, spec: TaskSpec) -> HandlerResult {
+    if spec.queue != QUEUE_DEFAULT && spec.queue != req.name() {
+        let (named, path) = (&spec.queue, req.name());
         let detail = format!("the body names the queue `{named}`, but the path names `{path}`; nothing was written");
         return Err(Problem::new(Kind::BadTask, detail));
     }
-    let (id, receipt) = ask.node.queue(ask.name()).push(&spec).await?;
-    Ok(pushed(&ask, id, receipt))
+    let (id, receipt) = req.node.queue(req.name()).push(&spec).await?;
+    Ok(pushed(&req, id, receipt))
 }
 
-fn pushed(ask: &Ask, id: String, receipt: Receipt) -> Raw {
-    ask.written_with(receipt, |receipt| TaskPushed { id, clock: receipt.clock })
+fn pushed(req: &ApiRequest, id: String, receipt: Receipt) -> Raw {
+    req.written_with(receipt, |receipt| TaskPushed { id, clock: receipt.clock })
 }
 
 async fn claim_next(
-    ask: Ask,
+    req: ApiRequest,
     QueueClaimRequest { worker, lease_ms, wait_ms }: QueueClaimRequest,
-) -> Outcome<QueueClaim> {
-    let (lease, wait) = (Duration::from_millis(lease_ms), ask.wait(wait_ms).await?);
-    let Some(claim) = ask.node.queue(ask.name()).claim(&worker, lease, wait).await? else {
+) -> HandlerResult<QueueClaim> {
+    let (lease, wait) = (Duration::from_millis(lease_ms), req.wait(wait_ms).await?);
+    let Some(claim) = req.node.queue(req.name()).claim(&worker, lease, wait).await? else {
         return Ok(QueueClaim::Nothing { task: () });
     };
-    undo_if_left(&ask, &claim).await?;
+    undo_if_left(&req, &claim).await?;
     Ok(QueueClaim::Claimed(Box::new(claimed(claim))))
 }
 

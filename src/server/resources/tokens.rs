@@ -5,7 +5,7 @@ use folkmoot_contract::{AccessToken, CreatedToken, Login, NewToken, Page, Revoke
 use folkmoot_node::cluster::access::{Issued, TokenRefusal, TokensError};
 
 use crate::http::caller::{COOKIE, no_token, secret};
-use crate::http::operation::{Ask, Operations, Outcome, Raw, answer};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw, answer};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT};
@@ -36,40 +36,40 @@ pub(crate) fn operations(api: &mut Operations) {
         .gives::<Login>();
 }
 
-async fn create(ask: Ask, request: NewToken) -> Outcome<CreatedToken> {
-    ask.wait_for_others().await?;
-    let Issued { token, secret, missing } = ask.node.access_tokens().create(request).await?;
-    Ok(CreatedToken { token, connect: ask.api.client_string(secret.clone()).encode(), secret, missing })
+async fn create(req: ApiRequest, request: NewToken) -> HandlerResult<CreatedToken> {
+    req.wait_for_others().await?;
+    let Issued { token, secret, missing } = req.node.access_tokens().create(request).await?;
+    Ok(CreatedToken { token, connect: req.api.client_string(secret.clone()).encode(), secret, missing })
 }
 
-async fn list(ask: Ask) -> Outcome<Page<AccessToken>> {
-    check_has_data(&ask)?;
-    Ok(ask.node.access_tokens().list(ask.params.after(), ask.params.limit())?.into())
+async fn list(req: ApiRequest) -> HandlerResult<Page<AccessToken>> {
+    check_has_data(&req)?;
+    Ok(req.node.access_tokens().list(req.params.after(), req.params.limit())?.into())
 }
 
-async fn revoke(ask: Ask) -> Outcome<RevokedTokens> {
-    check_has_data(&ask)?;
-    ask.wait_for_others().await?;
-    Ok(ask.node.access_tokens().revoke(ask.name()).await?)
+async fn revoke(req: ApiRequest) -> HandlerResult<RevokedTokens> {
+    check_has_data(&req)?;
+    req.wait_for_others().await?;
+    Ok(req.node.access_tokens().revoke(req.name()).await?)
 }
 
 /// An empty list or "no such token" would make an admin believe that a token no longer works.
-fn check_has_data(ask: &Ask) -> Result<(), Problem> {
-    ask.node.lacks_data().map_or(Ok(()), |_| Err(TokenRefusal::NotMet.into()))
+fn check_has_data(req: &ApiRequest) -> Result<(), Problem> {
+    req.node.lacks_data().map_or(Ok(()), |_| Err(TokenRefusal::NotMet.into()))
 }
 
-async fn log_in(ask: Ask) -> Outcome {
-    let secret = secret(&ask.headers)?.ok_or_else(no_token)?;
-    with_cookie(&ask, ask.caller.token().cloned(), format!("{COOKIE}={secret}; {COOKIE_TERMS}"))
+async fn log_in(req: ApiRequest) -> HandlerResult {
+    let secret = secret(&req.headers)?.ok_or_else(no_token)?;
+    with_cookie(&req, req.caller.token().cloned(), format!("{COOKIE}={secret}; {COOKIE_TERMS}"))
 }
 
-async fn log_out(ask: Ask) -> Outcome {
-    with_cookie(&ask, None, format!("{COOKIE}=; Max-Age=0; {COOKIE_TERMS}"))
+async fn log_out(req: ApiRequest) -> HandlerResult {
+    with_cookie(&req, None, format!("{COOKIE}=; Max-Age=0; {COOKIE_TERMS}"))
 }
 
-fn with_cookie(ask: &Ask, token: Option<AccessToken>, cookie: String) -> Outcome {
+fn with_cookie(req: &ApiRequest, token: Option<AccessToken>, cookie: String) -> HandlerResult {
     let cookie = HeaderValue::try_from(cookie).map_err(|_| no_token())?;
-    let Raw(mut response) = answer(&ask.clock, &Login { token });
+    let Raw(mut response) = answer(&req.clock, &Login { token });
     response.headers_mut().insert(header::SET_COOKIE, cookie);
     Ok(Raw(response))
 }

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use folkmoot_contract::{
-    Role, Token, Vm, VmDisk, VmMigration, VmRun, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped, Vms,
+    FencingToken, Role, Vm, VmDisk, VmMigration, VmRun, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped, Vms,
 };
 use folkmoot_fleet::vms;
 use folkmoot_fleet::vms::{Migration, VmSpec};
 use folkmoot_node::{Grant, Receipt, VmsError};
 
 use super::locks::left_ms;
-use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT};
@@ -77,24 +77,24 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(WRITES);
 }
 
-async fn list(ask: Ask) -> Outcome<Vms> {
-    Ok(ask.node.vms().list(ask.params.after(), ask.params.limit())?.into())
+async fn list(req: ApiRequest) -> HandlerResult<Vms> {
+    Ok(req.node.vms().list(req.params.after(), req.params.limit())?.into())
 }
 
-async fn read(ask: Ask) -> Outcome<Vm> {
-    Ok(Vm::from(ask.node.vms().get(ask.name())?))
+async fn read(req: ApiRequest) -> HandlerResult<Vm> {
+    Ok(Vm::from(req.node.vms().get(req.name())?))
 }
 
-async fn create(ask: Ask, spec: VmSpec) -> Outcome<Receipt> {
-    Ok(ask.node.vms().create(ask.name(), &spec).await?)
+async fn create(req: ApiRequest, spec: VmSpec) -> HandlerResult<Receipt> {
+    Ok(req.node.vms().create(req.name(), &spec).await?)
 }
 
-async fn run(ask: Ask, VmRunRequest { worker, lease_ms, wait_ms }: VmRunRequest) -> Outcome<VmRun> {
-    let (lease, wait) = (Duration::from_millis(lease_ms), ask.wait(wait_ms).await?);
-    let vms = ask.node.vms();
-    let run = vms.run(ask.name(), &worker, lease, wait).await?;
-    let (id, token) = (ask.name().to_owned(), run.grant.token);
-    ask.undo_if_left(async move { _ = vms.stop(&id, &worker, token).await }).await?;
+async fn run(req: ApiRequest, VmRunRequest { worker, lease_ms, wait_ms }: VmRunRequest) -> HandlerResult<VmRun> {
+    let (lease, wait) = (Duration::from_millis(lease_ms), req.wait(wait_ms).await?);
+    let vms = req.node.vms();
+    let run = vms.run(req.name(), &worker, lease, wait).await?;
+    let (id, token) = (req.name().to_owned(), run.grant.token);
+    req.undo_if_left(async move { _ = vms.stop(&id, &worker, token).await }).await?;
     Ok(granted(run.grant))
 }
 
@@ -102,32 +102,32 @@ fn granted(grant: Grant) -> VmRun {
     VmRun { token: grant.token, worker: grant.holder, expires_in_ms: left_ms(grant.expires) }
 }
 
-async fn renew(ask: Ask, Token { token }: Token) -> Outcome<VmRun> {
-    ask.wait_for_others().await?;
-    Ok(granted(ask.node.vms().renew(ask.name(), token).await?))
+async fn renew(req: ApiRequest, FencingToken { token }: FencingToken) -> HandlerResult<VmRun> {
+    req.wait_for_others().await?;
+    Ok(granted(req.node.vms().renew(req.name(), token).await?))
 }
 
-async fn stop(ask: Ask, VmStopRequest { worker, token }: VmStopRequest) -> Outcome<VmStopped> {
-    ask.wait_for_others().await?;
-    let stopped = ask.node.vms().stop(ask.name(), &worker, token).await?;
+async fn stop(req: ApiRequest, VmStopRequest { worker, token }: VmStopRequest) -> HandlerResult<VmStopped> {
+    req.wait_for_others().await?;
+    let stopped = req.node.vms().stop(req.name(), &worker, token).await?;
     let cause = stopped.unreleased.map(|cause| cause.to_string());
     Ok(VmStopped { released: cause.is_none(), cause })
 }
 
-async fn migrate(ask: Ask, VmMigration { token, to }: VmMigration) -> Outcome<Migration> {
-    ask.wait_for_others().await?;
-    Ok(ask.node.vms().migrate(ask.name(), token, &to).await?)
+async fn migrate(req: ApiRequest, VmMigration { token, to }: VmMigration) -> HandlerResult<Migration> {
+    req.wait_for_others().await?;
+    Ok(req.node.vms().migrate(req.name(), token, &to).await?)
 }
 
-async fn grow(ask: Ask, VmDisk { disk, size_mb }: VmDisk) -> Outcome<Receipt> {
-    Ok(ask.node.vms().grow_disk(ask.name(), &disk, size_mb).await?)
+async fn grow(req: ApiRequest, VmDisk { disk, size_mb }: VmDisk) -> HandlerResult<Receipt> {
+    Ok(req.node.vms().grow_disk(req.name(), &disk, size_mb).await?)
 }
 
-async fn snapshot(ask: Ask, VmSnapshot { name, hidden }: VmSnapshot) -> Outcome<Receipt> {
-    let vms = ask.node.vms();
+async fn snapshot(req: ApiRequest, VmSnapshot { name, hidden }: VmSnapshot) -> HandlerResult<Receipt> {
+    let vms = req.node.vms();
     Ok(match hidden {
-        false => vms.snapshot(ask.name(), &name).await?,
-        true => vms.hide_snapshot(ask.name(), &name).await?,
+        false => vms.snapshot(req.name(), &name).await?,
+        true => vms.hide_snapshot(req.name(), &name).await?,
     })
 }
 

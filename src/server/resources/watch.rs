@@ -28,10 +28,10 @@ use tokio::sync::watch::Receiver;
 
 use super::history::{OF_THE_PAST, TIME_BYTES_MAX, moment};
 use crate::http::caller::Caller;
-use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
+use crate::http::permits::{AnswerBudget, Share};
 use crate::http::problem::{Kind, Problem, RESYNC};
 use crate::http::query::Parameter;
-use crate::http::room::{AnswerRoom, Share};
 use crate::http::{openapi, permission, wire};
 
 pub(crate) const PREFIX_BYTES_MAX: usize = COLLECTION_BYTES_MAX + 1 + ID_BYTES_MAX;
@@ -75,7 +75,7 @@ pub(crate) const KEEP_ALIVE: Duration = Duration::from_secs(10);
 /// A stream without events checks its token this often. A replay can work for a long time without an event.
 const TOKEN_CHECK_PAUSE: Duration = Duration::from_secs(5);
 /// If no memory is free for a large event, the stream waits this long and then tries again.
-const ROOM_PAUSE: Duration = Duration::from_millis(250);
+const BUDGET_PAUSE: Duration = Duration::from_millis(250);
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/watch", "watch", watch)
@@ -95,24 +95,24 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(&[OF_THE_PAST, &[Kind::PositionExpired, Kind::BadQuery]]);
 }
 
-async fn watch(ask: Ask) -> Outcome {
-    let since = since(&ask)?;
-    let live_since = ask.params.text(&LIVE_SINCE).map(str::parse::<Position>).transpose()?;
-    let subject = Subject::of(&ask)?;
+async fn watch(req: ApiRequest) -> HandlerResult {
+    let since = since(&req)?;
+    let live_since = req.params.text(&LIVE_SINCE).map(str::parse::<Position>).transpose()?;
+    let subject = Subject::of(&req)?;
     // The check for typos is a search, and can take long. It must not hold a permit that writes need.
-    ask.turn.enter(&ask.api.rooms.watches).await?;
-    subject.check_typos(&ask).await?;
+    req.turn.enter(&req.api.pools.watches).await?;
+    subject.check_typos(&req).await?;
     let (start, told) = subject.follow(since.or(live_since))?;
-    let live = events(subject, start, told, ask.api.rooms.events.clone(), ask.api.stopping.clone()).boxed();
-    let mut events = match moment(&ask, &FROM)?.filter(|_| since.is_none()) {
-        Some(from) => after_replay(&ask, &from, start, live).await?,
+    let live = events(subject, start, told, req.api.pools.events.clone(), req.api.stopping.clone()).boxed();
+    let mut events = match moment(&req, &FROM)?.filter(|_| since.is_none()) {
+        Some(from) => after_replay(&req, &from, start, live).await?,
         None => live,
     };
-    let (place, node, caller) = (ask.turn.take(), ask.node.clone(), ask.caller.clone());
+    let (permit, node, caller) = (req.turn.take(), req.node.clone(), req.caller.clone());
     // This task reads the changes. The connection thread only forwards the finished events.
     let (sender, mut receiver) = mpsc::channel(1);
     tokio::spawn(async move {
-        let _place = place;
+        let _permit = permit;
         loop {
             let event = tokio::select! {
                 () = sender.closed() => return,
@@ -137,14 +137,14 @@ async fn watch(ask: Ask) -> Outcome {
 
 /// Puts the past changes before the `live` events. The live watch began first, so no change falls between the two.
 async fn after_replay(
-    ask: &Ask,
+    req: &ApiRequest,
     from: &Moment,
     start: Position,
     live: BoxStream<'static, Bytes>,
-) -> Outcome<BoxStream<'static, Bytes>> {
-    let (room, stopping, caller) = (ask.api.rooms.events.clone(), ask.api.stopping.clone(), ask.caller.clone());
-    let prefix = ask.params.text(&PREFIX).unwrap_or("");
-    let (changes, coverage) = replay_of(&ask.node, move |name| caller.has_document(name), prefix, from).await?;
+) -> HandlerResult<BoxStream<'static, Bytes>> {
+    let (budget, stopping, caller) = (req.api.pools.events.clone(), req.api.stopping.clone(), req.caller.clone());
+    let prefix = req.params.text(&PREFIX).unwrap_or("");
+    let (changes, coverage) = replay_of(&req.node, move |name| caller.has_document(name), prefix, from).await?;
     let events = async_stream::stream! {
         // With an `id`, a browser would skip the rest of the replay when it reconnects.
         yield Bytes::from(named("replay", None, &Replay { coverage, position: start.to_string() }));
@@ -157,7 +157,7 @@ async fn after_replay(
                 }
             };
             // Without memory for a large event, the stream ends. The client resumes from the time of its last event.
-            let Some(share) = room.take(event.len()).filter(|_| !*stopping.borrow()) else { return };
+            let Some(share) = budget.take(event.len()).filter(|_| !*stopping.borrow()) else { return };
             yield Bytes::from_owner(Unsent { event, _share: share });
         }
         for await event in live {
@@ -167,9 +167,9 @@ async fn after_replay(
     Ok(events.boxed())
 }
 
-fn since(ask: &Ask) -> Result<Option<Position>, Problem> {
-    let header = ask.headers.get(&LAST_EVENT_ID).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
-    let text = header.as_deref().or(ask.params.text(&SINCE)).filter(|text| !text.is_empty());
+fn since(req: &ApiRequest) -> Result<Option<Position>, Problem> {
+    let header = req.headers.get(&LAST_EVENT_ID).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+    let text = header.as_deref().or(req.params.text(&SINCE)).filter(|text| !text.is_empty());
     Ok(text.map(str::parse).transpose()?)
 }
 
@@ -187,16 +187,16 @@ struct Subject {
 type Changes = BoxStream<'static, Result<(Position, String), String>>;
 
 impl Subject {
-    fn of(ask: &Ask) -> Result<Self, Problem> {
-        let (prefix, conflicts) = (ask.params.text(&PREFIX).unwrap_or(""), ask.params.flag(&CONFLICTS));
-        let interest = ask.params.text(&WHERE).map(|filter| interest(ask, prefix, filter)).transpose()?;
+    fn of(req: &ApiRequest) -> Result<Self, Problem> {
+        let (prefix, conflicts) = (req.params.text(&PREFIX).unwrap_or(""), req.params.flag(&CONFLICTS));
+        let interest = req.params.text(&WHERE).map(|filter| interest(req, prefix, filter)).transpose()?;
         let prefix = interest.as_ref().map_or(prefix, |interest| &interest.prefix).to_owned();
-        ask.caller.check_any(&prefix)?;
-        Ok(Self { node: ask.node.clone(), caller: ask.caller.clone(), prefix, conflicts, interest })
+        req.caller.check_any(&prefix)?;
+        Ok(Self { node: req.node.clone(), caller: req.caller.clone(), prefix, conflicts, interest })
     }
 
-    async fn check_typos(&self, ask: &Ask) -> Result<(), Problem> {
-        let is_new = ask.params.text(&SINCE).is_none() && !ask.headers.contains_key(LAST_EVENT_ID);
+    async fn check_typos(&self, req: &ApiRequest) -> Result<(), Problem> {
+        let is_new = req.params.text(&SINCE).is_none() && !req.headers.contains_key(LAST_EVENT_ID);
         match &self.interest {
             Some(interest) if is_new => check_typos(&self.node, &self.caller, interest).await,
             _ => Ok(()),
@@ -231,17 +231,17 @@ impl Subject {
     }
 }
 
-fn interest(ask: &Ask, prefix: &str, filter: &str) -> Result<Interest, Problem> {
+fn interest(req: &ApiRequest, prefix: &str, filter: &str) -> Result<Interest, Problem> {
     let refuse = |detail: &str| Err(Problem::new(Kind::BadParameter, detail).with("parameter", WHERE.name));
-    if ask.params.text(&FROM).or(ask.params.text(&LIVE_SINCE)).is_some() {
+    if req.params.text(&FROM).or(req.params.text(&LIVE_SINCE)).is_some() {
         return refuse(
             "a filtered watch begins with the present documents, and cannot replay the past: leave out `from`",
         );
     }
-    if ask.params.flag(&CONFLICTS) {
+    if req.params.flag(&CONFLICTS) {
         return refuse("a filtered watch does not report conflicts: open a second watch for them");
     }
-    interest_of(&ask.caller, prefix, filter)
+    interest_of(&req.caller, prefix, filter)
 }
 
 /// The documents under `prefix` that match `filter`, and that the caller may read.
@@ -271,7 +271,7 @@ fn events(
     subject: Subject,
     start: Position,
     mut changes: Changes,
-    room: AnswerRoom,
+    budget: AnswerBudget,
     mut stopping: Receiver<bool>,
 ) -> impl Stream<Item = Bytes> + Send {
     async_stream::stream! {
@@ -294,7 +294,7 @@ fn events(
                 // Another connection has resumed this filtered watch.
                 Ok(None) => return,
             };
-            if let Some(share) = room.take(event.len()) {
+            if let Some(share) = budget.take(event.len()) {
                 last = position;
                 yield Bytes::from_owner(Unsent { event, _share: share });
                 continue;
@@ -302,7 +302,7 @@ fn events(
             // Slow clients have used up the memory for large events. Drop this event, so that it uses no memory during
             // the pause. After the pause, resume from the last position and build the event again.
             drop(event);
-            tokio::time::sleep(ROOM_PAUSE).await;
+            tokio::time::sleep(BUDGET_PAUSE).await;
             changes = match subject.follow(Some(last)) {
                 Ok((_, again)) => again,
                 // The client of a filtered watch learns at its next connection whether it can resume.
@@ -362,7 +362,7 @@ mod tests {
     use folkmoot_node::data::watch::overflow_ring;
 
     use super::*;
-    use crate::http::room::RequestLimits;
+    use crate::http::permits::RequestLimits;
     use crate::test_server;
     use crate::test_server::Server;
 
@@ -453,11 +453,11 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_event_is_sent_once_memory_is_free() {
-        let room = AnswerRoom::new(1 << 20, 1);
-        let server = Server::within(RequestLimits { events: room.clone(), ..RequestLimits::of(64) }).await;
+        let budget = AnswerBudget::new(1 << 20, 1);
+        let server = Server::within(RequestLimits { events: budget.clone(), ..RequestLimits::of(64) }).await;
         let mut events = server.events("/v1/watch", "").await;
         assert_eq!(events.next().await.unwrap().0, "ready");
-        let others = room.take(1 << 20);
+        let others = budget.take(1 << 20);
         server.json("PUT", "/v1/docs/vms/a", json!({ "text": "x".repeat(100_000) })).await;
         server.json("PUT", "/v1/docs/vms/b", json!({ "n": 1 })).await;
         let mut small = server.events("/v1/watch", "").await;

@@ -6,7 +6,7 @@ use folkmoot_fleet::workers;
 use folkmoot_fleet::workers::{Assignment, Needs, Status, WorkerSpec};
 use folkmoot_node::{Receipt, WorkerFilter, WorkersError};
 
-use crate::http::operation::{Ask, Operations, Outcome};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter};
@@ -99,57 +99,57 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::BadWorker]);
 }
 
-async fn list(ask: Ask) -> Outcome<Workers> {
-    let status = ask.params.text(&STATUS);
+async fn list(req: ApiRequest) -> HandlerResult<Workers> {
+    let status = req.params.text(&STATUS);
     let filter = WorkerFilter {
         status: status.and_then(|name| Status::ALL.into_iter().find(|status| status.name() == name)),
-        active: ask.params.flag(&ACTIVE),
-        labels: ask.params.text(&LABELS).unwrap_or_default().parse().map_err(WorkersError::Worker)?,
+        active: req.params.flag(&ACTIVE),
+        labels: req.params.text(&LABELS).unwrap_or_default().parse().map_err(WorkersError::Worker)?,
     };
-    Ok(ask.node.workers().list(&filter, ask.params.after(), ask.params.limit())?.into())
+    Ok(req.node.workers().list(&filter, req.params.after(), req.params.limit())?.into())
 }
 
-async fn read(ask: Ask) -> Outcome<Worker> {
-    Ok(Worker::from(ask.node.workers().get(ask.name())?))
+async fn read(req: ApiRequest) -> HandlerResult<Worker> {
+    Ok(Worker::from(req.node.workers().get(req.name())?))
 }
 
-async fn register(ask: Ask, spec: WorkerSpec) -> Outcome<Receipt> {
-    Ok(ask.node.workers().register(ask.name(), &spec).await?)
+async fn register(req: ApiRequest, spec: WorkerSpec) -> HandlerResult<Receipt> {
+    Ok(req.node.workers().register(req.name(), &spec).await?)
 }
 
-async fn update(ask: Ask, spec: WorkerSpec) -> Outcome<Receipt> {
-    Ok(ask.node.workers().update(ask.name(), &spec).await?)
+async fn update(req: ApiRequest, spec: WorkerSpec) -> HandlerResult<Receipt> {
+    Ok(req.node.workers().update(req.name(), &spec).await?)
 }
 
-async fn leave(ask: Ask) -> Outcome<Receipt> {
-    Ok(ask.node.workers().leave(ask.name()).await?)
+async fn leave(req: ApiRequest) -> HandlerResult<Receipt> {
+    Ok(req.node.workers().leave(req.name()).await?)
 }
 
-async fn heartbeat(ask: Ask, WorkerHeartbeat { running_tasks }: WorkerHeartbeat) -> Outcome<Receipt> {
-    Ok(ask.node.workers().heartbeat(ask.name(), running_tasks.as_ref()).await?)
+async fn heartbeat(req: ApiRequest, WorkerHeartbeat { running_tasks }: WorkerHeartbeat) -> HandlerResult<Receipt> {
+    Ok(req.node.workers().heartbeat(req.name(), running_tasks.as_ref()).await?)
 }
 
-async fn publish(ask: Ask, PublishedMetrics { metrics }: PublishedMetrics) -> Outcome<Receipt> {
-    Ok(ask.node.workers().publish(ask.name(), &metrics).await?)
+async fn publish(req: ApiRequest, PublishedMetrics { metrics }: PublishedMetrics) -> HandlerResult<Receipt> {
+    Ok(req.node.workers().publish(req.name(), &metrics).await?)
 }
 
-async fn metrics(ask: Ask) -> Outcome<WorkerMetrics> {
-    let labels = ask.params.text(&LABELS).unwrap_or_default().parse().map_err(WorkersError::Worker)?;
-    let mut metrics = ask.node.workers().metrics(&labels)?;
-    metrics.retain(|name, _| ask.params.text(&NAME).is_none_or(|wanted| wanted == name.as_str()));
+async fn metrics(req: ApiRequest) -> HandlerResult<WorkerMetrics> {
+    let labels = req.params.text(&LABELS).unwrap_or_default().parse().map_err(WorkersError::Worker)?;
+    let mut metrics = req.node.workers().metrics(&labels)?;
+    metrics.retain(|name, _| req.params.text(&NAME).is_none_or(|wanted| wanted == name.as_str()));
     Ok(WorkerMetrics { metrics })
 }
 
-async fn drain(ask: Ask) -> Outcome<Receipt> {
-    Ok(ask.node.workers().drain(ask.name()).await?)
+async fn drain(req: ApiRequest) -> HandlerResult<Receipt> {
+    Ok(req.node.workers().drain(req.name()).await?)
 }
 
-async fn undrain(ask: Ask) -> Outcome<Receipt> {
-    Ok(ask.node.workers().undrain(ask.name()).await?)
+async fn undrain(req: ApiRequest) -> HandlerResult<Receipt> {
+    Ok(req.node.workers().undrain(req.name()).await?)
 }
 
-async fn assign(ask: Ask, WorkNeeds { needs, labels, by, limit }: WorkNeeds) -> Outcome<Assignment> {
-    let (workers, needs, limit) = (ask.node.workers(), Needs { needs, labels }, limit.min(CANDIDATES_MAX));
+async fn assign(req: ApiRequest, WorkNeeds { needs, labels, by, limit }: WorkNeeds) -> HandlerResult<Assignment> {
+    let (workers, needs, limit) = (req.node.workers(), Needs { needs, labels }, limit.min(CANDIDATES_MAX));
     Ok(match by {
         Some(ranking) => workers.assign_by(&needs, &ranking, limit)?,
         None => workers.assign(&needs, limit)?,

@@ -98,7 +98,7 @@ impl Feed {
         caller.check_any(&interest.prefix)?;
         check_has_data(&api.node)?;
         if filter.is_some() && since.is_none() {
-            let _place = api.sockets.filter_checks.enter_as(caller.token().map(|token| token.id.as_str())).await?;
+            let _permit = api.sockets.filter_checks.enter_as(caller.token().map(|token| token.id.as_str())).await?;
             check_typos(&api.node, caller, &interest).await?;
         }
         Ok(Self::Docs(interest))

@@ -72,7 +72,9 @@ impl End {
     /// A client reconnects after a close frame. This error tells the client not to send the bad frame again.
     fn problem(&self) -> Option<Problem> {
         match self {
-            Self::BadFrame(detail) => Some(Problem::new(Kind::BadRequest, format!("{detail}. See docs/websocket.md"))),
+            Self::BadFrame(detail) => {
+                Some(Problem::new(Kind::BadRequest, format!("{detail}. See docs/data/websocket.md")))
+            }
             Self::TooLarge => {
                 let detail = "a frame can have at most 8 KiB: shorten the filter or the other options of `subscribe`";
                 Some(Problem::new(Kind::BodyTooLarge, detail))

@@ -16,8 +16,8 @@ use super::link::{End, Link, error_frame};
 use super::memory::Memory;
 use super::subscription::{Outgoing, Subscriber, Subscription};
 use crate::http::caller::Caller;
+use crate::http::permits::Permit;
 use crate::http::problem::{Kind, Problem};
-use crate::http::room::Place;
 use crate::http::serve::Api;
 
 /// The node sends no further event while this many bytes are unacknowledged. With a round trip of 10 ms, a client can
@@ -50,7 +50,7 @@ struct Running {
     task: JoinHandle<()>,
     /// The task waits until the client has acknowledged the event with this `seq`.
     pause: Option<(u64, oneshot::Sender<()>)>,
-    _place: Place,
+    _permit: Permit,
 }
 
 impl Drop for Running {
@@ -171,11 +171,11 @@ impl Session {
         }
         let subscriber = self.subscriber.clone();
         let token = subscriber.caller.token().map(|token| token.id.as_str());
-        let _place = subscriber.api.sockets.subscriptions.enter_as(token).await?;
+        let _permit = subscriber.api.sockets.subscriptions.enter_as(token).await?;
         self.next_key += 1;
         let (key, sub) = (self.next_key, request.sub.clone());
         let task = tokio::spawn(Subscription::open(subscriber, key, request).await?.run());
-        self.subscriptions.push(Running { key, sub, task, pause: None, _place });
+        self.subscriptions.push(Running { key, sub, task, pause: None, _permit });
         Ok(())
     }
 

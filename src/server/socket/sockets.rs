@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use folkmoot_contract::{SocketSummary, SocketToken};
-use folkmoot_node::Figure;
+use folkmoot_node::Metric;
 use folkmoot_node::data::watch::WATCHES_MAX;
-use folkmoot_node::runtime::figures::{counter, gauge, labelled};
+use folkmoot_node::runtime::measurements::{counter, gauge, labelled};
 use parking_lot::Mutex;
 
 use super::feed::Alerts;
 use super::memory::Pools;
 use super::pace::Pace;
-use crate::http::room::RequestLimit;
+use crate::http::permits::PermitPool;
 
 /// A subscription needs at least one of the node's watches.
 const SUBSCRIPTIONS_MAX: usize = WATCHES_MAX / 2;
@@ -25,10 +25,10 @@ const FILTER_CHECKS_MAX: usize = 32;
 
 #[derive(Debug)]
 pub(crate) struct Sockets {
-    pub connections: RequestLimit,
-    pub(super) subscriptions: RequestLimit,
-    pub(super) watches: RequestLimit,
-    pub(super) filter_checks: RequestLimit,
+    pub connections: PermitPool,
+    pub(super) subscriptions: PermitPool,
+    pub(super) watches: PermitPool,
+    pub(super) filter_checks: PermitPool,
     pub(super) pools: Pools,
     pub(super) pace: Pace,
     pub(super) alerts: Alerts,
@@ -41,10 +41,10 @@ pub(crate) struct Sockets {
 impl Sockets {
     pub fn new(connections_max: usize) -> Self {
         Self {
-            connections: RequestLimit::new(connections_max, "WebSockets are open"),
-            subscriptions: RequestLimit::new(SUBSCRIPTIONS_MAX, "subscriptions are open"),
-            watches: RequestLimit::new(SUBSCRIBED_WATCHES_MAX, "mailboxes and prefixes are watched"),
-            filter_checks: RequestLimit::new(FILTER_CHECKS_MAX, "new filters are being checked"),
+            connections: PermitPool::new(connections_max, "WebSockets are open"),
+            subscriptions: PermitPool::new(SUBSCRIPTIONS_MAX, "subscriptions are open"),
+            watches: PermitPool::new(SUBSCRIBED_WATCHES_MAX, "mailboxes and prefixes are watched"),
+            filter_checks: PermitPool::new(FILTER_CHECKS_MAX, "new filters are being checked"),
             pools: Pools::new(),
             pace: Pace::new(std::thread::available_parallelism().map_or(1, usize::from)),
             alerts: Alerts::default(),
@@ -82,18 +82,18 @@ impl Sockets {
         }
     }
 
-    pub fn figures(&self) -> Vec<Figure> {
+    pub fn metrics(&self) -> Vec<Metric> {
         let totals = self.totals();
-        let mut figures = vec![
+        let mut metrics = vec![
             gauge("folkmoot_ws_connections", "Open WebSockets", totals.connections as f64),
             gauge("folkmoot_ws_subscriptions", "Subscriptions of all WebSockets", totals.subscriptions as f64),
             gauge("folkmoot_ws_waiting", "WebSockets that wait for an acknowledgement", totals.waiting as f64),
             gauge("folkmoot_ws_reserved_bytes", "Memory of unsent events over 4 KiB", totals.reserved_bytes as f64),
             counter("folkmoot_ws_events", "Events sent over WebSockets", totals.events),
         ];
-        figures.extend(totals.closed.iter().map(|(reason, count)| {
+        metrics.extend(totals.closed.iter().map(|(reason, count)| {
             labelled(counter("folkmoot_ws_closed", "WebSockets that ended", *count), [("reason", reason.as_str())])
         }));
-        figures
+        metrics
     }
 }

@@ -16,8 +16,8 @@ use super::feed::{Events, Feed};
 use super::memory::{Memory, Reservation};
 use super::pace::StateEvents;
 use crate::http::caller::Caller;
+use crate::http::permits::Permit;
 use crate::http::problem::{Kind, Problem};
-use crate::http::room::Place;
 use crate::http::serve::Api;
 use crate::http::wire;
 
@@ -77,7 +77,7 @@ pub(super) struct Subscription {
     /// The clock that the client subscribed with. It tells which writes are the client's own.
     clock: SessionToken,
     state_events: StateEvents,
-    _watches: Vec<Place>,
+    _watches: Vec<Permit>,
 }
 
 impl Subscription {

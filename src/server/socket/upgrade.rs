@@ -10,7 +10,7 @@ use tokio_tungstenite::tungstenite::handshake::server::create_response;
 use super::link::Link;
 use super::session::Session;
 use crate::http::connection::take_over;
-use crate::http::operation::{Ask, Operations, Outcome, Raw};
+use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{Parameter, Takes};
@@ -29,29 +29,29 @@ static TIMEOUT_MS: Parameter = Parameter {
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/ws", OPEN, open)
         .needs(Role::Read, Subject::Handler)
-        .says("Opens a WebSocket with subscriptions to documents, conflicts and alerts. See docs/websocket.md.")
+        .says("Opens a WebSocket with subscriptions to documents, conflicts and alerts. See docs/data/websocket.md.")
         .takes(&[&TIMEOUT_MS]);
     api.on("GET /v1/ws/connections", "summarizeSockets", summary)
         .for_admins()
         .says("Counts the WebSocket connections and subscriptions of this node, in total and for each token.");
 }
 
-async fn open(ask: Ask) -> Outcome {
+async fn open(req: ApiRequest) -> HandlerResult {
     let refuse = |cause: String| {
         let detail = format!("this path needs a WebSocket client ({cause}). For plain HTTP, use /v1/watch");
         Problem::new(Kind::BadRequest, detail)
     };
     let mut request = Request::new(());
-    request.headers_mut().clone_from(&ask.headers);
+    request.headers_mut().clone_from(&req.headers);
     let response = create_response(&request).map_err(|error| refuse(error.to_string()))?;
-    let upgrade = ask.upgrade.clone().ok_or_else(|| refuse("the request is not HTTP/1.1".to_owned()))?;
-    // Release the permit before waiting for a place, because writes need it.
-    ask.turn.leave();
-    let place = ask.api.sockets.connections.enter_as(ask.caller.token().map(|token| token.id.as_str())).await?;
-    let (api, caller) = (ask.api.clone(), ask.caller.clone());
-    let timeout = Duration::from_millis(ask.params.integer(&TIMEOUT_MS).unwrap_or(TIMEOUT_MS_MAX));
+    let upgrade = req.upgrade.clone().ok_or_else(|| refuse("the request is not HTTP/1.1".to_owned()))?;
+    // Release the permit before waiting for a socket permit, because writes need it.
+    req.turn.leave();
+    let permit = req.api.sockets.connections.enter_as(req.caller.token().map(|token| token.id.as_str())).await?;
+    let (api, caller) = (req.api.clone(), req.caller.clone());
+    let timeout = Duration::from_millis(req.params.integer(&TIMEOUT_MS).unwrap_or(TIMEOUT_MS_MAX));
     tokio::spawn(async move {
-        let _place = place;
+        let _permit = permit;
         let Some((stream, unread)) = upgrade.await.ok().and_then(take_over) else { return };
         let link = Link::new(stream, unread, timeout).await;
         Session::new(api, caller, link, timeout).serve().await;
@@ -59,15 +59,15 @@ async fn open(ask: Ask) -> Outcome {
     Ok(Raw(response.map(|()| Body::empty())))
 }
 
-async fn summary(ask: Ask) -> Outcome<SocketSummary> {
-    Ok(ask.api.sockets.summary())
+async fn summary(req: ApiRequest) -> HandlerResult<SocketSummary> {
+    Ok(req.api.sockets.summary())
 }
 
 #[cfg(test)]
 mod tests {
     use tokio::io::AsyncReadExt;
 
-    use crate::http::room::RequestLimits;
+    use crate::http::permits::RequestLimits;
     use crate::test_server::Server;
 
     const HANDSHAKE: &str = "GET /v1/ws HTTP/1.1\r\nhost: HOST\r\nconnection: upgrade\r\nupgrade: websocket\r\n\

@@ -77,7 +77,7 @@ impl Watch {
         let (prefix, from) = (self.prefix.clone(), start.time.parse::<Moment>().map_err(PastError::from)?);
         let events = async_stream::try_stream! {
             // A replay reads the disk, so it has the lower limit of `/v1/watch`.
-            let _permit = api.rooms.watches.try_enter_as(caller.token().map(|token| token.id.as_str()))?;
+            let _permit = api.pools.watches.try_enter_as(caller.token().map(|token| token.id.as_str()))?;
             let (changes, coverage) = api.node.replay_of(move |name| caller.has_document(name), &prefix, &from).await?;
             let (first, skipped) = (coverage.at, start.sent.unwrap_or(0));
             let position = |time: Time, sent| {

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::harness::dispute::listed;
+use crate::harness::conflict::listed;
 use crate::harness::{Cluster, Http, LIMIT, Node, Reply, until};
 
 const VM: &str = "/v1/docs/machines/7";

@@ -4,7 +4,7 @@ use clap::{Command, CommandFactory};
 use folkmoot_cli::Cli;
 use serde_json::{Value, json};
 
-use crate::harness::dispute::{DisputeCluster, EAST, WEST, merge};
+use crate::harness::conflict::{ConflictCluster, EAST, WEST, merge};
 use crate::harness::{Cluster, LIMIT, eventually, run};
 
 /// The lists that are not called `ls`.
@@ -33,7 +33,7 @@ fn lists(command: &Command) -> Vec<String> {
 /// If you add an `ls`, create an item for it here.
 #[tokio::test]
 async fn every_list_is_a_table_within_120_columns_or_one_object_per_line() {
-    let world = DisputeCluster(Cluster::voting(3).await);
+    let world = ConflictCluster(Cluster::voting(3).await);
     let (name, text) = ("n".repeat(60), "the gateway of a rack ".repeat(10));
     let policy = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/policies.toml");
     let cli = async |line: &str| {

@@ -2,11 +2,11 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::dispute::{DisputeCluster, MANUAL, WEST, dot, id, merge, values};
+use crate::harness::conflict::{ConflictCluster, MANUAL, WEST, dot, id, merge, values};
 
 #[tokio::test]
 async fn reopen_restores_all_siblings_and_undo_restores_the_overruled_value() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     world.schema("things", MANUAL).await;
     let [a, b] = [json!({ "n": [1, 2.5, null], "text": "ü" }), json!("b")];
     world.http(WEST).put("things/1", json!({ "f": 1, "other": "kept" })).await.ok();
@@ -51,7 +51,7 @@ async fn reopen_restores_all_siblings_and_undo_restores_the_overruled_value() {
 
 #[tokio::test]
 async fn the_ledger_shows_undecided_values_and_the_current_value() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     world.schema("things", MANUAL).await;
     world.http(WEST).put("things/1", json!({ "f": 1 })).await.ok();
     world.both(&[("things/1", json!({ "f": 9 }), json!({ "f": 3 }))]).await;
@@ -69,7 +69,7 @@ async fn the_ledger_shows_undecided_values_and_the_current_value() {
 
 #[tokio::test]
 async fn the_ledger_names_overruled_values_and_their_rules_including_lww() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     world.schema("things", "[fields.f]\ntype = \"contested\"\nresolver = \"max\"\n[fields.g]\ntype = \"lww\"\n").await;
     world.http(WEST).put("things/1", json!({ "f": 1, "g": 0 })).await.ok();
     world.both(&[("things/1", json!({ "f": 9, "g": "old" }), json!({ "f": 3, "g": "new" }))]).await;
@@ -98,7 +98,7 @@ async fn the_ledger_names_overruled_values_and_their_rules_including_lww() {
 
 #[tokio::test]
 async fn an_undo_also_restores_values_of_fww_and_max_fields() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     world
         .schema("things", "[fields.first]\ntype = \"fww\"\n[fields.top]\ntype = \"max\"\n[fields.m]\ntype = \"map\"\ninner = \"fww\"\n")
         .await;
@@ -118,7 +118,7 @@ async fn an_undo_also_restores_values_of_fww_and_max_fields() {
 
 #[tokio::test]
 async fn a_partly_overruled_json_value_is_in_the_ledger() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     world.schema("things", "[fields.f]\ntype = \"json\"\n").await;
     world.http(WEST).put("things/1", json!({ "f": { "owner": null } })).await.ok();
     let [west, east] = [json!({ "owner": "ada", "a": 1 }), json!({ "owner": "bob", "b": 2 })];
@@ -135,7 +135,7 @@ async fn a_partly_overruled_json_value_is_in_the_ledger() {
 
 #[tokio::test]
 async fn a_patch_with_the_current_value_resolves_the_siblings() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     let sides =
         |west: &str, east: &str| (json!({ "f": west, "m": { "k": west } }), json!({ "f": east, "m": { "k": east } }));
     world.http(WEST).put("things/1", json!({ "f": "old", "other": "kept" })).await.ok();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::dispute::next_millisecond;
+use crate::harness::conflict::next_millisecond;
 use crate::harness::{Cluster, LIMIT, until};
 
 async fn set(cluster: &Cluster, node: usize, document: &str, value: &str) {
@@ -115,7 +115,7 @@ async fn a_node_that_was_only_down_makes_no_partition() {
 const BULK: usize = 300;
 
 /// Node 2 is the minority. It writes last, except to `notes/late`. Returns the id of the partition.
-async fn disputed() -> (Cluster, String) {
+async fn with_conflicts() -> (Cluster, String) {
     let cluster = Cluster::voting(3).await;
     let (major, minor) = (&cluster[0].http, &cluster[2].http);
     let schema = json!({ "fields": { "last": { "type": "lww" }, "count": { "type": "pncounter" } } });
@@ -157,7 +157,7 @@ async fn disputed() -> (Cluster, String) {
 
 #[tokio::test]
 async fn one_rule_resolves_all_conflicts_of_a_partition_and_later_writes_stay() {
-    let (cluster, id) = disputed().await;
+    let (cluster, id) = with_conflicts().await;
     let node = &cluster[1];
     let resolve = async |args: &[&str]| -> Vec<Value> {
         let ended = node.cli(&[&["--json", "partition", "resolve", &id, "--keep"], args].concat()).await;

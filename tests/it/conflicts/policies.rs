@@ -2,12 +2,12 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::dispute::{DisputeCluster, EAST, WEST, id, listed, merge, put_text};
+use crate::harness::conflict::{ConflictCluster, EAST, WEST, id, listed, merge, put_text};
 use crate::harness::{Cluster, Events, LIMIT, eventually, run, until};
 
 #[tokio::test]
 async fn a_policy_that_changes_a_value_changes_the_etag_and_notifies_watchers() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     world.http(WEST).put("things/1", json!({ "f": "x" })).await.ok();
     world.both(&[("things/1", json!({ "f": "older" }), json!({ "f": "newer" }))]).await;
     assert_eq!(world.reads("things/1", "f").await, "newer");
@@ -36,7 +36,7 @@ async fn a_policy_that_changes_a_value_changes_the_etag_and_notifies_watchers() 
 
 #[tokio::test]
 async fn rule_violations_after_a_merge_are_listed_until_the_documents_are_repaired() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     let guests = "[[rules]]\nname = \"a stopped guest does not migrate\"\n\
                   check = \"!(has(doc.migration) && doc.power_state == 'stopped')\"\n\
                   [[rules]]\nname = \"one guest for each address\"\nexclusive = \"address\"\n";
@@ -77,7 +77,7 @@ async fn rule_violations_after_a_merge_are_listed_until_the_documents_are_repair
 
 #[tokio::test]
 async fn a_policy_is_previewed_activated_on_all_nodes_and_named_with_its_version() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     world.schema("vms", "[fields.power_state]\ntype = \"contested\"\nresolver = \"last_writer\"\n").await;
     world.http(WEST).put("vms/1", json!({ "power_state": "x", "tier": "serving" })).await.ok();
     world.both(&[("vms/1", json!({ "power_state": "running" }), json!({ "power_state": "stopped" }))]).await;
@@ -104,7 +104,7 @@ async fn a_policy_is_previewed_activated_on_all_nodes_and_named_with_its_version
     world.http(0).get("/v1/policies/fleet").await.refused(404, "not-found");
 }
 
-impl DisputeCluster {
+impl ConflictCluster {
     /// The conflict of `vms/1` once it has this value on all nodes.
     async fn conflict_by(&self, value: &[&str; 1]) -> Value {
         self.0.agree().await;
@@ -191,7 +191,7 @@ async fn an_invalid_policy_or_schema_is_refused_with_its_line_and_changes_nothin
 
 #[tokio::test]
 async fn an_overdue_conflict_freezes_its_field_until_it_is_resolved() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     let policy =
         "[[rules]]\nname = \"people\"\nresolver = \"manual\"\nescalate = { to = \"freeze\", after_ms = 300 }\n";
     put_text(world.http(EAST), "/v1/policies/slow", policy).await.ok();
@@ -231,7 +231,7 @@ async fn an_overdue_conflict_freezes_its_field_until_it_is_resolved() {
 
 #[tokio::test]
 async fn a_forged_conflict_note_cannot_change_a_policy() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     let policy = "[[rules]]\nname = \"p\"\nresolver = \"max\"\n";
     put_text(world.http(WEST), "/v1/policies/p", policy).await.ok();
     let sibling = |n: u64| json!({"value": {"evil": n}, "dot": format!("x:{n}"), "replica": "x", "at": n});

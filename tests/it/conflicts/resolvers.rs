@@ -3,11 +3,11 @@
 use serde_json::{Value, json};
 
 use crate::harness::Cluster;
-use crate::harness::dispute::{DisputeCluster, EAST, MANUAL, WEST, dot, id, listed, merge, next_millisecond, values};
+use crate::harness::conflict::{ConflictCluster, EAST, MANUAL, WEST, dot, id, listed, merge, next_millisecond, values};
 
 #[tokio::test]
 async fn every_resolver_gives_the_same_result_in_reads_and_lists_on_all_nodes() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     // The resolver, its options, the value before, the value of the west, the later value of the east, the value that
     // readers see, and the status.
     let cases: &[(&str, &str, Value, Value, Value, Value, &str)] = &[
@@ -74,7 +74,7 @@ async fn every_resolver_gives_the_same_result_in_reads_and_lists_on_all_nodes() 
 
 #[tokio::test]
 async fn a_person_resolves_with_a_sibling_a_value_or_a_resolver_and_a_preview_writes_nothing() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     world.schema("things", MANUAL).await;
     let writes: Vec<_> =
         ["things/1", "things/2", "things/3"].map(|name| (name, json!({"f": 3}), json!({"f": 2}))).into();
@@ -121,7 +121,7 @@ async fn a_person_resolves_with_a_sibling_a_value_or_a_resolver_and_a_preview_wr
 
 #[tokio::test]
 async fn two_concurrent_resolutions_create_exactly_one_new_conflict() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     world.schema("things", MANUAL).await;
     world.http(WEST).put("things/1", json!({ "f": 1 })).await.ok();
     world.both(&[("things/1", json!({ "f": "a" }), json!({ "f": "b" }))]).await;
@@ -145,7 +145,7 @@ async fn two_concurrent_resolutions_create_exactly_one_new_conflict() {
 
 #[tokio::test]
 async fn a_patch_of_another_field_does_not_change_the_conflict() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     world.schema("things", "[fields.f]\ntype = \"contested\"\nresolver = \"priority\"\norder = [9]\n").await;
     world.http(WEST).put("things/1", json!({ "f": 1, "m": { "k": 0 } })).await.ok();
     world.both(&[("things/1", json!({ "f": 9, "m": { "k": "a" } }), json!({ "f": 3, "m": { "k": "b" } }))]).await;
@@ -168,7 +168,7 @@ async fn a_patch_of_another_field_does_not_change_the_conflict() {
 
 #[tokio::test]
 async fn resolving_and_reopening_a_map_key_does_not_affect_other_keys() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     let both = |value: &str| json!({ "m": { "k.x": value, "j": value }, "a.b": value });
     world.http(WEST).put("things/1", both("before")).await.ok();
     world.both(&[("things/1", both("west"), both("east"))]).await;
@@ -220,7 +220,7 @@ async fn a_merge_starts_from_what_both_writers_saw_while_a_member_is_off() {
 
 #[tokio::test]
 async fn a_patch_can_change_a_merged_value_to_that_of_the_newest_sibling() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     world.schema("apps", "[fields.f]\ntype = \"contested\"\nresolver = \"discard\"").await;
     world.http(WEST).put("apps/1", json!({ "f": 100 })).await.ok();
     world.both(&[("apps/1", json!({ "f": 99 }), json!({ "f": 98 }))]).await;
@@ -233,7 +233,7 @@ const STOCK: &str = "[fields.f]\ntype = 'contested'\nresolver = 'three_way'\nmer
 
 #[tokio::test]
 async fn a_patch_of_one_key_keeps_the_rest_of_a_merged_value() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     world.schema("apps", STOCK).await;
     world.http(WEST).put("apps/1", json!({ "f": { "n": 100, "note": "old" } })).await.ok();
     world.both(&[("apps/1", json!({ "f": { "n": 99 } }), json!({ "f": { "n": 98 } }))]).await;
@@ -243,7 +243,7 @@ async fn a_patch_of_one_key_keeps_the_rest_of_a_merged_value() {
 
 #[tokio::test]
 async fn a_value_from_before_the_schema_is_the_base_of_a_merge() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     world.http(WEST).put("apps/1", json!({ "f": { "n": 100 } })).await.ok();
     world.schema("apps", STOCK).await;
     world.both(&[("apps/1", json!({ "f": { "n": 99 } }), json!({ "f": { "n": 99 } }))]).await;

@@ -10,12 +10,12 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::harness::dispute::{DisputeCluster, EAST, MANUAL, WEST, id, put_text};
+use crate::harness::conflict::{ConflictCluster, EAST, MANUAL, WEST, id, put_text};
 use crate::harness::{Cluster, LIMIT, Reaped, program, run, until};
 
 /// Starts three nodes with a conflict in each of these documents: the west wrote 9, and then the east wrote 3.
-async fn disputed(documents: &[&str]) -> DisputeCluster {
-    let world = DisputeCluster::start().await;
+async fn with_conflicts(documents: &[&str]) -> ConflictCluster {
+    let world = ConflictCluster::start().await;
     for document in documents {
         world.http(WEST).put(document, json!({ "f": 1 })).await.ok();
     }
@@ -26,7 +26,7 @@ async fn disputed(documents: &[&str]) -> DisputeCluster {
 
 #[tokio::test]
 async fn the_total_number_of_rules_is_limited_and_the_error_names_the_limit() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     let rule = |n: usize| json!({ "name": n.to_string(), "fields": [format!("f{n}")], "resolver": "max" });
     let policy = |rules: usize| json!({ "rules": (0..rules).map(rule).collect::<Vec<_>>() });
     for name in ["a", "b", "c", "d"] {
@@ -43,7 +43,7 @@ async fn the_total_number_of_rules_is_limited_and_the_error_names_the_limit() {
 
 #[tokio::test]
 async fn a_preview_lists_only_conflicts_that_would_change_and_has_pages() {
-    let world = disputed(&["vms/1", "vms/2", "vms/3"]).await;
+    let world = with_conflicts(&["vms/1", "vms/2", "vms/3"]).await;
     let dir = tempfile::tempdir().unwrap();
     let write = |text: &str| {
         let path = dir.path().join("policy.toml");
@@ -79,7 +79,7 @@ async fn a_preview_lists_only_conflicts_that_would_change_and_has_pages() {
 
 #[tokio::test]
 async fn an_id_can_be_shortened_and_a_resolved_conflict_reports_its_outcome() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     world.schema("things", MANUAL).await;
     world.http(WEST).put("things/1", json!({ "f": 1 })).await.ok();
     world.both(&[("things/1", json!({ "f": "a" }), json!({ "f": "b" }))]).await;
@@ -117,7 +117,7 @@ async fn an_id_can_be_shortened_and_a_resolved_conflict_reports_its_outcome() {
 
 #[tokio::test]
 async fn the_ledger_marks_a_value_as_overruled_only_if_readers_did_not_see_it() {
-    let world = DisputeCluster::start().await;
+    let world = ConflictCluster::start().await;
     let schema = "[fields.all]\ntype = \"contested\"\nresolver = \"keep_all\"\n\
                   [fields.each]\ntype = \"contested\"\nresolver = \"union\"\n[fields.many]\ntype = \"mv\"\n";
     world.schema("things", schema).await;
@@ -226,7 +226,7 @@ async fn usage_errors_have_exit_code_2_even_if_the_node_finds_them() {
 
 #[tokio::test]
 async fn the_audit_and_the_advisor_report_missing_data_with_the_documented_exit_codes() {
-    let world = disputed(&["vms/1"]).await;
+    let world = with_conflicts(&["vms/1"]).await;
     let id = world.conflict("vms/1").await["id"].as_str().unwrap().to_owned();
     let short = world.cli(&["history", "audit", "ls", "--conflict", &id[..6], "--json"]).await;
     assert!(!short.ok().is_empty() && short.stdout.lines().all(|line| line.contains(&id)), "{short:?}");

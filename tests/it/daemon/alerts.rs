@@ -193,7 +193,7 @@ async fn a_partition_shows_the_same_alerts_in_the_list_the_status_and_the_metric
     let list = firing(&cluster[1], &["no_quorum", "partition", "voter_lost"]).await;
     assert_eq!(
         (&list["health"]["score"], &list["alerts"][0]["runbook"]),
-        (&json!(75), &json!("docs/alerts.md#no_quorum"))
+        (&json!(75), &json!("docs/cluster/alerts.md#no_quorum"))
     );
     assert_eq!(cluster[1].http.cluster().await["alerts"], list["alerts"]);
     assert_eq!(cluster[1].http.metric("folkmoot_alerts_firing").await, 3.0);
@@ -239,7 +239,9 @@ async fn a_node_has_every_metric_that_the_rules_the_panels_and_the_manual_name()
     cluster[0].cli(&["checkpoint", "create"]).await.ok();
     let metrics = String::from_utf8(cluster[0].http.get("/metrics").await.body).unwrap();
     let series: Vec<&str> = metrics.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
-    for file in ["packaging/monitoring/prometheus-rules.yml", "packaging/monitoring/grafana.json", "docs/alerts.md"] {
+    for file in
+        ["packaging/monitoring/prometheus-rules.yml", "packaging/monitoring/grafana.json", "docs/cluster/alerts.md"]
+    {
         let text = read(file);
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
         let names: Vec<&str> = words.filter(|word| word.starts_with("folkmoot_")).collect();
@@ -262,14 +264,14 @@ fn each_panel_has_the_lists_that_the_schema_of_grafana_requires() {
 
 #[test]
 fn the_runbook_has_exactly_one_entry_for_each_alert() {
-    let (manual, rules) = (read("docs/alerts.md"), read("packaging/monitoring/prometheus-rules.yml"));
+    let (manual, rules) = (read("docs/cluster/alerts.md"), read("packaging/monitoring/prometheus-rules.yml"));
     let entries: Vec<&str> = manual.lines().filter_map(|line| line.strip_prefix("### `")?.strip_suffix('`')).collect();
     // The first rule passes on the alerts of the nodes.
     let of_prometheus: Vec<&str> =
         rules.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).skip(1).collect();
     assert_eq!(entries, BUILT_INS.iter().map(|alert| alert.kind).chain(of_prometheus.clone()).collect::<Vec<_>>());
     for alert in of_prometheus {
-        assert!(rules.contains(&format!("runbook: docs/alerts.md#{}\n", alert.to_lowercase())), "{alert}");
+        assert!(rules.contains(&format!("runbook: docs/cluster/alerts.md#{}\n", alert.to_lowercase())), "{alert}");
     }
     let kinds = BUILT_INS.iter().map(|alert| alert.kind).collect::<Vec<_>>().join("|");
     assert!(rules.replace(['\\', '\n', ' '], "").contains(&format!("^({kinds})$")), "FolkmootAlert must list {kinds}");

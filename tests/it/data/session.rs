@@ -8,7 +8,7 @@ use folkmoot_core::clock::ReplicaId;
 use folkmoot_node::SessionToken;
 use serde_json::{Value, json};
 
-use crate::harness::dispute::merge;
+use crate::harness::conflict::merge;
 use crate::harness::{Cluster, Events, Http, eventually};
 
 #[tokio::test]

@@ -1,10 +1,10 @@
-//! Messages on real processes, as docs/messages.md describes them. `clients/conformance` tests the three clients.
+//! Messages on real processes, as docs/fleet/messages.md describes them. `clients/conformance` tests the three clients.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::harness::dispute::{DisputeCluster, EAST, WEST};
+use crate::harness::conflict::{ConflictCluster, EAST, WEST};
 use crate::harness::{Cluster, Http, eventually, stays};
 use crate::server::socket::peer::{Peer, since};
 
@@ -235,7 +235,7 @@ async fn a_token_reaches_only_its_mailboxes_and_the_documents_that_it_may_read()
 
 #[tokio::test]
 async fn a_contradiction_and_a_conflict_reach_those_concerned_once_with_their_texts() {
-    let cluster = DisputeCluster::start().await;
+    let cluster = ConflictCluster::start().await;
     let long = format!("The gateway of rack A is 10.0.0.2. {}", "\"".repeat(30_000));
     cluster.http(WEST).put("jobs/7", json!({ "notify": ["group:ops"], "note": "new" })).await.ok();
     cluster.cut().await;

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::harness::dispute::listed;
+use crate::harness::conflict::listed;
 use crate::harness::{Cluster, Http, LIMIT, Reply, until};
 
 async fn run(http: &Http, worker: &str, lease_ms: u64, wait_ms: u64) -> Reply {

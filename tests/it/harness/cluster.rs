@@ -14,7 +14,7 @@ use super::wait::until;
 
 /// Most clusters that run at the same time. Tests run in parallel, and the machine may have only two cores.
 const CLUSTERS_MAX: u32 = 2;
-static ROOM: Semaphore = Semaphore::const_new(CLUSTERS_MAX as usize);
+static PERMITS: Semaphore = Semaphore::const_new(CLUSTERS_MAX as usize);
 
 /// The time limit for agreement in tests that do not measure it.
 pub const DIGESTS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -24,7 +24,7 @@ pub struct Cluster {
     // This field comes before the directory, so that the processes end before their files are removed.
     pub nodes: Vec<Node>,
     dir: TempDir,
-    _room: SemaphorePermit<'static>,
+    _permit: SemaphorePermit<'static>,
 }
 
 impl Cluster {
@@ -42,8 +42,8 @@ impl Cluster {
 
     /// Like `start`, but no other cluster runs at the same time. For tests that measure time.
     pub async fn start_alone(nodes: usize) -> Self {
-        let room = ROOM.acquire_many(CLUSTERS_MAX).await.unwrap();
-        let mut cluster = Self { nodes: Vec::new(), dir: tempfile::tempdir().unwrap(), _room: room };
+        let permit = PERMITS.acquire_many(CLUSTERS_MAX).await.unwrap();
+        let mut cluster = Self { nodes: Vec::new(), dir: tempfile::tempdir().unwrap(), _permit: permit };
         cluster.grow(&vec!["sled"; nodes]).await;
         cluster
     }
@@ -57,8 +57,8 @@ impl Cluster {
 
     /// A cluster without nodes. It counts as a running cluster.
     pub async fn empty() -> Self {
-        let room = ROOM.acquire().await.unwrap();
-        Self { nodes: Vec::new(), dir: tempfile::tempdir().unwrap(), _room: room }
+        let permit = PERMITS.acquire().await.unwrap();
+        Self { nodes: Vec::new(), dir: tempfile::tempdir().unwrap(), _permit: permit }
     }
 
     async fn grow(&mut self, stores: &[&str]) {

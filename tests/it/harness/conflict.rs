@@ -9,9 +9,9 @@ pub const WEST: usize = 0;
 pub const EAST: usize = 2;
 
 /// A cluster of three nodes.
-pub struct DisputeCluster(pub Cluster);
+pub struct ConflictCluster(pub Cluster);
 
-impl DisputeCluster {
+impl ConflictCluster {
     pub async fn start() -> Self {
         Self(Cluster::start(3).await)
     }

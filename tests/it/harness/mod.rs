@@ -2,7 +2,7 @@
 
 mod cluster;
 mod command;
-pub mod dispute;
+pub mod conflict;
 mod events;
 pub mod files;
 mod http;

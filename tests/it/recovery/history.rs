@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-use crate::harness::dispute::next_millisecond;
+use crate::harness::conflict::next_millisecond;
 use crate::harness::{Cluster, Ended, Events, Http, eventually, files};
 
 fn text(value: &Value) -> &str {

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::harness::dispute::{merge, next_millisecond};
+use crate::harness::conflict::{merge, next_millisecond};
 use crate::harness::{Cluster, LIMIT, Node, free_port, run_with_input};
 
 /// Creates a token at a node, and returns the answer.

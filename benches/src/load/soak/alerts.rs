@@ -47,12 +47,12 @@ impl Seen {
         }
     }
 
-    pub fn judge_fired(&self, faults: &[Fault]) -> Criterion {
+    pub fn check_fired(&self, faults: &[Fault]) -> Criterion {
         let (missing, due) = self.missing(faults);
         Criterion::without("each fault fires its alerts", &missing, due, "alerts were due")
     }
 
-    pub fn judge_silent(&self, faults: &[Fault]) -> Criterion {
+    pub fn check_silent(&self, faults: &[Fault]) -> Criterion {
         Criterion::without("no alert fires without its fault", &self.unexpected(faults), self.answers, "checks")
     }
 
@@ -119,15 +119,15 @@ mod tests {
     fn an_alert_must_come_at_the_right_node_and_time() {
         let seconds = Duration::from_secs;
         let faults = [Fault { kind: Kind::ClockStep, node: 0, time: seconds(100)..seconds(140) }];
-        let judge = |last: (u64, usize, &str)| {
+        let evaluate = |last: (u64, usize, &str)| {
             let firing = [(141, 0, "clock_behind"), (115, 1, "skewed"), last];
             let firing = firing.map(|(at, node, kind)| Firing { at: seconds(at), node, kind: kind.to_owned() });
             let seen = Seen { answers: 3, firing: firing.into() };
             (seen.missing(&faults).0.len(), seen.unexpected(&faults).len())
         };
-        assert_eq!(judge((115, 2, "skewed")), (0, 0));
+        assert_eq!(evaluate((115, 2, "skewed")), (0, 0));
         for wrong in [(99, 2, "skewed"), (171, 2, "skewed"), (115, 0, "skewed"), (115, 2, "rolled_back")] {
-            assert_eq!(judge(wrong), (1, 1), "{wrong:?}");
+            assert_eq!(evaluate(wrong), (1, 1), "{wrong:?}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Runs the soak, and judges it.
+//! Runs the soak, and evaluates it.
 
 use std::time::Duration;
 
@@ -13,12 +13,12 @@ use super::faults::{self, RECOVERY};
 use super::watches::Watches;
 use super::workload::Workload;
 use crate::command::profile;
-use crate::figure::Figure;
 use crate::load::command::minutes;
 use crate::load::ledger::Ledger;
 use crate::load::nodes::{Nodes, NodesArgs};
 use crate::load::report::Report;
 use crate::load::sampler::{DESCRIPTORS, DISK, MEMORY, P50, P99, Sampler};
+use crate::measurement::Measurement;
 
 /// Run three nodes for hours, under a light load and with faults.
 ///
@@ -27,8 +27,8 @@ use crate::load::sampler::{DESCRIPTORS, DISK, MEMORY, P50, P99, Sampler};
 /// acknowledged. Each fault must fire its alerts, and no other alert may fire. The command writes the samples and the
 /// plots while it runs.
 ///
-/// The exit code is 9 if a criterion is missed. docs/load.md defines the criteria. A run of less than 90 minutes can
-/// miss the memory criterion, because the buffers of watches still grow after the warm-up.
+/// The exit code is 9 if a criterion is missed. docs/testing/load.md defines the criteria. A run of less than 90
+/// minutes can miss the memory criterion, because the buffers of watches still grow after the warm-up.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -73,10 +73,10 @@ async fn run(args: &SoakArgs, mut report: Report, output: Output) -> Result<Repo
             tokio::try_join!(faults::run(&nodes, start, every, count, output), async { Ok(workload.run().await) })
         };
         let (faults, of_clients) = sampler.during(PHASE, &nodes, both).await?;
-        report.criteria.push(nodes.judge_equal("the nodes become equal").await);
+        report.criteria.push(nodes.check_equal("the nodes become equal").await);
         report.criteria.push(ledger.check("no acknowledged write is lost", clients).await);
         report.criteria.extend(of_clients);
-        report.criteria.push(watches.judge(clients).await);
+        report.criteria.push(watches.evaluate(clients).await);
         Ok::<_, Error>(faults)
     };
     let faults = tokio::select! {
@@ -85,13 +85,13 @@ async fn run(args: &SoakArgs, mut report: Report, output: Output) -> Result<Repo
         never = alerts.poll(clients, start) => match never {},
     };
     sampler.plot().await?;
-    report.criteria.extend(workload.requests.lock().judge(&faults));
-    report.criteria.push(alerts.judge_silent(&faults));
+    report.criteria.extend(workload.requests.lock().evaluate(&faults));
+    report.criteria.push(alerts.check_silent(&faults));
     match every / 3 >= FAULT_MIN {
-        true => report.criteria.push(alerts.judge_fired(&faults)),
+        true => report.criteria.push(alerts.check_fired(&faults)),
         false => output.say("The faults were too short to check that they fire their alerts."),
     }
-    let level = |name, measure, noise| sampler.judge_level(name, PHASE, measure, noise);
+    let level = |name, measure, noise| sampler.check_level(name, PHASE, measure, noise);
     report.criteria.extend([
         level("memory levels off", MEMORY, 0.0),
         // The file of sled grows by segments of 2 MiB.
@@ -101,8 +101,8 @@ async fn run(args: &SoakArgs, mut report: Report, output: Output) -> Result<Repo
         level("the median latency levels off", P50, 3.0),
         level("the 99th percentile levels off", P99, 20.0),
     ]);
-    report.figures.push(Figure::once("length", length.as_secs_f64() / 60.0, "minutes"));
-    report.figures.push(Figure::once("faults", f64::from(count), "faults"));
+    report.figures.push(Measurement::once("length", length.as_secs_f64() / 60.0, "minutes"));
+    report.figures.push(Measurement::once("faults", f64::from(count), "faults"));
     report.figures.extend(sampler.cpu_figures());
     Ok(report)
 }

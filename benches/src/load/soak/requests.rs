@@ -38,16 +38,16 @@ impl Requests {
         tally.failed.extend(cause.map(|cause| Failure { node, time, cause }));
     }
 
-    pub fn judge(&self, faults: &[Fault]) -> [Criterion; 2] {
+    pub fn evaluate(&self, faults: &[Fault]) -> [Criterion; 2] {
         [
-            self.documents.judge("each running node reads and writes documents", faults),
-            self.others.judge("no other request fails between the faults", faults),
+            self.documents.evaluate("each running node reads and writes documents", faults),
+            self.others.evaluate("no other request fails between the faults", faults),
         ]
     }
 }
 
 impl Tally {
-    fn judge(&self, name: &str, faults: &[Fault]) -> Criterion {
+    fn evaluate(&self, name: &str, faults: &[Fault]) -> Criterion {
         let unexplained = self.failed.iter().filter(|it| !faults.iter().any(|fault| it.is_caused_by(fault)));
         let wrong: Vec<_> = unexplained.map(|it| format!("at {} s: {}", it.time.start.as_secs(), it.cause)).collect();
         Criterion::without(name, &wrong, self.count, &format!("requests, {} failed", self.failed.len()))

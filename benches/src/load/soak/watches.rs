@@ -36,7 +36,7 @@ impl Watches {
     }
 
     /// Call this after the last write, while the watches still run.
-    pub async fn judge(&self, clients: &[Client]) -> Criterion {
+    pub async fn evaluate(&self, clients: &[Client]) -> Criterion {
         let mut wrong = Vec::new();
         for (client, view) in clients.iter().zip(&self.0) {
             let equal = async {

@@ -1,4 +1,4 @@
-"""A store for LangGraph. The manual is docs/langgraph.md in the repository."""
+"""A store for LangGraph. The manual is docs/fleet/langgraph.md in the repository."""
 
 from importlib.util import find_spec
 

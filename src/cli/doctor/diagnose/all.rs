@@ -4,7 +4,7 @@ use super::{clock, disk, limits, node, owners, ports, versions};
 use crate::doctor::finding::{Check, Finding, Report};
 use crate::doctor::gather::{Facts, Live, NodeFacts, Silence};
 
-pub fn judge(facts: &Facts) -> Report {
+pub fn diagnose(facts: &Facts) -> Report {
     let synchronized = clock::synchronized(&facts.host.is_synchronized);
     let findings = match &facts.node {
         Ok(node) if node.is_other_node => of_other_node(node, synchronized),
@@ -31,7 +31,7 @@ fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
         Ok(files) => {
             findings.push(disk::space(&files.mount, settings.checkpoint_to.is_none() || files.shares_mount()));
             findings.push(disk::file_system(&files.mount, settings.store.name()));
-            findings.extend(owners::judge(files));
+            findings.extend(owners::diagnose(files));
             findings.extend([disk::sync(sync_ms), disk::checkpoints(settings, files, facts.has_read_only_checkpoints)]);
             findings.extend(disk::damaged_stores(files));
         }

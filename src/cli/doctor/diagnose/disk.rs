@@ -178,7 +178,7 @@ mod tests {
 
     #[test]
     fn checkpoints_are_ok_only_away_from_the_host() {
-        let judge = |settings: &str, checkpoint_mount| {
+        let diagnose = |settings: &str, checkpoint_mount| {
             checkpoints(
                 &config(settings).settings,
                 &Files { mount: mount("ext4", 1, 0), checkpoint_mount, ..files() },
@@ -186,27 +186,28 @@ mod tests {
             )
         };
         let to = "checkpoint_to = '/b'";
-        judge("", None).assert(Level::Warning, &["only in the data directory"]);
-        judge(to, Some(mount("ext4", 1, 0))).assert(Level::Warning, &["same file system"]);
-        judge(to, Some(mount("ext4", 2, 0))).assert(Level::Warning, &["may be lost"]);
-        judge(to, Some(mount("nfs4", 2, 0))).assert(Level::Ok, &["/b"]);
-        judge(&format!("{to}\ncheckpoint_every = 'off'"), Some(mount("nfs4", 2, 0))).assert(Level::Warning, &["off"]);
+        diagnose("", None).assert(Level::Warning, &["only in the data directory"]);
+        diagnose(to, Some(mount("ext4", 1, 0))).assert(Level::Warning, &["same file system"]);
+        diagnose(to, Some(mount("ext4", 2, 0))).assert(Level::Warning, &["may be lost"]);
+        diagnose(to, Some(mount("nfs4", 2, 0))).assert(Level::Ok, &["/b"]);
+        diagnose(&format!("{to}\ncheckpoint_every = 'off'"), Some(mount("nfs4", 2, 0)))
+            .assert(Level::Warning, &["off"]);
         let on_nfs = Files { checkpoint_mount: Some(mount("nfs4", 2, 0)), ..files() };
         checkpoints(&config(to).settings, &on_nfs, true).assert(Level::Failure, &["ReadWritePaths=-/b"]);
-        judge("checkpoint_to = 'ftp://me:pw@h/b'", None).assert(Level::Failure, &["ftp://[hidden]@h/b"]);
+        diagnose("checkpoint_to = 'ftp://me:pw@h/b'", None).assert(Level::Failure, &["ftp://[hidden]@h/b"]);
     }
 
     #[test]
     fn the_user_of_the_node_must_be_able_to_write_the_checkpoints() {
-        let judge = |kind, uid, mode| {
+        let diagnose = |kind, uid, mode| {
             let (checkpoint_mount, checkpoint_dir) = (Some(mount(kind, 2, 0)), Some(entry("/b", uid, mode)));
             let files = Files { checkpoint_mount, checkpoint_dir, ..files() };
             checkpoints(&config("checkpoint_to = '/b'").settings, &files, false)
         };
-        judge("ext4", 0, 0o755).assert(Level::Failure, &["chown u7 /b"]);
-        judge("nfs4", 0, 0o755).assert(Level::Warning, &["chown u7 /b"]);
-        judge("nfs4", 0, 0o775).assert(Level::Ok, &[]);
-        judge("nfs4", 7, 0o700).assert(Level::Ok, &[]);
+        diagnose("ext4", 0, 0o755).assert(Level::Failure, &["chown u7 /b"]);
+        diagnose("nfs4", 0, 0o755).assert(Level::Warning, &["chown u7 /b"]);
+        diagnose("nfs4", 0, 0o775).assert(Level::Ok, &[]);
+        diagnose("nfs4", 7, 0o700).assert(Level::Ok, &[]);
     }
 
     #[test]

@@ -67,13 +67,13 @@ mod tests {
 
     #[test]
     fn a_low_limit_of_files_is_a_warning_until_it_is_reached() {
-        let judge = |pid, open, open_files_max| {
+        let diagnose = |pid, open, open_files_max| {
             open_files(&Ok(Process { pid, open_files: open, open_files_max, ..Process::default() }))
         };
-        judge(Some(7), 30, 4_096).assert(Level::Ok, &["30 of at most 4096"]);
-        judge(Some(7), 30, 1_024).assert(Level::Warning, &["LimitNOFILE"]);
-        judge(Some(7), 9_000, 10_000).assert(Level::Failure, &["LimitNOFILE"]);
-        judge(None, 9, 1_024).assert(Level::Warning, &["this shell"]);
+        diagnose(Some(7), 30, 4_096).assert(Level::Ok, &["30 of at most 4096"]);
+        diagnose(Some(7), 30, 1_024).assert(Level::Warning, &["LimitNOFILE"]);
+        diagnose(Some(7), 9_000, 10_000).assert(Level::Failure, &["LimitNOFILE"]);
+        diagnose(None, 9, 1_024).assert(Level::Warning, &["this shell"]);
         open_files(&Err("denied".to_owned())).assert(Level::Unknown, &["denied"]);
     }
 

@@ -11,7 +11,7 @@ mod owners;
 mod ports;
 mod versions;
 
-pub use all::judge;
+pub use all::diagnose;
 
 /// The fix for a node that has missed a rotation of the cluster key.
 const NEW_JOIN_STRING: &str = "Run `folkmoot invite` on a member with the new key, and restart the affected node with \

@@ -137,12 +137,12 @@ fn quorum(voters: &Probe<Voters>) -> Finding {
 pub fn alerts(alerts: &[AlertView]) -> Vec<Finding> {
     let check = Check("cluster.alerts");
     let latest: BTreeMap<&str, &AlertView> = alerts.iter().map(|alert| (alert.kind.as_str(), alert)).collect();
-    let judge = |alert: &&AlertView| {
+    let diagnose = |alert: &&AlertView| {
         let (level, fix) = advice(&alert.kind);
         let at = jiff::Timestamp::from_second((alert.at / 1_000).cast_signed()).unwrap_or_default();
         check.problem(level, format!("{} at {at}: {}", alert.kind, alert.text), fix)
     };
-    if latest.is_empty() { vec![check.ok("no alert fires")] } else { latest.values().map(judge).collect() }
+    if latest.is_empty() { vec![check.ok("no alert fires")] } else { latest.values().map(diagnose).collect() }
 }
 
 /// An alert is a failure if the problem stays until somebody acts. Other alerts may be about the past.
@@ -158,7 +158,7 @@ fn advice(kind: &str) -> (Level, &'static str) {
         "skewed" | "clock_behind" => (Warning, "Check the time service of this host, and of the host in this alert"),
         "voter_lost" => (Warning, "See ports.members. If the host never comes back, add a new host with the same name"),
         "not_voting" => (Failure, "Start the other voters. If there are none, read `folkmoot members recover --help`"),
-        "second_cluster" => (Failure, "See \"A host has created a second cluster\" in docs/operate.md"),
+        "second_cluster" => (Failure, "See \"A host has created a second cluster\" in docs/cluster/operate.md"),
         "writes_waiting" => (Warning, "Start the members that are away. Do not delete store.damaged-<time> yet"),
         "key_rotated" => (Failure, NEW_JOIN_STRING),
         "checkpoint_failed" => (Failure, "Remove the cause, and run `folkmoot checkpoint create`"),
@@ -257,29 +257,29 @@ pub(super) mod tests {
     #[test]
     fn a_silent_node_is_a_failure_only_if_it_certainly_runs() {
         let (runs, hangs) = (Presence::Runs { pid: Some(7) }, Silence::NoAnswer("late".to_owned()));
-        let judge = |presence: &Presence, is_paused, silence: &Silence| {
+        let diagnose = |presence: &Presence, is_paused, silence: &Silence| {
             state(presence, &Ok(Process { pid: Some(7), is_paused, ..Process::default() }), &Err(silence.clone()))
         };
-        judge(&runs, false, &hangs).assert(Level::Failure, &["late", "doctor bundle"]);
-        judge(&runs, true, &hangs).assert(Level::Failure, &["kill -CONT 7"]);
-        judge(&runs, false, &Silence::Denied).assert(Level::Unknown, &["as root"]);
-        judge(&Presence::Unknown("denied".to_owned()), false, &hangs).assert(Level::Unknown, &["denied"]);
-        judge(&Presence::Stopped, false, &Silence::NotRunning).assert(Level::Warning, &["systemctl start"]);
-        judge(&Presence::New, false, &Silence::NotRunning).assert(Level::Ok, &[]);
+        diagnose(&runs, false, &hangs).assert(Level::Failure, &["late", "doctor bundle"]);
+        diagnose(&runs, true, &hangs).assert(Level::Failure, &["kill -CONT 7"]);
+        diagnose(&runs, false, &Silence::Denied).assert(Level::Unknown, &["as root"]);
+        diagnose(&Presence::Unknown("denied".to_owned()), false, &hangs).assert(Level::Unknown, &["denied"]);
+        diagnose(&Presence::Stopped, false, &Silence::NotRunning).assert(Level::Warning, &["systemctl start"]);
+        diagnose(&Presence::New, false, &Silence::NotRunning).assert(Level::Ok, &[]);
     }
 
     #[test]
     fn a_node_without_a_quorum_or_that_is_not_ready_is_a_failure() {
-        let judge = |has: bool, count: usize| {
+        let diagnose = |has: bool, count: usize| {
             let voters = json!({
                 "version": 1, "voters": vec!["n"; count], "names": {},
                 "changing": false, "is_voter": true, "quorum": has,
             });
             quorum(&Ok(from_value(voters).unwrap()))
         };
-        judge(false, 3).assert(Level::Failure, &["members recover"]);
-        judge(true, 2).assert(Level::Warning, &["third host"]);
-        judge(true, 3).assert(Level::Ok, &[]);
+        diagnose(false, 3).assert(Level::Failure, &["members recover"]);
+        diagnose(true, 2).assert(Level::Warning, &["third host"]);
+        diagnose(true, 3).assert(Level::Ok, &[]);
         ready(&Ok(Some("catching up".to_owned())), false).assert(Level::Failure, &["catching up"]);
         ready(&Err("late".to_owned()), false).assert(Level::Unknown, &["late"]);
     }

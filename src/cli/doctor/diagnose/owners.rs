@@ -10,7 +10,7 @@ const CHECK: Check = Check("disk.permissions");
 /// A node does not start if other users can read these files.
 const SECRET_FILES: [&str; 2] = ["node.key", "cluster.keys"];
 
-pub fn judge(files: &Files) -> Vec<Finding> {
+pub fn diagnose(files: &Files) -> Vec<Finding> {
     let (dir, user, owner) = (files.dir.path.display(), &files.user, &files.dir.owner);
     if !files.dir.is_dir {
         return vec![CHECK.failure(format!("{dir} is not a directory"), "Choose another data_dir")];
@@ -123,7 +123,7 @@ pub(super) mod tests {
     fn only(change: impl FnOnce(&mut Files)) -> Finding {
         let mut files = files();
         change(&mut files);
-        let mut findings = judge(&files);
+        let mut findings = diagnose(&files);
         assert_eq!(findings.len(), 1, "{findings:?}");
         findings.remove(0)
     }

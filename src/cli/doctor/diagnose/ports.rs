@@ -60,7 +60,7 @@ pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<Finding> {
         return Vec::new();
     }
     let check = Check("ports.members");
-    let judge = |member: &MemberView| {
+    let diagnose = |member: &MemberView| {
         let (name, peer) = (&member.name, peers.iter().flatten().find(|peer| peer.node == member.node));
         let error = peer.and_then(|peer| peer.last_error.as_deref()).unwrap_or("it does not answer");
         match member.state.as_str() {
@@ -82,7 +82,8 @@ pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<Finding> {
             )),
         }
     };
-    let mut findings: Vec<Finding> = view.members.iter().filter(|member| !member.is_self).filter_map(judge).collect();
+    let mut findings: Vec<Finding> =
+        view.members.iter().filter(|member| !member.is_self).filter_map(diagnose).collect();
     for seed in &view.joining {
         let error = seed.last_error.as_deref().unwrap_or("no member has admitted this node yet");
         let error = error.strip_prefix(&format!("{}: ", seed.address)).unwrap_or(error);
@@ -107,14 +108,16 @@ mod tests {
 
     #[test]
     fn a_port_must_be_free_before_a_start_and_served_after_it() {
-        let judge = |state, presence| port(&Port { setting: "api", address: ([0; 4], 7117).into(), state }, presence);
+        let diagnose =
+            |state, presence| port(&Port { setting: "api", address: ([0; 4], 7117).into(), state }, presence);
         let runs = Presence::Runs { pid: Some(7) };
-        judge(PortState::Free, &Presence::New).assert(Level::Ok, &["free"]);
-        judge(PortState::Taken, &Presence::Stopped).assert(Level::Failure, &["sport = :7117"]);
-        judge(PortState::Unusable("no such address".to_owned()), &Presence::New).assert(Level::Failure, &["no such"]);
-        judge(PortState::Served, &runs).assert(Level::Ok, &["this node"]);
-        judge(PortState::Free, &runs).assert(Level::Warning, &["restart"]);
-        judge(PortState::InUse, &runs).assert(Level::Unknown, &[]);
+        diagnose(PortState::Free, &Presence::New).assert(Level::Ok, &["free"]);
+        diagnose(PortState::Taken, &Presence::Stopped).assert(Level::Failure, &["sport = :7117"]);
+        diagnose(PortState::Unusable("no such address".to_owned()), &Presence::New)
+            .assert(Level::Failure, &["no such"]);
+        diagnose(PortState::Served, &runs).assert(Level::Ok, &["this node"]);
+        diagnose(PortState::Free, &runs).assert(Level::Warning, &["restart"]);
+        diagnose(PortState::InUse, &runs).assert(Level::Unknown, &[]);
     }
 
     #[test]

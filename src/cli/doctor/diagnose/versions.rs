@@ -67,12 +67,14 @@ pub fn store(
         Ok(None) => return check.ok("there is no store yet"),
         Err(OpenError::Io { cause }) => return check.unknown(format!("cannot read the store: {cause}"), AS_NODE_USER),
         Err(error @ OpenError::OlderFormat { .. }) => {
-            return check.failure(error.to_string(), "Follow \"Upgrade\" in docs/operate.md");
+            return check.failure(error.to_string(), "Follow \"Upgrade\" in docs/cluster/operate.md");
         }
         Err(error @ OpenError::NewerFormat { .. }) => {
             return check.failure(error.to_string(), "Install the newer version");
         }
-        Err(error) => return check.failure(error.to_string(), "Follow \"The store is damaged\" in docs/operate.md"),
+        Err(error) => {
+            return check.failure(error.to_string(), "Follow \"The store is damaged\" in docs/cluster/operate.md");
+        }
     };
     let encrypted = if format.is_encrypted() { ", encrypted" } else { "" };
     let text = format!("the store has the format {} ({}{encrypted})", format.version, format.kind);
@@ -87,7 +89,7 @@ pub fn store(
         ),
         (false, Ok(true)) => check.failure(
             format!("{text} and is not encrypted, but the settings name a key"),
-            "Remove the key from the settings, or follow docs/encryption.md to encrypt an existing node",
+            "Remove the key from the settings, or follow docs/cluster/encryption.md to encrypt an existing node",
         ),
         _ => check.ok(text),
     }
@@ -111,29 +113,29 @@ mod tests {
 
     #[test]
     fn only_the_version_of_a_connected_member_is_known() {
-        let judge = |link: &str, version: &str| {
+        let diagnose = |link: &str, version: &str| {
             let peers = json!([{ "node": "n", "link": link, "version": version }]);
             members(&live(json!([{ "node": "n", "name": "h2" }]), peers)).unwrap()
         };
-        judge("linked", "1.0.0").assert(Level::Ok, &[]);
-        judge("linked", "2.0.0").assert(Level::Warning, &["h2 has 2.0.0"]);
-        judge("waiting", "1.0.0").assert(Level::Unknown, &["h2"]);
+        diagnose("linked", "1.0.0").assert(Level::Ok, &[]);
+        diagnose("linked", "2.0.0").assert(Level::Warning, &["h2 has 2.0.0"]);
+        diagnose("waiting", "1.0.0").assert(Level::Unknown, &["h2"]);
     }
 
     #[test]
     fn a_store_must_fit_the_program_and_the_settings() {
-        let judge = |line: &str, kind: &str, has_key: bool| {
+        let diagnose = |line: &str, kind: &str, has_key: bool| {
             let dir = tempfile::tempdir().unwrap();
             std::fs::create_dir(dir.path().join("store")).unwrap();
             std::fs::write(dir.path().join("store/FORMAT"), format!("folkmoot-store {line}\n")).unwrap();
             store(&folkmoot_node::store::format_of(dir.path()), kind, &Ok(has_key), &Presence::Stopped)
         };
-        judge("5 sled", "sled", false).assert(Level::Ok, &["format 5"]);
-        judge("4 sled", "sled", false).assert(Level::Failure, &["format 4", "folkmoot export"]);
-        judge("99 sled", "sled", false).assert(Level::Failure, &["format 99", "Install the newer"]);
-        judge("5 redb", "sled", false).assert(Level::Failure, &["store = \"redb\""]);
-        judge("5 sled key-1", "sled", false).assert(Level::Warning, &["encryption_key_file"]);
-        judge("5 sled", "sled", true).assert(Level::Failure, &["not encrypted"]);
-        judge("x", "sled", false).assert(Level::Failure, &["damaged"]);
+        diagnose("5 sled", "sled", false).assert(Level::Ok, &["format 5"]);
+        diagnose("4 sled", "sled", false).assert(Level::Failure, &["format 4", "folkmoot export"]);
+        diagnose("99 sled", "sled", false).assert(Level::Failure, &["format 99", "Install the newer"]);
+        diagnose("5 redb", "sled", false).assert(Level::Failure, &["store = \"redb\""]);
+        diagnose("5 sled key-1", "sled", false).assert(Level::Warning, &["encryption_key_file"]);
+        diagnose("5 sled", "sled", true).assert(Level::Failure, &["not encrypted"]);
+        diagnose("x", "sled", false).assert(Level::Failure, &["damaged"]);
     }
 }

@@ -1,4 +1,4 @@
-//! Reads the facts that the doctor judges. Nothing here changes a file, takes a lock, or waits without a limit.
+//! Reads the facts that the doctor evaluates. Nothing here changes a file, takes a lock, or waits without a limit.
 //!
 //! Start reading in `facts`.
 

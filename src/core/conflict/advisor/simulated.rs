@@ -5,7 +5,8 @@ use super::case::{Case, Decision, Kind, STRATEGIES, Severity};
 use super::habit::Habits;
 use crate::crdt::Resolver::{self, *};
 
-/// A simulated person, who follows one habit. The table in `docs/advisor.md` lists each operator under its `name`.
+/// A simulated person, who follows one habit. The table in `docs/cluster/advisor.md` lists each operator under its
+/// `name`.
 #[derive(Clone, Copy, Debug)]
 pub struct Operator {
     pub name: &'static str,

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value as Json};
 
 use super::{Class, Conflict, conflict_id, of_rule};
-use crate::conflict::judge::{Judge, Ready, id_of, of_document};
+use crate::conflict::detector::{ConflictDetector, Ready, id_of, of_document};
 use crate::conflict::variables::{STEPS_MAX, Spent};
 use crate::document::rule::{Over, Rule};
 
@@ -29,23 +29,23 @@ pub const DOCUMENTS_MAX: usize = 1 << 17;
 pub const LISTED_MAX: usize = 4_096;
 
 /// Returns true if any rule of the collection involves more than one document.
-pub fn has_rules(judge: &Judge) -> bool {
-    judge.rules().iter().any(|ready| ready.rule.over.is_some() || ready.rule.exclusive.is_some())
+pub fn has_rules(detector: &ConflictDetector) -> bool {
+    detector.rules().iter().any(|ready| ready.rule.over.is_some() || ready.rule.exclusive.is_some())
 }
 
 /// The other collections that the rules of a collection read.
-pub fn looks_at(judge: &Judge) -> impl Iterator<Item = &str> {
-    judge.rules().iter().filter_map(|ready| ready.rule.over.as_ref()).map(|over| over.collection.as_str())
+pub fn looks_at(detector: &ConflictDetector) -> impl Iterator<Item = &str> {
+    detector.rules().iter().filter_map(|ready| ready.rule.over.as_ref()).map(|over| over.collection.as_str())
 }
 
 /// Checks a collection against its cross-document rules. `other` returns another collection by name.
 pub fn across<'a>(
-    judge: &Judge,
+    detector: &ConflictDetector,
     collection: &'a Collection,
     other: impl Fn(&str) -> Option<&'a Collection>,
 ) -> Vec<Conflict> {
     let mut found = Vec::new();
-    for ready in judge.rules() {
+    for ready in detector.rules() {
         if let Some(cause) = too_many(ready, collection, &other) {
             let first = collection.keys().next().map_or("", String::as_str);
             found.push(of_rule(&ready.rule, first, cause));
@@ -250,9 +250,9 @@ mod tests {
         documents.into_iter().map(|(id, value)| (format!("{name}/{id}"), fields(value))).collect()
     }
 
-    fn judged(schema: &str, own: &Collection, items: &Collection) -> Vec<Conflict> {
-        let judge = Judge::of(&Arc::new(Schema::parse(schema).unwrap()));
-        across(&judge, own, |name| (name == "vms").then_some(items))
+    fn detect_conflicts(schema: &str, own: &Collection, items: &Collection) -> Vec<Conflict> {
+        let detector = ConflictDetector::of(&Arc::new(Schema::parse(schema).unwrap()));
+        across(&detector, own, |name| (name == "vms").then_some(items))
     }
 
     const MEMORY: &str = "[[rules]]\nname = \"memory\"\nseverity = \"critical\"\ncheck = \"total <= doc.memory_mb\"\n\
@@ -267,7 +267,7 @@ mod tests {
             json!({"a": {"host": "h1", "memory_mb": 60}, "b": {"host": "h1", "memory_mb": 60},
             "c": {"host": "h2", "memory_mb": 100}}),
         );
-        let found = |condition: &str| judged(&MEMORY.replace("WHERE", condition), &hosts, &vms);
+        let found = |condition: &str| detect_conflicts(&MEMORY.replace("WHERE", condition), &hosts, &vms);
         let joined = found("item.host == id");
         assert_eq!(joined.iter().map(|c| c.document.as_str()).collect::<Vec<_>>(), ["workers/h1"]);
         assert!(joined[0].cause.as_ref().unwrap().contains("the total of 2 vms is 120"), "{joined:?}");
@@ -279,7 +279,7 @@ mod tests {
     fn conflicts_beyond_the_limit_are_counted_but_not_listed() {
         let vm = |n: usize| (format!("vms/{n}"), Map::from_iter([("ip".to_owned(), json!(n / 2))]));
         let vms: Collection = (0..2 * (LISTED_MAX + 7)).map(vm).collect();
-        let found = judged("[[rules]]\nname = \"address\"\nexclusive = \"ip\"", &vms, &vms);
+        let found = detect_conflicts("[[rules]]\nname = \"address\"\nexclusive = \"ip\"", &vms, &vms);
         assert_eq!(found.len(), LISTED_MAX + 1);
         assert!(found[LISTED_MAX].cause.as_ref().unwrap().starts_with("7 more"), "{:?}", found[LISTED_MAX]);
     }
@@ -289,7 +289,7 @@ mod tests {
         let text = MEMORY.replace("WHERE", "item.host == doc.rack").replace("total <= doc.memory_mb", "count == 0");
         let hosts = collection("workers", json!({"none": {}, "null": {"rack": null}, "r1": {"rack": "r1"}}));
         let vms = collection("vms", json!({"a": {}, "b": {"host": null}, "c": {"host": "r1"}}));
-        let found = judged(&text, &hosts, &vms);
+        let found = detect_conflicts(&text, &hosts, &vms);
         assert_eq!(found.iter().map(|c| c.document.as_str()).collect::<Vec<_>>(), ["workers/r1"]);
     }
 
@@ -298,7 +298,7 @@ mod tests {
         let found = |rack: Json, host: Json| {
             let text = MEMORY.replace("WHERE", "item.host == doc.rack").replace("total <= doc.memory_mb", "count == 0");
             let hosts = collection("workers", json!({"h": {"rack": rack}}));
-            judged(&text, &hosts, &collection("vms", json!({"a": {"host": host}}))).len()
+            detect_conflicts(&text, &hosts, &collection("vms", json!({"a": {"host": host}}))).len()
         };
         assert_eq!(found(json!(1), json!(1.0)), 1);
         assert_eq!(found(json!(-0.0), json!(0)), 1);
@@ -308,7 +308,10 @@ mod tests {
         assert_eq!(found(json!(1), json!("1")), 0);
         assert_eq!(found(json!(9_007_199_254_740_993_u64), json!(9_007_199_254_740_992.0)), 0, "exactly");
         let vms = collection("vms", json!({"a": {"slot": 1}, "b": {"slot": 1.0}, "c": {"slot": 2}}));
-        assert_eq!(judged("[[rules]]\nname = \"slot\"\nexclusive = \"slot\"", &vms, &vms)[0].others, ["vms/b"]);
+        assert_eq!(
+            detect_conflicts("[[rules]]\nname = \"slot\"\nexclusive = \"slot\"", &vms, &vms)[0].others,
+            ["vms/b"]
+        );
     }
 
     #[test]
@@ -317,7 +320,7 @@ mod tests {
             "vms",
             json!({"a": {"ip": "10.0.0.1"}, "b": {"ip": "10.0.0.1"}, "c": {"ip": "10.0.0.2"}, "d": {}, "e": {"ip": null}}),
         );
-        let found = judged("[[rules]]\nname = \"address\"\nexclusive = \"ip\"", &vms, &vms);
+        let found = detect_conflicts("[[rules]]\nname = \"address\"\nexclusive = \"ip\"", &vms, &vms);
         assert_eq!(found.len(), 1);
         assert_eq!((found[0].class, found[0].document.as_str()), (Class::Contention, "vms/a"));
         assert_eq!(found[0].others, ["vms/b"]);

@@ -19,14 +19,14 @@ fn in_force() -> InForce<'static> {
     InForce { policies: &NONE.0, custom_resolvers: &NONE.1, advisor: None, spent: None }
 }
 
-fn judge(schema: &str) -> Judge {
-    Judge::of(&Arc::new(Schema::parse(schema).unwrap()))
+fn detector(schema: &str) -> ConflictDetector {
+    ConflictDetector::of(&Arc::new(Schema::parse(schema).unwrap()))
 }
 
 #[track_caller]
 fn settled(resolver: &str, base: Option<Json>, values: &[Json]) -> Json {
     let mut view = contested("f", base, values);
-    let told = judge(&format!("[fields.f]\ntype = \"contested\"\nresolver = {resolver}")).settle(
+    let told = detector(&format!("[fields.f]\ntype = \"contested\"\nresolver = {resolver}")).settle(
         "things/1",
         &mut view,
         in_force(),
@@ -37,9 +37,9 @@ fn settled(resolver: &str, base: Option<Json>, values: &[Json]) -> Json {
 
 #[track_caller]
 fn verdict(resolver: &str, values: &[Json]) -> Verdict {
-    let judge = judge(&format!("[fields.f]\ntype = \"contested\"\nresolver = {resolver}"));
+    let detector = detector(&format!("[fields.f]\ntype = \"contested\"\nresolver = {resolver}"));
     let mut view = contested("f", None, values);
-    judge.settle("things/1", &mut view, in_force()).remove(0).verdict
+    detector.settle("things/1", &mut view, in_force()).remove(0).verdict
 }
 
 #[test]
@@ -87,26 +87,26 @@ fn three_way_keeps_both_changes_and_names_the_one_that_lost() {
     scaled["image"] = json!("web:0");
     upgraded["image"] = json!("web:2");
     let rules = "\"three_way\"\nmerge = { strategies = { replicas = \"max\" } }";
-    let judge = judge(&format!("[fields.f]\ntype = \"contested\"\nresolver = {rules}"));
+    let detector = detector(&format!("[fields.f]\ntype = \"contested\"\nresolver = {rules}"));
     let mut view = contested("f", Some(base.clone()), &[upgraded, scaled]);
-    let told = judge.settle("things/1", &mut view, in_force()).remove(0).verdict;
+    let told = detector.settle("things/1", &mut view, in_force()).remove(0).verdict;
     let Verdict::Merged(_, lost) = told else { panic!("{told:?}") };
     assert_eq!((view.fields["f"]["image"].clone(), view.fields["f"]["replicas"].clone()), (json!("web:2"), json!(5)));
     assert_eq!((lost[0].path.as_str(), &lost[0].lost), ("image", &Some(json!("web:0"))));
     assert!(matches!(verdict("\"three_way\"", &[json!(1), json!(2)]), Verdict::Unable(_)), "it needs a base");
     let wrong =
         Schema::parse("[fields.f]\ntype = \"contested\"\nresolver = \"three_way\"\nmerge = { lists = 3 }").unwrap();
-    assert!(Judge::check(&wrong).unwrap_err().to_string().starts_with("field `f`: "));
+    assert!(ConflictDetector::check(&wrong).unwrap_err().to_string().starts_with("field `f`: "));
 }
 
 #[test]
 fn a_resolver_tried_by_name_uses_the_schema_settings_and_no_fallback() {
-    let judge = judge(
+    let detector = detector(
         "[fields.f]\ntype = \"contested\"\nresolver = \"priority\"\norder = [3]\nfallback = [\"max\"]\n\
              [[rules]]\nname = \"small\"\nclass = \"invariant\"\ncheck = \"doc.f < 5\"",
     );
     let view = contested("f", None, &[json!(9), json!(3), json!(4)]);
-    let tried = |resolver| judge.try_on("things/1", "f", &view, resolver, in_force());
+    let tried = |resolver| detector.try_on("things/1", "f", &view, resolver, in_force());
     assert_eq!(tried(Resolver::Priority), Verdict::Settled(json!(3)));
     assert_eq!(tried(Resolver::Rollback), Verdict::Settled(json!(3)), "rollback checks the invariants");
     let Verdict::Unable(cause) = tried(Resolver::Expr) else { panic!("there is no expression") };
@@ -145,7 +145,7 @@ fn a_broken_invariant_on_another_field_does_not_block_a_merge() {
     let merged = |check: &str| {
         let mut view = contested("f", None, &[json!({"a": 1}), json!({"b": 2})]);
         view.fields.insert("other".to_owned(), json!(50));
-        judge(&schema(check)).settle("things/1", &mut view, in_force()).remove(0).verdict
+        detector(&schema(check)).settle("things/1", &mut view, in_force()).remove(0).verdict
     };
     assert!(matches!(merged("doc.other < 10"), Verdict::Merged(..)));
     assert!(matches!(merged("!has(doc.f.a)"), Verdict::Unable(cause) if cause.contains("!has(doc.f.a)")));
@@ -155,7 +155,7 @@ fn a_broken_invariant_on_another_field_does_not_block_a_merge() {
 fn a_resolver_error_is_reported_even_if_the_fallback_succeeds() {
     let schema = "[fields.f]\ntype = \"contested\"\nresolver = \"three_way\"\nfallback = [\"max\"]";
     let mut view = contested("f", None, &[json!(1), json!(2)]);
-    let told = judge(schema).settle("things/1", &mut view, in_force()).remove(0);
+    let told = detector(schema).settle("things/1", &mut view, in_force()).remove(0);
     assert_eq!((told.resolver, view.fields["f"].clone()), (Resolver::Max, json!(2)));
     assert!(told.failed[0].starts_with("three_way: "), "{:?}", told.failed);
 }
@@ -169,7 +169,7 @@ fn an_expression_sees_the_siblings_and_the_document() {
 
 #[test]
 fn a_custom_resolver_fails_until_it_is_registered() {
-    let judge = judge("[fields.f]\ntype = \"contested\"\nresolver = \"custom\"\ncustom = \"longest\"");
+    let detector = detector("[fields.f]\ntype = \"contested\"\nresolver = \"custom\"\ncustom = \"longest\"");
     let longest = |case: &Case<'_>| {
         let longest = case.values().max_by_key(|value| value.as_str().map_or(0, str::len));
         longest.cloned().ok_or_else(|| "no value".to_owned())
@@ -177,10 +177,10 @@ fn a_custom_resolver_fails_until_it_is_registered() {
     let mut custom_resolvers = CustomResolvers::default();
     let mut view = contested("f", None, &[json!("ab"), json!("abc")]);
     let told =
-        judge.settle("things/1", &mut view.clone(), InForce { custom_resolvers: &custom_resolvers, ..in_force() });
+        detector.settle("things/1", &mut view.clone(), InForce { custom_resolvers: &custom_resolvers, ..in_force() });
     assert!(matches!(&told[0].verdict, Verdict::Unable(cause) if cause.contains("`longest`")));
     custom_resolvers.register("longest", Arc::new(longest));
-    judge.settle("things/1", &mut view, InForce { custom_resolvers: &custom_resolvers, ..in_force() });
+    detector.settle("things/1", &mut view, InForce { custom_resolvers: &custom_resolvers, ..in_force() });
     assert_eq!(view.fields["f"], "abc");
 }
 
@@ -190,7 +190,7 @@ fn a_waiting_conflict_shows_the_last_written_value() {
     assert_eq!(verdict("\"manual\"", &[json!(1), json!(2)]), Verdict::Waits(WaitsFor::Person));
     assert_eq!(verdict("\"vote\"", &[json!(1), json!(2)]), Verdict::Waits(WaitsFor::Voters));
     let mut view = contested("f", None, &[json!("last"), json!("first")]);
-    judge("[fields.f]\ntype = \"contested\"\nresolver = \"manual\"").settle("t/1", &mut view, in_force());
+    detector("[fields.f]\ntype = \"contested\"\nresolver = \"manual\"").settle("t/1", &mut view, in_force());
     assert_eq!(view.fields["f"], "last");
 }
 
@@ -198,26 +198,26 @@ fn a_waiting_conflict_shows_the_last_written_value() {
 fn a_key_of_a_map_follows_its_maps_resolver() {
     let mut view = contested("by.k", None, &[json!(1), json!(2)]);
     view.fields = [("by".to_owned(), json!({"k": 1, "other": 5}))].into_iter().collect();
-    let judge = judge("[fields.by]\ntype = \"map\"\nresolver = \"max\"");
-    judge.settle("things/1", &mut view, in_force());
+    let detector = detector("[fields.by]\ntype = \"map\"\nresolver = \"max\"");
+    detector.settle("things/1", &mut view, in_force());
     assert_eq!(view.fields["by"], json!({"k": 2, "other": 5}));
 }
 
 #[test]
 fn a_parse_error_names_the_rule_or_field() {
     let schema = Schema::parse("[[rules]]\nname = \"r\"\ncheck = \"doc. <\"").unwrap();
-    assert!(Judge::check(&schema).unwrap_err().to_string().starts_with("rule `r`: line 1"));
+    assert!(ConflictDetector::check(&schema).unwrap_err().to_string().starts_with("rule `r`: line 1"));
     let schema = Schema::parse("[fields.f]\ntype = \"contested\"\nresolver = \"expr\"\nexpr = \"(\"").unwrap();
-    assert!(Judge::check(&schema).unwrap_err().to_string().starts_with("field `f`: "));
+    assert!(ConflictDetector::check(&schema).unwrap_err().to_string().starts_with("field `f`: "));
 }
 
 /// The conflicts of a field with these siblings and this base.
 fn listed(resolver: &str, base: Result<Json, NoBase>, values: &[Json]) -> Vec<Conflict> {
-    let judge = judge(&format!("[fields.f]\ntype = \"contested\"\nresolver = {resolver}"));
+    let detector = detector(&format!("[fields.f]\ntype = \"contested\"\nresolver = {resolver}"));
     let mut view = contested("f", base.clone().ok(), values);
     view.siblings.values_mut().flatten().for_each(|sibling| sibling.no_base = base.clone().err());
-    let settlements = judge.settle("things/1", &mut view, in_force());
-    within("things/1", &view, &settlements, &judge, &Spent::default())
+    let settlements = detector.settle("things/1", &mut view, in_force());
+    within("things/1", &view, &settlements, &detector, &Spent::default())
 }
 
 #[test]

@@ -36,12 +36,12 @@ pub(super) type Groups<'a> = SmallVec<[Group<'a>; 2]>;
 
 /// The change to the base at a path.
 #[derive(Debug)]
-pub(super) enum Outcome<'a> {
+pub(super) enum PathOutcome<'a> {
     Base,
     Take(&'a Json),
     Remove,
     /// These members change, and the others stay. The base is an object.
-    Members(Vec<(&'a str, Outcome<'a>)>),
+    Members(Vec<(&'a str, PathOutcome<'a>)>),
     Whole(Json),
 }
 
@@ -73,7 +73,7 @@ impl<'a, 'r> Walk<'a, 'r> {
         at: &Trail<'_>,
         base: Option<&'a Json>,
         views: &[View<'a>],
-    ) -> Result<Outcome<'a>, MergeError> {
+    ) -> Result<PathOutcome<'a>, MergeError> {
         // Objects are compared member by member. Comparing whole objects would compare a nested value once for each
         // object that contains it.
         let by_member =
@@ -82,11 +82,11 @@ impl<'a, 'r> Walk<'a, 'r> {
             return self.members(at, base, views);
         }
         if views.iter().all(|view| view.value == base) {
-            return Ok(Outcome::Base);
+            return Ok(PathOutcome::Base);
         }
         let groups = groups(base, views);
         match &groups[..] {
-            [only] if !self.adds_up(at, only) => Ok(only.value.map_or(Outcome::Remove, Outcome::Take)),
+            [only] if !self.adds_up(at, only) => Ok(only.value.map_or(PathOutcome::Remove, PathOutcome::Take)),
             _ => self.contested(at, base, groups),
         }
     }
@@ -96,7 +96,7 @@ impl<'a, 'r> Walk<'a, 'r> {
         at: &Trail<'_>,
         base: Option<&'a Json>,
         views: &[View<'a>],
-    ) -> Result<Outcome<'a>, MergeError> {
+    ) -> Result<PathOutcome<'a>, MergeError> {
         let mut own = Entries::of(base);
         let mut theirs: SmallVec<[Entries<'a>; 4]> = views.iter().map(|view| Entries::of(view.value)).collect();
         let mut changed = Vec::new();
@@ -113,14 +113,14 @@ impl<'a, 'r> Walk<'a, 'r> {
                 continue;
             }
             match self.value(&at.key(key.name), base, &row)? {
-                Outcome::Base => {}
+                PathOutcome::Base => {}
                 outcome => changed.push((key.name, outcome)),
             }
         }
         Ok(match base {
-            Some(Json::Object(_)) if changed.is_empty() => Outcome::Base,
-            Some(Json::Object(_)) => Outcome::Members(changed),
-            _ => Outcome::Whole(built(changed)),
+            Some(Json::Object(_)) if changed.is_empty() => PathOutcome::Base,
+            Some(Json::Object(_)) => PathOutcome::Members(changed),
+            _ => PathOutcome::Whole(built(changed)),
         })
     }
 
@@ -130,7 +130,7 @@ impl<'a, 'r> Walk<'a, 'r> {
         at: &Trail<'_>,
         base: Option<&'a Json>,
         mut groups: Groups<'a>,
-    ) -> Result<Outcome<'a>, MergeError> {
+    ) -> Result<PathOutcome<'a>, MergeError> {
         if let Some(removal) = groups.iter().position(|group| group.value.is_none()) {
             let strategy = self.rules.strategy(at);
             if let Some(outcome) = self.none_wins(at, strategy, &groups)? {
@@ -142,7 +142,7 @@ impl<'a, 'r> Walk<'a, 'r> {
             let removed = groups.remove(removal);
             if rule == Removal::Wins || (rule == Removal::Newest && removal == 0) {
                 self.overrule(at, groups, why)?;
-                return Ok(Outcome::Remove);
+                return Ok(PathOutcome::Remove);
             }
             self.account.overrule(at, None, removed.sides, why)?;
         }
@@ -154,10 +154,10 @@ impl<'a, 'r> Walk<'a, 'r> {
         at: &Trail<'_>,
         base: Option<&'a Json>,
         mut groups: Groups<'a>,
-    ) -> Result<Outcome<'a>, MergeError> {
-        let Some(first) = groups.first() else { return Ok(Outcome::Base) };
+    ) -> Result<PathOutcome<'a>, MergeError> {
+        let Some(first) = groups.first() else { return Ok(PathOutcome::Base) };
         if groups.len() == 1 && !self.adds_up(at, first) {
-            return Ok(first.value.map_or(Outcome::Remove, Outcome::Take));
+            return Ok(first.value.map_or(PathOutcome::Remove, PathOutcome::Take));
         }
         let mut kind = self.kind(at, first.value);
         if groups.iter().any(|group| self.kind(at, group.value) != kind) {
@@ -174,7 +174,7 @@ impl<'a, 'r> Walk<'a, 'r> {
             self.overrule(at, others, why)?;
             groups = same;
             if let [only] = &groups[..] {
-                return Ok(only.value.map_or(Outcome::Remove, Outcome::Take));
+                return Ok(only.value.map_or(PathOutcome::Remove, PathOutcome::Take));
             }
         }
         let merged = match kind {
@@ -191,7 +191,7 @@ impl<'a, 'r> Walk<'a, 'r> {
         at: &Trail<'_>,
         base: Option<&'a Json>,
         mut groups: Groups<'a>,
-    ) -> Result<Outcome<'a>, MergeError> {
+    ) -> Result<PathOutcome<'a>, MergeError> {
         let strategy = self.rules.strategy(at);
         if let Some(outcome) = self.none_wins(at, strategy, &groups)? {
             return Ok(outcome);
@@ -204,13 +204,13 @@ impl<'a, 'r> Walk<'a, 'r> {
         };
         if let Some(together) = together {
             self.account.settle(at, sides, Why::Strategy(strategy))?;
-            return Ok(Outcome::Whole(together));
+            return Ok(PathOutcome::Whole(together));
         }
         let (winner, why) = pick(strategy, &groups);
         self.account.settle(at, sides, why)?;
         let winner = groups.remove(winner);
         self.overrule(at, groups, why)?;
-        Ok(winner.value.map_or(Outcome::Remove, Outcome::Take))
+        Ok(winner.value.map_or(PathOutcome::Remove, PathOutcome::Take))
     }
 
     /// Handles the strategies that reject all changes to a contested path.
@@ -219,14 +219,14 @@ impl<'a, 'r> Walk<'a, 'r> {
         at: &Trail<'_>,
         strategy: Strategy,
         groups: &Groups<'a>,
-    ) -> Result<Option<Outcome<'a>>, MergeError> {
+    ) -> Result<Option<PathOutcome<'a>>, MergeError> {
         match strategy {
             Strategy::Fail => Err(MergeError::Contested { path: at.to_path() }),
             Strategy::KeepBase => {
                 let why = Why::Strategy(strategy);
                 self.account.settle(at, all_sides(groups), why)?;
                 self.overrule(at, groups.clone(), why)?;
-                Ok(Some(Outcome::Base))
+                Ok(Some(PathOutcome::Base))
             }
             _ => Ok(None),
         }
@@ -239,7 +239,7 @@ impl<'a, 'r> Walk<'a, 'r> {
         rule: &ListRule,
         base: Option<&'a Json>,
         views: &[View<'a>],
-    ) -> Result<Option<Outcome<'a>>, MergeError> {
+    ) -> Result<Option<PathOutcome<'a>>, MergeError> {
         let Some((own, theirs)) = list_elements(rule, base, views) else { return Ok(None) };
         // The elements of the base come first. The added elements follow, from the newest side to the oldest. This
         // order is the same on every node.
@@ -261,7 +261,7 @@ impl<'a, 'r> Walk<'a, 'r> {
             let outcome = self.value(&at.element(keys, item), kept, &row)?;
             items.extend(outcome.into_json(kept));
         }
-        Ok(Some(Outcome::Whole(Json::Array(items))))
+        Ok(Some(PathOutcome::Whole(Json::Array(items))))
     }
 
     /// Returns the union of the changed lists. Returns `None` if the values are not lists of unique elements.
@@ -370,15 +370,15 @@ fn distinct<'s, 'a>(
     own.in_order.iter().chain(added).map(|(identity, item)| (&identity[..], *item))
 }
 
-impl Outcome<'_> {
+impl PathOutcome<'_> {
     /// The merged value. `None` if it was removed.
     pub fn into_json(self, base: Option<&Json>) -> Option<Json> {
         match self {
-            Outcome::Base => base.cloned(),
-            Outcome::Take(value) => Some(value.clone()),
-            Outcome::Remove => None,
-            Outcome::Whole(value) => Some(value),
-            Outcome::Members(changed) => {
+            PathOutcome::Base => base.cloned(),
+            PathOutcome::Take(value) => Some(value.clone()),
+            PathOutcome::Remove => None,
+            PathOutcome::Whole(value) => Some(value),
+            PathOutcome::Members(changed) => {
                 let mut map = base.and_then(Json::as_object).cloned().unwrap_or_default();
                 apply(changed, &mut map);
                 Some(Json::Object(map))
@@ -387,19 +387,19 @@ impl Outcome<'_> {
     }
 }
 
-fn built(changed: Vec<(&str, Outcome<'_>)>) -> Json {
+fn built(changed: Vec<(&str, PathOutcome<'_>)>) -> Json {
     let entries = changed.into_iter().filter_map(|(key, outcome)| Some((key.to_owned(), outcome.into_json(None)?)));
     Json::Object(entries.collect())
 }
 
-fn apply(changed: Vec<(&str, Outcome<'_>)>, map: &mut Map<String, Json>) {
+fn apply(changed: Vec<(&str, PathOutcome<'_>)>, map: &mut Map<String, Json>) {
     for (key, outcome) in changed {
         match (outcome, map.get_mut(key)) {
-            (Outcome::Base, _) => {}
-            (Outcome::Remove, _) => {
+            (PathOutcome::Base, _) => {}
+            (PathOutcome::Remove, _) => {
                 map.remove(key);
             }
-            (Outcome::Members(changed), Some(Json::Object(inner))) => apply(changed, inner),
+            (PathOutcome::Members(changed), Some(Json::Object(inner))) => apply(changed, inner),
             (outcome, Some(place)) => {
                 if let Some(value) = outcome.into_json(None) {
                     *place = value;

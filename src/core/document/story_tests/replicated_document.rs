@@ -118,7 +118,7 @@ impl ReplicatedDocument {
             replica_table: &replica.replica_table,
             me,
             versioning: Versioning { tips: &Tips::default(), next_seq: replica.seq + 1, document: "a/1" },
-            drafts: &Drafts::patient(),
+            drafts: &Drafts::inline(),
         };
         let mut ops = Vec::new();
         plan(Some(&replica.document), planner, &write, &mut ops)?;

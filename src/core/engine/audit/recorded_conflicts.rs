@@ -217,9 +217,10 @@ impl Replica {
     /// A collection may have lost its last rule across documents. Such a collection is no longer checked. So this
     /// function records the end of the conflicts that the removed rules had found.
     pub(super) fn end_conflicts_without_rules(&mut self, now: Now) {
-        let ruled = |collection: &String| collection == WITHIN || across::has_rules(&self.schemas.judge(collection));
+        let with_rules =
+            |collection: &String| collection == WITHIN || across::has_rules(&self.schemas.detector(collection));
         let gone: Vec<String> =
-            self.audit.recorded_conflicts.told.keys().filter(|name| !ruled(name)).cloned().collect();
+            self.audit.recorded_conflicts.told.keys().filter(|name| !with_rules(name)).cloned().collect();
         for collection in gone {
             self.end_missed(&collection, &BTreeSet::new(), now);
         }

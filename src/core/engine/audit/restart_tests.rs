@@ -60,7 +60,7 @@ fn a_restart_records_only_new_and_ended_conflicts_across_documents() {
 }
 
 #[test]
-fn the_next_process_records_changes_that_were_not_judged_before_a_crash() {
+fn the_next_process_records_changes_that_were_not_checked_before_a_crash() {
     let mut world = TestCluster::new(1);
     let rule = |check: &str| json!({ "rules": [{ "name": "small", "check": check }] });
     rules(&mut world, "vms", rule("doc.n < 10"));
@@ -71,7 +71,7 @@ fn the_next_process_records_changes_that_were_not_judged_before_a_crash() {
     // With the new rule, the first document becomes valid and the second becomes invalid. After a schema change, the
     // node does not check the documents at once.
     world.put(0, "schemas/vms", json!({ "definition": rule("doc.n > 10") }));
-    assert_eq!(told(&world, 0, Kind::Detected), 1, "nothing was judged yet");
+    assert_eq!(told(&world, 0, Kind::Detected), 1, "nothing was checked yet");
     world.restart(0, None);
     world.settle();
     assert_eq!((told(&world, 0, Kind::Detected), told(&world, 0, Kind::Resolved)), (2, 1));

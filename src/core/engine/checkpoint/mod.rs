@@ -1,7 +1,8 @@
 //! Checkpoints: files that hold the state of a node at one clock, and the registers of the voters.
 //!
 //! A *full* checkpoint holds every document. An *incremental* one holds the documents that changed since its *parent*.
-//! A *chain* is a full checkpoint and the incremental ones that follow it. `ARCHITECTURE.md` describes the format.
+//! A *chain* is a full checkpoint and the incremental ones that follow it. `docs/internals/formats.md` describes the
+//! format.
 //!
 //! | | |
 //! |---|---|

@@ -16,7 +16,7 @@ use crate::crdt::quorum::Decided;
 use crate::crdt::{FieldKind, Value};
 use crate::document::decided::plan_decided;
 use crate::document::{Address, Edit, Write};
-use crate::engine::consensus::ask::GUARD;
+use crate::engine::consensus::request::GUARD;
 use crate::engine::consensus::{Accepted, Fields, Guard, Voters};
 use crate::engine::disk::replay::LoadedLog;
 use crate::engine::hooks::Hooks;

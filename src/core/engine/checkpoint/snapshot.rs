@@ -44,7 +44,7 @@ pub struct Part(Vec<(Arc<str>, Document)>);
 
 impl Replica {
     /// A checkpoint needs the writes of all members up to this time. The wall clock is not enough: if a member's clock
-    /// is a little ahead, its old clock report (word) would count as a new one.
+    /// is a little ahead, its old clock report would count as a new one.
     pub fn checkpoint_stamp(&mut self, now: Now) -> HybridTime {
         self.hybrid.stamp(now.wall_ms).max(HybridTime::end_of_ms(now.wall_ms))
     }

@@ -10,7 +10,7 @@ use crate::document::Write;
 use crate::engine::Event;
 use crate::engine::consensus::lock::RequestId;
 use crate::engine::consensus::message::LISTED_MAX;
-use crate::engine::consensus::{AskReply, FieldsChange, Registers};
+use crate::engine::consensus::{FieldsChange, QuorumReply, Registers};
 use crate::engine::test_cluster::TestCluster;
 
 fn settled(nodes: usize) -> TestCluster {
@@ -42,10 +42,10 @@ fn survey(net: &mut TestCluster, node: usize) -> Option<Arc<Registers>> {
     net.carry_out(node);
     net.run(3_000);
     let answer = net.nodes[node].events.iter().find_map(|event| match event {
-        Event::Asked { id, outcome } if *id == asked => Some(outcome.clone()),
+        Event::Answered { id, outcome } if *id == asked => Some(outcome.clone()),
         _ => None,
     });
-    if let Ok(AskReply::Registers(registers)) = answer.expect("every survey ends") { Some(registers) } else { None }
+    if let Ok(QuorumReply::Registers(registers)) = answer.expect("every survey ends") { Some(registers) } else { None }
 }
 
 #[test]

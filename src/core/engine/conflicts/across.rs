@@ -16,26 +16,26 @@ const READ_A_MS: u64 = 10;
 impl Replica {
     /// Marks all collections whose rules read the collection `changed`. These rules must be checked again.
     pub(super) fn note_due(&mut self, changed: &str) {
-        if across::has_rules(&self.schemas.judge(changed)) {
+        if across::has_rules(&self.schemas.detector(changed)) {
             self.conflicts.due.insert(changed.into());
         }
         let lookers = self.schemas.collections_that_sum(changed);
         self.conflicts.due.extend(lookers);
     }
 
-    pub(in crate::engine) fn judge_across_if_due(&mut self, now: Now) {
+    pub(in crate::engine) fn detect_across_if_due(&mut self, now: Now) {
         if self.conflicts.due.is_empty() || now.mono_ms() < self.conflicts.look_at_ms {
             return;
         }
         let mut read = 0;
         for collection in std::mem::take(&mut self.conflicts.due) {
-            let judge = self.schemas.judge(&collection);
+            let detector = self.schemas.detector(&collection);
             let own = self.collection(&collection);
             let others: BTreeMap<&str, Collection> =
-                across::looks_at(&judge).map(|other| (other, self.collection(other))).collect();
+                across::looks_at(&detector).map(|other| (other, self.collection(other))).collect();
             // Each rule reads all of these documents once.
-            read += (own.len() + others.values().map(Collection::len).sum::<usize>()) * judge.rules().len().max(1);
-            let found = across::across(&judge, &own, |other| others.get(other));
+            read += (own.len() + others.values().map(Collection::len).sum::<usize>()) * detector.rules().len().max(1);
+            let found = across::across(&detector, &own, |other| others.get(other));
             let found = found.into_iter().map(Arc::new).collect();
             let difference = self.conflicts.put_across(collection.clone(), found);
             self.record_across(&collection, &difference, now);

@@ -1,15 +1,14 @@
-//! Finds the conflicts of documents. This is called *judging*. A document is judged when it changes, and when its
-//! schema or a policy changes.
+//! Finds the conflicts of documents. A document is checked when it changes, and when its schema or a policy changes.
 //!
-//! Most changes affect few documents, which are judged in the same step. A catch-up or a new policy can affect a
-//! hundred thousand documents. They are judged in portions, between other inputs. Reads are still correct in the
+//! Most changes affect few documents, which are checked in the same step. A catch-up or a new policy can affect a
+//! hundred thousand documents. They are checked in portions, between other inputs. Reads are still correct in the
 //! meantime, because a read resolves the conflicts of a waiting document itself. Only the list of conflicts is out of
 //! date.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::list::{Difference, Judged};
+use super::list::{Detection, Difference};
 use super::{collection_of, escalation};
 use crate::conflict::advice::suggest;
 use crate::conflict::detect::across::has_rules;
@@ -26,74 +25,74 @@ use crate::engine::{Event, Mutant, Now, Replica};
 const STEPS_PER_BYTE: u64 = 2;
 
 impl Replica {
-    /// Judges the documents that changed. This costs nothing if they have no siblings and no rule reads them.
-    pub(in crate::engine) fn judge_changed(&mut self, changed: &[Arc<str>], now: Now) {
-        let mut due: BTreeSet<Arc<str>> = std::mem::take(&mut self.state.disputed).into_iter().collect();
+    /// Checks the documents that changed. This costs nothing if they have no siblings and no rule reads them.
+    pub(in crate::engine) fn detect_in_changed(&mut self, changed: &[Arc<str>], now: Now) {
+        let mut due: BTreeSet<Arc<str>> = std::mem::take(&mut self.state.to_check).into_iter().collect();
         for id in changed.iter().filter_map(|name| name.strip_prefix(escalation::COLLECTION)?.strip_prefix('/')) {
             // A note about a conflict changes the state of the conflict.
             due.extend(self.conflicts.get(id).map(|conflict| Arc::from(conflict.document.as_str())));
         }
         for name in changed {
             let collection = collection_of(name);
-            if !self.schemas.ruled.contains(collection) {
+            if !self.schemas.with_rules.contains(collection) {
                 continue;
             }
-            if self.schemas.judge(collection).has_rules_within() {
+            if self.schemas.detector(collection).has_rules_within() {
                 due.insert(name.clone());
             }
             self.note_due(collection);
         }
         if !due.is_empty() {
-            self.judge_due(due, now);
+            self.detect_in_due(due, now);
         }
-        self.enter_rivals(now);
+        self.record_siblings(now);
     }
 
-    /// Judges one portion of these documents. The others wait.
-    fn judge_due(&mut self, due: BTreeSet<Arc<str>>, now: Now) {
+    /// Checks one portion of these documents. The others wait.
+    fn detect_in_due(&mut self, due: BTreeSet<Arc<str>>, now: Now) {
         let mut due = due.into_iter();
-        let mut portion = Portion::new(self.config.limits.judged_at_once);
+        let mut portion = Portion::new(self.config.limits.checked_at_once);
         while !portion.is_full()
             && let Some(name) = due.next()
         {
-            portion.add(self.judge_document(&name, now));
+            portion.add(self.detect_in_document(&name, now));
         }
         self.conflicts.waiting.extend(due);
     }
 
-    /// Queues the documents that are affected by a change of a schema or policy. They are judged later, in portions.
-    pub(in crate::engine) fn judge_all(&mut self, collection: Option<&str>) {
+    /// Queues the documents that are affected by a change of a schema or policy. They are checked later, in portions.
+    pub(in crate::engine) fn queue_detection(&mut self, collection: Option<&str>) {
         // Include documents whose siblings did not count as a conflict before.
         let contested = self.state.contested(collection).cloned();
-        let judged: BTreeSet<Arc<str>> = self.conflicts.documents(collection).cloned().chain(contested).collect();
-        judged.iter().for_each(|name| self.state.set_stale(name));
-        self.conflicts.waiting.extend(judged);
-        let ruled = ruled_documents(&self.schemas, &self.state, collection);
-        self.conflicts.waiting.extend(ruled);
+        let affected: BTreeSet<Arc<str>> = self.conflicts.documents(collection).cloned().chain(contested).collect();
+        affected.iter().for_each(|name| self.state.set_stale(name));
+        self.conflicts.waiting.extend(affected);
+        let with_rules = documents_with_rules(&self.schemas, &self.state, collection);
+        self.conflicts.waiting.extend(with_rules);
         self.note_rules(collection);
     }
 
-    /// Judges all documents after a start.
-    pub(in crate::engine) fn judge_everything(&mut self, now: Now) {
+    /// Checks all documents after a start.
+    pub(in crate::engine) fn detect_in_all(&mut self, now: Now) {
         let contested: Vec<Arc<str>> = self.state.contested(None).cloned().collect();
         self.conflicts.waiting.extend(contested);
-        let ruled = ruled_documents(&self.schemas, &self.state, None);
-        self.conflicts.waiting.extend(ruled);
+        let with_rules = documents_with_rules(&self.schemas, &self.state, None);
+        self.conflicts.waiting.extend(with_rules);
         self.note_rules(None);
         while self.conflicts.is_behind() {
-            self.judge_waiting(now);
+            self.detect_in_waiting(now);
         }
     }
 
-    /// Judges some of the waiting documents.
-    pub(in crate::engine) fn judge_waiting(&mut self, now: Now) {
+    /// Checks some of the waiting documents.
+    pub(in crate::engine) fn detect_in_waiting(&mut self, now: Now) {
         let mut read_anew = Vec::new();
-        let mut portion = Portion::new(self.config.limits.judged_at_once);
+        let mut portion = Portion::new(self.config.limits.checked_at_once);
         while !portion.is_full()
             && let Some(name) = self.conflicts.waiting.pop_first()
         {
             let before = self.shown_for(&name);
-            portion.add(self.judge_document(&name, now));
+            portion.add(self.detect_in_document(&name, now));
             if before != self.shown_for(&name) {
                 read_anew.push(name);
             }
@@ -113,47 +112,47 @@ impl Replica {
     fn note_rules(&mut self, collection: Option<&str>) {
         let collections: Vec<Box<str>> = match collection {
             Some(collection) => vec![collection.into()],
-            None => self.schemas.judges().map(|(name, _)| name.into()).collect(),
+            None => self.schemas.detectors().map(|(name, _)| name.into()).collect(),
         };
         collections.iter().for_each(|collection| self.note_due(collection));
         // If a rule was removed, its conflicts must end.
-        let is_ruled = |name: &str| has_rules(&self.schemas.judge(name));
-        let gone: Vec<Box<str>> = self.conflicts.across().filter(|name| !is_ruled(name)).cloned().collect();
+        let is_under_rules = |name: &str| has_rules(&self.schemas.detector(name));
+        let gone: Vec<Box<str>> = self.conflicts.across().filter(|name| !is_under_rules(name)).cloned().collect();
         self.conflicts.due.extend(gone);
     }
 
-    /// Judges a document. Returns the cost, in steps.
-    fn judge_document(&mut self, name: &Arc<str>, now: Now) -> u64 {
-        if self.config.hooks.planted(Mutant::JudgedOnce) && !self.conflicts.of(name).is_empty() {
+    /// Checks a document. Returns the cost, in steps.
+    fn detect_in_document(&mut self, name: &Arc<str>, now: Now) -> u64 {
+        if self.config.hooks.planted(Mutant::DetectedOnce) && !self.conflicts.of(name).is_empty() {
             return 0;
         }
         self.conflicts.waiting.remove(name);
-        let judged = self.judge_anew(name);
-        let steps = judged.steps;
-        self.state.set_judged(name, !judged.is_empty());
+        let detection = self.detect_anew(name);
+        let steps = detection.steps;
+        self.state.set_checked(name, !detection.is_empty());
         if !self.config.hooks.planted(Mutant::IndexMissesResolution) {
             self.state.touch_named(name);
         }
-        let difference = self.conflicts.put_within(name, judged);
+        let difference = self.conflicts.put_within(name, detection);
         self.record_within(&difference, now);
         self.tell_difference(difference);
         steps
     }
 
     /// The conflicts within a document as it is now.
-    pub fn judged(&self, name: &str) -> Vec<Arc<Conflict>> {
-        self.judge_anew(name).conflicts
+    pub fn detect_conflicts(&self, name: &str) -> Vec<Arc<Conflict>> {
+        self.detect_anew(name).conflicts
     }
 
-    fn judge_anew(&self, name: &str) -> Judged {
+    fn detect_anew(&self, name: &str) -> Detection {
         let document = self.state.document(name);
         let Some(mut view) = document.and_then(|document| self.merged(name, document)) else {
-            return Judged::default();
+            return Detection::default();
         };
         let spent = Spent::default();
         let has_siblings = !view.siblings.is_empty();
         let settlements = self.settle_view(name, &mut view, &spent);
-        let mut found = within(name, &view, &settlements, &self.schemas.judge(collection_of(name)), &spent);
+        let mut found = within(name, &view, &settlements, &self.schemas.detector(collection_of(name)), &spent);
         for conflict in &mut found {
             // Anybody can write an escalation note. So a note counts only if the policy demands the same action.
             let due = conflict.escalate.map(|escalate| escalate.to);
@@ -163,7 +162,7 @@ impl Replica {
         }
         suggest(self.schemas.advisor.as_deref(), &mut found);
         let bytes = document.filter(|_| has_siblings).map_or(0, Document::bytes) as u64;
-        Judged {
+        Detection {
             settlements,
             steps: spent.steps() + STEPS_PER_BYTE * bytes,
             conflicts: found.into_iter().map(Arc::new).collect(),
@@ -176,13 +175,13 @@ impl Replica {
         let policies = self.schemas.policies.with_first(policy);
         let mut changed = Vec::new();
         for name in self.conflicts.documents(None).filter(|name| !Property::System.holds_for(collection_of(name))) {
-            let judge = self.schemas.judge(collection_of(name));
+            let detector = self.schemas.detector(collection_of(name));
             let Some(mut view) = self.state.document(name).and_then(|document| self.merged(name, document)) else {
                 continue;
             };
             let spent = Spent::default();
-            let settlements = judge.settle(name, &mut view, self.in_force(&policies, &spent));
-            let mut then = within(name, &view, &settlements, &judge, &spent);
+            let settlements = detector.settle(name, &mut view, self.in_force(&policies, &spent));
+            let mut then = within(name, &view, &settlements, &detector, &spent);
             suggest(self.schemas.advisor.as_deref(), &mut then);
             let now = self.conflicts.of(name).iter();
             let pairs = now.filter_map(|now| Some((&**now, then.iter().find(|then| then.id == now.id)?)));
@@ -192,10 +191,10 @@ impl Replica {
     }
 
     /// A planted bug: treats an op as applied, although it still waits for other ops.
-    pub(in crate::engine) fn judge_beyond(&mut self, name: &str) {
-        let Some(conflict) = self.judged(name).into_iter().next() else { return };
+    pub(in crate::engine) fn detect_beyond(&mut self, name: &str) {
+        let Some(conflict) = self.detect_conflicts(name).into_iter().next() else { return };
         let conflicts = vec![Arc::new(Conflict { id: format!("{:032}", 0), ..(*conflict).clone() })];
-        self.conflicts.put_within(&name.into(), Judged { conflicts, ..Judged::default() });
+        self.conflicts.put_within(&name.into(), Detection { conflicts, ..Detection::default() });
     }
 
     pub(super) fn tell_difference(&mut self, difference: Difference) {
@@ -245,11 +244,11 @@ impl Portion {
 }
 
 /// The documents of all collections whose schemas have rules for single documents.
-fn ruled_documents(schemas: &Schemas, state: &State, collection: Option<&str>) -> Vec<Arc<str>> {
+fn documents_with_rules(schemas: &Schemas, state: &State, collection: Option<&str>) -> Vec<Arc<str>> {
     let concerned = |name: &str| collection.is_none_or(|collection| collection == name);
-    let ruled = schemas.judges().filter(|(name, judge)| judge.has_rules_within() && concerned(name));
+    let with_rules = schemas.detectors().filter(|(name, detector)| detector.has_rules_within() && concerned(name));
     let mut documents = Vec::new();
-    for (collection, _) in ruled {
+    for (collection, _) in with_rules {
         documents.extend(state.collection(collection).map(|(name, _)| name.clone()));
     }
     documents

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::conflict::judge::Settlement;
+use crate::conflict::detector::Settlement;
 use crate::conflict::{Conflict, Status};
 use crate::history::ledger::{Ledger, Rows};
 
@@ -16,11 +16,11 @@ pub struct Conflicts {
     by_id: ById,
     /// The conflicts that wait for a decision. Alerts, metrics and `top` poll them, and must not visit all others.
     undecided: BTreeMap<Status, ById>,
-    /// The result of judging each document that has siblings or broken rules.
-    within: BTreeMap<Arc<str>, Judged>,
+    /// The result of checking each document that has siblings or broken rules.
+    within: BTreeMap<Arc<str>, Detection>,
     /// Conflicts across documents, by collection.
     across: BTreeMap<Box<str>, Vec<Arc<Conflict>>>,
-    /// Documents that will be judged later, in portions. Documents wait here if many of them changed at once, or if a
+    /// Documents that will be checked later, in portions. Documents wait here if many of them changed at once, or if a
     /// schema or policy changed.
     pub(super) waiting: BTreeSet<Arc<str>>,
     /// Collections that are affected by changed documents. Their rules across documents must be checked again.
@@ -34,14 +34,14 @@ pub struct Conflicts {
 
 /// The contested registers of one document, and its conflicts.
 #[derive(Debug, Default)]
-pub(super) struct Judged {
+pub(super) struct Detection {
     pub settlements: Vec<Settlement>,
-    /// The cost of judging the document.
+    /// The cost of checking the document.
     pub steps: u64,
     pub conflicts: Vec<Arc<Conflict>>,
 }
 
-impl Judged {
+impl Detection {
     pub fn is_empty(&self) -> bool {
         self.settlements.is_empty() && self.conflicts.is_empty()
     }
@@ -68,7 +68,7 @@ impl Conflicts {
 
     /// All conflicts that concern a single document.
     pub fn within(&self) -> impl Iterator<Item = &Conflict> {
-        self.within.values().flat_map(|judged| &judged.conflicts).map(|conflict| &**conflict)
+        self.within.values().flat_map(|detection| &detection.conflicts).map(|conflict| &**conflict)
     }
 
     /// The conflicts with ids above `after`, sorted by id.
@@ -94,10 +94,10 @@ impl Conflicts {
 
     /// The conflicts within a document.
     pub fn of(&self, document: &str) -> &[Arc<Conflict>] {
-        self.within.get(document).map_or(&[], |judged| &judged.conflicts)
+        self.within.get(document).map_or(&[], |detection| &detection.conflicts)
     }
 
-    /// Returns true if documents still wait to be judged. Then the list is not up to date.
+    /// Returns true if documents still wait to be checked. Then the list is not up to date.
     pub fn is_behind(&self) -> bool {
         !self.waiting.is_empty()
     }
@@ -108,7 +108,7 @@ impl Conflicts {
         from_prefix.next().is_some_and(|name| name.starts_with(prefix))
     }
 
-    /// Returns true if the document waits to be judged.
+    /// Returns true if the document waits to be checked.
     pub(in crate::engine) fn is_waiting(&self, document: &str) -> bool {
         self.is_behind() && self.waiting.contains(document)
     }
@@ -120,7 +120,7 @@ impl Conflicts {
 
     /// The outcome for each contested register of a document.
     pub(super) fn settlements(&self, document: &str) -> Option<&[Settlement]> {
-        self.within.get(document).map(|judged| judged.settlements.as_slice())
+        self.within.get(document).map(|detection| detection.settlements.as_slice())
     }
 
     /// Documents that have siblings or conflicts.
@@ -130,11 +130,11 @@ impl Conflicts {
         all.map(|(name, _)| name).take_while(move |name| name.starts_with(&prefix))
     }
 
-    pub(super) fn put_within(&mut self, document: &Arc<str>, judged: Judged) -> Difference {
-        let conflicts = judged.conflicts.clone();
-        let before = match judged.is_empty() {
+    pub(super) fn put_within(&mut self, document: &Arc<str>, detection: Detection) -> Difference {
+        let conflicts = detection.conflicts.clone();
+        let before = match detection.is_empty() {
             true => self.within.remove(document),
-            false => self.within.insert(document.clone(), judged),
+            false => self.within.insert(document.clone(), detection),
         };
         self.reindex(before.unwrap_or_default().conflicts, conflicts)
     }

@@ -4,18 +4,18 @@
 //! | file | purpose |
 //! |---|---|
 //! | `list` | the list of conflicts: by id, by document, by collection |
-//! | `judging` | finds the conflicts of documents after a change |
+//! | `detection` | finds the conflicts of documents after a change |
 //! | `across` | checks rules over whole collections, from time to time |
 //! | `reading` | reads documents and resolves their conflicts |
 //! | [`escalation`] | acts on conflicts that wait for too long |
-//! | `rivals` | records overruled values in the ledger |
+//! | `siblings` | records overruled values in the ledger |
 
 mod across;
+mod detection;
 pub mod escalation;
-mod judging;
 mod list;
 mod reading;
-mod rivals;
+mod siblings;
 #[cfg(test)]
 mod tests;
 

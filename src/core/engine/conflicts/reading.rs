@@ -1,12 +1,12 @@
 //! Reads documents: merges their fields, then resolves their conflicts.
 //!
 //! To resolve (in the code: *settle*) a contested register, the node evaluates the policies and runs a resolver. This
-//! is expensive, so the node caches the results when it judges a document. Reads use the cached results. If the
-//! document has changed since it was judged, a read computes the results again.
+//! is expensive, so the node caches the results when it checks a document. Reads use the cached results. If the
+//! document has changed since it was checked, a read computes the results again.
 
 use super::{Conflicts, collection_of};
 use crate::conflict::Policies;
-use crate::conflict::judge::{InForce, Settlement, put_settled};
+use crate::conflict::detector::{InForce, Settlement, put_settled};
 use crate::conflict::variables::Spent;
 use crate::document::collections::Property;
 use crate::document::{Document, DocumentView, Sibling};
@@ -41,11 +41,11 @@ impl Replica {
         DocumentView::of(document, self.schemas.of(collection_of(name)).0, &self.state.replica_table)
     }
 
-    /// The cached results for a document. `None` if the document has changed since it was judged, or if `document`
+    /// The cached results for a document. `None` if the document has changed since it was checked, or if `document`
     /// differs from the stored document.
     fn settlements_of(&self, name: &str, document: &Document) -> Option<&[Settlement]> {
-        let is_judged = self.state.is_judged(name, document) || self.config.hooks.planted(Mutant::SettledOnce);
-        if self.config.hooks.planted(Mutant::ResolvedByArrival) || !is_judged {
+        let is_checked = self.state.is_checked(name, document) || self.config.hooks.planted(Mutant::SettledOnce);
+        if self.config.hooks.planted(Mutant::ResolvedByArrival) || !is_checked {
             return None;
         }
         self.conflicts.settlements(name)
@@ -73,7 +73,7 @@ impl Replica {
         // Policies do not apply to system collections, such as the policies themselves.
         let none = Policies::default();
         let policies = if Property::System.holds_for(collection) { &none } else { &self.schemas.policies };
-        self.schemas.judge(collection).settle(name, view, self.in_force(policies, spent))
+        self.schemas.detector(collection).settle(name, view, self.in_force(policies, spent))
     }
 
     pub(in crate::engine) fn in_force<'a>(&'a self, policies: &'a Policies, spent: &'a Spent) -> InForce<'a> {

@@ -9,32 +9,32 @@ use crate::crdt::collaborative::Cells;
 use crate::crdt::{FieldKind, Live, State, Value, json, map};
 use crate::document::view::print_dot;
 use crate::document::{CellKey, EntryRef};
-use crate::engine::state::Rival;
+use crate::engine::state::NewSibling;
 use crate::engine::{Mutant, Now, Replica};
 use crate::history::ledger::Entry;
 
 impl Replica {
     /// Records new concurrent values in the ledger.
-    pub(super) fn enter_rivals(&mut self, now: Now) {
-        let mut rivals = std::mem::take(&mut self.state.siblings);
+    pub(super) fn record_siblings(&mut self, now: Now) {
+        let mut siblings = std::mem::take(&mut self.state.siblings);
         // Readers of the mailboxes use all concurrent values. So no value is overruled. Listing them would flood the
         // ledger.
-        rivals.retain(|rival| collection_of(&rival.document) != MAILBOXES);
+        siblings.retain(|sibling| collection_of(&sibling.document) != MAILBOXES);
         let mixed = self.state.take_mixed();
-        if rivals.is_empty() && mixed.is_empty() {
+        if siblings.is_empty() && mixed.is_empty() {
             return;
         }
         for (document, registers) in mixed {
             self.enter_mixed(&document, &registers, now);
         }
-        for rival in rivals {
-            if self.config.hooks.planted(Mutant::LedgerForgets) && rival.dot.seq().is_multiple_of(2) {
+        for sibling in siblings {
+            if self.config.hooks.planted(Mutant::LedgerForgets) && sibling.dot.seq().is_multiple_of(2) {
                 continue;
             }
-            if let Some(kind) = CellKey::decode(&rival.key).and_then(|key| FieldKind::from_tag(key.tag)) {
+            if let Some(kind) = CellKey::decode(&sibling.key).and_then(|key| FieldKind::from_tag(key.tag)) {
                 self.audit.counts.merged(kind);
             }
-            if let Some(entry) = self.entry_of(&rival, now) {
+            if let Some(entry) = self.entry_of(&sibling, now) {
                 self.conflicts.ledger.enter(entry, &mut self.conflicts.rows);
             }
         }
@@ -68,9 +68,9 @@ impl Replica {
         }
     }
 
-    fn entry_of(&self, rival: &Rival, now: Now) -> Option<Entry> {
+    fn entry_of(&self, sibling: &NewSibling, now: Now) -> Option<Entry> {
         let replica_table = &self.state.replica_table;
-        let key = CellKey::decode(&rival.key)?;
+        let key = CellKey::decode(&sibling.key)?;
         let (kind, field) = match FieldKind::from_tag(key.tag)? {
             FieldKind::Map => {
                 let (kind, sub) = map::decode_key(key.sub)?;
@@ -78,29 +78,29 @@ impl Replica {
             }
             kind => (kind, key.field.to_owned()),
         };
-        let dot = print_dot(rival.dot, replica_table);
+        let dot = print_dot(sibling.dot, replica_table);
         if self.conflicts.ledger.knows(&dot, &field) {
             return None;
         }
         let value = match kind {
-            FieldKind::Json => self.overruled_json(rival, &field)?,
-            _ => Value::decode(&rival.value).map_or(Json::Null, Value::into_json),
+            FieldKind::Json => self.overruled_json(sibling, &field)?,
+            _ => Value::decode(&sibling.value).map_or(Json::Null, Value::into_json),
         };
         let conflict =
-            self.conflicts.of(&rival.document).iter().find(|conflict| conflict.field.as_ref() == Some(&field));
+            self.conflicts.of(&sibling.document).iter().find(|conflict| conflict.field.as_ref() == Some(&field));
         let (winner, rule, policy) = match conflict.filter(|_| kind == FieldKind::Contested) {
             Some(conflict) => {
                 let shown = conflict.siblings.iter().find(|sibling| Some(&sibling.value) == conflict.value.as_ref());
                 let rule = conflict.resolver.unwrap_or("contested").to_owned();
                 (shown.map(|sibling| sibling.dot.clone()), rule, conflict.policy.clone())
             }
-            None => (self.winner(rival, kind).map(|dot| print_dot(dot, replica_table)), kind.name().to_owned(), None),
+            None => (self.winner(sibling, kind).map(|dot| print_dot(dot, replica_table)), kind.name().to_owned(), None),
         };
         Some(Entry {
-            document: rival.document.to_string(),
+            document: sibling.document.to_string(),
             field,
             dot,
-            at_ms: rival.at.ms(),
+            at_ms: sibling.at.ms(),
             value: value.to_string(),
             seen_ms: now.wall_ms,
             winner,
@@ -109,19 +109,19 @@ impl Replica {
         })
     }
 
-    /// The JSON value that `rival` wrote. `None` if the merged value contains all of it.
-    fn overruled_json(&self, rival: &Rival, field: &str) -> Option<Json> {
-        let replica = *self.state.replica_table.id(rival.dot.slot());
-        let entry = Live { dot: rival.dot, replica, at: rival.at, value: &rival.value };
+    /// The JSON value that `sibling` wrote. `None` if the merged value contains all of it.
+    fn overruled_json(&self, sibling: &NewSibling, field: &str) -> Option<Json> {
+        let replica = *self.state.replica_table.id(sibling.dot.slot());
+        let entry = Live { dot: sibling.dot, replica, at: sibling.at, value: &sibling.value };
         let version =
             json::read(&Cells { snapshots: State { live: smallvec![entry], ..State::default() }, ..Cells::default() })?;
-        let shown = self.view(&rival.document).and_then(|mut view| view.fields.remove(field));
+        let shown = self.view(&sibling.document).and_then(|mut view| view.fields.remove(field));
         (!shown.is_some_and(|shown| keeps(&shown, &version))).then_some(version)
     }
 
     /// The entry that a register of this kind shows now.
-    fn winner(&self, rival: &Rival, kind: FieldKind) -> Option<Dot> {
-        let cell = self.state.document(&rival.document)?.cell(&rival.key)?;
+    fn winner(&self, sibling: &NewSibling, kind: FieldKind) -> Option<Dot> {
+        let cell = self.state.document(&sibling.document)?.cell(&sibling.key)?;
         let rank = |entry: &EntryRef<'_>| (entry.at, *self.state.replica_table.id(entry.dot.slot()), entry.dot.seq());
         let value =
             |entry: &EntryRef<'_>| entry.value.and_then(|bytes| Value::decode(bytes).ok()).unwrap_or(Value::Null);

@@ -82,7 +82,7 @@ fn a_conflict_can_end_while_its_note_has_no_status() {
 }
 
 #[test]
-fn a_new_policy_is_judged_in_portions_but_applies_to_reads_at_once() {
+fn a_new_policy_is_checked_in_portions_but_applies_to_reads_at_once() {
     let mut world = TestCluster::new(2);
     const MANY: usize = 1_000;
     contested(&mut world, MANY);
@@ -92,14 +92,14 @@ fn a_new_policy_is_judged_in_portions_but_applies_to_reads_at_once() {
     let (address, now) = (crate::document::Address::parse("policies/p").unwrap(), world.now);
     let replica = &mut world.nodes[0].replica;
     replica.write(&[(address, Write::Put(definition))], Awaited::Here, now).unwrap();
-    assert!(replica.conflicts().is_behind(), "a thousand documents are not judged in one step");
+    assert!(replica.conflicts().is_behind(), "a thousand documents are not checked in one step");
     let by_policy = |replica: &crate::engine::Replica| {
         replica.conflicts().within().filter(|conflict| conflict.policy.is_some()).count()
     };
-    assert!(by_policy(replica) <= replica.config().limits.judged_at_once);
+    assert!(by_policy(replica) <= replica.config().limits.checked_at_once);
     for n in [0, 7, MANY - 1] {
         let view = replica.view(&format!("vms/{n}")).unwrap();
-        assert_eq!(view.fields["power_state"], "stopped", "vms/{n} is settled by the policy, judged or not");
+        assert_eq!(view.fields["power_state"], "stopped", "vms/{n} is settled by the policy, checked or not");
     }
     let ticks = (0..).take_while(|_| {
         replica.handle(Input::Tick, now);
@@ -115,14 +115,14 @@ fn a_copy_of_a_document_is_read_with_the_kept_results_until_the_document_changes
     contested(&mut world, 1);
     let state = world.replica(0).state();
     let copy = state.document("vms/0").unwrap().clone();
-    assert!(state.is_judged("vms/0", &copy));
+    assert!(state.is_checked("vms/0", &copy));
     world.set(0, "vms/0", "power_state", "paused");
     world.settle();
-    assert!(!world.replica(0).state().is_judged("vms/0", &copy));
+    assert!(!world.replica(0).state().is_checked("vms/0", &copy));
 }
 
 #[test]
-fn a_waiting_document_is_judged_in_its_latest_state() {
+fn a_waiting_document_is_checked_in_its_latest_state() {
     let mut world = TestCluster::new(2);
     contested(&mut world, 600);
     policy(&mut world, json!([{ "name": "r", "resolver": "manual" }]));

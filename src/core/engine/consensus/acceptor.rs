@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::ask::GUARD;
 use super::guard::Guard;
 use super::number::Ballot;
+use super::request::GUARD;
 
 /// The encoded value of a register. The encoding depends on the kind of register.
 pub type Value = Vec<u8>;

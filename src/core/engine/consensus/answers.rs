@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::ask::GUARD;
+use super::request::GUARD;
 use super::state::Action;
 use super::sweep::Sweep;
 use super::{Answer, BallotMessage, Consensus, Context, Due, Guard, Question};

@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::ask::{Asked, GUARD};
 use super::freed::has_document;
 use super::lock::{LockChange, LockVerdict};
+use super::request::{GUARD, PreparedRequest};
 use super::state::Action;
 use super::{
-    Answer, Ask, AskError, AskId, AskReply, Ballot, BallotMessage, Consensus, Context, FieldsOutcome, Lock, Outcome,
-    Promise, Proposal, Question, Step, Voter, Voters,
+    Answer, Ballot, BallotMessage, Consensus, Context, FieldsOutcome, Lock, Promise, Proposal, Question, QuorumError,
+    QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult, Step, Voter, Voters,
 };
 use crate::clock::NodeId;
 use crate::engine::hooks::Mutant;
@@ -38,8 +38,8 @@ const AHEAD_MAX: u32 = 10;
 
 #[derive(Debug)]
 pub(super) struct Queued {
-    pub id: AskId,
-    pub ask: Ask,
+    pub id: QuorumRequestId,
+    pub request: QuorumRequest,
     pub begun_us: u64,
     /// True if the request is about the fields of a document that this node saw. If a catch-up then deletes the
     /// document, an empty register does not mean that nothing was decided.
@@ -53,7 +53,7 @@ pub(super) struct Queued {
 pub(super) struct Running {
     pub at: Queued,
     /// `None` between two attempts.
-    pub proposal: Option<Proposal<Asked>>,
+    pub proposal: Option<Proposal<PreparedRequest>>,
     /// The end of this attempt, or the start of the next one.
     pub due_us: u64,
     /// True once an attempt asked voters to accept a value. From then on the value may be decided at any time.
@@ -69,26 +69,26 @@ impl Running {
     pub fn note_asked(&mut self, question: &Question) {
         if let Question::Accept { value, .. } = question {
             self.accepting = true;
-            self.at.ask.note_proposed(value);
+            self.at.request.note_proposed(value);
             let verdict = self.proposal.as_ref().and_then(Proposal::verdict);
-            self.releasing |= matches!(self.at.ask, Ask::Lock(LockChange::Release { .. }))
-                && matches!(verdict, Some(AskReply::Lock(LockVerdict::Is(_))));
+            self.releasing |= matches!(self.at.request, QuorumRequest::Lock(LockChange::Release { .. }))
+                && matches!(verdict, Some(QuorumReply::Lock(LockVerdict::Is(_))));
         }
     }
 }
 
 impl Consensus {
     /// Asks a quorum to change a lock, or the decided fields of the document with that name.
-    pub(super) fn ask_about(&mut self, name: &str, mut ask: Ask, cx: &Context<'_>) -> AskId {
-        match &mut ask {
-            Ask::Lock(change) => self.note_expired(name, change, cx),
-            Ask::Fields(change) => {
+    pub(super) fn ask_about(&mut self, name: &str, mut request: QuorumRequest, cx: &Context<'_>) -> QuorumRequestId {
+        match &mut request {
+            QuorumRequest::Lock(change) => self.note_expired(name, change, cx),
+            QuorumRequest::Fields(change) => {
                 change.fenced = !cx.planted(Mutant::TokenNotChecked);
                 change.take.iter_mut().for_each(|take| self.note_expired(name, take, cx));
             }
-            Ask::Voters(_) | Ask::Again => {}
+            QuorumRequest::Voters(_) | QuorumRequest::Again => {}
         }
-        self.ask(&format!("{GUARD}{name}"), ask, cx)
+        self.ask(&format!("{GUARD}{name}"), request, cx)
     }
 
     /// Allows an `Acquire` to take over the lock if this node saw no renewal for a full lease.
@@ -100,33 +100,33 @@ impl Consensus {
     }
 
     /// Asks to change a register. [`Action::Answered`] brings the result.
-    pub(super) fn ask(&mut self, register: &str, ask: Ask, cx: &Context<'_>) -> AskId {
+    pub(super) fn ask(&mut self, register: &str, request: QuorumRequest, cx: &Context<'_>) -> QuorumRequestId {
         let id = self.next_ask();
         self.asked = id.0;
-        let needs_document = matches!(ask, Ask::Fields(_)) && has_document(register, cx);
-        let queued = Queued { id, ask, begun_us: cx.now.mono_us, needs_document, met_full_voter: false };
+        let needs_document = matches!(request, QuorumRequest::Fields(_)) && has_document(register, cx);
+        let queued = Queued { id, request, begun_us: cx.now.mono_us, needs_document, met_full_voter: false };
         let register: Arc<str> = register.into();
         if let Some(running) = self.running.get_mut(&register) {
-            if matches!(queued.ask, Ask::Again) {
+            if matches!(queued.request, QuorumRequest::Again) {
                 // All other requests wait until the new voters have accepted the register.
                 running.queue.push_front(queued);
             } else if running.queue.len() < QUEUED_MAX {
                 running.queue.push_back(queued);
             } else {
-                self.tell(&register, id, Err(AskError::Busy), cx);
+                self.tell(&register, id, Err(QuorumError::Busy), cx);
             }
         } else if self.running.len() < RUNNING_MAX {
             self.run(&register, queued, VecDeque::new(), cx);
         } else {
-            self.tell(&register, id, Err(AskError::Busy), cx);
+            self.tell(&register, id, Err(QuorumError::Busy), cx);
         }
         id
     }
 
     /// The id of the next request. The result of a request can arrive before `ask` returns, so some callers need the id
     /// in advance.
-    pub(super) fn next_ask(&self) -> AskId {
-        AskId(self.asked + 1)
+    pub(super) fn next_ask(&self) -> QuorumRequestId {
+        QuorumRequestId(self.asked + 1)
     }
 
     fn run(&mut self, register: &Arc<str>, at: Queued, queue: VecDeque<Queued>, cx: &Context<'_>) {
@@ -158,14 +158,14 @@ impl Consensus {
         // nodes.
         let ahead = 1 << (running.attempts - 1).min(AHEAD_MAX);
         let floor = if cx.planted(Mutant::TokenGoesBack) { 0 } else { floor };
-        let ask = Asked { ask: running.at.ask.clone(), proposer: self.id.node, floor, published };
+        let request = PreparedRequest { request: running.at.request.clone(), proposer: self.id.node, floor, published };
         let begun = match promise {
-            Some(promise) => Proposal::resume(&counted, promise, ask),
-            None => Err(ask),
+            Some(promise) => Proposal::resume(&counted, promise, request),
+            None => Err(request),
         };
-        let (proposal, question) = begun.unwrap_or_else(|ask| {
+        let (proposal, question) = begun.unwrap_or_else(|request| {
             self.round += ahead;
-            Proposal::new(counted, Ballot { round: self.round, by: self.id }, ask)
+            Proposal::new(counted, Ballot { round: self.round, by: self.id }, request)
         });
         running.proposal = Some(proposal);
         running.note_asked(&question);
@@ -232,13 +232,13 @@ impl Consensus {
                 running.note_asked(&question);
                 self.put(register, &question, cx);
             }
-            Step::Decided { verdict: AskReply::Behind, .. }
+            Step::Decided { verdict: QuorumReply::Behind, .. }
                 if running.at.needs_document && !has_document(register, cx) =>
             {
-                self.end_without(register, AskError::Behind, cx);
+                self.end_without(register, QuorumError::Behind, cx);
             }
             // This node must catch up first.
-            Step::Decided { verdict: AskReply::Behind, .. } => self.try_later(register, cx),
+            Step::Decided { verdict: QuorumReply::Behind, .. } => self.try_later(register, cx),
             Step::Decided { verdict, promise } => {
                 self.tally.decided += 1;
                 self.took.record(cx.now.mono_us.saturating_sub(running.at.begun_us));
@@ -280,33 +280,33 @@ impl Consensus {
         let Some(running) = self.running.get_mut(register) else { return };
         self.tally.lost += 1;
         running.proposal = None;
-        let doubled = if matches!(running.at.ask, Ask::Again) { 1 } else { running.attempts.min(5) };
+        let doubled = if matches!(running.at.request, QuorumRequest::Again) { 1 } else { running.attempts.min(5) };
         let most_us = BACKOFF_US << doubled;
         running.due_us = cx.now.mono_us + most_us / 2 + draw % (most_us / 2);
     }
 
     /// Ends a request that got no decision. If voters were asked to accept a value, that value may still be decided.
-    fn end_without(&mut self, register: &Arc<str>, error: AskError, cx: &Context<'_>) {
+    fn end_without(&mut self, register: &Arc<str>, error: QuorumError, cx: &Context<'_>) {
         let accepting = self.running.get(register).is_some_and(|running| running.accepting);
-        self.end(register, Err(if accepting { AskError::Unknown } else { error }), cx);
+        self.end(register, Err(if accepting { QuorumError::Unknown } else { error }), cx);
     }
 
-    fn end(&mut self, register: &Arc<str>, outcome: Outcome, cx: &Context<'_>) {
+    fn end(&mut self, register: &Arc<str>, outcome: QuorumResult, cx: &Context<'_>) {
         let Some(mut running) = self.running.remove(register) else { return };
         let next = running.queue.pop_front();
         let outcome = match outcome {
-            Ok(AskReply::Unreadable) => Err(AskError::Unreadable),
-            Ok(AskReply::Behind) => Err(AskError::Behind),
-            Ok(AskReply::Fields(verdict)) if verdict.outcome == FieldsOutcome::Unknown => Err(AskError::Unknown),
+            Ok(QuorumReply::Unreadable) => Err(QuorumError::Unreadable),
+            Ok(QuorumReply::Behind) => Err(QuorumError::Behind),
+            Ok(QuorumReply::Fields(verdict)) if verdict.outcome == FieldsOutcome::Unknown => Err(QuorumError::Unknown),
             // Another proposer has finished an earlier attempt of this release, and the lock has its next holder.
-            Ok(AskReply::Lock(LockVerdict::NotHolder(lock))) if running.releasing => {
-                Ok(AskReply::Lock(LockVerdict::Is(lock)))
+            Ok(QuorumReply::Lock(LockVerdict::NotHolder(lock))) if running.releasing => {
+                Ok(QuorumReply::Lock(LockVerdict::Is(lock)))
             }
             outcome => outcome,
         };
         match &outcome {
-            Ok(AskReply::Lock(verdict)) => self.note_lock(register, verdict.lock(), cx),
-            Ok(AskReply::Fields(verdict)) => self.note_lock(register, &verdict.guard.lock, cx),
+            Ok(QuorumReply::Lock(verdict)) => self.note_lock(register, verdict.lock(), cx),
+            Ok(QuorumReply::Fields(verdict)) => self.note_lock(register, &verdict.guard.lock, cx),
             _ => {}
         }
         self.tell(register, running.at.id, outcome, cx);
@@ -315,12 +315,16 @@ impl Consensus {
         }
     }
 
-    fn tell(&mut self, register: &Arc<str>, id: AskId, outcome: Outcome, cx: &Context<'_>) {
+    fn tell(&mut self, register: &Arc<str>, id: QuorumRequestId, outcome: QuorumResult, cx: &Context<'_>) {
         match &outcome {
             Ok(_) => {}
-            Err(AskError::NoQuorum { .. } | AskError::LostVote | AskError::NoVoters) => self.tally.no_quorum += 1,
-            Err(AskError::Unknown | AskError::Broken) => self.tally.unknown += 1,
-            Err(AskError::Busy | AskError::Full | AskError::Unreadable | AskError::Behind) => self.tally.refused += 1,
+            Err(QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters) => {
+                self.tally.no_quorum += 1
+            }
+            Err(QuorumError::Unknown | QuorumError::Broken) => self.tally.unknown += 1,
+            Err(QuorumError::Busy | QuorumError::Full | QuorumError::Unreadable | QuorumError::Behind) => {
+                self.tally.refused += 1
+            }
         }
         if !self.on_own(id, &outcome, cx) {
             self.actions.push(Action::Answered { register: register.clone(), id, outcome });
@@ -342,9 +346,9 @@ impl Consensus {
         for register in self.running_where(|running| running.due_us <= cx.now.mono_us) {
             let Some(running) = self.running.get_mut(&register) else { continue };
             if cx.now.mono_us >= running.at.begun_us + ASK_US {
-                let full = running.at.met_full_voter.then_some(AskError::Full);
-                let behind = self.is_behind(cx).then_some(AskError::Behind);
-                let error = self.check_quorum(cx.peers).err().or(full).or(behind).unwrap_or(AskError::Unknown);
+                let full = running.at.met_full_voter.then_some(QuorumError::Full);
+                let behind = self.is_behind(cx).then_some(QuorumError::Behind);
+                let error = self.check_quorum(cx.peers).err().or(full).or(behind).unwrap_or(QuorumError::Unknown);
                 self.end_without(&register, error, cx);
             } else if running.proposal.take().is_some() {
                 self.try_later(&register, cx);

@@ -1,9 +1,12 @@
 //! How the replica drives the consensus: it passes in events, and carries out the [`Action`]s.
 
-use super::ask::GUARD;
 use super::lock::LockChange;
+use super::request::GUARD;
 use super::state::Action;
-use super::{Ask, AskError, AskId, AskReply, BallotMessage, Consensus, Context, FieldsChange, LeaseState, Voters};
+use super::{
+    BallotMessage, Consensus, Context, FieldsChange, LeaseState, QuorumError, QuorumReply, QuorumRequest,
+    QuorumRequestId, Voters,
+};
 use crate::clock::NodeId;
 use crate::engine::io::{Event, Now};
 use crate::engine::message::Message;
@@ -21,7 +24,7 @@ impl Replica {
     }
 
     /// Returns an error with the reason if this node cannot get a decision now.
-    pub fn check_quorum(&self) -> Result<(), AskError> {
+    pub fn check_quorum(&self) -> Result<(), QuorumError> {
         self.consensus.check_quorum(&self.peers)
     }
 
@@ -38,26 +41,26 @@ impl Replica {
         }
     }
 
-    /// Asks a quorum to change a lock, or the decided fields of the document with that name. [`Event::Asked`] brings
+    /// Asks a quorum to change a lock, or the decided fields of the document with that name. [`Event::Answered`] brings
     /// the result.
-    pub fn ask_about(&mut self, name: &str, ask: Ask, now: Now) -> AskId {
-        let id = self.drive(now, |consensus, cx| consensus.ask_about(name, ask, cx));
+    pub fn ask_about(&mut self, name: &str, request: QuorumRequest, now: Now) -> QuorumRequestId {
+        let id = self.drive(now, |consensus, cx| consensus.ask_about(name, request, cx));
         self.settle(now);
         id
     }
 
     /// Proposes a change of a lock. The result arrives as an event with the returned id.
-    pub fn ask_lock(&mut self, name: &str, change: LockChange, now: Now) -> AskId {
-        self.ask_about(name, Ask::Lock(change), now)
+    pub fn ask_lock(&mut self, name: &str, change: LockChange, now: Now) -> QuorumRequestId {
+        self.ask_about(name, QuorumRequest::Lock(change), now)
     }
 
     /// Proposes a change of quorum fields. The result arrives as an event with the returned id.
-    pub fn ask_fields(&mut self, name: &str, change: FieldsChange, now: Now) -> AskId {
-        self.ask_about(name, Ask::Fields(change), now)
+    pub fn ask_fields(&mut self, name: &str, change: FieldsChange, now: Now) -> QuorumRequestId {
+        self.ask_about(name, QuorumRequest::Fields(change), now)
     }
 
-    /// Reads all registers from a majority of the voters. [`Event::Asked`] brings the result.
-    pub fn read_registers(&mut self, now: Now) -> AskId {
+    /// Reads all registers from a majority of the voters. [`Event::Answered`] brings the result.
+    pub fn read_registers(&mut self, now: Now) -> QuorumRequestId {
         let id = self.drive(now, Consensus::begin_survey);
         self.settle(now);
         id
@@ -100,11 +103,11 @@ impl Replica {
             Action::Emit(event) => self.emit(event),
             Action::Persist => self.persistence.touch(),
             Action::Answered { register, id, outcome } => {
-                if let (Some(name), Ok(AskReply::Fields(verdict))) = (register.strip_prefix(GUARD), &outcome) {
+                if let (Some(name), Ok(QuorumReply::Fields(verdict))) = (register.strip_prefix(GUARD), &outcome) {
                     self.publish(name, &verdict.guard.fields, now);
                 }
                 if !self.on_voted(id, &outcome) {
-                    self.emit(Event::Asked { id, outcome });
+                    self.emit(Event::Answered { id, outcome });
                 }
             }
             Action::Resigned(incident) => {

@@ -8,7 +8,7 @@
 //! before its next ballot message on a link, and the receiver stores it before its own next answer. So a proposer knows
 //! the clock before it learns that a register is empty, and new voters inherit the clock with the registers.
 
-use super::ask::GUARD;
+use super::request::GUARD;
 use super::{Consensus, Context, Fields};
 use crate::clock::{Clock, Slot};
 use crate::engine::hooks::Mutant;

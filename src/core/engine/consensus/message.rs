@@ -3,8 +3,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::ask::GUARD;
 use super::lock::{NAME_MAX, RequestId};
+use super::request::GUARD;
 use super::sweep::Idle;
 use super::vote::NOMINATION_MAX;
 use super::{Accepted, Answer, Ballot, Question, StoreId, Voters};

@@ -8,7 +8,7 @@
 //! | [`voters`] | the nodes that decide, and how that set changes |
 //! | [`acceptor`] | the promises and accepted values of one voter |
 //! | [`proposal`] | one attempt to change one register, from the first question to the decision |
-//! | [`ask`] | the kinds of requests |
+//! | [`request`] | the kinds of requests |
 //! | [`decision`] | a change of decided fields, as programs request it |
 //! | [`lock`], [`fields`], [`guard`] | locks; decided fields of a document; the register that holds both |
 //! | [`lease`] | measures a lease at its holder |
@@ -28,8 +28,6 @@
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod acceptor;
 mod answers;
-#[allow(missing_docs, reason = "only our own crates use it")]
-pub mod ask;
 mod attempts;
 pub mod decision;
 mod driving;
@@ -44,6 +42,8 @@ pub(crate) mod number;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub(crate) mod proposal;
 mod publish;
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub mod request;
 mod rollback;
 mod state;
 mod storage;
@@ -58,7 +58,6 @@ pub(crate) mod voters;
 mod tests;
 
 pub use acceptor::{Accepted, Acceptor, Answer, Question};
-pub use ask::{Ask, AskReply};
 pub use decision::{Decision, Take, Unfit};
 pub use fields::{FieldValue, Fields, FieldsChange, FieldsOutcome, FieldsVerdict};
 pub use freed::Freed;
@@ -68,8 +67,9 @@ pub use lock::{LeaseState, Lock};
 pub use message::BallotMessage;
 pub use number::Ballot;
 pub use proposal::{Applied, Change, Promise, Proposal, Step};
+pub use request::{QuorumReply, QuorumRequest};
 pub use rollback::DurabilityEvidence;
 pub(in crate::engine) use state::Context;
-pub use state::{AskError, AskId, BallotTally, Consensus, Due, Outcome};
+pub use state::{BallotTally, Consensus, Due, QuorumError, QuorumRequestId, QuorumResult};
 pub use survey::Registers;
 pub use voters::{StoreId, Voter, Voters};

@@ -4,9 +4,9 @@
 //! later that the accepted value is in the document. If the value is missing, the voter asks a quorum for the decided
 //! value and writes it.
 
-use super::ask::GUARD;
 use super::lock::RequestId;
-use super::{Ask, Fields, FieldsChange};
+use super::request::GUARD;
+use super::{Fields, FieldsChange, QuorumRequest};
 use crate::crdt::quorum::Decided;
 use crate::document::Address;
 use crate::document::decided::plan_decided;
@@ -61,7 +61,7 @@ impl Replica {
                 // This voter does not know if the accepted value was decided, so it asks a quorum.
                 let again_us = self.consensus.next_look_us(now);
                 self.consensus.publish_checks.insert(name.clone(), again_us);
-                let read = Ask::Fields(FieldsChange::read(RequestId(0)));
+                let read = QuorumRequest::Fields(FieldsChange::read(RequestId(0)));
                 self.drive(now, |consensus, cx| consensus.ask_about(&name, read, cx));
             } else {
                 self.consensus.publish_checks.remove(&name);

@@ -12,7 +12,7 @@ pub const VOTERS: &str = "voters";
 pub const GUARD: &str = "guard/";
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum Ask {
+pub enum QuorumRequest {
     Lock(LockChange),
     Fields(FieldsChange),
     Voters(VotersChange),
@@ -22,7 +22,7 @@ pub enum Ask {
 
 /// The result of a request.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub enum AskReply {
+pub enum QuorumReply {
     Lock(LockVerdict),
     Fields(FieldsVerdict),
     /// The voters after this decision. Another node's change may have come first.
@@ -70,8 +70,8 @@ impl Change for VotersChange {
 
 /// A request, with the data that it needs if the voters have freed the register.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-pub struct Asked {
-    pub ask: Ask,
+pub struct PreparedRequest {
+    pub request: QuorumRequest,
     pub proposer: NodeId,
     /// All new tokens and versions must be above this number.
     pub floor: u64,
@@ -79,42 +79,44 @@ pub struct Asked {
     pub published: Option<Fields>,
 }
 
-impl Change for Asked {
-    type Verdict = AskReply;
+impl Change for PreparedRequest {
+    type Verdict = QuorumReply;
 
-    fn apply(&self, current: Option<&[u8]>) -> Applied<AskReply> {
-        match &self.ask {
-            Ask::Lock(change) => self.of_guard(current, |guard| AskReply::Lock(change.apply(&mut guard.lock))),
-            Ask::Fields(change) => self.of_guard(current, |guard| {
+    fn apply(&self, current: Option<&[u8]>) -> Applied<QuorumReply> {
+        match &self.request {
+            QuorumRequest::Lock(change) => {
+                self.of_guard(current, |guard| QuorumReply::Lock(change.apply(&mut guard.lock)))
+            }
+            QuorumRequest::Fields(change) => self.of_guard(current, |guard| {
                 let before = guard.fields.version;
                 let outcome = guard.ask(change);
                 if guard.fields.version != before {
                     guard.writer = Some(self.proposer);
                 }
-                AskReply::Fields(FieldsVerdict { outcome, guard: guard.clone() })
+                QuorumReply::Fields(FieldsVerdict { outcome, guard: guard.clone() })
             }),
-            Ask::Voters(change) => change.apply(current).map(AskReply::Voters),
-            Ask::Again => match current {
-                Some(value) => Applied::Write(value.to_vec(), AskReply::Again),
-                None => Applied::Keep(AskReply::Again),
+            QuorumRequest::Voters(change) => change.apply(current).map(QuorumReply::Voters),
+            QuorumRequest::Again => match current {
+                Some(value) => Applied::Write(value.to_vec(), QuorumReply::Again),
+                None => Applied::Keep(QuorumReply::Again),
             },
         }
     }
 }
 
-impl Asked {
-    fn of_guard(&self, current: Option<&[u8]>, change: impl FnOnce(&mut Guard) -> AskReply) -> Applied<AskReply> {
+impl PreparedRequest {
+    fn of_guard(&self, current: Option<&[u8]>, change: impl FnOnce(&mut Guard) -> QuorumReply) -> Applied<QuorumReply> {
         let before = match (current, &self.published) {
             (Some(value), _) => Guard::decode(Some(value)),
             (None, Some(published)) => Ok(Guard::freed(self.floor, published.clone())),
-            (None, None) => return Applied::Keep(AskReply::Behind),
+            (None, None) => return Applied::Keep(QuorumReply::Behind),
         };
-        let Ok(before) = before else { return Applied::Keep(AskReply::Unreadable) };
+        let Ok(before) = before else { return Applied::Keep(QuorumReply::Unreadable) };
         before.change(self.floor, change)
     }
 }
 
-impl Ask {
+impl QuorumRequest {
     /// Records that voters were asked to accept this value.
     pub(super) fn note_proposed(&mut self, value: &[u8]) {
         if let Self::Fields(change) = self

@@ -13,7 +13,7 @@ use super::survey::Survey;
 use super::sweep::Sweep;
 use super::transfer::Transfer;
 use super::vote::Votes;
-use super::{Acceptor, AskReply, BallotMessage, DurabilityEvidence, Freed, Promise, StoreId, Voter, Voters};
+use super::{Acceptor, BallotMessage, DurabilityEvidence, Freed, Promise, QuorumReply, StoreId, Voter, Voters};
 use crate::clock::{Clock, Incarnation, NodeId, ReplicaId};
 use crate::engine::hooks::Mutant;
 use crate::engine::incident::Incident;
@@ -28,12 +28,12 @@ use crate::engine::timing::Timing;
 
 /// The id of one request to the voters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct AskId(pub u64);
+pub struct QuorumRequestId(pub u64);
 
 /// The reason why nothing was decided.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
-pub enum AskError {
+pub enum QuorumError {
     /// No majority is reachable. Nothing was changed.
     #[error(
         "no quorum: this node reaches {reached} of the {voters} voters, and a majority must agree. Nothing was \
@@ -79,7 +79,7 @@ pub enum AskError {
 }
 
 /// The result of one request.
-pub type Outcome = Result<AskReply, AskError>;
+pub type QuorumResult = Result<QuorumReply, QuorumError>;
 
 /// An answer, and the node that waits for it.
 pub type Due = (NodeId, BallotMessage);
@@ -119,8 +119,8 @@ pub(in crate::engine) enum Action {
     /// A request ended.
     Answered {
         register: Arc<str>,
-        id: AskId,
-        outcome: Outcome,
+        id: QuorumRequestId,
+        outcome: QuorumResult,
     },
     /// This node resigned as a voter. The incident gives the reason. Tell the peers the new store id.
     Resigned(Incident),
@@ -163,7 +163,7 @@ pub struct Consensus {
     pub(super) freed: Freed,
     /// Rises with each change of `freed`. It is 0 until the clock has a row on the disk.
     pub(super) freed_revision: u64,
-    pub(super) surveys: BTreeMap<AskId, Survey>,
+    pub(super) surveys: BTreeMap<QuorumRequestId, Survey>,
     /// The latest version of the voters that is on the disk. A former voter updates it only after it has removed its
     /// old registers.
     pub(super) version_on_disk: u64,
@@ -281,14 +281,18 @@ impl Consensus {
     }
 
     /// Returns an error if this node cannot ask a quorum now.
-    pub(super) fn check_quorum(&self, peers: &Peers) -> Result<(), AskError> {
-        let voters = self.voters.as_ref().ok_or(AskError::NoVoters)?;
+    pub(super) fn check_quorum(&self, peers: &Peers) -> Result<(), QuorumError> {
+        let voters = self.voters.as_ref().ok_or(QuorumError::NoVoters)?;
         if voters.is_quorum(|voter| self.reaches(peers, voter)) {
             return Ok(());
         }
         let (reached, of) = self.voters_reached(peers);
         let has_lost_vote = voters.at(&self.id.node).next().is_some() && !voters.has(&self.own());
-        Err(if reached == 0 && has_lost_vote { AskError::LostVote } else { AskError::NoQuorum { reached, voters: of } })
+        Err(if reached == 0 && has_lost_vote {
+            QuorumError::LostVote
+        } else {
+            QuorumError::NoQuorum { reached, voters: of }
+        })
     }
 
     /// The time when the consensus needs the next tick, in µs.
@@ -319,7 +323,7 @@ impl Consensus {
                 self.on_survey(peer, survey, version, after.as_deref(), cx);
             }
             BallotMessage::Surveyed { survey, store, registers, next } => {
-                self.on_surveyed(Voter { node: peer, store }, AskId(survey), registers, next, cx);
+                self.on_surveyed(Voter { node: peer, store }, QuorumRequestId(survey), registers, next, cx);
             }
             BallotMessage::Passed { request } => self.actions.push(Action::Emit(Event::LockPassed(request))),
             BallotMessage::Idle { version, registers } => self.on_idle(peer, version, registers, cx),

@@ -10,8 +10,8 @@ use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::acceptor::RegisterRecord;
-use super::ask::GUARD;
 use super::lock::Watch;
+use super::request::GUARD;
 use super::state::Action;
 use super::sweep::Sweep;
 use super::transfer::Transfer;

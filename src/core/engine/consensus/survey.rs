@@ -8,7 +8,9 @@ use std::sync::Arc;
 
 use super::message::LISTED_MAX;
 use super::state::Action;
-use super::{Accepted, AskError, AskId, AskReply, BallotMessage, Consensus, Context, Outcome, Voter, Voters};
+use super::{
+    Accepted, BallotMessage, Consensus, Context, QuorumError, QuorumReply, QuorumRequestId, QuorumResult, Voter, Voters,
+};
 use crate::clock::NodeId;
 use crate::engine::io::Event;
 
@@ -38,12 +40,12 @@ impl Consensus {
         self.acceptor.version().max(self.round).max(self.sweep.round)
     }
 
-    pub(super) fn begin_survey(&mut self, cx: &Context<'_>) -> AskId {
+    pub(super) fn begin_survey(&mut self, cx: &Context<'_>) -> QuorumRequestId {
         let id = self.next_ask();
         self.asked = id.0;
-        match self.check_quorum(cx.peers).and_then(|()| self.voters.clone().ok_or(AskError::NoVoters)) {
+        match self.check_quorum(cx.peers).and_then(|()| self.voters.clone().ok_or(QuorumError::NoVoters)) {
             Err(error) => self.end_survey(id, Err(error)),
-            Ok(_) if self.surveys.len() >= SURVEYS_MAX => self.end_survey(id, Err(AskError::Busy)),
+            Ok(_) if self.surveys.len() >= SURVEYS_MAX => self.end_survey(id, Err(QuorumError::Busy)),
             Ok(voters) => {
                 let question = BallotMessage::Survey { survey: id.0, version: voters.version, after: None };
                 let (nodes, due_us) = (voters.nodes(), cx.now.mono_us + SILENCE_US);
@@ -87,7 +89,7 @@ impl Consensus {
     pub(super) fn on_surveyed(
         &mut self,
         voter: Voter,
-        id: AskId,
+        id: QuorumRequestId,
         registers: Vec<(String, Accepted)>,
         next: Option<String>,
         cx: &Context<'_>,
@@ -109,20 +111,20 @@ impl Consensus {
         survey.complete.insert(voter);
         if survey.voters.is_quorum(|voter| survey.complete.contains(voter)) {
             let registers = Arc::new(std::mem::take(&mut survey.registers));
-            self.end_survey(id, Ok(AskReply::Registers(registers)));
+            self.end_survey(id, Ok(QuorumReply::Registers(registers)));
         }
     }
 
     /// Runs on every tick.
     pub(super) fn expire_surveys(&mut self, cx: &Context<'_>) {
         let expired = self.surveys.iter().filter(|(_, survey)| survey.due_us <= cx.now.mono_us);
-        for id in expired.map(|(id, _)| *id).collect::<Vec<AskId>>() {
-            self.end_survey(id, Err(AskError::Unknown));
+        for id in expired.map(|(id, _)| *id).collect::<Vec<QuorumRequestId>>() {
+            self.end_survey(id, Err(QuorumError::Unknown));
         }
     }
 
-    fn end_survey(&mut self, id: AskId, outcome: Outcome) {
+    fn end_survey(&mut self, id: QuorumRequestId, outcome: QuorumResult) {
         self.surveys.remove(&id);
-        self.actions.push(Action::Emit(Event::Asked { id, outcome }));
+        self.actions.push(Action::Emit(Event::Answered { id, outcome }));
     }
 }

@@ -29,13 +29,13 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::ask::{GUARD, VotersChange};
 use super::fields::Decided;
 use super::freed::has_document;
 use super::lock::Holding;
 use super::message::LISTED_MAX;
+use super::request::{GUARD, VotersChange};
 use super::state::Action;
-use super::{Ask, BallotMessage, Consensus, Context, Freed, Guard, Voter, Voters};
+use super::{BallotMessage, Consensus, Context, Freed, Guard, QuorumRequest, Voter, Voters};
 use crate::clock::{Clock, NodeId};
 use crate::crdt::quorum;
 use crate::document::decided::{decided_cells, plan_decided};
@@ -304,7 +304,7 @@ impl Consensus {
         self.answer_later(peer, BallotMessage::Agreed { version, store: self.store(), first, registers: agreed });
         // This voter or the peer missed the last value. Ask all voters to accept that value again.
         for register in outdated.iter().take(REPAIRED_AT_ONCE) {
-            self.ask(register, Ask::Again, cx);
+            self.ask(register, QuorumRequest::Again, cx);
         }
         if peer != self.id.node && self.sweep.pass.is_none() {
             // Another voter frees registers now. Wait until it is done.

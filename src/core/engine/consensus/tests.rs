@@ -10,7 +10,10 @@ use std::collections::VecDeque;
 use serde_json::json;
 
 use super::lock::{LockChange, LockVerdict, RequestId, Waiter};
-use super::{Ask, AskError, AskId, AskReply, Ballot, FieldsChange, FieldsVerdict, Outcome, StoreId, Voter};
+use super::{
+    Ballot, FieldsChange, FieldsVerdict, QuorumError, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult,
+    StoreId, Voter,
+};
 use crate::clock::{Incarnation, NodeId, ReplicaId};
 use crate::engine::disk::persist::Tree;
 use crate::engine::incident::Incident;
@@ -44,25 +47,25 @@ pub(super) fn queue(n: u128) -> LockChange {
 }
 
 impl TestCluster {
-    fn ask(&mut self, node: usize, name: &str, ask: Ask) -> AskId {
+    fn ask(&mut self, node: usize, name: &str, ask: QuorumRequest) -> QuorumRequestId {
         let id = self.nodes[node].replica.ask_about(name, ask, self.now);
         self.carry_out(node);
         id
     }
 
-    fn ask_lock(&mut self, node: usize, change: LockChange) -> AskId {
-        self.ask(node, "l", Ask::Lock(change))
+    fn ask_lock(&mut self, node: usize, change: LockChange) -> QuorumRequestId {
+        self.ask(node, "l", QuorumRequest::Lock(change))
     }
 
-    fn told(&self, node: usize, asked: AskId) -> Option<Outcome> {
+    fn told(&self, node: usize, asked: QuorumRequestId) -> Option<QuorumResult> {
         self.nodes[node].events.iter().find_map(|event| match event {
-            Event::Asked { id, outcome } if *id == asked => Some(outcome.clone()),
+            Event::Answered { id, outcome } if *id == asked => Some(outcome.clone()),
             _ => None,
         })
     }
 
     /// Sends a request and lets time pass until its result comes. Messages to `deaf` stay queued.
-    fn until_told(&mut self, node: usize, name: &str, ask: Ask, deaf: &[usize]) -> Outcome {
+    fn until_told(&mut self, node: usize, name: &str, ask: QuorumRequest, deaf: &[usize]) -> QuorumResult {
         let id = self.ask(node, name, ask);
         for _ in 0..100 {
             if let Some(outcome) = self.told(node, id) {
@@ -83,15 +86,15 @@ impl TestCluster {
     }
 
     fn lock(&mut self, node: usize, change: LockChange) -> LockVerdict {
-        match self.until_told(node, "l", Ask::Lock(change), &[]) {
-            Ok(AskReply::Lock(verdict)) => verdict,
+        match self.until_told(node, "l", QuorumRequest::Lock(change), &[]) {
+            Ok(QuorumReply::Lock(verdict)) => verdict,
             told => panic!("{told:?}"),
         }
     }
 
     pub(crate) fn decide(&mut self, node: usize, name: &str, change: FieldsChange, deaf: &[usize]) -> FieldsVerdict {
-        match self.until_told(node, name, Ask::Fields(change), deaf) {
-            Ok(AskReply::Fields(verdict)) => verdict,
+        match self.until_told(node, name, QuorumRequest::Fields(change), deaf) {
+            Ok(QuorumReply::Fields(verdict)) => verdict,
             told => panic!("{told:?}"),
         }
     }
@@ -170,12 +173,12 @@ fn a_lock_has_one_holder_across_all_nodes_and_its_token_grows() {
     assert_eq!(world.granted(2, acquire(3)), 2);
     // Nine requests at once: one gets the lock, and the others are told that it is held.
     world.lock(2, LockChange::Release { token: 2 });
-    let asked: Vec<(usize, AskId)> = (0..9).map(|n| (n % 3, world.ask_lock(n % 3, acquire(100 + n as u128)))).collect();
+    let asked: Vec<(usize, QuorumRequestId)> =
+        (0..9).map(|n| (n % 3, world.ask_lock(n % 3, acquire(100 + n as u128)))).collect();
     world.settle();
-    let told: Vec<Outcome> = asked.iter().map(|(node, id)| world.told(*node, *id).expect("told")).collect();
-    let granted =
-        |outcome: &&Outcome| matches!(outcome, Ok(AskReply::Lock(LockVerdict::Granted(lock))) if lock.token == 3);
-    let held = |outcome: &&Outcome| matches!(outcome, Ok(AskReply::Lock(LockVerdict::Held(_))));
+    let told: Vec<QuorumResult> = asked.iter().map(|(node, id)| world.told(*node, *id).expect("told")).collect();
+    let granted = |outcome: &&QuorumResult| matches!(outcome, Ok(QuorumReply::Lock(LockVerdict::Granted(lock))) if lock.token == 3);
+    let held = |outcome: &&QuorumResult| matches!(outcome, Ok(QuorumReply::Lock(LockVerdict::Held(_))));
     assert_eq!((told.iter().filter(granted).count(), told.iter().filter(held).count()), (1, 8), "{told:?}");
 }
 
@@ -186,7 +189,7 @@ fn the_minority_is_refused_at_once_and_the_majority_continues() {
     world.partition(&[0, 1], &[2, 3, 4]);
     let asked = world.ask_lock(0, LockChange::Renew { token: 1 });
     world.pass(0);
-    assert_eq!(world.told(0, asked), Some(Err(AskError::NoQuorum { reached: 2, voters: 5 })));
+    assert_eq!(world.told(0, asked), Some(Err(QuorumError::NoQuorum { reached: 2, voters: 5 })));
     // The others wait until the lease ends, and take the lock.
     world.refused(3, acquire(2));
     world.live(25);
@@ -202,7 +205,7 @@ fn a_release_succeeds_if_the_ballot_of_a_waiter_completes_it() {
     world.granted(0, acquire(1));
     world.lock(0, queue(2));
     // Requests for other locks raise the ballots of node 1.
-    (10..30).for_each(|n| drop(world.until_told(1, &n.to_string(), Ask::Lock(acquire(n)), &[])));
+    (10..30).for_each(|n| drop(world.until_told(1, &n.to_string(), QuorumRequest::Lock(acquire(n)), &[])));
     world.drain_wires();
     // Only node 0 accepts the release. The waiter's later ballot finds it there, and claims the lock.
     let release = world.ask_lock(0, LockChange::Release { token: 1 });
@@ -211,7 +214,7 @@ fn a_release_succeeds_if_the_ballot_of_a_waiter_completes_it() {
     world.drain_but(&[2]);
     world.live(20);
     let told = world.told(0, release);
-    let Some(Ok(AskReply::Lock(LockVerdict::Is(lock)))) = &told else { panic!("{told:?}") };
+    let Some(Ok(QuorumReply::Lock(LockVerdict::Is(lock)))) = &told else { panic!("{told:?}") };
     assert!(lock.token == 2 && lock.held.as_ref().is_some_and(|held| !held.unclaimed), "{lock:?}");
     assert!(matches!(world.lock(0, LockChange::Release { token: 1 }), LockVerdict::NotHolder(_)), "a new request");
 }
@@ -243,7 +246,7 @@ fn a_node_that_reads_a_lock_all_the_time_does_not_block_the_others() {
         world.drain_wires();
         world.pass(3);
         if let Some(told) = world.told(2, asked) {
-            assert!(matches!(told, Ok(AskReply::Lock(LockVerdict::Waits { before: 0, .. }))), "{told:?}");
+            assert!(matches!(told, Ok(QuorumReply::Lock(LockVerdict::Waits { before: 0, .. }))), "{told:?}");
             return;
         }
     }
@@ -268,7 +271,7 @@ fn a_voter_answers_only_after_its_disk_write() {
         (0..3).for_each(|node| world.sync(node));
         world.drain_wires();
     }
-    assert!(matches!(world.told(0, asked), Some(Ok(AskReply::Lock(LockVerdict::Granted(lock)))) if lock.token == 1));
+    assert!(matches!(world.told(0, asked), Some(Ok(QuorumReply::Lock(LockVerdict::Granted(lock)))) if lock.token == 1));
 }
 
 #[test]
@@ -372,7 +375,7 @@ fn a_lock_counts_as_held_until_its_release_even_after_a_restart() {
         world.replica(node).ballots().locks_held().iter().map(|name| name.to_string()).collect()
     };
     world.granted(0, acquire(1));
-    world.ask(0, "other", Ask::Lock(acquire(2)));
+    world.ask(0, "other", QuorumRequest::Lock(acquire(2)));
     world.settle();
     assert_eq!([0, 1, 2].map(|node| held(&world, node)), [["l", "other"]; 3]);
     world.restart(1, None);
@@ -392,8 +395,8 @@ fn tokens_keep_growing_after_an_operator_recovers_from_a_lost_majority() {
     let mut world = settled(5);
     world.granted(0, acquire(1));
     world.partition(&[0, 1], &[2, 3, 4]);
-    let told = world.until_told(0, "l", Ask::Lock(LockChange::Read), &[]);
-    assert_eq!(told, Err(AskError::NoQuorum { reached: 2, voters: 5 }));
+    let told = world.until_told(0, "l", QuorumRequest::Lock(LockChange::Read), &[]);
+    assert_eq!(told, Err(QuorumError::NoQuorum { reached: 2, voters: 5 }));
     let recovered = world.nodes[0].replica.recover_voters(world.now);
     world.carry_out(0);
     world.drain_wires();

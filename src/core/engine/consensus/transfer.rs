@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::ask::{VOTERS, VotersChange};
 use super::message::LISTED_MAX;
+use super::request::{VOTERS, VotersChange};
 use super::state::Action;
-use super::{Ask, AskId, AskReply, BallotMessage, Consensus, Context, Freed, Outcome, Voter, Voters};
+use super::{
+    BallotMessage, Consensus, Context, Freed, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult, Voter, Voters,
+};
 use crate::clock::{Clock, NodeId};
 use crate::engine::hooks::Mutant;
 use crate::engine::io::Event;
@@ -29,14 +31,14 @@ pub struct Transfer {
     /// The registers for which any request was decided during this change. The new set has accepted them too, so they
     /// need no transfer.
     decided: BTreeSet<Arc<str>>,
-    again: BTreeMap<AskId, String>,
-    change: Option<AskId>,
+    again: BTreeMap<QuorumRequestId, String>,
+    change: Option<QuorumRequestId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Listing {
     /// A pending request: the last name that was received, and the time of the request, in µs.
-    Asked(Option<String>, u64),
+    PreparedRequest(Option<String>, u64),
     Whole,
 }
 
@@ -137,7 +139,7 @@ impl Consensus {
         if self.transfer.change.is_none() {
             // Store the id first, because the result may arrive before `ask` returns.
             self.transfer.change = Some(self.next_ask());
-            self.ask(VOTERS, Ask::Voters(change), cx);
+            self.ask(VOTERS, QuorumRequest::Voters(change), cx);
         }
     }
 
@@ -156,7 +158,7 @@ impl Consensus {
             for voter in &voters.set {
                 let after = match self.transfer.listed.get(voter) {
                     None => None,
-                    Some(Listing::Asked(after, at_us)) if cx.now.mono_us >= at_us + LIST_US => after.clone(),
+                    Some(Listing::PreparedRequest(after, at_us)) if cx.now.mono_us >= at_us + LIST_US => after.clone(),
                     Some(_) => continue,
                 };
                 self.ask_to_list(*voter, voters.version, after, cx);
@@ -169,13 +171,13 @@ impl Consensus {
         for name in next {
             self.transfer.names.remove(&name);
             self.transfer.again.insert(self.next_ask(), name.clone());
-            self.ask(&name, Ask::Again, cx);
+            self.ask(&name, QuorumRequest::Again, cx);
         }
         self.transfer.names.is_empty() && self.transfer.again.is_empty()
     }
 
     fn ask_to_list(&mut self, voter: Voter, version: u64, after: Option<String>, cx: &Context<'_>) {
-        self.transfer.listed.insert(voter, Listing::Asked(after.clone(), cx.now.mono_us));
+        self.transfer.listed.insert(voter, Listing::PreparedRequest(after.clone(), cx.now.mono_us));
         self.say(voter.node, BallotMessage::List { version, after }, cx);
     }
 
@@ -201,7 +203,7 @@ impl Consensus {
         cx: &Context<'_>,
     ) {
         let transfer = &mut self.transfer;
-        let asked = |listing: &Listing| matches!(listing, Listing::Asked(asked, _) if *asked == after);
+        let asked = |listing: &Listing| matches!(listing, Listing::PreparedRequest(asked, _) if *asked == after);
         // Ignore an answer that comes twice, is about another change, or comes from a voter that was not asked.
         if transfer.version != version || !transfer.listed.get(&voter).is_some_and(asked) {
             return;
@@ -217,7 +219,7 @@ impl Consensus {
     }
 
     /// Handles the result of a request. Returns true if the request belongs to a change of voters.
-    pub(super) fn on_own(&mut self, id: AskId, outcome: &Outcome, cx: &Context<'_>) -> bool {
+    pub(super) fn on_own(&mut self, id: QuorumRequestId, outcome: &QuorumResult, cx: &Context<'_>) -> bool {
         let transfer = &mut self.transfer;
         if let Some(name) = transfer.again.remove(&id) {
             if outcome.is_err() {
@@ -231,7 +233,7 @@ impl Consensus {
             return false;
         }
         transfer.change = None;
-        if let Ok(AskReply::Voters(voters)) = outcome {
+        if let Ok(QuorumReply::Voters(voters)) = outcome {
             self.on_voters(voters.clone(), cx);
             self.adjust_voters(cx);
         }

@@ -10,11 +10,14 @@ use std::collections::BTreeMap;
 use serde_json::{Value as Json, json};
 
 use super::lock::RequestId;
-use super::{Ask, AskId, AskReply, BallotMessage, Consensus, FieldsChange, FieldsOutcome, Outcome, Voter, Voters};
+use super::{
+    BallotMessage, Consensus, FieldsChange, FieldsOutcome, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult,
+    Voter, Voters,
+};
 use crate::clock::NodeId;
 use crate::conflict::Conflict;
 use crate::conflict::detect::Status;
-use crate::conflict::judge::place;
+use crate::conflict::detector::place;
 use crate::conflict::variables::Spent;
 use crate::crdt::Value;
 use crate::document::plan::{Edit, Write};
@@ -49,7 +52,7 @@ struct Vote {
     begun_us: u64,
     nominations: BTreeMap<Voter, Option<Vec<u8>>>,
     /// The request that proposes the most frequent nomination.
-    asked: Option<AskId>,
+    asked: Option<QuorumRequestId>,
 }
 
 impl Consensus {
@@ -126,7 +129,7 @@ impl Replica {
         let view = self.merged(name, self.state.document(name)?)?;
         let spent = Spent::default();
         let in_force = self.in_force(&self.schemas.policies, &spent);
-        let nominee = self.schemas.judge(collection_of(name)).nominate(name, field, &view, in_force)?;
+        let nominee = self.schemas.detector(collection_of(name)).nominate(name, field, &view, in_force)?;
         Some(Value::encode_json(&nominee)).filter(|value| value.len() <= NOMINATION_MAX)
     }
 
@@ -137,8 +140,8 @@ impl Replica {
             return;
         };
         vote.nominations.insert(voter, value);
-        let has_word = |voter: &Voter| vote.nominations.get(voter).is_some_and(Option::is_some);
-        if !voters.is_quorum(has_word) {
+        let has_nominated = |voter: &Voter| vote.nominations.get(voter).is_some_and(Option::is_some);
+        if !voters.is_quorum(has_nominated) {
             return;
         }
         let Some(value) = most_nominated(vote.nominations.values().flatten()) else { return };
@@ -150,16 +153,16 @@ impl Replica {
             ..FieldsChange::read(RequestId(u128::from(id.0)))
         };
         let register = format!("{COLLECTION}/{conflict}");
-        self.drive(now, |consensus, cx| consensus.ask_about(&register, Ask::Fields(first), cx));
+        self.drive(now, |consensus, cx| consensus.ask_about(&register, QuorumRequest::Fields(first), cx));
     }
 
     /// Handles the result of a request. Returns true if the request belongs to a vote.
-    pub(super) fn on_voted(&mut self, id: AskId, outcome: &Outcome) -> bool {
+    pub(super) fn on_voted(&mut self, id: QuorumRequestId, outcome: &QuorumResult) -> bool {
         let votes = &mut self.consensus.votes;
         let Some((conflict, _)) = votes.running.iter().find(|(_, vote)| vote.asked == Some(id)) else { return false };
         let conflict = conflict.clone();
         votes.running.remove(&conflict);
-        if let Ok(AskReply::Fields(verdict)) = outcome
+        if let Ok(QuorumReply::Fields(verdict)) = outcome
             && matches!(verdict.outcome, FieldsOutcome::Done | FieldsOutcome::Differs(_))
             && let Some(value) = verdict.guard.fields.get(OUTCOME)
         {

@@ -311,7 +311,7 @@ impl Replica {
             self.on_cluster_durable(now);
         }
         self.report_durable();
-        self.note_covered_words();
+        self.note_covered_reports();
         self.drive(now, |consensus, cx| consensus.handle_persisted(commit.answers, cx));
     }
 

@@ -263,8 +263,8 @@ impl Replica {
         let unbounded = self.config.hooks.planted(Mutant::ParkingUnbounded);
         let done = self.parked.insert((batch.replica, batch.first), parked, &self.config.limits, unbounded);
         self.tally.batches_parked += u64::from(done == Some(true));
-        if self.config.hooks.planted(Mutant::JudgedBeyondClock) {
-            ops.iter().for_each(|op| self.judge_beyond(op.document));
+        if self.config.hooks.planted(Mutant::DetectedBeyondClock) {
+            ops.iter().for_each(|op| self.detect_beyond(op.document));
         }
         self.tally.batches_dropped += u64::from(done.is_none());
         // If the author sent this batch after a gap, request the missing batches from the author. A missing superseded

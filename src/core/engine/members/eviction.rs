@@ -10,7 +10,7 @@ use crate::crdt::Value;
 use crate::document::plan::Edit;
 use crate::document::{Address, AddressError};
 use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{AskError, AskReply, FieldsChange, FieldsOutcome, Outcome};
+use crate::engine::consensus::{FieldsChange, FieldsOutcome, QuorumError, QuorumReply, QuorumResult};
 use crate::engine::hooks::Mutant;
 use crate::engine::io::Now;
 use crate::engine::replica::Replica;
@@ -44,7 +44,7 @@ pub enum NotLost {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NotAgreed {
     /// The voters gave no decision.
-    Ask(AskError),
+    Quorum(QuorumError),
     /// Somebody holds the lock of the member's document.
     Held {
         /// The name of the client that has the lock.
@@ -82,19 +82,19 @@ impl Replica {
     }
 
     /// Checks that the quorum decided the eviction. Write the departure only after this succeeds.
-    pub fn agreed_to_evict(&self, outcome: &Outcome) -> Result<(), NotAgreed> {
+    pub fn agreed_to_evict(&self, outcome: &QuorumResult) -> Result<(), NotAgreed> {
         if self.config.hooks.planted(Mutant::EvictedAlone) {
             return Ok(());
         }
         match outcome {
-            Ok(AskReply::Fields(verdict)) if verdict.outcome == FieldsOutcome::Done => Ok(()),
-            Ok(AskReply::Fields(verdict)) => {
+            Ok(QuorumReply::Fields(verdict)) if verdict.outcome == FieldsOutcome::Done => Ok(()),
+            Ok(QuorumReply::Fields(verdict)) => {
                 let lock = &verdict.guard.lock;
                 let holder = lock.held.as_ref().map(|held| held.holder.clone()).unwrap_or_default();
                 Err(NotAgreed::Held { holder, token: lock.token })
             }
-            Ok(_) => Err(NotAgreed::Ask(AskError::Unknown)),
-            Err(error) => Err(NotAgreed::Ask(*error)),
+            Ok(_) => Err(NotAgreed::Quorum(QuorumError::Unknown)),
+            Err(error) => Err(NotAgreed::Quorum(*error)),
         }
     }
 

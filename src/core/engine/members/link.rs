@@ -38,7 +38,7 @@ impl Replica {
             }
             record.missing = None;
             self.suspend_pull(peer, now);
-            self.judge_peers(now);
+            self.update_liveness(now);
             self.drive(now, Consensus::handle_peer_down);
         }
     }
@@ -138,7 +138,7 @@ impl Replica {
         // The digests in this heartbeat cover all earlier ops. Later ops are sent as live batches.
         self.flush_group(now);
         self.send_heartbeat(peer, now);
-        self.judge_peers(now);
+        self.update_liveness(now);
         self.drive(now, |consensus, cx| consensus.handle_peer_up(peer, cx));
     }
 
@@ -163,7 +163,7 @@ impl Replica {
         for peer in neighbours {
             self.send_heartbeat(peer, now);
         }
-        self.judge_peers(now);
+        self.update_liveness(now);
         self.send_overview();
         self.finish_waking(now);
         self.ask_for_missing(now);
@@ -255,7 +255,7 @@ impl Replica {
         }
         // Liveness is normally updated when this node sends its heartbeats. Update it at once if a silent peer is back.
         if self.peers.get(&peer).is_some_and(|peer| peer.liveness != Liveness::Alive) {
-            self.judge_peers(now);
+            self.update_liveness(now);
         }
     }
 
@@ -281,10 +281,10 @@ impl Replica {
     }
 
     /// Updates the liveness of every peer. Reports changes, and the members that cannot be reached.
-    pub(in crate::engine) fn judge_peers(&mut self, now: Now) {
+    pub(in crate::engine) fn update_liveness(&mut self, now: Now) {
         let mut changes = Vec::new();
         for (id, peer) in &mut self.peers {
-            let liveness = peer.judge(now.mono_ms());
+            let liveness = peer.liveness_at(now.mono_ms());
             if liveness != peer.liveness {
                 peer.liveness = liveness;
                 changes.push((*id, liveness));

@@ -75,7 +75,7 @@ impl Peer {
     }
 
     /// The state of the peer at this monotonic time.
-    pub fn judge(&self, now_ms: u64) -> Liveness {
+    pub fn liveness_at(&self, now_ms: u64) -> Liveness {
         match &self.link {
             Some(link) if link.established => self.detector.liveness(now_ms),
             _ if now_ms < self.link_down_ms + LINK_DOWN_MS => Liveness::Suspect,

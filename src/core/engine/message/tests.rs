@@ -32,7 +32,7 @@ fn samples() -> Vec<Message<'static>> {
             session: 8,
             resume: Some(0),
             repair: Some([3, 4095].into_iter().collect()),
-            clock: vec![AskEntry { slot: Slot(1), seq: 2, head: [1; 8] }],
+            clock: vec![RequestEntry { slot: Slot(1), seq: 2, head: [1; 8] }],
         },
         Message::SyncStart {
             session: 8,
@@ -41,7 +41,7 @@ fn samples() -> Vec<Message<'static>> {
             floor: vec![(Slot(1), 1)],
             latest: HybridTime(9),
         },
-        Message::Word(Word {
+        Message::ClockReport(ClockReport {
             asks: true,
             at: HybridTime(9),
             final_until: HybridTime(7),
@@ -63,7 +63,7 @@ fn samples() -> Vec<Message<'static>> {
         Message::SyncSymbols { session: 8, start: 4, items: 900, body: b"symbols" },
         Message::SyncMore { session: 8, have: 12 },
         Message::SyncFound { session: 8, whole: false, wanted: vec![1, u64::MAX] },
-        Message::Check { session: 8, clock: vec![AskEntry { slot: Slot(1), seq: 2, head: [1; 8] }] },
+        Message::Check { session: 8, clock: vec![RequestEntry { slot: Slot(1), seq: 2, head: [1; 8] }] },
         Message::ShardDigests {
             session: 8,
             clock: vec![(Slot(0), 5)],

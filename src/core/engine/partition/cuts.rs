@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::observation::{Disputed, NAMES_MAX};
+use super::observation::{ConflictRef, NAMES_MAX};
 use crate::clock::{Clock, NodeId, ReplicaId};
 use crate::conflict::Conflict;
 
@@ -41,7 +41,7 @@ pub struct Cuts {
 /// A conflict, as it was when this node found it.
 #[derive(Debug)]
 pub(super) struct Found {
-    pub disputed: Disputed,
+    pub disputed: ConflictRef,
     /// The documents of the conflict, at most [`NAMES_MAX`].
     pub documents: Vec<String>,
 }
@@ -90,7 +90,7 @@ impl Found {
         let documents = std::iter::once(&conflict.document).chain(&conflict.others);
         Self {
             documents: documents.take(NAMES_MAX).cloned().collect(),
-            disputed: Disputed {
+            disputed: ConflictRef {
                 id: conflict.id.clone(),
                 document: conflict.document.clone(),
                 field: conflict.field.clone(),
@@ -138,9 +138,9 @@ impl Cuts {
 
     /// Returns true if the partition can be reported. The members must have been back for `SETTLE_MS`. Their changes
     /// must have been received and checked for conflicts, unless `PATIENCE_MS` has passed.
-    pub(super) fn is_due(&self, judged: bool, now_ms: u64) -> bool {
+    pub(super) fn is_due(&self, detection: bool, now_ms: u64) -> bool {
         let Some(last_ms) = self.back.values().map(|back| back.until_ms).max() else { return false };
-        let seen = judged && self.back.values().all(|back| back.met) || now_ms >= last_ms + PATIENCE_MS;
+        let seen = detection && self.back.values().all(|back| back.met) || now_ms >= last_ms + PATIENCE_MS;
         now_ms >= self.not_before_ms && now_ms >= last_ms + SETTLE_MS && seen
     }
 

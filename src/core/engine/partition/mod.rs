@@ -23,7 +23,7 @@ mod report;
 mod tests;
 
 pub use cuts::Cuts;
-pub use observation::{Disputed, Lost, Moved, Observation};
+pub use observation::{ConflictRef, Lost, Moved, Observation};
 
 /// The collection of observations.
 pub const COLLECTION: &str = "partitions";

@@ -48,7 +48,7 @@ pub struct Observation {
     /// The number of conflicts between the writes of the two sides.
     pub conflicts: u64,
     /// The conflicts between the sides, up to a limit.
-    pub disputed: Vec<Disputed>,
+    pub disputed: Vec<ConflictRef>,
 }
 
 /// A member that could not be reached.
@@ -76,7 +76,7 @@ pub struct Moved {
 
 /// A conflict between the writes of the two sides.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Disputed {
+pub struct ConflictRef {
     /// Identifies the conflict.
     pub id: String,
     /// The document, as `collection/id`.
@@ -149,7 +149,7 @@ mod tests {
             work_names: vec!["vms/1".into()],
             locks: vec![Moved { name: "vms/1".into(), token: 4 }],
             conflicts: 1,
-            disputed: vec![Disputed { id: "c".into(), document: "vms/1".into(), field: None }],
+            disputed: vec![ConflictRef { id: "c".into(), document: "vms/1".into(), field: None }],
         }
     }
 

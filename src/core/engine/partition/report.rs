@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::cuts::{AGAIN_MS, Back, Changed, Found, Names};
-use super::observation::{self, Disputed, Lost, MEMBERS_MAX, Moved, NAMES_MAX, Observation};
+use super::observation::{self, ConflictRef, Lost, MEMBERS_MAX, Moved, NAMES_MAX, Observation};
 use super::{COLLECTION, FIELD};
 use crate::clock::NodeId;
 use crate::crdt::FieldKind;
@@ -161,7 +161,7 @@ impl Replica {
 
     /// Counts the conflicts between the writes of the two sides, and returns some of them. This includes conflicts that
     /// were resolved since the sides met again.
-    fn disputed(&self, changed: &Changed, both: &Names) -> (u64, Vec<Disputed>) {
+    fn disputed(&self, changed: &Changed, both: &Names) -> (u64, Vec<ConflictRef>) {
         let Changed { here, there } = changed;
         let has = |side: &Names, found: &Found| found.documents.iter().any(|name| side.contains(name.as_str()));
         let between = |found: &Found| match &found.documents[..] {
@@ -172,7 +172,7 @@ impl Replica {
         let across = self.conflicts.iter().filter(|conflict| !conflict.others.is_empty());
         let listed = within.chain(across).map(Found::of).filter(between).map(|found| found.disputed);
         let settled = self.cuts.found.values().filter(|found| between(found)).map(|found| found.disputed.clone());
-        let all: BTreeMap<String, Disputed> = listed.chain(settled).map(|found| (found.id.clone(), found)).collect();
+        let all: BTreeMap<String, ConflictRef> = listed.chain(settled).map(|found| (found.id.clone(), found)).collect();
         (all.len() as u64, all.into_values().take(NAMES_MAX).collect())
     }
 

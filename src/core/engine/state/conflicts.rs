@@ -1,4 +1,4 @@
-//! Tracks the documents with competing values, and the documents that must be judged. To *judge* a document means to
+//! Tracks the documents with competing values, and the documents that must be checked. To *check* a document means to
 //! find and resolve its conflicts.
 
 use std::collections::BTreeSet;
@@ -8,13 +8,13 @@ use std::sync::Arc;
 use super::State;
 use crate::clock::{Dot, HybridTime};
 use crate::crdt::{FieldKind, map};
-use crate::document::kinds::{Rivalry, rivalry};
+use crate::document::kinds::{KindRelation, kind_relation};
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellKey, CellRef, Document};
 
 /// A value of a register that had several values at once.
 #[derive(Clone, Debug)]
-pub(in crate::engine) struct Rival {
+pub(in crate::engine) struct NewSibling {
     pub document: Arc<str>,
     pub key: Box<[u8]>,
     pub dot: Dot,
@@ -24,15 +24,15 @@ pub(in crate::engine) struct Rival {
 
 /// The state of one document's conflicts.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Dispute {
+pub(super) struct ConflictState {
     /// The number of registers that have siblings now.
     contested: u32,
     /// Some register has had values of several types. So each change may add or remove competing values.
     mixed: bool,
-    /// True if the result of the document's last judgement is cached.
-    judged: bool,
-    /// True if the document must be judged again, because it or its rules changed. If the document itself changed, it
-    /// is also listed in `disputed`.
+    /// True if the result of the document's last check is cached.
+    checked: bool,
+    /// True if the document must be checked again, because it or its rules changed. If the document itself changed, it
+    /// is also listed in `to_check`.
     stale: bool,
 }
 
@@ -47,26 +47,26 @@ impl State {
             let stored = &self.stored[at as usize];
             // Entries that had siblings before are listed already.
             let told = |dot: Dot| had && old.entries().any(|entry| entry.dot == dot);
-            let rivals = new.entries().filter(|entry| !told(entry.dot)).filter_map(|entry| {
+            let siblings = new.entries().filter(|entry| !told(entry.dot)).filter_map(|entry| {
                 let value = entry.value?.to_vec();
                 let (document, key) = (stored.name.clone(), new.key.into());
-                Some(Rival { document, key, dot: entry.dot, at: entry.at, value })
+                Some(NewSibling { document, key, dot: entry.dot, at: entry.at, value })
             });
-            self.siblings.extend(rivals);
+            self.siblings.extend(siblings);
         }
     }
 
     /// Updates which registers have values of several types. `gained` says that the cell got its first value. A cell
     /// that loses its last value matters only if some register already has several types.
     pub(super) fn note_kinds(&mut self, at: u32, key: &[u8], gained: bool) {
-        if (gained || self.stored[at as usize].dispute.mixed)
+        if (gained || self.stored[at as usize].conflict.mixed)
             && let Some(cell) = CellKey::decode(key).filter(|_| key != EXISTENCE_KEY)
         {
-            self.note_rivalry(at, cell.field, None);
+            self.note_kind_relation(at, cell.field, None);
             if cell.tag == FieldKind::Map.tag()
                 && let Some((_, key)) = map::decode_key(cell.sub)
             {
-                self.note_rivalry(at, cell.field, Some(key));
+                self.note_kind_relation(at, cell.field, Some(key));
             }
         }
         let name = &self.stored[at as usize].name;
@@ -75,17 +75,17 @@ impl State {
         }
     }
 
-    fn note_rivalry(&mut self, at: u32, field: &str, key: Option<&str>) {
+    fn note_kind_relation(&mut self, at: u32, field: &str, key: Option<&str>) {
         let stored = &mut self.stored[at as usize];
-        let rivalry = rivalry(&stored.document, field, key, &self.replica_table);
-        stored.dispute.mixed |= rivalry != Rivalry::None;
-        if !stored.dispute.mixed {
+        let kind_relation = kind_relation(&stored.document, field, key, &self.replica_table);
+        stored.conflict.mixed |= kind_relation != KindRelation::None;
+        if !stored.conflict.mixed {
             return;
         }
         let register = key.map_or_else(|| field.to_owned(), |key| format!("{field}.{key}"));
         let name = stored.name.clone();
         let had = self.mixed.get(&name).is_some_and(|registers| registers.contains(register.as_str()));
-        let has = rivalry == Rivalry::Rivals;
+        let has = kind_relation == KindRelation::Conflict;
         if has == had {
             return;
         }
@@ -103,9 +103,9 @@ impl State {
 
     fn count_contested(&mut self, at: u32, had: bool, has: bool) {
         let stored = &mut self.stored[at as usize];
-        let before = stored.dispute.contested;
-        stored.dispute.contested = (before + u32::from(has)).saturating_sub(u32::from(had));
-        match (before, stored.dispute.contested) {
+        let before = stored.conflict.contested;
+        stored.conflict.contested = (before + u32::from(has)).saturating_sub(u32::from(had));
+        match (before, stored.conflict.contested) {
             (0, 1..) => _ = self.contested.insert(stored.name.clone()),
             (1.., 0) => _ = self.contested.remove(&stored.name),
             _ => {}
@@ -126,31 +126,31 @@ impl State {
         changed.into_iter().filter_map(registers).collect()
     }
 
-    /// Notes that a cell of the document changed, so its last judgement is outdated.
-    pub(super) fn note_dispute(&mut self, at: u32) {
+    /// Notes that a cell of the document changed, so its last check is outdated.
+    pub(super) fn queue_for_detection(&mut self, at: u32) {
         let stored = &mut self.stored[at as usize];
-        let dispute = &mut stored.dispute;
-        if (dispute.contested > 0 || dispute.judged) && !std::mem::replace(&mut dispute.stale, true) {
-            self.disputed.push(stored.name.clone());
+        let conflict = &mut stored.conflict;
+        if (conflict.contested > 0 || conflict.checked) && !std::mem::replace(&mut conflict.stale, true) {
+            self.to_check.push(stored.name.clone());
         }
     }
 
-    /// Notes that the document was judged. `kept` is true if a result was cached. In that case, the document must be
-    /// judged again when it changes.
-    pub(in crate::engine) fn set_judged(&mut self, name: &str, kept: bool) {
+    /// Notes that the document was checked. `kept` is true if a result was cached. In that case, the document must be
+    /// checked again when it changes.
+    pub(in crate::engine) fn set_checked(&mut self, name: &str, kept: bool) {
         if let Some(at) = self.find(name) {
-            let dispute = &mut self.stored[at as usize].dispute;
-            (dispute.judged, dispute.stale) = (kept, false);
+            let conflict = &mut self.stored[at as usize].conflict;
+            (conflict.checked, conflict.stale) = (kept, false);
         }
     }
 
-    /// Forgets the disputes that ended during the replay of the log. The ledger recorded them before the restart.
+    /// Forgets the conflicts that ended during the replay of the log. The ledger recorded them before the restart.
     pub(in crate::engine) fn finish_replay(&mut self) {
-        std::mem::take(&mut self.disputed).iter().for_each(|name| self.set_judged(name, false));
+        std::mem::take(&mut self.to_check).iter().for_each(|name| self.set_checked(name, false));
         let mut siblings = std::mem::take(&mut self.siblings);
-        siblings.retain(|rival| {
-            let cell = self.document(&rival.document).and_then(|document| document.cell(&rival.key));
-            cell.is_some_and(|cell| cell.valued().count() > 1 && cell.valued().any(|entry| entry.dot == rival.dot))
+        siblings.retain(|sibling| {
+            let cell = self.document(&sibling.document).and_then(|document| document.cell(&sibling.key));
+            cell.is_some_and(|cell| cell.valued().count() > 1 && cell.valued().any(|entry| entry.dot == sibling.dot))
         });
         self.siblings = siblings;
     }
@@ -158,15 +158,17 @@ impl State {
     /// Notes that the rules for this document changed.
     pub(in crate::engine) fn set_stale(&mut self, name: &str) {
         if let Some(at) = self.find(name) {
-            self.stored[at as usize].dispute.stale = true;
+            self.stored[at as usize].conflict.stale = true;
         }
     }
 
-    /// Returns true if the cached judgement of `name` is up to date and applies to `document`. It applies only to the
+    /// Returns true if the cached result of `name` is up to date and applies to `document`. It applies only to the
     /// stored document and its copies.
-    pub(in crate::engine) fn is_judged(&self, name: &str, document: &Document) -> bool {
+    pub(in crate::engine) fn is_checked(&self, name: &str, document: &Document) -> bool {
         let stored = self.find(name).map(|at| &self.stored[at as usize]);
-        stored.is_some_and(|stored| stored.dispute.judged && !stored.dispute.stale && stored.document.is_same(document))
+        stored.is_some_and(|stored| {
+            stored.conflict.checked && !stored.conflict.stale && stored.document.is_same(document)
+        })
     }
 
     /// Every document with a contested register that has siblings, in order of names. Schemas do not matter here.

@@ -7,7 +7,7 @@
 //!
 //! Nothing here decides if an op may be applied. See [`live`](super::gossip::live) and [`pull`](super::sync::pull).
 
-mod disputes;
+mod conflicts;
 mod join;
 mod numbers;
 mod visibility;
@@ -16,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
-use disputes::Dispute;
-pub(super) use disputes::Rival;
+use conflicts::ConflictState;
+pub(super) use conflicts::NewSibling;
 use hashbrown::HashTable;
 use join::paired;
 pub use join::{StagedCell, StagedEntry};
@@ -31,7 +31,7 @@ use super::index::DotIndex;
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
 use crate::document::batch::OpRef;
 use crate::document::cell::apply_op;
-use crate::document::kinds::possible_rivals;
+use crate::document::kinds::possible_kind_conflicts;
 use crate::document::packed::{CellPosition, Touched};
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellRef, Document, EntryRef};
@@ -46,7 +46,7 @@ pub(super) struct Stored {
     is_deleted: bool,
     /// True if the document has an expiry mark, or was cleaned up after its expiry.
     is_expiring: bool,
-    dispute: Dispute,
+    conflict: ConflictState,
     /// See [`ChangeLog::note`].
     listed: u64,
 }
@@ -98,13 +98,13 @@ pub struct State {
     /// The documents that the indexes must read again, with their numbers. `None` if there are no indexes.
     pub(super) touched: Option<Vec<(Arc<str>, u32)>>,
     added: Vec<(Dot, u32)>,
-    /// Changed documents that have siblings, or had some when they were judged. Each is listed once until it is judged
-    /// again.
-    pub(super) disputed: Vec<Arc<str>>,
+    /// Changed documents that have siblings, or had some when they were checked. Each is listed once until it is
+    /// checked again.
+    pub(super) to_check: Vec<Arc<str>>,
     /// Documents with a contested register that has siblings.
     contested: BTreeSet<Arc<str>>,
     /// Entries that became siblings and are not in the ledger yet. An entry may be listed more than once.
-    pub(super) siblings: Vec<Rival>,
+    pub(super) siblings: Vec<NewSibling>,
     /// Registers that have values of several types, by document.
     mixed: BTreeMap<Arc<str>, BTreeSet<Box<str>>>,
     /// The documents in `mixed` that changed since the last [`State::take_mixed`].
@@ -216,10 +216,10 @@ impl State {
     pub fn apply(&mut self, dot: Dot, op: &OpRef<'_>) {
         let at = self.find_or_create(op.document);
         let new = EntryRef { dot, at: op.at, value: op.value };
-        let judges = self.hooks.planted(Mutant::ApplyJudges);
+        let detectors = self.hooks.planted(Mutant::ApplyResolves);
         self.edit_cell(at, op.key, |old, packed| {
             apply_op(old, &op.supersedes, new, packed);
-            if judges && let Some(latest) = (CellRef { key: op.key, packed }).valued().max_by_key(|entry| entry.at) {
+            if detectors && let Some(latest) = (CellRef { key: op.key, packed }).valued().max_by_key(|entry| entry.at) {
                 let mut kept = Vec::new();
                 latest.encode_into(&mut kept);
                 *packed = kept;
@@ -299,7 +299,7 @@ impl State {
         for cell in document.cells() {
             self.account(at, cell.key, empty.entries_of(cell.key), cell.packed);
         }
-        let mixed = possible_rivals(&document);
+        let mixed = possible_kind_conflicts(&document);
         self.stored[at as usize].document = document;
         self.note_visibility(at, EXISTENCE_KEY);
         mixed.iter().for_each(|key| self.note_kinds(at, key, true));
@@ -328,7 +328,7 @@ impl State {
             let gained = self.account(at, key, &old, &new);
             self.put_cell(at, position, key, &new);
             self.note_kinds(at, key, gained);
-            self.note_dispute(at);
+            self.queue_for_detection(at);
         }
         (self.scratch_old, self.scratch) = (old, new);
     }
@@ -442,7 +442,7 @@ impl State {
             return at;
         }
         let (name, hash): (Arc<str>, _) = (name.into(), fingerprint::document_hash(name));
-        let (document, dispute) = (Document::default(), Dispute::default());
+        let (document, conflict) = (Document::default(), ConflictState::default());
         let stored = Stored {
             name: name.clone(),
             hash,
@@ -450,7 +450,7 @@ impl State {
             visible: false,
             is_deleted: false,
             is_expiring: false,
-            dispute,
+            conflict,
             listed: 0,
         };
         let at = self.free.pop().unwrap_or(self.stored.len() as u32);

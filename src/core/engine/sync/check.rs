@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use super::compare::Repair;
 use crate::clock::{Clock, NodeId};
 use crate::engine::fingerprint::{SHARDS, Shards};
-use crate::engine::message::{AskEntry, Message};
+use crate::engine::message::{Message, RequestEntry};
 use crate::engine::{Incident, Mutant, Now, Replica};
 
 /// The maximum number of peers to ask when a digest differs.
@@ -88,7 +88,7 @@ impl Replica {
     /// Begins or ends a round if it is time.
     pub(in crate::engine) fn check_if_due(&mut self, now: Now) {
         match &self.checker.round {
-            Some(round) if now.mono_ms() >= round.since_ms + PATIENCE_MS => self.judge_round(now),
+            Some(round) if now.mono_ms() >= round.since_ms + PATIENCE_MS => self.evaluate_round(now),
             None if now.mono_ms() >= self.checker.due_ms => {
                 self.checker.due_ms = now.mono_ms() + self.config.limits.self_check_ms;
                 let peers: Vec<NodeId> = self.neighbours().collect();
@@ -135,7 +135,7 @@ impl Replica {
         self.checker.round = Some(round);
     }
 
-    pub(in crate::engine) fn on_check(&mut self, peer: NodeId, session: u64, clock: &[AskEntry], now: Now) {
+    pub(in crate::engine) fn on_check(&mut self, peer: NodeId, session: u64, clock: &[RequestEntry], now: Now) {
         self.flush_group(now);
         self.check_asked_clock(peer, clock, now);
         let mut meet: Clock = clock.iter().map(|entry| (entry.slot, entry.seq)).collect();
@@ -177,11 +177,11 @@ impl Replica {
         let Some(round) = &mut self.checker.round else { return };
         round.answers.insert(peer, answer);
         if round.answers.len() == round.asked.len() {
-            self.judge_round(now);
+            self.evaluate_round(now);
         }
     }
 
-    fn judge_round(&mut self, now: Now) {
+    fn evaluate_round(&mut self, now: Now) {
         let Some(round) = self.checker.round.take() else { return };
         let differing: Vec<NodeId> = round
             .answers

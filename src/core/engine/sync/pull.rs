@@ -18,7 +18,7 @@ use crate::document::codec::DecodeError;
 use crate::engine::disk::journal::Change;
 use crate::engine::fingerprint::Shards;
 use crate::engine::members::peer::Peer;
-use crate::engine::message::{AskEntry, ClockEntry, Message, Mode};
+use crate::engine::message::{ClockEntry, Message, Mode, RequestEntry};
 use crate::engine::{Event, Limits, LinkId, Mutant, Now, Replica};
 
 /// The delay before a retry, if a peer refused a session or stopped answering.
@@ -218,14 +218,14 @@ impl Replica {
         }
     }
 
-    pub(in crate::engine) fn asked_clock(&self) -> Vec<AskEntry> {
+    pub(in crate::engine) fn asked_clock(&self) -> Vec<RequestEntry> {
         let entry = |(slot, seq): (Slot, u64)| {
             let (head_seq, full) = self.state.heads[slot.index()];
             let mut head = [0; 8];
             if head_seq == seq {
                 head.copy_from_slice(&full[..8]);
             }
-            AskEntry { slot, seq, head }
+            RequestEntry { slot, seq, head }
         };
         self.state.clock.iter().map(entry).collect()
     }

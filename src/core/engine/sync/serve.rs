@@ -11,7 +11,7 @@ use crate::clock::{Clock, NodeId, ReplicaId, Slot};
 use crate::document::Document;
 use crate::document::codec::Writer;
 use crate::engine::fingerprint::Shards;
-use crate::engine::message::{AskEntry, ClockEntry, Message, Mode};
+use crate::engine::message::{ClockEntry, Message, Mode, RequestEntry};
 use crate::engine::{Incident, Mutant, Now, Replica};
 
 /// The sessions that this node serves. There is at most one for each peer, and at most `Limits::serves` in total.
@@ -149,7 +149,7 @@ impl Replica {
         session: u64,
         resume: Option<u32>,
         repair: Option<Shards>,
-        clock: &[AskEntry],
+        clock: &[RequestEntry],
         now: Now,
     ) {
         self.flush_group(now);
@@ -297,7 +297,7 @@ impl Replica {
     }
 
     /// Looks for a fork. In a fork, this node and the peer have the same seq for a replica, but different hashes.
-    pub(in crate::engine) fn check_asked_clock(&mut self, peer: NodeId, clock: &[AskEntry], now: Now) {
+    pub(in crate::engine) fn check_asked_clock(&mut self, peer: NodeId, clock: &[RequestEntry], now: Now) {
         for entry in clock {
             self.check_own_replica(peer, entry.slot, entry.seq, now);
             let (head_seq, head) = self.state.heads[entry.slot.index()];

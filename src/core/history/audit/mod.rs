@@ -17,7 +17,7 @@
 //! | [`mark`] | states to go back to |
 //! | [`export`](mod@export), [`import`](mod@import), [`archive`] | JSON lines, and the chains of other nodes |
 //!
-//! Start reading in [`chain`]. `docs/audit.md` explains what a chain can prove and what it cannot.
+//! Start reading in [`chain`]. `docs/cluster/audit.md` explains what a chain can prove and what it cannot.
 
 pub(crate) mod anchor;
 pub(crate) mod archive;

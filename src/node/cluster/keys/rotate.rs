@@ -23,8 +23,8 @@ use super::keeper::ca_seed;
 use super::key::{Key, KeyId};
 use crate::cluster::lock::LockError;
 use crate::cluster::membership::{EvictError, names_of};
-use crate::{Cluster, Keys};
 use crate::secret::Secret;
+use crate::{Cluster, Keys};
 
 const LOCK: &str = "members/cluster-key";
 /// If a node crashes during its rotation, the next rotation waits this long.

@@ -9,7 +9,7 @@ use folkmoot_core::conflict::{Conflict, Policy};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::collections::Property;
-use folkmoot_core::history::ledger::{Entry, Outcome};
+use folkmoot_core::history::ledger::{Entry, LedgerOutcome};
 use folkmoot_fleet::Host;
 
 use super::super::read::{page, register_of};
@@ -142,7 +142,7 @@ pub fn ledger_of(node: &Node, wanted: impl Fn(&str) -> bool, before: Option<u64>
     };
     let item = |(number, entry): (u64, &Entry)| {
         let (outcome, told) = match waits(entry) {
-            true => (Outcome::Waits, "is one of several concurrent values, and waits for a decision".to_owned()),
+            true => (LedgerOutcome::Waits, "is one of several concurrent values, and waits for a decision".to_owned()),
             false => ledger.outcome(entry),
         };
         let now = replica.view(&entry.document).and_then(|view| register_of(&view.fields, &entry.field).cloned());
@@ -159,7 +159,7 @@ pub fn ledger_of(node: &Node, wanted: impl Fn(&str) -> bool, before: Option<u64>
             outcome: outcome.name().to_owned(),
             says: told,
             now: now.unwrap_or_default(),
-            overruled: outcome == Outcome::Overruled,
+            overruled: outcome == LedgerOutcome::Overruled,
             rule: entry.rule,
             policy: entry.policy,
         }

@@ -8,14 +8,14 @@ use folkmoot_core::document::view::print_dot;
 use folkmoot_core::document::{Address, Document, Edit};
 use folkmoot_core::history::archive::{ArchiveError, Past, Selection, View};
 use folkmoot_fleet::partitions::clash::{Clash, Register, Split};
-use folkmoot_fleet::partitions::{Dispute, Partition};
+use folkmoot_fleet::partitions::{Partition, PartitionConflict};
 use serde_json::Value as Json;
 
 use super::super::read::{Copied, register_of};
 use super::super::write::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
 use super::{Resolution, ResolveError};
 use crate::Partitions;
-use crate::runtime::shared::beside_others;
+use crate::runtime::shared::block_in_place;
 
 /// A page ends with the document that reaches this number of clashes, or this stored size.
 const PAGE_LEN: usize = 256;
@@ -75,12 +75,12 @@ impl Partitions {
         let side = kept_side(&partition, &request.keep)?;
         let selection = Selection { after: request.after.clone(), ..Selection::prefix("") };
         let view = self.node.history().view(&selection, HybridTime::from_ms(partition.from_ms)).await?;
-        let Page { items: mut found, next } = beside_others(|| self.find_clashes(&partition, &view, &selection))?;
+        let Page { items: mut found, next } = block_in_place(|| self.find_clashes(&partition, &view, &selection))?;
         let late = self.late_conflicts(&partition);
         found.retain(|found| !late.iter().any(|late| found.is_about(late)));
         let mut items = Vec::new();
         for found in found {
-            let (mut item, action) = beside_others(|| self.plan_clash(&found, side));
+            let (mut item, action) = block_in_place(|| self.plan_clash(&found, side));
             if let Some(action) = action.filter(|_| !request.dry_run)
                 && let Some(cause) = self.carry_out(action, request.by.as_deref().unwrap_or("api")).await?
             {
@@ -131,21 +131,21 @@ impl Partitions {
     /// the partition lacks this value, so that state does not show the clash.
     fn late_conflicts(&self, of: &Partition) -> Vec<ResolvedClash> {
         let (replica, end) = (self.node.inner.replica.read(), HybridTime::end_of_ms(of.until_ms));
-        let refusal = |dispute: &Dispute| {
+        let refusal = |reported: &PartitionConflict| {
             // The id depends on the values. So if the conflict is still listed, nobody has written the field since.
-            let conflict = replica.conflicts().get(&dispute.id).filter(|conflict| conflict.field.is_some())?;
-            let cells = replica.state().document(&dispute.document)?.cells();
-            let cells = cells.filter(|cell| Register::of(cell).map(|(of, _)| of.name()) == dispute.field);
+            let conflict = replica.conflicts().get(&reported.id).filter(|conflict| conflict.field.is_some())?;
+            let cells = replica.state().document(&reported.document)?.cells();
+            let cells = cells.filter(|cell| Register::of(cell).map(|(of, _)| of.name()) == reported.field);
             cells.flat_map(|cell| cell.valued()).any(|entry| entry.at > end).then(|| ResolvedClash {
-                document: dispute.document.clone(),
-                field: dispute.field.clone(),
+                document: reported.document.clone(),
+                field: reported.field.clone(),
                 outcome: ClashOutcome::Refused,
                 side: None,
                 before: conflict.value.clone(),
                 after: None,
                 cause: Some(format!(
                     "written while a clock was ahead: use `folkmoot conflicts resolve {}`",
-                    dispute.id
+                    reported.id
                 )),
             })
         };

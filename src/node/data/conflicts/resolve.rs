@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use folkmoot_core::conflict::judge::{InForce, place};
+use folkmoot_core::conflict::detector::{InForce, place};
 use folkmoot_core::conflict::merge::SIDES_MAX;
-use folkmoot_core::conflict::{Conflict, Judge, Verdict};
+use folkmoot_core::conflict::{Conflict, ConflictDetector, Verdict};
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::collections::Property;
@@ -252,7 +252,7 @@ fn tried(replica: &Replica, conflict: &Conflict, resolver: Resolver) -> Verdict 
         advisor: replica.advisor().map(|trained_model| &**trained_model),
         spent: None,
     };
-    Judge::of(replica.schema(collection).0).try_on(name, field, &view, resolver, in_force)
+    ConflictDetector::of(replica.schema(collection).0).try_on(name, field, &view, resolver, in_force)
 }
 
 /// Returns an error if the conflict is the violation of a rule. A person can only resolve a conflict between values. To

@@ -83,7 +83,7 @@ async fn run_rounds(node: &Node, cleanup: &mut Cleanup, later_ms: u64) {
         cleanup.step(node, later(node, 0, later_ms));
         let now = node.inner.with_replica(|replica, now| {
             let stamp = replica.next_stamp(now);
-            replica.ask_for_words(stamp, now);
+            replica.request_clock_reports(stamp, now);
             stamp
         });
         let now = now.unwrap();

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::time::Instant;
 
 use folkmoot_contract::Group;
-use folkmoot_core::conflict::judge::id_of;
+use folkmoot_core::conflict::detector::id_of;
 use folkmoot_core::query::{Column, Index, Key, Path};
 
 use super::defaults::WithDefaults;

@@ -11,7 +11,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use folkmoot_contract::Explanation;
-use folkmoot_core::conflict::judge::id_of;
+use folkmoot_core::conflict::detector::id_of;
 use folkmoot_core::document::{Document, exists};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::history::archive::Selection;

@@ -15,7 +15,7 @@ use super::{DocumentWrite, Durability, WriteBody, WriteError};
 use crate::Node;
 use crate::data::plan::{Before, refuse_frozen, resolve};
 use crate::data::read::Copied;
-use crate::runtime::shared::beside_others;
+use crate::runtime::shared::block_in_place;
 
 /// Writes above this size are planned without the replica's lock. The size includes everything that the write reads or
 /// replaces. Planning takes 1 to 5 ms for each 64 KiB.
@@ -58,7 +58,7 @@ impl Node {
         let _turn = self.inner.drafting.turn(bytes, stored, has_texts).await?;
         // The node may have stopped, or its disk may have failed, during the wait.
         self.check_writable()?;
-        beside_others(|| {
+        block_in_place(|| {
             for _ in 0..DRAFTS_MAX {
                 match self.plan_and_apply(writes, bytes, durability) {
                     Err(WriteError::Plan { error: PlanError::Undrafted, .. }) => {}
@@ -126,7 +126,7 @@ impl Node {
         let (stored, has_texts) = self.stored(&writes);
         let _turn = self.inner.drafting.turn(writes[0].body.bytes(), stored, has_texts).await?;
         self.check_writable()?;
-        beside_others(|| {
+        block_in_place(|| {
             let plain = [(address.clone(), Write::Upsert(edits.to_vec()))];
             let snapshot = self.inner.replica.read().write_snapshot(std::iter::once(address));
             let planned = snapshot.plan(&plain).map_err(|error| WriteError::of(&plain, error))?;

@@ -7,7 +7,7 @@ use folkmoot_contract::Durability;
 use folkmoot_core::document::{Address, Write};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::messages::{
-    Delivery, Inbox, KEPT_MAX, Letter, MessageError, Page, Position, Recipient, plan_send, read_task,
+    Delivery, Inbox, KEPT_MAX, MessageError, OutgoingMessage, Page, Position, Recipient, plan_send, read_task,
 };
 use folkmoot_fleet::name::shortened;
 use futures::future::select_all;
@@ -79,27 +79,27 @@ impl Messages {
         Self { may_read: Arc::new(move |about: &str| may_read(&DataSources::from(about))), ..self }
     }
 
-    /// Sends a message. If you do not know whether a call succeeded, repeat it with the same [`Letter::id`].
+    /// Sends a message. If you do not know whether a call succeeded, repeat it with the same [`OutgoingMessage::id`].
     ///
     /// If the sender is an agent of the message's task, the message is also its heartbeat.
-    pub async fn send(&self, letter: &Letter, durability: Durability) -> Result<Sent, MessagesError> {
-        let heartbeat = letter.task.as_deref().and_then(|task| self.node.agents(task).heartbeat(&letter.from));
-        self.send_with(letter, Vec::from_iter(heartbeat), None, durability).await
+    pub async fn send(&self, outgoing: &OutgoingMessage, durability: Durability) -> Result<Sent, MessagesError> {
+        let heartbeat = outgoing.task.as_deref().and_then(|task| self.node.agents(task).heartbeat(&outgoing.from));
+        self.send_with(outgoing, Vec::from_iter(heartbeat), None, durability).await
     }
 
     /// Sends a message in one transaction with `writes`. The result has `id`, or else the id of the message.
     pub(crate) async fn send_with(
         &self,
-        letter: &Letter,
+        outgoing: &OutgoingMessage,
         mut writes: Vec<DocumentWrite>,
         id: Option<&str>,
         durability: Durability,
     ) -> Result<Sent, MessagesError> {
-        if let Recipient::Group(name) = &letter.to {
+        if let Recipient::Group(name) = &outgoing.to {
             check_no_prefix(name)?;
         }
         let written = self.node.write_planned(durability, |replica, now| {
-            let sending = plan_send(replica, letter, KEPT_MAX, now)?;
+            let sending = plan_send(replica, outgoing, KEPT_MAX, now)?;
             let id = id.map_or(sending.id, str::to_owned);
             // The answer to a repeat must also report the drops. No id contains a line break.
             self.node.remember_id(&sending.dropped.iter().fold(id.clone(), |text, id| text + "\n" + id));

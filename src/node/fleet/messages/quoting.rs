@@ -6,7 +6,7 @@ use folkmoot_core::conflict::Conflict;
 use folkmoot_core::document::DocumentView;
 use folkmoot_core::document::rule::Severity;
 use folkmoot_fleet::knowledge::{Finding, Item};
-use folkmoot_fleet::messages::{BODY_BYTES_MAX, Letter, Priority, Recipient};
+use folkmoot_fleet::messages::{BODY_BYTES_MAX, OutgoingMessage, Priority, Recipient};
 use folkmoot_fleet::{agents, tasks, vms, workers};
 use serde_json::{Value as Json, json};
 
@@ -24,48 +24,51 @@ const VALUES_MAX: usize = 7;
 const OPPOSED_MAX: usize = 8;
 
 /// The message that broadcasts an item of knowledge.
-pub(crate) fn of_knowledge(item: &Item, to: Recipient) -> Letter {
+pub(crate) fn of_knowledge(item: &Item, to: Recipient) -> OutgoingMessage {
     let from = if is_name(&item.source) { &item.source } else { NODES };
-    Letter {
+    OutgoingMessage {
         from: from.to_owned(),
         to,
         priority: Priority::of_urgency(item.urgency),
         body: quote(item, QUOTED_BYTES_MAX),
         kind: Some("knowledge".to_owned()),
         about: Some(format!("{}/{}", knowledge::COLLECTION, item.id)),
-        ..Letter::default()
+        ..OutgoingMessage::default()
     }
 }
 
 /// The messages to the sources of two items that contradict each other.
-pub(super) fn of_contradiction(mut items: [Item; 2], finding: &Finding) -> Vec<Letter> {
+pub(super) fn of_contradiction(mut items: [Item; 2], finding: &Finding) -> Vec<OutgoingMessage> {
     // Nodes get the items in different orders.
     items.sort_by(|a, b| a.id.cmp(&b.id));
     let [first, second] = &items;
     let statements = json!([first.id, first.content, second.id, second.content]).to_string();
     let opposed: Json = finding.why.opposed.iter().take(OPPOSED_MAX).map(|pair| shortened(&json!(pair), 128)).collect();
-    let letter = Letter {
+    let outgoing = OutgoingMessage {
         from: NODES.to_owned(),
         priority: Priority::of_urgency(first.urgency.max(second.urgency).max(0)),
         body: json!({ "items": items.each_ref().map(|item| quote(item, QUOTED_BYTES_MAX / 2)), "opposed": opposed }),
         id: Some(format!("contradiction-{}", &blake3::hash(statements.as_bytes()).to_hex()[..32])),
         kind: Some("contradiction".to_owned()),
         about: Some(format!("{}/{}", knowledge::COLLECTION, first.id)),
-        ..Letter::default()
+        ..OutgoingMessage::default()
     };
     let sources: BTreeSet<&str> = items.iter().map(|item| item.source.as_str()).filter(|it| is_name(it)).collect();
-    sources.into_iter().map(|source| Letter { to: Recipient::One(source.to_owned()), ..letter.clone() }).collect()
+    sources
+        .into_iter()
+        .map(|source| OutgoingMessage { to: Recipient::One(source.to_owned()), ..outgoing.clone() })
+        .collect()
 }
 
 /// The reports of a conflict, one for each affected mailbox. `view` shows the conflict's document.
-pub(super) fn of_conflict(conflict: &Conflict, sources: &DataSources, view: &DocumentView) -> Vec<Letter> {
+pub(super) fn of_conflict(conflict: &Conflict, sources: &DataSources, view: &DocumentView) -> Vec<OutgoingMessage> {
     let recipients = concerned(&conflict.document, view);
     if recipients.is_empty() {
         return Vec::new();
     }
     let bytes_max = QUOTED_BYTES_MAX / (conflict.siblings.len().clamp(1, VALUES_MAX) + 1);
     let values = conflict.siblings.iter().take(VALUES_MAX).map(|sibling| shortened(&sibling.value, bytes_max));
-    let letter = Letter {
+    let outgoing = OutgoingMessage {
         from: NODES.to_owned(),
         priority: match conflict.severity {
             Severity::Critical => Priority::Urgent,
@@ -85,9 +88,13 @@ pub(super) fn of_conflict(conflict: &Conflict, sources: &DataSources, view: &Doc
         id: Some(format!("conflict-{}", conflict.id)),
         kind: Some("conflict".to_owned()),
         about: Some(sources.to_string()),
-        ..Letter::default()
+        ..OutgoingMessage::default()
     };
-    recipients.into_iter().take(RECIPIENTS_MAX).map(|(task, to)| Letter { task, to, ..letter.clone() }).collect()
+    recipients
+        .into_iter()
+        .take(RECIPIENTS_MAX)
+        .map(|(task, to)| OutgoingMessage { task, to, ..outgoing.clone() })
+        .collect()
 }
 
 /// The mailboxes that a document names, each with its task. Concurrent values of a field count too.

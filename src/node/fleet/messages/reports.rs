@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use folkmoot_contract::Durability;
 use folkmoot_fleet::knowledge::Finding;
-use folkmoot_fleet::messages::{KEPT_MAX, Letter, TTL_MS_DEFAULT, may_have_dropped};
+use folkmoot_fleet::messages::{KEPT_MAX, OutgoingMessage, TTL_MS_DEFAULT, may_have_dropped};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -100,13 +100,14 @@ async fn send_when_due(node: &Node) {
             Some(due) if due > Instant::now() => _ = tokio::time::timeout_at(due, reports.added.notified()).await,
             Some(_) => {
                 let Some((_, report)) = reports.waiting.lock().reports.pop_first() else { continue };
-                let (at_ms, mut letters) = letters_about(node, &report.subject).unwrap_or_default();
+                let (at_ms, mut messages) = messages_about(node, &report.subject).unwrap_or_default();
                 if !report.is_first || at_ms < started_ms {
-                    letters.retain(|letter| !may_have_dropped(&node.inner.replica.read(), letter, KEPT_MAX, at_ms));
+                    messages
+                        .retain(|outgoing| !may_have_dropped(&node.inner.replica.read(), outgoing, KEPT_MAX, at_ms));
                 }
-                for letter in letters {
-                    if let Err(error) = node.messages().send(&letter, Durability::Memory).await {
-                        tracing::warn!(%error, id = letter.id.as_deref(), "cannot send a report to its receiver");
+                for outgoing in messages {
+                    if let Err(error) = node.messages().send(&outgoing, Durability::Memory).await {
+                        tracing::warn!(%error, id = outgoing.id.as_deref(), "cannot send a report to its receiver");
                     }
                 }
                 tokio::task::yield_now().await;
@@ -138,9 +139,9 @@ fn queue_report(node: &Node, subject: Subject, is_new: bool) {
     node.inner.apps.reports.added.notify_one();
 }
 
-/// Returns the time of the subject's last write, and the letters. Returns `None` if the subject has ended or is too
+/// Returns the time of the subject's last write, and the messages. Returns `None` if the subject has ended or is too
 /// old. A new or restarted node finds old subjects again, and their reports may have expired.
-fn letters_about(node: &Node, subject: &Subject) -> Option<(u64, Vec<Letter>)> {
+fn messages_about(node: &Node, subject: &Subject) -> Option<(u64, Vec<OutgoingMessage>)> {
     let now = node.now();
     let is_recent = |at_ms: u64| now.wall_ms.saturating_sub(at_ms) < TTL_MS_DEFAULT;
     match subject {

@@ -7,7 +7,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use folkmoot_fleet::name::check_name;
-use folkmoot_fleet::services::{Answer, Outcome};
+use folkmoot_fleet::services::{Answer, CheckOutcome};
 use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process_group, waitpgid};
 use serde::{Serialize, Serializer};
 use tokio::process::Command;
@@ -77,24 +77,24 @@ pub(super) fn find<'a>(commands: &'a [NamedCommand], name: &str, service: &str) 
 
 /// Runs the command with this name. Dropping the future kills the command and its process group.
 pub(super) async fn run(commands: &[NamedCommand], name: &str, service: &str, leftovers: Leftovers) -> Answer {
-    let Some(named) = find(commands, name, service) else { return Outcome::UnknownCommand.into() };
+    let Some(named) = find(commands, name, service) else { return CheckOutcome::UnknownCommand.into() };
     let inherited = INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
     let mut command = Command::new("/bin/sh");
     command.args(["-c", &named.line]).env_clear().envs(inherited).env(SERVICE_VARIABLE, service);
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
-    let Ok(mut child) = huge_pages::restored_for(|| command.spawn()) else { return Outcome::NotStarted.into() };
+    let Ok(mut child) = huge_pages::restored_for(|| command.spawn()) else { return CheckOutcome::NotStarted.into() };
     let mut group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
     let status = child.wait().await;
     if leftovers == Leftovers::Keep {
         group.0 = None;
     }
     match status {
-        Ok(status) if status.success() => Outcome::Passed.into(),
+        Ok(status) if status.success() => CheckOutcome::Passed.into(),
         Ok(status) => match status.code() {
-            Some(code) if NOT_STARTED.contains(&code) => Outcome::NotStarted.with_code(code),
-            code => Answer { outcome: Outcome::Exited, code },
+            Some(code) if NOT_STARTED.contains(&code) => CheckOutcome::NotStarted.with_code(code),
+            code => Answer { outcome: CheckOutcome::Exited, code },
         },
-        Err(_) => Outcome::NotStarted.into(),
+        Err(_) => CheckOutcome::NotStarted.into(),
     }
 }
 

@@ -11,7 +11,7 @@ use folkmoot_fleet::services::{
 
 use super::commands::NamedCommand;
 use super::targets::CheckTarget;
-use crate::runtime::figures::{Figure, gauge, labelled};
+use crate::runtime::measurements::{Metric, gauge, labelled};
 use crate::{Broken, DocumentWrite, Missing, Node, Receipt, WriteBody, WriteError};
 
 /// The checks that a node may run. Documents cannot change these settings.
@@ -37,7 +37,7 @@ impl Default for CheckSettings {
 #[derive(Debug, Default)]
 pub(crate) struct ActiveSettings(pub(super) parking_lot::Mutex<Arc<CheckSettings>>);
 
-/// The services of the cluster. See `docs/services.md`.
+/// The services of the cluster. See `docs/fleet/services.md`.
 #[derive(Clone, Debug)]
 pub struct Services {
     node: Node,
@@ -114,17 +114,17 @@ impl Services {
         Arc::unwrap_or_clone(std::mem::replace(&mut *self.node.inner.apps.checks.0.lock(), Arc::new(settings)))
     }
 
-    pub(crate) fn figures(&self) -> Vec<Figure> {
-        let (services, mut figures) = (self.list(None, SERVICES_MAX).unwrap_or_default().0, Vec::new());
+    pub(crate) fn metrics(&self) -> Vec<Metric> {
+        let (services, mut metrics) = (self.list(None, SERVICES_MAX).unwrap_or_default().0, Vec::new());
         for health in Health::ALL {
             let count = services.iter().filter(|service| service.health == health).count();
-            let figure = gauge("folkmoot_services", "Services by the result of their last check", count as f64);
-            figures.push(labelled(figure, [("health", health.name())]));
+            let metric = gauge("folkmoot_services", "Services by the result of their last check", count as f64);
+            metrics.push(labelled(metric, [("health", health.name())]));
         }
         let mut each = |name, help, value: fn(&Service) -> Option<f64>| {
             for service in &services {
-                let figure = value(service).map(|value| gauge(name, help, value));
-                figures.extend(figure.map(|figure| labelled(figure, [("service", service.name.as_str())])));
+                let metric = value(service).map(|value| gauge(name, help, value));
+                metrics.extend(metric.map(|metric| labelled(metric, [("service", service.name.as_str())])));
             }
         };
         each("folkmoot_service_available", "1 if a recent check confirms that the breaker is closed", |service| {
@@ -138,6 +138,6 @@ impl Services {
         each("folkmoot_service_check_seconds", "Time that the last check took", |service| {
             service.last_check.as_ref().map(|check| check.took_ms as f64 / 1e3)
         });
-        figures
+        metrics
     }
 }

@@ -9,7 +9,7 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use folkmoot_fleet::services::{CHECKS_AT_ONCE_MAX, Outcome};
+use folkmoot_fleet::services::{CHECKS_AT_ONCE_MAX, CheckOutcome};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -19,7 +19,7 @@ const LOOKUPS_MAX: usize = CHECKS_AT_ONCE_MAX;
 const NO_SUCH_NAME: [&str; 5] =
     ["service not known", "No address associated", "does not resolve", "no usable address", "nodename nor servname"];
 
-type Found = Result<Vec<IpAddr>, Outcome>;
+type Found = Result<Vec<IpAddr>, CheckOutcome>;
 
 /// The running lookups, by name.
 #[derive(Clone, Default)]
@@ -34,7 +34,7 @@ impl Lookups {
     pub async fn addresses(&self, name: &str) -> Found {
         let mut found = self.join(name, ask_system)?;
         let found = found.wait_for(Option::is_some).await.ok().and_then(|found| found.clone());
-        found.unwrap_or(Err(Outcome::NotStarted))
+        found.unwrap_or(Err(CheckOutcome::NotStarted))
     }
 
     /// True if a lookup of this name has had no answer for this time.
@@ -43,13 +43,13 @@ impl Lookups {
     }
 
     /// Joins the running lookup of a name, or starts one.
-    fn join(&self, name: &str, ask: fn(&str) -> Found) -> Result<watch::Receiver<Option<Found>>, Outcome> {
+    fn join(&self, name: &str, ask: fn(&str) -> Found) -> Result<watch::Receiver<Option<Found>>, CheckOutcome> {
         let mut running = self.0.lock();
         if let Some(lookup) = running.get(name) {
             return Ok(lookup.found.clone());
         }
         if running.len() >= LOOKUPS_MAX {
-            return Err(Outcome::NotStarted);
+            return Err(CheckOutcome::NotStarted);
         }
         let ((sender, found), lookups, key) = (watch::channel(None), self.clone(), name.to_owned());
         // A stopping runtime waits for its blocking tasks, but not for this thread.
@@ -58,7 +58,7 @@ impl Lookups {
             lookups.0.lock().remove(&key);
             sender.send_replace(Some(found));
         });
-        thread.map_err(|_| Outcome::NotStarted)?;
+        thread.map_err(|_| CheckOutcome::NotStarted)?;
         running.insert(name.to_owned(), Lookup { began: Instant::now(), found: found.clone() });
         Ok(found)
     }
@@ -70,9 +70,13 @@ fn ask_system(name: &str) -> Found {
 }
 
 /// A check fails only if the DNS answers that the name has no address. Any other error blocks the check.
-fn outcome_of(error: &io::Error) -> Outcome {
+fn outcome_of(error: &io::Error) -> CheckOutcome {
     let text = error.to_string();
-    if NO_SUCH_NAME.iter().any(|part| text.contains(part)) { Outcome::Unreachable } else { Outcome::NotStarted }
+    if NO_SUCH_NAME.iter().any(|part| text.contains(part)) {
+        CheckOutcome::Unreachable
+    } else {
+        CheckOutcome::NotStarted
+    }
 }
 
 #[cfg(test)]
@@ -85,20 +89,23 @@ mod tests {
         let (lookups, closed) = (Lookups::default(), GATE.lock());
         let hang: fn(&str) -> Found = |_| {
             drop(GATE.lock());
-            Err(Outcome::Unreachable)
+            Err(CheckOutcome::Unreachable)
         };
         let mut waiting: Vec<_> = (0..=LOOKUPS_MAX).map(|_| lookups.join("dead", hang).unwrap()).collect();
         assert!(lookups.join("other", |_| Ok(Vec::new())).is_ok());
         assert!(lookups.hangs("dead", Duration::ZERO));
         drop(closed);
-        assert_eq!(*waiting[LOOKUPS_MAX].wait_for(Option::is_some).await.unwrap(), Some(Err(Outcome::Unreachable)));
+        assert_eq!(
+            *waiting[LOOKUPS_MAX].wait_for(Option::is_some).await.unwrap(),
+            Some(Err(CheckOutcome::Unreachable))
+        );
         assert!(!lookups.hangs("dead", Duration::ZERO));
     }
 
     #[test]
     fn a_failure_of_the_resolver_does_not_count_against_the_service() {
         let outcome = |text| outcome_of(&io::Error::other(format!("failed to lookup address information: {text}")));
-        assert_eq!(outcome("Temporary failure in name resolution"), Outcome::NotStarted);
-        assert_eq!(outcome("Name or service not known"), Outcome::Unreachable);
+        assert_eq!(outcome("Temporary failure in name resolution"), CheckOutcome::NotStarted);
+        assert_eq!(outcome("Name or service not known"), CheckOutcome::Unreachable);
     }
 }

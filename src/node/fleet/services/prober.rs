@@ -9,7 +9,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use folkmoot_fleet::services::{Answer, Check, Outcome, Prober, monitor, split_host};
+use folkmoot_fleet::services::{Answer, Check, CheckOutcome, Prober, monitor, split_host};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
@@ -71,7 +71,7 @@ struct Resolver {
 /// Carries the outcome of a failed lookup through the HTTP client.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-struct NoAddress(Outcome);
+struct NoAddress(CheckOutcome);
 
 impl Prober for NodeProber {
     async fn check(&self, service: &str, check: &Check, is_owner: bool) -> Answer {
@@ -97,22 +97,22 @@ impl Prober for NodeProber {
     }
 
     /// If the DNS did not answer, the check never reached the service.
-    fn explain_timeout(&self, check: &Check, timeout: Duration) -> Outcome {
+    fn explain_timeout(&self, check: &Check, timeout: Duration) -> CheckOutcome {
         let name = match check {
             Check::Http(url) => Url::parse(url).ok().and_then(|url| url.host_str().map(str::to_owned)),
             Check::Tcp(target) => split_host(target).map(|(host, _)| host.to_owned()),
             Check::Command(_) => None,
         };
         let hangs = name.is_some_and(|name| self.lookups.hangs(&name, timeout / 2));
-        if hangs { Outcome::NotStarted } else { Outcome::TimedOut }
+        if hangs { CheckOutcome::NotStarted } else { CheckOutcome::TimedOut }
     }
 }
 
 impl NodeProber {
     /// Sends a request, and reads only the head of the response.
-    async fn get(&self, url: &str, is_owner: bool) -> Result<Answer, Outcome> {
-        let url = Url::parse(url).map_err(|_| Outcome::Forbidden)?;
-        let host = url.host_str().ok_or(Outcome::Forbidden)?;
+    async fn get(&self, url: &str, is_owner: bool) -> Result<Answer, CheckOutcome> {
+        let url = Url::parse(url).map_err(|_| CheckOutcome::Forbidden)?;
+        let host = url.host_str().ok_or(CheckOutcome::Forbidden)?;
         let (resolver, has_tls) = (self.resolver(is_owner), url.scheme() == "https");
         // The client asks the resolver only for names. `Url` has already turned forms like `0x7f.1` into addresses.
         if let Ok(address) = host.trim_matches(['[', ']']).parse() {
@@ -120,24 +120,24 @@ impl NodeProber {
         }
         let request = self.client(resolver, has_tls).await?.get(url).header(VIA, VIA_CHECK).header(CONNECTION, "close");
         let status = request.send().await.map_err(|error| outcome_of(&error))?.status();
-        let outcome = if status.is_success() { Outcome::Passed } else { Outcome::BadStatus };
+        let outcome = if status.is_success() { CheckOutcome::Passed } else { CheckOutcome::BadStatus };
         Ok(outcome.with_code(status.as_u16().into()))
     }
 
     /// Connects to all addresses at once. One open connection is enough.
-    async fn connect(&self, target: &str, is_owner: bool) -> Result<Answer, Outcome> {
-        let Some((host, Some(port))) = split_host(target) else { return Err(Outcome::Forbidden) };
+    async fn connect(&self, target: &str, is_owner: bool) -> Result<Answer, CheckOutcome> {
+        let Some((host, Some(port))) = split_host(target) else { return Err(CheckOutcome::Forbidden) };
         let addresses = self.resolver(is_owner).addresses(host.to_owned()).await?;
         let mut attempts = FuturesUnordered::new();
         for address in addresses {
             attempts.push(TcpStream::connect(SocketAddr::new(address, port)));
         }
-        let mut outcome = Outcome::Unreachable;
+        let mut outcome = CheckOutcome::Unreachable;
         while let Some(attempt) = attempts.next().await {
             match attempt {
-                Ok(_) => return Ok(Outcome::Passed.into()),
+                Ok(_) => return Ok(CheckOutcome::Passed.into()),
                 // Prefer a refused connection to other errors, because it shows that the host is reachable.
-                Err(error) if outcome != Outcome::Refused => outcome = outcome_of(&error),
+                Err(error) if outcome != CheckOutcome::Refused => outcome = outcome_of(&error),
                 Err(_) => {}
             }
         }
@@ -145,7 +145,7 @@ impl NodeProber {
     }
 
     /// Reading the CAs can take longer than a check. So a task builds the client, and continues after a timeout.
-    async fn client(&self, resolver: Resolver, has_tls: bool) -> Result<Client, Outcome> {
+    async fn client(&self, resolver: Resolver, has_tls: bool) -> Result<Client, CheckOutcome> {
         let (clients, tls, loopback) = (self.clients.clone(), usize::from(has_tls), resolver.allows_loopback);
         if let Some(client) = clients[tls][usize::from(loopback)].get() {
             return Ok(client.clone());
@@ -153,7 +153,7 @@ impl NodeProber {
         let build = async move {
             clients[tls][usize::from(loopback)].get_or_try_init(|| new_client(resolver, has_tls)).await.cloned()
         };
-        tokio::spawn(build).await.map_err(|_| Outcome::NotStarted)?
+        tokio::spawn(build).await.map_err(|_| CheckOutcome::NotStarted)?
     }
 
     fn resolver(&self, is_owner: bool) -> Resolver {
@@ -162,21 +162,21 @@ impl NodeProber {
 }
 
 impl Resolver {
-    async fn addresses(self, host: String) -> Result<Vec<IpAddr>, Outcome> {
+    async fn addresses(self, host: String) -> Result<Vec<IpAddr>, CheckOutcome> {
         if let Ok(address) = host.parse() {
             return self.keep_allowed(vec![address]);
         }
         self.keep_allowed(self.lookups.addresses(&host).await?)
     }
 
-    fn keep_allowed(&self, mut addresses: Vec<IpAddr>) -> Result<Vec<IpAddr>, Outcome> {
+    fn keep_allowed(&self, mut addresses: Vec<IpAddr>) -> Result<Vec<IpAddr>, CheckOutcome> {
         let targets = &settings(&self.node).targets;
         addresses.retain(|address| self.allows_loopback || !address.to_canonical().is_loopback());
         addresses.retain(|address| targets.iter().any(|target| target.allows(*address)));
         addresses.truncate(ADDRESSES_MAX);
         // The HTTP client reports the error of the last address. Many hosts have no IPv6, so IPv4 comes last.
         addresses.sort_by_key(IpAddr::is_ipv4);
-        if addresses.is_empty() { Err(Outcome::Forbidden) } else { Ok(addresses) }
+        if addresses.is_empty() { Err(CheckOutcome::Forbidden) } else { Ok(addresses) }
     }
 }
 
@@ -196,7 +196,7 @@ fn settings(node: &Node) -> Arc<CheckSettings> {
 
 /// A redirect or a proxy would lead to an address that the resolver has not tested. Each check opens a new connection,
 /// because an old connection can still work while the service accepts no new ones.
-async fn new_client(resolver: Resolver, has_tls: bool) -> Result<Client, Outcome> {
+async fn new_client(resolver: Resolver, has_tls: bool) -> Result<Client, CheckOutcome> {
     let build = move || {
         // This fails if the program has already chosen a provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
@@ -205,14 +205,14 @@ async fn new_client(resolver: Resolver, has_tls: bool) -> Result<Client, Outcome
         // Only a client with TLS reads the CAs of the system. A host may have none.
         if has_tls { builder.build() } else { builder.tls_certs_only([]).build() }
     };
-    let built = tokio::task::spawn_blocking(build).await.map_err(|_| Outcome::NotStarted)?;
+    let built = tokio::task::spawn_blocking(build).await.map_err(|_| CheckOutcome::NotStarted)?;
     built.map_err(|error| {
         tracing::warn!(?error, "cannot set up HTTP checks");
-        Outcome::NotStarted
+        CheckOutcome::NotStarted
     })
 }
 
-fn outcome_of(error: &(dyn Error + 'static)) -> Outcome {
+fn outcome_of(error: &(dyn Error + 'static)) -> CheckOutcome {
     let mut cause = Some(error);
     while let Some(error) = cause {
         if let Some(NoAddress(outcome)) = error.downcast_ref() {
@@ -220,18 +220,18 @@ fn outcome_of(error: &(dyn Error + 'static)) -> Outcome {
         }
         if let Some(error) = error.downcast_ref::<io::Error>() {
             match error.kind() {
-                _ if is_own(error) => return Outcome::NotStarted,
-                ErrorKind::ConnectionRefused => return Outcome::Refused,
-                ErrorKind::TimedOut => return Outcome::TimedOut,
+                _ if is_own(error) => return CheckOutcome::NotStarted,
+                ErrorKind::ConnectionRefused => return CheckOutcome::Refused,
+                ErrorKind::TimedOut => return CheckOutcome::TimedOut,
                 ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable | ErrorKind::NetworkDown => {
-                    return Outcome::Unreachable;
+                    return CheckOutcome::Unreachable;
                 }
                 _ => {}
             }
         }
         cause = error.source();
     }
-    Outcome::Broken
+    CheckOutcome::Broken
 }
 
 fn is_own(error: &io::Error) -> bool {

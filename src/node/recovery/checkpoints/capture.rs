@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::checkpoint::{Mark, Snapshot};
-use folkmoot_core::engine::consensus::{AskError, AskReply, Registers};
+use folkmoot_core::engine::consensus::{QuorumError, QuorumReply, Registers};
 
 use super::CheckpointsError;
 use crate::Node;
-use crate::runtime::shared::beside_others;
+use crate::runtime::shared::block_in_place;
 
 /// Reads the registers from a majority of the voters, waits up to `wait` for the writes of the members, and then
 /// takes a snapshot of the changes since a mark. Without a valid mark, the snapshot is a full one. Without a
@@ -18,9 +18,9 @@ pub async fn capture(node: &Node, since: Option<&Mark>, wait: Duration) -> Resul
     // The order matters: if a register says that a task is done, the snapshot needs the writes of its worker.
     let registers = read_registers(node).await;
     let at = node.inner.with_replica(Replica::checkpoint_stamp)?;
-    let missing = node.history().hear_members(at, wait).await;
+    let missing = node.history().catch_up_with_members(at, wait).await;
     let take = || node.inner.with_replica(|replica, now| replica.checkpoint(since, registers, now));
-    let mut snapshot = beside_others(take)??;
+    let mut snapshot = block_in_place(take)??;
     snapshot.header.missing = missing;
     Ok(snapshot)
 }
@@ -28,8 +28,8 @@ pub async fn capture(node: &Node, since: Option<&Mark>, wait: Duration) -> Resul
 async fn read_registers(node: &Node) -> Option<Arc<Registers>> {
     // The voters do not answer if their set has just changed. The second attempt asks the new set.
     let outcome = match node.inner.ask(Replica::read_registers).await {
-        Err(AskError::Unknown) => node.inner.ask(Replica::read_registers).await,
+        Err(QuorumError::Unknown) => node.inner.ask(Replica::read_registers).await,
         outcome => outcome,
     };
-    if let Ok(AskReply::Registers(registers)) = outcome { Some(registers) } else { None }
+    if let Ok(QuorumReply::Registers(registers)) = outcome { Some(registers) } else { None }
 }

@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::destination::Destination;
 use super::error::{CheckpointsError, Result};
-use crate::runtime::shared::beside_others;
+use crate::runtime::shared::block_in_place;
 use crate::store::{CheckpointKeys, EnvelopeError};
 
 /// The end of the name of a verified file.
@@ -143,20 +143,20 @@ impl Destination {
             parent = Header::read(&bytes).map_err(|error| unusable(format!("it builds on {id}: {error}")))?.parent;
             chain.insert(0, bytes);
         }
-        let checkpoint = beside_others(|| Checkpoint::load(&chain)).map_err(|error| unusable(error.to_string()))?;
+        let checkpoint = block_in_place(|| Checkpoint::load(&chain)).map_err(|error| unusable(error.to_string()))?;
         Ok(Verified { view, chain, checkpoint })
     }
 
     async fn content(&self, name: &str) -> Result<Vec<u8>> {
         let (file, _) = self.read(name, None).await?;
-        let content = beside_others(|| self.keys.decrypt(file));
+        let content = block_in_place(|| self.keys.decrypt(file));
         content.map_err(|error| CheckpointsError::undecrypted(&self.place(name), error))
     }
 
     /// Like [`Destination::verify`], and frees the restored state.
     pub async fn check(&self, name: &str) -> Result<CheckpointView> {
         let Verified { view, checkpoint, .. } = self.verify(name).await?;
-        beside_others(|| drop(checkpoint));
+        block_in_place(|| drop(checkpoint));
         Ok(view)
     }
 }

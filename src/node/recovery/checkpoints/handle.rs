@@ -13,9 +13,9 @@ use super::error::{CheckpointsError, Result};
 use super::retention::expired;
 use super::writer::{Writer, may_checkpoint};
 use crate::data::read::page;
-use crate::runtime::figures::{counter, gauge};
-use crate::runtime::shared::beside_others;
-use crate::{Figure, Node};
+use crate::runtime::measurements::{counter, gauge};
+use crate::runtime::shared::block_in_place;
+use crate::{Metric, Node};
 
 /// The checkpoints in a node's destination, including those of other nodes.
 #[derive(Debug, Clone)]
@@ -70,7 +70,7 @@ impl Checkpoints {
         let writer = self.writer()?;
         let _series = writer.series.lock().await;
         let checkpoint = writer.destination.verify(&file_name(id)?).await?.checkpoint;
-        Ok(beside_others(move || checkpoint.fold().to_bytes()))
+        Ok(block_in_place(move || checkpoint.fold().to_bytes()))
     }
 
     /// Deletes checkpoints. Refuses to break a chain, or to leave the cluster without an intact checkpoint.
@@ -132,7 +132,7 @@ impl Checkpoints {
         Some(CheckpointAge { age_ms, every_ms: writer.every?.as_millis() as u64 })
     }
 
-    pub(crate) fn figures(&self) -> Vec<Figure> {
+    pub(crate) fn metrics(&self) -> Vec<Metric> {
         let Ok(writer) = self.writer() else { return Vec::new() };
         let health = writer.health.lock();
         let help = "Failed attempts to write, verify, list or delete this node's checkpoints";

@@ -1,4 +1,4 @@
-//! Checkpoints: copies of the whole state in a directory or in S3. See `docs/checkpoints.md`.
+//! Checkpoints: copies of the whole state in a directory or in S3. See `docs/cluster/checkpoints.md`.
 //!
 //! ```text
 //! writer       the schedule; writes a checkpoint and verifies it. Start reading here

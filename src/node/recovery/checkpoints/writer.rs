@@ -15,7 +15,7 @@ use super::encode::encode;
 use super::error::{CheckpointsError, Result};
 use super::retention::{DAY_MS, expired};
 use crate::Node;
-use crate::runtime::shared::beside_others;
+use crate::runtime::shared::block_in_place;
 use crate::runtime::supervisor::Ends;
 use crate::store::CheckpointKeys;
 
@@ -174,7 +174,7 @@ impl Writer {
         // Restore and retention take the highest id as the newest, even if an earlier writer's clock was ahead.
         let id = new_id(snapshot.header.at_ms.max(series.next_ms), &checkpoint_series(node)?);
         snapshot.header.id.clone_from(&id);
-        let (mark, bytes) = beside_others(move || (snapshot.mark(), self.destination.keys.encrypt(encode(snapshot))));
+        let (mark, bytes) = block_in_place(move || (snapshot.mark(), self.destination.keys.encrypt(encode(snapshot))));
         let view = self.store(&id, bytes, started).await?;
         let (files, bytes_left) = match chain.filter(|_| view.parent.is_some()) {
             Some(chain) => (chain.files + 1, chain.bytes_left.saturating_sub(view.bytes)),

@@ -9,7 +9,7 @@ use folkmoot_core::history::archive::{Selection, View};
 
 use super::PastError;
 use crate::History;
-use crate::runtime::shared::beside_others;
+use crate::runtime::shared::block_in_place;
 
 impl History {
     /// Returns the latest stamp that can be trusted. A write with a later stamp may really have been made before `at`.
@@ -39,7 +39,7 @@ impl History {
 
 /// Corrects the coverage of a list of changes. The list lacks a write if only a base has it, with a stamp that is ahead.
 pub(super) fn note_base_ahead(coverage: &mut Coverage, view: &View, selection: &Selection) -> Result<(), PastError> {
-    coverage.clock_ahead = beside_others(|| view.base_is_ahead(selection, coverage.at.0))?;
+    coverage.clock_ahead = block_in_place(|| view.base_is_ahead(selection, coverage.at.0))?;
     coverage.complete &= !coverage.clock_ahead;
     Ok(())
 }

@@ -12,7 +12,7 @@ use super::state::{Documents, show_copy};
 use super::{Moment, PAGE_BYTES_MAX, PastError};
 use crate::History;
 use crate::cluster::access::is_internal;
-use crate::runtime::shared::beside_others;
+use crate::runtime::shared::block_in_place;
 
 /// The name of a document, and the document in two states. It is empty in a state that does not have it.
 type Pair = (String, [Document; 2]);
@@ -60,7 +60,7 @@ impl History {
             fields.retain(|field, _| !from.omits(collection, field) && !to.omits(collection, field));
             Some(fields)
         };
-        beside_others(|| {
+        block_in_place(|| {
             let mut bytes = 0;
             for pair in differing(from.documents(selection), to.documents(selection)) {
                 let (name, [a, b]) = pair?;

@@ -7,7 +7,7 @@ use folkmoot_core::clock::{Clock, HybridTime, Millis};
 use folkmoot_core::history::archive::Selection;
 
 use super::PastError;
-use crate::runtime::shared::beside_others;
+use crate::runtime::shared::block_in_place;
 use crate::{Broken, History, SessionToken};
 
 /// A point in the history of the cluster.
@@ -81,7 +81,7 @@ impl History {
             Moment::Writes(token) => {
                 let dots = self.dots_of(token).ok_or(PastError::NoWrite)?;
                 let view = self.view(&Selection::prefix(""), self.present()?).await?;
-                beside_others(|| view.stamp_of(&dots))?.ok_or(PastError::NoWrite)
+                block_in_place(|| view.stamp_of(&dots))?.ok_or(PastError::NoWrite)
             }
         }
     }

@@ -10,7 +10,7 @@ use super::PastError;
 use super::restore::Restore;
 use super::state::{Documents, MEMBERS_WAIT, State, live_documents, selection};
 use crate::cluster::membership::names_of;
-use crate::runtime::shared::beside_others;
+use crate::runtime::shared::block_in_place;
 use crate::{History, WriteError};
 
 /// The members that a restore does not reach. They may run the same restore.
@@ -27,9 +27,9 @@ impl History {
     pub async fn restore(&self, request: &RestoreRequest) -> Result<RestoreReport, PastError> {
         let selection = Selection { after: request.after.clone(), ..selection(&request.documents)? };
         let moment = request.at.parse()?;
-        let unreached = self.hear_live_members().await;
+        let unreached = self.catch_up_with_live_members().await;
         let past = self.state_at(&selection, &moment).await?;
-        beside_others(|| self.check_restore(request, &selection, &past))?;
+        block_in_place(|| self.check_restore(request, &selection, &past))?;
         let (node, dry_run, force) = (self.node.clone(), request.dry_run, request.force);
         let work = move || {
             let restore = Restore { node, selection, state: &past, past: past.reader(), unreached, force };
@@ -65,9 +65,9 @@ impl History {
     }
 
     /// A restore writes the difference to the live state. So it needs the members' writes up to now.
-    async fn hear_live_members(&self) -> Unreached {
+    async fn catch_up_with_live_members(&self) -> Unreached {
         let now = HybridTime::end_of_ms(self.node.wall_ms());
-        self.hear_members(now, MEMBERS_WAIT).await;
+        self.catch_up_with_members(now, MEMBERS_WAIT).await;
         let replica = self.node.inner.replica.read();
         // In a large cluster, most members are not neighbours, so they were not asked.
         let is_silent =

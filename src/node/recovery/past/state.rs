@@ -11,7 +11,7 @@ use folkmoot_core::history::archive::{ArchiveError, Past, Selection, View};
 
 use super::{Moment, PAGE_BYTES_MAX, PastError};
 use crate::data::read::{copy_if_large, show};
-use crate::runtime::shared::beside_others;
+use crate::runtime::shared::block_in_place;
 use crate::{Node, Shown};
 
 /// The maximum time to wait until the reachable members have confirmed their writes.
@@ -128,7 +128,7 @@ impl History {
     pub async fn read(&self, address: &Address, at: &Moment) -> Result<(Option<Shown>, Coverage), PastError> {
         let selection = Selection::document(address.as_str());
         let state = self.state_at(&selection, at).await?;
-        let (mut items, _) = beside_others(|| state.reader().page(&selection, 1))?;
+        let (mut items, _) = block_in_place(|| state.reader().page(&selection, 1))?;
         Ok((items.pop().map(|(_, shown)| shown), state.coverage))
     }
 
@@ -144,7 +144,7 @@ impl History {
         let after = after.filter(|after| *after >= prefix).map(|after| format!("{collection}/{after}"));
         let selection = Selection { after, ..Selection::prefix(&format!("{collection}/{prefix}")) };
         let state = self.state_at(&selection, at).await?;
-        let (mut items, has_more) = beside_others(|| state.reader().page(&selection, limit))?;
+        let (mut items, has_more) = block_in_place(|| state.reader().page(&selection, limit))?;
         items.iter_mut().for_each(|(name, _)| name.replace_range(..=collection.len(), ""));
         let next = items.last().filter(|_| has_more).map(|(id, _)| id.clone());
         Ok(PastPage { items, next, coverage: state.coverage })
@@ -158,7 +158,7 @@ impl History {
         }
         let (view, mut coverage) = self.view_at(selection, at.0, at.0).await?;
         let has_gap = !coverage.complete;
-        coverage.clock_ahead = beside_others(|| self.has_writes_ahead(&view, selection, at.0))?;
+        coverage.clock_ahead = block_in_place(|| self.has_writes_ahead(&view, selection, at.0))?;
         coverage.complete &= !coverage.clock_ahead;
         Ok(State { node: self.node.clone(), view: Some(view), coverage, has_gap })
     }
@@ -172,7 +172,7 @@ impl History {
     ) -> Result<(View, Coverage), PastError> {
         let future = self.is_future(at)?;
         // Wait for the members first, so that the view has all writes that they confirmed.
-        let missing_members = self.hear_members(at, if future { Duration::ZERO } else { MEMBERS_WAIT }).await;
+        let missing_members = self.catch_up_with_members(at, if future { Duration::ZERO } else { MEMBERS_WAIT }).await;
         // Before its first catch-up, a node knows neither the missing writes nor the missing members.
         let has_data = self.node.lacks_data().is_none();
         let mut view = self.view(selection, from).await?;

@@ -18,7 +18,7 @@ use super::{Moment, PAGE_BYTES_MAX, PastError};
 use crate::cluster::access::is_internal;
 use crate::cluster::membership::name_of;
 use crate::data::patch::text_bytes;
-use crate::runtime::shared::beside_others;
+use crate::runtime::shared::block_in_place;
 use crate::{History, Node, Shown};
 
 /// The end of a range that includes the writes of hosts whose clocks are ahead.
@@ -54,7 +54,7 @@ impl History {
         note_base_ahead(&mut coverage, &view, &selection)?;
         let mut page = folkmoot_contract::History { items: Vec::new(), next: None, coverage };
         let until = before.map_or(LAST, |before| previous(before.0));
-        beside_others(|| self.add_versions(&mut page, &view, address.as_str(), until, limit))?;
+        block_in_place(|| self.add_versions(&mut page, &view, address.as_str(), until, limit))?;
         Ok(page)
     }
 
@@ -141,13 +141,13 @@ pub async fn replay_of(
         while let Some(from) = next {
             // If no document is wanted, this is the only point at which the reader can end the replay.
             tokio::task::yield_now().await;
-            let mut changes = beside_others(|| view.changes(&selection, from..=LAST, REPLAYED_AT_ONCE, false))?;
+            let mut changes = block_in_place(|| view.changes(&selection, from..=LAST, REPLAYED_AT_ONCE, false))?;
             next = changes.last().and_then(|last| last.at.0.checked_add(1)).map(HybridTime);
             changes.retain(|change| !is_internal(&change.document) && is_wanted(&change.document));
             let mut timelines = Timelines::new(&changes);
             for Changed { at, document: name, .. } in changes {
                 let Ok(address) = Address::parse(&name) else { continue };
-                let document = beside_others(|| timelines.version(&node, &view, &name, at))?;
+                let document = block_in_place(|| timelines.version(&node, &view, &name, at))?;
                 yield PastChange { at: Time(at), address, document };
             }
         }

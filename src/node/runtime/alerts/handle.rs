@@ -12,11 +12,11 @@ use super::settings::AlertSettings;
 use super::views::{health, rule_view, view};
 use super::webhook::Outbox;
 use crate::cluster::membership::shared_names;
-use crate::runtime::figures::{counter, gauge, labelled};
+use crate::runtime::measurements::{counter, gauge, labelled};
 use crate::runtime::metrics::{Metrics, MetricsReader};
 use crate::runtime::scrape::Scrape;
-use crate::runtime::shared::beside_others;
-use crate::{Figure, Node};
+use crate::runtime::shared::block_in_place;
+use crate::{Metric, Node};
 
 const EVALUATE_EVERY: Duration = Duration::from_secs(1);
 
@@ -93,34 +93,34 @@ impl Alerts {
     }
 
     /// Reports the last evaluation.
-    pub(crate) fn figures(&self) -> Vec<Figure> {
+    pub(crate) fn metrics(&self) -> Vec<Metric> {
         let state = self.alerting().state.lock();
         let active = state.evaluator.active();
         let health = health(&active);
         let (lag, ahead) = (state.lag_ms as f64 / 1e3, state.clock_ahead_ms as f64 / 1e3);
-        let mut figures = vec![
+        let mut metrics = vec![
             gauge("folkmoot_lag_seconds", "The longest time for which a connected member has lacked a write", lag),
             gauge("folkmoot_clock_ahead_seconds", "How far the clock of a connected member is ahead", ahead),
             gauge("folkmoot_health_score", "The health of this node, from 0 to 100", health.score.into()),
         ];
-        figures.extend(health.parts.iter().map(|part| {
+        metrics.extend(health.parts.iter().map(|part| {
             let lost = f64::from(part.points_max - part.points);
-            let figure = gauge("folkmoot_health_points_lost", "Points that a part of the health score has lost", lost);
-            labelled(figure, [("part", &part.name)])
+            let metric = gauge("folkmoot_health_points_lost", "Points that a part of the health score has lost", lost);
+            labelled(metric, [("part", &part.name)])
         }));
-        figures.extend(state.evaluator.rules().iter().filter(|(_, rule)| rule.enabled).map(|(kind, rule)| {
+        metrics.extend(state.evaluator.rules().iter().filter(|(_, rule)| rule.enabled).map(|(kind, rule)| {
             let fires = |alert: &&Alert| alert.state == AlertState::Firing && alert.condition.kind == *kind;
             let count = active.iter().filter(fires).count() as f64;
-            let figure = gauge("folkmoot_alerts_firing", "Alerts that fire now", count);
-            labelled(figure, [("kind", kind), ("severity", rule.severity.name())])
+            let metric = gauge("folkmoot_alerts_firing", "Alerts that fire now", count);
+            labelled(metric, [("kind", kind), ("severity", rule.severity.name())])
         }));
         let status = self.alerting().outbox.status().unwrap_or_default();
         let outcomes = [("delivered", status.delivered), ("failed", status.failed), ("dropped", status.dropped)];
-        figures.extend(outcomes.map(|(outcome, count)| {
-            let figure = counter("folkmoot_alert_notifications", "Notifications for the webhook, by result", count);
-            labelled(figure, [("outcome", outcome)])
+        metrics.extend(outcomes.map(|(outcome, count)| {
+            let metric = counter("folkmoot_alert_notifications", "Notifications for the webhook, by result", count);
+            labelled(metric, [("outcome", outcome)])
         }));
-        figures
+        metrics
     }
 
     fn alerting(&self) -> &Alerting {
@@ -191,7 +191,7 @@ impl Alerts {
     /// Renders the metrics without the lock of the state, because the metrics of the alerts need that lock.
     fn sample_metrics(&self) {
         let (reader, node) = (self.alerting().metrics.lock().clone(), self.node.clone());
-        let text = beside_others(|| reader.render().or_else(|| Metrics::new(move || node.figures()).render().ok()));
+        let text = block_in_place(|| reader.render().or_else(|| Metrics::new(move || node.metrics()).render().ok()));
         let scrape = Scrape(text.unwrap_or_default());
         let value_of = |rule: &MetricRule| scrape.sum(&rule.name, rule.labels.iter());
         self.alerting().state.lock().evaluator.sample_metrics(value_of, self.node.now());

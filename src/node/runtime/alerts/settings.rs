@@ -67,7 +67,7 @@ struct File {
 }
 
 impl AlertSettings {
-    /// Reads a TOML file. `docs/alerts.md` describes it.
+    /// Reads a TOML file. `docs/cluster/alerts.md` describes it.
     pub fn read(path: &Path) -> Result<Self, AlertSettingsError> {
         let text = std::fs::read_to_string(path);
         let text = text.map_err(|error| AlertSettingsError::Unreadable { path: path.to_owned(), error })?;

@@ -75,5 +75,5 @@ fn describe(rule: &MetricRule) -> String {
 
 fn runbook(kind: &str, area: Area, own_link: Option<&str>) -> String {
     let entry = if area == Area::Custom { "add-your-own-rules" } else { kind };
-    own_link.map_or_else(|| format!("docs/alerts.md#{entry}"), str::to_owned)
+    own_link.map_or_else(|| format!("docs/cluster/alerts.md#{entry}"), str::to_owned)
 }

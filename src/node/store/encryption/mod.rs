@@ -1,4 +1,5 @@
-//! Encryption at rest. `docs/encryption.md` says what it protects, and ARCHITECTURE.md has the formats.
+//! Encryption at rest. `docs/cluster/encryption.md` says what it protects, and docs/internals/formats.md has the
+//! formats.
 //!
 //! The user's key encrypts a random *data key*. The data key encrypts the files of one data directory.
 //!

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use folkmoot_node::Node;
 use folkmoot_node::cluster::keys::ca_seed;
-use folkmoot_node::runtime::metrics::{Figure, FigureKind};
+use folkmoot_node::runtime::metrics::{Metric, MetricKind};
 use rustls::pki_types::UnixTime;
 use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
@@ -63,11 +63,11 @@ impl Tls {
     }
 
     /// The metric for the expiry of the certificate.
-    pub fn expiry(&self) -> Option<Figure> {
-        Some(Figure {
+    pub fn expiry(&self) -> Option<Metric> {
+        Some(Metric {
             name: "folkmoot_tls_certificate_expiry_timestamp_seconds",
             help: "The time at which the certificate of the API expires, in seconds since the Unix epoch",
-            kind: FigureKind::Gauge,
+            kind: MetricKind::Gauge,
             labels: Vec::new(),
             value: self.certificate(Ipv4Addr::LOCALHOST.into())?.expires_s as f64,
         })

@@ -10,7 +10,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use serde_json::{Value, json};
 
-use crate::http::room::RequestLimits;
+use crate::http::permits::RequestLimits;
 use crate::test_server::Server;
 
 /// A blocking client. `read_to_string` fails unless the server ends the connection with `close_notify`.

@@ -1,4 +1,4 @@
-//! The WebSocket at `/v1/ws`, as docs/websocket.md describes it. `peer` is a client without any logic of its own.
+//! The WebSocket at `/v1/ws`, as docs/data/websocket.md describes it. `peer` is a client without any logic of its own.
 
 mod access;
 mod hostile;

@@ -8,7 +8,7 @@ use futures::StreamExt;
 use serde_json::{Value, json};
 
 use super::peer::{Peer, docs, fill, since, summary_shows};
-use crate::harness::dispute::{DisputeCluster, MANUAL, WEST, id};
+use crate::harness::conflict::{ConflictCluster, MANUAL, WEST, id};
 use crate::harness::{Cluster, stays};
 
 #[tokio::test]
@@ -90,7 +90,7 @@ async fn a_position_resumes_exactly_at_its_node_and_gives_a_gap_elsewhere() {
 
 #[tokio::test]
 async fn conflicts_and_alerts_follow_a_partition_and_a_clock_refuses_a_node_that_is_behind() {
-    let cluster = DisputeCluster::start().await;
+    let cluster = ConflictCluster::start().await;
     let (http, alerts) = (cluster.http(WEST), json!({ "kind": "alerts" }));
     cluster.0.voters(3).await;
     cluster.schema("things", MANUAL).await;

@@ -7,7 +7,7 @@ use serde_json::json;
 use super::{acquire, settled};
 use crate::document::Write;
 use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{Ask, AskError, AskReply, Decision, FieldsOutcome, FieldsVerdict, Take};
+use crate::engine::consensus::{Decision, FieldsOutcome, FieldsVerdict, QuorumError, QuorumReply, QuorumRequest, Take};
 use crate::engine::test_cluster::TestCluster;
 
 const REGISTERS_MAX: usize = 40;
@@ -26,22 +26,22 @@ impl TestCluster {
         (!task.is_null()).then(|| (task["state"] == "done", task["priority"].as_u64().unwrap_or(0)))
     }
 
-    fn ask_of(&mut self, decision: &Decision) -> Ask {
+    fn ask_of(&mut self, decision: &Decision) -> QuorumRequest {
         self.next_request += 1;
-        Ask::Fields(decision.change(RequestId(self.next_request), self.replica(0).schema("tasks").0).unwrap())
+        QuorumRequest::Fields(decision.change(RequestId(self.next_request), self.replica(0).schema("tasks").0).unwrap())
     }
 
     /// A claim of the task, as this node sees it.
-    fn claim(&mut self, node: usize, n: usize) -> Ask {
+    fn claim(&mut self, node: usize, n: usize) -> QuorumRequest {
         let take = Take { holder: "w".into(), lease: Duration::from_secs(9), request: RequestId(self.next_request) };
         assert!(!self.task(node, n).unwrap().0);
         let (tests, set) = (vec![("state".into(), None)], vec![("state".into(), Some(json!("claimed")))]);
         self.ask_of(&Decision { tests, set, take: Some(take), ..Decision::default() })
     }
 
-    fn done(&mut self, node: usize, n: usize, ask: Ask) -> FieldsVerdict {
+    fn done(&mut self, node: usize, n: usize, ask: QuorumRequest) -> FieldsVerdict {
         match self.until_told(node, &format!("tasks/{n}"), ask, &[]) {
-            Ok(AskReply::Fields(verdict)) if verdict.outcome == FieldsOutcome::Done => verdict,
+            Ok(QuorumReply::Fields(verdict)) if verdict.outcome == FieldsOutcome::Done => verdict,
             told => panic!("task {n}: {told:?}"),
         }
     }
@@ -103,8 +103,8 @@ fn completes_tasks_without(nodes: usize, is_voter: bool) {
     world.settle();
     for (n, claim) in claims.into_iter().enumerate() {
         match world.told(away, claim).unwrap() {
-            Ok(AskReply::Fields(verdict)) => assert_eq!(verdict.outcome, FieldsOutcome::Differs("state".into())),
-            told => assert_eq!(told, Err(AskError::Behind), "task {n}"),
+            Ok(QuorumReply::Fields(verdict)) => assert_eq!(verdict.outcome, FieldsOutcome::Differs("state".into())),
+            told => assert_eq!(told, Err(QuorumError::Behind), "task {n}"),
         }
     }
     for node in 0..nodes {
@@ -154,7 +154,7 @@ fn three_voters_do_not_shrink_and_say_when_they_are_full() {
     world.lower_limits();
     world.partition(&[2], &[0, 1]);
     world.work(0, 1..REGISTERS_MAX);
-    assert_eq!(world.until_told(0, "l", Ask::Lock(acquire(1)), &[]), Err(AskError::Full));
+    assert_eq!(world.until_told(0, "l", QuorumRequest::Lock(acquire(1)), &[]), Err(QuorumError::Full));
     assert_eq!(world.voters(0).len(), 3);
     let (member, eviction) = world.replica(0).plan_eviction(&world.id(2), "ada", RequestId(1), world.now).unwrap();
     assert_eq!(world.decide(0, member.as_str(), eviction, &[]).outcome, FieldsOutcome::Done);

@@ -7,7 +7,7 @@ use crate::crdt::Value;
 use crate::document::{Edit, PlanError, Write};
 use crate::engine::Awaited;
 use crate::engine::consensus::lock::RequestId;
-use crate::engine::consensus::{Ask, AskError, AskId, AskReply, FieldsChange, FieldsOutcome};
+use crate::engine::consensus::{FieldsChange, FieldsOutcome, QuorumError, QuorumReply, QuorumRequest, QuorumRequestId};
 use crate::engine::test_cluster::TestCluster;
 use crate::engine::write::WriteError;
 
@@ -32,8 +32,8 @@ fn if_host(host: Option<&str>, change: FieldsChange) -> FieldsChange {
 }
 
 impl TestCluster {
-    fn ask_fields(&mut self, node: usize, change: FieldsChange) -> AskId {
-        self.ask(node, VM, Ask::Fields(change))
+    fn ask_fields(&mut self, node: usize, change: FieldsChange) -> QuorumRequestId {
+        self.ask(node, VM, QuorumRequest::Fields(change))
     }
 
     fn outcome(&mut self, node: usize, change: FieldsChange) -> FieldsOutcome {
@@ -58,7 +58,7 @@ fn a_decision_is_visible_at_once_on_the_asking_node_and_later_everywhere() {
     let second = world.ask_fields(2, if_host(Some("ash"), set(3, "elm")));
     world.settle();
     let told = [(0, first), (2, second)].map(|(node, id)| match world.told(node, id) {
-        Some(Ok(AskReply::Fields(verdict))) => verdict.outcome,
+        Some(Ok(QuorumReply::Fields(verdict))) => verdict.outcome,
         told => panic!("{told:?}"),
     });
     assert!(told.contains(&FieldsOutcome::Done) && told.contains(&FieldsOutcome::Differs("host".into())), "{told:?}");
@@ -107,8 +107,8 @@ fn the_minority_decides_nothing_and_adopts_the_decisions_of_the_majority() {
     world.outcome(0, set(1, "ash"));
     world.settle();
     world.partition(&[0], &[1, 2]);
-    let told = world.until_told(0, VM, Ask::Fields(set(2, "oak")), &[]);
-    assert_eq!(told, Err(AskError::NoQuorum { reached: 1, voters: 3 }));
+    let told = world.until_told(0, VM, QuorumRequest::Fields(set(2, "oak")), &[]);
+    assert_eq!(told, Err(QuorumError::NoQuorum { reached: 1, voters: 3 }));
     assert_eq!(world.outcome(1, set(3, "elm")), FieldsOutcome::Done);
     world.edit(0, VM, Edit::Set { field: "cores".into(), value: json!(9) });
     assert_eq!((world.host(0), world.host(1)), (json!("ash"), json!("elm")));

@@ -8,7 +8,7 @@ use crate::document::plan::Write;
 use crate::engine::consensus::acceptor::RegisterRecord;
 use crate::engine::consensus::lock::{LockChange, LockVerdict, RequestId};
 use crate::engine::consensus::{
-    Ask, AskError, AskReply, BallotMessage, Consensus, FieldsChange, FieldsOutcome, StoreId, Voters,
+    BallotMessage, Consensus, FieldsChange, FieldsOutcome, QuorumError, QuorumReply, QuorumRequest, StoreId, Voters,
 };
 use crate::engine::members::eviction::departure;
 use crate::engine::test_cluster::TestCluster;
@@ -28,8 +28,8 @@ fn world_of(nodes: usize) -> TestCluster {
 
 impl TestCluster {
     fn change(&mut self, node: usize, name: &str, change: LockChange) -> LockVerdict {
-        match self.until_told(node, name, Ask::Lock(change), &[]) {
-            Ok(AskReply::Lock(verdict)) => verdict,
+        match self.until_told(node, name, QuorumRequest::Lock(change), &[]) {
+            Ok(QuorumReply::Lock(verdict)) => verdict,
             told => panic!("{told:?}"),
         }
     }
@@ -265,7 +265,7 @@ fn an_attempt_starts_again_when_a_new_epoch_begins() {
     world.live(20);
     let told = world.told(0, asked);
     assert!(
-        matches!(&told, Some(Ok(AskReply::Lock(LockVerdict::Granted(lock)))) if lock.token > epoch.floor()),
+        matches!(&told, Some(Ok(QuorumReply::Lock(LockVerdict::Granted(lock)))) if lock.token > epoch.floor()),
         "{told:?}"
     );
 }
@@ -308,9 +308,9 @@ impl TestCluster {
     fn until_pass(&mut self) -> usize {
         for n in 0..100 {
             let name = format!("{n:04}");
-            let told = self.until_told(0, &name, Ask::Lock(acquire(1)), &[2]);
-            let Ok(AskReply::Lock(LockVerdict::Granted(lock))) = told else { panic!("{told:?}") };
-            self.until_told(0, &name, Ask::Lock(LockChange::Release { token: lock.token }), &[2]).unwrap();
+            let told = self.until_told(0, &name, QuorumRequest::Lock(acquire(1)), &[2]);
+            let Ok(QuorumReply::Lock(LockVerdict::Granted(lock))) = told else { panic!("{told:?}") };
+            self.until_told(0, &name, QuorumRequest::Lock(LockChange::Release { token: lock.token }), &[2]).unwrap();
         }
         for _ in 0..1_000 {
             self.live_but(&[2], 1);
@@ -387,9 +387,9 @@ fn a_member_catches_up_before_it_becomes_a_voter() {
     let slow = new.into_iter().max_by_key(|node| world.id(*node)).unwrap();
     world.live_without_documents(|_, to| to == slow, 100);
     assert!(world.voters(0).len() == 3 && !world.is_voter(slow));
-    let asked = world.ask(slow, "vms/7", Ask::Fields(moves(2, None, "oak")));
+    let asked = world.ask(slow, "vms/7", QuorumRequest::Fields(moves(2, None, "oak")));
     world.live_without_documents(|_, to| to == slow, 100);
-    assert_eq!(world.told(slow, asked), Some(Err(AskError::Behind)));
+    assert_eq!(world.told(slow, asked), Some(Err(QuorumError::Behind)));
     world.settle();
     let stale = world.decide(slow, "vms/7", moves(3, None, "oak"), &[]).outcome;
     assert_eq!(stale, FieldsOutcome::Differs("host".to_owned()));

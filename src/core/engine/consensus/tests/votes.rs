@@ -17,7 +17,7 @@ fn world(more: Json) -> TestCluster {
 }
 
 /// Starts a partition, and writes the same field on both sides.
-fn dispute(world: &mut TestCluster) {
+fn make_conflict(world: &mut TestCluster) {
     world.partition(&[0], &[1, 2]);
     world.edit(0, "things/1", Edit::Set { field: "f".into(), value: json!(9) });
     world.pass(10);
@@ -43,7 +43,7 @@ fn until_settled(world: &mut TestCluster) {
 fn voters_resolve_a_conflict_once_and_record_the_outcome() {
     for (more, wanted) in [(json!({}), 4), (json!({ "fallback": ["max"] }), 9)] {
         let mut world = world(more);
-        dispute(&mut world);
+        make_conflict(&mut world);
         world.heal();
         world.drain_wires();
         let id = id(&world, 2).expect("listed");
@@ -62,7 +62,7 @@ fn voters_resolve_a_conflict_once_and_record_the_outcome() {
 #[test]
 fn without_a_quorum_a_conflict_waits_and_the_last_writer_is_shown() {
     let mut world = world(json!({ "fallback": ["max"] }));
-    dispute(&mut world);
+    make_conflict(&mut world);
     world.heal();
     world.drain_wires();
     assert!(id(&world, 0).is_some());
@@ -80,7 +80,7 @@ fn without_a_quorum_a_conflict_waits_and_the_last_writer_is_shown() {
 #[test]
 fn a_vote_on_a_conflict_that_is_over_writes_nothing() {
     let mut world = world(json!({}));
-    dispute(&mut world);
+    make_conflict(&mut world);
     world.heal();
     world.drain_wires();
     world.write(2, "things/1", Write::Edits(vec![Edit::Set { field: "f".into(), value: json!(7) }]));
