@@ -228,11 +228,15 @@ impl World {
                 return replica.durable().get(own) >= seq;
             }
             // Reports do not count if the disk was tampered with afterwards, or if its host was cloned.
-            let has_twin = other.copy_of.is_some() || self.hosts.iter().any(|third| third.copy_of == Some(*index));
-            let is_bound = other.disk.epoch == 0 && other.stays && !has_twin;
+            let is_bound = other.disk.epoch == 0 && other.stays && !self.has_twin(*index);
             is_bound && replica.reported_of_us(&other.node) >= seq
         };
         (0..self.hosts.len()).filter(reported).map(|index| self.disk_epoch(index)).collect()
+    }
+
+    /// True if another host has run with the same identity.
+    fn has_twin(&self, host: usize) -> bool {
+        self.hosts[host].copy_of.is_some() || self.hosts.iter().any(|other| other.copy_of == Some(host))
     }
 
     pub(super) fn disk_epoch(&self, host: usize) -> DiskEpoch {
@@ -244,7 +248,8 @@ impl World {
         let session = &self.clients.sessions[client];
         self.probes.reached_if(Probe::SessionDroppedReads, session.token.dropped() == Some(Dropped::Reads));
         self.probes.reached_if(Probe::SessionDroppedWrites, session.token.dropped() == Some(Dropped::Writes));
-        if let Some(process) = self.hosts[host].process.as_ref().filter(|_| session.is_served_by(&self.hosts[host])) {
+        let is_served = session.is_served_by(&self.hosts[host], self.has_twin(host));
+        if let Some(process) = self.hosts[host].process.as_ref().filter(|_| is_served) {
             let verdict = session.check(&process.replica, &process.shadow, &self.ledger);
             self.record_verdict(host, verdict);
         }
@@ -252,8 +257,9 @@ impl World {
 
     fn read_back(&mut self, home: usize, client: usize, moved: bool, documents: &[String]) {
         let Some(process) = &self.hosts[home].process else { return };
+        let has_twin = self.has_twin(home);
         let session = &mut self.clients.sessions[client];
-        if !session.is_served_by(&self.hosts[home]) {
+        if !session.is_served_by(&self.hosts[home], has_twin) {
             self.probes.reached(Probe::SessionWaits);
             return;
         }

@@ -43,12 +43,13 @@ impl Session {
     }
 
     /// True if the host answers this client, and the token promises something about the answer. A new member, or a host
-    /// whose disk was tampered with, can lack stable writes even after a catch-up.
-    pub fn is_served_by(&self, host: &Host) -> bool {
+    /// whose disk was tampered with, can lack stable writes even after a catch-up. So can a host with a twin, whose
+    /// reports count as its own.
+    pub fn is_served_by(&self, host: &Host, has_twin: bool) -> bool {
         let Some(process) = &host.process else { return false };
         let was_member = self.members.as_ref().is_none_or(|members| members.contains(&host.node));
         let has_stable = || self.stable.iter().all(|(replica, seq)| process.shadow.covers((*replica, *seq)));
-        let is_bound = was_member && host.stays && host.disk.epoch == 0 && host.copy_of.is_none();
+        let is_bound = was_member && host.stays && host.disk.epoch == 0 && !has_twin;
         process.replica.satisfies(&self.token) && (is_bound || has_stable())
     }
 

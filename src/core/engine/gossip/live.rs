@@ -193,7 +193,9 @@ impl Replica {
         // check the signature. In that case, the chain restarts with the new batch.
         // Batches from this node's own log have no signature.
         let checkable = head_seq + 1 == batch.first && (from, replica.node) != (self.id.node, self.id.node);
-        if checkable && replica.node == from {
+        // A peer vouches only for its current replica. It relays the batches of its node's other replicas unchecked.
+        let is_from_author = self.peers.get(&from).is_some_and(|peer| peer.replica == Some(replica));
+        if checkable && is_from_author {
             let claim = Signed { replica, seq: batch.last(), hash, signature: batch.signature };
             self.output(Output::Verify(claim));
         } else if checkable
