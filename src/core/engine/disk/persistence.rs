@@ -28,8 +28,8 @@ const KEPT_FILES_MAX: usize = 4_096;
 /// Up to this number of members, each batch of a peer starts a commit at once.
 const EAGER_MEMBERS: usize = 5;
 /// Each further member adds this much to the pause before a commit that nobody waits for, in µs.
-const LAZY_US_EACH: u64 = 15_000;
-/// With this many members, the pause reaches its maximum of about half a second. Two syncs write about 16 KB.
+const LAZY_US_EACH: u64 = 40_000;
+/// With this many members, the pause reaches its maximum of 1.4 s. Two syncs write about 16 KB.
 const LAZY_MEMBERS_MAX: usize = 40;
 
 #[derive(Debug)]
