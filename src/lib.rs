@@ -229,8 +229,7 @@ pub mod cluster {
 /// ```
 pub mod partitions {
     pub use folkmoot_core::engine::partition::{ConflictRef, Lost, Moved};
-    pub use folkmoot_fleet::partitions::account::Counted;
-    pub use folkmoot_fleet::partitions::{ObservationSummary, OneWay, Partition, PartitionConflict, Side};
+    pub use folkmoot_fleet::partitions::{Counted, ObservationSummary, OneWay, Partition, PartitionConflict, Side};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{Chaos, PartitionError, Partitions};
 }
@@ -374,7 +373,7 @@ pub mod alerts {
 /// # Ok(()) }
 /// ```
 pub mod tasks {
-    pub use folkmoot_fleet::tasks::{Ended, Task, TaskError, TaskSpec, TaskState, TasksError};
+    pub use folkmoot_fleet::tasks::{Ended, ParseTaskStateError, Task, TaskError, TaskSpec, TaskState, TasksError};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{Claim, Depth, Queue, Renewed, Tasks};
 }

@@ -3,7 +3,7 @@
 use clap::{Args, Subcommand};
 use folkmoot_fleet::agents::{Agent, AgentChange};
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Output, Table, word};
+use folkmoot_terminal::output::{Output, Table};
 
 use crate::input;
 use crate::shared_args::RemoteArgs;

@@ -38,7 +38,7 @@ impl Socket {
             timeout(handshake_max, client.upgrade("/v1/ws")).await.map_err(|late| broken(client, late))??;
         let stream = WebSocketStream::from_raw_socket(upgraded, Role::Client, None).await;
         let mut socket = Self { client: client.clone(), stream, silence_max, unacknowledged: None };
-        let subscribe = ClientFrame::Subscribe(Subscribe { sub: "s".to_owned(), ..subscribe });
+        let subscribe = ClientFrame::Subscribe(Box::new(Subscribe { sub: "s".to_owned(), ..subscribe }));
         let mut rate_wait = client.rate_wait;
         loop {
             socket.send(&subscribe).await?;

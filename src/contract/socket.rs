@@ -22,7 +22,7 @@ pub const CLOSE_TIMEOUT: u16 = 4408;
 #[serde(tag = "type", rename_all = "kebab-case", deny_unknown_fields)]
 pub enum ClientFrame {
     /// Starts a subscription.
-    Subscribe(Subscribe),
+    Subscribe(Box<Subscribe>),
     /// Ends a subscription.
     Unsubscribe {
         /// The name that the client gave the subscription.

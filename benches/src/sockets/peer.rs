@@ -37,7 +37,7 @@ impl Peer {
     /// The prefix is also the name of the subscription.
     pub async fn subscribe(&mut self, prefix: &str) -> Measured<()> {
         let (sub, kind, prefix) = (prefix.to_owned(), "docs".to_owned(), Some(prefix.to_owned()));
-        self.send(&ClientFrame::Subscribe(Subscribe { sub, kind, prefix, ..Subscribe::default() })).await
+        self.send(&ClientFrame::Subscribe(Box::new(Subscribe { sub, kind, prefix, ..Subscribe::default() }))).await
     }
 
     pub async fn send(&mut self, frame: &ClientFrame) -> Measured<()> {

@@ -63,7 +63,9 @@ pub struct Partition {
 /// The number of documents, and a sorted list of their names. The list may be incomplete.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct Counted {
+    /// The number of all documents.
     pub count: u64,
+    /// The names of the first ones.
     pub names: Vec<String>,
 }
 

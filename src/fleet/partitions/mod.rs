@@ -19,7 +19,7 @@ pub mod clash;
 pub(crate) mod conflict;
 mod sides;
 
-pub use account::{ObservationSummary, Partition, accounts};
+pub use account::{Counted, ObservationSummary, Partition, accounts};
 pub use conflict::PartitionConflict;
 use folkmoot_core::engine::Replica;
 pub use sides::{OneWay, Side};

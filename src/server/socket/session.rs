@@ -126,7 +126,7 @@ impl Session {
 
     async fn on_frame(&mut self, frame: ClientFrame) -> Result<(), End> {
         match frame {
-            ClientFrame::Subscribe(request) => self.subscribe(request).await?,
+            ClientFrame::Subscribe(request) => self.subscribe(*request).await?,
             ClientFrame::Unsubscribe { sub } => {
                 // An unknown name is allowed: an `error` may have ended the subscription just now.
                 self.subscriptions.retain(|running| running.sub != sub);

@@ -126,7 +126,7 @@ impl Keys {
 
 /// The secret from which the API derives its certificate authority. All members of a cluster with a key have the
 /// same seed. A node without a key has its own. This call is cheap.
-pub fn ca_seed(node: &Node) -> [u8; 32] {
+pub fn ca_seed(node: &Node) -> Secret {
     node.inner.apps.keeper.ring.read().ca_seed()
 }
 
