@@ -1,11 +1,15 @@
 //! A WebSocket with one subscription. Watches and the subscriptions of a session both use it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_contract::{ClientFrame, Subscribe};
+use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
@@ -16,10 +20,16 @@ use super::{Client, Error, Problem};
 /// The pause after the rate limit of the token has refused the subscription.
 const RATE_PAUSE: Duration = Duration::from_secs(1);
 
+type Connection = WebSocketStream<reqwest::Upgraded>;
+type Sink = Arc<Mutex<SplitSink<Connection, Message>>>;
+
 #[derive(Debug)]
 pub(super) struct Socket {
     client: Client,
-    stream: WebSocketStream<reqwest::Upgraded>,
+    stream: SplitStream<Connection>,
+    sink: Sink,
+    /// Ends with the socket.
+    heartbeat: JoinSet<()>,
     /// The connection counts as broken if the node is silent for this long, although it got a ping.
     silence_max: Duration,
     /// An event is acknowledged when the caller asks for the next one.
@@ -36,8 +46,9 @@ impl Socket {
     ) -> Result<Self, Error> {
         let upgraded =
             timeout(handshake_max, client.upgrade("/v1/ws")).await.map_err(|late| broken(client, late))??;
-        let stream = WebSocketStream::from_raw_socket(upgraded, Role::Client, None).await;
-        let mut socket = Self { client: client.clone(), stream, silence_max, unacknowledged: None };
+        let (sink, stream) = WebSocketStream::from_raw_socket(upgraded, Role::Client, None).await.split();
+        let (sink, heartbeat) = (Arc::new(Mutex::new(sink)), JoinSet::new());
+        let mut socket = Self { client: client.clone(), stream, sink, heartbeat, silence_max, unacknowledged: None };
         let subscribe = ClientFrame::Subscribe(Box::new(Subscribe { sub: "s".to_owned(), ..subscribe }));
         let mut rate_wait = client.rate_wait;
         loop {
@@ -67,6 +78,9 @@ impl Socket {
             if frame["type"] == wanted {
                 return Ok(frame);
             }
+            if let Some(timeout_ms) = frame["timeout_ms"].as_u64().filter(|_| self.heartbeat.is_empty()) {
+                self.heartbeat.spawn(send_heartbeats(self.sink.clone(), Duration::from_millis(timeout_ms / 4)));
+            }
             if frame["type"] == "error" {
                 let problem = Problem::deserialize(&frame["problem"]);
                 return Err(problem.map_or_else(|error| self.client.malformed(error), Error::Refused));
@@ -94,7 +108,19 @@ impl Socket {
     }
 
     async fn send(&mut self, frame: &ClientFrame) -> Result<(), Error> {
-        self.stream.send(Message::text(json!(frame).to_string())).await.map_err(|error| broken(&self.client, error))
+        let message = Message::text(json!(frame).to_string());
+        self.sink.lock().await.send(message).await.map_err(|error| broken(&self.client, error))
+    }
+}
+
+/// Keeps the connection open while the caller works on an event, and so answers no ping. The node does not reply to a
+/// pong (RFC 6455, section 5.5.3).
+async fn send_heartbeats(sink: Sink, pause: Duration) {
+    loop {
+        tokio::time::sleep(pause).await;
+        if sink.lock().await.send(Message::Pong(Default::default())).await.is_err() {
+            return;
+        }
     }
 }
 

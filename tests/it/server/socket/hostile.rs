@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures::{SinkExt, StreamExt};
 use serde_json::{Value, json};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio_tungstenite::tungstenite::Message;
 
 use super::peer::{Peer, docs, fill, summary_shows};
@@ -136,4 +136,28 @@ async fn a_wrong_subscription_gets_an_error_and_the_connection_stays() {
     assert!(refusal["problem"]["detail"].as_str().unwrap().contains("64 subscriptions"), "{refusal}");
     assert_eq!(peer.try_subscribe(json!({ "sub": "0", "kind": "alerts" })).await["type"], "error");
     assert_eq!(peer.frame().await, json!({ "closed": 4400 }), "the name is in use");
+}
+
+#[tokio::test]
+async fn a_watch_keeps_its_connection_while_its_caller_is_busy() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let client = folkmoot::Client::new(&format!("http://{}", listener.local_addr().unwrap())).unwrap();
+    let mut node = tokio::net::TcpStream::connect(http.base.trim_start_matches("http://")).await.unwrap();
+    // This proxy shortens the timeout, and accepts only one connection.
+    tokio::spawn(async move {
+        let (mut client, _) = listener.accept().await.unwrap();
+        drop(listener);
+        client.read_exact(&mut [0; "GET /v1/ws".len()]).await.unwrap();
+        node.write_all(b"GET /v1/ws?timeout_ms=2000").await.unwrap();
+        tokio::io::copy_bidirectional(&mut client, &mut node).await
+    });
+    let mut watch =
+        client.watch(folkmoot::client::WatchOptions { prefix: Some("jobs/".to_owned()), ..Default::default() });
+    watch.step().await.unwrap();
+    let _silent = Peer::with(http, "?timeout_ms=3000", &[]).await;
+    summary_shows(http, |summary| summary["closed"]["silent"].as_u64() > Some(0)).await;
+    http.put("jobs/late", json!({})).await.ok();
+    while !format!("{:?}", watch.step().await.unwrap()).contains("late") {}
 }
