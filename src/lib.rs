@@ -58,11 +58,11 @@
 pub use folkmoot_client::{self as client, Client};
 #[doc(inline)]
 pub use folkmoot_contract as contract;
-pub use folkmoot_contract::Durability;
+pub use folkmoot_contract::{Durability, WriteId};
 pub use folkmoot_core::engine::session::SessionToken;
 pub use folkmoot_fleet::write::{Broken, WriteError};
 #[cfg(feature = "node")]
-pub use folkmoot_node::{Builder, Collection, CollectionError, Node, Receipt, RunError, WriteId};
+pub use folkmoot_node::{Builder, Collection, CollectionError, Node, Receipt, RunError};
 #[cfg(feature = "sim")]
 #[doc(inline)]
 pub use folkmoot_sim as sim;

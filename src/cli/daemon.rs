@@ -123,8 +123,13 @@ pub async fn run(
     if !serving.is_finished() {
         let _ = tokio::time::timeout(Duration::from_secs(2), serving).await;
     }
-    node.shutdown().await;
+    let is_saved = node.shutdown().await;
     Supervisor::of(&node).check()?;
+    if !is_saved && outcome.is_ok() {
+        let text = "the disk did not take the last writes: check it before you start the node again. Writes that were \
+                    confirmed as saved are not affected";
+        return Err(RunError::Failed(text.to_owned()));
+    }
     outcome
 }
 

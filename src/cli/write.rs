@@ -184,10 +184,10 @@ fn describe(Receipt { dot, durability, version, replayed, .. }: &Receipt) -> Str
     let outcome = match (version, dot) {
         (Some(version), _) => format!("decided by a quorum, version {version}"),
         (None, None) => String::from("nothing to write: the document already has these values"),
-        (None, Some(_)) => match durability.strip_prefix("replicas:") {
-            Some(count) => format!("saved on {count} nodes"),
-            None if durability == "memory" => String::from("written on this node, but not saved yet"),
-            None => String::from("saved on this node"),
+        (None, Some(_)) => match durability {
+            Durability::Replicas(count) => format!("saved on {count} nodes"),
+            Durability::Memory => String::from("written on this node, but not saved yet"),
+            Durability::Local | Durability::Quorum => String::from("saved on this node"),
         },
     };
     if *replayed {
@@ -212,12 +212,18 @@ mod tests {
 
     #[test]
     fn a_receipt_without_a_dot_wrote_nothing() {
-        let receipt =
-            Receipt { dot: None, clock: String::new(), durability: "local".to_owned(), version: None, replayed: false };
+        let receipt = Receipt {
+            dot: None,
+            clock: Default::default(),
+            durability: Durability::Local,
+            version: None,
+            replayed: false,
+        };
         assert!(describe(&receipt).starts_with("nothing to write"));
-        let written = Receipt { dot: Some("a:1".to_owned()), ..receipt.clone() };
+        let dot = "12D3KooWCkZ6LM3TmmLHEvaY1uADyUGMJ1HKwYdNHuuab6a2shEY/ad3de6d238301ccb5ba35cbef9818ad0:1";
+        let written = Receipt { dot: serde_json::from_value(dot.into()).unwrap(), ..receipt.clone() };
         assert_eq!(describe(&written), "saved on this node");
-        assert_eq!(describe(&Receipt { durability: "replicas:3".to_owned(), ..written }), "saved on 3 nodes");
+        assert_eq!(describe(&Receipt { durability: Durability::Replicas(3), ..written }), "saved on 3 nodes");
         assert_eq!(describe(&Receipt { version: Some(4), ..receipt }), "decided by a quorum, version 4");
     }
 }

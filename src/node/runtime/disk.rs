@@ -182,18 +182,21 @@ impl Inner {
         self.moved();
     }
 
-    /// Waits until the store has everything written so far. The next start then has no log to replay.
-    pub async fn flush_to_disk(&self, wait: Duration) {
+    /// Waits until the store has everything written so far. The next start then has no log to replay. Returns false
+    /// if some writes are not even in the log.
+    pub async fn flush_to_disk(&self, wait: Duration) -> bool {
         let started = self.with_replica(|replica, now| (replica.flush_store(now), replica.state().clock.clone()));
-        let Ok((commit, clock)) = started else { return };
+        let Ok((commit, clock)) = started else { return false };
         let is_done = || {
             let replica = self.replica.read();
             // If the store fails, it is enough that the log has the writes.
             replica.is_flushed(commit) || replica.storage_failed() && replica.durable().covers_all(&clock)
         };
         self.wait_until(wait, is_done).await;
-        if !self.replica.read().durable().covers_all(&clock) {
+        let is_saved = self.replica.read().durable().covers_all(&clock);
+        if !is_saved {
             tracing::error!("the node stops, but some writes are not on the disk");
         }
+        is_saved
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use folkmoot_contract::{CATCHING_UP, LACKS_DATA, NO_CLUSTER};
+use folkmoot_contract::{CATCHING_UP, LACKS_DATA, NO_CLUSTER, WriteId};
 use folkmoot_core::clock::{Clock, NodeId, ReplicaId};
 use folkmoot_core::engine::{Now, Replica};
 pub use folkmoot_fleet::write::StorageTrouble;
@@ -41,8 +41,8 @@ impl fmt::Debug for Node {
 /// The runtime: the replica, its disk and network, and the signals for those who wait.
 pub(crate) struct Inner {
     pub id: ReplicaId,
-    /// The id as text. Every receipt contains it.
-    pub id_text: Arc<str>,
+    /// The ids of all writes share the text of this one.
+    pub first_write: WriteId,
     pub name: String,
     pub replica: Shared,
     pub supervisor: Supervisor,
@@ -75,7 +75,7 @@ impl Inner {
         let supervisor = Supervisor::default();
         Self {
             id,
-            id_text: id.to_string().into(),
+            first_write: WriteId::new(id, 1),
             name: replica.config().name.clone(),
             has_data: AtomicBool::new(replica.has_data()),
             replica: Shared::new(replica, supervisor.clone()),
@@ -268,14 +268,16 @@ impl Node {
     }
 
     /// Stops the node within 10 s. Refuses new writes, and sends the already accepted writes to the disk and to the
-    /// neighbours.
-    pub async fn shutdown(&self) {
+    /// neighbours. Returns false if the disk may lack some of them, because it has failed or the node is broken. These
+    /// are never writes that the node has confirmed as saved.
+    pub async fn shutdown(&self) -> bool {
         self.inner.stopping.send_replace(true);
         let limit = Duration::from_secs(5);
-        let _ = tokio::join!(
+        let (is_saved, _) = tokio::join!(
             self.inner.flush_to_disk(limit),
             tokio::time::timeout(limit, self.inner.apps.saving_ages.finished())
         );
         self.inner.effects.stop().await;
+        is_saved
     }
 }

@@ -31,8 +31,7 @@ pub(crate) fn document(id: &str, shown: Shown) -> Document {
 
 pub(crate) fn receipt(receipt: Receipt, clock: &SessionToken) -> folkmoot_contract::Receipt {
     let Receipt { dot, durability, version, replayed, .. } = receipt;
-    let (dot, durability) = (dot.map(|dot| dot.to_string()), durability.to_string());
-    folkmoot_contract::Receipt { dot, clock: clock.to_string(), durability, version, replayed }
+    folkmoot_contract::Receipt { dot, clock: clock.clone(), durability, version, replayed }
 }
 
 /// A validated operation of a patch. It contains exactly one edit.

@@ -229,7 +229,7 @@ async fn push(req: ApiRequest, spec: TaskSpec) -> HandlerResult {
 }
 
 fn pushed(req: &ApiRequest, id: String, receipt: Receipt) -> Raw {
-    req.written_with(receipt, |receipt| TaskPushed { id, clock: receipt.clock })
+    req.written_with(receipt, |receipt| TaskPushed { id, clock: receipt.clock.to_string() })
 }
 
 async fn claim_next(

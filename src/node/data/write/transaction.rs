@@ -1,9 +1,6 @@
 //! [`Node::write`], its receipt, and the two shortcuts that build on it.
 
-use std::fmt;
-use std::sync::Arc;
-
-use folkmoot_core::clock::ReplicaId;
+use folkmoot_contract::WriteId;
 use folkmoot_core::document::Address;
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json};
@@ -30,37 +27,6 @@ pub struct Receipt {
     pub version: Option<u64>,
     /// True if an earlier request with the same idempotency key made the write.
     pub replayed: bool,
-}
-
-/// Identifies a write by its last op. It prints as `<replica>:<seq>`.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct WriteId {
-    replica: ReplicaId,
-    seq: u64,
-    /// The API prints the id of every write, and base58 is slow.
-    replica_text: Arc<str>,
-}
-
-impl WriteId {
-    pub(crate) fn new(replica: ReplicaId, seq: u64) -> Self {
-        Self { replica, seq, replica_text: replica.to_string().into() }
-    }
-
-    /// The replica that made the write.
-    pub fn replica(&self) -> ReplicaId {
-        self.replica
-    }
-
-    /// The number of the op. A later write of the same replica has a higher number.
-    pub fn seq(&self) -> u64 {
-        self.seq
-    }
-}
-
-impl fmt::Display for WriteId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}", self.replica_text, self.seq)
-    }
 }
 
 impl Node {
@@ -146,7 +112,7 @@ impl Node {
             }
         };
         Ok(Receipt {
-            dot: written.map(|seq| WriteId { replica: self.inner.id, seq, replica_text: self.inner.id_text.clone() }),
+            dot: written.map(|seq| self.inner.first_write.with_seq(seq)),
             token,
             durability,
             version: None,

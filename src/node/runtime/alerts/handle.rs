@@ -176,7 +176,7 @@ impl Alerts {
         } else {
             format!("[resolved] {} on {name}", title(kind, &alert.subject))
         };
-        let (id, node) = (format!("{}/{number}", self.node.inner.id_text), self.node.id().to_string());
+        let (id, node) = (format!("{}/{number}", self.node.inner.id), self.node.id().to_string());
         let cluster_id = cluster_id.map(|id| id.to_string());
         self.alerting().outbox.push(AlertNotification { id, name, node, cluster_id, text, alert });
     }
