@@ -18,10 +18,11 @@ use crate::{
 };
 
 const AFTER: &str = "\
-`folkmoot COMMAND --help` explains a command and shows examples. In each group,
+`folkmoot COMMAND --help` explains a command and shows examples. In a group,
 `ls` lists, `show` describes one item, and `rm` removes it. With --json, a list
-is one object per line. The flags --api, --connect-file and --ca-file choose the
-node. They can stand before or after the command.
+is one object per line, and a report such as `status`, `alerts` or `doctor` is
+one object. The flags --api, --connect-file and --ca-file choose the node. They
+can stand before or after the command.
 
 The name of a document is collection/id, as in vms/vm-1. An id can contain
 slashes. A value on the command line is read as JSON if it is valid JSON, else

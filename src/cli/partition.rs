@@ -168,8 +168,9 @@ fn told(partition: &Partition) -> Block {
         lines.extend(counted.names.iter().map(|name| format!("  {}", word(name))));
     }
     let locks = partition.locks.iter();
-    lines
-        .extend(locks.map(|lock| format!("  lock {} has a new holder; its token is {}", word(&lock.name), lock.token)));
+    lines.extend(locks.map(|lock| {
+        format!("  lock {} has a new holder since the split, with token {}", word(&lock.name), lock.token)
+    }));
     lines.push(format!("\nconflicts between the sides: {}", partition.conflict_count));
     lines.extend(partition.conflicts.iter().map(|conflict| format!("  {}", conflict_line(conflict))));
     if partition.sides.len() > 1 {

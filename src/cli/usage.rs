@@ -8,6 +8,18 @@ use crate::flags::CONNECTION;
 /// An error shows at most this many examples.
 const EXAMPLES_MAX: usize = 3;
 
+/// Commands that people guess, and the commands that do this job.
+const GUESSES: [(&str, &str); 8] = [
+    ("evict", "members rm"),
+    ("members evict", "members rm"),
+    ("token revoke", "token rm"),
+    ("token show", "token ls"),
+    ("lock rm", "lock release"),
+    ("task rm", "rm tasks/ID"),
+    ("vm rm", "rm vms/ID"),
+    ("worker rm", "rm workers/ID"),
+];
+
 /// The text for an error. `arguments` must have the names of the commands first.
 pub(super) fn explain(root: &Command, error: &clap::Error, arguments: &[String]) -> String {
     let path = named_commands(root, arguments);
@@ -26,6 +38,11 @@ pub(super) fn explain(root: &Command, error: &clap::Error, arguments: &[String])
 /// Says where an unknown subcommand exists. It accepts the singular for the plural, and the reverse.
 fn elsewhere(root: &Command, name: &str, rest: &[String], is_top: bool) -> Option<String> {
     let typed = rest.first()?;
+    let unknown = format!("error: `{name}` has no subcommand '{typed}'. You may mean:");
+    let line = format!("{name} {typed}");
+    if let Some((_, command)) = GUESSES.iter().find(|(guess, _)| line.strip_prefix("folkmoot ") == Some(guess)) {
+        return Some(format!("{unknown}\n  folkmoot {command}"));
+    }
     let mut found = descendants(root);
     found.retain(|(_, command)| command.get_name().trim_end_matches('s') == typed.trim_end_matches('s'));
     // Inside a group, a verb that many other groups have is no help.
@@ -33,7 +50,7 @@ fn elsewhere(root: &Command, name: &str, rest: &[String], is_top: bool) -> Optio
         return None;
     }
     let places: String = found.iter().map(|(place, _)| format!("\n  folkmoot {place}")).collect();
-    Some(format!("error: `{name}` has no subcommand '{typed}'. You may mean:{places}"))
+    Some(unknown + &places)
 }
 
 fn unusable_flag(command: &Command, name: &str, error: &clap::Error) -> Option<String> {

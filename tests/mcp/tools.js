@@ -120,7 +120,7 @@ async function knowledge({ call, fails, own }) {
     [['contradiction', content, 'ada']],
   );
   assert.equal((await call('search_knowledge', { type: own, text: 'gateway' })).items.length, 2);
-  // One node has no conflicts. tests/it/mcp/memory.rs resolves a real one.
+  // One node has no conflicts. tests/it/server/mcp/memory.rs resolves a real one.
   assert.deepEqual(await call('list_conflicts', {}), { items: [], next: null });
   await fails('resolve_conflict', { id: '0123456789abcdef', value: 1 }, /conflict/);
 }

@@ -22,6 +22,8 @@ const OTHER_LISTS: [&str; 8] = [
 /// Each `ls` below this command, with `NAME` for each argument that it needs.
 fn lists(command: &Command) -> Vec<String> {
     let of = |below: &Command| match below.get_name() {
+        // It needs a receiver or a task.
+        "ls" if command.get_name() == "message" => vec!["ls NAME".to_owned()],
         "ls" => {
             vec![format!("ls{}", " NAME".repeat(below.get_positionals().filter(|it| it.is_required_set()).count()))]
         }
@@ -114,6 +116,9 @@ async fn a_subcommand_in_the_wrong_place_gets_a_hint() {
         ("--api oak replicas", "members replica"),
         ("leave --yes", "members leave"),
         ("members voters", "voters"),
+        ("members evict oak", "members rm"),
+        ("token revoke ci", "token rm"),
+        ("task rm build", "rm tasks/ID"),
     ] {
         let ended = run(&line.split(' ').collect::<Vec<_>>(), LIMIT).await;
         assert!(ended.failed(2).contains(&format!("\n  folkmoot {place}\n")), "{ended:?}");

@@ -82,7 +82,7 @@ async fn stored_text_cannot_inject_a_line_or_move_the_cursor() {
         }
     }
     assert_eq!(at(&cluster, &["get", "vms/1"]).await.json()["note"], forged, "escaped JSON is the same JSON");
-    assert_eq!(at(&cluster, &["message", "ls", "bob", "--task", "build"]).await.ok().lines().count(), 1);
+    assert_eq!(at(&cluster, &["message", "ls", "bob", "--task", "build"]).await.rows().lines().count(), 1);
 }
 
 #[tokio::test]
@@ -235,7 +235,7 @@ async fn version_completions_and_help_need_no_node() {
     assert_eq!((&version["name"], &version["version"]), (&json!("folkmoot"), &json!(env!("CARGO_PKG_VERSION"))));
     assert!(run(&["config", "completions", "bash"], LIMIT).await.ok().contains("folkmoot"));
     let help = run(&["--help"], LIMIT).await;
-    for command in ["run", "demo", "cluster", "replay", "status", "get", "put", "watch", "export"] {
+    for command in ["run", "demo", "cluster", "members", "status", "get", "put", "watch", "export"] {
         assert!(help.ok().contains(&format!("\n  {command} ")), "{command} is missing in:\n{}", help.stdout);
     }
     assert_eq!(run(&[], LIMIT).await.code, Some(2));

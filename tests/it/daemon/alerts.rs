@@ -1,4 +1,4 @@
-//! Alerts on real nodes: the rules, the webhook, and the files for Prometheus and Grafana. `core/src/sim/alerts.rs`
+//! Alerts on real nodes: the rules, the webhook, and the files for Prometheus and Grafana. `sim/alert_tests.rs`
 //! causes the conditions of most built-in alerts.
 
 use std::fs;

@@ -138,7 +138,7 @@ async fn planted_secrets_appear_in_no_output() {
     outputs.add_files(&cluster[0].launch.data_dir);
 
     let found = outputs.with(&control).join("\n");
-    for place in ["command export", "command diff", "file store/", "file history/", "file checkpoints/"] {
+    for place in ["command export", "command history diff", "file store/", "file history/", "file checkpoints/"] {
         assert!(found.contains(place), "the search does not work in `{place}`, only in:\n{found}");
     }
     assert!(!found.contains("bundle"), "a bundle has the content of a document");

@@ -278,7 +278,7 @@ async fn the_command_line_manages_workers_and_agents() {
     at(&["agent", "set", "build/7", "ada", "--state", "testing", "--data", "{\"shard\":3}"]).await.ok();
     at(&["message", "send", "bob", "shard 3 is red", "--from", "ada", "--task", "build/7"]).await.ok();
     let inbox = at(&["message", "ls", "bob", "--task", "build/7"]).await;
-    assert_eq!(inbox.ok(), "normal\tada\tbob\tshard 3 is red\n");
+    assert_eq!(inbox.rows(), "normal\t-\tada\tbob\tshard 3 is red\n");
     let place = inbox.stderr.trim().strip_prefix("the position for `message ack` and --since is ").unwrap().to_owned();
     let later = at(&["message", "ls", "bob", "--task", "build/7", "--since", &place]).await;
     assert!(later.ok().is_empty() && !later.stderr.contains("no agent"), "{later:?}");
@@ -293,7 +293,7 @@ async fn the_command_line_manages_workers_and_agents() {
     at(&["message", "send", "all", "[1,2]", "--from", "bob", "--task", "build/7"]).await.ok();
     at(&["message", "ls", "--task", "build/7", "--ack"]).await.failed(2);
     let all = at(&["message", "ls", "--task", "build/7", "--since", &place, "--json"]).await.json();
-    assert_eq!(all["items"].as_array().unwrap().last().unwrap()["body"], json!([1, 2]));
+    assert_eq!(all["body"], json!([1, 2]));
     assert_eq!(at(&["agent", "leave", "build/7", "bob"]).await.ok(), "bob has left build/7\n");
     assert_eq!(at(&["agent", "heartbeat", "build/7", "ada"]).await.ok(), "ada is alive\n");
     assert_eq!(at(&["agent", "ls", "build/7"]).await.rows(), "ada\tyes\tlead\ttesting\nbob\tno\t-\tleft\n");

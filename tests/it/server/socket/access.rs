@@ -60,7 +60,7 @@ async fn a_watch_replays_and_follows_only_the_documents_of_its_token() {
         assert_eq!(peer.try_subscribe(request).await["problem"]["status"], status);
     }
     peer.subscribe(json!({ "kind": "watch", "from": "-1h" })).await;
-    peer.expect(&["cluster", "replay", "put eu-1", "synced"]).await;
+    peer.expect(&["replay", "put eu-1", "synced"]).await;
     for name in ["things/us-1", "things/eu-1"] {
         http.delete(name).await.ok();
     }
