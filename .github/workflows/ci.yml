@@ -21,6 +21,7 @@ jobs:
       matrix:
         include:
           - { name: all, steps: "" }
+          - { name: quic, steps: quic }
           - { name: s3, steps: install s3 }
     runs-on: ubuntu-24.04
     timeout-minutes: 90

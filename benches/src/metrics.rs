@@ -114,7 +114,7 @@ async fn cost_of_read(node: &Process, path: &str, span: Duration) -> Result<f64,
 }
 
 /// The processor time in seconds for the metrics of one request, and for those of one use of the lock. The second loop
-/// takes the same steps as `Stopwatch` in `node/shared.rs`. Both loops run with warm caches and without contention.
+/// takes the same steps as `Stopwatch` in `runtime/shared.rs`. Both loops run with warm caches and without contention.
 fn costs_of_updates() -> (f64, f64) {
     let (metrics, timing, longest) = (Metrics::new(Vec::new), Mutex::new(Timing::default()), AtomicU64::new(0));
     let request = each(|| {

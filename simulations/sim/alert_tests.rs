@@ -1,5 +1,5 @@
 //! Tests of the built-in alerts. Each test causes a real condition in a simulated cluster, and every node samples and
-//! evaluates once a second, as a real node does. `tests/it/alerts.rs` covers the conditions that need a real host.
+//! evaluates once a second, as a real node does. `tests/it/daemon/alerts.rs` covers what needs a real host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

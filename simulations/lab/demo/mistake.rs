@@ -28,7 +28,7 @@ pub async fn undo_bulk_update(cluster: &LocalCluster) -> Result<Vec<Check>, Erro
     cluster.wait_equal(EQUAL_TIMEOUT).await?;
 
     let (count, listed) = (wrong.len(), history.diff("vms/", &at, NOW, None).await?.items.len());
-    let claim = format!("a script overwrites the note of all {count} VMs: `diff vms/` lists each of them");
+    let claim = format!("a script overwrites the note of all {count} VMs: `history diff vms/` lists each of them");
     let mut checks = vec![Check::new(claim, listed == count)];
     history.restore(&RestoreRequest { documents: "vms/".to_owned(), at, ..RestoreRequest::default() }).await?;
     cluster.wait_equal(EQUAL_TIMEOUT).await?;

@@ -1,4 +1,4 @@
-//! Tests of the rules and the evaluator. `sim/alerts.rs` causes the conditions of the built-in alerts.
+//! Tests of the rules and the evaluator. `sim/alert_tests.rs` causes the conditions of the built-in alerts.
 
 use folkmoot_core::clock::Millis;
 use folkmoot_core::engine::Now;

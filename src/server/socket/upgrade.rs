@@ -38,7 +38,10 @@ pub(crate) fn operations(api: &mut Operations) {
 
 async fn open(req: ApiRequest) -> HandlerResult {
     let refuse = |cause: String| {
-        let detail = format!("this path needs a WebSocket client ({cause}). For plain HTTP, use /v1/watch");
+        let detail = format!(
+            "this path needs a WebSocket client ({cause}). A proxy must forward the headers Upgrade and Connection. \
+             For plain HTTP, use /v1/watch"
+        );
         Problem::new(Kind::BadRequest, detail)
     };
     let mut request = Request::new(());

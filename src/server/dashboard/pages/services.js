@@ -16,7 +16,7 @@ const COLUMNS = {
 };
 
 /**
- * The same texts as in the command line. Keep them equal to `Display for Answer` in core/src/domain/services/answer.rs.
+ * The same texts as in the command line. Keep them equal to `Display for Answer` in src/fleet/services/answer.rs.
  */
 const OUTCOMES = {
   passed: 'passed',
