@@ -75,7 +75,8 @@ fn noise_is_no_deviation_but_a_shift_of_the_noise_is() {
     let mut uniform = (0_u64..).map(|n| xxh3_64(&n.to_le_bytes()) as f64 / u64::MAX as f64);
     // The sum of twelve uniform numbers is nearly normal, with σ = 1.
     let mut noise = |mean: f64| Some(mean - 6.0 + uniform.by_ref().take(12).sum::<f64>());
-    let values: Vec<_> = (0..3_030).map(|second| noise(if second < 3_000 { 0.0 } else { 6.0 })).collect();
+    // The shift is short, because a lasting one becomes normal.
+    let values: Vec<_> = (0..3_010).map(|second| noise(if second < 3_000 { 0.0 } else { 6.0 })).collect();
     let changes = changes("a = { metric = 'folkmoot_x', deviation = 2, window = '360s' }", values);
     assert!(matches!(changes[..], [(3_004..=3_006, State::Firing)]), "{changes:?}");
 }

@@ -292,8 +292,8 @@ async fn the_command_line_manages_workers_and_agents() {
     }
     at(&["message", "send", "all", "[1,2]", "--from", "bob", "--task", "build/7"]).await.ok();
     at(&["message", "ls", "--task", "build/7", "--ack"]).await.failed(2);
-    let all = at(&["message", "ls", "--task", "build/7", "--since", &place, "--json"]).await.json();
-    assert_eq!(all["body"], json!([1, 2]));
+    let all = at(&["message", "ls", "--task", "build/7", "--since", &place, "--json"]).await.json_lines();
+    assert_eq!(all.last().unwrap()["body"], json!([1, 2]));
     assert_eq!(at(&["agent", "leave", "build/7", "bob"]).await.ok(), "bob has left build/7\n");
     assert_eq!(at(&["agent", "heartbeat", "build/7", "ada"]).await.ok(), "ada is alive\n");
     assert_eq!(at(&["agent", "ls", "build/7"]).await.rows(), "ada\tyes\tlead\ttesting\nbob\tno\t-\tleft\n");
