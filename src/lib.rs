@@ -87,6 +87,7 @@ pub mod document {
     pub use folkmoot_contract::IdempotencyKey;
     pub use folkmoot_core::document::{Address, AddressError, DocumentView, Edit, PlanError, Sibling};
     pub use folkmoot_core::engine::session::{Dropped, ParseTokenError};
+    pub use folkmoot_fleet::repeats::Refusal as RepeatRefusal;
     pub use folkmoot_fleet::write::{DefinitionError, Reserved, StorageTrouble};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{
@@ -265,7 +266,7 @@ pub mod quorum {
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// # let node = folkmoot::Node::builder().start().await?;
 /// let request = NewToken { name: "ci".into(), role: Role::Read, collections: None, ttl_ms: None, rate: None };
-/// let issued = node.access_tokens().create(request).await?;
+/// let issued = node.access_tokens().create(request, "ada").await?;
 /// assert_eq!(node.access_tokens().check(&issued.secret)?.name, "ci");
 /// # Ok(()) }
 /// ```
@@ -373,7 +374,11 @@ pub mod alerts {
 /// # Ok(()) }
 /// ```
 pub mod tasks {
-    pub use folkmoot_fleet::tasks::{Ended, ParseTaskStateError, Task, TaskError, TaskSpec, TaskState, TasksError};
+    pub use folkmoot_fleet::tasks::queue_index::QueueActivity;
+    pub use folkmoot_fleet::tasks::{
+        Ended, ParseTaskStateError, Retention, RetentionChange, Task, TaskError, TaskFilter, TaskSpec, TaskState,
+        TasksError,
+    };
     #[cfg(feature = "node")]
     pub use folkmoot_node::{Claim, Depth, Queue, Renewed, Tasks};
 }
@@ -394,7 +399,7 @@ pub mod tasks {
 /// # Ok(()) }
 /// ```
 pub mod vms {
-    pub use folkmoot_fleet::vms::{Migration, Power, Size, Vm, VmError, VmSpec, VmStop, VmsError};
+    pub use folkmoot_fleet::vms::{Migration, Power, Size, Vm, VmCaller, VmError, VmSpec, VmStop, VmsError};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{VmRun, Vms};
 }
@@ -415,7 +420,7 @@ pub mod vms {
 pub mod workers {
     pub use folkmoot_fleet::workers::metrics::{Metric, Ranking, Summary};
     pub use folkmoot_fleet::workers::{
-        Assignment, Candidate, Needs, Resources, Selector, Status, Worker, WorkerError, WorkerSpec,
+        Assignment, Candidate, Needs, Resources, Selector, Status, Withheld, Worker, WorkerError, WorkerSpec,
     };
     #[cfg(feature = "node")]
     pub use folkmoot_node::{WorkerFilter, Workers, WorkersError};

@@ -11,7 +11,7 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 
 use crate::measurement::{Measurement, table};
-use crate::{cache, cluster, core, find, growth, history, load, locks, nearest, part, peers, sockets, writes};
+use crate::{cache, cluster, core, find, growth, history, load, locks, nearest, part, peers, queues, sockets, writes};
 
 /// Measure this build on this machine.
 ///
@@ -32,6 +32,7 @@ Examples:
   folkmoot-bench peers --out results
   folkmoot-bench growth --out results
   folkmoot-bench locks
+  folkmoot-bench queues
   folkmoot-bench writes
   folkmoot-bench history
   folkmoot-bench find
@@ -67,6 +68,7 @@ enum What {
     #[command(hide = true)]
     Part(part::PartArgs),
     Locks(locks::LocksArgs),
+    Queues(queues::QueuesArgs),
     Writes(writes::WritesArgs),
     History(history::HistoryArgs),
     Find(find::FindArgs),
@@ -107,6 +109,7 @@ async fn bench(args: BenchArgs, output: Output) -> Result<(), Error> {
         Some(What::Growth(args)) => return Box::pin(growth::growth(args, output)).await,
         Some(What::Part(args)) => return Box::pin(part::part(args, output)).await,
         Some(What::Locks(args)) => return locks::locks(args, output).await,
+        Some(What::Queues(args)) => return queues::queues(args, output).await,
         Some(What::Writes(args)) => return writes::writes(args, output).await,
         Some(What::History(args)) => return history::history(args, output).await,
         Some(What::Find(args)) => return find::find(args, output).await,

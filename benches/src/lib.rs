@@ -9,7 +9,8 @@
 //! embeddings. `load` has the long runs: a high load, an overload, and a soak with faults. `peers` compares with etcd,
 //! Redis and NATS, and checks all targets. `growth` measures larger and larger sizes. Both use `run` to run their
 //! parts, `page` to write the results, and `plot` to draw them. `part` takes one measurement in a new process.
-//! `metrics` measures the cost of metrics and alerts. `scratch` removes the data of a run.
+//! `metrics` measures the cost of metrics and alerts. `queues` compares claims from long and short queues.
+//! `scratch` removes the data of a run.
 
 #[path = "../../src/allocator.rs"]
 pub mod allocator;
@@ -29,6 +30,7 @@ mod page;
 mod part;
 mod peers;
 mod plot;
+mod queues;
 mod run;
 mod scratch;
 mod sockets;

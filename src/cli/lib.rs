@@ -21,6 +21,7 @@ mod conflicts;
 mod connections;
 mod daemon;
 mod doctor;
+mod drain;
 mod encryption;
 mod flags;
 mod groups;

@@ -1,13 +1,15 @@
 //! `task` and `queue`: manages tasks. A task has one worker at a time.
 
 use clap::{Args, Subcommand};
+use folkmoot_client::QueueClient;
 use folkmoot_contract::{
-    Queue, QueueClaim, QueueClaimRequest, TaskClaimRequest, TaskFailure, TaskGivenBack, TaskProgress, TaskResult,
+    Queue, QueueClaim, QueueClaimRequest, QueueRetried, TaskClaimRequest, TaskFailure, TaskGivenBack, TaskProgress,
+    TaskResult,
 };
 use folkmoot_core::clock::Millis;
-use folkmoot_fleet::tasks::{Task, TaskSpec, TaskState};
+use folkmoot_fleet::tasks::{Retention, RetentionChange, Task, TaskSpec, TaskState};
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Output, Table, brief};
+use folkmoot_terminal::output::{Output, Table, brief, many};
 
 use crate::shared_args::{ClaimArgs, HoldArgs, Id, KeyArg, RemoteArgs, describe_id};
 use crate::{input, job, shared_args};
@@ -54,7 +56,7 @@ Examples:
   folkmoot task give-back t1 --token 5
   folkmoot task cancel t1
   folkmoot task ls --queue mail --state failed        # the tasks that failed permanently
-  folkmoot task retry t1
+  folkmoot task retry t1                              # `queue retry` retries all of a queue
 
 Without a quorum, no worker can claim a task, and the exit code is 7.
 `folkmoot queue claim` hands out the next task of a queue.")]
@@ -208,9 +210,11 @@ Examples:
   folkmoot queue work mail -- ./send.sh              # runs the command for each task
   folkmoot queue show mail
   folkmoot queue ls
+  folkmoot queue retry mail                          # retries all its failed tasks
+  folkmoot queue set mail --retention 1h --failed-retention 30d
 
 Report the result of a claimed task with `folkmoot task complete`, `fail` or `give-back`. If the
-queue has no task to hand out, `claim` prints nothing and exits with 4.")]
+queue has no task to hand out, or the worker is drained, `claim` prints nothing and exits with 4.")]
 #[command(mut_subcommands = describe_id("QUEUE", "The queue's name"))]
 pub enum QueueCommand {
     /// Add a task to a queue, and print the task's id
@@ -235,8 +239,25 @@ pub enum QueueCommand {
     Work(job::WorkArgs),
     /// Show how many tasks are in each state
     Show(Id),
-    /// List the queues that have tasks
+    /// List the queues, with their tasks and their retention
     Ls,
+    /// Put all failed tasks of a queue back into it
+    ///
+    /// `folkmoot task ls --queue QUEUE --state failed` lists them, with their errors.
+    Retry(Id),
+    /// Set how long a queue keeps finished tasks
+    ///
+    /// This also applies to tasks that have already finished.
+    Set {
+        /// The queue's name
+        queue: String,
+        /// Delete done and cancelled tasks after this time. A new queue has 1d
+        #[arg(long, value_name = "DURATION", required_unless_present = "failed_retention")]
+        retention: Option<Millis>,
+        /// Delete failed tasks after this time. A new queue has 7d
+        #[arg(long, value_name = "DURATION")]
+        failed_retention: Option<Millis>,
+    },
 }
 
 pub async fn queue(RemoteArgs { api, command }: RemoteArgs<QueueCommand>, output: Output) -> Result<(), Error> {
@@ -248,22 +269,60 @@ pub async fn queue(RemoteArgs { api, command }: RemoteArgs<QueueCommand>, output
             output.answer(client.queues().push(&queue, &spec.of(queue.clone())?).await?, |pushed| pushed.id.clone())
         }
         QueueCommand::Claim { queue, claim: ClaimArgs { worker, lease }, wait } => {
-            let request = QueueClaimRequest { worker, lease_ms: lease.0, wait_ms: wait.0 };
-            let QueueClaim::Claimed(claim) = queues.claim(&queue, &request).await? else {
-                return Err(Error::Nothing(format!("queue {queue} has no task to hand out")));
+            let request = QueueClaimRequest { worker, lease_ms: lease.0, wait_ms: wait.0, host: None };
+            let claim = match queues.claim(&queue, &request).await? {
+                QueueClaim::Claimed(claim) => claim,
+                QueueClaim::Nothing { drained, .. } => {
+                    let reason = drained.unwrap_or_else(|| format!("queue {queue} has no task to hand out"));
+                    return Err(Error::Nothing(reason));
+                }
             };
             output.either(&claim, || format!("{}\t{}\t{}", claim.task.id, claim.token, claim.task.payload))
         }
         QueueCommand::Work(args) => job::work(args, &client, output).await,
         QueueCommand::Show(Id { id }) => output.answer(queues.get(&id).await?, counts),
+        QueueCommand::Retry(Id { id }) => retry_failed(queues, &id, output).await,
+        QueueCommand::Set { queue, retention, failed_retention } => {
+            let [retention_ms, failed_retention_ms] = [retention, failed_retention].map(|time| Some(time?.0));
+            queues.set_retention(&queue, &RetentionChange { retention_ms, failed_retention_ms }).await?;
+            output.answer(queues.get(&queue).await?, |now| {
+                let [done, failed] = retentions(now.retention);
+                format!("queue {queue} keeps done and cancelled tasks for {done}, and failed tasks for {failed}")
+            })
+        }
         QueueCommand::Ls => {
             let queues = queues.list().await?;
-            let table = Table::new(["QUEUE", "TASKS"]).wrap(&[1]).if_empty("no queue has a task");
-            output.rows(table, &queues.items, |queue| [queue.queue.clone(), counts(queue)])?;
+            let table = Table::new(["QUEUE", "TASKS", "RETENTION"]).wrap(&[1]).if_empty("no queue has a task");
+            output.rows(table, &queues.items, |queue| {
+                [queue.queue.clone(), counts(queue), retentions(queue.retention).join(", failed ")]
+            })?;
             output.say_if_stale(queues.stale);
             Ok(())
         }
     }
+}
+
+/// Goes through the ids once. So a task that fails again meanwhile is not retried twice.
+async fn retry_failed(queues: QueueClient<'_>, queue: &str, output: Output) -> Result<(), Error> {
+    let mut total = queues.retry_failed(queue, None).await?;
+    while let Some(after) = total.next.take() {
+        let page = queues.retry_failed(queue, Some(after)).await.inspect_err(|_| {
+            output.say(format!("retried at least {}. Repeat the command for the rest", many(total.retried, "task")));
+        })?;
+        total = QueueRetried { retried: total.retried + page.retried, skipped: total.skipped + page.skipped, ..page };
+    }
+    if total.skipped > 0 {
+        output.say(format!("skipped {} that somebody else retried, deleted or cancelled", many(total.skipped, "task")));
+    }
+    output.either(&total, || format!("retried {} of queue {queue}", many(total.retried, "failed task")))
+}
+
+/// Formats the retention of done tasks and of failed tasks, each in the largest unit that is exact.
+fn retentions(Retention { retention_ms, failed_retention_ms }: Retention) -> [String; 2] {
+    [retention_ms, failed_retention_ms].map(|ms| {
+        let unit = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000)].into_iter().find(|it| ms.is_multiple_of(it.1));
+        unit.map_or_else(|| Millis(ms).to_string(), |(name, unit_ms)| format!("{}{name}", ms / unit_ms))
+    })
 }
 
 /// Formats the number of tasks in each state, as in `3 pending, 1 running`. Omits states without tasks.

@@ -10,12 +10,13 @@ use folkmoot_fleet::workers::{Candidate, REASONS, Resources, Selector, WorkerSpe
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table};
 
+use crate::drain::{DrainArgs, drain};
 use crate::shared_args::{Id, RemoteArgs, amount, describe_id};
 
 /// Register workers, find one for a job, and reserve their capacity.
 ///
 /// A node sends heartbeats for the worker of its own host. Other workers register, and then send a heartbeat every few
-/// seconds. A worker that is silent for 15 s gets no work.
+/// seconds. `assign` skips a worker that is silent for 15 s. A worker that claims tasks is listed automatically.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -26,7 +27,7 @@ Examples:
   folkmoot worker publish w1 queue=3 tokens_per_s=41.5
   folkmoot worker metrics queue
   folkmoot worker assign --by queue --limit 1                        # prefers a short queue
-  folkmoot worker drain w1                                           # gives it no new work
+  folkmoot worker drain w1 --wait                                    # waits until it has no work
   folkmoot worker undrain w1
   folkmoot worker leave w1")]
 #[command(mut_subcommands = describe_id("ID", "The worker's id"))]
@@ -64,8 +65,7 @@ pub enum WorkerCommand {
         #[arg(long, value_name = "NAME=VALUE,…")]
         labels: Option<String>,
     },
-    /// Stop giving new work to a worker
-    Drain(Id),
+    Drain(DrainArgs),
     /// Let a drained worker get new work again
     Undrain(Id),
     /// Report that a worker is gone
@@ -206,7 +206,7 @@ pub async fn worker(RemoteArgs { api, command }: RemoteArgs<WorkerCommand>, outp
                 None => output.table(summaries(&all)),
             }
         }
-        WorkerCommand::Drain(Id { id }) => tell(workers.drain(&id).await?, &id, "gets no new work"),
+        WorkerCommand::Drain(args) => drain(args, &client, output).await,
         WorkerCommand::Undrain(Id { id }) => tell(workers.undrain(&id).await?, &id, "gets work again"),
         WorkerCommand::Leave(Id { id }) => tell(workers.leave(&id).await?, &id, "has left"),
         WorkerCommand::Show(Id { id }) => output.pretty(&workers.get(&id).await?),

@@ -8,7 +8,7 @@ use folkmoot_fleet::cache::CacheStatistics;
 use folkmoot_fleet::capacity::{Amounts, Placed};
 use folkmoot_fleet::partitions::Partition;
 use folkmoot_fleet::services::ServiceSpec;
-use folkmoot_fleet::tasks::{Task, TaskSpec};
+use folkmoot_fleet::tasks::{RetentionChange, Task, TaskSpec};
 use folkmoot_fleet::vms::{Migration, VmSpec};
 use folkmoot_fleet::workers::{Assignment, WorkerSpec};
 use reqwest::Method;
@@ -98,6 +98,10 @@ resources! {
         renew[id](token: u64) -> VmRun = PUT "/v1/vms/{id}/run" FencingToken { token };
         /// Reports that a VM has stopped, and ends its lease.
         stop[id](request: &VmStopRequest) -> VmStopped = DELETE "/v1/vms/{id}/run" request;
+        /// Orders the supervisor to stop a VM, and lets no worker run it.
+        keep_stopped[id] -> Vm = POST "/v1/vms/{id}/stop";
+        /// Ends the order to stop a VM.
+        start[id] -> Vm = POST "/v1/vms/{id}/start";
         /// Sets the migration target. It can start the VM after you stop it here.
         migrate[id](request: &VmMigration) -> Migration = POST "/v1/vms/{id}/migrate" request;
         /// Adds a disk, or makes it larger.
@@ -122,6 +126,8 @@ resources! {
         leave[id] -> Receipt = DELETE "/v1/workers/{id}";
         /// Reads a worker.
         get[id] -> Worker = GET "/v1/workers/{id}";
+        /// Counts the tasks and VMs that a worker has.
+        work[id] -> WorkerWork = GET "/v1/workers/{id}/work";
         /// Returns a page of workers. The page starts after the given id. `labels` is a filter, such as
         /// `zone=eu,disk=ssd`.
         list(active: bool, status: Option<String>, labels: Option<String>, after: Option<String>) -> Workers
@@ -206,6 +212,11 @@ resources! {
         push[queue](spec: &TaskSpec) -> TaskPushed = POST "/v1/queues/{queue}" spec;
         /// Claims the next task of a queue.
         claim[queue](request: &QueueClaimRequest) -> QueueClaim = POST "/v1/queues/{queue}/claim" request;
+        /// Sets how long a queue keeps finished tasks.
+        set_retention[queue](change: &RetentionChange) -> Receipt = PATCH "/v1/queues/{queue}" change;
+        /// Retries a page of the failed tasks of a queue. The page starts after the given id.
+        retry_failed[queue](after: Option<String>) -> QueueRetried
+            = POST "/v1/queues/{queue}/retry" QueueRetry { after };
         /// Counts the tasks of a queue.
         get[queue] -> Queue = GET "/v1/queues/{queue}";
         /// Lists the queues.
@@ -382,12 +393,12 @@ resources! {
 
     /// The access tokens of a cluster. See `docs/cluster/tokens.md`.
     TokenClient = tokens {
-        /// Creates a token. Only this answer has its secret.
-        create(request: &NewToken) -> CreatedToken = POST "/v1/tokens" request;
+        /// Creates a token. Only this answer has its secret. The audit names `by` as its creator.
+        create[by](request: &NewToken) -> CreatedToken = POST "/v1/tokens?by={by}" request;
         /// Returns a page of tokens. The page starts after the given id.
         list(after: Option<String>) -> Page<AccessToken> = GET "/v1/tokens" json!({ "after": after });
         /// Revokes the token with this id, or all tokens with this name.
-        revoke[token] -> RevokedTokens = DELETE "/v1/tokens/{token}";
+        revoke[token, by] -> RevokedTokens = DELETE "/v1/tokens/{token}?by={by}";
     }
 
     /// The join string and the cluster key.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_fleet::tasks::{Task, TaskState};
+use folkmoot_fleet::tasks::{Retention, Task, TaskState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -114,6 +114,9 @@ pub struct QueueClaimRequest {
     #[serde(default)]
     #[schemars(range(max = 30_000))]
     pub wait_ms: u64,
+    /// The host of a worker whose name changes with each start. A drain of the host also drains this worker.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
 }
 
 /// The next task of a queue. `task` is null if there was none.
@@ -122,10 +125,13 @@ pub struct QueueClaimRequest {
 pub enum QueueClaim {
     /// The worker got a task.
     Claimed(Box<TaskClaim>),
-    /// No task was ready.
+    /// No task was ready, or the worker is drained.
     Nothing {
         /// Always null.
         task: (),
+        /// Set if the worker is drained or has left. The text says so, and how it gets tasks again.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        drained: Option<String>,
     },
 }
 
@@ -136,9 +142,34 @@ pub struct Queue {
     pub queue: String,
     /// The number of tasks in each state.
     pub tasks: BTreeMap<TaskState, u64>,
+    /// The longest time that a task has been ready for a worker, in milliseconds. Null if no task is ready.
+    pub waiting_ms: Option<u64>,
+    /// How long the queue keeps finished tasks.
+    #[serde(flatten)]
+    pub retention: Retention,
 }
 
-/// The queues that have at least one task, sorted by name.
+/// Asks to retry the failed tasks of a queue.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct QueueRetry {
+    /// Continue after this task: the `next` of the previous answer.
+    #[serde(default)]
+    pub after: Option<String>,
+}
+
+/// The result of retrying the failed tasks of a queue.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct QueueRetried {
+    /// The number of tasks that are pending again.
+    pub retried: u64,
+    /// The number of tasks that somebody else has retried, deleted, or asked to cancel.
+    pub skipped: u64,
+    /// If this is set, there are more failed tasks. Send it as `after`.
+    pub next: Option<String>,
+}
+
+/// The queues that have tasks or settings, sorted by name.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct Queues {
     /// One entry for each queue.

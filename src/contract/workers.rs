@@ -30,6 +30,19 @@ impl From<workers::Worker> for Worker {
 /// A page of workers, in the order of their ids.
 pub type Workers = Page<Worker>;
 
+/// The work that a worker has now. A host also has the work of its automatic workers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct WorkerWork {
+    /// The number of tasks that it has claimed, or that it reports as running while it is alive.
+    pub tasks: u64,
+    /// The number of VMs that it hosts.
+    pub vms: u64,
+    /// True if the worker gets no new work.
+    pub drained: bool,
+    /// True if the numbers may be out of date, because this node reaches no quorum or is catching up.
+    pub stale: bool,
+}
+
 /// A heartbeat of a worker.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]

@@ -9,10 +9,14 @@
 //! | `running_tasks` | `orset` | reported by the worker itself |
 //! | `tasks_started`, `tasks_finished` | `pncounter` | increments on both sides of a partition add up |
 //! | [`HOST_METRICS`], `node` | `lww` | only the host's own node writes them |
+//! | `automatic` | `lww` | a claim added the worker: see [`automatic`] |
+//! | `left_drained` | `lww` | the worker is still drained when it returns |
 //! | `metrics` | `map` of `lww` | each metric merges separately: see [`metrics`] |
 //!
 //! This module does not enforce the declared capacity. Both sides of a partition can assign the same memory.
 
+pub mod automatic;
+mod drain;
 pub mod metrics;
 
 use std::cmp::Reverse;
@@ -24,6 +28,8 @@ use folkmoot_core::document::Edit;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
+pub use self::automatic::AUTOMATIC_MAX;
+pub use self::drain::{Withheld, admit, check_takes_work};
 use self::metrics::Metric;
 use super::name::{NameError, check_name, shortened};
 use super::vms::Size;
@@ -208,7 +214,14 @@ pub struct Worker {
     pub capacity: Resources,
     /// Properties by which work selects workers, such as `zone`.
     pub labels: BTreeMap<String, String>,
-    /// The tasks that the worker reports as running.
+    /// True if a claim added the worker, and nobody has registered it. It is removed after a long silence.
+    pub automatic: bool,
+    /// The host of an automatic worker, if the worker named it. A drain of the host also drains this worker.
+    pub host: Option<String>,
+    /// True if the worker was drained when it left.
+    #[serde(skip)]
+    pub left_drained: bool,
+    /// The tasks that the worker has claimed, or reports as running.
     pub running_tasks: BTreeSet<String>,
     /// The number of tasks that the worker has begun.
     pub tasks_started: i64,
@@ -243,6 +256,9 @@ pub enum WorkerError {
     /// The worker has left, and must register again.
     #[error("worker `{0}` has left: add it again with `folkmoot worker register`")]
     Gone(String),
+    /// Only the host with this name can be undrained.
+    #[error("the host of this worker is drained: run `folkmoot worker undrain {0}` first")]
+    HostDrained(String),
     /// The node itself measures the metric with this name.
     #[error("the node measures `{0}` itself: choose another name for your metric")]
     Measured(String),
@@ -258,6 +274,9 @@ impl Worker {
         let integer = |field: &str| fields.get(field).and_then(Json::as_i64).unwrap_or_default();
         let labels = fields.get("labels").and_then(Json::as_object).into_iter().flatten();
         let running = fields.get("running_tasks").and_then(Json::as_array).into_iter().flatten();
+        // A claim at one node and a registration at another can create the document at the same time.
+        let is_registered = ["node", "capacity", "labels"].iter().any(|field| fields.contains_key(*field));
+        let automatic = fields.get(automatic::FIELD).filter(|_| !is_registered);
         let figure = |name: &str| Some((name.to_owned(), fields.get(name)?.clone()));
         Self {
             id: id.to_owned(),
@@ -266,6 +285,9 @@ impl Worker {
             heartbeat_ms: fields.get("heartbeat").and_then(Json::as_u64),
             capacity: fields.get("capacity").and_then(|json| Resources::deserialize(json).ok()).unwrap_or_default(),
             labels: labels.filter_map(|(label, value)| Some((label.clone(), value.as_str()?.to_owned()))).collect(),
+            automatic: automatic.is_some(),
+            host: automatic.and_then(|it| it["host"].as_str()).map(str::to_owned),
+            left_drained: fields.get("left_drained") == Some(&Json::Bool(true)),
             running_tasks: running.filter_map(Json::as_str).map(str::to_owned).collect(),
             tasks_started: integer("tasks_started"),
             tasks_finished: integer("tasks_finished"),
@@ -336,15 +358,19 @@ pub fn register(now: Option<&Worker>, spec: &WorkerSpec, now_ms: u64) -> Result<
     Ok(edits)
 }
 
-/// Returns the edit that activates a worker when it registers. Returns `None` if the worker is active or draining.
+/// Returns the status of a worker that registers, as an edit. Returns `None` if the worker is active or draining.
 pub fn arrive(now: Option<&Worker>) -> Option<Edit> {
     let stays = now.is_some_and(|worker| matches!(worker.status, Status::Active | Status::Draining));
-    (!stays).then(|| Status::Active.set())
+    let status = if now.is_some_and(|worker| worker.left_drained) { Status::Draining } else { Status::Active };
+    (!stays).then(|| status.set())
 }
 
 /// Sets the capacity and the labels that `spec` contains. Everything else stays unchanged.
 pub fn update(now: Option<&Worker>, spec: &WorkerSpec) -> Result<Vec<Edit>, WorkerError> {
     let mut edits = Vec::new();
+    if now.is_some_and(|worker| worker.automatic) {
+        edits.push(Edit::Unset { field: automatic::FIELD.into() });
+    }
     if let Some(capacity) = &spec.capacity {
         capacity.check()?;
         edits.push(Edit::Set { field: "capacity".into(), value: json!(capacity) });
@@ -374,8 +400,9 @@ pub fn update(now: Option<&Worker>, spec: &WorkerSpec) -> Result<Vec<Edit>, Work
 }
 
 /// Records that a worker leaves. Its running tasks stay listed, so that they can be given to others.
-pub fn leave() -> Vec<Edit> {
-    vec![Status::Gone.set()]
+pub fn leave(worker: &Worker) -> Vec<Edit> {
+    let is_drained = worker.status == Status::Draining || worker.status == Status::Gone && worker.left_drained;
+    vec![Status::Gone.set(), Edit::Set { field: "left_drained".into(), value: is_drained.into() }]
 }
 
 fn beat(now_ms: u64) -> Edit {
@@ -419,18 +446,19 @@ pub struct Assignment {
     /// order.
     pub candidates: Vec<Candidate>,
     /// The number of rejected workers for each reason. A worker counts only under the first reason that applies. The
-    /// reason can be the worker's state: `gone`, `silent`, `draining` or `unknown`. The other reasons are `labels`,
-    /// `undeclared` (no capacity is known), `too_small` and `full`. A ranking by a metric adds `no_metric`, `stale`
-    /// and `cutoff`.
+    /// reason can be the worker's state: `gone`, `silent`, `draining` or `unknown`. The other reasons are `automatic`,
+    /// `labels`, `undeclared` (no capacity is known), `too_small` and `full`. A ranking by a metric adds `no_metric`,
+    /// `stale` and `cutoff`.
     pub left_out: BTreeMap<String, u64>,
 }
 
 /// The reasons for rejecting a worker. Each reason comes with the text that users see.
-pub const REASONS: [(&str, &str); 8] = [
+pub const REASONS: [(&str, &str); 9] = [
     ("gone", "left"),
     (SILENT, "without a recent heartbeat"),
     ("draining", "draining"),
     ("unknown", "without a status"),
+    ("automatic", "not registered"),
     ("labels", "without the labels"),
     ("undeclared", "without a declared capacity"),
     ("too_small", "too small"),
@@ -465,6 +493,10 @@ pub fn assign<'w>(
 fn consider(worker: &Worker, taken: Option<&Resources>, needs: &Needs) -> Result<Candidate, &'static str> {
     if !worker.is_active() {
         return Err(worker.state());
+    }
+    // Such a worker takes tasks from queues. It does not expect other work.
+    if worker.automatic {
+        return Err("automatic");
     }
     if !needs.labels.selects(worker) {
         return Err("labels");

@@ -61,7 +61,7 @@ pub use fleet::messages::{InboxEvent, Messages, MessagesError, Sent};
 pub use fleet::services::{CheckSettings, CheckTarget, NamedCommand, Services, ServicesError};
 pub use fleet::tasks::{Claim, Depth, Queue, Renewed, Tasks, TasksError};
 pub use fleet::vms::{VmRun, VmStop, Vms, VmsError};
-pub use fleet::workers::{WorkerFilter, Workers, WorkersError};
+pub use fleet::workers::{WorkerFilter, Workers, WorkersError, note_worker};
 pub use folkmoot_core::engine::schemas::Origin as SchemaOrigin;
 pub use folkmoot_core::engine::session::{Dropped, ParseTokenError, SessionToken};
 pub use folkmoot_fleet::write::{Broken, DefinitionError, Reserved};

@@ -48,3 +48,10 @@ async fn sockets_measures_every_target() {
     let figures = report["figures"].as_array().unwrap();
     assert_eq!(figures.iter().filter(|figure| figure["target"].is_string()).count(), 6, "{report}");
 }
+
+#[tokio::test]
+async fn queues_compares_both_lengths() {
+    let report = run(&["--json", "queues", "--tasks=200", "--claims=3"], &[]).await.json();
+    let figures = &report["figures"];
+    assert!(figures[0]["samples"] == 3 && figures[1]["samples"] == 3 && figures[2]["target"] == "≤ 2", "{report}");
+}

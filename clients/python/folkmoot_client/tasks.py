@@ -69,6 +69,7 @@ class Queue:
 
     def __init__(self, nodes: Nodes, writes: Writes, name: str) -> None:
         self._nodes, self._writes, self._path = nodes, writes, f"/v1/queues/{segment(name)}"
+        self._drained: set[str] = set()
 
     def push(
         self,
@@ -90,11 +91,20 @@ class Queue:
         return self._writes.add(request, lambda body: str(body["id"]))
 
     async def claim(self, *, worker: str | None = None, lease: float = 30, wait: float = CLAIM_WAIT_MAX) -> Task | None:
-        """Waits for a node with a quorum, and then up to `wait` seconds for a task. You must renew its lease."""
-        worker = worker or f"{socket.gethostname()}-{os.getpid()}"
-        body = {"worker": worker, "lease_ms": round(lease * 1000), "wait_ms": round(wait * 1000)}
+        """Waits for a node with a quorum, and then up to `wait` seconds for a task. You must renew its lease.
+
+        A drained worker gets no task. The default name is `HOST-PID`. A drain of the host also drains such a worker.
+        """
+        host = None if worker else socket.gethostname()
+        worker = worker or f"{host}-{os.getpid()}"
+        body = {"worker": worker, "host": host, "lease_ms": round(lease * 1000), "wait_ms": round(wait * 1000)}
         asked = leases.now()
         claim = await self._nodes.insist(Request.of("POST", f"{self._path}/claim", body), wait + self._nodes.timeout)
+        if not claim.get("drained"):
+            self._drained.discard(worker)
+        elif worker not in self._drained:
+            self._drained.add(worker)
+            log.warning("%s", claim["drained"])
         return Task(self._nodes, claim, lease, asked) if claim["task"] else None
 
     async def work(self, handler: Handler, *, worker: str | None = None, lease: float = 30) -> None:

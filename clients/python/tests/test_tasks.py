@@ -1,6 +1,10 @@
 """Workers of a queue."""
 
 import asyncio
+import os
+import socket
+
+import pytest
 
 from folkmoot_client import Client, Task
 
@@ -53,5 +57,24 @@ def test_a_failure_is_reported_without_a_lone_surrogate(nodes: list[str]) -> Non
             task = await client.queue("failing").claim()
             assert task
             await task.fail("no file \udcff")
+
+    asyncio.run(main())
+
+
+def test_a_worker_is_listed_and_follows_the_drain_of_its_host(
+    nodes: list[str], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: "yew")
+
+    async def main() -> None:
+        async with Client(nodes[:1]) as client, asyncio.timeout(20):
+            queue = client.queue("drained")
+            await client.put("workers/yew", {"status": "draining"})
+            await queue.push(1)
+            assert [await queue.claim(wait=0), await queue.claim(wait=0)] == [None, None]
+            assert caplog.text.count("folkmoot worker undrain yew") == 1
+            assert await client.get(f"workers/yew-{os.getpid()}")
+            await client.put("workers/yew", {"status": "active"})
+            assert await queue.claim(wait=5)
 
     asyncio.run(main())

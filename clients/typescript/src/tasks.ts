@@ -13,6 +13,9 @@ const CLAIM_WAIT_MS_MAX = 30_000;
 /** A worker reports at most this many characters of an error. Each takes up to 4 bytes. */
 const ERROR_LENGTH_MAX = 1_000;
 const WORK_OPTIONS = ["worker", "leaseMs", "signal"];
+/** A browser does not know its host, and must not import a module of Node. */
+const HOST: string | undefined = globalThis.process?.getBuiltinModule?.("node:os").hostname();
+const WORKER_DEFAULT = HOST ? `${HOST}-${process.pid}` : `worker-${Math.random().toString(36).slice(2, 10)}`;
 
 export interface PushOptions {
   priority?: number;
@@ -22,7 +25,7 @@ export interface PushOptions {
 }
 
 export interface WorkOptions {
-  /** The name of this worker. The default is random. */
+  /** The default name is `HOST-PID`, and random in a browser. A drain of the host also drains such a worker. */
   worker?: string;
   /** The default is 30 s. */
   leaseMs?: number;
@@ -108,7 +111,7 @@ export class Queue<P = unknown> {
   #nodes: Nodes;
   #writes: Writes;
   #path: string;
-  #worker = `worker-${Math.random().toString(36).slice(2, 10)}`;
+  #drained = new Set<string>();
 
   constructor(nodes: Nodes, writes: Writes, name: string) {
     this.#nodes = nodes;
@@ -127,10 +130,17 @@ export class Queue<P = unknown> {
   /** Waits for a node with a quorum, and then up to `waitMs` for a task. You must renew its lease. */
   async claim(options: WorkOptions & { waitMs?: number } = {}): Promise<Task<P> | undefined> {
     checkOptions("claim", options, [...WORK_OPTIONS, "waitMs"]);
-    const { worker = this.#worker, leaseMs = 30_000, waitMs = CLAIM_WAIT_MS_MAX, signal } = options;
-    const call = request("POST", `${this.#path}/claim`, { body: { worker, lease_ms: leaseMs, wait_ms: waitMs } });
+    const { worker = WORKER_DEFAULT, leaseMs = 30_000, waitMs = CLAIM_WAIT_MS_MAX, signal } = options;
+    const body = { worker, host: options.worker ? undefined : HOST, lease_ms: leaseMs, wait_ms: waitMs };
+    const call = request("POST", `${this.#path}/claim`, { body });
     const asked = now();
     const claim = await this.#nodes.insist(call, waitMs + this.#nodes.timeoutMs, signal);
+    if (!claim.drained) {
+      this.#drained.delete(worker);
+    } else if (!this.#drained.has(worker)) {
+      this.#drained.add(worker);
+      this.#nodes.warn(claim.drained);
+    }
     return claim.task ? new Task<P>(this.#nodes, claim, leaseMs, asked) : undefined;
   }
 

@@ -43,6 +43,8 @@ Examples:
 
 After SIGTERM or Ctrl-C, the worker finishes its tasks and exits.
 After a second signal, it stops the commands and gives their tasks back.
+After `folkmoot worker drain`, it finishes its tasks and waits. With --until-empty, it then exits
+with 4 if tasks are pending.
 If the program cannot be started, the worker gives the task back, and exits with 126 or 127.")]
 pub struct WorkArgs {
     /// The queue's name
@@ -56,8 +58,8 @@ pub struct WorkArgs {
     /// Do not try a task again if the command exits with this code. You can repeat this option
     #[arg(long, value_name = "CODE")]
     no_retry_on: Vec<u8>,
-    /// The length of the lease. A command survives an outage of a little less than half of this time. After SIGTERM, it
-    /// has a tenth of this time to end
+    /// The length of the lease. A command survives an outage of about half of this time. After SIGTERM, it has a
+    /// tenth of this time to end
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_lease)]
     lease: Duration,
     /// The worker's name [default: the name of this host]
@@ -83,9 +85,11 @@ pub async fn work(args: WorkArgs, client: &Client, output: Output) -> Result<(),
         worker: args.worker.clone().unwrap_or_else(host_name),
         lease_ms: args.lease.as_millis() as u64,
         wait_ms: CLAIM_WAIT.as_millis() as u64,
+        host: None,
     };
     let (nodes, stage) = (client.failover(), watch::Sender::new(Stage::Working));
-    let worker = Worker { args, request, nodes, stage, busy: Cell::new(0), failing_since: Cell::new(None), output };
+    let (busy, failing_since, is_drained) = Default::default();
+    let worker = Worker { args, request, nodes, stage, busy, failing_since, is_drained, output };
     let listen = async {
         signals.end().await;
         worker.enter(Stage::Finishing);
@@ -112,6 +116,7 @@ struct Worker {
     busy: Cell<u32>,
     /// The boot time of the first failed claim since the last success.
     failing_since: Cell<Option<Duration>>,
+    is_drained: Cell<bool>,
     output: Output,
 }
 
@@ -132,16 +137,29 @@ impl Worker {
             if self.failing_since.take().is_some() {
                 self.output.say("the node hands out tasks again");
             }
-            if let QueueClaim::Claimed(claim) = claimed {
-                self.busy.update(|busy| busy + 1);
-                let worked = self.work_on(&claim, asked).await;
-                self.busy.update(|busy| busy - 1);
-                worked?;
-            } else if self.args.until_empty && self.is_empty().await {
-                break;
+            match claimed {
+                QueueClaim::Claimed(claim) => {
+                    self.note_drain(None);
+                    self.busy.update(|busy| busy + 1);
+                    let worked = self.work_on(&claim, asked).await;
+                    self.busy.update(|busy| busy - 1);
+                    worked?;
+                }
+                QueueClaim::Nothing { .. } if self.args.until_empty && self.is_empty().await => break,
+                QueueClaim::Nothing { drained: Some(reason), .. } if self.args.until_empty && self.busy.get() == 0 => {
+                    return Err(Error::Nothing(reason));
+                }
+                QueueClaim::Nothing { drained, .. } => self.note_drain(drained),
             }
         }
         Ok(())
+    }
+
+    /// Says when a drain begins, and when it ends.
+    fn note_drain(&self, reason: Option<String>) {
+        if self.is_drained.replace(reason.is_some()) != reason.is_some() {
+            self.output.say(reason.unwrap_or_else(|| "the worker gets tasks again".to_owned()));
+        }
     }
 
     /// Returns the error if waiting cannot help. With `--until-empty`, the worker does not wait forever.
@@ -217,6 +235,7 @@ impl Worker {
             stdin: payload_file(&task.payload).map_err(cannot_start)?,
             stdout: writer.into_blocking_fd().map_err(cannot_start)?.into(),
             uses_terminal: false,
+            report: None,
         };
         let stop = futures::stream::once(async {
             tokio::select! {

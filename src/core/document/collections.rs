@@ -53,7 +53,7 @@ pub enum Property {
 }
 
 /// The table of the built-in collections.
-pub static ALL: [BuiltinCollection; 20] = [
+pub static ALL: [BuiltinCollection; 22] = [
     row("advisor", Definitions, "`folkmoot conflicts advisor train`", &[System, AdminsOnly]),
     row("agents", Any, "`folkmoot agent …`", &[]),
     // A written entry would look new. The rule covers only the names that the cache itself uses.
@@ -74,6 +74,8 @@ pub static ALL: [BuiltinCollection; 20] = [
     ),
     row("partitions", Any, "`folkmoot partition …`", &[AdminsOnly, OfCluster, PerNode]),
     row("policies", Definitions, "`folkmoot conflicts policy put`", &[System, AdminsOnly]),
+    row("queues", Any, "`folkmoot queue set`", &[]),
+    row("repeats", Never, "a numbered write of a client", &[System, AdminsOnly, Internal, PerNode]),
     row("replicas", Never, "`folkmoot members replica …`", &[AdminsOnly, OfCluster, NoClashes, OwnDecisions]),
     row("schemas", Definitions, "`folkmoot schema put`", &[System, AdminsOnly]),
     row("services", Any, "`folkmoot service …`", &[]),

@@ -14,6 +14,7 @@ use super::accounts::WorkerAccount;
 use super::{Account, Amounts, COLLECTION, Capacity, CapacityError, ESCROW, Escrow, Placed, check_thing};
 use crate::deciding::DecideError;
 use crate::host::{Host, locked};
+use crate::workers::{Withheld, admit};
 use crate::write::WriteError;
 
 /// The maximum number of attempts to increase a right for one placement. Other placements may use up the increase.
@@ -73,6 +74,9 @@ pub enum EscrowError {
     /// This node has reached its limit of workers on which it has rights.
     #[error("this node has rights on too many workers: free some with `folkmoot worker capacity give-back`")]
     TooManyWorkers,
+    /// The worker gets no new work.
+    #[error(transparent)]
+    Withheld(#[from] Withheld),
     /// The capacity of the worker could not be changed.
     #[error(transparent)]
     Capacity(#[from] CapacityError),
@@ -117,6 +121,12 @@ impl<H: Host> Capacities<H> {
     pub async fn place(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Placed, EscrowError> {
         address(worker)?;
         check_thing(thing)?;
+        // A drained worker keeps its things. So a client can repeat a request, or change a size.
+        if let Err(withheld) = admit(&self.host, worker).await
+            && self.read(worker)?.placements().0.iter().all(|placed| placed.thing != thing)
+        {
+            return Err(withheld.into());
+        }
         if let Some(placed) = self.placed_elsewhere(worker, thing, amounts)? {
             return Ok(placed);
         }

@@ -2,7 +2,7 @@
 //!
 //! | field | merges | rule |
 //! |---|---|---|
-//! | `state`, `worker`, `attempt`, `not_before_ms`, `result`, `error`, `ended_under` | decided by a quorum, under the lock of the task's document | legal transitions, one worker, one token |
+//! | `state`, `worker`, `attempt`, `not_before_ms`, `result`, `error`, `ended_under`, `expired` | decided by a quorum, under the lock of the task's document | legal transitions, one worker, one token |
 //! | `queue`, `payload`, `priority`, `max_attempts`, `backoff_ms`, `created_ms` | written once, when the task is created | |
 //! | `progress` | `lww` | written by one worker at a time |
 //! | `cancel` | `flag` | a request on either side of a partition is kept |
@@ -13,6 +13,7 @@
 
 pub(crate) mod queue;
 pub mod queue_index;
+pub mod retention;
 mod state;
 mod task;
 pub mod working;
@@ -20,6 +21,8 @@ pub mod working;
 use std::time::Duration;
 
 pub use queue::Queue;
+pub use queue_index::TaskFilter;
+pub use retention::{Retention, RetentionChange};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 pub use state::{ParseTaskStateError, TaskState};
@@ -107,6 +110,12 @@ pub enum TaskError {
     /// The pause has this many milliseconds, which is more than an hour.
     #[error("the pause before an attempt can be at most one hour, not {0} ms")]
     Wait(u64),
+    /// The retention has this many milliseconds, which is out of range.
+    #[error("a retention must be between 1 s and 3,650 days, not {0} ms")]
+    Retention(u64),
+    /// The retention of the task has ended.
+    #[error("the retention of the task has ended, and it is being deleted: create a new task")]
+    Expired,
     /// The error text exceeds its size limit.
     #[error("the error text of a failed task can have at most {ERROR_MAX} bytes")]
     TooLong,

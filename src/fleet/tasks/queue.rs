@@ -10,6 +10,7 @@ use super::{Claim, TaskError, Tasks, TasksError, check_queue, check_worker};
 use crate::deciding::DecideError;
 use crate::host::{Host, by, locked};
 use crate::leases::LockError;
+use crate::workers::admit;
 use crate::write::WriteError;
 
 /// The maximum time that a request waits for a task.
@@ -40,7 +41,7 @@ impl<H: Host> Queue<H> {
     }
 
     /// Claims a task for this worker, for the duration `lease`. Returns `None` if no task becomes available within the
-    /// duration `wait`.
+    /// duration `wait`. For a drained worker, no task is available.
     pub async fn claim(
         &self,
         worker: &str,
@@ -69,11 +70,15 @@ impl<H: Host> Queue<H> {
     }
 
     async fn claim_now(&self, worker: &str, lease: Duration) -> Result<Option<Claim<H::Time>>, TasksError> {
+        if !self.has_ready() || admit(&self.host, worker).await.is_err() {
+            return Ok(None);
+        }
         let (mut lost, rank) = (BTreeSet::new(), self.rank());
         while lost.len() < LOST_MAX {
             let Some(picked) = self.pick(rank, &lost) else { return Ok(None) };
             match Tasks::on(self.host.clone()).take(&picked.id, worker, lease).await {
                 Ok(claim) => return Ok(Some(claim)),
+                Err(TasksError::Withheld(_)) => return Ok(None),
                 Err(TasksError::Claimed { .. } | TasksError::Contended(_)) => self.note_lost(),
                 Err(TasksError::Task(TaskError::State { state, .. })) if state.is_held() => self.note_lost(),
                 // The task was deleted or has ended.
@@ -88,6 +93,12 @@ impl<H: Host> Queue<H> {
             lost.insert(picked.id.clone());
         }
         Ok(None)
+    }
+
+    fn has_ready(&self) -> bool {
+        let mut queue_index = locked(self.host.queue_index());
+        queue_index.look(&self.host);
+        queue_index.has_ready(&self.name, self.host.now().mono_ms())
     }
 
     fn pick(&self, rank: usize, lost: &BTreeSet<String>) -> Option<Picked<'_, H>> {

@@ -1,7 +1,10 @@
-//! An in-memory index of the waiting tasks of each queue. It follows the changes of documents.
+//! An in-memory index of the tasks of each queue. It follows the changes of documents. So claims, counts and lists
+//! read no more tasks than they return.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
+use std::sync::Arc;
 
 use folkmoot_core::document::Address;
 use folkmoot_core::engine::Now;
@@ -20,19 +23,45 @@ const CONTENDED_MS: u64 = 500;
 /// node claims at the same time.
 const CLAIM_STRIDE: usize = 4;
 
-/// The index uses about 200 bytes of memory for each task.
+/// Selects tasks. The default selects all.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TaskFilter<'a> {
+    /// Only tasks of this queue.
+    pub queue: Option<&'a str>,
+    /// Only tasks in this state.
+    pub state: Option<TaskState>,
+    /// Only tasks whose id starts with this text.
+    pub prefix: &'a str,
+}
+
+/// What a queue contains, and whether it moves.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct QueueActivity {
+    /// The name of the queue.
+    pub queue: String,
+    /// The number of tasks in each state.
+    pub depth: Depth,
+    /// The longest time that a task has been ready for a worker. `None` if no task is ready.
+    pub waiting_ms: Option<u64>,
+    /// The time since a task last became claimed, running, done or failed. `None` if this node saw no such task.
+    pub idle_ms: Option<u64>,
+}
+
+/// The index uses about 400 bytes of memory for each task.
 #[derive(Debug, Default)]
 pub struct QueueIndex {
     /// The last change that the index contains. `None` before the first call of `look`.
     followed: Option<u64>,
-    tasks: BTreeMap<String, Brief>,
-    queues: BTreeMap<String, PendingQueue>,
+    tasks: BTreeMap<Arc<str>, Brief>,
+    queues: BTreeMap<String, IndexedQueue>,
     /// Tasks that this node is asking a quorum about.
     busy: BTreeSet<String>,
     /// Pending tasks that somebody asked to cancel.
     unwanted: BTreeSet<String>,
     /// Tasks that are held by a worker.
     held: BTreeSet<String>,
+    /// The same tasks, by worker.
+    held_by: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// The indexed data of a task.
@@ -44,6 +73,10 @@ struct Brief {
     place: Place,
     /// No worker gets the task before this time. The time is in ms on the monotonic clock.
     due_ms: u64,
+    /// When the task got its state, or when a pending task is due. This can be before the monotonic clock began.
+    since_ms: i64,
+    /// The worker that holds the task.
+    holder: Option<String>,
 }
 
 /// Higher priorities come first, then older tasks.
@@ -51,12 +84,17 @@ struct Brief {
 type Place = (Reverse<i64>, (u64, u64));
 
 #[derive(Debug, Default)]
-struct PendingQueue {
-    depth: Depth,
+struct IndexedQueue {
+    /// The ids in each state. No set is empty.
+    ids: BTreeMap<TaskState, BTreeSet<Arc<str>>>,
+    /// Ready and finished tasks, sorted by state and then by `since_ms`.
+    by_age: BTreeSet<(TaskState, i64, Arc<str>)>,
+    /// The highest `since_ms` of the tasks that a worker has or had.
+    worked_ms: Option<i64>,
     /// Tasks that can be handed out, in order.
-    ready: BTreeSet<(Place, String)>,
+    ready: BTreeSet<(Place, Arc<str>)>,
     /// Tasks that are not due yet, sorted by due time.
-    later: BTreeSet<(u64, String)>,
+    later: BTreeSet<(u64, Arc<str>)>,
     /// Until this time, other nodes probably ask for the same tasks.
     contended_until_ms: u64,
 }
@@ -86,6 +124,7 @@ impl QueueIndex {
         (self.tasks, self.queues) = Default::default();
         self.unwanted.clear();
         self.held.clear();
+        self.held_by.clear();
         let names: Vec<String> =
             host.look(|replica| replica.state().visible_in(COLLECTION).map(|(name, _)| name.to_string()).collect());
         names.iter().for_each(|name| self.take(host, name));
@@ -98,20 +137,32 @@ impl QueueIndex {
         }
         let task = fields(host, &address).map(|(fields, stale)| read(host, address.id(), &fields, stale));
         let now = host.now();
-        let age_ms = host.look(|replica| replica.age_ms(replica.state().document(name)?, "created_ms", now));
-        self.set(address.id(), task.map(|task| Brief::of(&task, age_ms.unwrap_or_default(), now)));
+        let Some(task) = task else { return self.set(address.id(), None) };
+        let [age_ms, state_age_ms, queue_age_ms] = host.look(|replica| {
+            let document = replica.state().document(name);
+            ["created_ms", "state", "queue"].map(|field| replica.age_ms(document?, field, now))
+        });
+        let state_age_ms = state_age_ms.or(queue_age_ms).unwrap_or_default();
+        self.set(address.id(), Some(Brief::of(&task, age_ms.unwrap_or_default(), state_age_ms, now)));
+        // Otherwise the first claim would have to sort in all tasks.
+        if let Some(pending) = self.queues.get_mut(&task.queue) {
+            pending.move_due(now.mono_ms(), &self.tasks);
+        }
     }
 
     fn set(&mut self, id: &str, brief: Option<Brief>) {
-        if self.tasks.get(id) == brief.as_ref() {
-            return;
-        }
-        if let Some(old) = self.tasks.remove(id) {
+        let old = self.tasks.remove_entry(id);
+        if let Some((key, old)) = &old {
             self.unwanted.remove(id);
             self.held.remove(id);
+            if let Some(holder) = &old.holder
+                && self.held_by.get_mut(holder).is_some_and(|ids| ids.remove(id) && ids.is_empty())
+            {
+                self.held_by.remove(holder);
+            }
             let pending = self.queues.entry(old.queue.clone()).or_default();
-            pending.leave(id, &old);
-            if pending.depth.is_empty() {
+            pending.leave(key, old);
+            if pending.ids.is_empty() {
                 self.queues.remove(&old.queue);
             }
         }
@@ -122,8 +173,19 @@ impl QueueIndex {
         if brief.state.is_held() {
             self.held.insert(id.to_owned());
         }
-        self.queues.entry(brief.queue.clone()).or_default().enter(id, &brief);
-        self.tasks.insert(id.to_owned(), brief);
+        if let Some(holder) = &brief.holder {
+            self.held_by.entry(holder.clone()).or_default().insert(id.to_owned());
+        }
+        let key = old.map_or_else(|| id.into(), |(key, _)| key);
+        self.queues.entry(brief.queue.clone()).or_default().enter(&key, &brief);
+        self.tasks.insert(key, brief);
+    }
+
+    /// True if a task of the queue is due.
+    pub(super) fn has_ready(&mut self, queue: &str, now_ms: u64) -> bool {
+        let Some(pending) = self.queues.get_mut(queue) else { return false };
+        pending.move_due(now_ms, &self.tasks);
+        !pending.ready.is_empty()
     }
 
     /// Picks a task that is due, and hides it until `put_back` is called. Normally it picks the first task. In a
@@ -133,11 +195,11 @@ impl QueueIndex {
         let pending = self.queues.get_mut(queue)?;
         pending.move_due(now_ms, &self.tasks);
         let after = if pending.contended_until_ms > now_ms { rank * CLAIM_STRIDE } else { 0 };
-        let is_free = |id: &String| !self.busy.contains(id) && !shunned.contains(id);
+        let is_free = |id: &str| !self.busy.contains(id) && !shunned.contains(id);
         let mut free = pending.ready.iter().filter(|(_, id)| is_free(id)).peekable();
         let ((urgency, _), _) = *free.peek()?;
         let (_, id) = free.take_while(|((of, _), _)| of == urgency).take(after + 1).last()?;
-        let id = id.clone();
+        let id = id.to_string();
         self.busy.insert(id.clone());
         Some(id)
     }
@@ -161,8 +223,49 @@ impl QueueIndex {
     }
 
     /// The name of each queue, with the counts of its tasks.
-    pub fn depths(&self) -> impl Iterator<Item = (&str, &Depth)> {
-        self.queues.iter().map(|(queue, pending)| (queue.as_str(), &pending.depth))
+    pub fn depths(&self) -> impl Iterator<Item = (&str, Depth)> {
+        self.queues.iter().map(|(queue, pending)| (queue.as_str(), pending.depth()))
+    }
+
+    /// The activity of each queue that has tasks, sorted by name.
+    pub fn activity(&mut self, now_ms: u64) -> Vec<QueueActivity> {
+        self.queues.iter_mut().map(|(queue, pending)| pending.activity(queue, now_ms, &self.tasks)).collect()
+    }
+
+    /// The activity of one queue.
+    pub fn activity_of(&mut self, queue: &str, now_ms: u64) -> QueueActivity {
+        self.queues.get_mut(queue).unwrap_or(&mut IndexedQueue::default()).activity(queue, now_ms, &self.tasks)
+    }
+
+    /// The first `limit` ids after the id `after` that `filter` selects.
+    pub fn ids(&self, filter: TaskFilter<'_>, after: Option<&str>, limit: usize) -> Vec<Arc<str>> {
+        let TaskFilter { queue, state, prefix } = filter;
+        let start = after.filter(|after| *after >= prefix).map_or(Bound::Included(prefix), Bound::Excluded);
+        let queues = self.queues.iter().filter(|(name, _)| queue.is_none_or(|queue| queue == name.as_str()));
+        let sets = queues.flat_map(|(_, it)| &it.ids).filter(|(of, _)| state.is_none_or(|state| state == **of));
+        let mut first = BTreeSet::new();
+        for (_, ids) in sets {
+            for id in ids.range::<str, _>((start, Bound::Unbounded)).take_while(|id| id.starts_with(prefix)) {
+                first.insert(id);
+                if first.len() > limit && first.pop_last() == Some(id) {
+                    break;
+                }
+            }
+        }
+        first.into_iter().cloned().collect()
+    }
+
+    /// The finished tasks of each queue in each state. Those that finished first come first.
+    pub fn finished(&self) -> impl Iterator<Item = (&str, TaskState, impl Iterator<Item = &str>)> {
+        self.queues.iter().flat_map(|(queue, pending)| {
+            let states = pending.ids.keys().copied().filter(|state| state.is_finished());
+            states.map(move |state| (queue.as_str(), state, pending.oldest(state).map(|(_, id)| id)))
+        })
+    }
+
+    /// The tasks that each worker holds.
+    pub fn held_by(&self) -> &BTreeMap<String, BTreeSet<String>> {
+        &self.held_by
     }
 
     /// Tasks that are held by a worker.
@@ -177,16 +280,23 @@ impl QueueIndex {
 }
 
 impl Brief {
-    fn of(task: &Task, age_ms: u64, now: Now) -> Self {
+    fn of(task: &Task, age_ms: u64, state_age_ms: u64, now: Now) -> Self {
         // The clock of the task's creator may be ahead. Without this limit, the task would wait behind newer tasks.
         // It is rounded, so that tasks that arrived together get the same limit.
         let limit_ms = (now.wall_ms.saturating_sub(age_ms) + STAMP_ERROR_MS).next_multiple_of(STAMP_ERROR_MS);
+        let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
+        let mut lasted_ms = signed(state_age_ms);
+        if task.state == TaskState::Pending {
+            lasted_ms = lasted_ms.min(signed(now.wall_ms) - signed(task.not_before_ms));
+        }
         Self {
             queue: task.queue.clone(),
             state: task.state,
             cancel: task.cancel,
             place: (Reverse(task.priority), (task.created_ms.min(limit_ms), task.created_ms)),
             due_ms: now.mono_ms() + task.not_before_ms.saturating_sub(now.wall_ms),
+            since_ms: signed(now.mono_ms()).saturating_sub(lasted_ms),
+            holder: task.worker.clone().filter(|_| task.state.is_held()),
         }
     }
 
@@ -195,28 +305,50 @@ impl Brief {
     }
 }
 
-impl PendingQueue {
-    fn enter(&mut self, id: &str, brief: &Brief) {
-        *self.depth.entry(brief.state).or_default() += 1;
+impl IndexedQueue {
+    fn enter(&mut self, id: &Arc<str>, brief: &Brief) {
+        self.ids.entry(brief.state).or_default().insert(id.clone());
         if brief.waits() {
-            self.later.insert((brief.due_ms, id.to_owned()));
+            self.later.insert((brief.due_ms, id.clone()));
+        } else if brief.state.is_finished() {
+            self.by_age.insert((brief.state, brief.since_ms, id.clone()));
+        }
+        if !matches!(brief.state, TaskState::Pending | TaskState::Cancelled) {
+            self.worked_ms = self.worked_ms.max(Some(brief.since_ms));
         }
     }
 
-    fn leave(&mut self, id: &str, brief: &Brief) {
-        if let Some(count) = self.depth.get_mut(&brief.state) {
-            *count -= 1;
+    fn leave(&mut self, id: &Arc<str>, brief: &Brief) {
+        if self.ids.get_mut(&brief.state).is_some_and(|ids| ids.remove(id) && ids.is_empty()) {
+            self.ids.remove(&brief.state);
         }
-        self.depth.retain(|_, count| *count > 0);
-        self.ready.remove(&(brief.place, id.to_owned()));
-        self.later.remove(&(brief.due_ms, id.to_owned()));
+        self.by_age.remove(&(brief.state, brief.since_ms, id.clone()));
+        self.ready.remove(&(brief.place, id.clone()));
+        self.later.remove(&(brief.due_ms, id.clone()));
+    }
+
+    fn depth(&self) -> Depth {
+        self.ids.iter().map(|(state, ids)| (*state, ids.len() as u64)).collect()
+    }
+
+    fn oldest(&self, state: TaskState) -> impl Iterator<Item = (i64, &str)> {
+        let from = self.by_age.range((state, i64::MIN, Arc::<str>::default())..);
+        from.take_while(move |(of, ..)| *of == state).map(|(_, since_ms, id)| (*since_ms, &**id))
+    }
+
+    fn activity(&mut self, queue: &str, now_ms: u64, tasks: &BTreeMap<Arc<str>, Brief>) -> QueueActivity {
+        self.move_due(now_ms, tasks);
+        let age_ms = |since_ms: i64| now_ms.saturating_sub_signed(since_ms);
+        let waiting_ms = self.oldest(TaskState::Pending).next().map(|(since_ms, _)| age_ms(since_ms));
+        QueueActivity { queue: queue.to_owned(), depth: self.depth(), waiting_ms, idle_ms: self.worked_ms.map(age_ms) }
     }
 
     /// Moves all due tasks from `later` to `ready`.
-    fn move_due(&mut self, now_ms: u64, tasks: &BTreeMap<String, Brief>) {
+    fn move_due(&mut self, now_ms: u64, tasks: &BTreeMap<Arc<str>, Brief>) {
         while self.later.first().is_some_and(|(at_ms, _)| *at_ms <= now_ms) {
             let Some((_, id)) = self.later.pop_first() else { return };
             if let Some(brief) = tasks.get(&id) {
+                self.by_age.insert((brief.state, brief.since_ms, id.clone()));
                 self.ready.insert((brief.place, id));
             }
         }
@@ -232,7 +364,7 @@ mod tests {
         let now = Now { wall_ms: 100_000, mono_us: 0 };
         let place = |created_ms, age_ms| {
             let task = Task { created_ms, ..Task::of("t", &Default::default(), Vec::new()) };
-            Brief::of(&task, age_ms, now).place
+            Brief::of(&task, age_ms, age_ms, now).place
         };
         assert!(place(3_700_000, 5_000) < place(99_000, 1_000));
         assert!(place(3_700_001, 500) < place(3_700_002, 501), "tasks that arrive together keep their order");
@@ -240,7 +372,7 @@ mod tests {
 
     fn brief(state: TaskState, priority: i64, created_ms: u64, due_ms: u64) -> Option<Brief> {
         let (queue, place) = ("q".to_owned(), (Reverse(priority), (created_ms, created_ms)));
-        Some(Brief { queue, state, cancel: false, place, due_ms })
+        Some(Brief { queue, state, cancel: false, place, due_ms, since_ms: due_ms as i64, holder: None })
     }
 
     fn drain(queue_index: &mut QueueIndex, now_ms: u64) -> Vec<String> {
@@ -261,7 +393,7 @@ mod tests {
         assert_eq!(drain(&mut queue_index, 70), ["later"]);
         queue_index.put_back("old");
         assert_eq!(drain(&mut queue_index, 70), ["old"], "the other tasks are still hidden");
-        assert_eq!(queue_index.depths().next().unwrap().1, &[(TaskState::Pending, 4), (TaskState::Done, 1)].into());
+        assert_eq!(queue_index.depths().next().unwrap().1, [(TaskState::Pending, 4), (TaskState::Done, 1)].into());
     }
 
     #[test]

@@ -56,6 +56,11 @@ impl TaskState {
         }
     }
 
+    /// True if the task is done, failed or cancelled.
+    pub fn is_finished(self) -> bool {
+        matches!(self, Self::Done | Self::Failed | Self::Cancelled)
+    }
+
     /// True if a worker has the task.
     pub fn is_held(self) -> bool {
         matches!(self, Self::Claimed | Self::Running)

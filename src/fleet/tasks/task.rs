@@ -11,7 +11,8 @@ use super::{
 };
 
 /// The fields that a quorum decides.
-pub(super) const DECIDED: [&str; 7] = ["state", "worker", "attempt", "not_before_ms", "result", "error", "ended_under"];
+pub(super) const DECIDED: [&str; 8] =
+    ["state", "worker", "attempt", "not_before_ms", "result", "error", "ended_under", "expired"];
 
 /// A task as one node sees it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
@@ -47,6 +48,9 @@ pub struct Task {
     pub error: Option<String>,
     /// The fencing token that was used most recently to report the end of an attempt.
     pub ended_under: Option<u64>,
+    /// The `created_ms` of the task with this id whose retention has ended: this task, or an earlier one.
+    #[serde(skip)]
+    pub expired: Option<u64>,
     /// True if somebody asked to cancel the task. Its worker must stop.
     pub cancel: bool,
     /// The state of the worker's lease, as the answering node knows it. Missing if no worker has the task.
@@ -81,8 +85,12 @@ pub enum Ended {
 impl Task {
     /// Reads a task from its document. Missing fields get their defaults.
     pub fn of(id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Self {
-        let text = |field: &str| fields.get(field).and_then(Json::as_str);
-        let number = |field: &str| fields.get(field).and_then(Json::as_u64);
+        let [expired, created_ms] = ["expired", "created_ms"].map(|field| fields.get(field).and_then(Json::as_u64));
+        // The voters may still have the decisions about a deleted task with the same id.
+        let reuses_id = expired.is_some() && expired < created_ms;
+        let get = |field: &str| fields.get(field).filter(|_| !(reuses_id && DECIDED.contains(&field)));
+        let text = |field: &str| get(field).and_then(Json::as_str);
+        let number = |field: &str| get(field).and_then(Json::as_u64);
         let count = |field: &str| number(field).and_then(|n| u32::try_from(n).ok());
         Self {
             id: id.to_owned(),
@@ -90,16 +98,17 @@ impl Task {
             queue: text("queue").unwrap_or(QUEUE_DEFAULT).to_owned(),
             payload: fields.get("payload").cloned().unwrap_or_default(),
             priority: fields.get("priority").and_then(Json::as_i64).unwrap_or_default(),
-            created_ms: number("created_ms").unwrap_or_default(),
+            created_ms: created_ms.unwrap_or_default(),
             attempt: count("attempt").unwrap_or_default(),
             max_attempts: count("max_attempts").unwrap_or(ATTEMPTS_DEFAULT),
             backoff_ms: number("backoff_ms").unwrap_or(BACKOFF_DEFAULT.as_millis() as u64),
             not_before_ms: number("not_before_ms").or_else(|| number("from_ms")).unwrap_or_default(),
             worker: text("worker").map(str::to_owned),
             progress: fields.get("progress").cloned(),
-            result: fields.get("result").cloned(),
+            result: get("result").cloned(),
             error: text("error").map(str::to_owned),
             ended_under: number("ended_under"),
+            expired,
             cancel: fields.get("cancel").and_then(Json::as_bool).unwrap_or_default(),
             lease: None,
             stale,
@@ -200,7 +209,21 @@ impl Task {
         if self.cancel {
             return Err(TaskError::Cancelled);
         }
-        Ok(self.waits([("attempt", Json::Null), ("ended_under", Json::Null)]))
+        if self.expired.is_some() {
+            return Err(TaskError::Expired);
+        }
+        let mut decision = self.waits([("attempt", Json::Null), ("ended_under", Json::Null)]);
+        decision.tests.push(("expired".to_owned(), None));
+        Ok(decision)
+    }
+
+    /// Ends the retention of a finished task. Afterwards nobody can retry it, and a new task can use its id.
+    pub(super) fn expire(&self) -> Result<Decision, TaskError> {
+        self.check(self.state.is_finished(), "deleted", "done, failed or cancelled")?;
+        let mut decision = self.becomes(self.state, [("expired", json!(self.created_ms))]);
+        // The task may have been retried, and have failed again.
+        decision.tests.push(("ended_under".to_owned(), self.ended_under.map(Json::from)));
+        Ok(decision)
     }
 
     /// Asks the task's current or next worker to stop.
@@ -233,14 +256,23 @@ impl Task {
     /// Changes the state if the task has not changed since it was read. `null` removes a field.
     fn becomes<const N: usize>(&self, state: TaskState, set: [(&str, Json); N]) -> Decision {
         let set = [("state", said(state))].into_iter().chain(set);
-        Decision {
-            tests: vec![
+        let mut set: Vec<_> = set.map(|(field, value)| (field.to_owned(), given(value))).collect();
+        let tests = match self.expired.filter(|expired| *expired < self.created_ms) {
+            // The first decision about this task removes those about the deleted task with the same id.
+            Some(expired) => {
+                for field in DECIDED {
+                    if set.iter().all(|(name, _)| name != field) {
+                        set.push((field.to_owned(), None));
+                    }
+                }
+                vec![("expired".to_owned(), Some(json!(expired)))]
+            }
+            None => vec![
                 ("state".to_owned(), given(said(self.state))),
                 ("attempt".to_owned(), given(counted(self.attempt))),
             ],
-            set: set.map(|(field, value)| (field.to_owned(), given(value))).collect(),
-            ..Decision::default()
-        }
+        };
+        Decision { tests, set, ..Decision::default() }
     }
 }
 
@@ -248,7 +280,7 @@ impl Task {
 /// unfinished attempt does not count. A delayed task keeps its original due time.
 pub fn restored(mut fields: Map<String, Json>, now_ms: u64) -> Map<String, Json> {
     let task = Task::of("", &fields, Vec::new());
-    if fields.contains_key("from_ms") && fields.contains_key("created_ms") {
+    if task.expired.is_none() && fields.contains_key("from_ms") && fields.contains_key("created_ms") {
         fields.insert("created_ms".to_owned(), json!(task.created_ms.max(now_ms.min(task.not_before_ms))));
     }
     if task.state.is_held() {
@@ -303,7 +335,7 @@ mod tests {
 
     /// Applies a decision to a task. Panics if the task does not meet the conditions in `decision.tests`.
     fn after(task: &Task, decision: &Decision) -> Task {
-        let now = [("state", said(task.state)), ("attempt", counted(task.attempt))];
+        let now = [("state", said(task.state)), ("attempt", counted(task.attempt)), ("expired", json!(task.expired))];
         for (field, value) in &decision.tests {
             let (_, is) = now.iter().find(|(name, _)| name == field).unwrap();
             assert_eq!(given(is.clone()), *value, "{field}");
@@ -407,6 +439,23 @@ mod tests {
             (decision(json!({ "payload": 1 })).set, decision(json!({ "state": "failed" })).set),
             (set.clone(), vec![])
         );
+    }
+
+    #[test]
+    fn a_retry_and_the_end_of_the_retention_exclude_each_other() {
+        let failed = task(json!({ "state": "failed", "attempt": 1, "created_ms": 5 }));
+        let (retry, expiry) = (failed.retry().unwrap(), failed.expire().unwrap());
+        for (first, second) in [(&retry, &expiry), (&expiry, &retry)] {
+            let is_broken = |test: &(String, _)| first.set.iter().any(|set| set.0 == test.0 && set.1 != test.1);
+            assert!(second.tests.iter().any(is_broken), "{first:?}");
+        }
+        assert_eq!(Task { expired: Some(5), ..failed }.retry(), Err(TaskError::Expired));
+    }
+
+    #[test]
+    fn only_a_newer_task_ignores_the_decisions_about_an_expired_one() {
+        let created = |ms: u64| task(json!({ "state": "done", "attempt": 1, "expired": 5, "created_ms": ms })).state;
+        assert_eq!([4, 5, 6].map(created), [TaskState::Done, TaskState::Done, TaskState::Pending]);
     }
 
     #[test]

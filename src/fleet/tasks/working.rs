@@ -10,6 +10,7 @@ use super::{COLLECTION, Ended, Task, TaskError, TaskState, is_task};
 use crate::deciding::{DecideError, decide, read_decided};
 use crate::host::{Host, fields};
 use crate::leases::{Grant, LockError, lease_of, read_lock, renew};
+use crate::workers::{Withheld, admit, check_takes_work};
 use crate::write::{WriteError, check_fence};
 
 /// The maximum number of tries for one decision. A decision is retried if the task changed in the meantime.
@@ -65,6 +66,9 @@ pub enum TasksError {
     /// Concurrent changes kept getting in the way. Try again.
     #[error("other clients keep changing task `{0}`: try again later")]
     Contended(String),
+    /// The worker gets no new work.
+    #[error(transparent)]
+    Withheld(#[from] Withheld),
     /// The request is not valid for this task.
     #[error(transparent)]
     Task(#[from] TaskError),
@@ -108,6 +112,7 @@ impl<H: Host> Tasks<H> {
     /// returns. Before the lease ends, either renew the lease or stop the work. A
     /// [`LeaseKeeper`](crate::leases::LeaseKeeper) warns you before the lease ends.
     pub async fn claim(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim<H::Time>, TasksError> {
+        admit(&self.host, worker).await?;
         let claimed = self.take(id, worker, lease).await;
         if let Err(TasksError::Task(TaskError::State { state, .. })) = &claimed
             && state.is_held()
@@ -118,13 +123,18 @@ impl<H: Host> Tasks<H> {
         claimed
     }
 
-    /// Works like [`Tasks::claim`]. But if the task is already claimed, this function does not look up its holder.
-    pub async fn take(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim<H::Time>, TasksError> {
+    /// Claims a task for a worker that was admitted. If the task is already claimed, this does not look up its holder.
+    pub(super) async fn take(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim<H::Time>, TasksError> {
         check_fence(&self.host)?;
         let request = self.host.draw();
         let take = Take { holder: worker.to_owned(), lease, request };
         let (task, grant) = self.decide(id, |task| task.claim(take.clone(), self.host.now().wall_ms)).await?;
         let grant = grant.ok_or(TasksError::Decide(QuorumError::Unknown.into()))?;
+        // A decision can take seconds, and the worker may have been drained meanwhile.
+        if let Err(withheld) = self.host.look(|replica| check_takes_work(replica, worker)) {
+            self.end(id, grant.token, &Ended::GivenBack).await?;
+            return Err(withheld.into());
+        }
         Ok(Claim { task, lease, grant })
     }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use folkmoot_core::document::{Address, AddressError, Edit};
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::consensus::{Lock, QuorumError, Take};
+use folkmoot_core::engine::consensus::{Decision, Lock, QuorumError, Take};
 use folkmoot_core::engine::hooks::Mutant;
 use serde_json::{Map, Value as Json};
 
@@ -17,12 +17,25 @@ use crate::capacity::{Amounts, Capacities, Capacity, EscrowError, Placed};
 use crate::deciding::{DecideError, decide, read_decided};
 use crate::host::{Host, fields};
 use crate::leases::{Grant, LockError, lease_of, read_lock, renew};
+use crate::workers::{Withheld, admit};
 use crate::write::{WriteError, check_fence};
 
 /// The interval at which a waiting request checks if the VM is free.
 const LOOK: Duration = Duration::from_millis(100);
 /// The maximum time that a request waits for a VM.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
+/// An order is repeated if the VM changes its host at the same moment. That rarely happens twice in a row.
+const ORDER_ATTEMPTS_MAX: usize = 4;
+
+/// Says who starts a VM, or reports its stop.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum VmCaller {
+    /// A program that follows `keep_stopped` and `migration`, as `folkmoot vm run ID -- COMMAND` does. While it has the
+    /// lease, only its own report releases the VM.
+    Supervisor,
+    /// An operator, or any other program.
+    Other,
+}
 
 /// The virtual machines of the cluster.
 #[derive(Clone, Debug)]
@@ -48,8 +61,8 @@ pub struct VmRun<T> {
 /// The result of stopping a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VmStop {
-    /// The reason why the voters did not release the VM, or `None` if they released it. An unreleased VM is stopped,
-    /// but it becomes free only when its lease ends.
+    /// The reason why the voters did not release the VM, or `None` if they released it. An unreleased VM becomes free
+    /// when its lease ends, or when its supervisor has stopped it.
     pub unreleased: Option<DecideError>,
 }
 
@@ -83,6 +96,12 @@ pub enum VmsError {
         /// The fencing token in the request.
         token: u64,
     },
+    /// An operator has ordered a stop of the VM with this id.
+    #[error("VM `{0}` stays stopped until `folkmoot vm start {0}`")]
+    KeptStopped(String),
+    /// The worker gets no new work.
+    #[error(transparent)]
+    Withheld(#[from] Withheld),
     /// The request is not valid for this VM.
     #[error(transparent)]
     Vm(#[from] VmError),
@@ -122,12 +141,24 @@ impl<H: Host> Vms<H> {
         lease: Duration,
         wait: Duration,
     ) -> Result<VmRun<H::Time>, VmsError> {
+        self.run_as(VmCaller::Other, id, worker, lease, wait).await
+    }
+
+    /// Like [`Vms::run`], and records whether a supervisor runs the VM.
+    pub async fn run_as(
+        &self,
+        caller: VmCaller,
+        id: &str,
+        worker: &str,
+        lease: Duration,
+        wait: Duration,
+    ) -> Result<VmRun<H::Time>, VmsError> {
         check_worker(worker)?;
         let deadline = self.host.clock() + wait.min(WAIT_MAX);
         loop {
             // The attempt finishes even if the caller stops waiting. An aborted attempt could leak a reservation.
             let (vms, id, worker) = (self.clone(), id.to_owned(), worker.to_owned());
-            let attempt = self.host.to_end(async move { vms.attempt(&id, &worker, lease).await }).await;
+            let attempt = self.host.to_end(async move { vms.attempt(caller, &id, &worker, lease).await }).await;
             match attempt {
                 Err(VmsError::Runs { ref id, .. }) if self.host.clock() < deadline => {
                     self.await_free(&address(id)?, deadline).await;
@@ -151,11 +182,18 @@ impl<H: Host> Vms<H> {
         }
     }
 
-    async fn attempt(&self, id: &str, worker: &str, lease: Duration) -> Result<VmRun<H::Time>, VmsError> {
+    async fn attempt(
+        &self,
+        caller: VmCaller,
+        id: &str,
+        worker: &str,
+        lease: Duration,
+    ) -> Result<VmRun<H::Time>, VmsError> {
+        admit(&self.host, worker).await?;
         let _moving = self.host.accounts().moving(&thing(id));
         let vm = self.get(id)?;
         let placed = self.find_room(&vm, worker).await?;
-        let run = self.take(id, worker, lease).await;
+        let run = self.take(caller, id, worker, lease).await;
         let (Err(error), Some(placed)) = (&run, placed) else { return run };
         let runs_there = matches!(error, VmsError::Runs { worker: holder, .. } if holder == worker);
         if runs_there && !vm.running_on.contains(worker) {
@@ -236,7 +274,13 @@ impl<H: Host> Vms<H> {
         }
     }
 
-    async fn take(&self, id: &str, worker: &str, lease: Duration) -> Result<VmRun<H::Time>, VmsError> {
+    async fn take(
+        &self,
+        caller: VmCaller,
+        id: &str,
+        worker: &str,
+        lease: Duration,
+    ) -> Result<VmRun<H::Time>, VmsError> {
         let address = address(id)?;
         check_fence(&self.host)?;
         if self.host.planted(Mutant::StateBeforeLock) {
@@ -247,10 +291,16 @@ impl<H: Host> Vms<H> {
             Err(DecideError::Held { holder, token, .. }) => {
                 return Err(VmsError::Runs { id: id.to_owned(), worker: holder, token });
             }
+            Err(DecideError::Differs { .. }) => return Err(VmsError::KeptStopped(id.to_owned())),
             decided => decided?,
         };
         let grant = decided.grant.ok_or(DecideError::Quorum(QuorumError::Unknown))?;
-        let written = self.write(&address, started(&self.get(id)?, worker, grant.token)).await;
+        let mut edits = started(&self.get(id)?, worker, grant.token);
+        if caller == VmCaller::Supervisor {
+            let (key, value) = (worker.to_owned(), grant.token.into());
+            edits.push(Edit::SetKey { field: "supervised_under".into(), key, value });
+        }
+        let written = self.write(&address, edits).await;
         // If the write failed, the worker does not start the VM. So release the VM for other workers. `NotDurable` is
         // an exception: other nodes already see the VM as running, so they must wait until the lease ends.
         if written.as_ref().is_err_and(|error| !matches!(error, WriteError::NotDurable(_))) {
@@ -267,13 +317,21 @@ impl<H: Host> Vms<H> {
 
     /// Reports that the worker has stopped the VM, and releases the VM for others. The release needs a quorum. Pass the
     /// token under which this worker ran the VM, even if another worker runs the VM now.
+    ///
+    /// If a supervisor still has the lease, the VM may still run. Then this call only orders the stop, like
+    /// [`Vms::keep_stopped`]. A migration that is already ordered goes on.
     pub async fn stop(&self, id: &str, worker: &str, token: u64) -> Result<VmStop, VmsError> {
-        check_worker(worker)?;
-        let (vms, id, worker) = (self.clone(), id.to_owned(), worker.to_owned());
-        self.host.to_end(async move { vms.end(&id, &worker, token).await }).await
+        self.stop_as(VmCaller::Other, id, worker, token).await
     }
 
-    async fn end(&self, id: &str, worker: &str, token: u64) -> Result<VmStop, VmsError> {
+    /// Like [`Vms::stop`]. A supervisor calls this when no process of the VM is left.
+    pub async fn stop_as(&self, caller: VmCaller, id: &str, worker: &str, token: u64) -> Result<VmStop, VmsError> {
+        check_worker(worker)?;
+        let (vms, id, worker) = (self.clone(), id.to_owned(), worker.to_owned());
+        self.host.to_end(async move { vms.end(caller, &id, &worker, token).await }).await
+    }
+
+    async fn end(&self, caller: VmCaller, id: &str, worker: &str, token: u64) -> Result<VmStop, VmsError> {
         let address = address(id)?;
         let lock = read_lock(&self.host, address.as_str()).await;
         let vm = self.get(id)?;
@@ -288,6 +346,17 @@ impl<H: Host> Vms<H> {
         if !may_stop && !self.host.planted(Mutant::AnyTokenStops) {
             return Err(VmsError::NotRunBy { id: id.to_owned(), worker: worker.to_owned(), token });
         }
+        let is_host = lock.as_ref().map_or_else(|_| vm.host.clone(), holder).as_deref() == Some(worker);
+        if caller == VmCaller::Other && is_host && vm.supervised_on.contains(worker) {
+            // A release would let a standby start the VM while it still runs here.
+            let order = Decision { tests: vec![("migration".to_owned(), None)], ..order(Some(token), true) };
+            return match decide(&self.host, self.host.draw(), &address, &order).await {
+                Ok(_) | Err(DecideError::Differs { .. }) => {
+                    Ok(VmStop { unreleased: Some(DecideError::Held { address, holder: worker.to_owned(), token }) })
+                }
+                Err(error) => Err(error.into()),
+            };
+        }
         self.write(&address, stopped(&vm, worker)).await?;
         if !self.host.planted(Mutant::RoomNotFreed) {
             self.leave_room(id, worker).await;
@@ -301,8 +370,26 @@ impl<H: Host> Vms<H> {
         }
     }
 
+    /// With `true`, orders the supervisor to stop the VM, and lets no worker run it. With `false`, ends this order.
+    /// Needs a quorum. The call does not wait for the VM.
+    pub async fn keep_stopped(&self, id: &str, is_stopped: bool) -> Result<(), VmsError> {
+        self.get(id)?;
+        let address = address(id)?;
+        for _ in 0..ORDER_ATTEMPTS_MAX {
+            let lock = read_lock(&self.host, address.as_str()).await?;
+            let order = order(lock.held.is_some().then_some(lock.token), is_stopped);
+            match decide(&self.host, self.host.draw(), &address, &order).await {
+                Ok(_) => return Ok(()),
+                Err(DecideError::Held { .. } | DecideError::NotHolder { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Err(DecideError::Quorum(QuorumError::Unknown).into())
+    }
+
     /// Sets the migration target. The worker `to` can run the VM after the current worker has stopped it.
     pub async fn migrate(&self, id: &str, token: u64, to: &str) -> Result<Migration, VmsError> {
+        admit(&self.host, to).await?;
         let migration = self.get(id)?.migrate(to)?;
         decide(&self.host, self.host.draw(), &address(id)?, &migration.decision(token)).await?;
         Ok(migration)
@@ -337,6 +424,13 @@ impl<H: Host> Vms<H> {
         self.host.edit(address, edits)?;
         self.host.durable().await
     }
+}
+
+/// Sets or clears `keep_stopped`. A stop also cancels a migration. `token` is that of the current host, if any.
+fn order(token: Option<u64>, is_stopped: bool) -> Decision {
+    let mut set = vec![("keep_stopped".to_owned(), is_stopped.then_some(Json::Bool(true)))];
+    set.extend(is_stopped.then(|| ("migration".to_owned(), None)));
+    Decision { token, set, ..Decision::default() }
 }
 
 /// The name under which a VM reserves capacity on a worker.

@@ -20,7 +20,7 @@ fn ranked(workers: &[Worker], taken: &BTreeMap<String, Resources>, needs: Resour
 fn every_field_of_a_worker_is_declared() {
     let schema = builtin(COLLECTION).unwrap();
     let more = ["status", "heartbeat", "capacity", "labels", "running_tasks", "tasks_started", "tasks_finished"];
-    for name in HOST_METRICS.into_iter().chain(more).chain(["node"]) {
+    for name in HOST_METRICS.into_iter().chain(more).chain(["node", automatic::FIELD, "left_drained"]) {
         assert!(schema.field(name).is_some(), "{name}");
     }
     assert!(schema.field("heartbeat").unwrap().ttl_ms.is_some());
@@ -137,7 +137,8 @@ fn workers_that_do_not_fit_are_counted_by_reason() {
     let silent = Worker { alive: false, ..offering("silent", 8, 4096) };
     let eu = |worker: Worker| Worker { labels: [("zone".to_owned(), "eu".to_owned())].into(), ..worker };
     let (bare, small, full) = (worker("bare", json!({ "status": "active" })), offering("s", 1, 1), offering("f", 4, 4));
-    let fleet = statuses.into_iter().chain([silent, offering("us", 8, 8), eu(bare), eu(small), eu(full)]);
+    let automatic = worker("automatic", json!({ "status": "active", "automatic": {} }));
+    let fleet = statuses.into_iter().chain([silent, automatic, offering("us", 8, 8), eu(bare), eu(small), eu(full)]);
     let needs = Needs { needs: Resources::new(2, 2), labels: "zone=eu".parse().unwrap() };
     let taken = [("f".to_owned(), Resources::new(3, 0))].into();
     let assignment = assign(&fleet.collect::<Vec<_>>(), &taken, &needs, 10).unwrap();

@@ -1,15 +1,18 @@
 //! The Rust API for workers. [`folkmoot_fleet::workers`] describes how their documents merge.
 //!
 //! Each host is a worker, and its node reports for it. A program can also be a worker. Such a program registers, and
-//! then sends a heartbeat every few seconds.
+//! then sends a heartbeat every few seconds. For a client that only claims tasks, the server does both.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use folkmoot_core::document::{Address, AddressError, Edit};
+use folkmoot_contract::WorkerWork;
+use folkmoot_core::document::{Address, AddressError, Edit, Write};
+use folkmoot_core::engine::Replica;
+use folkmoot_fleet::workers::automatic::Contact;
 use folkmoot_fleet::workers::metrics::{Ranking, Summary};
 use folkmoot_fleet::workers::{
-    Assignment, COLLECTION, Needs, Resources, STATES, Selector, Status, Worker, WorkerError, WorkerSpec, assign, leave,
-    metrics, register, update,
+    Assignment, COLLECTION, Needs, Resources, STATES, Selector, Status, Withheld, Worker, WorkerError, WorkerSpec,
+    assign, check_takes_work, leave, metrics, register, update,
 };
 use folkmoot_fleet::{Host, vms};
 
@@ -118,33 +121,80 @@ impl Workers {
         Ok(metrics::summarize(&self.list(&filter, None, SCANNED_MAX)?.0))
     }
 
-    /// Stops assigning new work to a worker.
+    /// Gives a worker no new tasks, VMs or reservations. It keeps those that it has: see [`Workers::work`].
     pub async fn drain(&self, id: &str) -> Result<Receipt, WorkersError> {
         self.edit(id, |worker| worker.become_status(Status::Draining)).await
     }
 
     /// Lets a drained worker take work again.
     pub async fn undrain(&self, id: &str) -> Result<Receipt, WorkersError> {
+        if let Some(Withheld::HostDrained(host)) = self.withheld(id) {
+            return Err(WorkerError::HostDrained(host).into());
+        }
         self.edit(id, |worker| worker.become_status(Status::Active)).await
+    }
+
+    /// The reason why a worker gets no new work, if there is one.
+    pub fn withheld(&self, id: &str) -> Option<Withheld> {
+        self.node.look(|replica| check_takes_work(replica, id)).err()
+    }
+
+    /// Counts the tasks and VMs that a worker has. A host also has those of its automatic workers.
+    pub fn work(&self, id: &str) -> Result<WorkerWork, WorkersError> {
+        self.get(id)?;
+        let stale = !self.node.look(|replica| replica.has_quorum() && replica.is_up_to_date(self.node.now()));
+        let (mut names, mut tasks) = (BTreeSet::new(), BTreeSet::new());
+        for (name, shown) in self.node.documents(COLLECTION, None) {
+            let worker = self.worker(&name, &shown);
+            if name == id || worker.host.as_deref() == Some(id) {
+                // A dead worker never corrects its last report.
+                if worker.alive {
+                    tasks.extend(worker.running_tasks);
+                }
+                tasks.extend(self.claimed_by(&name));
+                names.insert(name);
+            }
+        }
+        let vms = self.node.documents(vms::COLLECTION, None).filter(|(_, shown)| {
+            shown.view.fields.get("host").and_then(|host| host.as_str()).is_some_and(|host| names.contains(host))
+        });
+        let drained = self.withheld(id).is_some();
+        Ok(WorkerWork { tasks: tasks.len() as u64, vms: vms.count() as u64, drained, stale })
     }
 
     /// Records that the worker leaves. The worker returns when it registers again, or when the node on its host
     /// restarts.
     pub async fn leave(&self, id: &str) -> Result<Receipt, WorkersError> {
-        self.edit(id, |_| Ok(leave())).await
+        self.edit(id, |worker| Ok(leave(worker))).await
     }
 
     /// The worker as this node knows it.
     pub fn get(&self, id: &str) -> Result<Worker, WorkersError> {
         let shown = self.node.read(&address(id)?)?.document;
         shown
-            .map(|shown| self.with_metrics(self.worker(id, &shown), &shown))
+            .map(|shown| self.with_metrics(self.with_claims(id, &shown), &shown))
             .ok_or_else(|| WorkersError::NotFound(id.to_owned()))
     }
 
     /// Reads a worker from its document. The worker is alive until its heartbeat expires.
     fn worker(&self, id: &str, shown: &Shown) -> Worker {
         Worker::of(id, &shown.view.fields, shown.is_current("heartbeat"))
+    }
+
+    /// Reads a worker, with its claims and the drain of its host. Like `with_metrics`, this locks the replica.
+    fn with_claims(&self, id: &str, shown: &Shown) -> Worker {
+        let (mut worker, claimed) = (self.worker(id, shown), self.claimed_by(id));
+        // With a long lease, minutes can pass between two requests of a busy worker.
+        worker.alive |= worker.automatic && !claimed.is_empty();
+        worker.running_tasks.extend(claimed);
+        if worker.host.is_some() && matches!(self.withheld(id), Some(Withheld::HostDrained(_))) {
+            worker.status = Status::Draining;
+        }
+        worker
+    }
+
+    fn claimed_by(&self, id: &str) -> BTreeSet<String> {
+        self.node.tasks().with_index(|index| index.held_by().get(id).cloned()).unwrap_or_default()
     }
 
     /// Locks the replica, so a write must not call it while it plans its edits.
@@ -164,7 +214,7 @@ impl Workers {
         self.node.if_intact(|| {
             let (mut found, mut last) = (Vec::new(), after.map(str::to_owned));
             for (scanned, (id, shown)) in self.node.documents(COLLECTION, after).enumerate() {
-                let worker = self.worker(&id, &shown);
+                let worker = self.with_claims(&id, &shown);
                 let is_wanted = filter.wants(&worker);
                 if scanned == SCANNED_MAX || is_wanted && found.len() == limit {
                     return (found, last);
@@ -206,7 +256,7 @@ impl Workers {
         self.node.if_intact(|| {
             let mut counts: BTreeMap<_, _> = STATES.into_iter().map(|state| (state, 0)).collect();
             for (id, shown) in self.node.documents(COLLECTION, None).take(SCANNED_MAX) {
-                *counts.entry(self.worker(&id, &shown).state()).or_default() += 1;
+                *counts.entry(self.with_claims(&id, &shown).state()).or_default() += 1;
             }
             counts
         })
@@ -234,6 +284,19 @@ impl Workers {
             Ok(WriteBody::Edits(edits(&self.worker(id, &shown))?))
         };
         self.node.change(&address(id)?, Missing::Refuse, Durability::Local, change).await
+    }
+}
+
+/// Adds the worker that sent a request, or renews its heartbeat. A failure does not stop its work.
+pub fn note_worker(node: &Node, contact: Contact<'_>) {
+    let Ok(address) = address(contact.worker) else { return };
+    let plan = |replica: &Replica| contact.edits(replica, &address, node.now());
+    let writes = |replica: &Replica| Vec::from_iter(plan(replica).map(|edits| (address.clone(), Write::Upsert(edits))));
+    // Most requests need no write, and so no write lock.
+    if node.look(plan).is_some()
+        && let Err(error) = node.write_by(writes)
+    {
+        tracing::debug!(worker = contact.worker, %error, "cannot write the heartbeat of a worker");
     }
 }
 

@@ -264,6 +264,9 @@ impl Builder {
     /// free, VMs are stopped, unfinished tasks are pending, and no capacity is reserved. If this host's clock is right,
     /// fencing tokens are higher than all earlier ones.
     ///
+    /// Give a join string of the lost cluster to [`Builder::join`]. The new cluster then keeps the certificate
+    /// authority, so client strings stay valid. Other nodes need a new join string in any case.
+    ///
     /// The store must be empty. If the data directory was restored before, the node ignores `chain` and starts.
     pub fn restore(mut self, chain: Vec<Vec<u8>>) -> Self {
         self.restore = Some(chain);
@@ -275,15 +278,11 @@ impl Builder {
         for address in &mut self.network.listen {
             *address = net::listen_address(address)?;
         }
-        let sources = self.key_sources()?;
         let checkpoints = Writer::new(&self.checkpoints, self.data_dir.as_deref(), self.store == StoreKind::Memory)?;
         let was_restored = self.data_dir.as_deref().is_some_and(disaster::was_restored);
         let skips_restore = self.restore.take_if(|_| was_restored).is_some();
-        if self.restore.is_some() && !self.network.seeds.is_empty() {
-            let why = "--restore creates a new cluster: start this node without --join, and without `join` in its \
-                       settings. Then let the others join it";
-            return Err(RunError::Settings(why.to_owned()));
-        }
+        let mut sources = self.key_sources()?;
+        let lost = sources.string.take_if(|_| self.restore.is_some());
         self.data_dir.as_deref().map_or(Ok(()), super::open::check_format)?;
         let dir = self.data_dir.as_deref().map(|dir| DataDir::lock(dir, self.encryption_key.as_ref())).transpose()?;
         let dir = dir.map(Arc::new);
@@ -305,6 +304,13 @@ impl Builder {
             self.restore.take().map(|chain| disaster::load(chain, &checkpoint_keys, &loaded)).transpose()?.flatten();
         let restores = checkpoint.is_some();
         start.choose(loaded.cluster, restores)?;
+        let cluster = match (&lost, &checkpoint) {
+            (Some(lost), Some(checkpoint)) => {
+                let cluster = start.inherit(lost, checkpoint.header().cluster)?;
+                disaster::check_lost(lost).await.map(|()| cluster)?
+            }
+            _ => ClusterId(random()),
+        };
         self.network.seeds.extend(start.remembered_addresses());
         let joins = !self.network.seeds.is_empty();
         if loaded.cluster.is_none() && !joins && store.is_some() {
@@ -332,7 +338,7 @@ impl Builder {
         }
         dir.iter().try_for_each(|dir| start.save(dir))?;
         let founds = restores || !known && !joins && !searches;
-        let config = self.config(dir.as_deref(), founds, set_aside.is_some());
+        let config = self.config(dir.as_deref(), founds.then_some(cluster), set_aside.is_some());
         let replica = match checkpoint {
             Some(checkpoint) => disaster::restore(checkpoint, config, keys.clone()).await?,
             None => Replica::new(config, keys.clone(), loaded, Now { wall_ms: wall_ms(), mono_us: 0 }),
@@ -358,6 +364,7 @@ impl Builder {
         let node = Node { inner, keyed: None };
         if restores {
             wait_restored(&node).await?;
+            disaster::tell_about_clients(lost.is_some());
         }
         if let Some(dir) = data_dir.filter(|_| needs_marker) {
             disaster::mark_restored(&dir);
@@ -394,11 +401,11 @@ impl Builder {
         Ok(node)
     }
 
-    fn config(&self, dir: Option<&DataDir>, founds: bool, rebuilt: bool) -> Config {
+    fn config(&self, dir: Option<&DataDir>, found: Option<ClusterId>, rebuilt: bool) -> Config {
         Config {
             name: self.name.clone(),
             incarnation: Incarnation(random()),
-            found: founds.then(|| ClusterId(random())),
+            found,
             joins: !self.network.seeds.is_empty(),
             rebuilt,
             disk_id: dir.map_or(0, |dir| disk_id(dir.path())),
@@ -419,11 +426,17 @@ impl Builder {
         let mut string: Option<JoinString> = None;
         for join in std::mem::take(&mut self.join) {
             match join.map_err(RunError::Settings)? {
+                Join::Address(_) if self.restore.is_some() => {
+                    let why = "--restore creates a new cluster, so this node cannot join an address: remove it from \
+                               --join, and from `join` in the settings. Then let the others join this node";
+                    return Err(RunError::Settings(why.to_owned()));
+                }
                 Join::Address(address) => self.network.seeds.push(address),
                 Join::String(_) if string.is_some() => {
                     let why = "give only one join string: check --join, --join-file and the settings of the same names";
                     return Err(RunError::Settings(why.to_owned()));
                 }
+                Join::String(given) if self.restore.is_some() => string = Some(given),
                 Join::String(given) => self.network.seeds.extend_from_slice(string.insert(given).addresses()),
             }
         }
@@ -465,12 +478,16 @@ impl Node {
         supervisor.spawn("capacity", Ends::WithNode, crate::fleet::capacity::tend(self.clone()));
         supervisor.spawn("services", Ends::WithNode, crate::fleet::services::check(self.clone()));
         supervisor.spawn("alerts", Ends::WithNode, super::alerts::evaluate_regularly(self.clone()));
+        supervisor.spawn("inspection", Ends::WithNode, super::alerts::inspect_regularly(self.clone()));
         supervisor.spawn("webhook", Ends::WithNode, super::alerts::notify(self.clone()));
         supervisor.spawn("cache", Ends::WithNode, crate::fleet::cache::tend(self.clone()));
         supervisor.spawn("idempotency", Ends::WithNode, crate::data::idempotency::delete_expired(self.clone()));
         supervisor.spawn("expiry", Ends::WithNode, crate::data::expiry::mark_expired(self.clone(), dir));
+        supervisor.spawn("retention", Ends::WithNode, crate::data::expiry::delete_finished_tasks(self.clone()));
+        supervisor.spawn("workers", Ends::WithNode, crate::data::expiry::remove_silent_workers(self.clone()));
         supervisor.spawn("cleanup", Ends::WithNode, crate::data::expiry::clean_up(self.clone()));
         supervisor.spawn("watches", Ends::WithNode, crate::data::filtered::forget_idle(self.clone()));
+        supervisor.spawn("trends", Ends::WithNode, super::trends::sample(self.clone()));
         supervisor.spawn("lag", Ends::WithNode, crate::cluster::lag::sample(self.clone()));
     }
 

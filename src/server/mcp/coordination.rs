@@ -49,7 +49,7 @@ pub(super) async fn claim_task(call: Call, claim: ClaimTask) -> ToolResult {
     let ClaimTask { queue, worker, lease_seconds, wait_seconds } = claim;
     let request = json!({ "worker": worker, "lease_ms": lease_ms(lease_seconds), "wait_ms": wait_ms(wait_seconds)? });
     let answer = match call.post(&format!("/v1/queues/{}/claim", segment(&queue)?), request).await? {
-        QueueClaim::Nothing { .. } => json!({ "task": null }),
+        nothing @ QueueClaim::Nothing { .. } => json!(nothing),
         QueueClaim::Claimed(claim) => {
             let Task { id, payload, attempt, progress, error, .. } = claim.task;
             let task =

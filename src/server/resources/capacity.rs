@@ -13,7 +13,7 @@ use crate::http::query::{AFTER, LIMIT};
 const PROBLEMS: &[&[Kind]] = &[
     OF_WRITES,
     OF_QUORUMS,
-    &[Kind::NotFound, Kind::BadCapacity, Kind::NoRoom, Kind::Held, Kind::BodyTooLarge, Kind::DoesNotFit],
+    &[Kind::NotFound, Kind::BadCapacity, Kind::NoRoom, Kind::Drained, Kind::Held, Kind::BodyTooLarge, Kind::DoesNotFit],
 ];
 
 pub(crate) fn operations(api: &mut Operations) {
@@ -133,6 +133,7 @@ impl From<EscrowError> for Problem {
             EscrowError::NotGone(_) => Self::new(Kind::NotLost, said),
             EscrowError::Contended(_) | EscrowError::TooManyWorkers => Self::new(Kind::Busy, said),
             EscrowError::Capacity(error) => error.into(),
+            EscrowError::Withheld(_) => Self::new(Kind::Drained, said),
             EscrowError::Address(error) => error.into(),
             EscrowError::Decide(error) => error.into(),
             EscrowError::Write(error) => error.into(),

@@ -3,14 +3,19 @@
 use std::time::Duration;
 
 use folkmoot_contract::{
-    FencingToken, Queue, QueueClaim, QueueClaimRequest, Queues, Role, TaskClaim, TaskClaimRequest, TaskFailure,
-    TaskGivenBack, TaskProgress, TaskPushed, TaskRenewed, TaskResult, Tasks,
+    FencingToken, Queue, QueueClaim, QueueClaimRequest, QueueRetried, QueueRetry, Queues, Role, TaskClaim,
+    TaskClaimRequest, TaskFailure, TaskGivenBack, TaskProgress, TaskPushed, TaskRenewed, TaskResult, Tasks,
 };
+use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::leases::LockError;
-use folkmoot_fleet::tasks;
+use folkmoot_fleet::tasks::queue_index::QueueActivity;
 use folkmoot_fleet::tasks::working::address;
-use folkmoot_fleet::tasks::{Ended, NAME_MAX, QUEUE_DEFAULT, Task, TaskError, TaskSpec, TaskState};
-use folkmoot_node::{Claim, DecideError, Depth, Receipt, TasksError};
+use folkmoot_fleet::tasks::{
+    Ended, NAME_MAX, QUEUE_DEFAULT, RetentionChange, Task, TaskError, TaskFilter, TaskSpec, TaskState, check_worker,
+};
+use folkmoot_fleet::workers::automatic::Contact;
+use folkmoot_fleet::{tasks, workers};
+use folkmoot_node::{Claim, DecideError, Receipt, TasksError, note_worker};
 
 use super::locks::left_ms;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
@@ -26,6 +31,10 @@ const DECIDES: &[&[Kind]] = &[
     &[Kind::NotFound, Kind::BadTask, Kind::WrongState, Kind::Held, Kind::NotHolder, Kind::DoesNotFit, Kind::Frozen],
 ];
 
+/// While a claim waits, the node checks this often whether a heartbeat of the worker is due.
+const CONTACT_EVERY: Duration = Duration::from_secs(1);
+
+static PREFIX: Parameter = Parameter::text("prefix", ID_BYTES_MAX, "Only tasks whose id starts with this text.");
 static QUEUE: Parameter = Parameter::text("queue", NAME_MAX, "Only tasks of this queue.");
 static STATE: Parameter = Parameter::one_of(
     "state",
@@ -37,7 +46,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/tasks", "listTasks", list)
         .needs(Role::Read, Subject::Collection(tasks::COLLECTION))
         .says("Lists tasks, in the order of their ids.")
-        .takes(&[&QUEUE, &STATE, &AFTER, &LIMIT]);
+        .takes(&[&QUEUE, &STATE, &PREFIX, &AFTER, &LIMIT]);
     api.on("GET /v1/tasks/{id}", "readTask", read)
         .needs(Role::Read, Subject::Item(tasks::COLLECTION))
         .says("Shows a task: its state, as a quorum decided it, and its data.")
@@ -57,6 +66,7 @@ pub(crate) fn operations(api: &mut Operations) {
              before the lease ends unless you renew it. Pass the token to every system that the work writes to. \
              That system must reject any token lower than the highest one it has seen.",
         )
+        .problems(&[Kind::Drained])
         .problems_of(DECIDES);
     api.on("PUT /v1/tasks/{id}/claim", "renewTask", renew)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
@@ -106,10 +116,22 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(DECIDES);
     api.on("GET /v1/queues", "listQueues", queues)
         .needs(Role::Read, Subject::Collection(tasks::COLLECTION))
-        .says("Lists the queues that have tasks, in the order of their names.");
+        .says("Lists the queues that have tasks or settings, in the order of their names.");
     api.on("GET /v1/queues/{queue}", "readQueue", queue)
         .needs(Role::Read, Subject::Collection(tasks::COLLECTION))
         .says("Counts the tasks of a queue in each state, as this node knows them.");
+    api.on("PATCH /v1/queues/{queue}", "updateQueue", update_queue)
+        .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
+        .honours_key()
+        .says("Sets how long the queue keeps finished tasks. This also applies to tasks that have already finished.")
+        .problems_of(WRITES);
+    api.on("POST /v1/queues/{queue}/retry", "retryQueue", retry_queue)
+        .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
+        .says(
+            "Puts up to 256 failed tasks back into the queue. Repeat the request with `after` until `next` is null. \
+             After an error, some tasks may have been retried.",
+        )
+        .problems_of(DECIDES);
     api.on("POST /v1/queues/{queue}", "pushTask", push)
         .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
         .honours_key_with(|req, first| Box::pin(async move { Ok(pushed(&req, first.created_id, first.receipt)) }))
@@ -120,15 +142,16 @@ pub(crate) fn operations(api: &mut Operations) {
         .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
         .says(
             "Claims the next task of a queue for a worker, for a lease. High priorities come first, then old tasks. \
-             The request waits for at most `wait_ms`. If there is no task, `task` is null.",
+             The request waits for at most `wait_ms`. If there is no task, or if the worker is drained, `task` is \
+             null. The request adds the worker to the list of workers, and counts as its heartbeat.",
         )
         .problems_of(DECIDES);
 }
 
 async fn list(req: ApiRequest) -> HandlerResult<Tasks> {
     let state = req.params.text(&STATE).and_then(|name| name.parse().ok());
-    let queue = req.params.text(&QUEUE);
-    Ok(req.node.tasks().list(queue, state, req.params.after(), req.params.limit())?.into())
+    let (queue, prefix) = (req.params.text(&QUEUE), req.params.text(&PREFIX).unwrap_or_default());
+    Ok(req.node.tasks().list(TaskFilter { queue, state, prefix }, req.params.after(), req.params.limit())?.into())
 }
 
 async fn read(req: ApiRequest) -> HandlerResult<Task> {
@@ -143,7 +166,13 @@ async fn claim(req: ApiRequest, TaskClaimRequest { worker, lease_ms }: TaskClaim
     req.wait_for_others().await?;
     let claim = req.node.tasks().claim(req.name(), &worker, Duration::from_millis(lease_ms)).await?;
     undo_if_left(&req, &claim).await?;
+    note_contact(&req, &worker, None);
     Ok(claimed(claim))
+}
+
+fn note_contact(req: &ApiRequest, worker: &str, host: Option<&str>) {
+    let may_write = req.caller.has_document(&format!("{}/{worker}", workers::COLLECTION));
+    note_worker(&req.node, Contact { worker, host, may_write });
 }
 
 async fn undo_if_left(req: &ApiRequest, claim: &Claim) -> HandlerResult<()> {
@@ -164,6 +193,7 @@ async fn renew(req: ApiRequest, FencingToken { token }: FencingToken) -> Handler
         }
         renewed => renewed,
     }?;
+    note_contact(&req, &renewed.grant.holder, None);
     let expires_in_ms = left_ms(renewed.grant.expires);
     Ok(TaskRenewed { token, expires_in_ms, cancel: renewed.cancel })
 }
@@ -204,18 +234,28 @@ async fn retry(req: ApiRequest) -> HandlerResult<Task> {
     Ok(req.node.tasks().retry(req.name()).await?)
 }
 
-fn counted(queue: &str, depth: &Depth) -> Queue {
+fn counted(req: &ApiRequest, QueueActivity { queue, depth, waiting_ms, .. }: QueueActivity) -> HandlerResult<Queue> {
     let count = |state| (state, depth.get(&state).copied().unwrap_or_default());
-    Queue { queue: queue.to_owned(), tasks: TaskState::ALL.map(count).into() }
+    let retention = req.node.queue(&queue).retention()?;
+    Ok(Queue { queue, tasks: TaskState::ALL.map(count).into(), waiting_ms, retention })
 }
 
 async fn queues(req: ApiRequest) -> HandlerResult<Queues> {
-    let items = req.node.tasks().queues()?.iter().map(|(queue, depth)| counted(queue, depth)).collect();
+    let items = req.node.tasks().activity()?.into_iter().map(|it| counted(&req, it)).collect::<Result<_, _>>()?;
     Ok(Queues { items, stale: !req.node.quorum().voters().quorum })
 }
 
 async fn queue(req: ApiRequest) -> HandlerResult<Queue> {
-    Ok(counted(req.name(), &req.node.queue(req.name()).depth()?))
+    counted(&req, req.node.queue(req.name()).activity()?)
+}
+
+async fn update_queue(req: ApiRequest, change: RetentionChange) -> HandlerResult<Receipt> {
+    Ok(req.node.queue(req.name()).set_retention(change).await?)
+}
+
+async fn retry_queue(req: ApiRequest, QueueRetry { after }: QueueRetry) -> HandlerResult<QueueRetried> {
+    req.wait_for_others().await?;
+    Ok(req.node.queue(req.name()).retry_failed(after.as_deref()).await?)
 }
 
 async fn push(req: ApiRequest, spec: TaskSpec) -> HandlerResult {
@@ -234,11 +274,21 @@ fn pushed(req: &ApiRequest, id: String, receipt: Receipt) -> Raw {
 
 async fn claim_next(
     req: ApiRequest,
-    QueueClaimRequest { worker, lease_ms, wait_ms }: QueueClaimRequest,
+    QueueClaimRequest { worker, lease_ms, wait_ms, host }: QueueClaimRequest,
 ) -> HandlerResult<QueueClaim> {
     let (lease, wait) = (Duration::from_millis(lease_ms), req.wait(wait_ms).await?);
-    let Some(claim) = req.node.queue(req.name()).claim(&worker, lease, wait).await? else {
-        return Ok(QueueClaim::Nothing { task: () });
+    host.iter().chain([&worker]).try_for_each(|name| check_worker(name)).map_err(TasksError::Task)?;
+    let queue = req.node.queue(req.name());
+    let mut claiming = std::pin::pin!(queue.claim(&worker, lease, wait));
+    let claim = loop {
+        note_contact(&req, &worker, host.as_deref());
+        if let Ok(claim) = tokio::time::timeout(CONTACT_EVERY, &mut claiming).await {
+            break claim?;
+        }
+    };
+    let Some(claim) = claim else {
+        let drained = req.node.workers().withheld(&worker).map(|reason| reason.to_string());
+        return Ok(QueueClaim::Nothing { task: (), drained });
     };
     undo_if_left(&req, &claim).await?;
     Ok(QueueClaim::Claimed(Box::new(claimed(claim))))
@@ -250,15 +300,19 @@ impl From<TasksError> for Problem {
         let unchanged = |kind| Self::new(kind, format!("{said}; nothing was changed"));
         match error {
             TasksError::NotFound(_) => {
-                Self::new(Kind::NotFound, format!("{said}: check the id. `folkmoot task ls` lists the tasks"))
+                let advice = "check the id. `folkmoot task ls` lists the tasks";
+                Self::new(Kind::NotFound, format!("{said}: {advice}. Finished tasks are deleted after their retention"))
             }
             TasksError::Exists(_) => Self::new(Kind::PreconditionFailed, format!("{said}: take another id")),
             TasksError::Claimed { worker, token, .. } => {
                 Self::new(Kind::Held, said).with("holder", worker).with("token", token)
             }
+            TasksError::Withheld(_) => Self::new(Kind::Drained, said),
             TasksError::Contended(_) => Self::new(Kind::Busy, said),
             TasksError::Task(TaskError::State { state, .. }) => unchanged(Kind::WrongState).with("state", state.name()),
-            TasksError::Task(TaskError::Cancelled | TaskError::Early { .. }) => unchanged(Kind::WrongState),
+            TasksError::Task(TaskError::Cancelled | TaskError::Expired | TaskError::Early { .. }) => {
+                unchanged(Kind::WrongState)
+            }
             TasksError::Task(_) => unchanged(Kind::BadTask),
             TasksError::Address(error) => error.into(),
             TasksError::Decide(DecideError::NotHolder { address, token: 1.., now: 0 }) => {

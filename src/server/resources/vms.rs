@@ -3,27 +3,35 @@
 use std::time::Duration;
 
 use folkmoot_contract::{
-    FencingToken, Role, Vm, VmDisk, VmMigration, VmRun, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped, Vms,
+    FencingToken, Role, Vm, VmCondition, VmDisk, VmMigration, VmRun, VmRunRequest, VmSnapshot, VmStopRequest,
+    VmStopped, VmSummary, Vms,
 };
+use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::vms;
-use folkmoot_fleet::vms::{Migration, VmSpec};
+use folkmoot_fleet::vms::{Migration, VmCaller, VmSpec};
 use folkmoot_node::{Grant, Receipt, VmsError};
 
 use super::locks::left_ms;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
-use crate::http::query::{AFTER, LIMIT};
+use crate::http::query::{AFTER, LIMIT, Parameter};
+
+static CONDITION: Parameter = Parameter::one_of("condition", &VmCondition::NAMES, "Only VMs in this condition.");
+static SEARCH: Parameter = Parameter::text("search", ID_BYTES_MAX, "Only VMs whose id or host contains this text.");
 
 const WRITES: &[&[Kind]] = &[OF_WRITES, &[Kind::NotFound, Kind::BadVm, Kind::Frozen, Kind::DoesNotFit]];
 const DECIDES: &[&[Kind]] =
-    &[OF_WRITES, OF_QUORUMS, &[Kind::NotFound, Kind::BadVm, Kind::Held, Kind::NotHolder, Kind::Frozen]];
+    &[OF_WRITES, OF_QUORUMS, &[Kind::NotFound, Kind::BadVm, Kind::Drained, Kind::Held, Kind::NotHolder, Kind::Frozen]];
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/vms", "listVms", list)
         .needs(Role::Read, Subject::Collection(vms::COLLECTION))
         .says("Lists the VMs, in the order of their ids.")
-        .takes(&[&AFTER, &LIMIT]);
+        .takes(&[&CONDITION, &SEARCH, &AFTER, &LIMIT]);
+    api.on("GET /v1/vm-summary", "summarizeVms", summary)
+        .needs(Role::Read, Subject::Collection(vms::COLLECTION))
+        .says("Counts the VMs by their conditions, and shows the first failing ones.");
     api.on("GET /v1/vms/{id}", "readVm", read)
         .needs(Role::Read, Subject::Item(vms::COLLECTION))
         .says(
@@ -45,7 +53,7 @@ pub(crate) fn operations(api: &mut Operations) {
              than the highest one it has seen.",
         )
         .problems_of(DECIDES)
-        .problems(&[Kind::BadCapacity, Kind::NoRoom]);
+        .problems(&[Kind::BadCapacity, Kind::NoRoom, Kind::KeptStopped]);
     api.on("PUT /v1/vms/{id}/run", "renewVm", renew)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .says("Renews the lease of a running VM.")
@@ -55,8 +63,16 @@ pub(crate) fn operations(api: &mut Operations) {
         .says(
             "Reports that the worker has stopped the VM, so that another worker can run it. `token` is the one that \
              this worker got, even if another worker runs the VM by now. Without a quorum, `released` is false and \
-             the lease runs out by itself.",
+             the lease runs out by itself. If a supervisor has the lease, a report of anybody else only orders a stop.",
         )
+        .problems_of(DECIDES);
+    api.on("POST /v1/vms/{id}/stop", "keepVmStopped", keep_stopped)
+        .needs(Role::Write, Subject::Item(vms::COLLECTION))
+        .says("Orders the supervisor to stop the VM, and lets no worker run it. Does not wait. A quorum decides.")
+        .problems_of(DECIDES);
+    api.on("POST /v1/vms/{id}/start", "startVm", start)
+        .needs(Role::Write, Subject::Item(vms::COLLECTION))
+        .says("Ends the order to stop, so that a standby starts the VM. Does not wait. A quorum decides.")
         .problems_of(DECIDES);
     api.on("POST /v1/vms/{id}/migrate", "migrateVm", migrate)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
@@ -78,24 +94,38 @@ pub(crate) fn operations(api: &mut Operations) {
 }
 
 async fn list(req: ApiRequest) -> HandlerResult<Vms> {
-    Ok(req.node.vms().list(req.params.after(), req.params.limit())?.into())
+    let (condition, search) = (req.params.text(&CONDITION), req.params.text(&SEARCH).unwrap_or_default());
+    let is_wanted = |vm: &Vm| {
+        let mut names = [&vm.id].into_iter().chain(&vm.host).chain(&vm.running_on);
+        condition.is_none_or(|name| name == vm.condition.name()) && names.any(|name| name.contains(search))
+    };
+    Ok(req.node.vms().statuses(is_wanted, req.params.after(), req.params.limit())?.into())
+}
+
+async fn summary(req: ApiRequest) -> HandlerResult<VmSummary> {
+    Ok(req.node.vms().summary()?)
 }
 
 async fn read(req: ApiRequest) -> HandlerResult<Vm> {
-    Ok(Vm::from(req.node.vms().get(req.name())?))
+    Ok(req.node.vms().status(req.name())?)
 }
 
 async fn create(req: ApiRequest, spec: VmSpec) -> HandlerResult<Receipt> {
     Ok(req.node.vms().create(req.name(), &spec).await?)
 }
 
-async fn run(req: ApiRequest, VmRunRequest { worker, lease_ms, wait_ms }: VmRunRequest) -> HandlerResult<VmRun> {
+async fn run(req: ApiRequest, request: VmRunRequest) -> HandlerResult<VmRun> {
+    let VmRunRequest { worker, lease_ms, wait_ms, supervisor } = request;
     let (lease, wait) = (Duration::from_millis(lease_ms), req.wait(wait_ms).await?);
     let vms = req.node.vms();
-    let run = vms.run(req.name(), &worker, lease, wait).await?;
+    let run = vms.run_as(caller(supervisor), req.name(), &worker, lease, wait).await?;
     let (id, token) = (req.name().to_owned(), run.grant.token);
-    req.undo_if_left(async move { _ = vms.stop(&id, &worker, token).await }).await?;
+    req.undo_if_left(async move { _ = vms.stop_as(caller(supervisor), &id, &worker, token).await }).await?;
     Ok(granted(run.grant))
+}
+
+fn caller(is_supervisor: bool) -> VmCaller {
+    if is_supervisor { VmCaller::Supervisor } else { VmCaller::Other }
 }
 
 fn granted(grant: Grant) -> VmRun {
@@ -107,11 +137,23 @@ async fn renew(req: ApiRequest, FencingToken { token }: FencingToken) -> Handler
     Ok(granted(req.node.vms().renew(req.name(), token).await?))
 }
 
-async fn stop(req: ApiRequest, VmStopRequest { worker, token }: VmStopRequest) -> HandlerResult<VmStopped> {
+async fn stop(req: ApiRequest, VmStopRequest { worker, token, supervisor }: VmStopRequest) -> HandlerResult<VmStopped> {
     req.wait_for_others().await?;
-    let stopped = req.node.vms().stop(req.name(), &worker, token).await?;
+    let stopped = req.node.vms().stop_as(caller(supervisor), req.name(), &worker, token).await?;
     let cause = stopped.unreleased.map(|cause| cause.to_string());
     Ok(VmStopped { released: cause.is_none(), cause })
+}
+
+async fn keep_stopped(req: ApiRequest) -> HandlerResult<Vm> {
+    req.wait_for_others().await?;
+    req.node.vms().keep_stopped(req.name(), true).await?;
+    read(req).await
+}
+
+async fn start(req: ApiRequest) -> HandlerResult<Vm> {
+    req.wait_for_others().await?;
+    req.node.vms().keep_stopped(req.name(), false).await?;
+    read(req).await
 }
 
 async fn migrate(req: ApiRequest, VmMigration { token, to }: VmMigration) -> HandlerResult<Migration> {
@@ -146,6 +188,8 @@ impl From<VmsError> for Problem {
                 format!("{said}. `folkmoot vm show` lists the valid tokens under `running_under`"),
             ),
             VmsError::Vm(_) => Self::new(Kind::BadVm, format!("{said}; nothing was changed")),
+            VmsError::KeptStopped(_) => Self::new(Kind::KeptStopped, said),
+            VmsError::Withheld(_) => Self::new(Kind::Drained, said),
             VmsError::Address(error) => error.into(),
             VmsError::Decide(error) => error.into(),
             VmsError::Lock(error) => error.into(),

@@ -1,6 +1,8 @@
 //! `/v1/workers` and `/v1/assign`: manages workers, and finds suitable workers for a piece of work.
 
-use folkmoot_contract::{PublishedMetrics, Role, WorkNeeds, Worker, WorkerHeartbeat, WorkerMetrics, Workers};
+use folkmoot_contract::{
+    PublishedMetrics, Role, WorkNeeds, Worker, WorkerHeartbeat, WorkerMetrics, WorkerWork, Workers,
+};
 use folkmoot_fleet::name::NAME_MAX;
 use folkmoot_fleet::workers;
 use folkmoot_fleet::workers::{Assignment, Needs, Status, WorkerSpec};
@@ -33,9 +35,11 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::BadWorker]);
     api.on("GET /v1/workers/{id}", "readWorker", read)
         .needs(Role::Read, Subject::Item(workers::COLLECTION))
-        .says(
-            "Shows a worker: its status, its capacity, its tasks and VMs, and whether it is alive by this node's clock."
-        )
+        .says("Shows a worker: its status, its capacity, its tasks, and whether it is alive by this node's clock.")
+        .problems(&[Kind::NotFound]);
+    api.on("GET /v1/workers/{id}/work", "readWorkerWork", work)
+        .needs(Role::Read, Subject::Item(workers::COLLECTION))
+        .says("Counts the tasks and VMs of a worker. A drain is complete when both are 0, and `stale` is false.")
         .problems(&[Kind::NotFound]);
     api.on("PUT /v1/workers/{id}", "registerWorker", register)
         .needs(Role::Write, Subject::Item(workers::COLLECTION))
@@ -111,6 +115,10 @@ async fn list(req: ApiRequest) -> HandlerResult<Workers> {
 
 async fn read(req: ApiRequest) -> HandlerResult<Worker> {
     Ok(Worker::from(req.node.workers().get(req.name())?))
+}
+
+async fn work(req: ApiRequest) -> HandlerResult<WorkerWork> {
+    Ok(req.node.workers().work(req.name())?)
 }
 
 async fn register(req: ApiRequest, spec: WorkerSpec) -> HandlerResult<Receipt> {

@@ -2,8 +2,10 @@
 
 pub mod cache;
 pub mod capacity;
+pub mod drain;
 pub mod jobs;
 pub mod messages;
+pub mod retention;
 pub mod services;
 pub mod tasks;
 pub mod vms;

@@ -96,7 +96,7 @@ impl Workload<'_> {
     async fn tasks(&self) -> Criterion {
         let (mut open, mut completed, mut wrong, mut created) = (BTreeSet::new(), BTreeSet::new(), Vec::new(), 0);
         let spec = TaskSpec { queue: NAME.to_owned(), max_attempts: 1_000, backoff_ms: 100, ..TaskSpec::default() };
-        let claim = QueueClaimRequest { worker: NAME.to_owned(), lease_ms: LEASE_MS, wait_ms: 0 };
+        let claim = QueueClaimRequest { worker: NAME.to_owned(), lease_ms: LEASE_MS, wait_ms: 0, host: None };
         while self.continues(&open) {
             let id = format!("{NAME}-{}", self.start.elapsed().as_millis());
             if self.is_loading() && self.counted(self.any().tasks().create(&id, &spec)).await.is_ok() {

@@ -240,6 +240,11 @@ impl Consensus {
         &self.held
     }
 
+    /// True if this voter has accepted a value for the lock or document `name`, and has not freed it.
+    pub fn remembers(&self, name: &str) -> bool {
+        self.acceptor.guard(name).is_some()
+    }
+
     /// True if the lock is held, according to the last value that this voter accepted.
     pub fn is_lock_held(&self, name: &str) -> bool {
         self.held.contains(name)

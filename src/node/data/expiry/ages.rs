@@ -26,13 +26,17 @@ const NOTE_FIRST: Duration = Duration::from_millis(500);
 /// notes after a year.
 const PART: u64 = 8;
 
-#[derive(Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Ages {
     /// The running time of all earlier starts.
     earlier_ms: u64,
     /// For each replica: a seq, and the total running time at which this node had it. The oldest comes first.
     notes: BTreeMap<String, Vec<(u64, u64)>>,
 }
+
+/// A copy of the ages as of the last note, for other background tasks.
+#[derive(Debug, Default)]
+pub(crate) struct NotedAges(pub(super) parking_lot::Mutex<Arc<Ages>>);
 
 /// Locked while the ages are saved. The data directory stays locked for that time.
 #[derive(Debug, Default)]
@@ -63,6 +67,7 @@ impl Ages {
     pub async fn note_and_save(&mut self, node: &Node, dir: &Weak<DataDir>) {
         // The time is read under the lock, so that no op is newer than its note.
         self.note(&node.inner.replica.read(), node.now());
+        *node.inner.apps.noted_ages.0.lock() = Arc::new(self.clone());
         let _saving = node.inner.apps.saving_ages.0.lock().await;
         if let Some(dir) = dir.upgrade().filter(|_| !node.inner.is_stopping()) {
             self.save(dir, node.now()).await;

@@ -13,6 +13,7 @@ use folkmoot_core::document::{Document, Schema};
 use folkmoot_core::engine::conflicts::MAILBOXES;
 use folkmoot_core::engine::schemas::COLLECTION;
 use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::tasks;
 use tokio::time::Instant;
 
 use super::ages::{Ages, note_pause};
@@ -60,7 +61,8 @@ pub(crate) async fn mark_expired(node: Node, dir: Weak<DataDir>) {
         if !sweeps.contains_key(MAILBOXES) && node.inner.replica.read().state().visible_in(MAILBOXES).next().is_some() {
             sweeps.insert(MAILBOXES.to_owned(), Sweep { pause: messages::PAUSE, after: None, due: Instant::now() });
         }
-        if !sweeps.is_empty() && noted.elapsed() >= note_pause(started.elapsed()) {
+        let has_tasks = || node.inner.replica.read().state().visible_in(tasks::COLLECTION).next().is_some();
+        if (!sweeps.is_empty() || has_tasks()) && noted.elapsed() >= note_pause(started.elapsed()) {
             noted = Instant::now();
             ages.note_and_save(&node, &dir).await;
         }

@@ -56,7 +56,7 @@ async fn check(cause: &str, plant: impl FnOnce(&Node)) {
     assert_broken(notes.watch());
     assert_broken(node.wait_for(&SessionToken::default(), LONG).await);
     assert_broken(node.vms().get("a"));
-    assert_broken(node.tasks().list(None, None, None, 1));
+    assert_broken(node.tasks().list(Default::default(), None, 1));
     assert_broken(capture(&node, None, Duration::ZERO).await);
     node.shutdown().await;
 

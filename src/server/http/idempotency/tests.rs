@@ -36,6 +36,7 @@ fn writes() -> Vec<(&'static str, Value)> {
         ("POST /v1/tasks/t", json!({})),
         ("POST /v1/tasks/t/progress", json!({ "progress": 60 })),
         ("POST /v1/queues/mail", json!({})),
+        ("PATCH /v1/queues/mail", json!({ "retention_ms": 60_000 })),
         ("PUT /v1/tasks/t/agents/ada", json!({})),
         ("PATCH /v1/tasks/t/agents/ada", json!({ "state": "testing" })),
         ("POST /v1/messages", json!({ "task": "t", "from": "ada", "to": "all", "body": "hi" })),

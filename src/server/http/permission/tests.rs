@@ -16,32 +16,38 @@ use super::super::routes::operations;
 use crate::test_server::{Answer, Events, Server};
 
 const PUBLIC: &str = "health readiness readCa logOut";
-const READ: &str = "listServices readService listServiceEvents \
-    readCacheStatistics listCacheKeys readCacheEntry listWorkerMetrics \
+const READ: &str = "readHealthScore issueTicket listServices readService listServiceEvents \
+    readCacheStatistics listCacheKeys readCacheEntry listWorkerMetrics readWorkerWork \
     metrics describe logIn readDocument listDocuments listVersions diffDocuments watch listConflicts \
     readConflict readLedger readLock listLocks listVms readVm listTasks readTask listQueues readQueue listAgents \
     readAgent listMessages listWorkers readWorker assignWork listCapacity readCapacity listKnowledge \
     similarKnowledge findNearest listFindings openSocket mcp \
-    listInbox";
+    listChanges summarizeVms listInbox";
 const WRITE: &str = "addService removeService \
     postMessage acknowledgeMessages \
     invalidateCache invalidateTool storeCacheEntry lookUpCacheEntry renewCacheLease \
-    releaseCacheLease publishWorkerMetrics \
+    releaseCacheLease publishWorkerMetrics updateQueue retryQueue \
     putDocument patchDocument deleteDocument writeBatch importDocuments restoreDocuments \
     resolveConflict acquireLock renewLock releaseLock createVm runVm renewVm stopVm migrateVm growVmDisk snapshotVm \
+    keepVmStopped startVm \
     createTask claimTask renewTask giveTaskBack startTask progressTask completeTask failTask cancelTask retryTask \
     pushTask claimFromQueue joinAgent changeAgent leaveAgent registerWorker updateWorker leaveWorker \
     heartbeatWorker drainWorker undrainWorker setCapacity place releasePlacement giveBackCapacity addKnowledge";
 
+/// These operations need the role `read`, and a token that is not limited to collections.
+const CLUSTER: &str = "readCluster readLag readTrends listPeers readVoters listAlerts listAlertRules \
+    listPartitions readPartition listReplicas readReplica listCheckpoints readCheckpoint readAudit auditPatterns \
+    listRollbackPoints";
+
 /// These operations use no documents, or their handlers check the documents.
-const ANY_SCOPE: &str = "metrics describe logIn mcp openSocket watch listDocuments findNearest writeBatch \
+const ANY_SCOPE: &str = "readHealthScore issueTicket metrics describe logIn mcp openSocket watch listDocuments findNearest writeBatch \
     importDocuments diffDocuments restoreDocuments listConflicts readConflict resolveConflict readLedger listLocks \
-    postMessage listMessages listInbox acknowledgeMessages";
+    listChanges postMessage listMessages listInbox acknowledgeMessages";
 
 /// The lowest role that may call an operation. `None` if it is public.
 fn lowest_role(operation: &Operation) -> Option<Role> {
     let is_in = |ids: &str| ids.split_whitespace().any(|id| id == operation.id);
-    [(PUBLIC, None), (READ, Some(Role::Read)), (WRITE, Some(Role::Write))]
+    [(PUBLIC, None), (READ, Some(Role::Read)), (CLUSTER, Some(Role::Read)), (WRITE, Some(Role::Write))]
         .into_iter()
         .find_map(|(ids, role)| is_in(ids).then_some(role))
         .unwrap_or(Some(Role::Admin))
@@ -67,7 +73,7 @@ struct Holder<'s> {
 impl Server {
     async fn holder(&self, request: Value) -> Holder<'_> {
         let request: NewToken = serde_json::from_value(request).unwrap();
-        let issued = self.node.access_tokens().create(request).await.unwrap();
+        let issued = self.node.access_tokens().create(request, "ada").await.unwrap();
         Holder { server: self, id: issued.token.id, authorization: format!("Bearer {}", issued.secret) }
     }
 
@@ -112,7 +118,7 @@ fn text(answer: &Answer) -> String {
 
 #[test]
 fn the_expected_operations_exist() {
-    for id in [PUBLIC, READ, WRITE, ANY_SCOPE].into_iter().flat_map(str::split_whitespace) {
+    for id in [PUBLIC, READ, CLUSTER, WRITE, ANY_SCOPE].into_iter().flat_map(str::split_whitespace) {
         assert!(operations().any(|operation| operation.id == id), "{id}");
     }
 }
@@ -179,6 +185,10 @@ async fn every_operation_needs_the_collection_of_its_path() {
             continue;
         }
         let path = path(operation, "things", "a");
+        if CLUSTER.split_whitespace().any(|id| id == operation.id) {
+            assert!(holder.get(&path).await.problem("forbidden").contains("the state of the cluster"), "{operation:?}");
+            continue;
+        }
         let documents = match path.split('/').skip(2).collect::<Vec<_>>()[..] {
             ["docs" | "history", ..] => "things/a".to_owned(),
             ["queues", ..] => "tasks/*".to_owned(),
@@ -186,7 +196,7 @@ async fn every_operation_needs_the_collection_of_its_path() {
             ["cache", "a", ..] => "cache/a/*".to_owned(),
             [collection, "a", ..] => format!("{collection}/a"),
             [collection, ..] => format!("{collection}/*"),
-            [] => panic!("{operation:?} names no collection: add it to ANY_SCOPE"),
+            [] => panic!("{operation:?} names no collection: add it to CLUSTER or ANY_SCOPE"),
         };
         let answer = holder.ask(operation.method.as_str(), &path, json!({})).await;
         assert_eq!(answer.status, 403, "{operation:?} must check `{documents}`, or be in ANY_SCOPE");
@@ -256,7 +266,7 @@ async fn only_admins_reach_system_collections() {
     let holder = server.holder(json!({ "name": "t", "role": "write" })).await;
     assert_out_of_reach(&holder, &format!("tokens/{}", holder.id)).await;
     let of_nodes = ["members", "schemas", "policies", "advisor", "replicas", "partitions", "conflicts"];
-    for name in of_nodes.into_iter().chain(["idempotency", "mailboxes"]) {
+    for name in of_nodes.into_iter().chain(["idempotency", "mailboxes", "repeats"]) {
         assert_out_of_reach(&holder, &format!("{name}/a")).await;
     }
 }
@@ -283,7 +293,7 @@ async fn lists_of_conflicts_and_locks_show_only_the_documents_of_the_token() {
     holder.get(&format!("/v1/conflicts/{closed}")).await.problem("no-such-conflict");
     assert_eq!(resolve(&open).await.status, 200);
     let note = server.node.read(&Address::new("conflicts", &open).unwrap()).unwrap().document.unwrap();
-    assert_eq!(note.view.fields["by"], "root (token t)");
+    assert_eq!(note.view.fields["by"], format!("root (token {})", holder.id));
 }
 
 #[tokio::test]
@@ -345,7 +355,7 @@ async fn a_watch_shows_only_the_documents_of_its_token_and_ends_with_the_token()
         server.holder(json!({ "name": "other", "role": "read" })).await;
         server.plant(&format!("open/{}", holder.id));
         assert_eq!(events.next().await.unwrap().2["collection"], "open");
-        server.node.access_tokens().revoke(&holder.id).await.unwrap();
+        server.node.access_tokens().revoke(&holder.id, "ada").await.unwrap();
         server.plant(&format!("open/after-{}", holder.id));
         assert_eq!(events.next().await, None);
     }
@@ -384,7 +394,7 @@ async fn a_request_does_nothing_if_its_token_is_revoked_while_it_waits() {
     let waiter = server.begin(&(head("/v1/locks/l", wait) + wait)).await;
     while lock.read().await.unwrap().waiting.is_empty() {}
 
-    server.node.access_tokens().revoke("t").await.unwrap();
+    server.node.access_tokens().revoke("t", "ada").await.unwrap();
     delayed.write_all(grant.as_bytes()).await.unwrap();
     lock.release(held.token).await.unwrap();
     for mut client in [delayed, waiter] {
@@ -448,7 +458,7 @@ async fn a_browser_keeps_its_token_in_a_cookie_that_scripts_cannot_read() {
     assert!(["HttpOnly", "Secure", "SameSite=Strict"].iter().all(|term| terms.contains(term)), "{terms}");
     let cookies = format!("theme=dark; {cookie}");
     assert_eq!(server.ask("GET", "/v1/vms", &[("cookie", &cookies)], b"").await.status, 200);
-    server.node.access_tokens().revoke("t").await.unwrap();
+    server.node.access_tokens().revoke("t", "ada").await.unwrap();
     server.ask("GET", "/v1/vms", &[("cookie", &cookies)], b"").await.problem("invalid-token");
     let logout = server.ask("DELETE", "/v1/login", &[("cookie", &cookies)], b"").await;
     assert!(logout.header("set-cookie").contains("Max-Age=0"), "{logout:?}");

@@ -1,0 +1,84 @@
+//! `worker drain`: keeps new work from a worker, and waits until it has none.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use folkmoot_client::{Client, DECISION_TIME};
+use folkmoot_contract::WorkerWork;
+use folkmoot_core::clock::Millis;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::{Output, many};
+
+/// The pause between two looks at the worker. Two looks in a row must find no work, because another node may have
+/// handed out work just before it learned of the drain.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// Give a worker no new tasks, VMs or reservations, until `worker undrain`
+///
+/// Its tasks run to their end. Its VMs run until you migrate or stop them. The worker stays drained when it restarts.
+/// A drain of a host also drains the Python and TypeScript workers on it that have no name of their own.
+#[derive(Debug, Args)]
+pub struct DrainArgs {
+    /// The worker's id
+    #[arg(required_unless_present = "wait")]
+    id: Option<String>,
+    /// Wait until the worker has no task and no VM. With a duration, exit with 1 if that takes longer
+    #[arg(long, value_name = "DURATION")]
+    wait: Option<Option<String>>,
+}
+
+pub async fn drain(DrainArgs { id, mut wait }: DrainArgs, client: &Client, output: Output) -> Result<(), Error> {
+    // In `--wait ID`, the parser takes the id for the duration.
+    let id = id.or_else(|| wait.as_mut()?.take());
+    let id = id.ok_or_else(|| Error::Usage("name the worker, as in `folkmoot worker drain w1 --wait`".to_owned()))?;
+    let limit = wait.clone().flatten().map(|text| text.parse::<Millis>()).transpose().map_err(Error::Usage)?;
+    let receipt = client.workers().drain(&id).await?;
+    if wait.is_none() {
+        return output.either(&receipt, || format!("worker {id} gets no new work"));
+    }
+    wait_until_idle(client, &id, limit, output).await?;
+    output.either(&receipt, || format!("worker {id} is drained, and has no work left"))
+}
+
+async fn wait_until_idle(client: &Client, id: &str, limit: Option<Millis>, output: Output) -> Result<(), Error> {
+    let (nodes, began) = (client.failover(), Instant::now());
+    let (mut said, mut was_idle) = (String::new(), false);
+    loop {
+        let look = nodes.each(DECISION_TIME, |client: Client| async move { client.workers().work(id).await });
+        let obstacle = match look.await {
+            Ok(WorkerWork { drained: false, stale: false, .. }) => {
+                return Err(Error::Failed(format!("somebody has undrained worker {id}, so it gets new work")));
+            }
+            Ok(work) => obstacle(id, &work),
+            Err(error) if error.is_temporary() => Some(format!("no node answers: {}", error.cause())),
+            Err(error) => return Err(error.into()),
+        };
+        if std::mem::replace(&mut was_idle, obstacle.is_none()) && was_idle {
+            return Ok(());
+        }
+        if let Some(obstacle) = obstacle {
+            if let Some(limit) = limit.filter(|limit| began.elapsed() >= Duration::from_millis(limit.0)) {
+                return Err(Error::Failed(format!("after {limit}, {obstacle}. The worker stays drained")));
+            }
+            if obstacle != said {
+                output.say(format!("waiting: {obstacle}"));
+                said = obstacle;
+            }
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+/// The reason why the drain is not complete.
+fn obstacle(id: &str, work: &WorkerWork) -> Option<String> {
+    let (tasks, vms) = (many(work.tasks, "task"), many(work.vms, "VM"));
+    match work {
+        WorkerWork { stale: true, .. } => Some("the node reaches no quorum, or is catching up".to_owned()),
+        WorkerWork { tasks: 0, vms: 0, .. } => None,
+        WorkerWork { vms: 0, .. } => Some(format!("worker {id} still has {tasks}")),
+        _ => Some(format!(
+            "worker {id} still has {tasks} and {vms}. `folkmoot vm ls` lists the VMs, and `folkmoot vm migrate` moves \
+             one"
+        )),
+    }
+}

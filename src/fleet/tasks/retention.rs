@@ -1,0 +1,97 @@
+//! How long a queue keeps its finished tasks, and how they are deleted. The settings are in the document `queues/NAME`.
+//!
+//! A member that was away cannot run a deleted task again. Either the voters still have its last state, or their freed
+//! clock makes the member catch up first.
+
+use std::ops::RangeInclusive;
+
+use folkmoot_core::document::{Address, Edit, Write};
+use folkmoot_core::engine::Replica;
+use serde::{Deserialize, Serialize};
+
+use super::working::address;
+use super::{Task, TaskError, TaskState, Tasks, TasksError};
+use crate::deciding::{DecideError, decide};
+use crate::host::Host;
+
+/// The collection with the settings of queues. A queue without a document has the defaults.
+pub const COLLECTION: &str = "queues";
+const DAY_MS: u64 = 86_400_000;
+/// The lower limit lets a node answer the worker before the task is deleted.
+const ALLOWED_MS: RangeInclusive<u64> = 1_000..=3_650 * DAY_MS;
+
+/// How long a queue keeps a task after it has finished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Retention {
+    /// The time for done and cancelled tasks, in milliseconds. The default is one day.
+    pub retention_ms: u64,
+    /// The time for failed tasks, in milliseconds. The default is seven days, because they wait for an operator.
+    pub failed_retention_ms: u64,
+}
+
+/// Changes the retention of a queue, also for tasks that have already finished. A missing field stays unchanged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct RetentionChange {
+    /// The time for done and cancelled tasks, in milliseconds: from one second to 3,650 days.
+    pub retention_ms: Option<u64>,
+    /// The time for failed tasks, with the same limits.
+    pub failed_retention_ms: Option<u64>,
+}
+
+impl Retention {
+    /// The retention of a finished task in this state, in milliseconds.
+    pub fn ms(self, state: TaskState) -> u64 {
+        if state == TaskState::Failed { self.failed_retention_ms } else { self.retention_ms }
+    }
+}
+
+impl RetentionChange {
+    /// The edits of the queue's document.
+    pub fn edits(self) -> Result<Vec<Edit>, TaskError> {
+        let set = |field: &str, ms: u64| match ALLOWED_MS.contains(&ms) {
+            true => Ok(Edit::Set { field: field.to_owned(), value: ms.into() }),
+            false => Err(TaskError::Retention(ms)),
+        };
+        let fields = [("retention_ms", self.retention_ms), ("failed_retention_ms", self.failed_retention_ms)];
+        fields.into_iter().filter_map(|(field, ms)| Some(set(field, ms?))).collect()
+    }
+}
+
+/// Reads the retention of a queue. A plain write can store an invalid value. That counts as the longest retention.
+pub fn read(replica: &Replica, queue: &str) -> Retention {
+    let fields = replica.view(&format!("{COLLECTION}/{queue}")).map(|view| view.fields).unwrap_or_default();
+    let ms = |field: &str, default| match fields.get(field) {
+        Some(value) => value.as_u64().filter(|ms| ALLOWED_MS.contains(ms)).unwrap_or(*ALLOWED_MS.end()),
+        None => default,
+    };
+    Retention { retention_ms: ms("retention_ms", DAY_MS), failed_retention_ms: ms("failed_retention_ms", 7 * DAY_MS) }
+}
+
+/// Deletes a finished task and its agents, unless the task has changed since it was read. Call this on a voter.
+pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TasksError> {
+    let (host, address, decision) = (&tasks.host, address(&task.id)?, task.expire()?);
+    // Somebody may retry a failed task at this moment. And while the voters remember a task, a new task with its id
+    // would count as finished. In a busy queue, most tasks are long forgotten and need no decision.
+    let may_be_retried = task.state == TaskState::Failed;
+    if may_be_retried || host.look(|replica| replica.ballots().remembers(address.as_str())) {
+        match decide(host, host.draw(), &address, &decision).await {
+            // The result fills the register.
+            Err(DecideError::TooLarge(_)) if !may_be_retried => {}
+            decided => drop(decided?),
+        }
+    }
+    let agents: Vec<Address> = host.look(|replica| {
+        let documents = replica.state().visible(&format!("{address}/agents/"), None);
+        documents.filter_map(|(name, _)| Address::parse(name).ok()).collect()
+    });
+    // Together, the documents may be too large for one write. The task is last, so a crash leaves no agent behind.
+    for document in agents.into_iter().chain([address.clone()]) {
+        host.write_by(|replica| {
+            let current = replica.view(address.as_str()).map(|view| Task::of(&task.id, &view.fields, Vec::new()));
+            let is_same = current.is_some_and(|it| (it.state, it.created_ms) == (task.state, task.created_ms));
+            if is_same { vec![(document, Write::Delete)] } else { Vec::new() }
+        })?;
+    }
+    Ok(())
+}

@@ -1,0 +1,61 @@
+//! A worker that asks for tasks needs no registration and no heartbeats: the node writes both for it. Such a worker is
+//! *automatic*. It often has a new name after each restart, so it is removed after a long silence.
+
+use folkmoot_core::document::{Address, Document, Edit};
+use folkmoot_core::engine::{Now, Replica};
+use serde_json::json;
+
+use super::{COLLECTION, Status, Worker, beat};
+
+pub(super) const FIELD: &str = "automatic";
+/// Claims add no worker if there are this many. It is half of what one request reads, so registered workers are found.
+pub const AUTOMATIC_MAX: usize = 5_000;
+/// A silent worker stays for this many times the time to live of its heartbeat: by default, for 10 minutes.
+const KEPT_TTLS: u64 = 40;
+/// A drained worker stays for 30 days, so that it is still drained after a long repair.
+const DRAINED_KEPT_MS: u64 = 30 * 86_400_000;
+
+/// A request that shows that a worker is alive.
+#[derive(Clone, Copy, Debug)]
+pub struct Contact<'a> {
+    /// The name of the worker.
+    pub worker: &'a str,
+    /// The host that the worker names.
+    pub host: Option<&'a str>,
+    /// True if the caller may write the worker's document. Others cannot keep a registered worker alive.
+    pub may_write: bool,
+}
+
+impl Contact<'_> {
+    /// The edits that add the worker or renew its heartbeat. `None` if no write is due.
+    pub fn edits(&self, replica: &Replica, address: &Address, now: Now) -> Option<Vec<Edit>> {
+        let (state, name) = (replica.state(), address.as_str());
+        if !state.is_visible(name) {
+            let mark = Edit::Set { field: FIELD.into(), value: json!({ "host": self.host }) };
+            let has_room = state.visible_in(COLLECTION).nth(AUTOMATIC_MAX - 1).is_none();
+            return has_room.then(|| vec![mark, Status::Active.set(), beat(now.wall_ms)]);
+        }
+        if replica.age_ms(state.document(name)?, "heartbeat", now).is_some_and(|ms| ms < ttl_ms(replica) / 3) {
+            return None;
+        }
+        let worker = Worker::of(self.worker, &replica.view(name)?.fields, true);
+        // The heartbeat of a host shows that its node runs.
+        let may_beat = worker.automatic || self.may_write && worker.node.is_none();
+        may_beat.then(|| vec![beat(now.wall_ms)])
+    }
+}
+
+/// True if the document is that of an automatic worker which has been silent for too long.
+pub fn is_abandoned(replica: &Replica, name: &str, document: &Document, now: Now) -> bool {
+    let Some(added_ms) = replica.age_ms(document, FIELD, now) else { return false };
+    let silent_ms = replica.age_ms(document, "heartbeat", now).unwrap_or(added_ms);
+    silent_ms > ttl_ms(replica).saturating_mul(KEPT_TTLS)
+        && replica.show(name, document).is_some_and(|view| {
+            let worker = Worker::of(name, &view.fields, false);
+            worker.automatic && (worker.status != Status::Draining || silent_ms > DRAINED_KEPT_MS)
+        })
+}
+
+fn ttl_ms(replica: &Replica) -> u64 {
+    replica.schema(COLLECTION).0.field("heartbeat").and_then(|field| field.ttl_ms).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,52 @@
+//! Keeps new work from drained workers. Each workflow that gives work to a worker calls [`admit`] first.
+
+use std::time::Duration;
+
+use folkmoot_core::engine::Replica;
+
+use super::{COLLECTION, Status, Worker};
+use crate::host::Host;
+
+/// A node that is behind waits this long for the writes of its peers. Then it goes on, so a slow link stops no work.
+const CATCH_UP_WAIT: Duration = Duration::from_secs(2);
+const LOOK: Duration = Duration::from_millis(20);
+
+/// The reason why a worker gets no new work. Nothing was changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Withheld {
+    /// The worker with this name is drained.
+    #[error("worker `{0}` is drained, and gets no new work until `folkmoot worker undrain {0}`")]
+    Drained(String),
+    /// The worker runs on the host with this name, which is drained.
+    #[error("host `{0}` is drained, and its workers get no new work until `folkmoot worker undrain {0}`")]
+    HostDrained(String),
+    /// The worker with this name has left.
+    #[error("worker `{0}` has left, and gets no new work until `folkmoot worker register {0}`")]
+    Gone(String),
+}
+
+/// Like [`check_takes_work`]. But a node that is back from a restart or a partition first catches up: it reaches the
+/// voters before it has the writes that it missed, and one of those may be a drain.
+pub async fn admit<H: Host>(host: &H, worker: &str) -> Result<(), Withheld> {
+    let (name, deadline) = (format!("{COLLECTION}/{worker}"), host.clock() + CATCH_UP_WAIT);
+    let is_behind = |replica: &Replica| {
+        replica.state().is_visible(&name) && replica.has_quorum() && !replica.is_up_to_date(host.now())
+    };
+    while host.look(is_behind) && host.clock() < deadline {
+        host.sleep(LOOK).await;
+    }
+    host.look(|replica| check_takes_work(replica, worker))
+}
+
+/// Fails if the worker or its host is drained, or if the worker has left. An unknown worker takes work.
+pub fn check_takes_work(replica: &Replica, worker: &str) -> Result<(), Withheld> {
+    let read = |id: &str| Some(Worker::of(id, &replica.view(&format!("{COLLECTION}/{id}"))?.fields, true));
+    let Some(worker) = read(worker) else { return Ok(()) };
+    match (worker.status, worker.host.as_deref().and_then(read)) {
+        (Status::Gone, _) => Err(Withheld::Gone(worker.id)),
+        (_, Some(host)) if host.status == Status::Draining => Err(Withheld::HostDrained(host.id)),
+        (Status::Draining, _) => Err(Withheld::Drained(worker.id)),
+        _ => Ok(()),
+    }
+}
