@@ -142,6 +142,15 @@ pub struct MemberLag {
     /// True for the node that answers.
     #[serde(rename = "self")]
     pub is_self: bool,
+    /// Where other nodes can connect to it.
+    pub addresses: Vec<String>,
+    /// The version of its program, as it was at its last start.
+    pub version: String,
+    /// True if it is one of the voters.
+    pub voter: bool,
+    /// The time since this node last heard from it, directly or through the voters. Null if neither this node nor a
+    /// voter remembers a contact.
+    pub last_contact_ms: Option<u64>,
     /// The number of writes that this member has made.
     pub written: u64,
     /// The number of all writes that it lacks. Null if this node has no report of the member.
@@ -152,6 +161,28 @@ pub struct MemberLag {
     pub lacks: Option<Vec<u64>>,
     /// The missing writes of nodes that are no longer members.
     pub lacks_of_former: u64,
+}
+
+/// The activity of the cluster in the last 30 minutes, or since the start of the node.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct Trends {
+    /// One sample for each 4 s, the oldest first.
+    pub samples: Vec<TrendSample>,
+}
+
+/// The activity of the cluster at one time, as one node saw it.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize, JsonSchema)]
+pub struct TrendSample {
+    /// The time since the node took this sample.
+    pub age_ms: u64,
+    /// The writes per second of all members, since the previous sample.
+    pub write_rate: u64,
+    /// The largest number of writes that a connected member lacked.
+    pub lag: u64,
+    /// The number of tasks that waited for a worker.
+    pub pending_tasks: u64,
+    /// The number of tasks that workers had claimed or started.
+    pub running_tasks: u64,
 }
 
 /// The peers of a node.

@@ -100,6 +100,29 @@ pub struct Diff {
     pub to: Coverage,
 }
 
+/// A page of the writes that changed documents, the newest first.
+#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+pub struct RecentChanges {
+    /// The changes in this page.
+    pub items: Vec<RecentChange>,
+    /// To get the next page, send this text as `after`. Null on the last page.
+    pub next: Option<String>,
+    /// How complete the history is at the start of the requested period.
+    pub coverage: Coverage,
+}
+
+/// The effect of one write on one document.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct RecentChange {
+    /// The time of the write.
+    pub at: Time,
+    /// The names of the nodes that wrote at this time.
+    pub by: Vec<String>,
+    /// The difference from the previous version.
+    #[serde(flatten)]
+    pub diff: DocumentDiff,
+}
+
 /// The difference between two states of a document.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct DocumentDiff {

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_core::engine::consensus;
 use folkmoot_core::engine::consensus::LeaseState;
+use folkmoot_core::engine::{Now, Replica, consensus};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -61,20 +61,25 @@ pub struct Lock {
     pub lease_ms: Option<u64>,
     /// The state of the lease, as the answering node knows it.
     pub lease: Option<LeaseState>,
+    /// The time until the lease ends, unless it is renewed. Null unless `lease` is `held`. A holder must not rely on
+    /// this value: its own lease began earlier.
+    pub expires_in_ms: Option<u64>,
     /// The names of the clients that wait for the lock, in queue order.
     pub waiting: Vec<String>,
 }
 
 impl Lock {
-    /// Converts a lock to its API form. `lease` is the state of its lease, as far as this node knows.
-    pub fn of(name: &str, lock: &consensus::Lock, lease: LeaseState) -> Self {
-        let held = lock.held.as_ref();
+    /// Converts a lock to its API form, with its lease as this replica knows it.
+    pub fn of(name: &str, lock: &consensus::Lock, replica: &Replica, now: Now) -> Self {
+        let (held, lease) = (lock.held.as_ref(), replica.lease(name, now));
+        let left_ms = replica.ballots().watch().left_ms(name, lock, now.mono_us);
         Self {
             name: name.to_owned(),
             token: lock.token,
             holder: held.map(|held| held.holder.clone()),
             lease_ms: held.map(|held| held.lease_ms),
             lease: held.map(|_| lease),
+            expires_in_ms: left_ms.filter(|_| lease == LeaseState::Held),
             waiting: lock.waiters.iter().map(|waiter| waiter.holder.clone()).collect(),
         }
     }

@@ -24,6 +24,9 @@ pub struct VmRunRequest {
     #[serde(default)]
     #[schemars(range(max = 30_000))]
     pub wait_ms: u64,
+    /// Set by `folkmoot vm run ID -- COMMAND`. While it has the lease, only its own report releases the VM.
+    #[serde(default)]
+    pub supervisor: bool,
 }
 
 /// A worker's right to run a VM. It is valid until the lease ends.
@@ -45,6 +48,9 @@ pub struct VmStopRequest {
     pub worker: String,
     /// The fencing token that the holder got with its lease.
     pub token: u64,
+    /// True if the supervisor of the VM sends this report.
+    #[serde(default)]
+    pub supervisor: bool,
 }
 
 /// The answer to stopping a VM.
@@ -113,6 +119,8 @@ pub struct Vm {
     pub host: Option<String>,
     /// The move to another worker, if one is in progress.
     pub migration: Option<Migration>,
+    /// True if an operator has ordered a stop. No worker gets the VM until an operator starts it.
+    pub keep_stopped: bool,
     /// The cores and the memory, if they are known.
     pub size: Option<Size>,
     /// The size of each disk in MiB, by the disk's id.
@@ -129,10 +137,16 @@ pub struct Vm {
     pub running_on: BTreeSet<String>,
     /// The fencing token of each worker that reports that it runs the VM.
     pub running_under: BTreeMap<String, u64>,
+    /// The workers in `running_on` where a supervisor runs the VM.
+    pub supervised_on: BTreeSet<String>,
     /// The host's lease, as the answering node knows it.
     pub lease: Option<LeaseState>,
     /// True if several workers report that they run the VM.
     pub split: bool,
+    /// The workers in `host` and `running_on` whose node is unreachable, or whose heartbeat has expired.
+    pub unreachable_hosts: BTreeSet<String>,
+    /// The most urgent fact about the VM.
+    pub condition: VmCondition,
     /// The fields that may be out of date, because this node reaches no quorum.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub stale: Vec<String>,
@@ -141,22 +155,77 @@ pub struct Vm {
 /// A page of VMs, in the order of their ids.
 pub type Vms = Page<Vm>;
 
-impl From<vms::Vm> for Vm {
-    fn from(vm: vms::Vm) -> Self {
+/// The state of a VM in one word. If several apply, the first one counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum VmCondition {
+    /// Several workers report that they run the VM.
+    Split,
+    /// The host's lease ran out before the host reported a stop.
+    Expired,
+    /// The host is unreachable, so the VM may be down.
+    Unreachable,
+    /// The VM has a migration target.
+    Migrating,
+    /// The VM is on.
+    Running,
+    /// The VM is suspended.
+    Paused,
+    /// The VM is off.
+    Stopped,
+}
+
+impl VmCondition {
+    /// The spellings in JSON.
+    pub const NAMES: [&str; 7] = ["split", "expired", "unreachable", "migrating", "running", "paused", "stopped"];
+
+    /// The spelling in JSON.
+    pub fn name(self) -> &'static str {
+        Self::NAMES[self as usize]
+    }
+
+    /// True if an operator should look at the VM.
+    pub fn is_failing(self) -> bool {
+        matches!(self, Self::Split | Self::Expired | Self::Unreachable)
+    }
+}
+
+/// The state of all VMs.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct VmSummary {
+    /// The number of VMs in each condition that occurs.
+    pub counts: BTreeMap<VmCondition, u64>,
+    /// Up to 5 VMs that are split, expired or unreachable, in this order.
+    pub failing: Vec<Vm>,
+}
+
+impl Vm {
+    /// Converts a VM to its API form.
+    pub fn of(vm: vms::Vm, unreachable_hosts: BTreeSet<String>) -> Self {
         let (split, is_expired) = (vm.is_split(), vm.is_expired());
         let vms::Vm { id, power, host, migration, size, disks, network, snapshots, hidden_snapshots, .. } = vm;
-        let vms::Vm { restarts, running_on, running_under, lease, stale, .. } = vm;
+        let vms::Vm { restarts, running_on, running_under, supervised_on, keep_stopped, lease, stale, .. } = vm;
         let power = match power {
             _ if is_expired => VmState::Expired,
             Power::Running => VmState::Running,
             Power::Paused => VmState::Paused,
             Power::Stopped => VmState::Stopped,
         };
+        let condition = match power {
+            _ if split => VmCondition::Split,
+            VmState::Expired => VmCondition::Expired,
+            _ if !unreachable_hosts.is_empty() => VmCondition::Unreachable,
+            _ if migration.is_some() => VmCondition::Migrating,
+            VmState::Running => VmCondition::Running,
+            VmState::Paused => VmCondition::Paused,
+            VmState::Stopped => VmCondition::Stopped,
+        };
         Self {
             id,
             power,
             host,
             migration,
+            keep_stopped,
             size,
             disks,
             network,
@@ -165,8 +234,11 @@ impl From<vms::Vm> for Vm {
             restarts,
             running_on,
             running_under,
+            supervised_on,
             lease,
             split,
+            unreachable_hosts,
+            condition,
             stale,
         }
     }

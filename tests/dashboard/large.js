@@ -1,27 +1,31 @@
-// No task of the browser takes over 100 ms with 100,000 documents and 200 members. Usage: node large.js PROGRAM
+// No task of the browser takes over 100 ms with 100,000 tasks, 1,000 VMs and 200 members.
+// Usage: node large.js PROGRAM
 //
-// The documents are in a real node. The members are not real: the test answers `/v1/lag` itself, because 200 nodes
+// The tasks and VMs are in a real node. The members are not real: the test answers `/v1/lag` itself, because 200 nodes
 // would take the processors from the browser. Each answer has new numbers in all cells.
 // The limit applies to the wall time of a task, which is what a user feels. So run this test on a quiet machine.
 
 import assert from 'node:assert/strict';
 import { ask, logIn, until, withFleet } from './fleet.js';
+import { addWork } from './workload.js';
 
-const [DOCUMENTS, BATCH, MEMBERS, TASK_MS_MAX] = [100_000, 1_000, 200, 100];
+const [MEMBERS, TASK_MS_MAX] = [200, 100];
 const PAGES = {
   overview: 'and 136 more',
   members: 'host-10',
-  'documents?collection=items': 'item-10',
-  'documents?collection=items&where=n>99990': 'item-99999',
-  'document?name=items/item-7': 'Current version',
-  changes: 'items/item-10',
+  'documents?collection=tasks': 'builds-10',
+  'documents?collection=tasks&where=payload.n>99990': 'builds-33333',
+  'document?name=tasks/mail-7': 'Current version',
+  changes: 'vms/vm-2',
+  tasks: '100,000',
+  'tasks?queue=builds&state=failed': 'no space left',
+  vms: 'vm-100',
+  'vm?id=vm-2': 'no lease',
+  'locks?all=yes': 'of 24 h',
 };
 
 await withFleet(1, async ({ nodes: [node], page, proxy, open }) => {
-  for (let first = 0; first < DOCUMENTS; first += BATCH) {
-    const put = (_, n) => ({ op: 'put', collection: 'items', id: `item-${first + n}`, fields: { n: first + n } });
-    await ask(node, 'POST', 'batch', { writes: Array.from({ length: BATCH }, put) });
-  }
+  await addWork(node, { vms: 1_000, tasks: 100_000, running: 100, failed: 100 });
   const { secret } = await ask(node, 'POST', 'tokens', { name: 'operator', role: 'admin' });
   await page.goto(proxy.url);
   await page.getByLabel('Token').waitFor();
@@ -53,6 +57,10 @@ function lag(round) {
     name: `host-${row}`,
     state: { 8: 'unlinked', 9: 'down' }[row % 10] ?? 'alive',
     self: row === 0,
+    addresses: [`/ip4/10.0.0.${row}/tcp/7118`],
+    version: '0.1.0',
+    voter: row < 5,
+    last_contact_ms: row * round,
     written: 5_000 + round * 50,
     missing: (row + round) % 70,
     behind: row % 10 === 7,

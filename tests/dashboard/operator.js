@@ -10,11 +10,12 @@ const HOSTILE = '<img src=x onerror=alert(1)>';
 /** Each page, and a text that it must show. */
 const PAGES = {
   members: 'node-3',
-  changes: 'apps/web',
+  changes: 'apps/late',
   'documents?collection=apps&where=replicas>2': HOSTILE,
   workers: 'node-2',
   tasks: 'builds',
   vms: '2 GiB',
+  'vm?id=web': 'No host runs this VM',
   locks: 'deployer',
   services: /passed, .* ago on node-1/,
   checkpoints: 'full',
@@ -145,7 +146,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   for (const [address, text] of Object.entries(PAGES)) {
     await open(address);
     await see(text);
-    assert.equal(await edit.count(), 0, `${address} is read-only`);
+    assert.equal(await edit.count(), address === 'tasks' ? 1 : 0, `Edit on ${address}`);
     await checkAccess(page);
   }
 
@@ -163,10 +164,10 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await see('The fleet is whole');
   await click('Log out');
 
-  // A reader sees its documents, and is told why it sees no members. A revoked token leads back to the login page.
-  const reader = await ask(first, 'POST', 'tokens', { name: 'reader', role: 'read' });
+  // A limited token sees its documents, and is told why it sees no members. A revoked token leads to the login page.
+  const reader = await ask(first, 'POST', 'tokens', { name: 'reader', role: 'read', collections: ['apps'] });
   await logIn(page, reader.secret);
-  await see('this needs the role admin');
+  await see('cannot see the state of the cluster');
   await open('documents?collection=apps');
   await see('web:1.0');
   await ask(first, 'DELETE', `tokens/${reader.id}`);

@@ -3,11 +3,12 @@
 // `partition-light-wide.png` is the picture of the manual, docs/cluster/dashboard.png.
 
 import { ask, fill, logIn, until, withFleet } from './fleet.js';
+import { addWork } from './workload.js';
 
 const SIZES = { wide: { width: 1280, height: 800 }, narrow: { width: 375, height: 720 } };
 const PAGES = [
   'members', 'conflicts', 'changes', 'documents?collection=apps', 'workers', 'tasks', 'vms', 'locks', 'services',
-  'checkpoints', 'alerts', 'audit',
+  'checkpoints', 'alerts', 'audit', 'vm?id=vm-2',
 ];
 
 await withFleet(3, async ({ nodes, page, proxy, open }) => {
@@ -32,6 +33,8 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await logIn(page, secret);
   await see('The fleet is whole');
   await save('overview');
+  await addWork(first, { vms: 24, tasks: 120, running: 20, failed: 3 });
+  await ask(first, 'POST', 'vms/web/run', { worker: 'node-3', lease_ms: 600_000 });
 
   // The first partition leaves a conflict. The second one lasts.
   await block('POST', { peers: [third.node] });
@@ -44,7 +47,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   let round = 0;
   await until('the alert of the partition fires', async () => {
     await ask(nodes[round % 2], 'PUT', `docs/apps/api-${round % 2}`, { image: `api:3.${round++}`, replicas: 2 });
-    return (await page.locator('.lines').getByText('partition').count()) > 0;
+    return (await ask(first, 'GET', 'cluster')).alerts.some(({ kind }) => kind === 'partition');
   }, 60_000);
   await save('partition');
   for (const address of PAGES) {

@@ -105,9 +105,12 @@ impl Replica {
     }
 
     fn heard(&self) -> impl Iterator<Item = (NodeId, HybridTime)> {
-        let heard =
-            |node| self.clock_reports.heard.get(&node).copied().unwrap_or_default().max(self.clock_reports.final_until);
-        self.members.present().filter(|node| *node != self.id.node).map(move |node| (node, heard(node)))
+        self.members.present().filter(|node| *node != self.id.node).map(|node| (node, self.heard_until(&node)))
+    }
+
+    /// The time up to which this node has heard from a member, directly or through the voters. 0 if it never has.
+    pub fn heard_until(&self, member: &NodeId) -> HybridTime {
+        self.clock_reports.heard.get(member).copied().unwrap_or_default().max(self.clock_reports.final_until)
     }
 
     /// The time by which a member's timestamps were ahead of this host's clock at its last clock report. A delay of the

@@ -133,7 +133,7 @@ impl Quorum {
     pub(crate) fn lock_accepted(&self, replica: &Replica, name: &str) -> Option<LockStatus> {
         let accepted = replica.ballots().acceptor().get(&format!("{GUARD}{name}"))?.accepted.as_ref()?;
         let lock = Guard::decode(Some(&accepted.value)).ok()?.lock;
-        Some(LockStatus::of(name, &lock, replica.lease(name, self.node.now())))
+        Some(LockStatus::of(name, &lock, replica, self.node.now()))
     }
 
     /// Returns the earliest time at which another holder can take the lock. Returns `None` if this node does not watch

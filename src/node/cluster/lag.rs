@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use folkmoot_contract::{Lag, MemberLag};
 use folkmoot_core::clock::{Clock, NodeId};
-use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::{Now, Replica};
 use parking_lot::Mutex;
 
 use crate::Cluster;
@@ -68,6 +68,7 @@ impl Cluster {
             (counts, of_former)
         };
         let (written, _) = after(&Clock::new());
+        let (voters, now) = (replica.ballots().voters(), self.node.now());
         let rows = members.iter().zip(written).map(|(&(id, member), written)| {
             let mut clock = clock_of(&replica, self.node.id(), id).cloned();
             // A member's writes can arrive before its next report. But it has everything that its process wrote.
@@ -85,6 +86,10 @@ impl Cluster {
                 name: member.name.clone(),
                 state: state_of(&replica, id).to_owned(),
                 is_self: *id == self.node.id(),
+                addresses: member.addresses.clone(),
+                version: member.software.trim_start_matches("folkmoot/").to_owned(),
+                voter: voters.is_some_and(|voters| voters.set.iter().any(|voter| voter.node == *id)),
+                last_contact_ms: if *id == self.node.id() { Some(0) } else { last_contact_ms(&replica, id, now) },
                 written,
                 missing: lacks.as_ref().map(|lacks| lacks.iter().copied().fold(lacks_of_former, u64::saturating_add)),
                 behind: clock.is_some_and(is_behind),
@@ -112,6 +117,14 @@ impl Cluster {
         }
         Lag { writers, ..lag }
     }
+}
+
+/// The report of the voters counts only without a link, because it depends on the clocks of two hosts.
+fn last_contact_ms(replica: &Replica, id: &NodeId, now: Now) -> Option<u64> {
+    let direct = replica.peer(id).map(|peer| now.mono_ms().saturating_sub(peer.heard_ms));
+    let reported_at = Some(replica.heard_until(id).ms()).filter(|ms| *ms > 0);
+    let reported = reported_at.map(|ms| now.wall_ms.saturating_sub(ms));
+    if replica.wants_link(id) { direct.or(reported) } else { direct.into_iter().chain(reported).min() }
 }
 
 /// The writes that a member has, as far as the node `own` knows.

@@ -150,8 +150,7 @@ impl Lock {
     /// Asks a quorum for the state of the lock. If somebody holds it, this node starts to watch its lease.
     pub async fn read(&self) -> Result<LockStatus, LockError> {
         let lock = leases::read_lock(&self.node, &self.name).await?;
-        let lease = self.node.inner.replica.read().lease(&self.name, self.node.now());
-        Ok(LockStatus::of(&self.name, &lock, lease))
+        Ok(LockStatus::of(&self.name, &lock, &self.node.inner.replica.read(), self.node.now()))
     }
 
     async fn ask(&self, change: LockChange) -> Result<LockVerdict, QuorumError> {

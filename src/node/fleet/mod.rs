@@ -8,6 +8,7 @@ pub mod knowledge;
 pub(crate) mod messages;
 pub(crate) mod services;
 pub(crate) mod tasks;
+mod vm_status;
 pub(crate) mod vms;
 pub(crate) mod workers;
 pub(crate) mod workflows;

@@ -11,6 +11,8 @@ const REFRESH_MS = 2_000;
 const WATCHED_REFRESH_MS = 30_000;
 /** For answers that also change with time, such as the state of a lease. */
 export const TIMED_REFRESH_MS = 5_000;
+/** The times for documents that can change many times per second, such as tasks. */
+export const BUSY = { everyMs: TIMED_REFRESH_MS, pauseMs: 1_000 };
 /** A hidden tab checks at this interval whether it is visible again. */
 const HIDDEN_MS = 500;
 /** The pause after a request is at least its duration times this factor. So a slow node gets fewer requests. */
@@ -20,7 +22,7 @@ const PAUSE_FACTOR = 4;
 export const needsLogin = signal(null);
 
 /** Returns the JSON of the answer. Throws an error with a text for the user, and the `status` if there is one. */
-export async function request(method, path, { body, headers } = {}) {
+export async function request(method, path, { body, headers, timeoutMs = TIMEOUT_MS } = {}) {
   let answer, json;
   try {
     answer = await fetch(path, {
@@ -28,7 +30,7 @@ export async function request(method, path, { body, headers } = {}) {
       headers: { ...headers, ...(body && { 'content-type': 'application/json' }) },
       body: body && JSON.stringify(body),
       cache: 'no-store',
-      signal: AbortSignal.timeout(TIMEOUT_MS),
+      signal: AbortSignal.timeout(timeoutMs),
     });
     json = JSON.parse(await answer.text(), keepLargeIntegers);
   } catch {

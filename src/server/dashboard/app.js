@@ -2,9 +2,8 @@
 
 import { useEffect, useErrorBoundary } from './vendor/hooks.js';
 import { render } from './vendor/preact.js';
-import { signal } from './vendor/signals.js';
 import { logOut, needsLogin } from './api.js';
-import { alerts, conflicts, editing, nodeName, silentSince, start } from './live.js';
+import { alerts, conflicts, editing, mayWrite, nodeName, silentSince, start, token } from './live.js';
 import { link, route } from './route.js';
 import { compact, time } from './parts/text.js';
 import { empty, failure, html } from './parts/view.js';
@@ -22,6 +21,7 @@ import { Members } from './pages/members.js';
 import { Overview } from './pages/overview.js';
 import { Services } from './pages/services.js';
 import { Tasks } from './pages/tasks.js';
+import { Vm } from './pages/vm.js';
 import { Vms } from './pages/vms.js';
 import { Workers } from './pages/workers.js';
 
@@ -31,11 +31,10 @@ const GROUPS = [
   { Workers, Tasks, VMs: Vms, Locks, Services },
   { Checkpoints, Alerts, Audit },
 ];
-const PAGES = Object.entries(Object.assign({ Conflict, Document }, ...GROUPS));
+const PAGES = Object.entries(Object.assign({ Conflict, Document, VM: Vm }, ...GROUPS));
 const toggleEditing = () => (editing.value = !editing.value);
-const hasCookie = signal(false);
 /** Only these pages can change something. */
-const mayEdit = () => ['conflict', 'document'].includes(route.value.page);
+const mayEdit = () => mayWrite.value && ['conflict', 'document', 'tasks'].includes(route.value.page);
 
 function App() {
   const { page, parameters } = route.value;
@@ -83,7 +82,8 @@ function Controls() {
   const state = silentSince.value ? ['down', 'no answer'] : nodeName.value ? ['alive', 'live'] : ['', 'connecting'];
   return html`<span class="chip ${state[0]}">${nodeName.value}<small>${state[1]}</small></span>
     ${mayEdit() && html`<button aria-pressed=${editing.value} onClick=${toggleEditing}>Edit</button>`}
-    ${hasCookie.value && html`<button onClick=${logOut}>Log out</button>`}`;
+    ${!mayWrite.value && html`<span class="badge">read-only</span>`}
+    ${token.value && html`<button onClick=${logOut}>Log out</button>`}`;
 }
 
 /** Opens the next or the previous page of the navigation. */
@@ -107,8 +107,10 @@ addEventListener('keydown', (event) => {
 });
 addEventListener('hashchange', () => document.querySelector('h1')?.focus());
 
-// Scripts cannot read the cookie. This request succeeds only with a valid cookie, and the page then offers Log out.
-fetch('v1/login', { method: 'POST' }).then((answer) => (hasCookie.value = answer.ok), () => {});
+// Scripts cannot read the cookie. This request succeeds only with a valid cookie, and its answer has the role.
+fetch('v1/login', { method: 'POST' })
+  .then((answer) => answer.json())
+  .then((login) => (token.value = login.token ?? null), () => {});
 start();
 // The first render is a task of its own, because loading the modules is already a long one.
 setTimeout(() => render(html`<${App} />`, document.getElementById('app')));

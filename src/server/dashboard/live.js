@@ -10,9 +10,6 @@ const LAG_EVERY_MS = 400;
 const LAG_MS_PER_MEMBER = 5;
 /** A larger matrix is hard to read. So it shows only the rows and columns with the most missing writes. */
 export const AXIS_MAX = 10;
-const SAMPLES_MAX = 600;
-/** A rate is the mean over this many samples, as in `folkmoot top`. Heartbeats come in bursts, every 2 s. */
-const RATE_SAMPLES = 4;
 /** The node answers a ping each second. After this silence, the data counts as old. */
 const SILENCE_MS = 4_000;
 const RECONNECT_MS = 1_000;
@@ -20,12 +17,15 @@ const PUBLISH_MS = 100;
 /** The page holds at most this many waiting conflicts, and the same number of resolved conflicts. */
 const CONFLICTS_MAX = 5_000;
 
+/** The token of the login. Null without a login: the node then allows everything, or asks for a token. */
+export const token = signal(null);
+export const mayWrite = computed(() => token.value?.role !== 'read');
+/** Only admins can read the documents of system collections. */
+export const isAdmin = computed(() => !token.value || token.value.role === 'admin');
 export const editing = signal(false);
 export const nodeName = signal('');
 /** `{ data, error }` of `/v1/lag`. */
 export const lag = signal({});
-/** About one sample per second: `{ at, writes, rate, worst }`. `worst` is the largest lag. */
-export const samples = signal([]);
 /** `{ data: { waiting, settled, hasMore }, error }`. `hasMore` says which lists are incomplete. */
 export const conflicts = signal({});
 /** `{ data, error }`. */
@@ -48,19 +48,9 @@ export function start() {
   const everyMs = () => Math.max(LAG_EVERY_MS, (lag.value.data?.members.length ?? 0) * LAG_MS_PER_MEMBER);
   follow(`v1/lag?writers=${AXIS_MAX}`, { everyMs }, ({ data, error }) => {
     lag.value = { data: data ?? lag.value.data, error };
-    if (data) sample(data);
   });
   connect();
   setInterval(checkSilence, 1_000);
-}
-
-function sample({ members, writes }) {
-  const [at, last] = [Date.now(), samples.value.at(-1)];
-  if (last && at - last.at < 1_000) return;
-  const first = samples.value.at(-RATE_SAMPLES) ?? samples.value[0];
-  const rate = first ? (Math.max(0, writes - first.writes) * 1_000) / (at - first.at) : null;
-  const worst = Math.max(0, ...members.map((member) => member.missing ?? 0));
-  samples.value = [...samples.value.slice(1 - SAMPLES_MAX), { at, writes, rate, worst }];
 }
 
 let socket;

@@ -3,7 +3,9 @@
 
 use std::collections::BTreeSet;
 
-use folkmoot_contract::{Block, Blocked, CLOCK_OFFSET_MS_MAX, ClockOffset, ClusterView, Evicted, Lag, Left, Peers};
+use folkmoot_contract::{
+    Block, Blocked, CLOCK_OFFSET_MS_MAX, ClockOffset, ClusterView, Evicted, Lag, Left, Peers, Role, Trends,
+};
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::members::eviction::NotLost;
 use folkmoot_node::EvictError;
@@ -11,6 +13,7 @@ use serde::Deserialize;
 
 use super::conflicts::{BY, by};
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, Problem};
 use crate::http::query::Parameter;
 use crate::http::wire::Indexed;
@@ -32,14 +35,17 @@ static WRITERS: Parameter = Parameter::number(
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/cluster", "readCluster", cluster)
-        .for_admins()
+        .needs(Role::Read, Subject::Cluster)
         .says("Shows the cluster as this node sees it: members, unreachable members, digests, counts and alerts.");
     api.on("GET /v1/lag", "readLag", lag)
-        .for_admins()
+        .needs(Role::Read, Subject::Cluster)
         .says("Shows how many writes of each member every other member lacks.")
         .takes(&[&WRITERS]);
+    api.on("GET /v1/trends", "readTrends", trends)
+        .needs(Role::Read, Subject::Cluster)
+        .says("Shows the rate of writes, the lag and the number of tasks over the last 30 minutes.");
     api.on("GET /v1/peers", "listPeers", peers)
-        .for_admins()
+        .needs(Role::Read, Subject::Cluster)
         .says("Lists the peers of this node, and the state of each connection.");
     api.on("DELETE /v1/peers/{id}", "evictPeer", evict)
         .for_admins()
@@ -86,6 +92,10 @@ async fn lag(req: ApiRequest) -> HandlerResult<Lag> {
         Some(writers) => req.node.cluster().lag_of_writers(usize::try_from(writers).unwrap_or(usize::MAX)),
         None => req.node.cluster().lag(),
     })
+}
+
+async fn trends(req: ApiRequest) -> HandlerResult<Trends> {
+    Ok(req.node.cluster().trends())
 }
 
 async fn peers(req: ApiRequest) -> HandlerResult<Peers> {

@@ -1,6 +1,8 @@
 //! `/v1/history`, `/v1/diff`, `/v1/restore` and the parameter `at`: past states of documents.
 
-use folkmoot_contract::{Diff, Document, Findings, History, Listing, RestoreReport, RestoreRequest, Role, Time};
+use folkmoot_contract::{
+    Diff, Document, Findings, History, Listing, RecentChanges, RestoreReport, RestoreRequest, Role, Time,
+};
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 use folkmoot_core::history::archive::Selection;
 use folkmoot_node::recovery::past::{Moment, PastError, PastPage, selection};
@@ -28,6 +30,8 @@ static BEFORE: Parameter =
     Parameter::text("before", TIME_BYTES_MAX, "Only versions before this time: the `next` of the previous page.");
 static AFTER: Parameter =
     Parameter::text("after", NAME_BYTES_MAX, "Continue after this document: the `next` of the previous page.");
+static AFTER_CHANGE: Parameter =
+    Parameter::text("after", TIME_BYTES_MAX, "Continue after this change: the `next` of the previous page.");
 static DOCUMENTS: Parameter = Parameter::text(
     "documents",
     NAME_BYTES_MAX,
@@ -47,6 +51,14 @@ pub(crate) fn operations(api: &mut Operations) {
         .needs(Role::Read, Subject::Handler)
         .says("Lists the documents and fields that differ between two times.")
         .takes(&[&DOCUMENTS, &FROM, &TO, &AFTER, &LIMIT])
+        .problems(OF_THE_PAST);
+    api.on("GET /v1/changes", "listChanges", changes)
+        .needs(Role::Read, Subject::Handler)
+        .says(
+            "Lists the changes of documents since a time, the newest first, each with the node that wrote it. System \
+             documents, workers, services and capacity appear only if `documents` names their collection.",
+        )
+        .takes(&[&DOCUMENTS, &FROM, &AFTER_CHANGE, &LIMIT])
         .problems(OF_THE_PAST);
     api.on("POST /v1/restore", "restoreDocuments", restore)
         .needs(Role::Write, Subject::Handler)
@@ -98,9 +110,27 @@ async fn history(req: ApiRequest) -> HandlerResult<History> {
     Ok(req.node.history().versions(&req.address()?, before, req.params.limit()).await?)
 }
 
-async fn diff(req: ApiRequest) -> HandlerResult<Diff> {
+fn first_moment(req: &ApiRequest) -> HandlerResult<Moment> {
     let missing = || Problem::new(Kind::BadParameter, "the parameter `from` is missing: give a time, such as -1h");
-    let (from, to) = (moment(&req, &FROM)?.ok_or_else(missing)?, moment(&req, &TO)?.unwrap_or(Moment::Now));
+    moment(req, &FROM)?.ok_or_else(missing)
+}
+
+async fn changes(req: ApiRequest) -> HandlerResult<RecentChanges> {
+    let (from, selection) = (first_moment(&req)?, selection(req.params.text(&DOCUMENTS).unwrap_or("*"))?);
+    let after = req.params.text(&AFTER_CHANGE).map(last_change).transpose()?;
+    req.caller.check_any(&selection.prefix)?;
+    req.wait_for_others().await?;
+    let is_visible = |name: &str| req.caller.has_document(name);
+    Ok(req.node.history().changes(&selection, is_visible, &from, after, req.params.limit()).await?)
+}
+
+fn last_change(next: &str) -> HandlerResult<(Time, &str)> {
+    let change = next.split_once(',').and_then(|(at, document)| Some((at.parse().ok()?, document)));
+    change.ok_or_else(|| Problem::new(Kind::BadParameter, "`after` is not valid: use the `next` of the previous page"))
+}
+
+async fn diff(req: ApiRequest) -> HandlerResult<Diff> {
+    let (from, to) = (first_moment(&req)?, moment(&req, &TO)?.unwrap_or(Moment::Now));
     let after = req.params.text(&AFTER).map(str::to_owned);
     let selection = Selection { after, ..selection(req.params.text(&DOCUMENTS).unwrap_or("*"))? };
     req.caller.check_selection(&selection)?;

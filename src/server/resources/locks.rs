@@ -3,15 +3,19 @@
 use std::time::{Duration, Instant};
 
 use folkmoot_contract::{FencingToken, LockGrant, LockReleased, LockRequest, Locks, Role, Voters, VotersVersion};
+use folkmoot_core::document::collections::Property;
 use folkmoot_core::engine::consensus::QuorumError;
-use folkmoot_core::engine::consensus::lock::RequestId;
+use folkmoot_core::engine::consensus::lock::{NAME_MAX, RequestId};
 use folkmoot_node::cluster::lock::acquire_for_client;
 use folkmoot_node::{Grant, LockError};
 
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::{Subject, document_of_lock};
 use crate::http::problem::{Kind, OF_QUORUMS, Problem};
-use crate::http::query::{AFTER, LIMIT};
+use crate::http::query::{AFTER, LIMIT, Parameter};
+
+static SEARCH: Parameter = Parameter::text("search", NAME_MAX, "Only locks whose names contain this text.");
+static PLAIN: Parameter = Parameter::flag("plain", "Leave out the locks of tasks, VMs and other built-in documents.");
 
 pub(crate) const HELD_ADVICE: &str = "to wait for it, use `--wait` (`wait_ms`). To tell holders apart, use `--holder`";
 
@@ -46,9 +50,9 @@ pub(crate) fn operations(api: &mut Operations) {
             "Lists the locks that have a holder, in order of their names. The node must be a voter. It does not ask \
              the other voters, so the list may be out of date.",
         )
-        .takes(&[&AFTER, &LIMIT]);
+        .takes(&[&SEARCH, &PLAIN, &AFTER, &LIMIT]);
     api.on("GET /v1/voters", "readVoters", voters)
-        .for_admins()
+        .needs(Role::Read, Subject::Cluster)
         .says("Lists the voters, and shows whether this node reaches a majority of them.");
     api.on("POST /v1/voters/recover", "recoverVoters", recover)
         .for_admins()
@@ -106,7 +110,11 @@ async fn read(req: ApiRequest) -> HandlerResult<folkmoot_contract::Lock> {
 }
 
 async fn list(req: ApiRequest) -> HandlerResult<Locks> {
-    let is_visible = |name: &str| req.caller.has_document(&document_of_lock(name));
+    let (search, only_plain) = (req.params.text(&SEARCH).unwrap_or_default(), req.params.flag(&PLAIN));
+    let is_plain = |name: &str| name.split_once('/').is_none_or(|(first, _)| !Property::OwnDecisions.holds_for(first));
+    let is_visible = |name: &str| {
+        name.contains(search) && (!only_plain || is_plain(name)) && req.caller.has_document(&document_of_lock(name))
+    };
     let (items, next) = req.node.quorum().locks_held(is_visible, req.params.after(), req.params.limit());
     let voters = req.node.quorum().voters();
     Ok(Locks { items, next, is_voter: voters.is_voter, stale: !voters.quorum })

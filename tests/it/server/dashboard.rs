@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::harness::Cluster;
 
@@ -13,6 +13,20 @@ const SCRIPTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/dashboard");
 async fn an_operator_sees_a_partition_resolves_a_conflict_and_restores_a_document() {
     let _room = Cluster::start_alone(0).await;
     run("operator.js");
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium, Node and the packages of .ci/install"]
+async fn a_reader_sees_every_page_and_no_button_that_writes() {
+    let _room = Cluster::start_alone(0).await;
+    run("reader.js");
+}
+
+#[tokio::test]
+#[ignore = "needs Chromium, Node and the packages of .ci/install"]
+async fn an_operator_finds_failing_work_and_retries_tasks() {
+    let _room = Cluster::start_alone(0).await;
+    run("work.js");
 }
 
 #[tokio::test]
@@ -47,6 +61,41 @@ async fn a_browser_loads_only_the_files_that_have_changed() {
     let compressed = format!("{}-gzip\"", first.header("etag").trim_end_matches('"'));
     assert_eq!(get("/dashboard/app.js", &compressed).await.status, 304);
     assert_eq!(get("/dashboard/api.js", first.header("etag")).await.status, 200);
+}
+
+#[tokio::test]
+async fn the_pages_of_changes_list_each_visible_change_once_and_the_newest_first() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    let list = async |query: &str, headers: &[(&str, &str)]| {
+        let (mut all, mut after) = (Vec::new(), String::new());
+        loop {
+            let path = format!("/v1/changes?from=-1h&limit=2{query}{after}");
+            let page = http.ask("GET", &path, headers, Value::Null).await.ok();
+            let items = page["items"].as_array().unwrap();
+            assert!(items.len() <= 2, "{page}");
+            all.extend(items.iter().map(|item| format!("{} {}", item["change"], item["document"]).replace('"', "")));
+            let Some(next) = page["next"].as_str() else { return all };
+            after = format!("&after={next}");
+        }
+    };
+    // A page ends inside this transaction. The read after it begins a new segment of the history.
+    let writes = ["a", "b", "c"].map(|id| json!({ "op": "put", "collection": "apps", "id": id, "fields": { "n": 1 } }));
+    http.post("/v1/batch", json!({ "writes": writes })).await.ok();
+    let created = ["created apps/c", "created apps/b", "created apps/a"];
+    assert_eq!(list("", &[]).await, created);
+    http.delete("apps/b").await.ok();
+    http.put("notes/x", json!({ "n": 1 })).await.ok();
+    http.put("apps/a", json!({ "n": 2 })).await.ok();
+    let token = http.post("/v1/tokens", json!({ "name": "t", "role": "read", "collections": ["notes"] })).await.ok();
+    assert_eq!(list("", &[]).await, [["changed apps/a", "created notes/x", "deleted apps/b"], created].concat());
+    assert_eq!(list("&documents=tokens/", &[]).await.len(), 1);
+
+    let bearer = format!("Bearer {}", token["secret"].as_str().unwrap());
+    let reader = [("authorization", bearer.as_str())];
+    assert_eq!(list("", &reader).await, ["created notes/x"]);
+    assert_eq!(http.ask("GET", "/v1/changes?from=-1h&documents=tokens/", &reader, Value::Null).await.status, 403);
+    http.get("/v1/changes?from=-1h&after=nonsense").await.refused(400, "bad-parameter");
 }
 
 fn run(script: &str) {

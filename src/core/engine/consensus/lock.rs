@@ -209,8 +209,12 @@ impl Holding {
 
     /// The time that a watcher must wait before it may take the lock, in µs. Each renewal restarts the wait.
     pub fn patience_us(&self) -> u64 {
-        let lease_ms = if self.unclaimed { self.lease_ms.min(CLAIM_MS) } else { self.lease_ms };
+        let lease_ms = self.valid_ms();
         (lease_ms + lease_ms / DRIFT) * 1_000
+    }
+
+    fn valid_ms(&self) -> u64 {
+        if self.unclaimed { self.lease_ms.min(CLAIM_MS) } else { self.lease_ms }
     }
 }
 
@@ -325,6 +329,14 @@ impl Watch {
     /// The time when the lock may be taken if its state does not change, in µs. `None` if the lock is not watched.
     pub fn takeable_us(&self, name: &str) -> Option<u64> {
         self.seen.get(name).map(|seen| seen.takeable_us)
+    }
+
+    /// The rest of the lease in ms, without the margin for the drift of clocks. `None` if this process has not seen
+    /// the start of the lease.
+    pub fn left_ms(&self, name: &str, lock: &Lock, now_us: u64) -> Option<u64> {
+        let held = lock.held.as_ref()?;
+        let seen = self.seen.get(name).filter(|seen| seen.witnessed)?;
+        Some((seen.takeable_us.saturating_sub(now_us) / 1_000).saturating_sub(held.valid_ms() / DRIFT))
     }
 
     /// The lease state of a held lock, as far as this process knows.

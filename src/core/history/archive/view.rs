@@ -1,5 +1,7 @@
 //! Reads the past.
 
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -201,12 +203,7 @@ impl View {
         limit: usize,
         newest_first: bool,
     ) -> Result<Vec<Changed>> {
-        let overlaps =
-            |segment: &&Arc<Segment>| segment.index.earliest <= *range.end() && *range.start() <= segment.index.latest;
-        // Only a base knows the values whose ops are missing.
-        let bases = self.bases.iter().filter(|base| base.summary.covered.overlaps(&self.missing));
-        let segments: Vec<_> = self.ops.iter().chain(bases).filter(overlaps).cloned().collect();
-        let mut merge = Merge::new(&segments, self.replica_table(), selection, Clock::new());
+        let mut merge = Merge::new(&self.segments_within(&range), self.replica_table(), selection, Clock::new());
         let (mut changes, mut range, mut trim_at) = (Vec::new(), range, limit);
         while let Some((document, mut ops)) = merge.next_document()? {
             ops.retain(|op| range.contains(&op.entry.at) && self.live.clock.covers(op.entry.dot));
@@ -221,6 +218,51 @@ impl View {
         }
         trim(&mut changes, &mut range, limit, newest_first);
         Ok(changes)
+    }
+
+    /// The newest changes within `range` whose stamp and document `is_wanted` accepts. Unlike [`View::changes`], it can
+    /// end inside a large transaction, and it reads no segment that is too old for the result. Changes that differ only
+    /// in their writer count as one for `limit`.
+    pub fn newest_changes(
+        &self,
+        selection: &Selection,
+        mut range: RangeInclusive<HybridTime>,
+        is_wanted: impl Fn(HybridTime, &str) -> bool,
+        limit: usize,
+    ) -> Result<Vec<Changed>> {
+        let mut segments = self.segments_within(&range);
+        segments.sort_by_key(|segment| Reverse(segment.index.latest));
+        let mut newest = BTreeMap::<(HybridTime, String), BTreeSet<ReplicaId>>::new();
+        for segment in segments {
+            if segment.index.latest < *range.start() {
+                break;
+            }
+            let mut merge = Merge::new(&[segment], self.replica_table(), selection, Clock::new());
+            while let Some((document, mut ops)) = merge.next_document()? {
+                ops.retain(|op| range.contains(&op.entry.at) && self.live.clock.covers(op.entry.dot));
+                self.live.omitted.filter(document, &mut ops, |_, _| ());
+                for (at, slot) in writes_of(&mut ops).filter(|(at, _)| is_wanted(*at, document)) {
+                    newest.entry((at, document.to_owned())).or_default().insert(*self.replica_table().id(slot));
+                    if newest.len() > limit
+                        && let Some(((dropped, _), _)) = newest.pop_first()
+                    {
+                        range = dropped.max(*range.start())..=*range.end();
+                    }
+                }
+            }
+        }
+        let changes = newest.into_iter().rev().flat_map(|((at, document), writers)| {
+            writers.into_iter().map(move |writer| Changed { at, document: document.clone(), writer })
+        });
+        Ok(changes.collect())
+    }
+
+    fn segments_within(&self, range: &RangeInclusive<HybridTime>) -> Vec<Arc<Segment>> {
+        let overlaps =
+            |segment: &&Arc<Segment>| segment.index.earliest <= *range.end() && *range.start() <= segment.index.latest;
+        // Only a base knows the values whose ops are missing.
+        let bases = self.bases.iter().filter(|base| base.summary.covered.overlaps(&self.missing));
+        self.ops.iter().chain(bases).filter(overlaps).cloned().collect()
     }
 
     /// The latest stamp of the newest ops that `dots` covers. `None` if the archive lacks one of them. Older ops do not

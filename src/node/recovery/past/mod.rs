@@ -3,12 +3,13 @@
 //! `moment` turns the user's words for a time into a stamp. `state` reads the documents at a moment, and `diff`
 //! compares two states. `ahead` finds writes whose stamps are wrong. `versions` follows the changes through time.
 //! `request` checks a restore, `target` decides how far a document can go back, and `restore` writes the result. All
-//! reads use today's schemas and policies.
+//! reads use today's schemas and policies. `recent` lists the latest changes of all documents.
 
 mod ahead;
 mod diff;
 mod error;
 mod moment;
+mod recent;
 mod request;
 mod restore;
 mod state;

@@ -111,7 +111,7 @@ impl History {
         replay_of(&self.node, |_| true, prefix, from).await
     }
 
-    fn version(&self, view: &View, name: &str, at: HybridTime) -> Result<Option<Shown>, PastError> {
+    pub(super) fn version(&self, view: &View, name: &str, at: HybridTime) -> Result<Option<Shown>, PastError> {
         let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
         Ok(found.and_then(|(_, document)| show_past(&self.node, name, &document)))
     }
@@ -199,6 +199,6 @@ fn only_written_at(document: &Document, at: HybridTime) -> Document {
     written
 }
 
-fn previous(at: HybridTime) -> HybridTime {
+pub(super) fn previous(at: HybridTime) -> HybridTime {
     HybridTime(at.0.saturating_sub(1))
 }

@@ -3,16 +3,19 @@
 import { useAnswer } from '../api.js';
 import { alerts } from '../live.js';
 import { PagedTable } from '../parts/listing.js';
-import { duration, many, names, number, time, words } from '../parts/text.js';
+import { duration, many, number, time, words } from '../parts/text.js';
 import { Card, Table, badge, code, html, prose, shown } from '../parts/view.js';
 
 /** The subscription announces only firing alerts. Pending alerts and the values of rules change without an event. */
 const EVERY_MS = 2_000;
 const STATUS_TONES = { ok: 'good', pending: 'warn', firing: 'bad', no_data: 'warn' };
 
-const name = ({ kind, subject }) => html`<strong>${kind}</strong> ${subject.length > 40 ? '' : subject}`;
-const details = ({ text, runbook }) => html`<p class="long">${prose(text)}</p>
-  <p class="long muted">What to do: ${link(runbook)}</p>`;
+const name = ({ kind, subject }) => html`<strong>${kind}</strong><p>${subject.length > 40 ? '' : subject}</p>`;
+const details = (alert) => html`<p class="long">${prose(alert.text)}</p>${adviceOf(alert)}
+  ${alert.runbook && html`<p class="long muted">More: ${link(alert.runbook)}</p>`}`;
+
+export const adviceOf = ({ advice }) =>
+  advice && html`<p class="long advice"><strong>What to do:</strong> ${prose(advice)}</p>`;
 
 const ACTIVE = {
   Alert: name,
@@ -31,7 +34,7 @@ const RESOLVED = {
 const PARTS = {
   Part: ({ name }) => name,
   Points: ({ points, points_max: max }) => badge(`${points} of ${max}`, toneOf(points, max)),
-  'Lowered by': ({ alerts }) => names(alerts),
+  'Lowered by': ({ alerts }) => alerts.map((kind) => html`<p>${kind}</p>`),
 };
 
 const RULES = {

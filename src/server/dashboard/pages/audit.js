@@ -1,16 +1,20 @@
 // The audit of this node, the newest record first.
 
-import { nameOf, titleOf } from '../live.js';
+import { isAdmin, nameOf, titleOf } from '../live.js';
 import { submitTo } from '../route.js';
 import { Listing } from '../parts/listing.js';
 import { many, pairs, time, words } from '../parts/text.js';
 import { code, documentLink, html } from '../parts/view.js';
 
+/** These records are about system documents, which only admins can open. */
+const OF_SYSTEM = ['member_changed', 'policy_changed', 'token_changed'];
+
 const COLUMNS = {
   Time: (record) => time(record.at_ms),
   Event: ({ kind }) => words(kind),
   By: ({ actor }) => actor && nameOf(actor),
-  Document: ({ document }) => document && documentLink(document, titleOf(document)),
+  Document: ({ document, kind }) => document &&
+    (isAdmin.value || !OF_SYSTEM.includes(kind) ? documentLink(document, titleOf(document)) : titleOf(document)),
   Details: ({ detail }) => code(pairs(detail, 100)),
 };
 

@@ -1,27 +1,34 @@
-// The documents that differ from an earlier time.
+// The latest changes of documents, the newest first.
 
 import { titleOf } from '../live.js';
 import { submitTo } from '../route.js';
 import { fieldChanges } from '../parts/diff.js';
 import { Listing } from '../parts/listing.js';
+import { names, time } from '../parts/text.js';
 import { badge, coverageNote, documentLink, html } from '../parts/view.js';
 
-/** A comparison with the past is expensive, and some document changes almost all the time. */
-export const DIFF_PAUSE_MS = 2_000;
+/** Reading the past is expensive, and some document changes almost all the time. */
+export const CHANGES_PAUSE_MS = 2_000;
 
-const COLUMNS = {
-  Document: (diff) => documentLink(diff.document, titleOf(diff.document)),
-  Change: (diff) => badge(diff.change),
-  Fields: (diff) => fieldChanges(diff.fields, 3),
-};
-
-export function Changes({ from = '-15m', documents = '' }) {
+export function Changes({ from = '-24h', documents = '' }) {
   return html`<form onSubmit=${submitTo('changes')}>
       <label class="wide">Documents<input name="documents" defaultValue=${documents} placeholder="vms/" /></label>
       <label>Since<input name="from" defaultValue=${from} placeholder="-2h" required /></label>
       <button>Show</button>
     </form>
-    <${Listing} label="Changes" path="v1/diff" query=${{ from, documents }} columns=${COLUMNS}
-      watch=${documents.replace(/^=|\*$/g, '')} pauseMs=${DIFF_PAUSE_MS}
-      note=${(page) => coverageNote(page.from)} none="No document has changed." />`;
+    <${ChangeList} ...${{ from, documents }} />
+    <p class="muted">System documents, workers and services appear only if you name their collection.</p>`;
+}
+
+export function ChangeList({ from, documents }) {
+  const columns = {
+    Time: ({ at }) => time(at),
+    Author: ({ by }) => names(by),
+    ...(!documents.startsWith('=') && { Document: ({ document }) => documentLink(document, titleOf(document)) }),
+    Change: ({ change }) => badge(change),
+    Fields: ({ fields }) => fieldChanges(fields, 3),
+  };
+  return html`<${Listing} label="Changes" path="v1/changes" query=${{ from, documents }} columns=${columns}
+    watch=${documents.replace(/^=|\*$/g, '')} pauseMs=${CHANGES_PAUSE_MS}
+    note=${(page) => coverageNote(page.coverage)} none="No document has changed." />`;
 }

@@ -9,7 +9,7 @@ import { badge, code, documentLink, empty, html } from '../parts/view.js';
 const COLLECTIONS_MAX = 100;
 
 export function Documents({ collection = '', prefix = '', where = '' }) {
-  // This request visits every document, so the page sends it rarely. It needs the role admin.
+  // This request visits every document, so the page sends it rarely. A limited token gets no answer.
   const counts = Object.entries(useAnswer('v1/cluster', { everyMs: 30_000 }).data?.collections ?? {});
   const columns = {
     Id: ({ id, siblings }) => html`${documentLink(`${collection}/${id}`, id)}${' '}

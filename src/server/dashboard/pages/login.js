@@ -14,8 +14,8 @@ export function Login() {
   return html`<main class="login card">
     <h1>Log in to Folkmoot</h1>
     <p>This node needs a token. To create one, run this command on a host of the cluster:</p>
-    <p>${code('folkmoot token create NAME --role admin --bearer')}</p>
-    <p class="muted">Only the role admin can see members, checkpoints, alerts and the audit.</p>
+    <p>${code('folkmoot token create NAME --role read --bearer')}</p>
+    <p class="muted">The role read sees every page. To make changes, choose the role write.</p>
     ${!window.isSecureContext && html`<p>You cannot log in over plain HTTP. Open this page with https://.</p>`}
     <form onSubmit=${logIn}>
       <label class="wide">Token<input name="token" type="password" autocomplete="off" required autofocus /></label>

@@ -5,15 +5,28 @@ import { Charts } from '../parts/chart.js';
 import { byName, stateOf } from '../parts/fleet.js';
 import { Listing, PagedTable } from '../parts/listing.js';
 import { duration, names, number, time } from '../parts/text.js';
-import { badge, code, html, shown } from '../parts/view.js';
+import { badge, html, shown } from '../parts/view.js';
 
 const MEMBER = {
   Member: (member) => html`${member.name} ${member.self && html`<span class="muted">this node</span>`}`,
   State: (member) => badge(stateOf(member)),
+  Voter: ({ voter }) => (voter ? badge('voter', 'busy') : html`<span class="muted">no</span>`),
+  Address: ({ addresses }) => html`<span title=${addresses.join('\n')}>${addressOf(addresses)}</span>`,
+  Version: ({ version }) => (version === ownVersion() ? version : [version, ' ', badge('differs', 'warn')]),
+  'Last contact': ({ last_contact_ms: ms }) => (ms === null ? 'unknown' : ms < 1_000 ? 'now' : `${duration(ms)} ago`),
   'Missing writes': (member) => (member.lacks ? number(member.missing) : 'unknown'),
   'Own writes': (member) => number(member.written),
-  Id: (member) => code(member.node),
+  Id: ({ node }) => html`<span class="id" title=${node}>${node}</span>`,
 };
+
+const ownVersion = () => lag.peek().data.members.find((member) => member.self)?.version;
+
+/** Turns `/ip4/10.0.0.1/tcp/7118` into `10.0.0.1:7118`. Prefers an address that other hosts can use. */
+function addressOf(addresses) {
+  const best = addresses.find((address) => !/^\/ip(4\/127\.|6\/::1\/)/.test(address)) ?? addresses[0] ?? '';
+  const [, family, host, , port] = best.split('/');
+  return port ? `${family === 'ip6' ? `[${host}]` : host}:${port}` : best;
+}
 
 const PARTITION = {
   Began: (partition) => time(partition.from_ms),
@@ -26,9 +39,9 @@ const PARTITION = {
 
 export function Members() {
   return html`<div class="card"><${MemberTable} /></div>
-    <${Charts} />
+    <${Charts} fields=${['write_rate', 'lag']} />
     <h2>Past partitions</h2>
-    <${Listing} label="Past partitions" path="v1/partitions" cursor="before" columns=${PARTITION} watch="partitions/"
+    <${Listing} label="Past partitions" path="v1/partitions" cursor="before" columns=${PARTITION} everyMs=${5_000}
       none="No finished partition has been reported." />`;
 }
 

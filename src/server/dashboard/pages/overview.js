@@ -1,4 +1,4 @@
-// The state of the fleet on one page: missing writes, conflicts and recent changes.
+// The state of the fleet on one page: failing work, missing writes, conflicts and recent changes.
 
 import { useAnswer } from '../api.js';
 import { alerts, conflicts, lag, silentSince } from '../live.js';
@@ -6,46 +6,51 @@ import { link } from '../route.js';
 import { Charts } from '../parts/chart.js';
 import { fieldChanges } from '../parts/diff.js';
 import { byName, isAway, isReached, Matrix, PartitionMap } from '../parts/fleet.js';
-import { many, names, words } from '../parts/text.js';
+import { many, names, time, words } from '../parts/text.js';
 import { badge, Card, documentLink, empty, html, prose, shown } from '../parts/view.js';
-import { DIFF_PAUSE_MS } from './changes.js';
+import { useWork, Work, workFindings } from '../parts/work.js';
+import { adviceOf } from './alerts.js';
+import { CHANGES_PAUSE_MS } from './changes.js';
 import { conflictLink } from './conflicts.js';
 
 const LINES_MAX = 3;
 const ALERTS_EVERY_MS = 10_000;
-/** The nodes write these collections all the time. */
-const ROUTINE = /^(members|workers|partitions)\//;
 
 export function Overview() {
   // The WebSocket sends the firing alerts. The health score changes with them.
   const { data } = useAnswer('v1/alerts', { version: alerts.value, everyMs: ALERTS_EVERY_MS });
   const firing = alerts.value.data ?? [];
-  return html`<${Verdict} firing=${firing} />
+  const work = useWork();
+  return html`<${Verdict} firing=${firing} work=${work} />
+    <${Work} ...${work} />
+    <${Charts} />
     <div class="columns">
       <div class="stack">
         <${Card} title="Missing writes" more=${[link('members'), 'All members']}><${Fleet} /><//>
-        <${Rates} />
+        <${Card} title="Latest changes" more=${[link('changes'), 'All changes']}><${Changes} /><//>
       </div>
       <div class="stack">
         ${data && html`<${Health} ...${data.health} firing=${firing} />`}
         <${Card} title="Conflicts" more=${[link('conflicts'), 'All conflicts']}><${Conflicts} /><//>
-        <${Card} title="Changes in the last 15 min" more=${[link('changes'), 'All changes']}><${Changes} /><//>
       </div>
     </div>`;
 }
 
-function Verdict({ firing }) {
+function Verdict({ firing, work }) {
   const voters = useAnswer('v1/voters').data;
   const members = lag.value.data?.members;
   if (!members) return null;
-  const [first, ...rest] = findings(members, voters, firing);
+  const [first, ...rest] = findings(members, voters, firing, work);
+  const linkTo = ({ page, parameters }, text) => html`<a href=${link(page.toLowerCase(), parameters)}>${text}</a>`;
+  const others = rest.filter(({ page }) => page);
   const settled = conflicts.value.data?.settled.length;
   return html`<div class="verdict ${first.tone}">
     <h2 aria-live="polite">${first.title}</h2>
-    <p>${prose(first.advice)} ${first.page && html`<a href=${link(first.page)}>Show the ${first.page}</a>`}</p>
-    ${rest.map(({ title, advice, page }) => html`<p>
-      <strong>${page ? html`<a href=${link(page)}>${title}</a>` : title}.</strong> ${prose(advice)}
-    </p>`)}
+    <p>${prose(first.advice)} ${first.page && linkTo(first, `Show the ${first.page}`)}</p>
+    ${rest.map(({ title, advice, page }) => !page && html`<p><strong>${title}.</strong> ${prose(advice)}</p>`)}
+    ${others.length > 0 && html`<ul>
+      ${others.map((finding) => html`<li class="chip ${finding.tone}">${linkTo(finding, finding.title)}</li>`)}
+    </ul>`}
     ${settled > 0 && html`<p>
       ${over('settled')}${many(settled, 'conflict')} ${settled === 1 ? 'was' : 'were'} resolved by a rule.
       ${' '}<a href=${link('conflicts')}>Review ${settled === 1 ? 'it' : 'them'}</a>.
@@ -56,7 +61,7 @@ function Verdict({ firing }) {
 const over = (list) => (conflicts.value.data.hasMore[list] ? 'Over ' : '');
 
 /** Lists what is wrong and what to do, the most urgent first. */
-function findings(members, voters, firing) {
+function findings(members, voters, firing, work) {
   if (silentSince.value || lag.value.error) {
     const advice = 'Open the dashboard of another node.';
     return [{ tone: 'warn', title: 'The state of the fleet is unknown', advice }];
@@ -83,6 +88,7 @@ function findings(members, voters, firing) {
       title: 'This node cannot reach a majority of the voters',
       advice: 'It refuses locks, VM starts and task claims. `folkmoot voters` lists the voters.',
     },
+    ...workFindings(work),
     behind.length > 0 && {
       tone: 'warn',
       title: `${subject(behind)} behind`,
@@ -104,8 +110,8 @@ function findings(members, voters, firing) {
   ].filter(Boolean).sort((a, b) => (b.tone === 'bad') - (a.tone === 'bad'));
   if (found.length) return found;
   // A missing answer may hide a problem.
-  if (!voters || !conflicts.value.data || !alerts.value.data) {
-    return [{ tone: '', title: 'Checking the fleet…', advice: 'The page waits for the voters, conflicts and alerts.' }];
+  if (!voters || !conflicts.value.data || !alerts.value.data || Object.values(work).some(({ data }) => !data)) {
+    return [{ tone: '', title: 'Checking the fleet…', advice: 'The page waits for more answers of the node.' }];
   }
   const reached = members.filter(isReached).length;
   const title = reached === members.length ? 'The fleet is whole' : 'All peers of this node are connected';
@@ -116,8 +122,8 @@ function findings(members, voters, firing) {
 /** The score, the parts that have lost points, and the alerts that cause it. */
 function Health({ score, parts, firing }) {
   const lowered = parts.filter((part) => part.points < part.points_max);
-  const line = ({ kind, severity, text }) => html`${words(kind)} ${badge(severity)}
-    <p class="muted brief" title=${text}>${prose(text)}</p>`;
+  const line = (alert) => html`<strong>${words(alert.kind)}</strong> ${badge(alert.severity)}
+    <p class="muted">${prose(alert.text)}</p>${adviceOf(alert)}`;
   return html`<${Card} title="Health ${score} of 100" more=${[link('alerts'), 'All alerts']}>
     ${lowered.length > 0 && html`<p class="muted">
       Points left: ${lowered.map((part) => `${part.name} ${part.points} of ${part.points_max}`).join(' · ')}
@@ -126,10 +132,9 @@ function Health({ score, parts, firing }) {
   <//>`;
 }
 
-const Rates = () => lag.value.data && html`<${Charts} />`;
-
 function Fleet() {
-  return shown(lag.value, (data) => html`<${PartitionMap} ...${data} /><${Matrix} ...${data} />`);
+  return shown(lag.value, (data) => html`<${PartitionMap} ...${data} />
+    ${data.members.length > 1 && html`<${Matrix} ...${data} />`}`);
 }
 
 function Conflicts() {
@@ -143,12 +148,11 @@ function Conflicts() {
 }
 
 function Changes() {
-  const options = { watch: '', pauseMs: DIFF_PAUSE_MS };
-  return shown(useAnswer('v1/diff?from=-15m&limit=500', options), ({ items, next }) => {
-    const changes = items.filter(({ document }) => !ROUTINE.test(document));
-    const line = ({ document, change, fields }) =>
-      html`${documentLink(document)} ${badge(change)} ${fieldChanges(fields.slice(0, 1), 1)}`;
-    return lines(changes, next ? 'Too many changes to show here.' : 'No document has changed.', line, next);
+  const options = { watch: '', pauseMs: CHANGES_PAUSE_MS };
+  return shown(useAnswer(`v1/changes?from=-1h&limit=${LINES_MAX}`, options), ({ items, next }) => {
+    const line = ({ document, change, fields, at, by }) => html`<span>${documentLink(document)} ${badge(change)}</span>
+      <span class="muted">${time(at).slice(11)} by ${names(by)}</span>${fieldChanges(fields.slice(0, 1), 1)}`;
+    return lines(items, next ? 'The latest writes changed nothing.' : 'No change in the last hour.', line);
   });
 }
 

@@ -1,23 +1,42 @@
 // The services, and the results of their health checks.
 
-import { TIMED_REFRESH_MS } from '../api.js';
-import { Listing } from '../parts/listing.js';
+import { BUSY, useAnswer } from '../api.js';
+import { link } from '../route.js';
+import { Tiles } from '../parts/counts.js';
+import { PagedTable } from '../parts/listing.js';
 import { duration } from '../parts/text.js';
-import { badge, html } from '../parts/view.js';
+import { badge, documentLink, html, shown } from '../parts/view.js';
+
+/** A cluster checks at most this many services, so one answer has all of them. */
+const SERVICES_MAX = 1_000;
+export const SERVICE_TONES = { available: 'good', unchecked: 'idle', degraded: 'warn', unavailable: 'bad' };
+
+export const useServices = () => useAnswer(`v1/services?limit=${SERVICES_MAX}`, { watch: 'services/', ...BUSY });
+
+/** A degraded service has failed its last check, but its breaker is still closed. */
+export function stateOfService({ available, health, last_check: check }) {
+  if (available) return health === 'failing' ? 'degraded' : 'available';
+  return check ? 'unavailable' : 'unchecked';
+}
+
+export function serviceCounts(services) {
+  const count = (state) => services.filter((service) => stateOfService(service) === state).length;
+  return Object.fromEntries(Object.keys(SERVICE_TONES).map((state) => [state, count(state)]));
+}
+
+export const lastCheck = ({ last_check: check }) =>
+  check ? `${answer(check.answer)}, ${duration(check.age_ms)} ago on ${check.node}` : 'never';
 
 const COLUMNS = {
-  Service: ({ name }) => name,
+  Service: ({ name }) => documentLink(`services/${name}`, name),
   Health: ({ health, stale }) => [badge(health), stale && badge('stale', 'warn')],
   Available: ({ available }) => (available ? 'yes' : 'no'),
   Breaker: ({ breaker }) => badge(breaker),
   Failures: ({ failures }) => failures,
-  'Last check': ({ last_check: check }) =>
-    check ? `${answer(check.answer)}, ${duration(check.age_ms)} ago on ${check.node}` : 'never',
+  'Last check': lastCheck,
 };
 
-/**
- * The same texts as in the command line. Keep them equal to `Display for Answer` in src/fleet/services/answer.rs.
- */
+/** The same texts as in the command line. Keep them equal to `Display for Answer` in src/fleet/services/answer.rs. */
 const OUTCOMES = {
   passed: 'passed',
   bad_status: 'bad HTTP status',
@@ -35,7 +54,14 @@ const CODES = { bad_status: 'HTTP status', exited: 'exit code' };
 const answer = ({ outcome, code }) =>
   Number.isInteger(code) && CODES[outcome] ? `${CODES[outcome]} ${code}` : (OUTCOMES[outcome] ?? outcome);
 
-export function Services() {
-  return html`<${Listing} label="Services" path="v1/services" watch="services/" everyMs=${TIMED_REFRESH_MS}
-    columns=${COLUMNS} none=${'No services. Add one with `folkmoot service add`.'} />`;
+export function Services({ state = '' }) {
+  const urgency = (service) => Object.keys(SERVICE_TONES).indexOf(stateOfService(service));
+  const isWanted = (service) => !state || stateOfService(service) === state;
+  return shown(useServices(), ({ items, next }) => html`
+    <${Tiles} counts=${serviceCounts(items)} tones=${SERVICE_TONES} current=${state}
+      linkTo=${(state) => link('services', { state })} />
+    ${next && html`<p class="note">This page shows only the first ${SERVICES_MAX} services.</p>`}
+    <div class="card"><${PagedTable} label="Services" columns=${COLUMNS}
+      rows=${items.filter(isWanted).sort((a, b) => urgency(b) - urgency(a))}
+      none=${state ? 'No service has this state.' : 'No services. Add one with `folkmoot service add`.'} /></div>`);
 }

@@ -1,22 +1,92 @@
-// The tasks of all queues.
+// The queues with their counts, and their tasks. Failed tasks can be retried: one, or all of a queue.
 
-import { TIMED_REFRESH_MS } from '../api.js';
-import { link } from '../route.js';
-import { Listing } from '../parts/listing.js';
-import { cut, json, time } from '../parts/text.js';
-import { badge, code, documentLink, html } from '../parts/view.js';
+import { useState } from '../vendor/hooks.js';
+import { BUSY, request, useAnswer } from '../api.js';
+import { editing } from '../live.js';
+import { link, submitTo } from '../route.js';
+import { Action, editHint } from '../parts/action.js';
+import { Bar, Tiles } from '../parts/counts.js';
+import { Listing, PagedTable } from '../parts/listing.js';
+import { cut, duration, json, many, number, time } from '../parts/text.js';
+import { badge, code, documentLink, html, shown } from '../parts/view.js';
 
-const STATES = ['', 'pending', 'claimed', 'running', 'done', 'failed', 'cancelled'];
+const QUEUES_PER_PAGE = 8;
+/** One request retries hundreds of tasks, and the voters decide each of them. */
+const RETRY_TIMEOUT_MS = 60_000;
+export const TASK_TONES = {
+  pending: 'waits',
+  claimed: 'busy',
+  running: 'busy',
+  done: 'good',
+  cancelled: 'idle',
+  failed: 'bad',
+};
+const STATES = Object.keys(TASK_TONES);
 
-const COLUMNS = {
+/** The counts are cheap to read. A watch would send an event for each step of each task. */
+export const useQueues = (version) => useAnswer('v1/queues', { version });
+
+export function taskCounts(queues) {
+  const count = (state) => queues.reduce((sum, { tasks }) => sum + (tasks[state] ?? 0), 0);
+  return Object.fromEntries(STATES.map((state) => [state, count(state)]));
+}
+
+export function Tasks({ queue = '', state = '', prefix = '' }) {
+  const [report, onDone] = useState();
+  return html`${shown(useQueues(report), ({ items }) => html`<${Queues} ...${{ items, queue, state, onDone }} />`)}
+    ${report && html`<p class="note good" role="status">
+      Retried ${many(report.retried, 'task')}. ${report.skipped > 0 && `Skipped ${number(report.skipped)}.`}
+    </p>`}
+    <form onSubmit=${submitTo('tasks')}>
+      <input type="hidden" name="state" value=${state} />
+      <label class="wide">Id begins with<input name="prefix" defaultValue=${prefix} /></label>
+      <label>Queue<input name="queue" defaultValue=${queue} /></label>
+      <button>Find</button>
+    </form>
+    <${Listing} label="Tasks" path="v1/tasks" query=${{ queue, state, prefix }} watch="tasks/" ...${BUSY}
+      columns=${taskColumns(onDone)} keyOf=${({ id }) => id}
+      none=${queue || state || prefix ? 'No task matches.' : 'No tasks. Add one with `folkmoot queue push`.'} />`;
+}
+
+function Queues({ items, queue, state, onDone }) {
+  const rows = items.filter((each) => !queue || each.queue === queue).sort((a, b) => !a.tasks.failed - !b.tasks.failed);
+  const counts = taskCounts(rows);
+  return html`<${Tiles} counts=${counts} tones=${TASK_TONES} current=${state}
+      linkTo=${(state) => link('tasks', { queue, state })} />
+    ${items.length > 0 && html`<section class="card">
+      <div class="card-head">
+        <h2>${queue ? html`<a href=${link('tasks', { state })}>All queues</a> / ${queue}` : 'Queues'}</h2>
+        ${counts.failed > 0 && editHint('retry')}
+      </div>
+      <${PagedTable} label="Queues" columns=${queueColumns(onDone)} rows=${rows} rowsMax=${QUEUES_PER_PAGE}
+        keyOf=${({ queue }) => queue} none="This queue has no tasks." />
+    </section>`}`;
+}
+
+function queueColumns(onDone) {
+  const count = (state) => ({ queue, tasks }) => tasks[state]
+    ? html`<a class=${TASK_TONES[state]} href=${link('tasks', { queue, state })}>${number(tasks[state])}</a>`
+    : html`<span class="muted">0</span>`;
+  const retry = ({ queue, tasks }) => tasks.failed > 0 && html`<${RetryQueue} ...${{ queue, onDone }} />`;
+  return {
+    Queue: ({ queue }) => html`<a href=${link('tasks', { queue })}>${queue}</a>`,
+    States: ({ tasks }) => html`<${Bar} counts=${tasks} tones=${TASK_TONES} />`,
+    ...Object.fromEntries(STATES.map((state) => [state[0].toUpperCase() + state.slice(1), count(state)])),
+    'Longest wait': ({ waiting_ms: ms }) => ms != null && duration(ms),
+    ...(editing.value && { Action: retry }),
+  };
+}
+
+const taskColumns = (onDone) => ({
   Task: ({ id }) => documentLink(`tasks/${id}`, id),
-  State: (task) => [badge(task.state), task.stale?.length > 0 && badge('stale', 'warn')],
+  State: ({ state, stale }) => [badge(state, TASK_TONES[state]), stale?.length > 0 && badge('stale', 'warn')],
+  ...(editing.value && { Action: ({ id, state }) => state === 'failed' && html`<${Retry} ...${{ id, onDone }} />` }),
   Queue: ({ queue }) => queue,
   Worker: ({ worker }) => worker,
   Attempt: (task) => `${task.attempt} of ${task.max_attempts}`,
   Created: (task) => time(task.created_ms),
   Details: details,
-};
+});
 
 function details(task) {
   if (task.error) return code(`error: ${cut(task.error, 120)}`);
@@ -24,12 +94,31 @@ function details(task) {
   return field && code(`${field}: ${json(task[field], 60)}`);
 }
 
-export function Tasks({ state = '' }) {
-  return html`<div class="tabs">
-      ${STATES.map((each) => html`
-        <a href=${link('tasks', { state: each })} aria-current=${each === state}>${each || 'all'}</a>`)}
-    </div>
-    <${Listing} label="Tasks" path="v1/tasks" query=${{ state }} watch="tasks/" everyMs=${TIMED_REFRESH_MS}
-      columns=${COLUMNS}
-      none=${state ? 'No task has this state.' : 'No tasks. Add one with `folkmoot queue push`.'} />`;
+function Retry({ id, onDone }) {
+  const path = `v1/tasks/${encodeURIComponent(id)}`;
+  const send = (isPreview) => (isPreview ? request('GET', path) : request('POST', `${path}/retry`));
+  const show = (task) => html`<p>The task ${code(id)} will run again.</p>${details(task)}`;
+  return html`<${Action} label="Retry" confirm="Retry the task" ...${{ send, show }}
+    effect=${({ state, error }) => [state, error]} onDone=${() => onDone({ retried: 1 })} />`;
+}
+
+function RetryQueue({ queue, onDone }) {
+  const path = `v1/queues/${encodeURIComponent(queue)}`;
+  async function send(isPreview) {
+    if (isPreview) return request('GET', path);
+    let [retried, skipped, after] = [0, 0];
+    do {
+      const page = await request('POST', `${path}/retry`, { body: { after }, timeoutMs: RETRY_TIMEOUT_MS });
+      [retried, skipped, after] = [retried + page.retried, skipped + page.skipped, page.next];
+      // If a later request fails, the user still sees what was done.
+      onDone({ retried, skipped });
+    } while (after);
+    return { retried, skipped };
+  }
+  const show = ({ tasks }) => html`<p>
+    All failed tasks of ${code(queue)} will run again. The queue now has ${many(tasks.failed ?? 0, 'failed task')}.
+  </p>`;
+  // The count is not part of the effect. In a busy queue, it would differ at each confirmation.
+  return html`<${Action} label="Retry failed" confirm="Retry all" ...${{ send, show, onDone }}
+    effect=${() => queue} />`;
 }

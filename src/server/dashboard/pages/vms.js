@@ -1,20 +1,67 @@
 // The VMs, and the hosts that run them.
 
-import { TIMED_REFRESH_MS } from '../api.js';
+import { BUSY, useAnswer } from '../api.js';
+import { link, submitTo } from '../route.js';
+import { Tiles, total } from '../parts/counts.js';
 import { Listing } from '../parts/listing.js';
-import { bytes, many } from '../parts/text.js';
-import { badge, documentLink, html } from '../parts/view.js';
+import { bytes, cut, many, names, number } from '../parts/text.js';
+import { badge, Card, html, Table } from '../parts/view.js';
+
+export const VM_TONES = {
+  running: 'good',
+  migrating: 'busy',
+  paused: 'waits',
+  stopped: 'idle',
+  unreachable: 'warn',
+  expired: 'bad',
+  split: 'bad',
+};
+export const VM_FAILING = ['split', 'expired', 'unreachable'];
+
+export const useVmSummary = () => useAnswer('v1/vm-summary', { watch: 'vms/', ...BUSY });
+export const vmLink = ({ id }) => html`<a href=${link('vm', { id })} title=${id}>${cut(id, 36)}</a>`;
+export const vmBadge = ({ condition }) =>
+  badge(condition === 'unreachable' ? 'host_unreachable' : condition, VM_TONES[condition]);
+export const sizeOf = ({ size }) => size && `${many(size.cpus, 'CPU')}, ${bytes(size.memory_mb * 2 ** 20)}`;
+export const hostsOf = (vm) => [...new Set([vm.host, ...vm.running_on])].filter(Boolean);
+
+/** Says what is wrong with a failing VM. */
+export const trouble = (vm) => ({
+  split: `${names(vm.running_on)} report that they run it`,
+  expired: `The lease of ${names(hostsOf(vm))} ran out`,
+  unreachable: `Its host ${names(vm.unreachable_hosts)} is unreachable`,
+})[vm.condition];
 
 const COLUMNS = {
-  VM: ({ id }) => documentLink(`vms/${id}`, id),
-  Power: (vm) => [badge(vm.power), vm.split && badge('split'), vm.stale?.length > 0 && badge('stale', 'warn')],
-  Host: ({ host, migration }) => (migration ? `${migration.from} → ${migration.to}` : host),
-  Lease: ({ lease }) => badge(lease),
-  Size: ({ size }) => size && `${many(size.cpus, 'CPU')}, ${bytes(size.memory_mb * 2 ** 20)}`,
+  VM: vmLink,
+  State: (vm) => [vmBadge(vm), vm.stale?.length > 0 && badge('stale', 'warn')],
+  Host: (vm) => [
+    hostsOf(vm).map((host, index) => html`${index > 0 && ', '}<a href=${link('vms', { search: host })}>${host}</a>
+      ${vm.condition !== 'unreachable' && vm.unreachable_hosts.includes(host) && [' ', badge('unreachable', 'warn')]}`),
+    vm.migration && ` → ${vm.migration.to}`,
+  ],
+  Lease: ({ lease }) => lease,
+  Size: sizeOf,
   Restarts: ({ restarts }) => restarts,
 };
 
-export function Vms() {
-  return html`<${Listing} label="VMs" path="v1/vms" watch="vms/" everyMs=${TIMED_REFRESH_MS}
-    columns=${COLUMNS} none=${'No VMs. Create one with `folkmoot vm create`.'} />`;
+const toneOf = (vm) => vm.split && 'bad';
+
+export function Vms({ condition = '', search = '' }) {
+  const summary = useVmSummary().data;
+  const failing = summary && !condition && !search ? total(summary.counts, VM_FAILING) : 0;
+  const part = failing > summary?.failing.length ? `${summary.failing.length} of ` : '';
+  return html`${summary && html`<${Tiles} counts=${summary.counts} tones=${VM_TONES} current=${condition}
+      linkTo=${(condition) => link('vms', { condition })} />`}
+    ${failing > 0 && html`<${Card} title="Failing · ${part}${number(failing)}">
+      <${Table} label="Failing VMs" columns=${COLUMNS} rows=${summary.failing} toneOf=${toneOf} />
+    <//>`}
+    <form onSubmit=${submitTo('vms')}>
+      <input type="hidden" name="condition" value=${condition} />
+      <label class="wide">VM or host<input name="search" defaultValue=${search} /></label>
+      <button>Find</button>
+    </form>
+    <${Listing} label="VMs" path="v1/vms" query=${{ condition, search }} watch="vms/" ...${BUSY}
+      columns=${COLUMNS} toneOf=${toneOf}
+      none=${condition || search ? 'No VM matches.' : 'No VMs. Create one with `folkmoot vm create`.'} />`;
 }

@@ -1,7 +1,7 @@
 // Each write has two steps. The node returns a preview, and then the user confirms it.
 
 import { useEffect, useRef, useState } from '../vendor/hooks.js';
-import { editing } from '../live.js';
+import { editing, mayWrite } from '../live.js';
 import { failure, html } from './view.js';
 
 /**
@@ -47,6 +47,6 @@ export function Action({ label, confirm, send, show, effect, onDone }) {
 }
 
 /** Pages are read-only until the user chooses Edit, here or at the top. */
-export const editHint = (goal) => !editing.value && html`<p>
+export const editHint = (goal) => mayWrite.value && !editing.value && html`<p>
   <button onClick=${() => (editing.value = true)}>Edit to ${goal}</button>
 </p>`;

@@ -1,60 +1,73 @@
-// Draws the samples over time. The samples begin when the user opens the dashboard.
+// Draws the samples that the node has taken in the last 30 minutes.
 
 import { useEffect, useRef, useState } from '../vendor/hooks.js';
-import { samples } from '../live.js';
-import { compact, number, time } from './text.js';
+import { useAnswer } from '../api.js';
+import { compact, duration, number, time } from './text.js';
 import { html } from './view.js';
 
-const HEIGHT = 110;
-const SPAN_S_MIN = 60;
+const HEIGHT = 84;
+/** The node takes a sample at this interval. */
+const EVERY_MS = 4_000;
 const DARK = matchMedia('(prefers-color-scheme: dark)');
+/** The title and the unit of each field of a sample. */
+const FIELDS = {
+  write_rate: ['Writes', 'per second'],
+  lag: ['Lag of live members', ''],
+  pending_tasks: ['Pending tasks', ''],
+  running_tasks: ['Running tasks', ''],
+};
 
-export function Charts() {
-  return html`<div class="siblings">
-    <${Chart} title="All writes" field="rate" unit="per second" />
-    <${Chart} title="Largest lag" field="worst" unit="missing" />
-  </div>`;
+export function Charts({ fields = Object.keys(FIELDS) }) {
+  const samples = useAnswer('v1/trends', { everyMs: EVERY_MS }).data?.samples;
+  if (!samples) return null;
+  return html`<div class="charts">${fields.map((field) => html`<${Chart} ...${{ field, samples }} />`)}</div>`;
 }
 
-/** `field` names the value of a sample. */
-function Chart({ title, field, unit }) {
-  const [box, [plot, setPlot], all] = [useRef(), useState(), samples.value];
+function Chart({ field, samples }) {
+  const [box, [plot, setPlot], [pointed, setPointed]] = [useRef(), useState(), useState()];
+  const [title, unit] = FIELDS[field];
   useEffect(() => {
     // The library is large. It loads after the first render, so that no single task blocks the page for long.
     let remove;
-    const draw = (uPlot) => box.current && (remove = create(uPlot, box.current, setPlot));
+    const draw = (uPlot) => box.current && (remove = create(uPlot, box.current, setPlot, setPointed));
     // If the node does not answer, the chart stays empty. The page reports the silence.
     import('../vendor/uplot.js').then((library) => setTimeout(draw, 0, library.default), () => {});
     return () => remove?.();
   }, []);
-  useEffect(() => plot?.setData([all.map(({ at }) => at / 1e3), all.map((sample) => sample[field])]), [all, plot]);
-  const now = all.at(-1)?.[field];
+  useEffect(() => {
+    const now = Date.now();
+    plot?.setData([samples.map(({ age_ms: age }) => (now - age) / 1e3), samples.map((sample) => sample[field])]);
+  }, [samples, plot]);
+  const value = (samples[pointed] ?? samples.at(-1))?.[field];
+  const detail = samples[pointed] ? `at ${time(plot.data[0][pointed] * 1e3).slice(11)}` : unit;
   return html`<section class="card">
-    <div class="card-head"><h2>${title}</h2><span>${now != null && `${number(Math.round(now))} ${unit}`}</span></div>
+    <div class="card-head">
+      <h2>${title}</h2>
+      ${value !== undefined && html`<span>${number(value)} <span class="muted">${detail}</span></span>`}
+    </div>
     <div class="chart" ref=${box} role="img" aria-label="${title} over time"></div>
+    <p class="period"><span>${samples.length > 1 && `${duration(samples[0].age_ms)} ago`}</span><span>now</span></p>
   </section>`;
 }
 
-/** Passes the new plot to `onPlot`. Returns a function that removes it. */
-function create(uPlot, box, onPlot) {
+/** Passes the new plot to `onPlot`, and the index under the pointer to `onPoint`. Returns a function to remove it. */
+function create(uPlot, box, onPlot, onPoint) {
   const colour = (name) => () => getComputedStyle(box).getPropertyValue(name);
-  const axis = { stroke: colour('--muted'), grid: { stroke: colour('--line'), width: 1 }, ticks: { show: false } };
-  function timeRange() {
-    const [first, last] = [0, -1].map((index) => (samples.peek().at(index)?.at ?? Date.now()) / 1e3);
-    return [Math.min(first, last - SPAN_S_MIN), last];
-  }
+  const [grid, font] = [{ stroke: colour('--line'), width: 1 }, `11px ${colour('font-family')()}`];
+  const axis = { stroke: colour('--muted'), grid, font, ticks: { show: false } };
   const plot = new uPlot({
     width: box.clientWidth,
     height: HEIGHT,
-    padding: [8, 24, 0, 0],
+    padding: [8, 0, 6, 0],
     legend: { show: false },
-    cursor: { show: false },
-    scales: { x: { range: timeRange }, y: { range: (_plot, _min, max) => [0, Math.max(10, max * 1.1)] } },
+    cursor: { y: false, drag: { x: false } },
+    hooks: { setCursor: [({ cursor }) => onPoint(cursor.idx)] },
+    scales: { x: { time: false }, y: { range: (_plot, _min, max) => [0, Math.max(10, max * 1.1)] } },
     axes: [
-      { ...axis, size: 24, space: 80, values: (_plot, ticks) => ticks.map((tick) => time(tick * 1e3).slice(11)) },
-      { ...axis, size: 40, space: 24, values: (_plot, ticks) => ticks.map(compact) },
+      { show: false },
+      { ...axis, size: 38, space: 20, values: (_plot, ticks) => ticks.map(compact) },
     ],
-    series: [{}, { stroke: colour('--accent'), fill: colour('--good-soft'), width: 2, points: { show: false } }],
+    series: [{}, { stroke: colour('--accent'), fill: colour('--good-soft'), width: 1.5, points: { show: false } }],
   }, [[], []], box);
   const sizes = new ResizeObserver(([{ contentRect: { width } }]) => plot.setSize({ width, height: HEIGHT }));
   const redraw = () => plot.redraw();

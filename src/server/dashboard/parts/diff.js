@@ -25,7 +25,8 @@ export function marked(value, other) {
 }
 
 /** Shows the first `max` entries of `{ field, before, after }`, one on each line. */
-export function fieldChanges(fields, max) {
+export function fieldChanges(changes, max) {
+  const fields = changes.flatMap(narrowed);
   return html`<ul class="changes">
     ${fields.slice(0, max).map(({ field, before, after }) => html`<li>
       ${field}${' '}
@@ -34,4 +35,14 @@ export function fieldChanges(fields, max) {
     </li>`)}
     ${fields.length > max && html`<li class="muted">and ${fields.length - max} more</li>`}
   </ul>`;
+}
+
+/** Reduces the change of an object to the keys that differ. Cut off, the two whole objects could look the same. */
+function narrowed({ field, before, after }) {
+  const isObject = (value) => value && Object.getPrototypeOf(value) === Object.prototype;
+  if (!isObject(before) || !isObject(after)) return [{ field, before, after }];
+  const [old, now] = [before, after].map((object) => new Map(Object.entries(object)));
+  return Object.keys({ ...before, ...after })
+    .filter((key) => textOf(old.get(key)) !== textOf(now.get(key)))
+    .flatMap((key) => narrowed({ field: `${field}.${key}`, before: old.get(key), after: now.get(key) }));
 }

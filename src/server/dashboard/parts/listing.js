@@ -12,28 +12,30 @@ export function Listing(props) {
   return html`<${Pages} key=${withQuery(props.path, props.query ?? {})} ...${props} />`;
 }
 
-function Pages({ path, query, cursor = 'after', watch, everyMs, pauseMs, note, ...table }) {
+function Pages({ path, query, cursor = 'after', watch, everyMs, pauseMs, note, none, ...table }) {
   const [cursors, setCursors] = useState([]);
   const url = withQuery(path, { ...query, limit: ROWS_MAX, [cursor]: cursors.at(-1) });
   const answer = useAnswer(url, { watch, everyMs, pauseMs });
   const next = answer.data?.next;
+  const noneOf = (page) =>
+    next != null ? 'Nothing on this page. More may follow.' : typeof none === 'function' ? none(page) : none;
   return html`<div class="card">
     ${shown(answer, (page) => html`
       ${page.stale && html`<p class="note">This node cannot reach a quorum, so this list may be out of date.</p>`}
       ${page.warning && html`<p class="note">${prose(page.warning)}</p>`}
       ${note?.(page)}
-      <${Table} ...${table} rows=${page.items} />`)}
+      <${Table} ...${table} rows=${page.items} none=${noneOf(page)} />`)}
     <${Pager} page=${cursors.length} hasNext=${next != null}
       turn=${(step) => setCursors(step > 0 ? [...cursors, next] : cursors.slice(0, -1))} />
   </div>`;
 }
 
 /** A list that the browser already has. */
-export function PagedTable({ rows, ...table }) {
+export function PagedTable({ rows, rowsMax = ROWS_MAX, ...table }) {
   const [wanted, setPage] = useState(0);
-  const last = Math.max(0, Math.ceil(rows.length / ROWS_MAX) - 1);
+  const last = Math.max(0, Math.ceil(rows.length / rowsMax) - 1);
   const page = Math.min(wanted, last);
-  return html`<${Table} ...${table} rows=${rows.slice(page * ROWS_MAX, (page + 1) * ROWS_MAX)} />
+  return html`<${Table} ...${table} rows=${rows.slice(page * rowsMax, (page + 1) * rowsMax)} />
     <${Pager} page=${page} hasNext=${page < last} turn=${(step) => setPage(page + step)} />`;
 }
 

@@ -35,6 +35,14 @@ export function duration(ms) {
   return `${Math.round(ms / size)} ${unit}`;
 }
 
+/** The two largest units, as in `4 min 10 s`. */
+export function countdown(ms) {
+  const seconds = Math.ceil(ms / 1e3);
+  const parts = { h: Math.floor(seconds / 3_600), min: Math.floor(seconds / 60) % 60, s: seconds % 60 };
+  const units = (parts.h ? ['h', 'min'] : ['min', 's']).filter((unit) => parts[unit]);
+  return units.map((unit) => `${parts[unit]} ${unit}`).join(' ') || '0 s';
+}
+
 export function bytes(count) {
   const power = Math.min(4, Math.floor(Math.log2(count || 1) / 10));
   return `${Number((count / 1024 ** power).toFixed(1))} ${['B', 'KiB', 'MiB', 'GiB', 'TiB'][power]}`;

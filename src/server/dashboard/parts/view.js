@@ -24,6 +24,8 @@ export function documentLink(name, text = name) {
 }
 
 export const code = (text) => html`<code>${text}</code>`;
+/** One line of details. A longer text is cut off. */
+export const brief = (text) => html`<p class="muted brief" title=${text}>${text}</p>`;
 export const empty = (text) => html`<p class="empty">${text}</p>`;
 
 /** Shows a text of the node. The parts between backticks are commands. */
@@ -42,15 +44,15 @@ export function Card({ title, more, children }) {
   </section>`;
 }
 
-/** `columns` maps each heading to a function that shows the cell of a row. */
-export function Table({ label, columns, rows, none }) {
+/** `columns` maps each heading to a function that shows the cell of a row. `toneOf` can colour a whole row. */
+export function Table({ label, columns, rows, none, toneOf, keyOf }) {
   if (!rows.length) return empty(prose(none));
   // On a phone, each cell shows its own heading.
   const cells = (row) => Object.entries(columns).map(([name, cell]) => html`<td data-name=${name}>${cell(row)}</td>`);
   return html`<div class="scroll" tabindex="0" role="group" aria-label=${label}>
     <table class="rows">
       <thead><tr>${Object.keys(columns).map((heading) => html`<th scope="col">${heading}</th>`)}</tr></thead>
-      <tbody>${rows.map((row) => html`<tr>${cells(row)}</tr>`)}</tbody>
+      <tbody>${rows.map((row) => html`<tr key=${keyOf?.(row)} class=${toneOf?.(row)}>${cells(row)}</tr>`)}</tbody>
     </table>
   </div>`;
 }

@@ -1,0 +1,56 @@
+// One VM: what is wrong with it, the hosts that run it, its configuration, and its latest changes.
+
+import { BUSY, useAnswer } from '../api.js';
+import { link } from '../route.js';
+import { bytes, names, pairs } from '../parts/text.js';
+import { badge, Card, code, html, prose, shown, Table } from '../parts/view.js';
+import { ChangeList } from './changes.js';
+import { hostsOf, sizeOf, trouble, VM_TONES, vmBadge } from './vms.js';
+
+const ADVICE = {
+  split: 'Two copies can damage the disks. End the VM’s process on each host without the lease. Then report that ' +
+    'with `folkmoot vm stop`, with the worker and the token of that host.',
+  expired: 'The host has not reported a stop. Check that the VM no longer runs there. Then start it with ' +
+    '`folkmoot vm run`.',
+  unreachable: 'The VM may still run. If its host cannot renew the lease, another worker can take the VM. Run ' +
+    '`folkmoot doctor` on the host.',
+};
+
+export function Vm({ id = '' }) {
+  const name = `vms/${id}`;
+  return shown(useAnswer(`v1/vms/${encodeURIComponent(id)}`, { watch: name, ...BUSY }), (vm) => html`
+    ${trouble(vm) && html`<div class="verdict ${VM_TONES[vm.condition]}">
+      <h2>${trouble(vm)}</h2><p>${prose(ADVICE[vm.condition])}</p>
+    </div>`}
+    ${vm.stale?.length > 0 && html`<p class="note">This node cannot reach a quorum, so the host may have changed.</p>`}
+    <div class="siblings">
+      <${Card} title=${[id, ' ', vmBadge(vm)]} more=${[link('document', { name }), 'Document']}>${facts(vm)}<//>
+      <${Card} title="Hosts">
+        <${Table} label="Hosts" columns=${hostColumns(vm)} rows=${hostsOf(vm)} none="No host runs this VM." />
+      <//>
+    </div>
+    <h2>Changes in the last 7 days</h2>
+    <${ChangeList} documents="=${name}" from="-168h" />`);
+}
+
+function facts(vm) {
+  const all = {
+    Power: [vm.power, vm.keep_stopped && prose('. No worker starts it until `folkmoot vm start`')],
+    Migration: vm.migration && `${vm.migration.from} → ${vm.migration.to}`,
+    Size: sizeOf(vm),
+    Disks: Object.entries(vm.disks).map(([disk, mb]) => `${disk} ${bytes(mb * 2 ** 20)}`).join(', '),
+    Network: pairs(vm.network) && code(pairs(vm.network)),
+    Snapshots: names(vm.snapshots),
+    Restarts: `${vm.restarts}`,
+  };
+  return html`<dl>${Object.entries(all).map(([term, value]) => value && html`<dt>${term}</dt><dd>${value}</dd>`)}</dl>`;
+}
+
+const hostColumns = (vm) => ({
+  Host: (host) => html`<a href=${link('vms', { search: host })}>${host}</a>${' '}
+    ${vm.unreachable_hosts.includes(host) && badge('unreachable', 'warn')}`,
+  Reports: (host) => (vm.running_on.includes(host) ? 'running' : 'not running'),
+  Lease: (host) => (host === vm.host ? badge(vm.lease) : badge('no_lease', 'bad')),
+  Supervised: (host) => (vm.supervised_on.includes(host) ? 'yes' : 'no'),
+  Token: (host) => vm.running_under[host],
+});
