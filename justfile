@@ -93,6 +93,10 @@ crash rounds="20":
 nights count="100" seed="1":
     FOLKMOOT_NIGHTS={{count}} FOLKMOOT_SEED={{seed}} cargo test --locked --test it -- --nocapture jobs::nights
 
+# Run a real qemu on three hosts, with kills, pauses, cuts and migrations. It must never run twice. Needs root.
+qemu faults="50" seed="1":
+    FOLKMOOT_FAULTS={{faults}} FOLKMOOT_SEED={{seed}} cargo test --locked --test it -- --ignored --nocapture jobs::qemu
+
 # Test checkpoints in S3 against moto, an imitation of S3. Needs `just install`.
 s3:
     .ci/run s3
@@ -123,6 +127,12 @@ fuzz-api venv="target/schemathesis":
 # Test all three clients under random faults. Needs `just install`.
 clients faults="1000" seed="1":
     export FOLKMOOT_FAULTS={{faults}} FOLKMOOT_SEED={{seed}}; {{it}} conformance::all_clients
+
+# Make a million increments with one token, while answers get lost and the node restarts.
+increments count="1000000" sessions="32":
+    cargo build --locked --release
+    export FOLKMOOT_PROGRAM="${CARGO_TARGET_DIR:-$PWD/target}/release/folkmoot" \
+        FOLKMOOT_INCREMENTS={{count}} FOLKMOOT_SESSIONS={{sessions}}; {{it}} repeats::one_token
 
 # Run one test suite against the Python client's store for LangGraph and against InMemoryStore. Needs `just install`.
 langgraph:

@@ -22,7 +22,7 @@ const verbs = {
     const times = { failoverWaitMs: failover_wait_ms, timeoutMs: timeout_ms, backoff };
     client = new fm.Client({ nodes, token, caFile: ca_file, queueMax: queue_max, onWarning() {}, ...times });
   },
-  put: ({ name, fields }) => client.put(name, fields),
+  put: ({ name, fields, priority }) => client.put(name, fields, { priority }),
   patch: ({ name, patch, upsert, if_match }) => client.patch(name, patch, { upsert, ifMatch: if_match }),
   delete: ({ name }) => client.delete(name),
   get: ({ name }) => client.get(name),

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import signal
 import socket
 import time
 import urllib.error
@@ -49,6 +50,8 @@ class Node:
         self.url = f"http://127.0.0.1:{self.api.number}"
         self.address = f"/ip4/127.0.0.1/tcp/{self.peers.number}"
         self._command = [program, "run", "--json", "--exit-with-parent", "--chaos", "--mdns=off", "--host-report=off"]
+        # The nodes remember 100 clients.
+        self._command += ["--idempotency-keys=1000"]
         self._command += [f"--data-dir={data}", f"--name={data.name}", f"--listen={self.address}"]
         self._command += [f"--api=127.0.0.1:{self.api.number}", *([f"--join={first.address}"] if first else [])]
 
@@ -68,9 +71,16 @@ class Node:
             self._process.kill() if crash else self._process.terminate()
             await self._process.wait()
 
-    async def ask(self, method: str, path: str, body: Any = None, clock: str | None = None) -> Any:
+    def freeze(self) -> None:
+        self._process.send_signal(signal.SIGSTOP)
+
+    def thaw(self) -> None:
+        self._process.send_signal(signal.SIGCONT)
+
+    async def ask(self, method: str, path: str, body: Any = None, clock: str | None = None, write: str = "") -> Any:
         """Returns the answer, or the problem."""
         headers = {"content-type": "application/json"} | ({"folkmoot-clock": clock} if clock else {})
+        headers |= {"folkmoot-write": write} if write else {}
         data = None if body is None else json.dumps(body).encode()
 
         def send() -> Any:

@@ -172,10 +172,6 @@ class Faults:
         await self._write()
         await victim.stop(crash)
         await self._write()
-        # The promise holds only if the restarted node first reaches a member that has all writes that it sent.
-        one, other = (node for node in self._cluster.nodes if node is not victim)
-        await self._cluster.share(one, other)
-        await self._cluster.share(other, one)
         await victim.start()
 
     def _wanted(self) -> dict[str, Any]:

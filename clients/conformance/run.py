@@ -60,6 +60,8 @@ async def check(args: argparse.Namespace, directory: Path, cleanup: AsyncExitSta
     await asyncio.gather(manual.check(cluster, found), *map(play, clients))
     await scenes.lagging_node(cluster, clients)
     await scenes.lost_node(cluster, clients)
+    await scenes.frozen_node(cluster, clients)
+    await scenes.forgotten_client(cluster, clients)
     summary = await Faults(cluster, clients, args.seed).run(args.faults)
     print(f"passed: {', '.join(found)}; seed {args.seed}; {summary}")
 

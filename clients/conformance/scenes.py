@@ -3,7 +3,7 @@
 import asyncio
 from typing import Any
 
-from cluster import Cluster, expect, until
+from cluster import LIMIT, Cluster, expect, until
 from driver import Driver
 from post import Post
 from view import View
@@ -77,6 +77,26 @@ async def offline(cluster: Cluster, client: Driver) -> None:
     expect(["ok" in await client.result(write) for write in sent], [True] * 3, client.name)
     expect(await cluster.nodes[2].documents(collection), {"a": {"version": 3}}, client.name)
     await client.network.up()
+
+
+async def priorities(cluster: Cluster, client: Driver) -> None:
+    """Urgent writes go first, and displace low ones. The writes of one document keep their order."""
+    collection = f"priorities-{client.name}"
+    client.network.down(0, 1, 2)
+    client.network.writes.clear()
+    await client.open(queue_max=6)
+    queued = zip("abcdebf", ["low", "low", "low", "normal", "high", "high", "urgent"])
+    sent = [
+        client.send("put", name=f"{collection}/{id}", fields={"version": n}, priority=priority)
+        for n, (id, priority) in enumerate(queued)
+    ]
+    expect((await client.result(sent.pop(2))).get("error"), "queue-full", f"{client.name}: the displaced write")
+    await client.fails("queue-full", "put", name=f"{collection}/g", fields={}, priority="low")
+    await client.network.up()
+    await client.ok("flush")
+    expect("".join(line[-1] for _, _, line in client.network.writes), "febbda", f"{client.name}: the order")
+    expect(["ok" in await client.result(write) for write in sent], [True] * 6, client.name)
+    expect((await client.ok("get", name=f"{collection}/b"))["fields"], {"version": 5}, client.name)
 
 
 async def backoff(cluster: Cluster, client: Driver) -> None:
@@ -232,4 +252,60 @@ async def lost_node(cluster: Cluster, clients: list[Driver]) -> None:
     expect(await cluster.nodes[1].documents("lost"), wanted, "after the partition")
 
 
-OF_ONE_CLIENT = [documents, tokens_and_tls, offline, backoff, resume, messages, worker]
+async def frozen_node(cluster: Cluster, clients: list[Driver]) -> None:
+    """Reads and unsent writes leave a frozen node without a timeout. A write that the node may have stays there."""
+    frozen, options = cluster.nodes[0], {"timeout_ms": 10 * LIMIT * 1000, "failover_wait_ms": 5_000}
+
+    def increment(client: Driver, kind: str) -> asyncio.Future[Any]:
+        return client.send("patch", name=f"frozen/{kind}-{client.name}", patch=INCREMENT, upsert=True)
+
+    async def lose_request(client: Driver) -> list[asyncio.Future[Any]]:
+        await client.open(**options)
+        trap = client.network.trap("request", goes_down=True)
+        results = [increment(client, "sent"), increment(client, "queued")]
+        await until(f"{client.name} sends a write", lambda: trap.has_sprung)
+        return results
+
+    async def move(client: Driver, results: list[asyncio.Future[Any]]) -> None:
+        await client.network.up()
+        await client.open(**options)
+        results.append(client.send("get", name="frozen/nothing"))
+        await client.open(**options)
+        results.append(increment(client, "new"))
+        # The timeout of the Rust client cannot be longer than 45 s.
+        _, waiting = await asyncio.wait(results, timeout=40)
+        expect(len(waiting), 0, f"{client.name}: requests that wait for the frozen node")
+        expect([it.result().get("error") for it in results], ["outcome-unknown", None, None, None], client.name)
+
+    started = await asyncio.gather(*map(lose_request, clients))
+    frozen.freeze()
+    await asyncio.gather(*map(move, clients, started))
+    frozen.thaw()
+    for node in cluster.nodes[1:]:
+        await cluster.share(node, frozen)
+    sent, moved = (
+        {f"{kind}-{client.name}": {"count": 1} for client in clients for kind in kinds}
+        for kinds in (["sent"], ["queued", "new"])
+    )
+    expect(sent | await frozen.documents("frozen"), sent | moved, "after the freeze")
+
+
+async def forgotten_client(cluster: Cluster, clients: list[Driver]) -> None:
+    """The record of a client expires before its repeat. The write does not count again, and the client goes on."""
+    node, results = cluster.nodes[0], []
+    for client in clients:
+        await client.open(nodes=client.network.urls[:1])
+        trap = client.network.trap("answer", goes_down=True)
+        results.append(client.send("patch", name=f"forgotten/{client.name}", patch=INCREMENT, upsert=True))
+        await until(f"{client.name} loses an answer", lambda: trap.has_sprung)
+    for _ in range(100):
+        ticket = (await node.ask("GET", "/v1/ticket"))["ticket"]
+        await node.ask("PUT", "/v1/docs/crowd/a", {}, write=f"{ticket}:1")
+    for client, result in zip(clients, results):
+        await client.network.up()
+        expect((await client.result(result)).get("error"), "outcome-unknown", client.name)
+        await client.ok("patch", name=f"forgotten/{client.name}", patch=INCREMENT)
+    expect(await node.documents("forgotten"), {client.name: {"count": 2} for client in clients}, "the counters")
+
+
+OF_ONE_CLIENT = [documents, tokens_and_tls, offline, priorities, backoff, resume, messages, worker]

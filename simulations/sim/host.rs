@@ -109,6 +109,7 @@ impl DerefMut for Lent {
 #[derive(Debug)]
 pub struct Process {
     pub replica: Lent,
+    pub started_us: u64,
     /// The process as its workflows see it.
     pub sim_host: SimHost,
     /// The next planned wake-up of its workflows, µs.

@@ -45,6 +45,7 @@
 //! | [`workload`], `conflicting_writes`, `locks`, `decisions`, `tasks`, `placements`, `vms`, `fences` | clients |
 //! | `cache`, `metrics` | clients of the cache; workers that publish metrics, and get work by them |
 //! | `messages` | senders and receivers of messages |
+//! | `repeats` | clients that number their writes, and repeat them |
 //! | `services` | mock services that the nodes check |
 //! | `checkpoints` | chains of checkpoints, and a restore at the end |
 //! | `alert_tests` | tests that cause the condition of each built-in alert |
@@ -92,6 +93,7 @@ mod preset_members;
 pub mod probe;
 mod processes;
 mod quorum_requests;
+mod repeats;
 pub mod report;
 #[doc(hidden)]
 pub mod rng;

@@ -141,6 +141,11 @@ probes! {
     MessageExpired, "a node removes expired messages";
     SenderMoved, "a sender continues at another node";
     ReceiverRestarted, "a receiver loses its position, and continues after its stored acknowledgement";
+    RepeatRecognised, "a node recognises the repeat of a numbered write";
+    RepeatExpired, "a node refuses a write, because the id of its client has expired";
+    RepeatOvertaken, "a node refuses a write that arrives after a later write of its client";
+    RepeatWaits, "a restarted node delays a repeat until it has heard from all members";
+    RepeatAfterRestart, "a restarted node applies a write that no member has";
     Evicted, "a quorum evicts a lost member";
     EvictionRefused, "an eviction is refused because there is no quorum";
     CameBack, "an evicted member returns and announces itself";

@@ -87,6 +87,7 @@ impl World {
             replica,
             history,
             sim_host,
+            started_us: self.now_us,
             wakes_us: 0,
             shadow,
             thaw: None,

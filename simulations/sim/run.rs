@@ -210,6 +210,7 @@ impl World {
             self.record_verdict(host, verdict);
         }
         let in_use: Vec<_> = stayers.iter().map(|host| self.disk_epoch(*host)).collect();
+        self.check_repeats_at_end(&in_use);
         for host in stayers {
             self.collect_probes(host);
             let Some(process) = &self.hosts[host].process else { continue };

@@ -281,6 +281,15 @@ fn planted_bugs_of_the_messages_are_found() {
 
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+fn planted_bugs_of_the_repeats_are_found() {
+    use Mutant::{ClientsPileUp, HorizonStays, LateWriteApplied, RepeatedAnywhere, RestartUnheeded};
+    for mutant in [LateWriteApplied, HorizonStays, RepeatedAnywhere, RestartUnheeded, ClientsPileUp] {
+        check_found("repeats-count-once", mutant, "repeats");
+    }
+}
+
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn planted_bugs_of_the_services_are_found() {
     for mutant in [Mutant::FailuresAddedUp, Mutant::StandbyTrusted, Mutant::NeverTakenOver, Mutant::ChecksSkipped] {
         check_found("services-are-watched", mutant, "services");

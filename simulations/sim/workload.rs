@@ -83,6 +83,8 @@ pub enum Kind {
     Remove,
     /// A person reopens a conflict that was resolved before.
     Reopen,
+    /// Makes a numbered increment, or repeats one whose answer was lost.
+    Repeat,
     /// Changes the schema of the collection that `Dispute` writes to.
     Schema,
     /// Adds or removes a service that the nodes check, or lets a service fail or recover.
@@ -303,7 +305,7 @@ impl WorkloadGenerator {
                 return;
             }
             Kind::Cache | Kind::Metric | Kind::Service => return transaction.asks = Some(kind),
-            Kind::Message => return transaction.asks = Some(kind),
+            Kind::Message | Kind::Repeat => return transaction.asks = Some(kind),
             Kind::Settle => return transaction.conflict_action = Some(ConflictAction::Settle),
             Kind::Reopen => return transaction.conflict_action = Some(ConflictAction::Reopen),
             Kind::Lock | Kind::Decide | Kind::Task | Kind::Place | Kind::Fence | Kind::Vm => {

@@ -34,6 +34,7 @@ use super::placements::Placements;
 use super::plan::Plan;
 use super::probe::{Probe, Probes};
 use super::quorum_requests::Question;
+use super::repeats::Repeats;
 use super::rng::Rng;
 use super::run_metrics::Spread;
 use super::services::Services;
@@ -112,6 +113,7 @@ pub struct World {
     pub(super) caches: Caches,
     pub(super) metrics: Metrics,
     pub(super) messages: Messages,
+    pub(super) repeats: Repeats,
     pub(super) fences: Fences,
     pub(super) flows: Flows,
     pub(super) vms: Vms,
@@ -189,6 +191,7 @@ impl World {
             caches: Caches::new(seed),
             metrics: Metrics::new(seed),
             messages: Messages::new(seed),
+            repeats: Repeats::new(seed),
             fences: Fences::new(seed),
             vms: Vms::new(seed),
             services: Services::new(seed, scenario.cluster.nodes),

@@ -113,8 +113,8 @@ pub enum SessionError {
     /// The request may have been applied, or may be applied later.
     #[error("the request may have been applied, so read the state before you repeat it: {0}")]
     OutcomeUnknown(String),
-    /// The write was not queued, and will not be sent.
-    #[error("the write was not queued, because the queue holds at most {writes_max} writes and {bytes_max} bytes")]
+    /// The write will not be sent. It was not queued, or it had the priority `low` and another write took its place.
+    #[error("the write was not sent, because the queue holds at most {writes_max} writes and {bytes_max} bytes")]
     QueueFull {
         /// The limit for the number of queued writes.
         writes_max: usize,
@@ -135,10 +135,14 @@ impl SessionError {
     /// True if another node, or a later attempt, may succeed.
     pub(super) fn is_temporary(&self) -> bool {
         match self {
-            Self::Refused(problem) => matches!(problem.status, 408 | 429 | 503),
+            Self::Refused(problem) => matches!(problem.status, 408 | 429 | 503) || self.is_stale_ticket(),
             Self::Unavailable(_) | Self::Untrusted(_) | Self::OutcomeUnknown(_) => true,
             Self::QueueFull { .. } | Self::Invalid(_) => false,
         }
+    }
+
+    pub(super) fn is_stale_ticket(&self) -> bool {
+        self.code() == Some("stale-ticket")
     }
 
     pub(super) fn is_behind(&self) -> bool {

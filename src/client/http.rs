@@ -205,7 +205,7 @@ impl Client {
     /// Sends one request and reads the whole answer.
     pub async fn send(&self, method: Method, path: &str, body: Option<Body>, terms: &Terms) -> Result<Answer, Error> {
         let reads = is_read(&method, path);
-        self.exchange(method, path, body, terms).await.map_err(|mut error| {
+        self.exchange(method, path, body, terms, None).await.map_err(|mut error| {
             if let Error::NoAnswer { is_write, .. } = &mut error {
                 *is_write = !reads;
             }
@@ -213,10 +213,21 @@ impl Client {
         })
     }
 
-    async fn exchange(&self, method: Method, path: &str, body: Option<Body>, terms: &Terms) -> Result<Answer, Error> {
+    /// `number` is the ticket and the number of a session's write.
+    pub(super) async fn exchange(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Body>,
+        terms: &Terms,
+        number: Option<&str>,
+    ) -> Result<Answer, Error> {
         let mut request = self.request(method, path)?.timeout(ANSWER_TIMEOUT);
         if let Some(clock) = &terms.clock {
             request = request.header("folkmoot-clock", clock);
+        }
+        if let Some(number) = number {
+            request = request.header("folkmoot-write", number);
         }
         if let Some(tag) = &terms.if_match {
             request = request.header("if-match", tag);

@@ -18,9 +18,10 @@ pub struct Inbox {
 }
 
 impl Session {
-    /// Sends a message. The write is queued like any other, so the messages of a session keep their order.
+    /// Sends a message. The write is queued with the priority of the message, if it has one.
     pub fn send(&self, message: &NewMessage) -> Result<Pending<Sent>, SessionError> {
-        self.enqueue(Method::POST, "/v1/messages", Some(Body::json(json!(message))))
+        let session = self.with_priority(message.priority.unwrap_or(self.priority));
+        session.enqueue(Method::POST, "/v1/messages", Some(Body::json(json!(message))))
     }
 
     /// The messages to `name` and to all.

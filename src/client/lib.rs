@@ -37,6 +37,7 @@
 // The hidden modules serve the command line and the lab. They are not part of the API.
 #[doc(hidden)]
 pub mod address;
+mod backlog;
 mod connection;
 mod documents;
 mod error;
@@ -65,6 +66,7 @@ pub use failover::{DECISION_TIME, Failover};
 pub use folkmoot_contract::boot_clock::boot_time;
 pub use folkmoot_contract::{Document, Event};
 pub use folkmoot_core::document::Address;
+pub use folkmoot_fleet::messages::Priority;
 pub use holding::{Holding, Leased};
 pub use http::{API_DEFAULT, Answer, Body, Client, Terms};
 pub use inbox::Inbox;

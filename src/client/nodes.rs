@@ -1,8 +1,10 @@
 //! Sends the requests of a session to its nodes, and moves to the next node after a failure.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 
-use futures::future::join_all;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 use reqwest::Method;
 use tokio::sync::watch;
@@ -10,6 +12,11 @@ use tokio::sync::watch;
 use super::http::is_read;
 use super::retry::{Retry, Seen};
 use super::{Answer, Body, Client, SessionError, SessionOptions, Terms};
+
+/// After this time without an answer, the session checks that the node still runs.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
+/// The time limit of that check. Even a busy node answers it at once.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Request {
@@ -34,12 +41,15 @@ pub(super) struct Nodes {
     pub seen: Mutex<Seen>,
     pub is_closed: watch::Sender<bool>,
     current: AtomicUsize,
+    /// For each node, the end of its last check, and whether it hung. All waiting requests share one check.
+    checks: Vec<tokio::sync::Mutex<Option<(Instant, bool)>>>,
 }
 
 impl Nodes {
     pub(super) fn new(clients: Vec<Client>, options: SessionOptions) -> Self {
         let is_closed = watch::Sender::new(false);
-        Self { clients, options, seen: Mutex::default(), is_closed, current: AtomicUsize::new(0) }
+        let checks = clients.iter().map(|_| tokio::sync::Mutex::default()).collect();
+        Self { clients, options, checks, seen: Mutex::default(), is_closed, current: AtomicUsize::new(0) }
     }
 
     pub(super) fn current(&self) -> usize {
@@ -65,17 +75,24 @@ impl Nodes {
         following
     }
 
-    /// One attempt at one node.
+    /// One attempt at one node. It ends early if this node hangs while another node answers.
     pub(super) async fn send(
         &self,
         node: usize,
         request: &Request,
         clock: Option<String>,
+        number: Option<&str>,
     ) -> Result<Answer, SessionError> {
         let (client, terms) = (&self.clients[node], Terms { clock, ..request.terms.clone() });
-        let sent = client.send(request.method.clone(), &request.path, request.body.clone(), &terms);
+        let sent = client.exchange(request.method.clone(), &request.path, request.body.clone(), &terms, number);
         let late = |_| SessionError::OutcomeUnknown(format!("{} did not answer in time", client.api()));
-        Ok(tokio::time::timeout(self.options.timeout, sent).await.map_err(late)??)
+        tokio::select! {
+            biased;
+            answer = tokio::time::timeout(self.options.timeout, sent) => Ok(answer.map_err(late)??),
+            () = self.until_hung(node), if self.clients.len() > 1 => {
+                Err(SessionError::OutcomeUnknown(format!("{} has stopped answering", client.api())))
+            }
+        }
     }
 
     /// Tries each node, without a pause. Only a read is repeated after a node may have received it.
@@ -86,7 +103,7 @@ impl Nodes {
         // Allow one extra attempt, because the first may fail on an idle connection that is broken.
         let (mut node, mut failures, mut is_any_behind) = (self.current(), 0, false);
         loop {
-            let error = match self.send(node, request, self.clock()).await {
+            let error = match self.send(node, request, self.clock(), None).await {
                 Err(SessionError::OutcomeUnknown(cause)) if is_read(&request.method, &request.path) => {
                     SessionError::Unavailable(cause)
                 }
@@ -107,11 +124,30 @@ impl Nodes {
         }
     }
 
-    /// False if this host seems to be offline.
-    pub(super) async fn any_answers(&self) -> bool {
-        let probe = Request::get("/healthz".to_owned());
-        let probes: Vec<_> = (0..self.clients.len()).map(|node| self.send(node, &probe, None)).collect();
-        join_all(probes).await.iter().any(Result::is_ok)
+    /// True if a node other than `besides` answers. Otherwise this host may be offline.
+    pub(super) async fn any_answers(&self, besides: Option<usize>) -> bool {
+        let others = (0..self.clients.len()).filter(|node| Some(*node) != besides);
+        let probes: FuturesUnordered<_> = others.map(|node| self.answers(node)).collect();
+        probes.any(std::future::ready).await
+    }
+
+    async fn answers(&self, node: usize) -> bool {
+        let probe = tokio::time::timeout(PROBE_TIMEOUT, self.clients[node].get("/healthz")).await;
+        probe.is_ok_and(|answer| answer.err().is_none_or(|error| error.status().is_some_and(|status| status < 500)))
+    }
+
+    async fn until_hung(&self, node: usize) {
+        loop {
+            tokio::time::sleep(SILENCE_MAX).await;
+            let mut check = self.checks[node].lock().await;
+            if check.is_none_or(|(at, _)| at.elapsed() >= SILENCE_MAX) {
+                let hangs = !self.answers(node).await && self.any_answers(Some(node)).await;
+                *check = Some((Instant::now(), hangs));
+            }
+            if check.is_some_and(|(_, hangs)| hangs) {
+                return;
+            }
+        }
     }
 }
 
@@ -119,13 +155,14 @@ impl Nodes {
 mod tests {
     use std::sync::Arc;
     use std::sync::atomic::AtomicBool;
-    use std::time::Duration;
 
     use axum::Router;
     use axum::http::{HeaderMap, StatusCode};
     use axum::routing::any;
+    use futures::future::join_all;
 
     use super::*;
+    use crate::Priority;
     use crate::http::tests::serve;
     use crate::writes::Writes;
 
@@ -139,7 +176,7 @@ mod tests {
             };
             (StatusCode::SERVICE_UNAVAILABLE, format!(r#"{{"type":"urn:folkmoot:problem:{code}","title":"No"}}"#))
         };
-        serve(Router::new().route("/x", any(answer))).await
+        serve(Router::new().route("/x", any(answer)).route("/v1/ticket", any(async || r#"{"ticket":"t"}"#))).await
     }
 
     #[tokio::test]
@@ -152,7 +189,11 @@ mod tests {
             let (nodes, request) = (Arc::new(Nodes::new(clients.clone(), options)), Request::get("/x".to_owned()));
             nodes.seen.lock().succeeded(Some("new".to_owned()));
             let number: usize = match is_write {
-                true => Writes::start(nodes).add(Request { method: Method::PUT, ..request }).unwrap().await.unwrap(),
+                true => Writes::start(nodes)
+                    .add(Request { method: Method::PUT, ..request }, Priority::Normal)
+                    .unwrap()
+                    .await
+                    .unwrap(),
                 false => serde_json::from_slice(&nodes.ask(&request).await.unwrap().body).unwrap(),
             };
             assert_eq!(number == 2, !lost, "is_write: {is_write}");

@@ -13,15 +13,17 @@ use super::address::{Address, encode, path, query};
 use super::nodes::{Nodes, Request};
 use super::subscription::{changes, events};
 use super::writes::Writes;
-use super::{Answer, Backoff, Body, Change, Client, Pending, SessionError, Subscription, Terms, WriteOptions};
+use super::{
+    Answer, Backoff, Body, Change, Client, Pending, Priority, SessionError, Subscription, Terms, WriteOptions,
+};
 
 /// The limits and timeouts of a [`Session`].
 #[derive(Debug, Clone, Copy)]
 pub struct SessionOptions {
     /// The number of writes that can wait for a node.
     pub queue_max: usize,
-    /// The time to wait for the only node that has the latest write, while other nodes answer. Choose more than a
-    /// restart of a node takes.
+    /// The time to wait for the only node that has the latest write, while other nodes answer. Later writes wait
+    /// meanwhile. For fewer unknown outcomes, choose more than a restart of a node takes.
     pub failover_wait: Duration,
     /// The time to wait for one answer. The default is the maximum, and is longer than the timeouts of a node.
     pub timeout: Duration,
@@ -31,7 +33,7 @@ pub struct SessionOptions {
 
 impl Default for SessionOptions {
     fn default() -> Self {
-        let (failover_wait, timeout) = (Duration::from_secs(30), Duration::from_secs(45));
+        let (failover_wait, timeout) = (Duration::from_secs(5), Duration::from_secs(45));
         Self { queue_max: 1_000, failover_wait, timeout, backoff: Backoff::default() }
     }
 }
@@ -44,17 +46,23 @@ impl Default for SessionOptions {
 pub struct Session {
     nodes: Arc<Nodes>,
     writes: Writes,
+    pub(super) priority: Priority,
 }
 
 impl Client {
     /// Starts a session with the nodes of this client. Call it inside a Tokio runtime.
     pub fn session(&self, options: SessionOptions) -> Session {
         let nodes = Arc::new(Nodes::new(self.for_each_node(), options));
-        Session { writes: Writes::start(nodes.clone()), nodes }
+        Session { writes: Writes::start(nodes.clone()), nodes, priority: Priority::Normal }
     }
 }
 
 impl Session {
+    /// Returns a clone whose writes have this priority in the shared queue. Writes of one document keep their order.
+    pub fn with_priority(&self, priority: Priority) -> Self {
+        Self { priority, ..self.clone() }
+    }
+
     /// Reads a document with its ETag. Returns `None` if it does not exist.
     pub async fn get(&self, address: &Address) -> Result<Option<Document>, SessionError> {
         match self.nodes.ask(&Request::get(path(address))).await {
@@ -140,7 +148,7 @@ impl Session {
         path: &str,
         body: Option<Body>,
     ) -> Result<Pending<T>, SessionError> {
-        self.writes.add(Request { method, path: path.to_owned(), body, terms: Terms::default() })
+        self.writes.add(Request { method, path: path.to_owned(), body, terms: Terms::default() }, self.priority)
     }
 
     /// The number of writes that have no result yet.
@@ -166,7 +174,8 @@ impl Session {
         body: Option<Body>,
         options: &WriteOptions,
     ) -> Result<Pending<Receipt>, SessionError> {
-        self.writes.add(Request { method, path: options.path(address), body, terms: options.terms.clone() })
+        self.writes
+            .add(Request { method, path: options.path(address), body, terms: options.terms.clone() }, self.priority)
     }
 }
 

@@ -1,26 +1,27 @@
-//! Sends the writes of a session one at a time, in order. Each is applied at most once.
+//! Sends the writes of a session one at a time. Each is applied at most once.
 //!
-//! A node recognises the repeat of a write by its idempotency key, but only if it has the first write. So after a lost
-//! answer, the write is repeated only at the same node. Any other node could be on the other side of a partition.
+//! A node recognises the repeat of a write by its ticket and its number, but only if it has the first write. So after a
+//! lost answer, the write is repeated only at the same node. Any other node could be on the other side of a partition.
 
 use std::marker::PhantomData;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
+use folkmoot_contract::WriteTicket;
 use serde::de::DeserializeOwned;
+use serde_json::json;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::nodes::{Nodes, Request};
-use super::{Answer, Body, SessionError};
+use super::address::query;
+use super::backlog::{Backlog, WriteResult};
+use super::nodes::{Nodes, Request, SILENCE_MAX};
+use super::{Priority, SessionError};
 
-/// The size limit for the bodies of all queued writes. It is twice the largest request that a node accepts.
-const QUEUE_BYTES_MAX: usize = 16 << 20;
-/// A write is never repeated later than this. By default, the nodes forget its key after twice this time.
+/// A write is never repeated later than this. It may have an idempotency key of the caller, and by default, the nodes
+/// forget a key after twice this time.
 const REPEAT_AGE_MAX: Duration = Duration::from_secs(12 * 3_600);
-
-type WriteResult = Result<Answer, SessionError>;
 
 /// The result of a queued write. If you drop it, the write stays in the queue.
 #[derive(Debug)]
@@ -38,115 +39,153 @@ impl<T: DeserializeOwned> Future for Pending<T> {
     }
 }
 
-/// The writes that have no result yet.
-#[derive(Debug, Clone, Copy, Default)]
-struct Load {
-    writes: usize,
-    bytes: usize,
-}
-
 #[derive(Debug, Clone)]
 pub(super) struct Writes {
-    /// `load` bounds this channel.
-    queue: mpsc::UnboundedSender<(Request, oneshot::Sender<WriteResult>)>,
-    load: watch::Sender<Load>,
+    backlog: watch::Sender<Backlog>,
+    wake: mpsc::Sender<()>,
     queue_max: usize,
 }
 
 impl Writes {
     /// Starts the task that sends the writes. It ends when all clones are dropped and the queue is empty.
     pub(super) fn start(nodes: Arc<Nodes>) -> Self {
-        let (queue, mut queued) = mpsc::unbounded_channel();
-        let writes = Self { queue, load: watch::Sender::new(Load::default()), queue_max: nodes.options.queue_max };
-        let load = writes.load.clone();
-        tokio::spawn(async move {
-            while let Some((request, result)) = queued.recv().await {
-                let outcome = deliver_unless_closed(&nodes, &request).await;
-                // Make room first, because the caller may queue its next write as soon as it has the result.
-                load.send_modify(|load| *load = Load { writes: load.writes - 1, bytes: load.bytes - size(&request) });
-                let _ = result.send(outcome);
-            }
-        });
+        let ((wake, woken), backlog) = (mpsc::channel(1), watch::Sender::new(Backlog::default()));
+        let writes = Self { backlog: backlog.clone(), wake, queue_max: nodes.options.queue_max };
+        tokio::spawn(Sender { nodes, backlog, ticket: None, number: 0, confirmed: None }.run(woken));
         writes
     }
 
-    pub(super) fn add<T>(&self, mut request: Request) -> Result<Pending<T>, SessionError> {
-        let has_room = self.load.send_if_modified(|load| {
-            let more = Load { writes: load.writes + 1, bytes: load.bytes + size(&request) };
-            let has_room = more.writes <= self.queue_max && more.bytes <= QUEUE_BYTES_MAX;
-            *load = if has_room { more } else { *load };
-            has_room
-        });
-        if !has_room {
-            return Err(SessionError::QueueFull { writes_max: self.queue_max, bytes_max: QUEUE_BYTES_MAX });
+    pub(super) fn add<T>(&self, request: Request, priority: Priority) -> Result<Pending<T>, SessionError> {
+        let mut pending = Err(SessionError::Unavailable("the runtime of the session has stopped".to_owned()));
+        if !self.wake.is_closed() {
+            self.backlog.send_modify(|backlog| pending = backlog.add(request, priority, self.queue_max));
+            let _ = self.wake.try_send(());
         }
-        let new_key = || format!("{:032x}", rand::random::<u128>()).parse().expect("hex digits are a valid key");
-        request.terms.idempotency_key.get_or_insert_with(new_key);
-        let (result, pending) = oneshot::channel();
-        let _ = self.queue.send((request, result));
-        Ok(Pending(pending, PhantomData))
+        Ok(Pending(pending?, PhantomData))
     }
 
     pub(super) fn queued(&self) -> usize {
-        self.load.borrow().writes
+        self.backlog.borrow().len()
     }
 
     pub(super) async fn flush(&self) {
-        let _ = self.load.subscribe().wait_for(|load| load.writes == 0).await;
+        let _ = self.backlog.subscribe().wait_for(|backlog| backlog.len() == 0).await;
     }
 }
 
-fn size(request: &Request) -> usize {
-    request.body.as_ref().map_or(0, Body::size)
+struct Sender {
+    nodes: Arc<Nodes>,
+    backlog: watch::Sender<Backlog>,
+    ticket: Option<String>,
+    number: u64,
+    /// The node that has confirmed the last write at its first attempt, and the time of that answer.
+    confirmed: Option<(usize, Instant)>,
 }
 
-async fn deliver_unless_closed(nodes: &Nodes, request: &Request) -> WriteResult {
-    if *nodes.is_closed.borrow() {
-        return Err(SessionError::Unavailable("the session was closed before it sent this write".to_owned()));
-    }
-    let answer = tokio::select! {
-        outcome = deliver(nodes, request) => outcome?,
-        () = nodes.closed() => return Err(SessionError::OutcomeUnknown("the session was closed".to_owned())),
-    };
-    nodes.seen.lock().succeeded(answer.clock.clone());
-    Ok(answer)
-}
-
-/// Tries the nodes in turn, until one may have received the write.
-async fn deliver(nodes: &Nodes, request: &Request) -> WriteResult {
-    let (mut node, mut retry) = (nodes.current(), nodes.retry());
-    loop {
-        match nodes.send(node, request, nodes.clock()).await {
-            Err(SessionError::OutcomeUnknown(_)) => return repeat(nodes, node, request).await,
-            Err(error) if error.is_temporary() => {
-                node = nodes.leave(node);
-                retry.after(error, &nodes.seen).await?;
+impl Sender {
+    async fn run(mut self, mut woken: mpsc::Receiver<()>) {
+        while woken.recv().await.is_some() {
+            while self.backlog.borrow().len() > 0 {
+                let outcome = self.deliver_unless_closed().await;
+                self.backlog.send_modify(|backlog| backlog.finish(outcome));
             }
-            outcome => return outcome,
+        }
+    }
+
+    async fn deliver_unless_closed(&mut self) -> WriteResult {
+        let nodes = self.nodes.clone();
+        let outcome = tokio::select! {
+            biased;
+            () = nodes.closed() => None,
+            outcome = self.deliver() => Some(outcome),
+        };
+        let answer = outcome.ok_or_else(|| match self.backlog.borrow().has_sent() {
+            true => SessionError::OutcomeUnknown("the session was closed".to_owned()),
+            false => SessionError::Unavailable("the session was closed before it sent this write".to_owned()),
+        })??;
+        nodes.seen.lock().succeeded(answer.clock.clone());
+        Ok(answer)
+    }
+
+    /// Tries the nodes in turn, until one may have received a write.
+    async fn deliver(&mut self) -> WriteResult {
+        let (mut node, mut retry, mut may_renew) = (self.nodes.current(), self.nodes.retry(), true);
+        loop {
+            let error = match self.send_next(node).await {
+                Err(error) if error.is_temporary() && !matches!(error, SessionError::OutcomeUnknown(_)) => error,
+                outcome => return outcome,
+            };
+            self.backlog.send_modify(Backlog::take_back);
+            if may_renew && error.is_stale_ticket() {
+                may_renew = false;
+            } else {
+                node = self.nodes.leave(node);
+                retry.after(error, &self.nodes.seen).await?;
+            }
+        }
+    }
+
+    async fn send_next(&mut self, node: usize) -> WriteResult {
+        self.prepare(node).await?;
+        // Choose the write only now, because a more urgent one may have come meanwhile.
+        let mut next = None;
+        self.backlog.send_modify(|backlog| next = backlog.send_next());
+        let request = next.expect("only this task can empty the backlog");
+        self.number += 1;
+        let number = format!("{}:{}", self.ticket.as_deref().unwrap_or_default(), self.number);
+        // The wall clock also runs while the host is suspended.
+        let since = SystemTime::now();
+        let outcome = self.nodes.send(node, &request, self.nodes.clock(), Some(&number)).await;
+        self.confirmed = outcome.is_ok().then(|| (node, Instant::now()));
+        match outcome {
+            Err(SessionError::OutcomeUnknown(_)) => repeat(&self.nodes, node, &request, &number, since).await,
+            outcome => outcome,
+        }
+    }
+
+    /// Gets a ticket, unless the node has just answered. If the node hangs, the write stays unsent and can move.
+    async fn prepare(&mut self, node: usize) -> Result<(), SessionError> {
+        if self.confirmed.take().is_some_and(|(last, at)| last == node && at.elapsed() < SILENCE_MAX) {
+            return Ok(());
+        }
+        let request = Request::get(format!("/v1/ticket{}", query(&json!({ "previous": self.ticket }))));
+        let answer = self.nodes.send(node, &request, None, None).await;
+        match answer.and_then(|answer| Ok(self.nodes.clients[node].parse::<WriteTicket>(&answer)?)) {
+            Err(SessionError::OutcomeUnknown(cause)) => Err(SessionError::Unavailable(cause)),
+            issued => issued.map(|issued| self.ticket = Some(issued.ticket)),
         }
     }
 }
 
-async fn repeat(nodes: &Nodes, node: usize, request: &Request) -> WriteResult {
-    // The wall clock also runs while the host is suspended.
-    let (since, mut retry) = (SystemTime::now(), nodes.retry());
+/// If the runtime stops, nobody may wait for a result any longer.
+impl Drop for Sender {
+    fn drop(&mut self) {
+        self.backlog.send_replace(Backlog::default());
+    }
+}
+
+async fn repeat(nodes: &Nodes, node: usize, request: &Request, number: &str, since: SystemTime) -> WriteResult {
+    let (mut retry, mut cause) = (nodes.retry(), "it is too old to repeat".to_owned());
     let age = || since.elapsed().unwrap_or_default();
-    let cause = loop {
+    while age() < REPEAT_AGE_MAX {
         // Send a clock, even an empty one. A restarted node then first fetches the writes that it lost.
-        let error = match nodes.send(node, request, Some(nodes.clock().unwrap_or_default())).await {
-            // The node checks the token before the key, so this refusal says nothing about the first attempt.
-            Err(SessionError::Refused(problem)) if matches!(problem.status, 401 | 403) => break problem.to_string(),
+        let error = match nodes.send(node, request, Some(nodes.clock().unwrap_or_default()), Some(number)).await {
+            // A refusal of the token or of the ticket says nothing about the first attempt.
+            Err(SessionError::Refused(problem)) if matches!(problem.status, 401 | 403 | 410) => {
+                cause = problem.to_string();
+                break;
+            }
             Err(error) if error.is_temporary() => error,
             outcome => return outcome,
         };
-        if age() >= nodes.options.failover_wait && nodes.any_answers().await {
-            break error.cause();
+        // Giving up early helps only if the next write has another node to go to.
+        let besides = (age() < nodes.options.timeout).then_some(node);
+        if age() >= nodes.options.failover_wait && nodes.any_answers(besides).await {
+            cause = error.cause();
+            break;
         }
         retry.pause(&error).await;
-        if age() >= REPEAT_AGE_MAX {
-            break error.cause();
-        }
-    };
+    }
     nodes.leave(node);
     Err(SessionError::OutcomeUnknown(format!("{} has not confirmed it: {cause}", nodes.clients[node].api())))
 }

@@ -1,7 +1,17 @@
-//! The key with which a caller can repeat a write.
+//! The key or the ticket with which a caller can repeat a write.
 
 use std::fmt;
 use std::str::FromStr;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// Lets a client number its writes to one node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct WriteTicket {
+    /// Send it with each write, in the header `Folkmoot-Write: TICKET:NUMBER`.
+    pub ticket: String,
+}
 
 /// The maximum length of a key. Stripe has the same limit.
 pub const KEY_BYTES_MAX: usize = 255;

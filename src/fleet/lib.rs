@@ -18,6 +18,7 @@ pub mod leases;
 pub mod messages;
 pub mod name;
 pub mod partitions;
+pub mod repeats;
 pub mod runs;
 pub mod services;
 pub mod tasks;

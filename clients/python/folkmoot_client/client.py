@@ -3,13 +3,14 @@
 import os
 from asyncio import Future
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
-from typing import Any, Self, get_args
+from typing import Any, Self
 
+from .backlog import Priority
 from .cache import Cache, Waiters
 from .documents import Document, Neighbour, Receipt, pack, path_of
 from .errors import Refused
 from .locks import Lock
-from .messages import Inbox, Priority, Sent
+from .messages import Inbox, Sent
 from .nodes import Nodes, Request, segment
 from .retry import Backoff, Session, log
 from .subscription import Change, changes, events
@@ -21,7 +22,8 @@ class Client:
     """A client of one cluster. It connects when it needs to. Use it with `async with`.
 
     Each write method adds the write to a queue at once, or raises `QueueFull`. Await its result to learn that a
-    node has saved the write. If you stop waiting, the write stays in the queue.
+    node has saved the write. If you stop waiting, the write stays in the queue. Writes of a higher `priority` are sent
+    first, but the writes of one document keep their order.
 
     Args:
         nodes: The URLs of the nodes. The default is `FOLKMOOT_API`, or else the node on this host.
@@ -39,7 +41,7 @@ class Client:
         token: str | None = None,
         ca_file: str | None = None,
         queue_max: int = 1_000,
-        failover_wait: float = 30,
+        failover_wait: float = 5,
         timeout: float = 45,
         backoff: Backoff = Backoff(),
     ) -> None:
@@ -95,10 +97,16 @@ class Client:
         return [Neighbour(item["score"], Document.of({**item, "collection": collection})) for item in found["items"]]
 
     def put(
-        self, name: str, fields: Mapping[str, Any], *, if_match: str | None = None, durability: str | None = None
+        self,
+        name: str,
+        fields: Mapping[str, Any],
+        *,
+        if_match: str | None = None,
+        durability: str | None = None,
+        priority: Priority = "normal",
     ) -> Future[Receipt]:
         """Creates or replaces a document."""
-        return self._change("PUT", name, dict(fields), "json", if_match, durability=durability)
+        return self._change("PUT", name, dict(fields), "json", if_match, priority, durability=durability)
 
     def patch(
         self,
@@ -108,13 +116,17 @@ class Client:
         upsert: bool = False,
         if_match: str | None = None,
         durability: str | None = None,
+        priority: Priority = "normal",
     ) -> Future[Receipt]:
         """Changes some fields, as in `{"owner": "ada"}`. A list has operations, as in `[{"field": "n", "incr": 1}]`."""
         media = "merge-patch+json" if isinstance(patch, Mapping) else "vnd.folkmoot.ops+json"
-        return self._change("PATCH", name, patch, media, if_match, durability=durability, upsert=upsert or None)
+        params = {"durability": durability, "upsert": upsert or None}
+        return self._change("PATCH", name, patch, media, if_match, priority, **params)
 
-    def delete(self, name: str, *, if_match: str | None = None, durability: str | None = None) -> Future[Receipt]:
-        return self._change("DELETE", name, None, "json", if_match, durability=durability)
+    def delete(
+        self, name: str, *, if_match: str | None = None, durability: str | None = None, priority: Priority = "normal"
+    ) -> Future[Receipt]:
+        return self._change("DELETE", name, None, "json", if_match, priority, durability=durability)
 
     def subscribe(self, prefix: str, where: str | None = None) -> AsyncGenerator[Change, None]:
         """Yields `Enter` for each document under `prefix`, such as `vms` or `vms/eu-`, then `Synced`, then each change.
@@ -150,13 +162,11 @@ class Client:
         """Sends a message to a name, to `group:NAME`, or to `all`. It expires after `ttl` seconds, or after 7 days."""
         if not isinstance(to, str):
             raise TypeError("`to` is one name, `group:NAME`, or `all`: send one message to each receiver")
-        if priority not in get_args(Priority):
-            raise ValueError(f"{priority!r} is not a priority: choose 'low', 'normal', 'high' or 'urgent'")
         if not isinstance(ttl, int | float | None):
             raise TypeError("`ttl` is a number of seconds: write ttl=600 for ten minutes")
         message = {"to": to, "body": body, "from": from_, "priority": priority, "id": id, "task": task}
         message["ttl_ms"] = None if ttl is None else round(ttl * 1000)
-        return self._writes.add(Request.of("POST", "/v1/messages", message), Sent.of)
+        return self._writes.add(Request.of("POST", "/v1/messages", message), Sent.of, priority)
 
     def inbox(self, name: str, *, groups: Sequence[str] = (), task: str | None = None) -> Inbox:
         """The messages to `name`, to its groups, and to all."""
@@ -182,9 +192,10 @@ class Client:
         *,
         params: Mapping[str, Any] | None = None,
         headers: Mapping[str, str] | None = None,
+        priority: Priority = "normal",
     ) -> Future[Any]:
         """Queues any request that takes an idempotency key, such as `POST /v1/batch`."""
-        return self._writes.add(Request.of(method, path, body, params, headers), lambda answer: answer)
+        return self._writes.add(Request.of(method, path, body, params, headers), lambda answer: answer, priority)
 
     @property
     def queued(self) -> int:
@@ -213,8 +224,8 @@ class Client:
             await self._nodes.holders.close_after_last(self.close)
 
     def _change(
-        self, method: str, name: str, body: Any, media: str, if_match: str | None, **params: Any
+        self, method: str, name: str, body: Any, media: str, if_match: str | None, priority: Priority, **params: Any
     ) -> Future[Receipt]:
         headers = {} if body is None else {"content-type": f"application/{media}"}
         headers |= {} if if_match is None else {"if-match": if_match}
-        return self._writes.add(Request.of(method, path_of(name), body, params, headers), Receipt.of)
+        return self._writes.add(Request.of(method, path_of(name), body, params, headers), Receipt.of, priority)

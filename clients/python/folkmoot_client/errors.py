@@ -39,7 +39,7 @@ class LockLost(LeaseEnded):
 
 
 class QueueFull(FolkmootError):
-    """Too many writes wait for a node. This write was not queued, and will not be sent."""
+    """Too many writes wait for a node. This write will not be sent."""
 
 
 def is_crowded(error: FolkmootError) -> bool:

@@ -4,12 +4,12 @@ from asyncio import Future
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any
 
+from .backlog import Priority
 from .nodes import Request, segment
 from .writes import Writes
 
-Priority = Literal["low", "normal", "high", "urgent"]
 Events = Callable[[Mapping[str, Any]], AsyncGenerator[dict[str, Any], None]]
 
 

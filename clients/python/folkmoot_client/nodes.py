@@ -6,6 +6,7 @@ import json
 import math
 import re
 import ssl
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -22,6 +23,10 @@ from .shutdown import Holders
 
 CLOCK = "folkmoot-clock"
 CONNECT_TIMEOUT = 3.0
+# After this many seconds without an answer, the client checks that the node still runs.
+SILENCE_MAX = 1.0
+# The time limit of that check. Even a busy node answers it at once.
+PROBE_TIMEOUT = 2.0
 
 
 @dataclass(frozen=True)
@@ -60,6 +65,15 @@ class Answer:
     headers: Mapping[str, str]
 
 
+@dataclass
+class _Check:
+    """The last check of one node. All waiting requests share it."""
+
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    ended: float = -math.inf
+    hangs: bool = False
+
+
 class Nodes:
     def __init__(
         self, urls: Sequence[str], token: str | None, ca_file: str | None, backoff: Backoff, timeout: float
@@ -84,6 +98,7 @@ class Nodes:
         self.holders = Holders()
         self._backoff, self._closed = backoff, asyncio.Event()
         self._connections = Connections(self.tls, self.headers)
+        self._checks = [_Check() for _ in self.urls]
 
     @property
     def is_closed(self) -> bool:
@@ -130,6 +145,20 @@ class Nodes:
         except ValueError as error:
             raise OutcomeUnknown(f"{url} answered with malformed JSON") from error
 
+    async def send_watched(self, node: int, request: Request, clock: str | None) -> Answer:
+        """Like `send`, but ends early if this node hangs while another node answers."""
+        if len(self.urls) == 1:
+            return await self.send(node, request, clock)
+        try:
+            async with asyncio.timeout(None) as limit:
+                watcher = asyncio.create_task(self._end_if_hung(node, limit))
+                try:
+                    return await self.send(node, request, clock)
+                finally:
+                    watcher.cancel()
+        except TimeoutError:
+            raise OutcomeUnknown(f"{self.urls[node]} has stopped answering") from None
+
     async def ask(self, request: Request, session: Session, stays_if_crowded: bool = False) -> Answer:
         """Tries each node, without a pause. Only a read is repeated after a node may have received it."""
         node, reads = self.current, request.method == "GET" or request.path.startswith("/v1/nearest/")
@@ -137,7 +166,7 @@ class Nodes:
         # Allow one extra attempt, because the first may fail on an idle connection that is broken.
         for _ in range(len(self.urls) + 1):
             try:
-                answer = await self.send(node, request, session.clock)
+                answer = await self.send_watched(node, request, session.clock)
             except FolkmootError as error:
                 if not is_temporary(error) or (stays_if_crowded and is_crowded(error)):
                     raise
@@ -169,16 +198,41 @@ class Nodes:
                         await retry.after(error, pause_max)
         raise Unavailable(f"no node confirmed {request.method} {request.path} in time")
 
-    async def any_answers(self) -> bool:
-        """False if this client seems to be offline."""
-        probe = Request("GET", "/healthz")
-        probes = (self.send(node, probe, timeout=CONNECT_TIMEOUT) for node in range(len(self.urls)))
-        return any(isinstance(result, Answer) for result in await asyncio.gather(*probes, return_exceptions=True))
+    async def any_answers(self, besides: int | None) -> bool:
+        """True if a node other than `besides` answers. Otherwise this client may be offline."""
+        probes = {asyncio.create_task(self._answers(node)) for node in range(len(self.urls)) if node != besides}
+        try:
+            while probes:
+                done, probes = await asyncio.wait(probes, return_when=asyncio.FIRST_COMPLETED)
+                if any(probe.result() for probe in done):
+                    return True
+            return False
+        finally:
+            for probe in probes:
+                probe.cancel()
 
     async def close(self) -> None:
         self._closed.set()
         await self._connections.close()
         await asyncio.gather(*(socket.close() for socket in self.sockets))
+
+    async def _answers(self, node: int) -> bool:
+        try:
+            await self.send(node, Request("GET", "/healthz"), timeout=PROBE_TIMEOUT, is_urgent=True)
+        except FolkmootError as error:
+            return isinstance(error, Refused) and error.status < 500
+        return True
+
+    async def _end_if_hung(self, node: int, limit: asyncio.Timeout) -> None:
+        check = self._checks[node]
+        while True:
+            await asyncio.sleep(SILENCE_MAX)
+            async with check.lock:
+                if time.monotonic() - check.ended >= SILENCE_MAX:
+                    check.hangs = not await self._answers(node) and await self.any_answers(node)
+                    check.ended = time.monotonic()
+                if check.hangs:
+                    return limit.reschedule(0)
 
 
 def segment(name: str) -> str:

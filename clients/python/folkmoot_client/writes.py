@@ -1,143 +1,147 @@
-"""Sends writes one at a time, in order. Each is applied at most once.
+"""Sends writes one at a time. Each is applied at most once.
 
-A node recognises the repeat of a write by its idempotency key, but only if it has the first write. So after a lost
-answer, the write is repeated only at the same node. Any other node could be on the other side of a partition.
+A node recognises the repeat of a write by its ticket and its number, but only if it has the first write. So after a
+lost answer, the write is repeated only at the same node. Any other node could be on the other side of a partition.
 """
 
 import asyncio
 import time
-import uuid
-from collections import deque
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
-from .errors import FolkmootError, OutcomeUnknown, QueueFull, Refused, Unavailable, is_temporary
-from .nodes import CLOCK, Answer, Nodes, Request
+from .backlog import Backlog, Priority, Write
+from .errors import FolkmootError, OutcomeUnknown, Refused, Unavailable, is_temporary
+from .nodes import CLOCK, SILENCE_MAX, Answer, Nodes, Request
 from .retry import Session
 
 T = TypeVar("T")
 
-# The size limit for the bodies of all queued writes. It is twice the largest request that a node accepts.
-QUEUE_BYTES_MAX = 16 << 20
-# A write is never repeated later than this, in seconds. By default, the nodes forget its key after twice this time.
+# A write is never repeated later than this, in seconds. It may have an idempotency key of the caller, and by default,
+# the nodes forget a key after twice this time.
 REPEAT_AGE_MAX = 12 * 3600
 
 
-@dataclass
-class _Write:
+@dataclass(frozen=True)
+class _Attempt:
+    node: int
     request: Request
-    parse: Callable[[Any], Any]
-    result: asyncio.Future[Any]
-    # The caller can cancel `result`, so `flush` waits for this event.
-    ended: asyncio.Event = field(default_factory=asyncio.Event)
-    # The node that may have received this write. After a cancel, the next sender repeats it only at this node.
-    node: int | None = None
+    # The wall clock also runs while the host is suspended.
+    since: float
 
 
 class Writes:
     def __init__(self, nodes: Nodes, session: Session, queue_max: int, failover_wait: float) -> None:
-        self._nodes, self._session = nodes, session
-        self._queue_max, self._failover_wait = queue_max, failover_wait
-        self._queue: deque[_Write] = deque()
-        self._bytes, self._is_closed = 0, False
+        self._nodes, self._session, self._failover_wait = nodes, session, failover_wait
+        self._backlog, self._is_closed = Backlog(queue_max), False
         self._sender: asyncio.Task[None] | None = None
+        self._ticket: str | None = None
+        self._number = 0
+        # The node that has confirmed the last write at its first attempt, and the time of that answer.
+        self._confirmed: tuple[int, float] | None = None
+        # After a cancel, the next sender repeats this attempt.
+        self._attempt: _Attempt | None = None
 
     def __len__(self) -> int:
-        return len(self._queue)
+        return len(self._backlog)
 
-    def add(self, request: Request, parse: Callable[[Any], T]) -> asyncio.Future[T]:
+    def add(self, request: Request, parse: Callable[[Any], T], priority: Priority = "normal") -> asyncio.Future[T]:
         if self._is_closed:
             raise Unavailable("the client is closed")
-        if len(self._queue) >= self._queue_max or self._bytes + len(request.body) > QUEUE_BYTES_MAX:
-            raise QueueFull(
-                f"{len(self._queue)} writes with {self._bytes} bytes wait for a node, and the limits are "
-                f"{self._queue_max} writes and {QUEUE_BYTES_MAX} bytes. This write was not queued: call flush() first"
-            )
-        keyed = replace(request, headers={"idempotency-key": uuid.uuid4().hex, **request.headers})
-        write = _Write(keyed, parse, asyncio.get_running_loop().create_future())
-        self._queue.append(write)
-        self._bytes += len(request.body)
+        write = Write(request, parse, asyncio.get_running_loop().create_future(), priority)
+        self._backlog.add(write)
         self._start_sender()
         return write.result
 
     async def flush(self) -> None:
         # Do not wait for later writes. Otherwise a task that keeps writing would block this call forever.
-        if self._queue:
-            await self._queue[-1].ended.wait()
+        for write in list(self._backlog):
+            await write.ended.wait()
 
     async def close(self) -> None:
         self._is_closed = True
         if self._sender:
             self._sender.cancel()
-        if self._queue:
-            self._finish(OutcomeUnknown("the client was closed while it tried to send this write"))
-        while self._queue:
-            self._finish(Unavailable("the client was closed before it sent this write"))
+        if sent := self._backlog.sent:
+            self._backlog.finish(sent, OutcomeUnknown("the client was closed while it tried to send this write"))
+        for write in list(self._backlog):
+            self._backlog.finish(write, Unavailable("the client was closed before it sent this write"))
         if self._sender:
             await asyncio.wait([self._sender])
 
     def _start_sender(self) -> None:
-        if self._queue and (not self._sender or self._sender.done()):
+        if self._backlog and (not self._sender or self._sender.done()):
             self._sender = asyncio.create_task(self._send_all())
             # Restart a cancelled sender. A program that stops cancels all tasks, but a cleanup may wait for a write.
             self._sender.add_done_callback(lambda _: self._start_sender())
 
     async def _send_all(self) -> None:
-        while self._queue:
-            write = self._queue[0]
+        while backlog := self._backlog:
             try:
-                answer = await self._deliver(write)
+                answer = await (self._repeat(self._attempt) if backlog.sent and self._attempt else self._deliver())
                 self._session.succeeded(answer.headers.get(CLOCK))
-                self._finish(None, write.parse(answer.body))
+                backlog.finish(write := backlog.first(), None, write.parse(answer.body))
             except Exception as error:
-                self._finish(error)
+                if not self._is_closed:
+                    backlog.finish(backlog.first(), error)
+            self._attempt = None
 
-    def _finish(self, error: Exception | None, value: Any = None) -> None:
-        write = self._queue.popleft()
-        self._bytes -= len(write.request.body)
-        write.ended.set()
-        if write.result.cancelled():
-            return
-        if error:
-            write.result.set_exception(error)
-        else:
-            write.result.set_result(value)
-
-    async def _deliver(self, write: _Write) -> Answer:
-        """Tries the nodes in turn, until one may have received the write."""
-        request = write.request
-        if write.node is not None:
-            return await self._repeat(write.node, request)
-        node, retry = self._nodes.current, self._nodes.retry(self._session)
+    async def _deliver(self) -> Answer:
+        """Tries the nodes in turn, until one may have received a write."""
+        node, retry, may_renew = self._nodes.current, self._nodes.retry(self._session), True
         while True:
             try:
-                write.node = node
-                return await self._nodes.send(node, request, self._session.clock)
+                await self._prepare(node)
+                # Choose the write only now, because a more urgent one may have come meanwhile.
+                self._backlog.sent = write = self._backlog.first()
+                self._number += 1
+                headers = {**write.request.headers, "folkmoot-write": f"{self._ticket}:{self._number}"}
+                self._attempt = attempt = _Attempt(node, replace(write.request, headers=headers), time.time())
+                answer = await self._nodes.send_watched(node, attempt.request, self._session.clock)
+                self._confirmed = (node, time.monotonic())
+                return answer
             except OutcomeUnknown:
-                return await self._repeat(node, request)
+                return await self._repeat(attempt)
             except FolkmootError as error:
-                if not is_temporary(error):
+                if not is_temporary(error) and not _is_stale(error):
                     raise
-                write.node, node = None, self._nodes.leave(node)
-                await retry.after(error)
+                self._backlog.sent = None
+                if may_renew and _is_stale(error):
+                    may_renew = False
+                else:
+                    node = self._nodes.leave(node)
+                    await retry.after(error)
 
-    async def _repeat(self, node: int, request: Request) -> Answer:
-        # The wall clock also runs while the host is suspended.
-        since, retry = time.time(), self._nodes.retry()
-        cause = "the node may have forgotten its idempotency key"
-        while time.time() - since < REPEAT_AGE_MAX:
+    async def _prepare(self, node: int) -> None:
+        """Gets a ticket, unless the node has just answered. If the node hangs, the write stays unsent and can move."""
+        last, self._confirmed = self._confirmed, None
+        if last and last[0] == node and time.monotonic() - last[1] < SILENCE_MAX:
+            return
+        request = Request.of("GET", "/v1/ticket", params={"previous": self._ticket})
+        try:
+            self._ticket = (await self._nodes.send_watched(node, request, None)).body["ticket"]
+        except OutcomeUnknown as error:
+            raise Unavailable(str(error)) from error
+        except (KeyError, TypeError) as error:
+            raise Unavailable(f"{self._nodes.urls[node]} returned no ticket: is it a Folkmoot node?") from error
+
+    async def _repeat(self, attempt: _Attempt) -> Answer:
+        node, retry, cause = attempt.node, self._nodes.retry(), "it is too old to repeat"
+        while time.time() - attempt.since < REPEAT_AGE_MAX:
             try:
                 # Send a clock, even an empty one. A restarted node then first fetches the writes that it lost.
-                return await self._nodes.send(node, request, self._session.clock or "")
+                return await self._nodes.send_watched(node, attempt.request, self._session.clock or "")
             except FolkmootError as error:
                 cause = str(error)
-                # The node checks the token before the key, so this refusal says nothing about the first attempt.
-                if isinstance(error, Refused) and error.status in (401, 403):
+                # These refusals say nothing about the first attempt.
+                if _is_stale(error) or (isinstance(error, Refused) and error.status in (401, 403)):
                     break
                 if not is_temporary(error):
                     raise
-                if time.time() - since >= self._failover_wait and await self._nodes.any_answers():
+                # Giving up early helps only if the next write has another node to go to.
+                age = time.time() - attempt.since
+                besides = node if age < self._nodes.timeout else None
+                if age >= self._failover_wait and await self._nodes.any_answers(besides):
                     break
                 await retry.pause(error)
         self._nodes.leave(node)
@@ -145,3 +149,7 @@ class Writes:
             f"{self._nodes.urls[node]} may have applied this write, but has not confirmed it. Read the state before "
             f"you repeat the write. The cause: {cause}"
         )
+
+
+def _is_stale(error: FolkmootError) -> bool:
+    return isinstance(error, Refused) and error.code == "stale-ticket"

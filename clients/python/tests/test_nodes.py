@@ -15,6 +15,8 @@ def test_the_clock_is_forgotten_only_after_each_node_has_failed(monkeypatch: pyt
     async def send(nodes: Nodes, node: int, request: Request, clock: str | None) -> Answer:
         if node == 0 and not is_up:
             raise Unavailable("down")
+        if request.path.startswith("/v1/ticket"):
+            return Answer({"ticket": "t"}, {})
         if node != 0 and clock:
             raise Refused(503, {"type": "behind"})
         return Answer(node, {CLOCK: "new"})

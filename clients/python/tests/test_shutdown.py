@@ -26,6 +26,8 @@ class Node:
     async def send(self, nodes: Nodes, request: Request) -> Answer:
         if nodes.is_closed:
             raise Unavailable("the client is closed")
+        if request.path.startswith("/v1/ticket"):
+            return Answer({"ticket": "t"}, {})
         self.requests.append(request.method)
         if request.method == "PUT":
             self.renewed.set()

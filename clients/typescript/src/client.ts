@@ -3,7 +3,7 @@ import type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, W
 import { pack, pathOf } from "./documents.js";
 import { Refused } from "./errors.js";
 import { Lock } from "./locks.js";
-import { Inbox, type InboxOptions, type SendOptions, type Sent } from "./messages.js";
+import { Inbox, type InboxOptions, type Priority, type SendOptions, type Sent } from "./messages.js";
 import { Nodes, type Platform, type RequestOptions, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
 import { type Backoff, Session } from "./retry.js";
@@ -18,7 +18,7 @@ export interface ClientOptions {
   token?: string;
   /** The number of writes that can wait for a node. The default is 1,000. */
   queueMax?: number;
-  /** The time to wait for the only node that has the latest write, while other nodes answer. The default is 30 s. */
+  /** The time to wait for the only node that has the latest write, while other nodes answer. The default is 5 s. */
   failoverWaitMs?: number;
   /** The time to wait for one answer. The default, 45 s, is longer than the timeouts of a node. */
   timeoutMs?: number;
@@ -52,7 +52,7 @@ export class Client {
 
   constructor(options: ClientOptions = {}, platform = BROWSER) {
     checkOptions("new Client", options, OPTIONS);
-    const { nodes = location.origin, queueMax = 1_000, failoverWaitMs = 30_000, timeoutMs = 45_000 } = options;
+    const { nodes = location.origin, queueMax = 1_000, failoverWaitMs = 5_000, timeoutMs = 45_000 } = options;
     const { firstMs = 1_000, factor = 1.5, maxMs = 60_000 } = options.backoff ?? {};
     const warn = options.onWarning ?? ((message) => console.warn(`folkmoot: ${message}`));
     this.#nodes = new Nodes(platform, [nodes].flat(), options.token, { firstMs, factor, maxMs }, timeoutMs, warn);
@@ -101,9 +101,10 @@ export class Client {
 
   /** Creates or replaces a document. */
   async put(name: string, fields: object, options: WriteOptions = {}): Promise<Receipt> {
-    checkOptions("put", options, ["ifMatch", "durability"]);
-    const { ifMatch, durability } = options;
-    return this.write("PUT", pathOf(name), { body: fields, params: { durability }, headers: { "if-match": ifMatch } });
+    checkOptions("put", options, ["ifMatch", "durability", "priority"]);
+    const { ifMatch, durability, priority } = options;
+    const headers = { "if-match": ifMatch };
+    return this.write("PUT", pathOf(name), { body: fields, params: { durability }, headers, priority });
   }
 
   /** Changes some fields, as in `{ owner: "ada" }`. An array has operations, as in `[{ field: "n", incr: 1 }]`. */
@@ -112,17 +113,17 @@ export class Client {
     patch: Fields | Operation[],
     options: WriteOptions & { upsert?: boolean } = {},
   ): Promise<Receipt> {
-    checkOptions("patch", options, ["ifMatch", "durability", "upsert"]);
-    const { ifMatch, durability, upsert } = options;
+    checkOptions("patch", options, ["ifMatch", "durability", "priority", "upsert"]);
+    const { ifMatch, durability, priority, upsert } = options;
     const media = Array.isArray(patch) ? "application/vnd.folkmoot.ops+json" : "application/merge-patch+json";
     const headers = { "content-type": media, "if-match": ifMatch };
-    return this.write("PATCH", pathOf(name), { body: patch, params: { durability, upsert }, headers });
+    return this.write("PATCH", pathOf(name), { body: patch, params: { durability, upsert }, headers, priority });
   }
 
   async delete(name: string, options: WriteOptions = {}): Promise<Receipt> {
-    checkOptions("delete", options, ["ifMatch", "durability"]);
-    const { ifMatch, durability } = options;
-    return this.write("DELETE", pathOf(name), { params: { durability }, headers: { "if-match": ifMatch } });
+    checkOptions("delete", options, ["ifMatch", "durability", "priority"]);
+    const { ifMatch, durability, priority } = options;
+    return this.write("DELETE", pathOf(name), { params: { durability }, headers: { "if-match": ifMatch }, priority });
   }
 
   /**
@@ -161,7 +162,8 @@ export class Client {
       throw new TypeError('`send` takes one receiver and a body, as in send("ash", "drain")');
     }
     const { ttlMs, ...rest } = options;
-    const { id, dropped } = await this.write("POST", "/v1/messages", { body: { ...rest, to, body, ttl_ms: ttlMs } });
+    const message = { ...rest, to, body, ttl_ms: ttlMs };
+    const { id, dropped } = await this.write("POST", "/v1/messages", { body: message, priority: rest.priority });
     return { id, dropped };
   }
 
@@ -176,8 +178,8 @@ export class Client {
   }
 
   /** Queues any request that takes an idempotency key, such as `POST /v1/batch`. */
-  async write<T = any>(method: string, path: string, options?: RequestOptions): Promise<T> {
-    return this.#writes.add(request(method, path, options));
+  async write<T = any>(method: string, path: string, options?: RequestOptions & { priority?: Priority }): Promise<T> {
+    return this.#writes.add(request(method, path, options), options?.priority);
   }
 
   /** The number of writes that have no result yet. */
@@ -187,7 +189,7 @@ export class Client {
 
   /** Waits until each queued write has its result. */
   flush(): Promise<void> {
-    return this.#writes.last;
+    return this.#writes.flush();
   }
 
   /** Closes the client now. Queued writes fail. */

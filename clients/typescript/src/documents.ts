@@ -1,3 +1,4 @@
+import type { Priority } from "./messages.js";
 import { segment } from "./nodes.js";
 
 export type Fields = Record<string, unknown>;
@@ -48,6 +49,8 @@ export type Operation = { field: string; key?: string } & (
 export interface WriteOptions {
   ifMatch?: string;
   durability?: "memory" | "local" | `replicas:${number}`;
+  /** Queued writes of a higher priority are sent first, but the writes of one document keep their order. */
+  priority?: Priority;
 }
 
 /** The compact form of an embedding: little-endian 32-bit floats in Base64. */

@@ -31,7 +31,7 @@ export class OutcomeUnknown extends FolkmootError {}
 /** The client could not renew the lease of a lock. The handler may have done some or all of its work. */
 export class LockLost extends FolkmootError {}
 
-/** Too many writes wait for a node. This write was not queued, and will not be sent. */
+/** Too many writes wait for a node. This write will not be sent. */
 export class QueueFull extends FolkmootError {}
 
 /** Returns the error if another node, or a later attempt, may succeed. Throws any other error. */

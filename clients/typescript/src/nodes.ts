@@ -1,11 +1,15 @@
 // Sends requests to the nodes, and moves to the next node after a failure.
 
-import { type FolkmootError, OutcomeUnknown, Unavailable, isCrowded, refusal, temporary } from "./errors.js";
+import { type FolkmootError, OutcomeUnknown, Refused, Unavailable, isCrowded, refusal, temporary } from "./errors.js";
 import { parse, stringify } from "./json.js";
-import { type Backoff, Retry, type Session, type Warn, scope } from "./retry.js";
+import { type Backoff, Retry, type Session, type Warn, scope, sleep } from "./retry.js";
 
 export const CLOCK = "folkmoot-clock";
 export const CONNECT_TIMEOUT_MS = 3_000;
+/** After this time without an answer, the client checks that the node still runs. */
+export const SILENCE_MS_MAX = 1_000;
+/** The time limit of that check. Even a busy node answers it at once. */
+const PROBE_TIMEOUT_MS = 2_000;
 
 /** The parts that differ between a browser and Node. */
 export interface Platform {
@@ -66,6 +70,8 @@ export class Nodes {
   readonly headers: Record<string, string>;
   readonly closing = new AbortController();
   current = 0;
+  /** The last check of each node. All waiting requests share it. */
+  private checks = new Map<number, { hangs: Promise<boolean>; endedMs: number }>();
 
   constructor(
     readonly platform: Platform,
@@ -124,13 +130,27 @@ export class Nodes {
     return { body, headers: response.headers } satisfies Answer;
   }
 
+  /** Like `send`, but ends early if this node hangs while another node answers. */
+  async sendWatched(node: number, request: Request, clock?: string): Promise<Answer> {
+    if (this.urls.length === 1) return this.send(node, request, clock);
+    const attempt = new AbortController();
+    void this.abortIfHung(node, attempt);
+    try {
+      return await this.send(node, request, clock, this.timeoutMs, attempt.signal);
+    } catch (error) {
+      throw attempt.signal.aborted ? new OutcomeUnknown(`${this.urls[node]} has stopped answering`) : error;
+    } finally {
+      attempt.abort();
+    }
+  }
+
   /** Tries each node, without a pause. Only a read is repeated after a node may have received it. */
   async ask(request: Request, session: Session, staysIfCrowded = false): Promise<Answer> {
     const failures: FolkmootError[] = [];
     // Allow one extra attempt, because the first may fail on an idle connection that is broken.
     for (let node = this.current; failures.length <= this.urls.length; ) {
       try {
-        const answer = await this.send(node, request, session.clock);
+        const answer = await this.sendWatched(node, request, session.clock);
         session.succeeded();
         return answer;
       } catch (error) {
@@ -164,10 +184,32 @@ export class Nodes {
     throw new Unavailable(`no node confirmed ${request.method} ${request.path} in time`);
   }
 
-  /** False if this client seems to be offline. */
-  async anyAnswers(): Promise<boolean> {
-    const probes = this.urls.map((_, node) => this.send(node, request("GET", "/healthz"), "", CONNECT_TIMEOUT_MS));
-    return (await Promise.allSettled(probes)).some(({ status }) => status === "fulfilled");
+  /** True if a node other than `besides` answers. Otherwise this client may be offline. */
+  anyAnswers(besides?: number): Promise<boolean> {
+    const others = [...this.urls.keys()].filter((node) => node !== besides);
+    return Promise.any(others.map(async (node) => (await this.answers(node)) || Promise.reject())).catch(() => false);
+  }
+
+  private answers(node: number): Promise<boolean> {
+    return this.send(node, request("GET", "/healthz"), undefined, PROBE_TIMEOUT_MS).then(
+      () => true,
+      (error) => error instanceof Refused && error.status < 500,
+    );
+  }
+
+  private async abortIfHung(node: number, attempt: AbortController): Promise<void> {
+    while (!attempt.signal.aborted) {
+      await sleep(SILENCE_MS_MAX, attempt.signal);
+      if (!attempt.signal.aborted && (await this.hangs(node))) attempt.abort();
+    }
+  }
+
+  private hangs(node: number): Promise<boolean> {
+    const last = this.checks.get(node);
+    if (last && performance.now() - last.endedMs < SILENCE_MS_MAX) return last.hangs;
+    const check = { hangs: this.answers(node).then((answers) => !answers && this.anyAnswers(node)), endedMs: Infinity };
+    this.checks.set(node, check);
+    return check.hangs.finally(() => (check.endedMs = performance.now()));
   }
 }
 

@@ -1,81 +1,127 @@
-// Sends writes one at a time, in order. Each is applied at most once.
+// Sends writes one at a time. Each is applied at most once.
 //
-// A node recognises the repeat of a write by its idempotency key, but only if it has the first write. So after a lost
-// answer, the write is repeated only at the same node. Any other node could be on the other side of a partition.
+// A node recognises the repeat of a write by its ticket and its number, but only if it has the first write. So after a
+// lost answer, the write is repeated only at the same node. Any other node could be on the other side of a partition.
 
-import { OutcomeUnknown, QueueFull, Refused, Unavailable, temporary } from "./errors.js";
-import { type Answer, CLOCK, type Nodes, type Request } from "./nodes.js";
+import { Backlog, Write } from "./backlog.js";
+import { OutcomeUnknown, Refused, Unavailable, temporary } from "./errors.js";
+import type { Priority } from "./messages.js";
+import { type Answer, CLOCK, type Nodes, type Request, SILENCE_MS_MAX, request } from "./nodes.js";
 import type { Session } from "./retry.js";
 
-/** The size limit for the bodies of all queued writes. It is twice the largest request that a node accepts. */
-const QUEUE_BYTES_MAX = 16 << 20;
-/** A write is never repeated later than this. By default, the nodes forget its key after twice this time. */
+/**
+ * A write is never repeated later than this. It may have an idempotency key of the caller, and by default, the nodes
+ * forget a key after twice this time.
+ */
 const REPEAT_AGE_MS_MAX = 12 * 3_600_000;
 
+interface Attempt {
+  node: number;
+  request: Request;
+  /** The wall clock also runs while the host is suspended. */
+  since: number;
+}
+
 export class Writes {
-  length = 0;
-  /** Resolves when the latest write has its result. */
-  last: Promise<void> = Promise.resolve();
-  private bytes = 0;
+  private backlog: Backlog;
+  private isSending = false;
+  private ticket?: string;
+  private number = 0;
+  /** The node that has confirmed the last write at its first attempt, and the time of that answer. */
+  private confirmed?: { node: number; atMs: number };
 
   constructor(
     private nodes: Nodes,
     private session: Session,
-    private queueMax: number,
-  ) {}
-
-  async add(request: Request): Promise<any> {
-    const bytes = request.body?.length ?? 0;
-    if (this.length >= this.queueMax || this.bytes + bytes > QUEUE_BYTES_MAX) {
-      throw new QueueFull(
-        `${this.length} writes with ${this.bytes} bytes wait for a node, and the limits are ${this.queueMax} writes ` +
-          `and ${QUEUE_BYTES_MAX} bytes. This write was not queued: call flush() first`,
-      );
-    }
-    this.length += 1;
-    this.bytes += bytes;
-    const keyed = { ...request, headers: { "idempotency-key": newKey(), ...request.headers } };
-    const result = this.last.then(async () => {
-      const answer = await this.deliver(keyed);
-      this.session.succeeded(answer.headers.get(CLOCK));
-      return answer.body;
-    });
-    const finish = () => {
-      this.length -= 1;
-      this.bytes -= bytes;
-    };
-    this.last = result.then(finish, finish);
-    return await result;
+    queueMax: number,
+  ) {
+    this.backlog = new Backlog(queueMax);
   }
 
-  /** Tries the nodes in turn, until one may have received the write. */
-  private async deliver(request: Request): Promise<Answer> {
-    const retry = this.nodes.retry(this.nodes.closing.signal, this.session);
-    for (let node = this.nodes.current; !this.nodes.isClosed; node = this.nodes.leave(node)) {
+  get length(): number {
+    return this.backlog.length;
+  }
+
+  async add(request: Request, priority: Priority = "normal"): Promise<any> {
+    const write = new Write(request);
+    this.backlog.add(write, priority);
+    if (!this.isSending) void this.sendAll();
+    return await write.result;
+  }
+
+  async flush(): Promise<void> {
+    await Promise.allSettled([...this.backlog.all()].map((write) => write.result));
+  }
+
+  private async sendAll(): Promise<void> {
+    this.isSending = true;
+    while (this.backlog.length) {
       try {
-        return await this.nodes.send(node, request, this.session.clock);
+        const answer = await this.deliver();
+        this.session.succeeded(answer.headers.get(CLOCK));
+        this.backlog.remove().resolve(answer.body);
       } catch (error) {
-        if (error instanceof OutcomeUnknown) return await this.repeat(node, request);
-        await retry.after(temporary(error));
+        this.backlog.remove().reject(error);
+      }
+    }
+    this.isSending = false;
+  }
+
+  /** Tries the nodes in turn, until one may have received a write. */
+  private async deliver(): Promise<Answer> {
+    const retry = this.nodes.retry(this.nodes.closing.signal, this.session);
+    for (let node = this.nodes.current, mayRenew = true; !this.nodes.isClosed; ) {
+      let attempt: Attempt | undefined;
+      try {
+        await this.prepare(node);
+        // Choose the write only now, because a more urgent one may have come meanwhile.
+        const { request } = (this.backlog.sent = this.backlog.first());
+        const headers = { ...request.headers, "folkmoot-write": `${this.ticket}:${++this.number}` };
+        attempt = { node, request: { ...request, headers }, since: Date.now() };
+        const answer = await this.nodes.sendWatched(node, attempt.request, this.session.clock);
+        this.confirmed = { node, atMs: performance.now() };
+        return answer;
+      } catch (error) {
+        if (attempt && error instanceof OutcomeUnknown) return await this.repeat(attempt);
+        const failure = isStale(error) ? (error as Refused) : temporary(error);
+        this.backlog.sent = undefined;
+        if (mayRenew && isStale(error)) {
+          mayRenew = false;
+        } else {
+          node = this.nodes.leave(node);
+          await retry.after(failure);
+        }
       }
     }
     throw new Unavailable("the client was closed before it sent this write");
   }
 
-  private async repeat(node: number, request: Request): Promise<Answer> {
-    // The wall clock also runs while the host is suspended.
-    const [since, retry] = [Date.now(), this.nodes.retry()];
-    let cause: unknown = "the client was closed";
+  /** Gets a ticket, unless the node has just answered. If the node hangs, the write stays unsent and can move. */
+  private async prepare(node: number): Promise<void> {
+    const last = this.confirmed;
+    this.confirmed = undefined;
+    if (last?.node === node && performance.now() - last.atMs < SILENCE_MS_MAX) return;
+    const params = { previous: this.ticket };
+    const { body } = await this.nodes.sendWatched(node, request("GET", "/v1/ticket", { params }));
+    if (!body?.ticket) throw new Unavailable(`${this.nodes.urls[node]} returned no ticket: is it a Folkmoot node?`);
+    this.ticket = body.ticket;
+  }
+
+  private async repeat({ node, request, since }: Attempt): Promise<Answer> {
+    const retry = this.nodes.retry();
+    let cause: unknown = this.nodes.isClosed ? "the client was closed" : "it is too old to repeat";
     while (Date.now() - since < REPEAT_AGE_MS_MAX && !this.nodes.isClosed) {
       try {
         // Send a clock, even an empty one. A restarted node then first fetches the writes that it lost.
-        return await this.nodes.send(node, request, this.session.clock ?? "");
+        return await this.nodes.sendWatched(node, request, this.session.clock ?? "");
       } catch (error) {
         cause = error;
-        // The node checks the token before the key, so this refusal says nothing about the first attempt.
-        if (error instanceof Refused && [401, 403].includes(error.status)) break;
-        const failure = temporary(error);
-        if (Date.now() - since >= this.session.failoverWaitMs && (await this.nodes.anyAnswers())) break;
+        // These refusals say nothing about the first attempt.
+        if (isStale(error) || (error instanceof Refused && [401, 403].includes(error.status))) break;
+        const [failure, ageMs] = [temporary(error), Date.now() - since];
+        // Giving up early helps only if the next write has another node to go to.
+        const besides = ageMs < this.nodes.timeoutMs ? node : undefined;
+        if (ageMs >= this.session.failoverWaitMs && (await this.nodes.anyAnswers(besides))) break;
         await retry.pause(failure);
       }
     }
@@ -88,7 +134,6 @@ export class Writes {
   }
 }
 
-/** `crypto.randomUUID` is missing on pages without TLS. */
-function newKey(): string {
-  return crypto.getRandomValues(new Uint32Array(4)).join("-");
+function isStale(error: unknown): boolean {
+  return error instanceof Refused && error.code === "stale-ticket";
 }

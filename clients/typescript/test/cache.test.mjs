@@ -42,7 +42,8 @@ test("a caller pauses if the node has no room, and computes the value after its 
 
 test("a missing key does not invalidate the whole tool", async () => {
   const sent = [];
-  async function fetch(_url, { body }) {
+  async function fetch(url, { body }) {
+    if (url.includes("/v1/ticket")) return Response.json({ ticket: "t" });
     sent.push(await new Response(body).json());
     return Response.json({ removed: 1 });
   }

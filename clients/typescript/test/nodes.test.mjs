@@ -25,6 +25,7 @@ for (const method of ["request", "write"]) {
     async function fetch(url, { headers }) {
       const node = Number(new URL(url).port);
       if (down.includes(node)) throw new Error("down");
+      if (url.includes("/v1/ticket")) return Response.json({ ticket: "t" });
       if (node !== 1 && headers["folkmoot-clock"]) return Response.json({ type: "behind" }, { status: 503 });
       return Response.json(node, { headers: { "folkmoot-clock": "new" } });
     }
@@ -46,7 +47,8 @@ for (const method of ["request", "write"]) {
 /** A client whose node answers with `text`, and the bodies that the node gets. */
 function answering(text) {
   const sent = [];
-  async function fetch(_url, { body }) {
+  async function fetch(url, { body }) {
+    if (url.includes("/v1/ticket")) return Response.json({ ticket: "t" });
     if (body) sent.push(await new Response(body).text());
     return new Response(text, { headers: { "content-type": "application/json" } });
   }

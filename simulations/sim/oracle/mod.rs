@@ -28,6 +28,7 @@
 //! | a cache returns no invalidated or expired value, and computes a key once at a time | [`cache`] |
 //! | a stale metric attracts no work, and a burst of work is spread | [`metrics`] |
 //! | no message is lost or shown twice, and the messages of a sender keep their order | [`messages`] |
+//! | a repeated write counts once, and the records of clients are bounded | [`repeats`] |
 //! | a breaker never opens for a healthy service, and connected nodes show each change in time | [`services`] |
 //! | each node knows which members run, also without a link to them | [`members`] |
 //! | after a freeze, no timer runs before the node has caught up | [`timers`] |
@@ -57,6 +58,7 @@ pub mod metrics;
 pub mod partitions;
 pub mod past;
 pub mod removal;
+pub mod repeats;
 pub mod replicas;
 pub mod services;
 pub mod session;

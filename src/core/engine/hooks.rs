@@ -176,5 +176,10 @@ mutants! {
     StandbyTrusted, "standby-trusted", "a standby counts failures although it has never reached the service";
     ChecksSkipped, "checks-skipped", "a node checks a service only at every second interval";
     NeverTakenOver, "never-taken-over", "no standby takes over the services of a lost node";
+    LateWriteApplied, "late-write-applied", "a node applies a numbered write after a later write of its client";
+    HorizonStays, "horizon-stays", "a client whose record was deleted counts as a new client";
+    RepeatedAnywhere, "repeated-anywhere", "a node applies a write with the ticket of another node";
+    RestartUnheeded, "restart-unheeded", "a restarted node applies a repeat before it has heard from the members";
+    ClientsPileUp, "clients-pile-up", "the limit for the records of clients is ignored";
     DiscardedReturn, "discarded-return", "a read of the past includes ops that the live clock does not cover";
 }

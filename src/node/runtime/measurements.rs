@@ -7,6 +7,7 @@ use folkmoot_core::document::rule::Severity;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::timing::Timing;
 use folkmoot_core::history::audit;
+use folkmoot_fleet::repeats;
 use folkmoot_fleet::tasks::TaskState;
 
 use super::handle::Node;
@@ -32,6 +33,8 @@ impl Node {
             let help = "Workers by their state, as this node knows them";
             labelled(gauge("folkmoot_workers", help, count as f64), [("state", state)])
         }));
+        metrics.extend(worker_metrics(self));
+        metrics.extend(super::process::metrics());
         metrics.extend(self.capacity().metrics());
         metrics.extend(self.services().metrics());
         metrics.extend(self.cache().metrics());
@@ -53,10 +56,23 @@ fn queue_metrics(node: &Node) -> impl Iterator<Item = Metric> {
     })
 }
 
+/// Leaves out stale values, so that the last value of a dead worker keeps no alert firing.
+fn worker_metrics(node: &Node) -> impl Iterator<Item = Metric> {
+    node.workers().metrics(&Default::default()).unwrap_or_default().into_iter().flat_map(|(name, summary)| {
+        summary.workers.into_iter().filter(|(_, metric)| !metric.stale).map(move |(worker, metric)| {
+            let help = "A value that a worker has published, or a measurement of its host";
+            labelled(gauge("folkmoot_worker_metric", help, metric.value), [("metric", &name), ("worker", &worker)])
+        })
+    })
+}
+
 fn engine_metrics(node: &Node) -> Vec<Metric> {
     let replica = node.inner.replica.read();
     let (counts, state) = (replica.state().counts(), replica.state());
     let keys = crate::data::idempotency::count(&replica);
+    let clients = repeats::count(&replica);
+    let records =
+        keys + state.collections().find(|(name, _)| *name == repeats::COLLECTION).map_or(0, |(_, count)| count);
     let lock_waits = node.inner.apps.asks.lock_waits();
     let storage_failed = replica.storage_failed() || node.inner.storage_trouble().is_some();
     let members = |state: &str| {
@@ -65,8 +81,9 @@ fn engine_metrics(node: &Node) -> Vec<Metric> {
         labelled(gauge("folkmoot_members", help, count as f64), [("state", state)])
     };
     vec![
-        gauge("folkmoot_documents", "Visible documents", (counts.documents - keys) as f64),
+        gauge("folkmoot_documents", "Visible documents", (counts.documents - records) as f64),
         gauge("folkmoot_idempotency_keys", "Idempotency keys that this node remembers", keys as f64),
+        gauge("folkmoot_client_records", "Clients whose last write this node remembers", clients as f64),
         gauge("folkmoot_cells", "Cells in the state", counts.cells as f64),
         gauge("folkmoot_entries", "Live entries and removal records in the state", counts.entries as f64),
         gauge("folkmoot_removal_records", "Removal records that a member may lack", counts.removal_records as f64),

@@ -13,6 +13,7 @@ use governor::{DefaultDirectRateLimiter, Quota, RateLimiter};
 use parking_lot::Mutex;
 
 use super::host::{has_local_host, is_browser_without_site};
+use super::idempotency::TICKET_PATH;
 use super::problem::{Kind, Problem};
 use super::serve::Api;
 use super::via::Via;
@@ -63,7 +64,10 @@ impl Caller {
                 }
                 checked => checked?,
             };
-            api.rates.admit(&token)?;
+            // A client gets a ticket before a write. With a low rate, it would use up the turn of each write.
+            if request.uri().path() != TICKET_PATH {
+                api.rates.admit(&token)?;
+            }
             return Ok(Self::Token(Arc::new(token)));
         }
         let is_direct = || !headers.keys().any(|name| OF_PROXIES.contains(&name.as_str()));
@@ -81,6 +85,11 @@ impl Caller {
 
     pub fn token(&self) -> Option<&AccessToken> {
         if let Self::Token(token) = self { Some(token) } else { None }
+    }
+
+    /// Names the caller in the audit. A client chooses `by` freely, so the id of its token says who really acted.
+    pub fn actor(&self, by: &str) -> String {
+        self.token().map_or_else(|| by.to_owned(), |token| format!("{by} (token {})", token.id))
     }
 
     /// Fails if the token has expired or changed since the request began. Check this after each long wait, and before

@@ -2,24 +2,55 @@
 //!
 //! Each operation declares what it does with a key. An operation that declares nothing refuses the header, so a client
 //! never relies on a key that has no effect. [`folkmoot_node::data::idempotency`] stores the keys.
+//!
+//! The header `Folkmoot-Write` does the same with a ticket and a number, for the same operations.
 
 use std::sync::Arc;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use axum::response::Response;
-use folkmoot_contract::IdempotencyKey;
+use folkmoot_contract::{IdempotencyKey, Role, WriteTicket};
+use folkmoot_fleet::repeats::{Refusal, Ticket};
 use folkmoot_node::IdempotencyError;
-use folkmoot_node::data::idempotency::{KEY_BYTES_MAX, Once, Replay, run_once, with_key};
+use folkmoot_node::data::idempotency::{KEY_BYTES_MAX, Once, Replay, issue_ticket, run_once, with_key, with_number};
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
 
-use super::operation::{Answer, ApiRequest, CONSISTENCY, HandlerResult, Operation, ParsedRequest, Raw, WAIT_MS};
+use super::operation::{
+    Answer, ApiRequest, CONSISTENCY, HandlerResult, Operation, Operations, ParsedRequest, Raw, WAIT_MS,
+};
+use super::permission::Subject;
 use super::problem::{Kind, Problem};
+use super::query::Parameter;
 use crate::resources::docs::DURABILITY;
 
 pub(crate) const KEY: HeaderName = HeaderName::from_static("idempotency-key");
+const WRITE: HeaderName = HeaderName::from_static("folkmoot-write");
 /// Marks the answer to a repeat. The draft names no such header, so this is the name that Stripe uses.
 const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
+
+pub(crate) const TICKET_PATH: &str = "/v1/ticket";
+/// A ticket has four numbers of up to 16 digits, and three dashes.
+static PREVIOUS: Parameter = Parameter::text("previous", 67, "The client's last ticket, from any node.");
+
+pub(crate) fn operations(api: &mut Operations) {
+    api.on("GET /v1/ticket", "issueTicket", ticket)
+        .needs(Role::Read, Subject::Nothing)
+        .says("Returns a ticket, with which a client numbers its writes to this node. The node stores nothing.")
+        .takes(&[&PREVIOUS])
+        .problems(&[Kind::BadTicket]);
+}
+
+async fn ticket(req: ApiRequest) -> HandlerResult<WriteTicket> {
+    let previous = req.params.text(&PREVIOUS).map(str::parse::<Ticket>).transpose();
+    let previous = previous.map_err(|error| Problem::new(Kind::BadTicket, error.to_string()))?;
+    Ok(WriteTicket { ticket: issue_ticket(&req.node, previous).to_string() })
+}
+
+/// True if the request has a key or a number.
+pub(crate) fn is_repeatable(headers: &HeaderMap) -> bool {
+    headers.contains_key(KEY) || headers.contains_key(WRITE)
+}
 
 /// Builds the answer to a repeat from the record of the first request.
 pub(crate) type ReplayFn = fn(ApiRequest, Replay) -> BoxFuture<'static, HandlerResult>;
@@ -49,9 +80,14 @@ impl KeyUse {
         match self {
             Self::Refused => &[Kind::IdempotencyKeyUnsupported],
             Self::Ignored => &[],
-            Self::Honoured(_) => {
-                &[Kind::BadIdempotencyKey, Kind::IdempotencyKeyUnsupported, Kind::IdempotencyKeyReused]
-            }
+            Self::Honoured(_) => &[
+                Kind::BadIdempotencyKey,
+                Kind::IdempotencyKeyUnsupported,
+                Kind::IdempotencyKeyReused,
+                Kind::BadTicket,
+                Kind::StaleTicket,
+                Kind::NotReady,
+            ],
         }
     }
 
@@ -67,8 +103,16 @@ impl KeyUse {
                             has received the first write. Keys expire, by default after 24 hours.",
             "schema": { "type": "string", "pattern": format!("^({key}|\"{key}\")$") },
         }));
+        parameters.push(json!({
+            "name": "Folkmoot-Write",
+            "in": "header",
+            "description": "`TICKET:NUMBER`, with a ticket from this node's `/v1/ticket`. Send one write at a time, \
+                            each with a higher number. A repeat of the last write changes nothing, and gets the first \
+                            answer. The node ignores this header if the request has an Idempotency-Key.",
+            "schema": { "type": "string", "pattern": "^[0-9a-f]{1,16}(-[0-9a-f]{1,16}){3}:[0-9]{1,19}$" },
+        }));
         described["responses"]["200"]["headers"]["Idempotent-Replayed"] = json!({
-            "description": "Present if an earlier request with this Idempotency-Key made the write.",
+            "description": "Present if an earlier request with this key or number made the write.",
             "schema": { "type": "string", "enum": ["true"] },
         });
     }
@@ -93,16 +137,22 @@ impl Operation {
         self
     }
 
-    /// Handles a request that has the header.
+    /// Handles a request that has a key or a number.
     pub async fn handle_with_key(&'static self, mut asked: ParsedRequest) -> HandlerResult<Response> {
         let replay = match self.key_use {
             KeyUse::Honoured(replay) => replay,
             KeyUse::Ignored => return (self.handler)(Arc::new(asked)).await,
             KeyUse::Refused => return Err(self.refusal()),
         };
-        let (key, head) = (key_of(&asked.headers)?, self.head_of(&asked));
+        let head = self.head_of(&asked);
         let body = asked.received().map_or(&[][..], |received| received.bytes());
-        asked.node = with_key(&asked.node, scope(&asked), &key, &[head.as_bytes(), body])?;
+        let request = [head.as_bytes(), body];
+        asked.node = if asked.headers.contains_key(KEY) {
+            with_key(&asked.node, scope(&asked), &key_of(&asked.headers)?, &request)?
+        } else {
+            let (ticket, number) = number_of(&asked.headers)?;
+            with_number(&asked.node, scope(&asked), ticket, number, &request)?
+        };
         let req = Arc::new(asked);
         match run_once(&req.node, req.durability(), (self.handler)(req.clone())).await? {
             Once::First(response) => Ok(response),
@@ -116,8 +166,8 @@ impl Operation {
 
     fn refusal(&self) -> Problem {
         let detail = format!(
-            "{self:?} does not support Idempotency-Key; nothing was changed. Send the request without this header. If \
-             you get no answer, read the state before you repeat the request"
+            "{self:?} does not support Idempotency-Key or Folkmoot-Write; nothing was changed. Send the request \
+             without this header. If you get no answer, read the state before you repeat the request"
         );
         Problem::new(Kind::IdempotencyKeyUnsupported, detail)
     }
@@ -141,12 +191,24 @@ fn key_of(headers: &HeaderMap) -> HandlerResult<IdempotencyKey> {
     String::from_utf8_lossy(value.as_bytes()).parse::<IdempotencyKey>().map_err(|error| refuse(&error.to_string()))
 }
 
+fn number_of(headers: &HeaderMap) -> HandlerResult<(Ticket, u64)> {
+    let parse = || {
+        let mut values = headers.get_all(WRITE).iter();
+        let (ticket, number) = values.next().filter(|_| values.next().is_none())?.to_str().ok()?.split_once(':')?;
+        Some((ticket.parse().ok()?, number.parse().ok()?))
+    };
+    let detail = "give Folkmoot-Write once, as TICKET:NUMBER with a ticket from this node; nothing was written";
+    parse().ok_or_else(|| Problem::new(Kind::BadTicket, detail))
+}
+
 impl From<IdempotencyError> for Problem {
     fn from(error: IdempotencyError) -> Self {
         let kind = match error {
             IdempotencyError::Write(error) => return error.into(),
             IdempotencyError::Address(error) => return error.into(),
-            IdempotencyError::Reused => Kind::IdempotencyKeyReused,
+            IdempotencyError::Reused | IdempotencyError::Numbered(Refusal::Reused) => Kind::IdempotencyKeyReused,
+            IdempotencyError::Numbered(Refusal::CatchingUp) => Kind::NotReady,
+            IdempotencyError::Numbered(_) => Kind::StaleTicket,
             IdempotencyError::Full(_) | IdempotencyError::ShareUsed(_) => Kind::Busy,
             IdempotencyError::Quorum => Kind::IdempotencyKeyUnsupported,
             _ => Kind::Internal,

@@ -505,7 +505,7 @@ impl Operation {
         let (node_after, mut seen) = (node.clone(), clock.clone());
         let asked =
             ParsedRequest { operation: self, node, api, caller, params, headers, clock, body, turn, upgrade, path };
-        let outcome = match asked.headers.contains_key(idempotency::KEY) {
+        let outcome = match idempotency::is_repeatable(&asked.headers) {
             true => Box::pin(self.handle_with_key(asked)).await,
             false => (self.handler)(Arc::new(asked)).await,
         };

@@ -56,6 +56,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
         cluster::operations,
         crate::resources::alerts::operations,
         keys::operations,
+        super::idempotency::operations,
         health::operations,
         openapi::operations,
     ] {

@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
-use crate::harness::Cluster;
+use crate::harness::{Cluster, program};
 
 #[tokio::test]
 #[ignore = "needs Python and the packages of .ci/install"]
@@ -41,7 +41,7 @@ async fn all_clients_lose_and_repeat_nothing_while_connections_and_nodes_fail() 
         format!("'{}' --ignored --exact clients::conformance::adapter", std::env::current_exe().unwrap().display());
     let mut script = Command::new("python3");
     script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/conformance/run.py"));
-    script.args([env!("CARGO_BIN_EXE_folkmoot"), "--rust", &adapter]);
+    script.arg(program().get_program()).args(["--rust", &adapter]);
     for (variable, flag) in [("FOLKMOOT_FAULTS", "--faults"), ("FOLKMOOT_SEED", "--seed")] {
         script.args(std::env::var(variable).map(|value| format!("{flag}={value}")));
     }
@@ -87,6 +87,7 @@ type Started = BoxFuture<'static, Result<Value, SessionError>>;
 fn start(session: Session, command: Value) -> Started {
     let terms = Terms { if_match: command["if_match"].as_str().map(str::to_owned), ..Terms::default() };
     let options = WriteOptions { upsert: command["upsert"] == true, terms, ..WriteOptions::default() };
+    let session = session.with_priority(command["priority"].as_str().unwrap_or("normal").parse().unwrap());
     match text(&command, "do") {
         "put" => queued(session.put(&address(&command), command["fields"].as_object().unwrap().clone(), &options)),
         "patch" => {

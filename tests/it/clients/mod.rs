@@ -1,4 +1,5 @@
 //! The clients in Rust, Python and TypeScript.
 
 pub mod conformance;
+pub mod repeats;
 pub mod two_agents;

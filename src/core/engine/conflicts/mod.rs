@@ -28,6 +28,8 @@ pub(super) use crate::document::address::collection_of;
 pub const TOKENS: &str = "tokens";
 /// The collection of the requests that had an idempotency key.
 pub const IDEMPOTENCY: &str = "idempotency";
+/// The collection of the last numbered write of each client.
+pub const REPEATS: &str = "repeats";
 /// The collection of the messages between workers and agents.
 pub const MAILBOXES: &str = "mailboxes";
 /// The collection of the replicated entries of the cache.

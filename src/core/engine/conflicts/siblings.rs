@@ -3,7 +3,7 @@
 use serde_json::Value as Json;
 use smallvec::smallvec;
 
-use super::{MAILBOXES, collection_of};
+use super::{MAILBOXES, REPEATS, collection_of};
 use crate::clock::Dot;
 use crate::crdt::collaborative::Cells;
 use crate::crdt::{FieldKind, Live, State, Value, json, map};
@@ -17,9 +17,9 @@ impl Replica {
     /// Records new concurrent values in the ledger.
     pub(super) fn record_siblings(&mut self, now: Now) {
         let mut siblings = std::mem::take(&mut self.state.siblings);
-        // Readers of the mailboxes use all concurrent values. So no value is overruled. Listing them would flood the
-        // ledger.
-        siblings.retain(|sibling| collection_of(&sibling.document) != MAILBOXES);
+        // Readers of these collections use all concurrent values. So no value is overruled. Listing them would flood
+        // the ledger.
+        siblings.retain(|sibling| ![MAILBOXES, REPEATS].contains(&collection_of(&sibling.document)));
         let mixed = self.state.take_mixed();
         if siblings.is_empty() && mixed.is_empty() {
             return;

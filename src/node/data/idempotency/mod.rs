@@ -4,16 +4,21 @@
 //! `idempotency`. So every disk and every node has both the write and its record, or neither. A node that has the
 //! record answers a repeat from it. A node that does not have the write yet applies the repeat again.
 //!
+//! The clients number their writes instead. Such a write takes the same path, but all writes of a client share one
+//! record.
+//!
 //! | file | purpose |
 //! |---|---|
 //! | `key` | checks keys, and computes the fingerprint of a write |
 //! | `record` | writes and reads the record of one request |
 //! | `once` | runs a request, or replays its first answer. Start reading here |
+//! | `numbered` | issues tickets, and prepares the node for a numbered write |
 //! | `share` | limits the keys of one token |
 //! | `expiry` | deletes old records |
 
 mod expiry;
 mod key;
+mod numbered;
 mod once;
 mod record;
 mod share;
@@ -23,7 +28,8 @@ mod tests;
 pub use expiry::KeyRetention;
 pub(crate) use expiry::delete_expired;
 pub use folkmoot_contract::{IdempotencyKey, KEY_BYTES_MAX, ParseKeyError};
-pub(crate) use once::KeyBudget;
-pub use once::{IdempotencyError, Once, run_once, with_key};
+pub use numbered::issue_ticket;
+pub use once::{IdempotencyError, Once, run_once, with_key, with_number};
+pub(crate) use once::{KeyBudget, usage};
 pub(crate) use record::{KeyedRequest, count};
 pub use record::{Replay, is_record};

@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use folkmoot_core::clock::Clock;
 use folkmoot_core::document::AddressError;
+use folkmoot_fleet::repeats::{Refusal, Ticket};
 
 use super::IdempotencyKey;
 use super::expiry::KeyRetention;
 use super::key::describe;
-use super::record::{KeyedRequest, Replay, count};
+use super::numbered::prepare;
+use super::record::{Identity, KeyedRequest, Replay, count};
 use super::share::Shares;
 use crate::Node;
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteError};
@@ -43,10 +45,16 @@ pub enum IdempotencyError {
          `idempotency_age`"
     )]
     ShareUsed(usize),
+    /// A numbered write of a client was refused.
+    #[error(
+        "{0}; this attempt wrote nothing. If an earlier attempt got no answer, it may have been applied. Otherwise \
+         send the write with a new ticket and a higher number"
+    )]
+    Numbered(#[from] Refusal),
     /// A decision of the voters cannot have a key.
     #[error(
-        "a write with the durability `quorum` cannot have an idempotency key; nothing was written. To make it safe to \
-         repeat, send a JSON Patch that checks the old value with `test`"
+        "a write with the durability `quorum` cannot have an idempotency key or a number; nothing was written. To \
+         make it safe to repeat, send a JSON Patch that checks the old value with `test`"
     )]
     Quorum,
     /// A name is not valid.
@@ -89,8 +97,9 @@ struct Counted<'a> {
 impl Drop for Counted<'_> {
     fn drop(&mut self) {
         let (inner, scope) = (&self.node.inner, self.keyed.scope.as_str());
+        let is_key = matches!(self.keyed.identity, Identity::Key { .. });
         // Callers without a token are admins, and may use all keys.
-        if self.keyed.is_applied() && !["", EMBEDDED].contains(&scope) {
+        if is_key && self.keyed.is_applied() && !["", EMBEDDED].contains(&scope) {
             inner.apps.idempotency.shares.add(scope, inner.started.elapsed(), inner.apps.idempotency.retention.age);
         }
     }
@@ -128,6 +137,18 @@ pub fn with_key(node: &Node, scope: &str, key: &IdempotencyKey, request: &[&[u8]
     Ok(Node { inner: node.inner.clone(), keyed: Some(Arc::new(KeyedRequest::new(scope, key, request)?)) })
 }
 
+/// Like [`with_key`], for the numbered write of a client.
+pub fn with_number(
+    node: &Node,
+    scope: &str,
+    ticket: Ticket,
+    number: u64,
+    request: &[&[u8]],
+) -> Result<Node, AddressError> {
+    let keyed = KeyedRequest::numbered(scope, ticket, number, request)?;
+    Ok(Node { inner: node.inner.clone(), keyed: Some(Arc::new(keyed)) })
+}
+
 /// Runs `request`, unless the key of this handle was used before. `request` must make all its changes in one call
 /// of [`Node::write`] on this handle.
 pub async fn run_once<T, E: From<IdempotencyError>>(
@@ -139,9 +160,14 @@ pub async fn run_once<T, E: From<IdempotencyError>>(
     if durability == Durability::Quorum {
         return Err(IdempotencyError::Quorum.into());
     }
-    catch_up_after_start(node).await;
-    // Count first. If the count includes the record of a concurrent repeat, the next step finds that record.
-    let room = check_room(node, keyed);
+    let room = match &keyed.identity {
+        Identity::Number(write) => prepare(node, write).await.map_err(IdempotencyError::Write),
+        Identity::Key { .. } => {
+            catch_up_after_start(node).await;
+            // Count first. If the count includes the record of a concurrent repeat, the next step finds that record.
+            check_room(node, keyed)
+        }
+    };
     if let Some(replay) = replay_answer(node, keyed, durability).await? {
         return Ok(Once::Repeat(replay));
     }
@@ -154,6 +180,15 @@ pub async fn run_once<T, E: From<IdempotencyError>>(
         // example. The error counts only if the key is still unused.
         Err(error) => replay_answer(node, keyed, durability).await?.map(Once::Repeat).ok_or(error),
     }
+}
+
+/// The number of idempotency keys, and their limit. If a token is nearer to its own limit, returns these two instead.
+pub(crate) fn usage(node: &Node) -> (usize, usize) {
+    let KeyBudget { retention: KeyRetention { age, keys_max }, shares } = &node.inner.apps.idempotency;
+    let (used, held) = (count(&node.inner.replica.read()), shares.largest(node.inner.started.elapsed(), *age));
+    // Each new key of the token also takes one of the free keys.
+    let share_max = (held + keys_max.saturating_sub(used)).div_ceil(2).max(held);
+    if held.saturating_mul(*keys_max) > used.saturating_mul(share_max) { (held, share_max) } else { (used, *keys_max) }
 }
 
 /// Fails if the node or the caller has too many keys.
@@ -178,11 +213,7 @@ async fn replay_answer(
     keyed: &KeyedRequest,
     durability: Durability,
 ) -> Result<Option<Replay>, IdempotencyError> {
-    let found = keyed.find(&node.inner.replica.read(), durability);
-    let Some(found) = found else { return Ok(None) };
-    if !found.is_same_request {
-        return Err(IdempotencyError::Reused);
-    }
+    let Some(found) = keyed.find(node, durability)? else { return Ok(None) };
     let first_write: Clock = [(found.dot.slot(), found.dot.seq())].into_iter().collect();
     node.reach_clock(&first_write, durability).await?;
     Ok(Some(found.replay))

@@ -10,12 +10,14 @@ use folkmoot_core::clock::Dot;
 use folkmoot_core::document::{Address, AddressError};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::conflicts::IDEMPOTENCY;
+use folkmoot_fleet::repeats::{self, Admission, NumberedWrite, Ticket};
 use parking_lot::Mutex;
 use serde_json::{Map, Value as Json};
 
-use super::IdempotencyKey;
-use crate::SessionToken;
+use super::numbered::admit;
+use super::{IdempotencyError, IdempotencyKey};
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError, WriteId};
+use crate::{Node, SessionToken};
 
 pub(super) const REQUEST: &str = "request";
 pub(super) const AT_MS: &str = "at_ms";
@@ -26,7 +28,8 @@ const HASH_DIGITS: usize = 32;
 
 /// True if the document with this name is a record. No watch reports such a document.
 pub fn is_record(name: &str) -> bool {
-    name.strip_prefix(IDEMPOTENCY).is_some_and(|rest| rest.starts_with('/'))
+    let is_in = |collection| name.strip_prefix(collection).is_some_and(|rest: &str| rest.starts_with('/'));
+    is_in(IDEMPOTENCY) || is_in(repeats::COLLECTION)
 }
 
 /// The number of records that this node has.
@@ -34,12 +37,19 @@ pub(crate) fn count(replica: &Replica) -> usize {
     replica.state().collections().find(|(name, _)| *name == IDEMPOTENCY).map_or(0, |(_, count)| count)
 }
 
-/// A request with a key, while it runs.
+/// The way in which a node recognises the repeat of a request.
+#[derive(Debug)]
+pub(super) enum Identity {
+    Key { fingerprint: String },
+    Number(NumberedWrite),
+}
+
+/// A request with a key or a number, while it runs.
 #[derive(Debug)]
 pub(crate) struct KeyedRequest {
     pub(super) scope: String,
     address: Address,
-    fingerprint: String,
+    pub(super) identity: Identity,
     created_id: Mutex<Option<String>>,
     is_applied: AtomicBool,
 }
@@ -55,7 +65,6 @@ pub struct Replay {
 
 /// A record, as this node has it.
 pub(super) struct Found {
-    pub is_same_request: bool,
     /// The last op of the first write.
     pub dot: Dot,
     pub replay: Replay,
@@ -64,13 +73,17 @@ pub(super) struct Found {
 impl KeyedRequest {
     pub(super) fn new(scope: &str, key: &IdempotencyKey, request: &[&[u8]]) -> Result<Self, AddressError> {
         let name = [scope.as_bytes(), key.as_str().as_bytes()];
-        Ok(Self {
-            scope: scope.to_owned(),
-            address: Address::new(IDEMPOTENCY, &hash(&name))?,
-            fingerprint: hash(&[&name[..], request].concat()),
-            created_id: Mutex::default(),
-            is_applied: AtomicBool::new(false),
-        })
+        let identity = Identity::Key { fingerprint: hash(&[&name[..], request].concat()) };
+        Ok(Self::of(scope, Address::new(IDEMPOTENCY, &hash(&name))?, identity))
+    }
+
+    pub(super) fn numbered(scope: &str, ticket: Ticket, number: u64, request: &[&[u8]]) -> Result<Self, AddressError> {
+        let write = NumberedWrite::new(scope, ticket, number, hash(request))?;
+        Ok(Self::of(scope, write.address().clone(), Identity::Number(write)))
+    }
+
+    fn of(scope: &str, address: Address, identity: Identity) -> Self {
+        Self { scope: scope.to_owned(), address, identity, created_id: Mutex::default(), is_applied: false.into() }
     }
 
     pub(super) fn set_created_id(&self, id: &str) {
@@ -84,42 +97,69 @@ impl KeyedRequest {
 
     /// The write that creates the record. It must be the last write of its transaction. Then the other writes keep
     /// their indexes in errors, and the last op of the record is the dot of the receipt.
-    ///
-    /// The write is refused if the record exists. So only one of several concurrent repeats is applied.
     pub fn record(&self, now_ms: u64) -> DocumentWrite {
-        let mut fields = Map::new();
-        fields.insert(REQUEST.to_owned(), self.fingerprint.as_str().into());
-        fields.insert(AT_MS.to_owned(), now_ms.into());
-        fields.extend(self.created_id.lock().clone().map(|id| (ANSWER.to_owned(), id.into())));
-        DocumentWrite { create_only: true, ..DocumentWrite::new(self.address.clone(), WriteBody::Put(fields)) }
+        let created_id = self.created_id.lock().clone();
+        let fields = match &self.identity {
+            Identity::Number(write) => write.record(&created_id.unwrap_or_default()),
+            Identity::Key { fingerprint } => {
+                let mut fields = Map::new();
+                fields.insert(REQUEST.to_owned(), fingerprint.as_str().into());
+                fields.insert(AT_MS.to_owned(), now_ms.into());
+                fields.extend(created_id.map(|id| (ANSWER.to_owned(), id.into())));
+                fields
+            }
+        };
+        DocumentWrite::new(self.address.clone(), WriteBody::Put(fields))
+    }
+
+    /// Refuses the transaction with the record, unless the request is still new. Call this under the lock that applies
+    /// `writes`. Then only one of several concurrent repeats is applied.
+    pub fn check_new(&self, node: &Node, replica: &Replica, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+        let has_record = writes.last().is_some_and(|write| write.address == self.address);
+        if !has_record || matches!(self.earlier(node, replica), Ok(None)) {
+            return Ok(());
+        }
+        Err(WriteError::Busy { detail: "another attempt of this request came first".to_owned() })
     }
 
     /// Notes the outcome of the transaction that contains [`KeyedRequest::record`].
     pub fn on_outcome<T>(&self, outcome: Result<T, WriteError>) -> Result<T, WriteError> {
         self.is_applied.fetch_or(outcome.is_ok(), Ordering::Relaxed);
-        outcome.map_err(|error| match error {
-            // Callers treat a failed precondition as a fact about their own document.
-            WriteError::Precondition { address, .. } if address == self.address => {
-                WriteError::Busy { detail: "another request with this idempotency key came first".to_owned() }
-            }
-            error => error,
-        })
+        outcome
     }
 
-    /// Reads the record of this key. The receipt names `durability`, and the caller must wait until that is true.
-    pub(super) fn find(&self, replica: &Replica, durability: Durability) -> Option<Found> {
-        let name = self.address.as_str();
-        let fields = replica.view(name)?.fields;
-        let text = |field| fields.get(field).and_then(Json::as_str).unwrap_or_default();
-        // Both sides of a partition may have written the record. The fields show the later write.
-        let entries = replica.state().document(name)?.cells().flat_map(|cell| cell.valued());
-        let dot = entries.max_by_key(|entry| (entry.at, entry.dot))?.dot;
+    /// Reads the record of this request. The receipt names `durability`, and the caller must wait until that is true.
+    pub(super) fn find(&self, node: &Node, durability: Durability) -> Result<Option<Found>, IdempotencyError> {
+        let replica = node.inner.replica.read();
+        let Some((dot, created_id)) = self.earlier(node, &replica)? else { return Ok(None) };
         let writer = replica.state().replica_table.id(dot.slot());
         let token = SessionToken::of_write(writer, dot.seq());
         let receipt =
             Receipt { dot: Some(WriteId::new(*writer, dot.seq())), token, durability, version: None, replayed: true };
-        let replay = Replay { receipt, created_id: text(ANSWER).to_owned() };
-        Some(Found { is_same_request: text(REQUEST) == self.fingerprint, dot, replay })
+        Ok(Some(Found { dot, replay: Replay { receipt, created_id } }))
+    }
+
+    /// The last op and the created id of an earlier attempt. `None` if the request is new.
+    fn earlier(&self, node: &Node, replica: &Replica) -> Result<Option<(Dot, String)>, IdempotencyError> {
+        match &self.identity {
+            Identity::Number(write) => Ok(match admit(node, replica, write)? {
+                Admission::New => None,
+                Admission::Repeat { dot, created_id } => Some((dot, created_id)),
+            }),
+            Identity::Key { fingerprint } => {
+                let name = self.address.as_str();
+                let Some((view, record)) = replica.view(name).zip(replica.state().document(name)) else {
+                    return Ok(None);
+                };
+                let text = |field| view.fields.get(field).and_then(Json::as_str).unwrap_or_default();
+                if text(REQUEST) != fingerprint {
+                    return Err(IdempotencyError::Reused);
+                }
+                // Both sides of a partition may have written the record. The fields show the later write.
+                let last = record.cells().flat_map(|cell| cell.valued()).max_by_key(|entry| (entry.at, entry.dot));
+                Ok(last.map(|entry| (entry.dot, text(ANSWER).to_owned())))
+            }
+        }
     }
 }
 

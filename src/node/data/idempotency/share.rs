@@ -25,8 +25,12 @@ struct Period {
 impl Shares {
     /// The number of keys of this token that are younger than `age`.
     pub(super) fn held(&self, token: &str, now: Duration, age: Duration) -> usize {
-        let shares = self.0.lock();
-        shares.get(token).into_iter().flatten().filter(|period| period.counts(now, age)).map(|period| period.keys).sum()
+        self.0.lock().get(token).map_or(0, |periods| keys_of(periods, now, age))
+    }
+
+    /// The highest number of keys that one token holds.
+    pub(super) fn largest(&self, now: Duration, age: Duration) -> usize {
+        self.0.lock().values().map(|periods| keys_of(periods, now, age)).max().unwrap_or(0)
     }
 
     pub(super) fn add(&self, token: &str, now: Duration, age: Duration) {
@@ -44,6 +48,10 @@ impl Shares {
             .or_default()
             .push_back(Period { end: now.saturating_add(age / PERIODS), keys: 1 });
     }
+}
+
+fn keys_of(periods: &VecDeque<Period>, now: Duration, age: Duration) -> usize {
+    periods.iter().filter(|period| period.counts(now, age)).map(|period| period.keys).sum()
 }
 
 impl Period {

@@ -99,6 +99,7 @@ impl Node {
             let planned = planned.take_if(|planned| planned.is_current(replica))?;
             let write = || {
                 self.refuse_if_stopping()?;
+                self.refuse_repeat(replica, writes)?;
                 refuse_all_frozen(replica, writes)?;
                 let written = replica.write_planned(&plain, planned, super::durability::awaited(durability), now);
                 Ok(Applied::of(replica, written.map_err(|error| WriteError::of(&plain, error))?))
@@ -181,6 +182,7 @@ impl Node {
         now: Now,
     ) -> Result<Applied, WriteError> {
         self.refuse_if_stopping()?;
+        self.refuse_repeat(replica, writes)?;
         refuse_all_frozen(replica, writes)?;
         let before = |n: usize| Before::here(replica, writes[n].address.as_str(), now);
         let plain = resolve_all(writes, copies_of(writes), before)?;
@@ -198,6 +200,10 @@ impl Node {
         self.inner.supervisor.check()?;
         let is_leaving = self.inner.apps.membership.is_leaving();
         if is_leaving || self.inner.is_stopping() { Err(WriteError::ShuttingDown) } else { Ok(()) }
+    }
+
+    fn refuse_repeat(&self, replica: &Replica, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+        self.keyed.as_ref().map_or(Ok(()), |keyed| keyed.check_new(self, replica, writes))
     }
 
     fn refuse_running(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
@@ -249,6 +255,7 @@ impl Node {
             if bytes + concerned.sum::<usize>() >= bytes_max / growth {
                 return undrafted();
             }
+            self.refuse_repeat(replica, writes)?;
             refuse_all_frozen(replica, writes)?;
             let before = |n: usize| Before::here(replica, writes[n].address.as_str(), now);
             let plain = resolve_all(writes, bodies, before)?;

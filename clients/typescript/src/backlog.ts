@@ -1,0 +1,91 @@
+// The writes that have no result yet, in the order in which they are sent.
+
+import { QueueFull } from "./errors.js";
+import type { Priority } from "./messages.js";
+import type { Request } from "./nodes.js";
+
+const PRIORITIES: Priority[] = ["urgent", "high", "normal", "low"];
+/** The size limit for the bodies of all queued writes. It is twice the largest request that a node accepts. */
+const BYTES_MAX = 16 << 20;
+
+export class Write {
+  readonly result: Promise<any>;
+  readonly bytes: number;
+  resolve!: (body: unknown) => void;
+  reject!: (error: unknown) => void;
+  private document?: string;
+
+  constructor(readonly request: Request) {
+    this.result = new Promise((resolve, reject) => ([this.resolve, this.reject] = [resolve, reject]));
+    this.bytes = request.body?.length ?? 0;
+    this.document = /^\/v1\/docs\/[^?]*/.exec(request.path)?.[0];
+  }
+
+  sharesDocument(other: Write): boolean {
+    return this.document !== undefined && this.document === other.document;
+  }
+}
+
+export class Backlog {
+  /** The write that a node may have received. No other write can overtake or displace it. */
+  sent?: Write;
+  private lanes = PRIORITIES.map(() => new Set<Write>());
+  private bytes = 0;
+
+  constructor(private writesMax: number) {}
+
+  get length(): number {
+    return this.lanes.reduce((sum, lane) => sum + lane.size, 0);
+  }
+
+  *all(): Generator<Write> {
+    for (const lane of this.lanes) yield* lane;
+  }
+
+  /** The backlog must not be empty. */
+  first(): Write {
+    return this.sent ?? this.all().next().value;
+  }
+
+  add(write: Write, priority: Priority): void {
+    const rank = PRIORITIES.indexOf(priority);
+    const lane = this.lanes[rank];
+    if (!lane) throw new TypeError(`"${priority}" is not a priority: choose "low", "normal", "high" or "urgent"`);
+    this.makeRoom(write, priority);
+    // Earlier writes of the same document go first. Otherwise the older value would win.
+    for (const lower of this.lanes.slice(rank + 1)) {
+      for (const earlier of lower) if (write.sharesDocument(earlier) && lower.delete(earlier)) lane.add(earlier);
+    }
+    lane.add(write);
+    this.bytes += write.bytes;
+  }
+
+  remove(write = this.first()): Write {
+    for (const lane of this.lanes) lane.delete(write);
+    this.bytes -= write.bytes;
+    if (write === this.sent) this.sent = undefined;
+    return write;
+  }
+
+  /** Displaces the newest writes of the priority `low`, but only if that makes enough room. */
+  private makeRoom(write: Write, priority: Priority): void {
+    const low = priority === "low" ? [] : [...this.lanes.at(-1)!];
+    const spare = low.filter((other) => other !== this.sent && !write.sharesDocument(other));
+    const displaced: Write[] = [];
+    let bytes = this.bytes + write.bytes;
+    while (this.length - displaced.length >= this.writesMax || bytes > BYTES_MAX) {
+      const other = spare.pop();
+      if (!other) {
+        throw new QueueFull(
+          `${this.length} writes with ${this.bytes} bytes wait for a node, and the limits are ${this.writesMax} ` +
+            `writes and ${BYTES_MAX} bytes. This write was not queued: call flush() first`,
+        );
+      }
+      displaced.push(other);
+      bytes -= other.bytes;
+    }
+    for (const other of displaced) {
+      this.remove(other).reject(new QueueFull("this write was not sent: a write of a higher priority took its place"));
+    }
+  }
+}

@@ -1,0 +1,109 @@
+//! The writes of a session that have no result yet, in the order in which they are sent.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+
+use super::nodes::Request;
+use super::{Answer, Body, Priority, SessionError};
+
+/// The size limit for the bodies of all queued writes. It is twice the largest request that a node accepts.
+const BYTES_MAX: usize = 16 << 20;
+
+pub(super) type WriteResult = Result<Answer, SessionError>;
+/// The priority of a write, and the number of writes that were queued before it.
+type Position = (Reverse<Priority>, u64);
+
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    writes: BTreeMap<Position, (Arc<Request>, oneshot::Sender<WriteResult>)>,
+    /// The write that a node may have received. No other write can overtake or displace it.
+    sent: Option<Position>,
+    added: u64,
+    bytes: usize,
+}
+
+impl Backlog {
+    pub(super) fn len(&self) -> usize {
+        self.writes.len()
+    }
+
+    pub(super) fn has_sent(&self) -> bool {
+        self.sent.is_some()
+    }
+
+    pub(super) fn add(
+        &mut self,
+        request: Request,
+        priority: Priority,
+        writes_max: usize,
+    ) -> Result<oneshot::Receiver<WriteResult>, SessionError> {
+        let full = || SessionError::QueueFull { writes_max, bytes_max: BYTES_MAX };
+        let is_same = |other: &Request| document(&request).is_some() && document(other) == document(&request);
+        let lower = self.writes.range((Reverse(priority), u64::MAX)..).map(|(at, (write, _))| (*at, &**write));
+        let mut spare = lower
+            .clone()
+            .rev()
+            .filter(|(at, write)| at.0 == Reverse(Priority::Low) && Some(*at) != self.sent && !is_same(write));
+        let (mut displaced, mut bytes) = (Vec::new(), self.bytes + size(&request));
+        while self.len() - displaced.len() >= writes_max || bytes > BYTES_MAX {
+            let (at, write) = spare.next().ok_or_else(full)?;
+            bytes -= size(write);
+            displaced.push(at);
+        }
+        // Earlier writes of the same document go first. Otherwise the older value would win.
+        let raised: Vec<_> = lower.filter(|(_, write)| is_same(write)).map(|(at, _)| at).collect();
+        displaced.into_iter().for_each(|at| self.remove(at, Err(full())));
+        raised.into_iter().for_each(|at| self.raise(at, priority));
+        let (result, pending) = oneshot::channel();
+        self.writes.insert((Reverse(priority), self.added), (Arc::new(request), result));
+        (self.added, self.bytes) = (self.added + 1, bytes);
+        Ok(pending)
+    }
+
+    /// Returns the first write, and marks it as sent.
+    pub(super) fn send_next(&mut self) -> Option<Arc<Request>> {
+        let (at, (request, _)) = self.writes.first_key_value()?;
+        self.sent = Some(*at);
+        Some(request.clone())
+    }
+
+    /// Notes that no node has applied the sent write.
+    pub(super) fn take_back(&mut self) {
+        self.sent = None;
+    }
+
+    /// Ends the sent write, or else the first one.
+    pub(super) fn finish(&mut self, outcome: WriteResult) {
+        if let Some(at) = self.sent.take().or_else(|| self.writes.keys().next().copied()) {
+            self.remove(at, outcome);
+        }
+    }
+
+    fn raise(&mut self, at: Position, priority: Priority) {
+        let Some(write) = self.writes.remove(&at) else { return };
+        let raised = (Reverse(priority), self.added);
+        self.writes.insert(raised, write);
+        self.added += 1;
+        if self.sent == Some(at) {
+            self.sent = Some(raised);
+        }
+    }
+
+    fn remove(&mut self, at: Position, outcome: WriteResult) {
+        if let Some((request, result)) = self.writes.remove(&at) {
+            self.bytes -= size(&request);
+            let _ = result.send(outcome);
+        }
+    }
+}
+
+fn size(request: &Request) -> usize {
+    request.body.as_ref().map_or(0, Body::size)
+}
+
+fn document(request: &Request) -> Option<&str> {
+    request.path.strip_prefix("/v1/docs/")?.split('?').next()
+}
