@@ -95,7 +95,7 @@ fn disagreeing(siblings: &[Sibling]) -> Option<Vec<String>> {
 pub async fn collections(client: &Client) -> Result<BTreeMap<String, u64>, Error> {
     match client.cluster_view().await {
         Err(folkmoot_client::Error::Refused(mut problem)) if problem.kind.ends_with(":forbidden") => {
-            problem.detail = "only admins can list all collections: name a collection".to_owned();
+            problem.detail = "this token is limited to some collections: name a collection".to_owned();
             Err(folkmoot_client::Error::Refused(problem).into())
         }
         view => Ok(view?.collections),

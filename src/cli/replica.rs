@@ -1,12 +1,9 @@
 //! `replica`: lists and fences replicas.
 
-use std::collections::BTreeSet;
-
 use clap::{Args, Subcommand};
 use folkmoot_client::Client;
 use folkmoot_contract::{NewFence, Replica};
 use folkmoot_core::engine::members::fence::{Fence, FenceState};
-use folkmoot_core::engine::members::member::COLLECTION;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, each, word};
 
@@ -72,15 +69,11 @@ pub async fn replica(command: ReplicaCommand, client: Client, output: Output) ->
     let (replicas, by) = (client.replicas(), actor_name(None));
     let replica = match command {
         ReplicaCommand::Ls { of } => {
-            let current = if output.json { BTreeSet::new() } else { current(&client).await? };
             let mut table = Table::new(["ID", "NODE", "CURRENT", "SEQ", "FENCE", "QUARANTINED"]);
             let show = |replica: Replica| {
                 let (seq, batches) = (replica.seq.to_string(), replica.aside.batches.to_string());
                 let fence = replica.fence.as_ref().map(fence).unwrap_or_default();
-                // If a node restarts while it is fenced, its member document still names the fenced replica.
-                let may_write = replica.fence.as_ref().is_none_or(|fence| fence.state == FenceState::Released);
-                let is_current = may_write && current.contains(&replica.id);
-                let mark = if is_current { "yes" } else { "" };
+                let mark = if replica.current { "yes" } else { "" };
                 output.row(&mut table, &replica, [&replica.id, called(&replica), mark, &seq, &fence, &batches])
             };
             each(async |after| replicas.list(of.clone(), after).await, show).await?;
@@ -104,17 +97,6 @@ pub async fn replica(command: ReplicaCommand, client: Client, output: Output) ->
         }
     };
     output.answer(replica, text)
-}
-
-/// The ids of the replicas that the members use now.
-async fn current(client: &Client) -> Result<BTreeSet<String>, Error> {
-    let mut ids = BTreeSet::new();
-    let mut members = client.documents().list(COLLECTION, None);
-    while let Some(page) = members.next(client, u64::MAX).await? {
-        let replicas = page.iter().filter_map(|member| member.fields.get("replica")?.as_str()?.rsplit_once('/'));
-        ids.extend(replicas.map(|(_, id)| id.to_owned()));
-    }
-    Ok(ids)
 }
 
 fn text(replica: &Replica) -> Block {

@@ -56,7 +56,8 @@ terminal, so that it does not get into a log.";
 #[command(after_long_help = EXAMPLES)]
 pub struct RunArgs {
     /// Create a new cluster from a checkpoint, after all hosts were lost. Name a file, a directory or an s3:// URL. Use
-    /// this on one host, with a new data directory and without --join. A node that is already restored ignores it
+    /// this on one host, with a new data directory. With a join string of the lost cluster, client strings stay valid.
+    /// A node that is already restored ignores this flag
     #[arg(long, value_name = "FILE|DIR|URL")]
     pub restore: Option<String>,
     #[command(flatten)]

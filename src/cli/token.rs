@@ -7,6 +7,7 @@ use folkmoot_contract::{AccessToken, ClientString, CreatedToken, NewToken, Role,
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, each};
 
+use crate::conflicts::actor_name;
 use crate::settings::age_ms;
 use crate::shared_args::RemoteArgs;
 
@@ -21,6 +22,7 @@ Examples:
   folkmoot token create eu --role write --collections 'vms/eu-*' --rate 100 > eu.connect
   folkmoot token ls
   folkmoot token rm ci
+  folkmoot history audit ls --kind token_changed
 
 Give the printed client string to the client: in the variable FOLKMOOT_CONNECT,
 or in a file that --connect-file names.")]
@@ -29,11 +31,13 @@ pub enum TokenCommand {
     Create {
         /// A name for the user of the token: a-z, 0-9 and `-`. A new token can have the name of an old one
         name: String,
-        /// `read` reads documents. `write` also changes them, and uses locks, tasks and VMs. `admin` does everything
+        /// `read` sees documents, the status, alerts and the dashboard. `write` also changes documents, and uses locks,
+        /// tasks and VMs. `admin` does everything
         #[arg(long, value_name = "read|write|admin")]
         role: Role,
         /// Limit the token to these collections (vms), prefixes (vms/eu-*) or documents (vms/vm-1). Queues belong to
-        /// `tasks`, and locks to `locks` [default: all, except the system collections]
+        /// `tasks`, and locks to `locks`. Such a token sees neither the status nor alerts [default: all, except the
+        /// system collections]
         #[arg(long, value_name = "LIST", value_delimiter = ',')]
         collections: Option<Vec<Scope>>,
         /// The token expires after this time
@@ -73,9 +77,11 @@ fn ttl(text: &str) -> Result<Ttl, &'static str> {
 pub async fn token(RemoteArgs { api, command }: RemoteArgs<TokenCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let tokens = client.tokens();
+    // With the package, all admins run this command as root.
+    let by = actor_name(std::env::var("SUDO_USER").ok());
     match command {
         TokenCommand::Create { name, role, collections, ttl: Ttl(ttl_ms), rate, bearer } => {
-            let created = tokens.create(&NewToken { name, role, collections, ttl_ms, rate }).await?;
+            let created = tokens.create(&by, &NewToken { name, role, collections, ttl_ms, rate }).await?;
             output.say(describe(&created, bearer));
             if !bearer && is_only_local(&created.connect) {
                 output.say("this string works only on this host. For other hosts, run a node with --api 0.0.0.0:7117");
@@ -96,7 +102,7 @@ pub async fn token(RemoteArgs { api, command }: RemoteArgs<TokenCommand>, output
             output.table(table)
         }
         TokenCommand::Rm { token } => {
-            let revoked = tokens.revoke(&token).await?;
+            let revoked = tokens.revoke(&token, &by).await?;
             if !revoked.missing.is_empty() {
                 let members = revoked.missing.join(", ");
                 output.say(format!("these members accept the token until the revocation reaches them: {members}"));

@@ -113,7 +113,7 @@ pub async fn export(args: ExportArgs, output: Output) -> Result<(), Error> {
     }
 }
 
-/// Asks `/readyz`, because only admins may read `/v1/cluster`. The next request reports all other errors.
+/// Asks `/readyz`, because not every token may read `/v1/cluster`. The next request reports all other errors.
 async fn lacks_data(client: &Client) -> bool {
     let Err(folkmoot_client::Error::Refused(problem)) = client.get("/readyz").await else { return false };
     [NO_CLUSTER, CATCHING_UP].iter().any(|reason| problem.detail.contains(reason))

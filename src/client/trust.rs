@@ -138,8 +138,8 @@ pub(super) fn explain(error: &CertificateError) -> String {
             and pass the file with --ca-file"
             .to_owned(),
         CertificateError::ApplicationVerificationFailure => "its CA is not the CA in the client string. The node \
-            belongs to another cluster, or `folkmoot keys rotate --ca` has replaced the CA. Get a new client string \
-            with `folkmoot token create`"
+            belongs to another cluster, `folkmoot keys rotate --ca` has replaced the CA, or the cluster was \
+            restored without its join string. Get a new client string with `folkmoot token create`"
             .to_owned(),
         CertificateError::ExpiredContext { time: now, not_after } => format!(
             "its certificate expired at {}, and the time here is {}. {CLOCKS}. If the node uses `tls_cert`, renew that \

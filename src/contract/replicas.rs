@@ -38,6 +38,8 @@ pub struct Replica {
     pub node: String,
     /// The name of the member. Empty if the node is not a member.
     pub name: String,
+    /// True if the member writes with this replica now.
+    pub current: bool,
     /// This node has applied the replica's ops up to this seq.
     pub seq: u64,
     /// The last decision about the replica: `replica`, `version`, `seq` (the last accepted op), `state` (`fenced`,

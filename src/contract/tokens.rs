@@ -14,7 +14,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// Reads and watches documents, except those of system collections.
+    /// Reads and watches documents, except those of system collections. Also sees the state of the cluster, unless the
+    /// token is limited to collections.
     Read,
     /// Also changes these documents, and uses locks, tasks and VMs.
     Write,

@@ -31,7 +31,7 @@ const NO_TERMINAL: &str = "`folkmoot top` needs a terminal. Over SSH, use `ssh -
 ///
 /// Shows which members are unreachable, and which writes each member lacks. It also shows alerts, conflicts and the
 /// rate of writes. This is the view of one node, and it refreshes each second. If the node stops answering, the screen
-/// says that its data is old, and the command keeps trying. A token needs the role admin.
+/// says that its data is old, and the command keeps trying. A token must not be limited to collections.
 ///
 /// The arrow keys scroll through the members, and q quits. NO_COLOR=1 turns the colours off. With --json, the command
 /// prints the data once, and needs no terminal.

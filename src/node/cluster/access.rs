@@ -24,6 +24,8 @@ use crate::{Broken, DocumentWrite, Node, Shown, WriteBody, WriteError};
 const SECRET_PREFIX: &str = "fmt1_";
 /// The field of a token's document that is false until the token is revoked.
 const REVOKED: &str = "revoked";
+/// The field that says who revoked the token, and when. The audit of each node reads it.
+const REVOCATION: &str = "revocation";
 const NAME_BYTES_MAX: usize = 48;
 /// Each request compares its documents with all scopes of its token.
 const SCOPES_MAX: usize = 64;
@@ -51,7 +53,9 @@ pub fn is_internal(name: &str) -> bool {
 
 /// True if this field of a document holds the revocation of a token. An import or a restore must not undo it.
 pub(crate) fn is_revocation(address: &Address, field: &str, fields: &Map<String, Value>) -> bool {
-    address.collection() == TOKENS && field == REVOKED && fields.get(REVOKED) == Some(&json!(true))
+    address.collection() == TOKENS
+        && [REVOCATION, REVOKED].contains(&field)
+        && fields.get(REVOKED) == Some(&json!(true))
 }
 
 /// The reason why a token was not created or revoked.
@@ -118,6 +122,8 @@ struct Grant {
     rate: Option<NonZeroU32>,
     created_ms: u64,
     expires_ms: Option<u64>,
+    /// Who created the token. The audit of each node reads it.
+    by: String,
 }
 
 /// The access tokens of a cluster.
@@ -132,35 +138,45 @@ impl Node {
 }
 
 impl AccessTokens<'_> {
-    /// Creates a token. This needs no quorum.
-    pub async fn create(self, request: NewToken) -> Result<Issued, TokensError> {
+    /// Creates a token. This needs no quorum. The audit names `by` as its creator.
+    pub async fn create(self, request: NewToken, by: &str) -> Result<Issued, TokensError> {
         validate(&request).map_err(TokensError::Invalid)?;
         self.prune().await?;
         let NewToken { name, role, collections, ttl_ms, rate } = request;
         let secret = format!("{SECRET_PREFIX}{name}_{}", URL_SAFE_NO_PAD.encode(rand::random::<[u8; 32]>()));
         let (hash, created_ms) = (blake3::hash(secret.as_bytes()), self.0.wall_ms());
         let expires_ms = ttl_ms.map(|ttl_ms| created_ms.saturating_add(ttl_ms));
-        let grant = Grant { hash: hash.to_string(), role, collections, rate, created_ms, expires_ms };
+        let grant =
+            Grant { hash: hash.to_string(), role, collections, rate, created_ms, expires_ms, by: by.to_owned() };
         let id = id_of(&name, &hash);
         let fields = Map::from_iter([("grant".to_owned(), json!(grant)), (REVOKED.to_owned(), json!(false))]);
         if self.0.create(address(&id).ok_or(TokensError::NotFound)?, fields).await?.is_none() {
             return Err(TokensError::Invalid("by chance, another token has the same id: try again".to_owned()));
         }
-        tracing::info!(id, %role, "created a token");
+        tracing::info!(id, %role, by, "created a token");
         Ok(Issued { token: grant.token(&id, TokenState::Active), secret, missing: self.spread().await })
     }
 
-    /// Revokes the token with this id, or all tokens with this name. This needs no quorum.
-    pub async fn revoke(self, name_or_id: &str) -> Result<RevokedTokens, TokensError> {
-        let named = self.all(None).filter(|token| token.id == name_or_id || token.name == name_or_id);
-        let revoked: Vec<String> = named.map(|token| token.id).collect();
-        if revoked.is_empty() {
+    /// Revokes the token with this id, or all tokens with this name. This needs no quorum. The audit names `by`.
+    pub async fn revoke(self, name_or_id: &str, by: &str) -> Result<RevokedTokens, TokensError> {
+        let named: Vec<_> = self.all(None).filter(|token| token.id == name_or_id || token.name == name_or_id).collect();
+        if named.is_empty() {
             return Err(TokensError::NotFound);
         }
-        let edit = || vec![Edit::Set { field: REVOKED.to_owned(), value: true.into() }];
-        let writes = revoked.iter().filter_map(|id| address(id)).map(|address| DocumentWrite::edit(address, edit()));
-        self.0.write(writes.collect(), Durability::Local).await?;
-        tracing::info!(name_or_id, tokens = revoked.len(), "revoked tokens");
+        let set = |field: &str, value| Edit::Set { field: field.to_owned(), value };
+        let write = |token: &AccessToken| {
+            // A repeat must not replace the author of the first revocation.
+            let is_first = token.state != TokenState::Revoked;
+            let author = is_first.then(|| set(REVOCATION, json!({ "by": by, "at_ms": self.0.wall_ms() })));
+            Some(DocumentWrite::edit(
+                address(&token.id)?,
+                author.into_iter().chain([set(REVOKED, json!(true))]).collect(),
+            ))
+        };
+        let writes = named.iter().filter_map(write).collect();
+        self.0.write(writes, Durability::Local).await?;
+        let revoked: Vec<String> = named.into_iter().map(|token| token.id).collect();
+        tracing::info!(name_or_id, tokens = revoked.len(), by, "revoked tokens");
         Ok(RevokedTokens { revoked, missing: self.spread().await })
     }
 
@@ -309,7 +325,7 @@ mod tests {
     async fn only_the_whole_secret_is_accepted() {
         let node = Node::builder().start().await.unwrap();
         let tokens = node.access_tokens();
-        let Issued { token, secret, .. } = tokens.create(request("ci")).await.unwrap();
+        let Issued { token, secret, .. } = tokens.create(request("ci"), "ada").await.unwrap();
         assert_eq!(tokens.check(&secret), Ok(token.clone()));
         for wrong in ["", "fmt1_", "fmt1_ci_", &token.id, &secret[..secret.len() - 1], &format!("{secret}A")] {
             assert_eq!(tokens.check(wrong), Err(TokenRefusal::Unknown), "{wrong}");
@@ -325,14 +341,14 @@ mod tests {
     async fn an_id_revokes_one_token_and_a_name_revokes_all() {
         let node = Node::builder().start().await.unwrap();
         let tokens = node.access_tokens();
-        let create = async |name| tokens.create(request(name)).await.unwrap();
+        let create = async |name| tokens.create(request(name), "ada").await.unwrap();
         let all = [create("ci").await, create("ci").await, create("ci-2").await];
         let accepted = || all.each_ref().map(|issued| tokens.check(&issued.secret).is_ok());
-        tokens.revoke(&all[0].token.id).await.unwrap();
+        tokens.revoke(&all[0].token.id, "ada").await.unwrap();
         assert_eq!(accepted(), [false, true, true]);
-        assert_eq!(tokens.revoke("ci").await.unwrap().revoked.len(), 2);
+        assert_eq!(tokens.revoke("ci", "ada").await.unwrap().revoked.len(), 2);
         assert_eq!(accepted(), [false, false, true]);
-        assert!(matches!(tokens.revoke("c").await, Err(TokensError::NotFound)));
+        assert!(matches!(tokens.revoke("c", "ada").await, Err(TokensError::NotFound)));
     }
 
     #[tokio::test]
@@ -341,14 +357,14 @@ mod tests {
         let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
         let tokens = node.access_tokens();
         let too_early = crate::recovery::past::tests::now(&node);
-        let Issued { token, secret, .. } = tokens.create(request("ci")).await.unwrap();
+        let Issued { token, secret, .. } = tokens.create(request("ci"), "ada").await.unwrap();
         let address = address(&token.id).unwrap();
         let (exported, at) = (fields_here(&node, &address), crate::recovery::past::tests::now(&node));
-        tokens.revoke("ci").await.unwrap();
-        assert_eq!(node.import(&address, exported).await.unwrap(), [REVOKED]);
+        tokens.revoke("ci", "ada").await.unwrap();
+        assert_eq!(node.import(&address, exported).await.unwrap(), [REVOCATION, REVOKED]);
         let request = |at| serde_json::from_value(json!({ "documents": "tokens/", "at": at })).unwrap();
         assert_eq!(node.history().restore(&request(too_early)).await.unwrap().deleted, 0);
-        assert_eq!(node.history().restore(&request(at)).await.unwrap().left_alone[0].fields, [REVOKED]);
+        assert_eq!(node.history().restore(&request(at)).await.unwrap().left_alone[0].fields, [REVOCATION, REVOKED]);
         assert_eq!(tokens.check(&secret), Err(TokenRefusal::Revoked(token.id)));
         node.shutdown().await;
     }
@@ -357,14 +373,14 @@ mod tests {
     async fn expired_tokens_are_deleted_when_there_are_many() {
         let node = Node::builder().start().await.unwrap();
         let tokens = node.access_tokens();
-        let kept = tokens.create(request("kept")).await.unwrap().token;
+        let kept = tokens.create(request("kept"), "ada").await.unwrap().token;
         let mut fields = node.read(&address(&kept.id).unwrap()).unwrap().document.unwrap().view.fields;
-        tokens.revoke("kept").await.unwrap();
+        tokens.revoke("kept", "ada").await.unwrap();
         let kept = AccessToken { state: TokenState::Revoked, ..kept };
         fields["grant"]["expires_ms"] = 1.into();
         let expired = |n| DocumentWrite::new(address(&format!("old.{n}")).unwrap(), WriteBody::Put(fields.clone()));
         node.write((0..PRUNED_FROM).map(expired).collect(), Durability::Memory).await.unwrap();
-        let new = tokens.create(request("new")).await.unwrap().token;
+        let new = tokens.create(request("new"), "ada").await.unwrap().token;
         assert_eq!(tokens.list(None, 10).unwrap(), (vec![kept, new], None));
     }
 }

@@ -195,7 +195,11 @@ fn shown(replica: &engine::Replica, status: ReplicaStatus) -> Replica {
     let name = replica.members().get(&id.node).map(|member| member.name.clone()).unwrap_or_default();
     let aside =
         Aside { batches: quarantine.batches as u64, bytes: quarantine.bytes as u64, dropped: quarantine.dropped };
-    Replica { id: incarnation(&id), node: id.node.to_string(), name, seq, fence, told, aside }
+    let member = replica.view(&format!("members/{}", id.node));
+    let is_announced = member.is_some_and(|member| member.fields.get("replica") == Some(&id.to_string().into()));
+    // If a node restarts while it is fenced, its member document still names the fenced replica.
+    let current = is_announced && fence.as_ref().is_none_or(|fence| fence.state == FenceState::Released);
+    Replica { id: incarnation(&id), node: id.node.to_string(), name, current, seq, fence, told, aside }
 }
 
 fn incarnation(replica: &ReplicaId) -> String {

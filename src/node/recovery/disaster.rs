@@ -10,12 +10,14 @@ use folkmoot_core::engine::checkpoint::{Checkpoint, CheckpointError, Header};
 use folkmoot_core::engine::keys::Keys;
 use folkmoot_core::engine::{Config, Loaded, Now, Replica};
 use folkmoot_fleet::disaster;
+use futures::future::join_all;
 
 use super::checkpoints::CheckpointsError;
 use crate::runtime::handle::{Node, wall_ms};
 use crate::runtime::settings::RunError;
 use crate::runtime::shared::block_in_place;
 use crate::store::{CheckpointKeys, durable};
+use crate::{JoinString, net};
 
 /// The time limit for writing the restored state to the store.
 const STORE_WAIT: Duration = Duration::from_secs(600);
@@ -64,6 +66,30 @@ pub(crate) fn load(
              start without --restore",
             last.id
         ))),
+    }
+}
+
+/// Fails if a node listens at an address of the lost cluster. Clients would trust both clusters, and both would grant
+/// the same locks. Call this before this node listens.
+pub(crate) async fn check_lost(string: &JoinString) -> Result<(), RunError> {
+    let answers = join_all(string.addresses().iter().map(|address| net::is_listening(address))).await;
+    let Some((address, _)) = string.addresses().iter().zip(answers).find(|(_, listens)| *listens) else {
+        return Ok(());
+    };
+    Err(RunError::Denied(format!(
+        "a node still listens at {address}, an address in the join string. Nothing was restored. If that node has the \
+         data, join it without --restore. If not, stop it first. To try a restore while the cluster runs, give no join \
+         string"
+    )))
+}
+
+pub(crate) fn tell_about_clients(keeps_ca: bool) {
+    match keeps_ca {
+        true => tracing::info!("the restored cluster has the CA of the join string, so client strings stay valid"),
+        false => tracing::warn!(
+            "without a join string, clients may refuse the certificates of the restored cluster. To keep their client \
+             strings valid, restore into an empty --data-dir again, with the lost cluster's string in --join-file"
+        ),
     }
 }
 

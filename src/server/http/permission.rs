@@ -26,6 +26,9 @@ pub(crate) enum Permission {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Subject {
     Nothing,
+    /// The state of the cluster, such as its alerts. It can tell about any document, so the token must not be limited
+    /// to some collections.
+    Cluster,
     /// The path names a collection and an id.
     Document,
     /// The path names an id in this collection.
@@ -66,6 +69,15 @@ impl Permission {
         let name = |n: usize| names.get(n).map_or("", String::as_str);
         match subject {
             Subject::Nothing | Subject::Handler => Ok(()),
+            Subject::Cluster if token.collections.is_none() => Ok(()),
+            Subject::Cluster => {
+                let detail = format!(
+                    "the token {} is limited to some collections, so it cannot see the state of the cluster. Ask an \
+                     admin to run `folkmoot token create NAME --role read`, without --collections",
+                    token.id
+                );
+                Err(Problem::new(Kind::Forbidden, detail))
+            }
             Subject::Document => caller.check_document(Address::new(name(0), name(1))?.as_str()),
             Subject::Item(collection) => caller.check_document(&format!("{collection}/{}", name(0))),
             Subject::Collection(collection) => caller.check_all(&format!("{collection}/")),

@@ -2,7 +2,7 @@
 
 use axum::body::Body;
 use axum::http::{HeaderValue, header};
-use folkmoot_contract::{AuditAnchor, AuditAnchors, AuditImported, AuditPage, AuditReport, RollbackPoints};
+use folkmoot_contract::{AuditAnchor, AuditAnchors, AuditImported, AuditPage, AuditReport, Role, RollbackPoints};
 use folkmoot_core::engine::audit::ChainImportError;
 use folkmoot_core::history::audit;
 use folkmoot_core::history::audit::patterns::Patterns;
@@ -12,6 +12,7 @@ use folkmoot_node::{AuditError, Node};
 use crate::http::body::JSON_LINES;
 use crate::http::openapi::TEXT;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw, with_clock};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{LIMIT, Parameter};
 
@@ -35,7 +36,7 @@ static QUERY: &[&Parameter] =
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/audit", "readAudit", read)
-        .for_admins()
+        .needs(Role::Read, Subject::Cluster)
         .says("Lists audit records, in the order in which this node wrote them.")
         .takes(QUERY)
         .problems(&[Kind::NotFound]);
@@ -56,14 +57,14 @@ pub(crate) fn operations(api: &mut Operations) {
         .takes(&[&NODE])
         .problems(&[Kind::NotFound]);
     api.on("GET /v1/audit/patterns", "auditPatterns", patterns)
-        .for_admins()
+        .needs(Role::Read, Subject::Cluster)
         .says(
             "Shows the fields with the most conflicts, recurring conflicts, flapping values, and who resolves \
              conflicts.",
         )
         .takes(&[&SINCE, &UNTIL]);
     api.on("GET /v1/audit/rollback-points", "listRollbackPoints", points)
-        .for_admins()
+        .needs(Role::Read, Subject::Cluster)
         .says("Lists rollback points, the newest first. Each point is a change whose previous state is in the audit.")
         .takes(&[&AFTER, &LIMIT]);
     api.on("GET /v1/audit/export", "exportAudit", export)

@@ -5,12 +5,13 @@ use std::convert::Infallible;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
-use folkmoot_contract::{CheckpointPage, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints, NewCheckpoint};
+use folkmoot_contract::{CheckpointPage, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints, NewCheckpoint, Role};
 use folkmoot_node::recovery::checkpoints::CheckpointsError;
 use tokio::sync::Semaphore;
 
 use crate::http::openapi::TEXT;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{AFTER, LIMIT};
 
@@ -24,7 +25,7 @@ static DOWNLOADS: Semaphore = Semaphore::const_new(2);
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/checkpoints", "listCheckpoints", list)
-        .for_admins()
+        .needs(Role::Read, Subject::Cluster)
         .says("Lists the checkpoints in this node's destination, the newest first.")
         .takes(&[&AFTER, &LIMIT])
         .problems(OF_DESTINATIONS);
@@ -41,7 +42,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .says("Deletes checkpoints. Refuses to break a chain, or to delete the cluster's last intact checkpoint.")
         .problems_of(&[OF_DESTINATIONS, &[Kind::NotFound, Kind::NotReady]]);
     api.on("GET /v1/checkpoints/{id}", "readCheckpoint", read)
-        .for_admins()
+        .needs(Role::Read, Subject::Cluster)
         .says("Describes a checkpoint.")
         .problems_of(&[OF_DESTINATIONS, &[Kind::NotFound]]);
     api.on("POST /v1/checkpoints/{id}/verify", "verifyCheckpoint", verify)

@@ -136,9 +136,7 @@ pub(crate) fn by(given: Option<&str>) -> Result<&str, Problem> {
 }
 
 async fn resolve(req: ApiRequest, body: folkmoot_contract::Resolution) -> HandlerResult {
-    let given = by(body.by.as_deref())?;
-    // A client chooses `by` freely. The name of its token says who really decided.
-    let who = req.caller.token().map_or_else(|| given.to_owned(), |token| format!("{given} (token {})", token.name));
+    let who = req.caller.actor(by(body.by.as_deref())?);
     let resolution = chosen(body)?;
     named(&req)?;
     let dry_run = req.params.flag(&DRY_RUN);

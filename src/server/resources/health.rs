@@ -30,7 +30,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotReady]);
     api.on("GET /metrics", "metrics", metrics)
         .needs(Role::Read, Subject::Nothing)
-        .says("Returns metrics for Prometheus, in the OpenMetrics text format.")
+        .says("Returns metrics in the text format of Prometheus.")
         .gives_as(Metrics::MEDIA_TYPE, TEXT);
 }
 
@@ -60,9 +60,18 @@ async fn metrics(req: ApiRequest) -> HandlerResult {
     let text = req.api.metrics.render();
     let text =
         text.map_err(|_| Problem::new(Kind::Internal, "the metrics cannot be written as text: this is a bug"))?;
-    let mut response = Response::new(Body::from(text));
+    let mut response = Response::new(Body::from(visible(text, &req.caller)));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(Metrics::MEDIA_TYPE));
     Ok(Raw(response))
+}
+
+/// The labels whose values come from documents, each with the collection of these documents.
+const LABELS_OF_DOCUMENTS: [(&str, &str); 2] = [("service=\"", "services"), ("worker=\"", "workers")];
+
+/// Leaves out the series that name documents which the caller must not list.
+fn visible(text: String, caller: &Caller) -> String {
+    let hidden = LABELS_OF_DOCUMENTS.iter().filter(|(_, collection)| !caller.has_collection(collection));
+    hidden.fold(text, |text, (label, _)| text.split_inclusive('\n').filter(|line| !line.contains(label)).collect())
 }
 
 #[cfg(test)]
@@ -90,7 +99,7 @@ mod tests {
         server.get("/v1/nothing/here").await;
         server.ask("BREW", "/healthz", &[], b"").await;
         let answer = server.get("/metrics").await;
-        assert!(answer.header("content-type").starts_with("application/openmetrics-text"));
+        assert!(answer.header("content-type").starts_with("text/plain; version=0.0.4"));
         let text = String::from_utf8(answer.body).unwrap();
         for line in [
             r#"folkmoot_http_requests_total{route="/v1/docs/{collection}/{*id}",method="PUT",status="200"} 1"#,
@@ -100,7 +109,7 @@ mod tests {
             assert!(text.contains(line), "{line} is not in\n{text}");
         }
         for metric in server.node.metrics() {
-            assert!(text.contains(&format!("# TYPE {} ", metric.name.trim_end_matches("_total"))), "{metric:?}");
+            assert!(text.contains(&format!("# TYPE {}", metric.name)), "{metric:?}");
         }
     }
     #[tokio::test]

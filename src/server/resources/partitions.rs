@@ -1,11 +1,12 @@
 //! `/v1/partitions`: what happened while members could not reach each other.
 
-use folkmoot_contract::{Page, PartitionResolution, Partitions, ResolvedClash};
+use folkmoot_contract::{Page, PartitionResolution, Partitions, ResolvedClash, Role};
 use folkmoot_fleet::partitions::Partition;
 use folkmoot_node::PartitionError;
 
 use super::conflicts::{DETECTION_WAIT, by};
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_WRITES, Problem};
 use crate::http::query::{LIMIT, Parameter};
 
@@ -13,14 +14,14 @@ static BEFORE: Parameter = Parameter::text("before", 64, "Continue before this i
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/partitions", "listPartitions", list)
-        .for_admins()
+        .needs(Role::Read, Subject::Cluster)
         .says(
             "Lists finished partitions, the newest first: the time, the members on each side, and how many documents \
              diverged.",
         )
         .takes(&[&BEFORE, &LIMIT]);
     api.on("GET /v1/partitions/{id}", "readPartition", read)
-        .for_admins()
+        .needs(Role::Read, Subject::Cluster)
         .says(
             "Shows a finished partition: the members on each side, the documents that diverged, tasks and VMs that \
              changed, and how each conflict was resolved. `id` can be the id of any observation of the partition. \

@@ -1,10 +1,11 @@
 //! `/v1/replicas`: lists and fences replicas.
 
-use folkmoot_contract::{FenceReason, NewFence, Replica, Replicas};
+use folkmoot_contract::{FenceReason, NewFence, Replica, Replicas, Role};
 use folkmoot_node::FenceError;
 
 use super::conflicts::{BY, by};
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
+use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
 use crate::http::query::{AFTER, LIMIT, Parameter};
 
@@ -16,11 +17,11 @@ const REASON_BYTES_MAX: usize = 1_024;
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/replicas", "listReplicas", list)
-        .for_admins()
+        .needs(Role::Read, Subject::Cluster)
         .says("Lists all replicas that this node knows, in order of their ids. Each start of a node creates a replica.")
         .takes(&[&OF, &AFTER, &LIMIT]);
     api.on("GET /v1/replicas/{id}", "readReplica", read)
-        .for_admins()
+        .needs(Role::Read, Subject::Cluster)
         .says(
             "Shows a replica, its fence, and the number of its quarantined writes. Also shows the last write that \
              this node has from the replica. `id` can be the first part of the id.",

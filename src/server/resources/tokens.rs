@@ -4,6 +4,7 @@ use axum::http::{HeaderValue, header};
 use folkmoot_contract::{AccessToken, CreatedToken, Login, NewToken, Page, RevokedTokens, Role};
 use folkmoot_node::cluster::access::{Issued, TokenRefusal, TokensError};
 
+use super::conflicts::{BY, by};
 use crate::http::caller::{COOKIE, no_token, secret};
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw, answer};
 use crate::http::permission::Subject;
@@ -17,6 +18,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/tokens", "createToken", create)
         .for_admins()
         .says("Creates a token. Only this answer contains the secret. This needs no quorum.")
+        .takes(&[&BY])
         .problems_of(&[OF_WRITES, &[Kind::BadGrant, Kind::WrongState]]);
     api.on("GET /v1/tokens", "listTokens", list)
         .for_admins()
@@ -25,6 +27,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("DELETE /v1/tokens/{id}", "revokeToken", revoke)
         .for_admins()
         .says("Revokes the token with this id, or all tokens with this name. This needs no quorum.")
+        .takes(&[&BY])
         .problems_of(&[OF_WRITES, &[Kind::NotFound]]);
     api.on("POST /v1/login", "logIn", log_in)
         .needs(Role::Read, Subject::Nothing)
@@ -37,8 +40,9 @@ pub(crate) fn operations(api: &mut Operations) {
 }
 
 async fn create(req: ApiRequest, request: NewToken) -> HandlerResult<CreatedToken> {
+    let actor = req.caller.actor(by(req.params.text(&BY))?);
     req.wait_for_others().await?;
-    let Issued { token, secret, missing } = req.node.access_tokens().create(request).await?;
+    let Issued { token, secret, missing } = req.node.access_tokens().create(request, &actor).await?;
     Ok(CreatedToken { token, connect: req.api.client_string(secret.clone()).encode(), secret, missing })
 }
 
@@ -49,8 +53,9 @@ async fn list(req: ApiRequest) -> HandlerResult<Page<AccessToken>> {
 
 async fn revoke(req: ApiRequest) -> HandlerResult<RevokedTokens> {
     check_has_data(&req)?;
+    let actor = req.caller.actor(by(req.params.text(&BY))?);
     req.wait_for_others().await?;
-    Ok(req.node.access_tokens().revoke(req.name()).await?)
+    Ok(req.node.access_tokens().revoke(req.name(), &actor).await?)
 }
 
 /// An empty list or "no such token" would make an admin believe that a token no longer works.

@@ -83,7 +83,7 @@ impl Feed {
                 Ok(Self::Conflicts { prefix: prefix.to_owned() })
             }
             ("alerts", None) if prefix.is_empty() => {
-                Permission::Needs(Role::Admin, Subject::Nothing).check(caller, &[])?;
+                Permission::Needs(Role::Read, Subject::Cluster).check(caller, &[])?;
                 Ok(Self::Alerts)
             }
             ("watch" | "changes" | "conflicts", _) => refuse("only `docs` takes a filter: leave out `where`"),

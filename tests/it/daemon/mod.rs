@@ -2,7 +2,9 @@
 
 pub mod alerts;
 pub mod broken;
+pub mod health;
 pub mod huge_pages;
+pub mod kubernetes;
 pub mod packaging;
 pub mod refusal;
 pub mod secrets;

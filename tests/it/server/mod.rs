@@ -4,6 +4,7 @@ pub mod contract;
 pub mod dashboard;
 pub mod hostile;
 pub mod mcp;
+pub mod readers;
 pub mod socket;
 pub mod tls;
 pub mod tokens;

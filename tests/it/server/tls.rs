@@ -233,7 +233,7 @@ async fn a_node_runs_without_its_socket() {
 }
 
 /// Writes a certificate for `localhost` that expires when `year` starts. Returns its expiry as in the metric.
-fn write_certificate(chain: &Path, key: &Path, year: i32) -> f64 {
+pub fn write_certificate(chain: &Path, key: &Path, year: i32) -> f64 {
     let pair = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
     params.not_after = rcgen::date_time_ymd(year, 1, 1);

@@ -51,6 +51,56 @@ async fn tokens_work_on_both_sides_of_a_partition_and_a_revocation_survives_a_co
     }
 }
 
+/// The changes of a token in the audit of a node, each with its author.
+async fn audited(node: &Node, token: &Value) -> Vec<String> {
+    let path = format!("/v1/audit?kind=token_changed&document=tokens/{}", token["id"].as_str().unwrap());
+    let line =
+        |it: &Value| format!("{} by {}", it["detail"]["change"].as_str().unwrap(), it["actor"].as_str().unwrap());
+    node.http.get(&path).await.ok()["items"].as_array().unwrap().iter().map(line).collect()
+}
+
+#[tokio::test]
+async fn every_node_audits_once_who_created_and_who_revoked_a_token() {
+    let mut cluster = Cluster::start(3).await;
+    let cli = async |line: &str, variables: &[(&str, &str)]| {
+        run_with_input(&line.split(' ').collect::<Vec<_>>(), variables, "", LIMIT).await.json()
+    };
+    let api = cluster[0].http.base.clone();
+    let ada = [("FOLKMOOT_API", &*api), ("USER", "root"), ("SUDO_USER", "ada")];
+    let ops = cli("token create ops --role admin --json", &ada).await;
+    cluster.agree().await;
+    // This node gets the creation and the revocation together.
+    cluster[2].stop().await;
+    let bob = [("FOLKMOOT_CONNECT", ops["connect"].as_str().unwrap()), ("SUDO_USER", "bob")];
+    let ci = cli("token create ci --role write --collections builds --json", &bob).await;
+    cli("token rm ci --json", &ada).await;
+    // The record is as durable as the revocation.
+    cluster[0].kill();
+    cluster.restart(0).await;
+    cli("token rm ci --json", &bob).await;
+    cluster.restart(2).await;
+    cluster.agree().await;
+
+    let created = format!("created by bob (token {})", ops["id"].as_str().unwrap());
+    let hash = blake3::hash(ci["secret"].as_str().unwrap().as_bytes()).to_string();
+    for node in cluster.running() {
+        assert_eq!(audited(node, &ops).await, ["created by ada"], "{}", node.launch.name);
+        assert_eq!(audited(node, &ci).await, [&*created, "revoked by ada"], "{}", node.launch.name);
+        let export = node.cli(&["history", "audit", "export"]).await;
+        assert!(export.ok().contains("builds") && !export.ok().contains(&hash), "{export:?}");
+        node.cli(&["history", "audit", "verify"]).await.ok();
+    }
+
+    // A plain write of the document does not escape the audit.
+    let document = format!("tokens/{}", ci["id"].as_str().unwrap());
+    merge(&cluster[1].http, &document, json!({ "revoked": false })).await;
+    cluster.agree().await;
+    cluster[1].http.delete(&document).await.ok();
+    cluster.agree().await;
+    let by_node = ["edited", "deleted"].map(|change| format!("{change} by {}", cluster[1].id()));
+    assert_eq!(audited(&cluster[0], &ci).await[2..], by_node);
+}
+
 #[tokio::test]
 async fn a_node_that_has_not_met_its_cluster_answers_503() {
     let mut cluster = Cluster::start(1).await;
@@ -74,7 +124,6 @@ async fn without_trust_in_loopback_only_the_socket_needs_no_token() {
         client(line).await.ok();
     }
     assert!(created.stderr.contains("works only on this host"), "{created:?}");
-    assert!(client("ls").await.failed(6).contains("name a collection"));
     // Another token with the same idempotency key makes its own write.
     let other = run_with_input(&["token", "create", "other", "--role", "write"], &socket, "", LIMIT).await;
     let incr = ["incr", "vms/a", "m", "--idempotency-key", "k"];
@@ -82,7 +131,7 @@ async fn without_trust_in_loopback_only_the_socket_needs_no_token() {
         run_with_input(&incr, &[("FOLKMOOT_CONNECT", string.trim())], "", LIMIT).await.ok();
     }
     assert_eq!(client("get vms/a --json").await.json()["fields"]["m"], 2);
-    for line in ["status", "token ls", "token create more --role admin", "invite", "keys rotate", "checkpoint create"] {
+    for line in ["token ls", "token create more --role admin", "invite", "keys rotate", "checkpoint create"] {
         assert!(client(line).await.failed(6).contains("needs the role `admin`"), "{line}");
     }
 }

@@ -10,13 +10,14 @@ use super::log::brief;
 use crate::clock::{Dot, HybridTime, NodeId};
 use crate::conflict::policy::To;
 use crate::document::address::split_name;
+use crate::engine::conflicts::TOKENS;
 use crate::engine::conflicts::escalation::{COLLECTION, ESCALATED};
 use crate::engine::{Now, Replica};
 use crate::history::audit::detail::{BEFORE, NODES, STRATEGY, VALUE};
 use crate::history::audit::{Kind, Mark};
 
 impl Replica {
-    /// Records the change if the document is a policy, a schema or a conflict note.
+    /// Records the change if the document is a policy, a schema, a token or a conflict note.
     pub(in crate::engine) fn record_document(&mut self, name: &Arc<str>, now: Now) {
         if !self.audit.awake {
             return;
@@ -24,6 +25,7 @@ impl Replica {
         match split_name(name) {
             Some((COLLECTION, id)) => self.record_decision(id, name, now),
             Some(("policies" | "schemas", _)) => self.record_definition(name, now),
+            Some((TOKENS, _)) => self.record_token(name, now),
             _ => {}
         }
     }

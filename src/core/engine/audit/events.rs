@@ -12,6 +12,7 @@
 //! | a decision changes the value that a resolver chose | `overruled` |
 //! | a change of `policies/…` or `schemas/…` | `policy_changed` |
 //! | a change of `members/…` | `member_changed`: joined, left, evicted, back |
+//! | a change of `tokens/…` | `token_changed`: created, revoked, edited, deleted |
 //! | an incident, or a store that was rebuilt | `damage` |
 
 use serde_json::{Map, Value as Json, json};

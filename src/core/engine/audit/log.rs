@@ -14,6 +14,7 @@ use super::flood::Flood;
 use super::imported_chains::{ChainImportError, ImportedChains};
 use super::recorded_conflicts::{self, RecordedConflicts};
 use super::rows::Rows;
+use super::tokens::RecordedTokens;
 use crate::clock::NodeId;
 use crate::engine::{Mutant, Now, Replica};
 use crate::history::audit::chain::Appended;
@@ -42,6 +43,7 @@ pub struct Audit {
     pub(super) anchors: Anchors,
     pub(super) imported_chains: ImportedChains,
     pub(super) recorded_conflicts: RecordedConflicts,
+    pub(super) tokens: RecordedTokens,
     pub(super) flood: Flood,
     pub(in crate::engine) counts: Counts,
     /// False until startup is complete. Events during startup are not recorded, because they are already in the store.
@@ -100,6 +102,7 @@ impl Audit {
             index,
             at_start,
             anchors,
+            tokens: RecordedTokens::new(),
             flood: Flood::default(),
             counts: Counts::default(),
             awake: false,
@@ -207,6 +210,7 @@ impl Replica {
     /// Starts recording at the end of startup. `loss` describes a damaged store, if there was one.
     pub(in crate::engine) fn wake_audit(&mut self, loss: Option<Loss>, now: Now) {
         self.audit.awake = true;
+        self.recall_tokens();
         let started = self.audit.chain.start(&self.config.incarnation, now.wall_ms);
         self.audit.keep(started, false);
         self.persistence.touch();

@@ -8,7 +8,7 @@
 //! | [`flood`] | groups records of conflicts if there are many |
 //! | [`anchors`] | stores the signed chain heads of all members |
 //! | [`imported_chains`] | stores imported chains of other nodes |
-//! | [`events`], [`decisions`] | turn events into records |
+//! | [`events`], [`decisions`], [`tokens`] | turn events into records |
 //! | [`recorded_conflicts`] | remembers which open conflicts are already recorded, even after a restart |
 //! | [`damage`] | records that a damaged store was replaced |
 //! | [`publish`] | publishes this node's own anchor |
@@ -30,6 +30,7 @@ mod publish;
 pub(crate) mod recorded_conflicts;
 mod retain;
 mod rows;
+mod tokens;
 
 #[cfg(test)]
 mod restart_tests;

@@ -34,6 +34,8 @@ named! {
         Retained = 12 => "retained",
         /// A conflict stayed open for too long, so the node took the action that the policy defines for this case.
         Escalated = 13 => "escalated",
+        /// An access token was created, revoked, edited or deleted.
+        TokenChanged = 14 => "token_changed",
     }
 }
 
@@ -60,7 +62,7 @@ mod tests {
             assert_eq!(kind.name().parse(), Ok(kind));
         }
         assert_eq!([0, 4].map(Kind::from_code), [None; 2]);
-        assert_eq!(Kind::from_code(14), None);
+        assert_eq!(Kind::from_code(15), None);
         assert!("solved".parse::<Kind>().is_err());
     }
 }

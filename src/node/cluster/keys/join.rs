@@ -146,12 +146,17 @@ impl Serialize for JoinString {
     }
 }
 
-/// From this index on, the id of a new cluster has the same bytes as the id in its join string.
+/// From this index on, the id of a new or restored cluster has the same bytes as the id in its join string.
 const KEPT_FROM: usize = 8;
 
 impl Target {
     pub fn admits(&self, cluster: ClusterId) -> bool {
-        cluster == self.cluster || self.is_new && cluster.0[KEPT_FROM..] == self.cluster.0[KEPT_FROM..]
+        cluster == self.cluster || self.is_new && self.is_related(cluster)
+    }
+
+    /// True for the cluster of this string, and for each cluster that a restore with a join string connects to it.
+    pub fn is_related(&self, cluster: ClusterId) -> bool {
+        cluster.0[KEPT_FROM..] == self.cluster.0[KEPT_FROM..]
     }
 
     /// Draws the id of the new cluster. Half of it is random. So if hosts that lost their disks use the string again,

@@ -53,6 +53,10 @@ impl Keyring {
         self.current.iter().chain(&self.next)
     }
 
+    pub fn has_retired(&self, key: &Key) -> bool {
+        self.retired.contains(&key.secret)
+    }
+
     pub fn for_network(&self) -> Option<NetworkKeys> {
         let next = self.next.iter().map(|key| key.secret.clone()).collect();
         Some(NetworkKeys { current: self.current.as_ref()?.secret.clone(), next, retired: self.retired.clone() })

@@ -58,12 +58,17 @@ impl Start {
                  that may connect with --allow, or accept the risk with --insecure"
             )));
         }
-        let start = Self { sources, stored, ring, target: None, is_generated: false };
+        let mut start = Self { sources, stored, ring, target: None, is_generated: false };
         start.check_cluster(start.ring.cluster).map(|()| start)
     }
 
-    fn check_cluster(&self, own: Option<ClusterId>) -> Result<(), RunError> {
-        match (&self.sources.string, own) {
+    fn check_cluster(&mut self, own: Option<ClusterId>) -> Result<(), RunError> {
+        match (&mut self.sources.string, own) {
+            // After a restore, the string of the lost cluster may stay in the settings, like any old string.
+            (Some(string), Some(own)) if string.target.is_related(own) && self.ring.has_retired(&string.key) => {
+                (string.target.cluster, string.target.is_new) = (own, false);
+                Ok(())
+            }
             (Some(string), Some(own)) if !string.target.admits(own) => Err(RunError::Denied(format!(
                 "the join string is for another cluster: this node's data belongs to cluster {own}. Nothing was \
                  changed. Use a string from `folkmoot invite` in that cluster, or start with an empty --data-dir"
@@ -98,6 +103,24 @@ impl Start {
             self.ring.take(Key::generate(self.ring.ca_seed()));
         }
         Ok(())
+    }
+
+    /// Lets a restored cluster keep the CA of the `lost` one, so that clients still trust it. The cluster key is
+    /// rotated: the string may be old, and an evicted host may have it. `saved` is the cluster of the checkpoint.
+    /// Returns the id of the new cluster.
+    pub fn inherit(&mut self, lost: &JoinString, saved: ClusterId) -> Result<ClusterId, RunError> {
+        let JoinString { target, key } = lost;
+        if !target.is_related(saved) {
+            return Err(RunError::Denied(format!(
+                "the join string is for another cluster: the checkpoint belongs to cluster {saved}. Nothing was \
+                 restored. Give a string of that cluster, or none. Without one, clients need new client strings"
+            )));
+        }
+        self.ring = Keyring::new();
+        self.ring.take(key.clone());
+        self.ring.take(Key { number: key.number.saturating_add(1), ..Key::generate(key.ca_seed.clone()) });
+        self.is_generated = true;
+        Ok(target.draw_cluster())
     }
 
     /// Fails if this node was a member of a cluster. Call this before a node with an empty store creates a cluster. A

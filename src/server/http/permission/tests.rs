@@ -16,7 +16,7 @@ use super::super::routes::operations;
 use crate::test_server::{Answer, Events, Server};
 
 const PUBLIC: &str = "health readiness readCa logOut";
-const READ: &str = "readHealthScore issueTicket listServices readService listServiceEvents \
+const READ: &str = "issueTicket listServices readService listServiceEvents \
     readCacheStatistics listCacheKeys readCacheEntry listWorkerMetrics readWorkerWork \
     metrics describe logIn readDocument listDocuments listVersions diffDocuments watch listConflicts \
     readConflict readLedger readLock listLocks listVms readVm listTasks readTask listQueues readQueue listAgents \
@@ -40,7 +40,7 @@ const CLUSTER: &str = "readCluster readLag readTrends listPeers readVoters listA
     listRollbackPoints";
 
 /// These operations use no documents, or their handlers check the documents.
-const ANY_SCOPE: &str = "readHealthScore issueTicket metrics describe logIn mcp openSocket watch listDocuments findNearest writeBatch \
+const ANY_SCOPE: &str = "issueTicket metrics describe logIn mcp openSocket watch listDocuments findNearest writeBatch \
     importDocuments diffDocuments restoreDocuments listConflicts readConflict resolveConflict readLedger listLocks \
     listChanges postMessage listMessages listInbox acknowledgeMessages";
 
@@ -51,6 +51,10 @@ fn lowest_role(operation: &Operation) -> Option<Role> {
         .into_iter()
         .find_map(|(ids, role)| is_in(ids).then_some(role))
         .unwrap_or(Some(Role::Admin))
+}
+
+fn is_of_cluster(operation: &Operation) -> bool {
+    CLUSTER.split_whitespace().any(|id| id == operation.id)
 }
 
 /// The path of an operation, with `collection` and `name` in its placeholders.
@@ -138,7 +142,11 @@ async fn every_operation_accepts_exactly_its_roles() {
                 holder.ask(operation.method.as_str(), &(path(operation, "things", "a") + query), json!({})).await;
             match lowest_role(operation) <= Some(role) {
                 true => assert!(![401, 403].contains(&answer.status), "{role} {operation:?}: {}", text(&answer)),
-                false => assert!(answer.problem("forbidden").contains("needs the role"), "{role} {operation:?}"),
+                false => {
+                    let id = operation.id;
+                    assert_eq!(answer.status, 403, "if `{role}` may call {id}, add it to READ, CLUSTER or WRITE");
+                    assert!(answer.problem("forbidden").contains("needs the role"), "{role} {operation:?}");
+                }
             }
         }
     }
@@ -185,12 +193,13 @@ async fn every_operation_needs_the_collection_of_its_path() {
             continue;
         }
         let path = path(operation, "things", "a");
-        if CLUSTER.split_whitespace().any(|id| id == operation.id) {
+        if is_of_cluster(operation) {
             assert!(holder.get(&path).await.problem("forbidden").contains("the state of the cluster"), "{operation:?}");
             continue;
         }
         let documents = match path.split('/').skip(2).collect::<Vec<_>>()[..] {
             ["docs" | "history", ..] => "things/a".to_owned(),
+            ["vm-summary"] => "vms/*".to_owned(),
             ["queues", ..] => "tasks/*".to_owned(),
             ["assign" | "worker-metrics"] => "workers/*".to_owned(),
             ["cache", "a", ..] => "cache/a/*".to_owned(),
@@ -212,7 +221,7 @@ async fn assert_out_of_reach(holder: &Holder<'_>, name: &str) {
     let of_path = |operation: &&Operation| {
         operation.path.contains("{collection}") || operation.path.starts_with(&format!("/v1/{collection}"))
     };
-    let requests = operations().filter(of_path).filter(|operation| !operation.id.contains("Conflict"));
+    let requests = operations().filter(of_path).filter(|it| !it.id.contains("Conflict") && !is_of_cluster(it));
     let mut requests: Vec<_> = requests.map(|it| (it.method.as_str(), path(it, collection, id), json!({}))).collect();
     let (put, exported) = (
         json!({ "op": "put", "collection": collection, "id": id, "fields": {} }),

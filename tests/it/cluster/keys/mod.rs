@@ -2,6 +2,7 @@
 
 mod hosts;
 mod joining;
+mod restoring;
 mod rotation;
 
 use serde_json::Value;
