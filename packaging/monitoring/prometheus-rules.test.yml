@@ -56,23 +56,6 @@ tests:
               runbook: docs/cluster/alerts.md#folkmootnodedown
       - { eval_time: 3m, alertname: FolkmootNodeDown, exp_alerts: [] }
 
-  - name: a new split brain fires, but an old one and a restart do not
-    interval: 1m
-    input_series:
-      - series: folkmoot_split_brain_total{job="folkmoot", instance="oak"}
-        values: 0 0 1x30
-      - series: folkmoot_split_brain_total{job="folkmoot", instance="elm"}
-        values: 3 3 0x30
-    alert_rule_test:
-      - eval_time: 3m
-        alertname: FolkmootSplitBrain
-        exp_alerts:
-          - exp_labels: { job: folkmoot, instance: oak, severity: critical }
-            exp_annotations:
-              summary: oak has found a VM that ran on two hosts.
-              runbook: docs/cluster/alerts.md#folkmootsplitbrain
-      - { eval_time: 20m, alertname: FolkmootSplitBrain, exp_alerts: [] }
-
   - name: failing requests fire, but failing health checks and errors of clients do not
     interval: 1m
     input_series:
@@ -112,20 +95,3 @@ tests:
               summary: oak could not deliver an alert to its webhook.
               runbook: docs/cluster/alerts.md#folkmootwebhookfails
       - { eval_time: 20m, alertname: FolkmootWebhookFails, exp_alerts: [] }
-
-  - name: a voter runs out of registers
-    interval: 1m
-    input_series:
-      - series: folkmoot_ballot_registers{job="folkmoot", instance="oak"}
-        values: 840000x15
-      - series: folkmoot_ballot_registers{job="folkmoot", instance="elm"}
-        values: 830000x15
-    alert_rule_test:
-      - { eval_time: 9m, alertname: FolkmootRegistersRunOut, exp_alerts: [] }
-      - eval_time: 11m
-        alertname: FolkmootRegistersRunOut
-        exp_alerts:
-          - exp_labels: { job: folkmoot, instance: oak, severity: warning }
-            exp_annotations:
-              summary: The voter oak uses more than 80 % of its registers.
-              runbook: docs/cluster/alerts.md#folkmootregistersrunout

@@ -15,7 +15,8 @@ groups:
             no_quorum|voter_lost|not_voting|key_rotated|set_back|partition|not_joined|name_shared|\
             second_cluster|cloned|lag|diverged|mended|forked|forged|fenced|discarded|storage_failed|\
             rolled_back|writes_waiting|history_failed|history_damaged|checkpoint_stale|checkpoint_failed|\
-            skewed|clock_behind|conflict_backlog\
+            skewed|clock_behind|conflict_backlog|conflict_critical|vm_split|vm_down|service_unavailable|\
+            job_failed|job_missed|queue_stuck|token_expiring|limit_near\
             )$` $labels.kind }}{{ $labels.kind }}{{ else }}add-your-own-rules{{ end }}"
 
       # The other rules cover problems for which a node has no alert.
@@ -27,14 +28,6 @@ groups:
         annotations:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
           runbook: docs/cluster/alerts.md#folkmootnodedown
-
-      - alert: FolkmootSplitBrain
-        expr: increase(folkmoot_split_brain_total[15m]) > 0
-        labels:
-          severity: critical
-        annotations:
-          summary: "{{ $labels.instance }} has found a VM that ran on two hosts."
-          runbook: docs/cluster/alerts.md#folkmootsplitbrain
 
       - alert: FolkmootRequestsFail
         expr: |
@@ -54,13 +47,3 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} could not deliver an alert to its webhook."
           runbook: docs/cluster/alerts.md#folkmootwebhookfails
-
-      # A voter accepts no new locks or tasks at 1,048,576 registers.
-      - alert: FolkmootRegistersRunOut
-        expr: folkmoot_ballot_registers > 0.8 * 1048576
-        for: 10m
-        labels:
-          severity: warning
-        annotations:
-          summary: "The voter {{ $labels.instance }} uses more than 80 % of its registers."
-          runbook: docs/cluster/alerts.md#folkmootregistersrunout

@@ -59,7 +59,8 @@ fn text(list: &AlertList, with_resolved: bool) -> Block {
 
 fn score(name: &str, health: &HealthScore) -> String {
     let parts = health.parts.iter().map(|part| format!("{} {}/{}", word(&part.name), part.points, part.points_max));
-    format!("{} has health {} of 100\n{}", word(name), health.score, parts.collect::<Vec<_>>().join(", "))
+    let lines: Vec<String> = parts.collect::<Vec<_>>().chunks(5).map(|line| line.join(", ")).collect();
+    format!("{} has health {} of 100\n{}", word(name), health.score, lines.join("\n"))
 }
 
 fn webhook(status: &WebhookStatus) -> String {
@@ -73,8 +74,8 @@ fn paragraph(alert: &AlertView) -> String {
     let subject = if alert.subject.is_empty() { String::new() } else { format!(" {}", word(&alert.subject)) };
     let ended = alert.resolved_at.map(|at| format!(", ended {} ago", ago(at))).unwrap_or_default();
     let head = format!("{} {}: {}{subject}", alert.state, alert.severity, word(&alert.kind));
-    let (text, runbook) = (word(&alert.text), word(&alert.runbook));
-    format!("\n{head}, began {} ago{ended}\n  {text}\n  runbook: {runbook}", ago(alert.at))
+    let (text, advice, runbook) = (word(&alert.text), word(&alert.advice), word(&alert.runbook));
+    format!("\n{head}, began {} ago{ended}\n  {text}\n  advice: {advice}\n  runbook: {runbook}", ago(alert.at))
 }
 
 fn rule_cells(rule: &AlertRuleView) -> [String; 6] {

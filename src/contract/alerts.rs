@@ -53,6 +53,8 @@ pub struct AlertView {
     pub resolved_at: Option<u64>,
     /// What is wrong, as readable text.
     pub text: String,
+    /// What to do about it. Commands are in backticks.
+    pub advice: String,
     /// The measured value, if the alert has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<f64>,

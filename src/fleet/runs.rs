@@ -24,6 +24,9 @@ pub struct Runs {
     pub items: Vec<Run>,
     /// The highest period that was dropped from the record. A missing period up to this one may or may not have run.
     pub forgotten: Option<String>,
+    /// The longest planned time between two starts, in milliseconds. Only the alert `job_missed` uses it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub every_ms: Option<u64>,
 }
 
 /// The last attempt to run the job in one period.
@@ -179,7 +182,7 @@ mod tests {
 
     #[test]
     fn an_abandoned_run_is_unknown_until_its_holder_reports_the_end() {
-        let mut runs = Runs { items: vec![run("mon", "a")], forgotten: None };
+        let mut runs = Runs { items: vec![run("mon", "a")], ..Runs::default() };
         let unknown = Run { state: RunState::Unknown, ..run("mon", "a") };
         assert_eq!((runs.mark_abandoned("a"), runs.mark_abandoned("b")), (vec![], vec![unknown.clone()]));
         assert_eq!(runs.mark_abandoned("c"), []);
@@ -192,7 +195,7 @@ mod tests {
     #[test]
     fn a_repeated_run_hides_the_first_run_unless_it_is_withdrawn() {
         let unknown = Run { state: RunState::Unknown, ..run("mon", "a") };
-        let mut runs = Runs { items: vec![unknown.clone()], forgotten: None };
+        let mut runs = Runs { items: vec![unknown.clone()], ..Runs::default() };
         let replaced = runs.begin(run("mon", "b"), true).unwrap();
         assert!(!runs.end(&Run { state: RunState::Done, ..run("mon", "a") }));
         runs.withdraw("b", replaced);
@@ -226,7 +229,7 @@ mod tests {
             ended_ms: Some(u64::MAX),
             ..run(&"x".repeat(TEXT_MAX), &"f".repeat(32))
         };
-        let runs = Runs { items: vec![largest; RUNS_MAX], forgotten: Some(text) };
+        let runs = Runs { items: vec![largest; RUNS_MAX], forgotten: Some(text), every_ms: Some(u64::MAX) };
         assert!(Value::encode_json(&json!(runs)).len() < 480 * RUNS_MAX);
         assert_eq!(builtin(COLLECTION).unwrap().field(FIELD).map(|field| field.kind), Some(FieldKind::Quorum));
     }

@@ -23,7 +23,7 @@ use super::processes::{has_terminal, is_in_foreground};
 use super::protocol::{Ending, Order};
 use crate::config::host_name;
 
-// The exit codes of `lock run` itself. They are high, because commands use the low codes. `timeout` does the same.
+// The exit codes of `lock run` and `vm run`. They are high, because commands use the low codes, as with `timeout`.
 pub const HELD: u8 = 121;
 pub const UNKNOWN: u8 = 122;
 pub const STOPPED: u8 = 124;
@@ -39,7 +39,7 @@ pub const NOT_STARTED: u8 = 125;
 Examples:
   folkmoot lock run deploy -- ./deploy.sh             # fails if somebody else holds the lock
   folkmoot lock run deploy --wait 10m -- ./deploy.sh  # waits up to 10 minutes for the lock
-  folkmoot lock run backup --once $(date -u +%F) --wait 6h -- ./backup.sh
+  folkmoot lock run backup --once $(date -u +%F) --every 1d --wait 6h -- ./backup.sh
                                                       # runs once a day, on one of the hosts
 
 Exit codes:
@@ -55,6 +55,10 @@ pub struct RunArgs {
     /// must sort after earlier ones. `folkmoot lock runs` lists the periods
     #[arg(long, value_name = "PERIOD", value_parser = parse_period)]
     once: Option<String>,
+    /// The longest planned time between two periods, such as 1d. If the next one does not start, the alert `job_missed`
+    /// fires. The cluster remembers this time; 0s removes it
+    #[arg(long, value_name = "DURATION", requires = "once")]
+    every: Option<Millis>,
     /// Run the period again if it has failed, was stopped, or has an unknown outcome
     #[arg(long, requires = "once")]
     again: bool,
@@ -64,8 +68,8 @@ pub struct RunArgs {
     /// The maximum time to wait for the lock, for a node, and for a quorum
     #[arg(long, value_name = "DURATION", default_value = "0s")]
     wait: Millis,
-    /// The length of the lease. The command survives an outage of a little less than half of this time. After SIGTERM,
-    /// it has a tenth of this time to end
+    /// The length of the lease. The command survives an outage of about half of this time. After SIGTERM, it has a
+    /// tenth of this time to end
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_lease)]
     lease: Duration,
     /// The holder's name, which is shown to other users [default: the name of this host]
@@ -82,7 +86,12 @@ pub async fn run(args: RunArgs, client: &Client, output: Output) -> Result<(), E
     let (once, signals) = (once.transpose()?, Relay::listen()?);
     let wait_until = boot_time() + Duration::from_millis(args.wait.0);
     let mut runner = Runner { args: &args, nodes: &nodes, holder, once, wait_until, output };
-    let code = runner.run(signals).await.unwrap_or_else(|error| {
+    exit_with(runner.run(signals).await, output)
+}
+
+/// Gives an error one of the high exit codes, so that it differs from the codes of commands.
+pub fn exit_with(code: Result<u8, Error>, output: Output) -> Result<(), Error> {
+    let code = code.unwrap_or_else(|error| {
         output.say(error.told());
         match &error {
             Error::Client(refusal) if refusal.status() == Some(423) => HELD,
@@ -154,7 +163,7 @@ impl<'a> Runner<'a> {
     async fn run_with(&mut self, holding: &mut Holding<'a>, signals: &mut Relay) -> Result<Option<u8>, Error> {
         if let Some(once) = &mut self.once {
             holding.refresh().await?;
-            match once.begin(holding).await? {
+            match once.begin(holding, self.args.every.map(|every| every.0)).await? {
                 Start::Allowed => {}
                 Start::TooLate => return Ok(None),
                 Start::Refused(refusal) => return Ok(Some(once.explain(&refusal, self.args.quiet))),
@@ -191,7 +200,7 @@ impl<'a> Runner<'a> {
         variables.extend(self.args.once.clone().map(|period| (PERIOD, period)));
         let stdin = std::io::stdin().as_fd().try_clone_to_owned().map_err(cannot_start)?;
         let (command, stdout) = (self.args.command.as_slice(), Stdio::inherit());
-        let job = Job { command, variables, stdin, stdout, uses_terminal: has_terminal() };
+        let job = Job { command, variables, stdin, stdout, uses_terminal: has_terminal(), report: None };
         let orders = async_stream::stream! {
             loop {
                 let signal = signals.next().await;

@@ -66,7 +66,11 @@ impl<'a> Once<'a> {
     }
 
     /// Asks the voters to record the start. Warns of earlier runs that have not reported their end.
-    pub async fn begin(&mut self, holding: &Holding<'_>) -> Result<Start, folkmoot_client::Error> {
+    pub async fn begin(
+        &mut self,
+        holding: &Holding<'_>,
+        every_ms: Option<u64>,
+    ) -> Result<Start, folkmoot_client::Error> {
         (self.run.token, self.run.started_ms, self.is_reserved) = (holding.token(), now_ms(), true);
         let (keeper, run, again) = (holding.keeper(), &self.run, self.again);
         let (replaced, abandoned) = (RefCell::new(&mut self.replaced), RefCell::new(Vec::new()));
@@ -76,6 +80,8 @@ impl<'a> Once<'a> {
             if keeper.check().is_err() {
                 return Start::TooLate;
             }
+            // A run by hand keeps the schedule.
+            runs.every_ms = every_ms.or(runs.every_ms).filter(|ms| *ms > 0);
             abandoned.replace(runs.mark_abandoned(&run.id));
             match runs.begin(run.clone(), again) {
                 Ok(Some(old)) if old.id == run.id => {}

@@ -31,6 +31,7 @@ pub(crate) mod text;
 pub mod variables;
 
 pub use case::{Case, Custom, CustomResolvers, Verdict, WaitsFor};
+pub use detect::across::DOCUMENTS_MAX as RULE_DOCUMENTS_MAX;
 pub use detect::{Class, Conflict, Status};
 pub use detector::ConflictDetector;
 pub use expression::{Expression, ExpressionError};

@@ -1,6 +1,6 @@
 //! The built-in alerts, with their default settings. `docs/cluster/alerts.md` has a runbook entry for each of them.
 
-use super::health::Area::{self, Checkpoints, Clocks, Conflicts, Members, Quorum, Replication, Storage};
+use super::health::Area::{self, Checkpoints, Clocks, Conflicts, Limits, Members, Quorum, Replication, Storage, Work};
 use super::rules::AlertSeverity::{self, Critical, Info, Warning};
 
 /// An event has no duration. Its alert fires for this long, so that a person sees it.
@@ -17,6 +17,8 @@ pub struct BuiltIn {
     pub area: Area,
     /// What the alert means, in one line.
     pub summary: &'static str,
+    /// What to do, unless the condition has more exact advice.
+    pub advice: &'static str,
     pub(super) for_ms: u64,
     pub(super) keep_ms: u64,
     pub(super) above: Option<f64>,
@@ -25,43 +27,117 @@ pub struct BuiltIn {
 }
 
 /// The alerts that every node has.
-pub static BUILT_INS: [BuiltIn; 27] = [
-    state("no_quorum", Critical, Quorum, "This node reaches no majority of the voters").after(5),
+pub static BUILT_INS: [BuiltIn; 36] = [
+    state("no_quorum", Critical, Quorum, "This node reaches no majority of the voters")
+        .after(5)
+        .advise("Start the other voters, or repair the network. `folkmoot voters` marks the unreachable ones"),
     // A node dials a lost peer every second. So a short loss of a link, or the start of this node, fires no alert.
-    state("voter_lost", Warning, Quorum, "This node cannot reach a voter").after(2),
-    state("not_voting", Critical, Quorum, "This node has lost its vote, and reaches no other voter"),
-    state("key_rotated", Critical, Quorum, "This node has missed a rotation of the cluster key"),
-    event("set_back", Warning, Quorum, "The disk of this voter was set back"),
-    state("partition", Warning, Members, "This node cannot reach some members").after(10),
-    state("not_joined", Warning, Members, "This node does not have the data of its cluster").after(60),
-    state("name_shared", Critical, Members, "Two live members have the same name"),
-    state("second_cluster", Critical, Members, "Another cluster looks for a lost member at this address"),
-    event("cloned", Critical, Members, "Two processes write as this node"),
-    state("lag", Warning, Replication, "A member has lacked writes for too many seconds").above(30.0).after(10),
-    event("diverged", Critical, Replication, "A member has the same writes as this node, but different data"),
-    event("mended", Info, Replication, "This node has repaired a divergence"),
-    event("forked", Critical, Replication, "A replica has sent different writes under the same number"),
-    event("forged", Critical, Replication, "A write does not have the signature of its node"),
-    state("fenced", Warning, Replication, "The later writes of a replica are in quarantine"),
-    state("discarded", Warning, Replication, "A replica still runs although its writes were discarded"),
-    state("storage_failed", Critical, Storage, "The disk of this node refuses writes, hangs, or is almost full"),
-    event("rolled_back", Warning, Storage, "The disk of this node lacks some of its own writes"),
-    state("writes_waiting", Warning, Storage, "A damaged store has the only copy of some writes"),
-    state("history_failed", Warning, Storage, "This node cannot write its history"),
-    state("history_damaged", Warning, Storage, "A file of this node's history is damaged"),
+    state("voter_lost", Warning, Quorum, "This node cannot reach a voter")
+        .after(2)
+        .advise("Start the host. If it never comes back, add a new host with the same name"),
+    state("not_voting", Critical, Quorum, "This node has lost its vote, and reaches no other voter")
+        .advise("Start the other voters. If there are none, read `folkmoot members recover --help`"),
+    state("key_rotated", Critical, Quorum, "This node has missed a rotation of the cluster key").advise(
+        "Run `folkmoot invite` on a member with the new key, and restart this node with that string. With the \
+         package, write the string into /etc/folkmoot/join, and run `sudo systemctl restart folkmoot`",
+    ),
+    event("set_back", Warning, Quorum, "The disk of this voter was set back")
+        .advise("Find out who restored the disk. Check that `folkmoot voters` lists this node again"),
+    state("partition", Warning, Members, "This node cannot reach some members")
+        .after(10)
+        .advise("Start these members, or repair the network. `folkmoot members peers` shows the errors"),
+    state("not_joined", Warning, Members, "This node does not have the data of its cluster")
+        .after(60)
+        .advise("Check that a member runs, and that this host reaches it. See `folkmoot status`"),
+    state("name_shared", Critical, Members, "Two live members have the same name")
+        .advise("Set another name on one of these hosts, and restart its node"),
+    state("second_cluster", Critical, Members, "Another cluster looks for a lost member at this address")
+        .advise("See \"A host has created a second cluster\" in docs/cluster/operate.md"),
+    event("cloned", Critical, Members, "Two processes write as this node")
+        .advise("Stop one of the two processes. Start it again with an empty data directory"),
+    state("lag", Warning, Replication, "A member has lacked writes for too many seconds")
+        .above(30.0)
+        .after(10)
+        .advise("Run `folkmoot doctor` on that member. Check its disk and its network"),
+    event("diverged", Critical, Replication, "A member has the same writes as this node, but different data")
+        .advise("The nodes repair this. If it happens again, check the memory of that host"),
+    event("mended", Info, Replication, "This node has repaired a divergence")
+        .advise("The nodes repair this. If it happens again, check the memory of that host"),
+    event("forked", Critical, Replication, "A replica has sent different writes under the same number")
+        .advise("Restart the node of this replica. If it happens again, do not trust that host"),
+    event("forged", Critical, Replication, "A write does not have the signature of its node")
+        .advise("Find out which program runs on that host. Then run `folkmoot members rm NAME --force`"),
+    state("fenced", Warning, Replication, "The later writes of a replica are in quarantine")
+        .advise("Release or discard the changes: see `folkmoot members replica --help`"),
+    state("discarded", Warning, Replication, "A replica still runs although its writes were discarded")
+        .advise("Restart the node of this replica with a join string"),
+    state("storage_failed", Critical, Storage, "The disk of this node refuses writes, hangs, or is almost full")
+        .advise("Free some space, or replace the disk"),
+    event("rolled_back", Warning, Storage, "The disk of this node lacks some of its own writes")
+        .advise("After a power cut or a restore, do nothing. In other cases, check the disk"),
+    state("writes_waiting", Warning, Storage, "A damaged store has the only copy of some writes")
+        .advise("Start the members that are away. Do not delete store.damaged-<time> yet"),
+    state("history_failed", Warning, Storage, "This node cannot write its history")
+        .advise("Free some space, or remove the cause. Do this before you restart the node"),
+    state("history_damaged", Warning, Storage, "A file of this node's history is damaged")
+        .advise("Check the disk. Then delete history/*.damaged in the data directory"),
     // A node that was down has an old checkpoint. It gets a minute to write a new one.
     state("checkpoint_stale", Warning, Checkpoints, "The last checkpoint is too many intervals old")
         .above(3.0)
-        .after(60),
-    state("checkpoint_failed", Warning, Checkpoints, "The last attempt to write a checkpoint failed"),
+        .after(60)
+        .advise("Run `folkmoot checkpoint create`, and remove the cause of its error"),
+    state("checkpoint_failed", Warning, Checkpoints, "The last attempt to write a checkpoint failed")
+        .advise("Remove the cause, and run `folkmoot checkpoint create`"),
     // Members send their time every five seconds. So one wrong measurement fires no alert.
-    state("skewed", Warning, Clocks, "The clock of a member is ahead of this host's clock").after(10),
-    state("clock_behind", Warning, Clocks, "This host's clock is behind the time of its own writes"),
-    state("conflict_backlog", Warning, Conflicts, "Too many conflicts wait for a decision").above(10.0).after(300),
+    state("skewed", Warning, Clocks, "The clock of a member is ahead of this host's clock")
+        .after(10)
+        .advise("Check the time service of this host, and of the host in this alert"),
+    state("clock_behind", Warning, Clocks, "This host's clock is behind the time of its own writes")
+        .advise("Check the time service of this host, and of the host in this alert"),
+    state("conflict_backlog", Warning, Conflicts, "Too many conflicts wait for a decision")
+        .above(10.0)
+        .after(300)
+        .advise("Resolve the conflicts: see `folkmoot conflicts --help`"),
+    // The writes of two nodes can arrive in either order, and break a rule for a moment.
+    state("conflict_critical", Critical, Conflicts, "Documents break a critical rule of their schema")
+        .after(2)
+        .advise("Change the documents, so that the rule holds again"),
+    state("vm_split", Critical, Work, "Several workers report that they run one VM")
+        .after(2)
+        .advise("End the VM on the worker that does not own it, and report that with `folkmoot vm stop`"),
+    // A standby gets some time to take over.
+    state("vm_down", Warning, Work, "The lease of a VM has ended, and no worker has taken over")
+        .after(10)
+        .advise("Make sure that the VM has ended on its last worker. Then run it again"),
+    state("service_unavailable", Warning, Work, "Clients should not use a service")
+        .after(5)
+        .advise("Repair the service, or its check"),
+    // The end of a run can arrive after the release of its lock.
+    state("job_failed", Warning, Work, "The last run of a job has not succeeded")
+        .after(2)
+        .advise("Remove the cause. Then run the period with `--again`, or wait for the next period"),
+    // A tenth of a day covers the end of summer time.
+    state("job_missed", Warning, Work, "A job has not started for too many intervals")
+        .above(1.1)
+        .after(5)
+        .advise("Check the timer of the job on each host"),
+    // After an outage of the cluster, the workers need a moment to come back.
+    state("queue_stuck", Warning, Work, "A queue with waiting tasks has not moved for too many seconds")
+        .above(300.0)
+        .after(10)
+        .advise("Start a worker for this queue. `folkmoot worker ls` shows whether its workers are silent or draining"),
+    state("token_expiring", Warning, Limits, "A token expires soon, and was made for this many hours")
+        .above(0.0)
+        .advise("Create a token with the same name, and give it to the client"),
+    // The value is rounded down, so the alert fires at 80 %.
+    state("limit_near", Warning, Limits, "The use of a hard limit is too high, in percent")
+        .above(79.0)
+        .after(5)
+        .advise("Lower the use, or raise the limit"),
 ];
 
 const fn state(kind: &'static str, severity: AlertSeverity, area: Area, summary: &'static str) -> BuiltIn {
-    BuiltIn { kind, severity, area, summary, for_ms: 0, keep_ms: 0, above: None, is_event: false }
+    BuiltIn { kind, severity, area, summary, advice: "", for_ms: 0, keep_ms: 0, above: None, is_event: false }
 }
 
 const fn event(kind: &'static str, severity: AlertSeverity, area: Area, summary: &'static str) -> BuiltIn {
@@ -69,6 +145,10 @@ const fn event(kind: &'static str, severity: AlertSeverity, area: Area, summary:
 }
 
 impl BuiltIn {
+    const fn advise(self, advice: &'static str) -> Self {
+        Self { advice, ..self }
+    }
+
     const fn after(self, seconds: u64) -> Self {
         Self { for_ms: seconds * 1_000, ..self }
     }

@@ -12,11 +12,13 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
 use super::health::Area;
-use super::rules::{AlertSeverity, MetricRule, Rules};
+use super::rules::{AlertSeverity, Check, MetricRule, Rule, Rules};
 use super::window::{Reading, Window};
 
-/// The maximum number of alerts of one kind. A node links to about 32 members. Further subjects wait for a free place.
+/// The maximum number of alerts of one kind. A node links to about 32 members. One more alert counts the others.
 pub const SUBJECTS_MAX: usize = 64;
+/// The subject of the alert that stands for the conditions beyond [`SUBJECTS_MAX`].
+const MORE: &str = "(more)";
 /// The number of resolved alerts that a node remembers.
 pub const RESOLVED_MAX: usize = 100;
 
@@ -46,6 +48,8 @@ pub struct Condition {
     pub subject: String,
     /// What is wrong, as readable text.
     pub text: String,
+    /// What to do in this case. Without it, the advice of the rule applies.
+    pub advice: Option<String>,
     /// The measured value. If the rule has a threshold, the condition counts only above it.
     pub value: Option<f64>,
     /// The facts in the text, for programs.
@@ -94,7 +98,10 @@ pub struct Evaluator {
     active: BTreeMap<String, BTreeMap<String, Active>>,
     /// The newest first.
     resolved: VecDeque<Alert>,
-    windows: BTreeMap<String, Window>,
+    /// By kind, and then by subject.
+    windows: BTreeMap<String, BTreeMap<String, Window>>,
+    /// The latest conditions of each inspection, with their monotonic time in ms.
+    findings: BTreeMap<&'static str, (u64, Vec<Condition>)>,
 }
 
 impl Evaluator {
@@ -114,22 +121,46 @@ impl Evaluator {
         let old = std::mem::replace(&mut self.rules, rules);
         let watched = |rules: &Rules, kind: &str| {
             let metric = rules.get(kind).filter(|rule| rule.enabled)?.metric.clone()?;
-            Some((metric.name, metric.labels, metric.rate, metric.window_ms))
+            Some((metric.name, metric.labels, metric.by, metric.rate, metric.window_ms))
         };
         self.windows.retain(|kind, _| watched(&old, kind) == watched(&self.rules, kind));
     }
 
     /// Adds a sample to each rule over a metric. Call it at most once in [`Rules::sample_every`], because this interval
-    /// bounds the windows. `value_of` returns `None` if no series matches a rule.
-    pub fn sample_metrics(&mut self, value_of: impl Fn(&MetricRule) -> Option<f64>, now: Now) {
+    /// bounds the windows. `values_of` returns the value of each subject. Without `by`, the only subject is empty.
+    pub fn sample_metrics(&mut self, values_of: impl Fn(&MetricRule) -> BTreeMap<String, f64>, now: Now) {
         for (kind, _, metric) in self.rules.over_metrics() {
-            self.windows.entry(kind.clone()).or_default().add(metric, value_of(metric), now.mono_ms());
+            let (windows, values) = (self.windows.entry(kind.clone()).or_default(), values_of(metric));
+            if metric.by.is_none() {
+                windows.entry(String::new()).or_default().add(metric, values.get("").copied(), now.mono_ms());
+                continue;
+            }
+            windows.retain(|subject, _| values.contains_key(subject));
+            for (subject, value) in values {
+                windows.entry(subject).or_default().add(metric, Some(value), now.mono_ms());
+            }
         }
     }
 
-    /// The latest result of a rule over a metric.
+    /// The latest result of a rule over a metric. Among several subjects, the worst one counts.
     pub fn reading(&self, kind: &str) -> Reading {
-        self.windows.get(kind).map(|window| window.reading.clone()).unwrap_or_default()
+        let Some(windows) = self.windows.get(kind) else { return Reading::WarmingUp };
+        let check = self.rules.get(kind).and_then(|rule| Some(rule.metric.as_ref()?.check));
+        let sign = if matches!(check, Some(Check::Below(_))) { -1.0 } else { 1.0 };
+        let rank = |reading: &Reading| match reading {
+            Reading::Broken(value, _) => (2, sign * value),
+            Reading::Normal(value) => (1, sign * value),
+            Reading::WarmingUp | Reading::NoData => (0, 0.0),
+        };
+        let readings = windows.values().map(|window| &window.reading);
+        readings.reduce(|a, b| if rank(b) > rank(a) { b } else { a }).cloned().unwrap_or(Reading::NoData)
+    }
+
+    /// Takes conditions that cost too much to find for each evaluation. They hold until the next call for the same
+    /// `inspection`. An alert with `for` fires only if a later call confirms its condition.
+    pub fn set_findings(&mut self, inspection: &'static str, mut conditions: Vec<Condition>, now: Now) {
+        conditions.retain(|condition| rule_of(&self.rules, condition).is_some());
+        self.findings.insert(inspection, (now.mono_ms(), conditions));
     }
 
     /// Takes all conditions of the built-in alerts that hold now. Returns the alerts that began to fire or were
@@ -137,17 +168,16 @@ impl Evaluator {
     pub fn evaluate(&mut self, mut conditions: Vec<Condition>, now: Now) -> Vec<Alert> {
         conditions.extend(self.broken_rules());
         self.active.values_mut().flat_map(|of_kind| of_kind.values_mut()).for_each(|active| active.holds = false);
-        conditions.into_iter().for_each(|condition| self.note(condition, now));
+        self.note_all(&conditions, now);
         let mut changes = Vec::new();
         for (kind, of_kind) in self.active.iter_mut() {
             let rule = self.rules.get(kind).filter(|rule| rule.enabled);
             let (for_ms, keep_ms) = rule.map_or((0, 0), |rule| (rule.for_ms, rule.keep_ms));
             of_kind.retain(|_, Active { alert, first_ms, last_ms, holds }| {
-                let has_passed = |since_ms: u64, ms: u64| now.mono_ms().saturating_sub(since_ms) >= ms;
-                if alert.state == State::Pending && *holds && has_passed(*first_ms, for_ms) {
+                if alert.state == State::Pending && *holds && last_ms.saturating_sub(*first_ms) >= for_ms {
                     alert.state = State::Firing;
                     changes.push(alert.clone());
-                } else if alert.state == State::Firing && !*holds && has_passed(*last_ms, keep_ms) {
+                } else if alert.state == State::Firing && !*holds && now.mono_ms().saturating_sub(*last_ms) >= keep_ms {
                     (alert.state, alert.resolved_ms) = (State::Resolved, Some(now.wall_ms.max(alert.at_ms)));
                     changes.push(alert.clone());
                 }
@@ -175,28 +205,61 @@ impl Evaluator {
         self.resolved.iter()
     }
 
-    fn broken_rules(&self) -> impl Iterator<Item = Condition> {
-        self.rules.over_metrics().filter_map(|(kind, rule, _)| {
-            let Reading::Broken(value, text) = &self.windows.get(kind)?.reading else { return None };
-            let text = if rule.summary.is_empty() { text.clone() } else { format!("{}: {text}", rule.summary) };
-            Some(Condition { value: Some(*value), ..Condition::new(kind, text) })
-        })
+    fn broken_rules(&self) -> Vec<Condition> {
+        let mut conditions = Vec::new();
+        for (kind, rule, metric) in self.rules.over_metrics() {
+            for (subject, window) in self.windows.get(kind).into_iter().flatten() {
+                let Reading::Broken(value, text) = &window.reading else { continue };
+                let summary = if rule.summary.is_empty() { String::new() } else { format!("{}: ", rule.summary) };
+                let of = metric.by.as_ref().map(|label| format!("for {label} {subject}, ")).unwrap_or_default();
+                let condition = Condition::new(kind, format!("{summary}{of}{text}"));
+                conditions.push(Condition { subject: subject.clone(), value: Some(*value), ..condition });
+            }
+        }
+        conditions
     }
 
-    fn note(&mut self, condition: Condition, now: Now) {
-        let Some(rule) = self.rules.get(&condition.kind).filter(|rule| rule.enabled) else { return };
-        if rule.above.zip(condition.value).is_some_and(|(above, value)| value <= above) {
-            return;
+    fn note_all(&mut self, sampled: &[Condition], now: Now) {
+        let findings = std::mem::take(&mut self.findings);
+        let found = findings.values().map(|(seen_ms, conditions)| (*seen_ms, conditions.as_slice()));
+        for (seen_ms, conditions) in found.chain([(now.mono_ms(), sampled)]) {
+            let mut left_out = BTreeMap::<&str, usize>::new();
+            for condition in conditions {
+                if !self.note(condition, seen_ms, now) {
+                    *left_out.entry(&condition.kind).or_default() += 1;
+                }
+            }
+            for (kind, count) in left_out {
+                let text = format!("a node lists {SUBJECTS_MAX} alerts of one kind, and has at least {count} more");
+                self.note(&Condition { subject: MORE.to_owned(), ..Condition::new(kind, text) }, seen_ms, now);
+            }
         }
-        let (of_kind, now_ms) = (self.active.entry(condition.kind.clone()).or_default(), now.mono_ms());
+        self.findings = findings;
+    }
+
+    /// Returns false if there is no room for the alert.
+    fn note(&mut self, condition: &Condition, seen_ms: u64, now: Now) -> bool {
+        let Some(rule) = rule_of(&self.rules, condition) else { return true };
+        let of_kind = self.active.entry(condition.kind.clone()).or_default();
         if let Some(active) = of_kind.get_mut(&condition.subject) {
-            (active.alert.condition, active.last_ms, active.holds) = (condition, now_ms, true);
+            (active.alert.condition, active.last_ms, active.holds) = (condition.clone(), seen_ms, true);
             active.alert.severity = rule.severity;
-        } else if of_kind.len() < SUBJECTS_MAX {
+            return true;
+        }
+        let listed = of_kind.len() - usize::from(of_kind.contains_key(MORE));
+        let has_room = listed < SUBJECTS_MAX || condition.subject == MORE;
+        if has_room {
             let (subject, severity, area) = (condition.subject.clone(), rule.severity, rule.area);
             let (state, at_ms) = (State::Pending, now.wall_ms);
-            let alert = Alert { condition, state, severity, area, at_ms, resolved_ms: None };
-            of_kind.insert(subject, Active { alert, first_ms: now_ms, last_ms: now_ms, holds: true });
+            let alert = Alert { condition: condition.clone(), state, severity, area, at_ms, resolved_ms: None };
+            of_kind.insert(subject, Active { alert, first_ms: seen_ms, last_ms: seen_ms, holds: true });
         }
+        has_room
     }
+}
+
+/// `None` if the rule is off, or if the condition is within its threshold.
+fn rule_of<'r>(rules: &'r Rules, condition: &Condition) -> Option<&'r Rule> {
+    let rule = rules.get(&condition.kind).filter(|rule| rule.enabled)?;
+    rule.above.zip(condition.value).is_none_or(|(above, value)| value > above).then_some(rule)
 }

@@ -1,4 +1,4 @@
-//! The health score. It is the sum of eight parts, and each part loses points only because of firing alerts.
+//! The health score. It is the sum of ten parts, and each part loses points only because of firing alerts.
 
 use folkmoot_core::crdt::named::named;
 
@@ -15,6 +15,8 @@ named! {
         Replication => "replication",
         /// The disk and the stored data.
         Storage => "storage",
+        /// VMs, services, jobs and queues.
+        Work => "work",
         /// Whether the other nodes are reachable.
         Members => "members",
         /// Whether the state is saved on schedule.
@@ -23,6 +25,8 @@ named! {
         Clocks => "clocks",
         /// Conflicts that need attention.
         Conflicts => "conflicts",
+        /// Things that run out: hard limits, and the time of tokens.
+        Limits => "limits",
         /// The user's own rules.
         Custom => "custom",
     }
@@ -32,10 +36,11 @@ impl Area {
     /// The points of a healthy area. All areas together have 100.
     pub fn points(self) -> u32 {
         match self {
-            Self::Quorum | Self::Replication | Self::Storage => 20,
+            Self::Quorum => 20,
+            Self::Replication | Self::Storage | Self::Work => 14,
             Self::Members | Self::Custom => 10,
-            Self::Checkpoints => 8,
-            Self::Clocks | Self::Conflicts => 6,
+            Self::Conflicts => 6,
+            Self::Checkpoints | Self::Clocks | Self::Limits => 4,
         }
     }
 }

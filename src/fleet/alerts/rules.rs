@@ -15,6 +15,9 @@ const RULES_MAX: usize = 64;
 /// A window holds at most a day of samples at the default interval. A sample has 16 bytes, so the windows of all rules
 /// hold at most 9 MB.
 const SAMPLES_MAX: u64 = 8_640;
+/// A rule with `by` has a window for each subject. An hour at the default interval takes 6 MB for 1,000 workers.
+const SUBJECT_SAMPLES_MAX: u64 = 360;
+const OWN_ADVICE: &str = "This rule is in the node's `alerts_file`. Give it an `advice` that says what to do";
 /// A standard deviation needs a window of at least this many samples.
 pub(super) const BASELINE_SAMPLES_MIN: u64 = 20;
 const SAMPLE_EVERY: Millis = Millis(10_000);
@@ -67,12 +70,16 @@ pub struct RuleSpec {
     pub metric: Option<String>,
     /// Selects the series of the metric that have these labels.
     pub labels: Option<BTreeMap<String, String>>,
+    /// A label, such as `worker`. Each value of this label is checked separately, and gets its own alert.
+    pub by: Option<String>,
     /// Watches the change per second. Use it for counters.
     pub rate: Option<bool>,
     /// How far the rule looks back, such as `1h`.
     pub window: Option<String>,
     /// What the alert means, in one line.
     pub summary: Option<String>,
+    /// What to do about the alert, in one line.
+    pub advice: Option<String>,
     /// Where to read what to do about the alert.
     pub runbook: Option<String>,
 }
@@ -88,6 +95,8 @@ pub struct Rule {
     pub area: Area,
     /// What the alert means, in one line.
     pub summary: String,
+    /// What to do about the alert, in one line.
+    pub advice: String,
     /// The user's link to instructions.
     pub runbook: Option<String>,
     /// The condition must hold for this long before the alert fires.
@@ -107,6 +116,8 @@ pub struct MetricRule {
     pub name: String,
     /// Selects the series of the metric that have these labels.
     pub labels: BTreeMap<String, String>,
+    /// A label, such as `worker`. Each value of this label is checked separately, and gets its own alert.
+    pub by: Option<String>,
     /// If true, the rule watches the change per second.
     pub rate: bool,
     /// How far the rule looks back, in milliseconds.
@@ -209,8 +220,8 @@ impl Rules {
 impl Rule {
     fn of(built_in: &BuiltIn) -> Self {
         let BuiltIn { severity, area, for_ms, keep_ms, above, .. } = *built_in;
-        let summary = built_in.summary.to_owned();
-        Self { enabled: true, severity, area, summary, runbook: None, for_ms, keep_ms, above, metric: None }
+        let (summary, advice) = (built_in.summary.to_owned(), built_in.advice.to_owned());
+        Self { enabled: true, severity, area, summary, advice, runbook: None, for_ms, keep_ms, above, metric: None }
     }
 }
 
@@ -219,6 +230,8 @@ impl RuleSpec {
         let refused = [
             ("metric", self.metric.is_some()),
             ("labels", self.labels.is_some()),
+            ("by", self.by.is_some()),
+            ("advice", self.advice.is_some()),
             ("rate", self.rate.is_some()),
             ("window", self.window.is_some()),
             ("below", self.below.is_some()),
@@ -244,8 +257,11 @@ impl RuleSpec {
         if !is_name(kind) {
             return Err(format!("a name has 1 to {NAME_BYTES_MAX} characters from a-z, 0-9 and `_`"));
         }
-        if !is_name(name) || !name.starts_with("folkmoot_") {
+        if !is_name(name) || !["folkmoot_", "process_"].iter().any(|prefix| name.starts_with(prefix)) {
             return Err("`metric` must be a name from /metrics, like folkmoot_documents. Put labels in `labels`".into());
+        }
+        if self.by.as_ref().is_some_and(|label| !is_name(label)) {
+            return Err("`by` must be the name of one label, like `worker`".into());
         }
         let check = match (self.above, self.below, self.deviation, self.min_change) {
             (Some(above), None, None, None) => Check::Above(above),
@@ -259,8 +275,9 @@ impl RuleSpec {
             _ => (0, 0),
         };
         let window_ms = millis("window", &self.window)?.unwrap_or(window_ms);
-        if window_ms / every.0 > SAMPLES_MAX {
-            return Err(format!("a window holds at most {SAMPLES_MAX} samples. Shorten it, or raise `sample_every`"));
+        let samples_max = if self.by.is_some() { SUBJECT_SAMPLES_MAX } else { SAMPLES_MAX };
+        if window_ms / every.0 > samples_max {
+            return Err(format!("a window holds at most {samples_max} samples. Shorten it, or raise `sample_every`"));
         }
         if window_ms > 0 && window_ms / every.0 < 2 {
             return Err(format!("a window needs two samples, and they are {every} apart. Remove or raise `window`"));
@@ -271,11 +288,12 @@ impl RuleSpec {
             severity: AlertSeverity::default(),
             area: Area::Custom,
             summary: self.summary.clone().unwrap_or_default(),
+            advice: self.advice.clone().unwrap_or_else(|| OWN_ADVICE.to_owned()),
             runbook: None,
             for_ms,
             keep_ms: 0,
             above: None,
-            metric: Some(MetricRule { name: name.clone(), labels, rate, window_ms, check }),
+            metric: Some(MetricRule { name: name.clone(), labels, by: self.by.clone(), rate, window_ms, check }),
         })?;
         if let Check::Deviation { sigmas, min_change } = check {
             check_deviation(sigmas, min_change.unwrap_or_default(), window_ms, rule.for_ms, every)?;
@@ -289,8 +307,10 @@ impl RuleSpec {
             return Err("a threshold must be a finite number".into());
         }
         let is_bad = |text: &String| text.len() > TEXT_BYTES_MAX || text.chars().any(char::is_control);
-        if self.summary.iter().chain(&self.runbook).any(is_bad) {
-            return Err(format!("`summary` and `runbook` must be one line of at most {TEXT_BYTES_MAX} bytes"));
+        if self.summary.iter().chain(&self.advice).chain(&self.runbook).any(is_bad) {
+            return Err(format!(
+                "`summary`, `advice` and `runbook` must be one line of at most {TEXT_BYTES_MAX} bytes"
+            ));
         }
         Ok(Rule {
             enabled: self.enabled.unwrap_or(true),

@@ -1,5 +1,7 @@
 //! Tests of the rules and the evaluator. `sim/alert_tests.rs` causes the conditions of the built-in alerts.
 
+use std::collections::BTreeMap;
+
 use folkmoot_core::clock::Millis;
 use folkmoot_core::engine::Now;
 use xxhash_rust::xxh3::xxh3_64;
@@ -19,10 +21,14 @@ fn at(second: u64) -> Now {
 fn changes(toml: &str, values: impl IntoIterator<Item = Option<f64>>) -> Vec<(u64, State)> {
     let mut evaluator = Evaluator::new(rules(toml).unwrap());
     let step = |(second, value): (u64, Option<f64>)| {
-        evaluator.sample_metrics(|_| value, at(second));
+        evaluator.sample_metrics(|_| only(value), at(second));
         evaluator.evaluate(Vec::new(), at(second)).into_iter().map(move |alert| (second, alert.state))
     };
     (0..).zip(values).flat_map(step).collect()
+}
+
+fn only(value: Option<f64>) -> BTreeMap<String, f64> {
+    value.into_iter().map(|value| (String::new(), value)).collect()
 }
 
 fn levels(levels: &[(usize, f64)]) -> Vec<Option<f64>> {
@@ -85,7 +91,7 @@ fn noise_is_no_deviation_but_a_shift_of_the_noise_is() {
 fn a_text_names_the_value_and_its_limit() {
     let rule = "a = { metric = 'folkmoot_x', labels = { state = 'new' }, above = 5, summary = 'Too many' }";
     let mut evaluator = Evaluator::new(rules(rule).unwrap());
-    evaluator.sample_metrics(|_| Some(100.0 / 3.0), at(0));
+    evaluator.sample_metrics(|_| only(Some(100.0 / 3.0)), at(0));
     let fired = evaluator.evaluate(Vec::new(), at(0));
     assert_eq!(fired[0].condition.text, r#"Too many: folkmoot_x{state="new"} is 33.33, which is above 5"#);
 }
@@ -105,7 +111,7 @@ fn new_rules_keep_the_unchanged_windows_and_resolve_the_removed_alerts() {
     let kept = "kept = { metric = 'folkmoot_x', above = 1, window = '2s' }";
     let removed = "removed = { metric = 'folkmoot_x', above = 1, keep = '1h' }";
     let mut evaluator = Evaluator::new(rules(&format!("{kept}\n{removed}")).unwrap());
-    (0..3).for_each(|second| evaluator.sample_metrics(|_| Some(2.0), at(second)));
+    (0..3).for_each(|second| evaluator.sample_metrics(|_| only(Some(2.0)), at(second)));
     assert_eq!(evaluator.evaluate(Vec::new(), at(2)).len(), 2);
     evaluator.set_rules(rules(kept).unwrap());
     let changes = evaluator.evaluate(Vec::new(), at(3));
@@ -119,7 +125,7 @@ fn a_new_threshold_does_not_resolve_an_alert_that_is_still_true() {
     let mut changes = Vec::new();
     for second in 0..20 {
         evaluator.set_rules(rule(second as u32 / 2));
-        evaluator.sample_metrics(|_| Some(7.0), at(second));
+        evaluator.sample_metrics(|_| only(Some(7.0)), at(second));
         changes.extend(evaluator.evaluate(Vec::new(), at(second)).iter().map(|alert| (second, alert.state)));
     }
     assert_eq!(changes, [(5, State::Firing), (14, State::Resolved)]);
@@ -143,7 +149,8 @@ fn the_lists_are_bounded() {
     for round in 0..3 {
         let fenced = |n| Condition { subject: format!("{n}"), ..Condition::new("fenced", "") };
         evaluator.evaluate((0..500).map(fenced).collect(), at(2 * round));
-        assert_eq!(evaluator.active().len(), SUBJECTS_MAX);
+        assert_eq!(evaluator.active().len(), SUBJECTS_MAX + 1);
+        assert!(evaluator.active()[0].condition.text.ends_with("436 more"));
         evaluator.evaluate(Vec::new(), at(2 * round + 1));
     }
     assert_eq!(evaluator.resolved().count(), RESOLVED_MAX);
@@ -163,6 +170,8 @@ fn a_bad_rule_is_refused_with_its_cause() {
         ("a = { metric = 'folkmoot_x', above = 1, window = '1s' }", "two samples"),
         ("a = { metric = 'folkmoot_x', above = 1, window = '3h' }", "at most 8640 samples"),
         ("a = { metric = 'folkmoot_x', deviation = 2, window = '30s' }", "`window` must be at least 40s"),
+        ("a = { metric = 'folkmoot_x', above = 1, by = 'a', window = '7m' }", "at most 360 samples"),
+        ("a = { metric = 'folkmoot_x', above = 1, by = 'a,b' }", "one label"),
         ("a = { metric = 'folkmoot_x', deviation = 0 }", "above 0"),
     ] {
         let error = rules(toml).unwrap_err().to_string();
@@ -170,4 +179,17 @@ fn a_bad_rule_is_refused_with_its_cause() {
     }
     let many: String = (0..65).map(|n| format!("r{n} = {{ metric = 'folkmoot_x', above = 1 }}\n")).collect();
     assert_eq!(rules(&many), Err(RuleError::TooMany));
+}
+
+#[test]
+fn a_finding_fires_only_after_a_second_inspection_and_holds_until_the_next() {
+    let (mut evaluator, split) = (Evaluator::default(), vec![Condition::new("vm_split", "")]);
+    evaluator.set_findings("a", split.clone(), at(0));
+    assert!((0..9).all(|second| evaluator.evaluate(Vec::new(), at(second)).is_empty()));
+    evaluator.set_findings("a", split, at(9));
+    assert_eq!(evaluator.evaluate(Vec::new(), at(9))[0].state, State::Firing);
+    evaluator.set_findings("b", Vec::new(), at(50));
+    assert_eq!(evaluator.evaluate(Vec::new(), at(50)), []);
+    evaluator.set_findings("a", Vec::new(), at(51));
+    assert_eq!(evaluator.evaluate(Vec::new(), at(51))[0].state, State::Resolved);
 }

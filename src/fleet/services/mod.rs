@@ -42,4 +42,4 @@ pub use jobs::{
 };
 pub use monitor::{Prober, RECOVERY_MS_MAX, monitor};
 pub use spec::{Check, ServiceError, ServiceSpec, split_host};
-pub use status::{COLLECTION, Health, LastCheck, SERVICES_MAX, Service, address, define, is_service, names};
+pub use status::{COLLECTION, Health, LastCheck, SERVICES_MAX, SPEC, Service, address, define, is_service, names};

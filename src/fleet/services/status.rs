@@ -19,7 +19,7 @@ use crate::name::check_name;
 /// The collection with one document for each service.
 pub const COLLECTION: &str = "services";
 /// The field that holds the [`ServiceSpec`]. A document without this field is not checked.
-const SPEC: &str = "health_check";
+pub const SPEC: &str = "health_check";
 const REPORTS: &str = "health_reports";
 /// The maximum number of services in a cluster. At the default interval, they cause 33 writes per second.
 pub const SERVICES_MAX: usize = 1_000;

@@ -26,6 +26,7 @@ use super::read::{Read, Shown};
 use super::watchers::{Wants, Watcher, Watchers};
 use crate::Broken;
 use crate::cluster::access::is_internal;
+use crate::runtime::alerts::limits::{Limit, Usage};
 use crate::runtime::handle::Node;
 
 /// The number of changes to keep, so that a watch can resume.
@@ -172,6 +173,10 @@ impl Ring {
     pub fn new(run: u32) -> Self {
         let (entries, open, rule_changes) = Default::default();
         Self { run, entries, moved: signal::channel(0).0, open, rule_changes }
+    }
+
+    pub fn usage(&self) -> Usage {
+        Limit::Watches.at(self.open.lock().count, WATCHES_MAX)
     }
 
     /// Wakes the filtered watches if a schema or a policy has changed.

@@ -26,6 +26,7 @@ use serde_json::{Map, Value as Json};
 use super::messages::{MessagesError, Sent, of_knowledge};
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
 use crate::fleet::messages::report_contradiction;
+use crate::runtime::alerts::limits::{Limit, Usage};
 use crate::runtime::handle::Node;
 use crate::runtime::supervisor::run_blocking;
 
@@ -52,6 +53,13 @@ pub(crate) struct Known {
     /// A thread holds this lock while it reads a document and updates the index. So an older version never replaces a
     /// newer one.
     taking: Mutex<()>,
+}
+
+impl Known {
+    pub fn usage(&self) -> [Usage; 2] {
+        let state = self.state.read();
+        [Limit::KnowledgeItems.at(state.index.len(), ITEMS_MAX), Limit::KnowledgeBytes.at(state.bytes, BYTES_MAX)]
+    }
 }
 
 #[derive(Debug, Default)]

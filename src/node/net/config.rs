@@ -65,7 +65,7 @@ impl fmt::Debug for Config {
 
 /// The maximum number of established connections, incoming and outgoing together. It is twice the usual number of
 /// neighbours, to allow for reconnects.
-pub(super) const CONNECTIONS_MAX: u32 = 512;
+pub(crate) const CONNECTIONS_MAX: u32 = 512;
 /// The maximum number of connections to one peer. It must be above 1, because a restarted peer can dial before this
 /// node notices that the old connection is dead.
 pub(super) const CONNECTIONS_PER_PEER_MAX: u32 = 4;

@@ -104,7 +104,7 @@ impl Metrics {
         durations.observe(took.as_secs_f64());
     }
 
-    /// Returns all metrics in the OpenMetrics text format, which Prometheus reads.
+    /// Returns all metrics in the text format of Prometheus.
     pub fn render(&self) -> Result<String, fmt::Error> {
         render(&self.registry)
     }
@@ -115,7 +115,7 @@ impl Metrics {
     }
 
     /// The media type of [`Self::render`].
-    pub const MEDIA_TYPE: &'static str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    pub const MEDIA_TYPE: &'static str = "text/plain; version=0.0.4; charset=utf-8";
 }
 
 impl MetricsReader {
@@ -125,10 +125,29 @@ impl MetricsReader {
     }
 }
 
+/// The library writes OpenMetrics, which many tools do not read. The format of Prometheus differs in two ways: the
+/// header of a counter names it with `_total`, and no line marks the end.
 fn render(registry: &Registry) -> Result<String, fmt::Error> {
-    let mut out = String::new();
-    text::encode(&mut out, registry)?;
+    let mut open = String::new();
+    text::encode(&mut open, registry)?;
+    let (mut out, mut lines) = (String::with_capacity(open.len()), open.lines().peekable());
+    // The line `HELP` comes before the line `TYPE`.
+    while let Some(line) = lines.next().filter(|line| *line != "# EOF") {
+        match counter_in(line).or_else(|| counter_in(lines.peek()?)) {
+            Some(name) => out.push_str(&line.replacen(name, &format!("{name}_total"), 1)),
+            // The library writes `{}` for a series without labels. Scripts expect the bare name.
+            None => match line.split_once('{').and_then(|(name, rest)| Some([name, rest.strip_prefix('}')?])) {
+                Some(parts) => out.extend(parts),
+                None => out.push_str(line),
+            },
+        }
+        out.push('\n');
+    }
     Ok(out)
+}
+
+fn counter_in(line: &str) -> Option<&str> {
+    line.strip_prefix("# TYPE ")?.strip_suffix(" counter")
 }
 
 struct MetricsCollector(Box<dyn Fn() -> Vec<Metric> + Send + Sync>);
@@ -184,11 +203,11 @@ mod tests {
             ]
         });
         let text = metrics.render().unwrap();
-        assert_eq!(text.matches("# TYPE folkmoot_sent_bytes counter").count(), 1, "{text}");
+        assert_eq!(text.matches("# TYPE folkmoot_sent_bytes_total counter").count(), 1, "{text}");
         assert!(text.contains("folkmoot_sent_bytes_total{peer=\"a\"} 5.0"), "{text}");
         assert!(text.contains(r#"folkmoot_sent_bytes_total{peer="b\"\n"} 7.0"#), "{text}");
-        assert!(text.contains("\nfolkmoot_documents 2.0") || text.contains("\nfolkmoot_documents{} 2.0"), "{text}");
-        assert!(text.ends_with("# EOF\n"), "{text}");
+        assert!(text.contains("\nfolkmoot_documents 2.0"), "{text}");
+        assert!(text.contains("# HELP folkmoot_sent_bytes_total Help"), "{text}");
     }
 
     #[test]

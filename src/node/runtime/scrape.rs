@@ -1,23 +1,49 @@
 //! Reads values back from the text of `/metrics`. So a rule of an alert sees the same names as Prometheus does.
 
-/// Metrics in the OpenMetrics text format, as [`Metrics::render`](super::metrics::Metrics::render) writes them.
+use std::collections::BTreeMap;
+
+/// Metrics in the text format of Prometheus, as [`Metrics::render`](super::metrics::Metrics::render) writes them.
 #[derive(Debug, Clone)]
 pub struct Scrape(pub String);
 
 impl Scrape {
     /// The sum of the series that have this name and at least these labels. `None` if there is no such series.
     pub fn sum<'a>(&self, name: &str, labels: impl IntoIterator<Item = (&'a String, &'a String)>) -> Option<f64> {
-        let escaped = |value: &str| value.replace('\\', r"\\").replace('"', r#"\""#).replace('\n', r"\n");
-        // A quote in a value is escaped, so these texts cannot match inside a value.
-        let wanted: Vec<String> =
-            labels.into_iter().map(|(key, value)| format!(",{key}=\"{}\"", escaped(value))).collect();
-        let value = |line: &str| {
-            let (labels, value) = line.strip_prefix(name)?.rsplit_once(' ')?;
-            let labels = if labels.is_empty() { String::new() } else { format!(",{}", labels.strip_prefix('{')?) };
-            value.parse::<f64>().ok().filter(|_| wanted.iter().all(|label| labels.contains(label)))
-        };
-        self.0.lines().filter_map(value).reduce(|sum, value| sum + value)
+        let labels = labels.into_iter().map(|(key, value)| (key.clone(), value.clone())).collect();
+        self.sums(name, &labels, None).remove("")
     }
+
+    /// Like [`Scrape::sum`], for each value of the label `by`. Without `by`, the only key is empty.
+    pub fn sums(&self, name: &str, wanted: &BTreeMap<String, String>, by: Option<&str>) -> BTreeMap<String, f64> {
+        let series = |line: &str| {
+            let (labels, value) = line.strip_prefix(name)?.rsplit_once(' ')?;
+            let mut labels = if labels.is_empty() { BTreeMap::new() } else { parse_labels(labels.strip_prefix('{')?)? };
+            wanted.iter().all(|(key, value)| labels.get(key.as_str()) == Some(value)).then_some(())?;
+            Some((by.map_or(Some(String::new()), |by| labels.remove(by))?, value.parse::<f64>().ok()?))
+        };
+        let mut sums = BTreeMap::new();
+        for (subject, value) in self.0.lines().filter_map(series) {
+            *sums.entry(subject).or_default() += value;
+        }
+        sums
+    }
+}
+
+fn parse_labels(mut text: &str) -> Option<BTreeMap<&str, String>> {
+    let mut labels = BTreeMap::new();
+    while let Some((key, rest)) = text.split_once("=\"") {
+        let (mut rest, mut value) = (rest.chars(), String::new());
+        loop {
+            value.push(match rest.next()? {
+                '"' => break,
+                '\\' => rest.next().map(|escaped| if escaped == 'n' { '\n' } else { escaped })?,
+                plain => plain,
+            });
+        }
+        labels.insert(key.trim_start_matches(','), value);
+        text = rest.as_str();
+    }
+    Some(labels)
 }
 
 #[cfg(test)]

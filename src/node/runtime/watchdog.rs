@@ -35,6 +35,7 @@ pub(crate) enum Operation {
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
     running: Mutex<[Option<Running>; 4]>,
+    space: Mutex<Option<(u64, u64)>>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -68,6 +69,11 @@ impl Watchdog {
         })
     }
 
+    /// The free bytes and the size of the disk at the last probe.
+    pub fn space(&self) -> Option<(u64, u64)> {
+        *self.space.lock()
+    }
+
     fn tick(&self) {
         self.running.lock().iter_mut().flatten().for_each(|running| running.waited_s += TICK_S);
     }
@@ -99,7 +105,9 @@ pub(crate) fn probe(node: &Inner, dir: &Path) {
 
 /// Refuses writes before the disk is full, so that no write stops halfway.
 fn check_space(node: &Inner, dir: &Path) {
-    let Ok(full) = durable::free_bytes(dir).map(|free| free < FREE_BYTES_MIN) else { return };
+    let Ok((free, size)) = durable::space(dir) else { return };
+    *node.watchdog.space.lock() = Some((free, size));
+    let full = free < FREE_BYTES_MIN;
     if node.disk_is_full.swap(full, Ordering::Relaxed) != full {
         tracing::warn!(full, "the free disk space crossed the limit; this node refuses writes while `full` is true");
     }

@@ -57,8 +57,14 @@ pub fn create_dir(dir: &Path, mode: u32) -> io::Result<()> {
 /// The space that an ordinary user can still use on the disk that holds `path`. Some file systems report no size at
 /// all. Their space counts as unlimited.
 pub fn free_bytes(path: &Path) -> io::Result<u64> {
+    Ok(space(path)?.0)
+}
+
+/// The [`free_bytes`] and the size of the disk that holds `path`.
+pub fn space(path: &Path) -> io::Result<(u64, u64)> {
     let disk = rustix::fs::statvfs(path)?;
-    Ok(if disk.f_blocks == 0 { u64::MAX } else { disk.f_bavail.saturating_mul(disk.f_frsize) })
+    let bytes = |blocks: u64| if disk.f_blocks == 0 { u64::MAX } else { blocks.saturating_mul(disk.f_frsize) };
+    Ok((bytes(disk.f_bavail), bytes(disk.f_blocks)))
 }
 
 /// The path and the inode of an open file. Writes to a deleted file succeed, but the next start does not find them.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use axum::body::HttpBody;
 use axum::http::Method;
+use folkmoot_node::runtime::alerts::limits::{Limit, Usage};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -159,6 +160,12 @@ impl PermitPool {
         let markers = self.of_tokens.lock();
         let counts = markers.iter().map(|(token, marker)| (token.clone(), marker.strong_count()));
         counts.filter(|(_, count)| *count > 0).collect()
+    }
+
+    /// The use of the pool, and of each token's share.
+    pub fn usage(&self, limit: Limit) -> Vec<Usage> {
+        let share = |(token, count)| limit.at(count, self.token_max).of(format!("the token {token}"));
+        self.by_token().into_iter().map(share).chain([limit.at(self.taken(), self.max)]).collect()
     }
 
     /// Waits until all permits are free.

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use folkmoot_node::Node;
+use folkmoot_node::runtime::alerts::limits::{Limit, watch_limits};
 use folkmoot_node::runtime::alerts::use_metrics;
 use folkmoot_node::runtime::metrics::Metrics;
 use folkmoot_node::runtime::supervisor::{Ends, Supervisor};
@@ -87,6 +88,11 @@ impl Api {
             node.metrics().into_iter().chain(tls.expiry()).chain(sockets.metrics()).collect()
         });
         use_metrics(&node, &metrics);
+        // Requests hold the other permits only for a moment.
+        let (watches, waiting, open) = (pools.watches.clone(), pools.long_polls.clone(), sockets.clone());
+        watch_limits(&node, move || {
+            [watches.usage(Limit::HttpWatches), waiting.usage(Limit::WaitingRequests), open.usage()].concat()
+        });
         Self { node, options, bound, hosts, tls, metrics, pools, rates: Rates::default(), sockets, stopping }
     }
 }

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use folkmoot_contract::{SocketSummary, SocketToken};
 use folkmoot_node::Metric;
 use folkmoot_node::data::watch::WATCHES_MAX;
+use folkmoot_node::runtime::alerts::limits::{Limit, Usage};
 use folkmoot_node::runtime::measurements::{counter, gauge, labelled};
 use parking_lot::Mutex;
 
@@ -80,6 +81,11 @@ impl Sockets {
             closed: self.closed.lock().clone(),
             tokens: Vec::new(),
         }
+    }
+
+    pub fn usage(&self) -> Vec<Usage> {
+        let subscriptions = self.subscriptions.usage(Limit::Subscriptions);
+        [self.connections.usage(Limit::Sockets), subscriptions, self.watches.usage(Limit::SubscribedWatches)].concat()
     }
 
     pub fn metrics(&self) -> Vec<Metric> {

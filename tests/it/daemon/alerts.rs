@@ -55,7 +55,7 @@ fn webhook(url: &str) -> String {
 }
 
 /// The flags of the next node, and its file with these settings.
-fn with_file(cluster: &Cluster, settings: &str) -> (Launch, PathBuf) {
+pub(super) fn with_file(cluster: &Cluster, settings: &str) -> (Launch, PathBuf) {
     let file = cluster.dir().join("alerts.toml");
     fs::write(&file, settings).unwrap();
     (cluster.next("sled").with(format!("--alerts-file={}", file.display())), file)
@@ -73,7 +73,7 @@ async fn firing(node: &Node, expected: &[&str]) -> Value {
     node.http.get("/v1/alerts").await.ok()
 }
 
-fn read(path: &str) -> String {
+pub(super) fn read(path: &str) -> String {
     fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join(path)).unwrap()
 }
 
@@ -237,6 +237,8 @@ async fn a_node_does_not_start_with_a_bad_rule() {
 async fn a_node_has_every_metric_that_the_rules_the_panels_and_the_manual_name() {
     let cluster = Cluster::start(1).await;
     cluster[0].cli(&["checkpoint", "create"]).await.ok();
+    cluster[0].cli(&["worker", "register", "w"]).await.ok();
+    cluster[0].cli(&["worker", "publish", "w", "heat=1"]).await.ok();
     let metrics = String::from_utf8(cluster[0].http.get("/metrics").await.body).unwrap();
     let series: Vec<&str> = metrics.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
     for file in
@@ -244,9 +246,10 @@ async fn a_node_has_every_metric_that_the_rules_the_panels_and_the_manual_name()
     {
         let text = read(file);
         let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
-        let names: Vec<&str> = words.filter(|word| word.starts_with("folkmoot_")).collect();
+        let names: Vec<&str> =
+            words.filter(|word| word.starts_with("folkmoot_") || word.starts_with("process_")).collect();
         let missing: Vec<_> = names.iter().filter(|name| !series.contains(name)).collect();
-        assert!(names.len() > 5 && missing.is_empty(), "{file} names {missing:?}");
+        assert!(names.len() > 3 && missing.is_empty(), "{file} names {missing:?}");
     }
 }
 
@@ -276,6 +279,7 @@ fn the_runbook_has_exactly_one_entry_for_each_alert() {
     let kinds = BUILT_INS.iter().map(|alert| alert.kind).collect::<Vec<_>>().join("|");
     assert!(rules.replace(['\\', '\n', ' '], "").contains(&format!("^({kinds})$")), "FolkmootAlert must list {kinds}");
     for alert in &BUILT_INS {
+        assert!(!alert.advice.is_empty(), "{} has no advice", alert.kind);
         let start = format!("### `{}`\n\n{}", alert.kind, alert.severity);
         assert!(manual.to_lowercase().contains(&start), "the entry of {} names another severity", alert.kind);
     }

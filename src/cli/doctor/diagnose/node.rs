@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_contract::{AlertView, ClusterKey, Voters};
+use folkmoot_contract::{AlertSeverity, AlertView, ClusterKey, Voters};
 use folkmoot_node::Join;
 
-use super::{AS_NODE_USER, NEW_JOIN_STRING};
+use super::AS_NODE_USER;
 use crate::config::Config;
 use crate::doctor::finding::{Check, Finding, Level};
 use crate::doctor::gather::{Live, Presence, Probe, Process, Silence};
@@ -138,43 +138,18 @@ pub fn alerts(alerts: &[AlertView]) -> Vec<Finding> {
     let check = Check("cluster.alerts");
     let latest: BTreeMap<&str, &AlertView> = alerts.iter().map(|alert| (alert.kind.as_str(), alert)).collect();
     let diagnose = |alert: &&AlertView| {
-        let (level, fix) = advice(&alert.kind);
         let at = jiff::Timestamp::from_second((alert.at / 1_000).cast_signed()).unwrap_or_default();
-        check.problem(level, format!("{} at {at}: {}", alert.kind, alert.text), fix)
+        check.problem(level(alert), format!("{} at {at}: {}", alert.kind, alert.text), alert.advice.as_str())
     };
     if latest.is_empty() { vec![check.ok("no alert fires")] } else { latest.values().map(diagnose).collect() }
 }
 
 /// An alert is a failure if the problem stays until somebody acts. Other alerts may be about the past.
-fn advice(kind: &str) -> (Level, &'static str) {
-    use Level::{Failure, Warning};
-    match kind {
-        "rolled_back" => (Warning, "After a power cut or a restore, do nothing. In other cases, check the disk"),
-        "set_back" => (Warning, "Find out who restored the disk. Check that `folkmoot voters` lists this node again"),
-        "cloned" => (Failure, "Stop one of the two processes. Start it again with an empty data directory"),
-        "name_shared" => (Failure, "Set another name on one of these hosts, and restart its node"),
-        "forked" => (Failure, "Restart the node of this replica. If it happens again, do not trust that host"),
-        "forged" => (Failure, "Find out which program runs on that host. Then run `folkmoot members rm NAME --force`"),
-        "skewed" | "clock_behind" => (Warning, "Check the time service of this host, and of the host in this alert"),
-        "voter_lost" => (Warning, "See ports.members. If the host never comes back, add a new host with the same name"),
-        "not_voting" => (Failure, "Start the other voters. If there are none, read `folkmoot members recover --help`"),
-        "second_cluster" => (Failure, "See \"A host has created a second cluster\" in docs/cluster/operate.md"),
-        "writes_waiting" => (Warning, "Start the members that are away. Do not delete store.damaged-<time> yet"),
-        "key_rotated" => (Failure, NEW_JOIN_STRING),
-        "checkpoint_failed" => (Failure, "Remove the cause, and run `folkmoot checkpoint create`"),
-        "history_failed" => (Failure, "Free some space, or remove the cause. Do this before you restart the node"),
-        "history_damaged" => (Warning, "Check the disk. Then delete history/*.damaged in the data directory"),
-        "diverged" | "mended" => (Warning, "The nodes repair this. If it happens again, check the memory of that host"),
-        "fenced" => (Warning, "Release or discard the changes: see `folkmoot members replica --help`"),
-        "discarded" => (Warning, "Restart the node of this replica with a join string"),
-        "no_quorum" => (Failure, "Start the other voters, or repair the network. See cluster.quorum"),
-        "partition" => (Warning, "Start these members, or repair the network. See ports.members"),
-        "not_joined" => (Warning, "Check that a member runs, and that this host reaches it. See `folkmoot status`"),
-        "lag" => (Warning, "Run `folkmoot doctor` on that member. Check its disk and its network"),
-        "storage_failed" => (Failure, "Free some space, or replace the disk"),
-        "checkpoint_stale" => (Warning, "Run `folkmoot checkpoint create`, and remove the cause of its error"),
-        "conflict_backlog" => (Warning, "Resolve the conflicts: see `folkmoot conflicts --help`"),
-        _ => (Warning, "Run `folkmoot alerts`, and follow the runbook of this alert"),
+fn level(alert: &AlertView) -> Level {
+    match (alert.kind.as_str(), alert.severity) {
+        ("diverged", _) => Level::Warning,
+        ("checkpoint_failed" | "history_failed", _) | (_, AlertSeverity::Critical) => Level::Failure,
+        _ => Level::Warning,
     }
 }
 
@@ -231,7 +206,7 @@ pub(super) mod tests {
     fn a_node_with_an_old_key_is_not_told_to_evict_or_to_recover() {
         let mut live = live(json!([{ "node": "a", "name": "a", "state": "down" }]), json!([]));
         assert!(quorum_of(&live).is_some() && !members(&live).is_empty());
-        live.view.alerts = vec![answer(json!({ "kind": "key_rotated", "text": "" }))];
+        live.view.alerts = vec![alert("key_rotated", "")];
         assert!(quorum_of(&live).is_none() && members(&live).is_empty());
         alerts(&live.view.alerts)[0].assert(Level::Failure, &["/etc/folkmoot/join"]);
     }
@@ -295,17 +270,15 @@ pub(super) mod tests {
     #[test]
     fn the_latest_alert_of_each_kind_is_reported() {
         let raised = [("skewed", "old"), ("cloned", "twice"), ("skewed", "new")];
-        let findings = alerts(&raised.map(|(kind, text)| answer(json!({ "kind": kind, "text": text }))));
+        let findings = alerts(&raised.map(|(kind, text)| alert(kind, text)));
         assert_eq!(findings.len(), 2);
         findings[0].assert(Level::Failure, &["twice", "Stop one"]);
         findings[1].assert(Level::Warning, &["new", "time service"]);
         alerts(&[])[0].assert(Level::Ok, &[]);
     }
 
-    #[test]
-    fn each_built_in_alert_has_its_own_fix() {
-        for built_in in &folkmoot_fleet::alerts::BUILT_INS {
-            assert_ne!(advice(built_in.kind), advice(""), "{}", built_in.kind);
-        }
+    fn alert(kind: &str, text: &str) -> AlertView {
+        let built_in = folkmoot_fleet::alerts::BUILT_INS.iter().find(|built_in| built_in.kind == kind).unwrap();
+        answer(json!({ "kind": kind, "text": text, "severity": built_in.severity, "advice": built_in.advice }))
     }
 }

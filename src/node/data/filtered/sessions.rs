@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use super::mirror::{Usage, Weight};
 use super::session::Session;
 use crate::data::watch::WATCHES_MAX;
+use crate::runtime::alerts::limits::{self, Limit};
 use crate::{Node, WatchError};
 
 /// All filtered watches of a node can hold this many documents together. Each takes about 50 bytes and a name.
@@ -98,6 +99,10 @@ impl Table {
 }
 
 impl Sessions {
+    pub fn usage(&self) -> limits::Usage {
+        Limit::WatchedDocuments.at(self.usage.documents.load(Ordering::Relaxed), WATCHED_MAX)
+    }
+
     /// Counts the memory of a filter against [`WATCHED_MAX`]. Keep the result as long as the filter.
     pub(super) fn weigh(&self, filter: &Filter) -> Result<Arc<Weight>, WatchError> {
         let documents = filter.text().len().saturating_sub(FREE_FILTER_BYTES) * DOCUMENTS_PER_FILTER_BYTE;

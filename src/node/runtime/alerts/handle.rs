@@ -8,6 +8,7 @@ use folkmoot_core::engine::Replica;
 use folkmoot_fleet::alerts::{Alert, Condition, Evaluator, HostFacts, MetricRule, Sample, Sampler};
 use parking_lot::{Mutex, MutexGuard};
 
+use super::limits::Gauges;
 use super::settings::AlertSettings;
 use super::views::{health, rule_view, view};
 use super::webhook::Outbox;
@@ -34,6 +35,7 @@ pub(crate) struct Alerting {
     /// The metrics of the API. They include those of the node.
     metrics: Mutex<MetricsReader>,
     pub(super) outbox: Outbox,
+    pub(super) limits: Gauges,
 }
 
 #[derive(Debug, Default)]
@@ -120,7 +122,12 @@ impl Alerts {
             let metric = counter("folkmoot_alert_notifications", "Notifications for the webhook, by result", count);
             labelled(metric, [("outcome", outcome)])
         }));
+        metrics.extend(self.alerting().limits.metrics());
         metrics
+    }
+
+    pub(super) fn set_findings(&self, inspection: &'static str, conditions: Vec<Condition>) {
+        self.alerting().state.lock().evaluator.set_findings(inspection, conditions, self.node.now());
     }
 
     fn alerting(&self) -> &Alerting {
@@ -193,8 +200,8 @@ impl Alerts {
         let (reader, node) = (self.alerting().metrics.lock().clone(), self.node.clone());
         let text = block_in_place(|| reader.render().or_else(|| Metrics::new(move || node.metrics()).render().ok()));
         let scrape = Scrape(text.unwrap_or_default());
-        let value_of = |rule: &MetricRule| scrape.sum(&rule.name, rule.labels.iter());
-        self.alerting().state.lock().evaluator.sample_metrics(value_of, self.node.now());
+        let values_of = |rule: &MetricRule| scrape.sums(&rule.name, &rule.labels, rule.by.as_deref());
+        self.alerting().state.lock().evaluator.sample_metrics(values_of, self.node.now());
     }
 }
 

@@ -7,7 +7,9 @@ use folkmoot_fleet::alerts::{Alert, Area, Check, MetricRule, Part, Reading, Rule
 pub(super) fn view(alert: &Alert, rules: &Rules) -> AlertView {
     let condition = alert.condition.clone();
     let own_link = rules.get(&condition.kind).and_then(|rule| rule.runbook.as_deref());
+    let of_rule = || Some(rules.get(&condition.kind)?.advice.clone());
     AlertView {
+        advice: condition.advice.or_else(of_rule).unwrap_or_default(),
         runbook: runbook(&condition.kind, alert.area, own_link),
         kind: condition.kind,
         subject: condition.subject,
@@ -42,6 +44,7 @@ pub(super) fn rule_view(kind: &str, rule: &Rule, reading: Reading, active: &[Ale
         (None, _) => "ok",
     };
     let condition = match (&rule.metric, rule.above) {
+        (Some(metric @ MetricRule { by: Some(by), .. }), _) => format!("for any {by}, {}", describe(metric)),
         (Some(metric), _) => describe(metric),
         (None, Some(above)) => format!("{} (above {above})", rule.summary),
         (None, None) => rule.summary.clone(),

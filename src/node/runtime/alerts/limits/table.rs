@@ -1,0 +1,117 @@
+//! The inventory of the hard limits that fill up. The runbook of `limit_near` in `docs/cluster/alerts.md` repeats it.
+
+macro_rules! limits {
+    ($($variant:ident $name:literal: $counts:literal, $effect:literal, $advice:literal;)*) => {
+        /// A hard limit that fills up.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Limit {
+            $(#[doc = concat!("The ", $counts, ".")] $variant,)*
+        }
+
+        impl Limit {
+            /// All limits.
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// The name in alerts and metrics.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $name,)*
+                }
+            }
+
+            /// What is counted, what happens at the limit, and what to do.
+            pub(super) fn texts(self) -> [&'static str; 3] {
+                match self {
+                    $(Self::$variant => [$counts, $effect, $advice],)*
+                }
+            }
+        }
+    };
+}
+
+limits! {
+    Disk "disk": "bytes of the disk, or of its last 5 GiB",
+        "this node refuses writes",
+        "Free some space, or enlarge the disk";
+    Memory "memory": "bytes of memory",
+        "the kernel kills this node",
+        "Delete documents, or give the node more memory";
+    OpenFiles "open_files": "open files",
+        "connections and writes fail",
+        "Raise the limit of open files, for example with LimitNOFILE, and restart the node";
+    State "state": "bytes of documents",
+        "a new member may not be able to catch up",
+        "Delete documents, or give them a time to live";
+    Registers "registers": "registers for locks, tasks and VMs",
+        "this voter accepts no new locks or tasks",
+        "Replace or evict lost hosts, so that the voters can free unused registers";
+    Replicas "replicas": "recorded starts of nodes",
+        "nodes refuse the writes of newly started nodes",
+        "Stop nodes that restart in a loop. Plan to move the data to a new cluster with `folkmoot export`";
+    Peers "peers": "remembered peers",
+        "this node refuses new peers",
+        "Restart this node. Let short-lived workers be clients, not members";
+    Links "links": "links to other nodes",
+        "this node refuses further links",
+        "Remove members. Let workers be clients, not members";
+    IdempotencyKeys "idempotency_keys": "idempotency keys",
+        "this node refuses writes with new keys",
+        "Raise the setting `idempotency_keys`, or lower `idempotency_age`";
+    Tokens "tokens": "active access tokens",
+        "you cannot create tokens",
+        "Revoke unused tokens with `folkmoot token rm`";
+    Messages "messages": "messages and receivers",
+        "nodes refuse new messages",
+        "Send messages with a shorter time to live";
+    Services "services": "services",
+        "you cannot add services",
+        "Remove unused services with `folkmoot service rm`";
+    Workers "workers": "workers",
+        "claims register no further workers",
+        "Delete old workers with `folkmoot rm workers/ID`";
+    Vms "vms": "VMs",
+        "assignments do not count further VMs",
+        "Delete old VMs with `folkmoot rm vms/ID`";
+    Snapshots "snapshots": "snapshots of a VM",
+        "the VM takes no more snapshots",
+        "Hidden snapshots count too. Stop the VM, and create it under a new id";
+    Reservations "reservations": "reservations that one node, or all lost nodes, made on a worker",
+        "further reservations fail",
+        "Release reservations, or spread the work over more workers";
+    CapacityRights "capacity_rights": "rights to the capacity of a worker",
+        "further nodes cannot reserve capacity there",
+        "Place the work through fewer nodes, and evict lost hosts";
+    PolicyRules "policy_rules": "rules of policies",
+        "you cannot add policies",
+        "Combine rules, or remove a policy";
+    RuleDocuments "rule_documents": "documents that a rule across documents reads",
+        "the rule is no longer checked",
+        "Delete documents, or remove the rule from the schema";
+    KnowledgeItems "knowledge_items": "items of knowledge",
+        "new items are not compared",
+        "Delete old items of knowledge";
+    KnowledgeBytes "knowledge_bytes": "bytes of knowledge",
+        "new items are not compared",
+        "Delete old items of knowledge";
+    Watches "watches": "watches of all kinds",
+        "this node refuses new watches",
+        "Spread the clients over more nodes";
+    WatchedDocuments "watched_documents": "documents in filtered watches",
+        "filtered watches fail",
+        "Use narrower filters";
+    HttpWatches "http_watches": "watches over HTTP",
+        "this node refuses new watches",
+        "Use WebSockets, or spread the clients over more nodes and tokens";
+    WaitingRequests "waiting_requests": "requests that wait for a lock or a task",
+        "this node refuses further ones",
+        "Spread the clients over more nodes and tokens";
+    Sockets "sockets": "WebSockets",
+        "this node refuses new WebSockets",
+        "Raise the limit of open files, or spread the clients over more nodes and tokens";
+    Subscriptions "subscriptions": "subscriptions",
+        "this node refuses new subscriptions",
+        "Spread the clients over more nodes and tokens";
+    SubscribedWatches "subscribed_watches": "mailboxes and prefixes in subscriptions",
+        "this node refuses new subscriptions",
+        "Spread the clients over more nodes and tokens";
+}
