@@ -158,9 +158,9 @@ fn run(cli: Cli) -> Result<(), Error> {
     if let Command::Run(args) = &cli.command {
         args.settings.hide_from_process_list()?;
     }
-    // Each running task has a guard. A guard must not start a thread for each core.
+    // Each running task has a guard, and each VM has supervisors. They must not start a thread for each core.
     let runtime = match cli.command {
-        Command::Guard(_) => tokio::runtime::Builder::new_current_thread().enable_all().build(),
+        Command::Guard(_) | Command::Vm(_) => tokio::runtime::Builder::new_current_thread().enable_all().build(),
         _ => tokio::runtime::Builder::new_multi_thread().enable_all().build(),
     };
     let runtime = runtime.map_err(|error| Error::Failed(format!("cannot start the runtime: {error}")))?;
@@ -172,17 +172,20 @@ fn run(cli: Cli) -> Result<(), Error> {
 }
 
 async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
-    if !matches!(
-        command,
-        Command::Run(_)
-            | Command::Cluster(_)
-            | Command::Demo(_)
-            | Command::Top(_)
-            | Command::Chaos(_)
-            | Command::Sim(_)
-            | Command::Lock(RemoteArgs { command: lock::LockCommand::Run(_), .. })
-            | Command::Queue(RemoteArgs { command: task::QueueCommand::Work(_), .. })
-    ) {
+    let is_supervisor = matches!(&command, Command::Vm(args) if args.command.is_supervisor());
+    if !is_supervisor
+        && !matches!(
+            command,
+            Command::Run(_)
+                | Command::Cluster(_)
+                | Command::Demo(_)
+                | Command::Top(_)
+                | Command::Chaos(_)
+                | Command::Sim(_)
+                | Command::Lock(RemoteArgs { command: lock::LockCommand::Run(_), .. })
+                | Command::Queue(RemoteArgs { command: task::QueueCommand::Work(_), .. })
+        )
+    {
         end_at_signal_in_container()?;
     }
     match command {

@@ -50,7 +50,7 @@ pub struct HoldArgs {
     pub token: u64,
 }
 
-/// A worker's claim on a VM or a task.
+/// A worker's claim on a task.
 #[derive(Debug, Args)]
 pub struct ClaimArgs {
     /// The worker that gets the lease

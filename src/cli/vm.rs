@@ -1,31 +1,35 @@
 //! `vm`: manages virtual machines. Each VM runs on only one worker at a time.
 
+use std::time::Duration;
+
 use clap::Subcommand;
+use folkmoot_client::Client;
 use folkmoot_contract::{Vm, VmDisk, VmMigration, VmRunRequest, VmSnapshot, VmStopRequest, VmStopped};
-use folkmoot_core::clock::Millis;
 use folkmoot_core::engine::consensus::LeaseState;
-use folkmoot_fleet::vms::VmSpec;
+use folkmoot_fleet::vms::{Migration, VmError, VmSpec};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, word_of};
 use serde_json::json;
 
-use crate::input;
-use crate::shared_args::{ClaimArgs, HoldArgs, Id, KeyArg, RemoteArgs, amount, describe_id};
+use crate::shared_args::{HoldArgs, Id, KeyArg, RemoteArgs, amount, describe_id};
+use crate::{input, job};
+
+/// The pause between two reads while a VM stops.
+const LOOK: Duration = Duration::from_millis(200);
 
 /// Create and manage VMs. Each VM runs on only one worker at a time.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
   folkmoot vm create 7 --cpus 2 --memory-mb 2048 --disk root=10240
-  folkmoot vm run 7 --worker ash --lease 30s  # prints the token; exit code 6: it runs elsewhere
-  folkmoot vm run 7 --worker oak --wait 30s   # takes over after ash's lease has run out
-  folkmoot vm renew 7 --token 5
-  folkmoot vm stop 7 --worker ash --token 5
-  folkmoot vm migrate 7 --token 5 --to oak
+  folkmoot vm run 7 --standby -- ./start-qemu  # on each host: one runs the VM, the others wait
+  folkmoot vm migrate 7 --to oak
+  folkmoot vm stop 7
+  folkmoot vm start 7
   folkmoot vm grow 7 root 20480
   folkmoot vm snapshot 7 before-upgrade
 
-Without a quorum, `run` is refused with exit code 7.")]
+Without a quorum, no VM starts or moves.")]
 #[command(mut_subcommands = describe_id("ID", "The VM's id"))]
 pub enum VmCommand {
     /// Create a stopped VM
@@ -47,30 +51,35 @@ pub enum VmCommand {
         #[command(flatten)]
         key: KeyArg,
     },
-    /// Let a worker run the VM, and print the token. Needs a quorum
-    Run {
+    Run(job::VmRunArgs),
+    /// Renew the lease, after `vm run` without a command
+    Renew(HoldArgs),
+    /// Stop a VM until `vm start`, or report that it has ended on a worker
+    ///
+    /// Waits until the supervisor has stopped the VM. With --worker and --token, it only records that the VM has ended
+    /// on that worker, so that another worker can run it. But if a supervisor still has that lease, it stops the VM.
+    Stop {
         /// The VM's id
         id: String,
-        #[command(flatten)]
-        claim: ClaimArgs,
-        /// The maximum time to wait if another worker runs the VM (up to 30s)
-        #[arg(long, value_name = "DURATION", default_value = "0s")]
-        wait: Millis,
+        /// The worker on which the VM has ended
+        #[arg(long, requires = "token")]
+        worker: Option<String>,
+        /// The fencing token under which that worker ran the VM
+        #[arg(long, requires = "worker")]
+        token: Option<u64>,
+        /// The report comes from the guard of the supervisor
+        #[arg(long, hide = true, requires = "token")]
+        supervisor: bool,
     },
-    /// Renew the lease
-    Renew(HoldArgs),
-    /// Report that the worker stopped the VM, so that another worker can run it
-    Stop {
-        #[command(flatten)]
-        held: HoldArgs,
-        /// The worker that ran the VM
-        #[arg(long)]
-        worker: String,
-    },
-    /// Choose the next worker. It can start the VM after the current worker has stopped the VM
+    /// Let a standby start the VM again, after `vm stop`
+    Start(Id),
+    /// Move a VM: its supervisor stops it, and a standby on the next worker starts it
     Migrate {
-        #[command(flatten)]
-        held: HoldArgs,
+        /// The VM's id
+        id: String,
+        /// Move the VM only if it runs under this fencing token
+        #[arg(long)]
+        token: Option<u64>,
         /// The worker that will run the VM next
         #[arg(long, value_name = "WORKER")]
         to: String,
@@ -102,6 +111,12 @@ pub enum VmCommand {
     Ls,
 }
 
+impl VmCommand {
+    pub fn is_supervisor(&self) -> bool {
+        matches!(self, Self::Run(args) if !args.command.is_empty())
+    }
+}
+
 pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     let vms = client.vms();
@@ -112,24 +127,45 @@ pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Outp
             let client = client.with_idempotency_key(key.idempotency_key);
             output.either(&client.vms().create(&id, &spec).await?, || format!("created VM {id}"))
         }
-        VmCommand::Run { id, claim: ClaimArgs { worker, lease }, wait } => {
-            let request = VmRunRequest { worker, lease_ms: lease.0, wait_ms: wait.0 };
-            let run = vms.run(&id, &request).await?;
+        VmCommand::Run(args) if !args.command.is_empty() => job::supervise(args, &api, &client, output).await,
+        VmCommand::Run(args) => {
+            let job::VmRunArgs { id, lease, wait, .. } = &args;
+            let request = VmRunRequest { worker: args.worker(), lease_ms: lease.0, wait_ms: wait.0, supervisor: false };
+            let run = vms.run(id, &request).await?;
             output.say(format!("{} runs VM {id} for {lease}, with this token", request.worker));
             output.either(&run, || run.token.to_string())
         }
         VmCommand::Renew(HoldArgs { id, token }) => {
             output.answer(vms.renew(&id, token).await?, |run| format!("renewed for {} ms", run.expires_in_ms))
         }
-        VmCommand::Stop { held: HoldArgs { id, token }, worker } => {
-            let request = VmStopRequest { worker, token };
+        VmCommand::Stop { id, worker: Some(worker), token: Some(token), supervisor } => {
+            let request = VmStopRequest { worker, token, supervisor };
             let stopped = vms.stop(&id, &request).await?;
-            let host = if stopped.released { None } else { vms.get(&id).await.ok().and_then(|vm| vm.host) };
+            let vm = if stopped.released { None } else { vms.get(&id).await.ok() };
+            if let Some(vm) = vm.as_ref().filter(|vm| supervised_token(vm) == Some(token)) {
+                let vm = await_stop(&client, vm.clone(), output).await?;
+                return output.either(&VmStopped { released: true, cause: None }, || after_stop(&vm));
+            }
+            let host = vm.and_then(|vm| vm.host);
             output.answer(stopped, |stopped| end(&id, &request.worker, stopped, host.as_deref()))
         }
-        VmCommand::Migrate { held: HoldArgs { id, token }, to } => {
-            let migration = vms.migrate(&id, &VmMigration { token, to }).await?;
-            output.either(&migration, || format!("{} can run VM {id} after you stop it here", migration.to))
+        VmCommand::Stop { id, .. } => {
+            output.answer(await_stop(&client, vms.keep_stopped(&id).await?, output).await?, after_stop)
+        }
+        VmCommand::Start(Id { id }) => output.answer(vms.start(&id).await?, |vm| match &vm.host {
+            Some(host) => format!("{host} has VM {id}"),
+            None => format!("a standby can now start VM {id}"),
+        }),
+        VmCommand::Migrate { id, token, to } => {
+            let vm = vms.get(&id).await?;
+            let token = token.or_else(|| vm.running_under.get(vm.host.as_ref()?).copied());
+            let token = token.ok_or_else(|| Error::Usage(VmError::NotRunning.to_string()))?;
+            output.answer(vms.migrate(&id, &VmMigration { token, to }).await?, |Migration { from, to }| {
+                match supervised_token(&vm) {
+                    Some(_) => format!("{from} stops VM {id}, and then a standby on {to} can start it"),
+                    None => format!("{to} can run VM {id} after you stop it here"),
+                }
+            })
         }
         VmCommand::Grow { id, disk, size_mb } => {
             let request = VmDisk { disk, size_mb };
@@ -156,6 +192,43 @@ pub async fn vm(RemoteArgs { api, command }: RemoteArgs<VmCommand>, output: Outp
     }
 }
 
+/// The token of the host, if a supervisor runs the VM there.
+fn supervised_token(vm: &Vm) -> Option<u64> {
+    vm.running_under.get(vm.host.as_ref().filter(|host| vm.supervised_on.contains(*host))?).copied()
+}
+
+/// Waits until the supervisor has followed an order, or has lost its lease. Fails if the VM may still run, because the
+/// caller may want to use its disk.
+async fn await_stop(client: &Client, mut vm: Vm, output: Output) -> Result<Vm, Error> {
+    let (id, host, ordered) = (vm.id.clone(), vm.host.clone(), supervised_token(&vm));
+    if ordered.is_some() {
+        output.say(format!("waiting until the supervisor has stopped VM {id}"));
+        // The supervisor reports the stop first, and then releases the VM.
+        let is_ordered = |vm: &Vm| vm.keep_stopped || vm.migration.is_some();
+        while vm.host == host && is_ordered(&vm) && vm.stale.is_empty() {
+            tokio::time::sleep(LOOK).await;
+            vm = client.vms().get(&id).await?;
+        }
+    }
+    match vm.running_under.iter().find(|(_, token)| vm.keep_stopped || Some(**token) == ordered) {
+        None => Ok(vm),
+        Some(_) if !vm.keep_stopped && vm.migration.is_none() && vm.host == host => {
+            Err(Error::Failed(format!("VM {id} still runs, because somebody has run `folkmoot vm start`")))
+        }
+        Some((worker, token)) => Err(Error::Failed(format!(
+            "the stop is ordered, but VM {id} may still run on {worker}. Make sure that it has ended there. Then run \
+             `folkmoot vm stop {id} --worker {worker} --token {token}`"
+        ))),
+    }
+}
+
+fn after_stop(Vm { id, keep_stopped, .. }: &Vm) -> String {
+    match keep_stopped {
+        true => format!("VM {id} is stopped until `folkmoot vm start {id}`"),
+        false => format!("VM {id} has stopped, and can start again"),
+    }
+}
+
 /// Describes the result of a stop. `host` is the VM's current worker. It is given only if the lock was not released.
 fn end(id: &str, worker: &str, stopped: &VmStopped, host: Option<&str>) -> String {
     match (&stopped.cause, host) {
@@ -167,7 +240,8 @@ fn end(id: &str, worker: &str, stopped: &VmStopped, host: Option<&str>) -> Strin
 
 fn cells(vm: &Vm) -> [String; 4] {
     let lease = (vm.lease == Some(LeaseState::Unknown)).then_some("lease unknown");
-    let notes: Vec<&str> = vm.split.then_some("SPLIT").into_iter().chain(lease).collect();
+    let kept = vm.keep_stopped.then_some(if vm.host.is_some() { "stopping" } else { "kept stopped" });
+    let notes: Vec<&str> = vm.split.then_some("SPLIT").into_iter().chain(kept).chain(lease).collect();
     [vm.id.clone(), word_of(&json!(vm.power)), vm.host.clone().unwrap_or_default(), notes.join(", ")]
 }
 

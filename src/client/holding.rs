@@ -1,4 +1,4 @@
-//! A lock or a task that a client holds. A [`LeaseKeeper`] renews its lease over the API.
+//! A lock, a task or a VM that a client holds. A [`LeaseKeeper`] renews its lease over the API.
 
 use std::time::Duration;
 
@@ -9,16 +9,21 @@ use tokio::sync::watch;
 use super::failover::DECISION_TIME;
 use super::{Client, Error, Failover};
 
-/// Says whether a lease belongs to a lock or to a task.
+/// The only node of a client gets at least this time for a renewal, because its disk may be slow.
+const ATTEMPT_TIME_MIN: Duration = Duration::from_secs(2);
+
+/// Says whether a lease belongs to a lock, a task or a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Leased {
     /// The lease of a lock.
     Lock,
     /// The claim of a task.
     Task,
+    /// The right to run a VM.
+    Vm,
 }
 
-/// A lock or a task that you hold. Its [keeper](Holding::keeper) renews the lease through any node.
+/// A lock, a task or a VM that you hold. Its [keeper](Holding::keeper) renews the lease through any node.
 #[derive(Debug)]
 pub struct Holding<'n> {
     nodes: &'n Failover,
@@ -75,6 +80,7 @@ impl<'n> Holding<'n> {
         let (asked, Grant { name, token, .. }) = (boot_time(), &self.grant);
         match self.kind {
             Leased::Lock => drop(client.locks().renew(name, *token).await?),
+            Leased::Vm => drop(client.vms().renew(name, *token).await?),
             Leased::Task => {
                 if client.tasks().renew(name, *token).await?.cancel {
                     self.is_cancelled.send_replace(true);
@@ -98,7 +104,8 @@ impl Renewer for &Holding<'_> {
 
     async fn renew(&self, _name: &str, _token: u64) -> Result<Duration, NotRenewed> {
         // The keeper has about half of the lease for all attempts. A node that hangs must leave time for the next node.
-        let limit = if self.nodes.has_several_nodes() { self.lease / 5 } else { self.lease };
+        // With one node, a new connection gets through sooner after a cut than the retransmissions of the old one.
+        let limit = if self.nodes.has_several_nodes() { self.lease / 5 } else { ATTEMPT_TIME_MIN.max(self.lease / 5) };
         let renewal = self.nodes.once(limit.min(DECISION_TIME), |client| self.renew_at(client)).await;
         Ok(renewal?)
     }

@@ -237,6 +237,12 @@ impl<H: Renewer> LeaseKeeper<H> {
     /// Waits until a renewal is due, and renews the lease once. Returns an error if the lock is lost. Also returns an
     /// error if no renewal has succeeded and only a fifth of the lease is left.
     pub async fn renewed(&mut self) -> Result<(), Lost> {
+        self.renewed_from(self.lease.due()).await
+    }
+
+    /// Like [`LeaseKeeper::renewed`], but makes the first attempt at the time `first`, if that is earlier.
+    pub async fn renewed_from(&mut self, first: H::Time) -> Result<(), Lost> {
+        let mut first = Some(first.min(self.lease.due()));
         loop {
             if let Some(lost) = self.runs_out() {
                 if self.host.has_planted(Mutant::OwnerGoesOn) {
@@ -244,7 +250,7 @@ impl<H: Renewer> LeaseKeeper<H> {
                 }
                 return Err(lost);
             }
-            self.host.wait_until(self.lease.due()).await;
+            self.host.wait_until(first.take().unwrap_or(self.lease.due())).await;
             match either(self.host.renew(&self.name, self.token), self.host.wait_until(self.lease.stop_at())).await {
                 Ok(Ok(expires)) => {
                     self.lease.renewed(expires - self.length);

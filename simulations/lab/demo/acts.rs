@@ -135,7 +135,7 @@ pub async fn move_vm(cluster: &LocalCluster) -> Result<Vec<Check>, Error> {
     let claim =
         "elm has not reported a stop, so all three nodes list a critical conflict: the VM runs on two hosts".to_owned();
     checks.push(Check::on_each(claim, &read_all(&clients, critical).await?, lists(1)));
-    elm.vms().stop(VM, &VmStopRequest { worker: "elm".to_owned(), token }).await?;
+    elm.vms().stop(VM, &VmStopRequest { worker: "elm".to_owned(), token, supervisor: false }).await?;
     cluster.wait_equal(EQUAL_TIMEOUT).await?;
     let claim = "after elm reports the stop, the conflict is over on all three nodes".to_owned();
     checks.push(Check::on_each(claim, &read_all(&clients, critical).await?, lists(0)));
@@ -145,7 +145,11 @@ pub async fn move_vm(cluster: &LocalCluster) -> Result<Vec<Check>, Error> {
 /// Lets a worker run the VM, and returns the fencing token.
 async fn run(client: &Client, worker: &str, wait: Duration) -> Result<u64, Error> {
     let (lease_ms, wait_ms) = (LEASE.as_millis() as u64, wait.as_millis() as u64);
-    Ok(client.vms().run(VM, &VmRunRequest { worker: worker.to_owned(), lease_ms, wait_ms }).await?.token)
+    Ok(client
+        .vms()
+        .run(VM, &VmRunRequest { worker: worker.to_owned(), lease_ms, wait_ms, supervisor: false })
+        .await?
+        .token)
 }
 
 /// Keeps renewing the lease until the node refuses because it has no quorum. Returns the time of the refusal.

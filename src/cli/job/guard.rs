@@ -1,12 +1,12 @@
 //! The guard: the parent of a command. It stops the command unless the holder keeps moving the deadline.
 //!
-//! The guard uses no network and prints nothing, so nothing can block it.
+//! While the command runs, the guard uses no network and prints nothing, so nothing can block it.
 
 use std::ffi::OsString;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use clap::Args;
@@ -18,15 +18,20 @@ use folkmoot_terminal::signals::Relay;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, setpgid, wait};
 use tokio::signal::unix::{self, SignalKind};
 
+use super::holder::FENCING_TOKEN;
 use super::processes::{adopt_orphans, signal_descendants};
-use super::protocol::{Channel, Ending, Order, Report};
+use super::protocol::{Assignment, Channel, Ending, Order, Report};
 
 /// The name of the guard in the list of processes. `pkill folkmoot` must not match it.
 pub const NAME: &str = "lease-guard";
 /// The pause between two rounds of SIGKILL. A process may have started another one during the last round.
 pub const KILL_AGAIN: Duration = Duration::from_millis(50);
+/// This path names the running program, even after an upgrade has replaced its file.
+pub const PROGRAM: &str = "/proc/self/exe";
+/// After the end of the command, a holder that works ends the guard within this time.
+const HOLDER_TIME: Duration = Duration::from_millis(500);
 
-/// Run a command until a deadline (started by `folkmoot lock run` and `folkmoot queue work`)
+/// Run a command until a deadline (started by `lock run`, `queue work` and `vm run`)
 #[derive(Debug, Args)]
 pub struct GuardArgs {
     /// The first deadline, in milliseconds since the host has started
@@ -52,19 +57,22 @@ async fn run(args: GuardArgs) -> io::Result<()> {
     huge_pages::resume();
     let children = unix::signal(SignalKind::child())?;
     let (mut holder, stdin) = Channel::to_holder()?;
-    let Some(command) = holder.receive::<Vec<OsString>>().await else { return Ok(()) };
+    let Some(Assignment { command, report }) = holder.receive().await else { return Ok(()) };
     let (stop_at, grace) = (Duration::from_millis(args.stop_at_ms), Duration::from_millis(args.grace_ms));
     holder.send(&Report::Starting).await;
     let started = if boot_time() < stop_at { start(&command, args.terminal, stdin) } else { Err(Ending::NotStarted) };
-    let report = match started {
+    let ended = match started {
         Ok(command) => {
             let guard = Guard { command, stop_at, grace, ended: None, kill_at: None, is_stopped: false };
             guard.watch(&mut holder, children).await
         }
         Err(ending) => Report::Ended { ending, had_leftovers: false },
     };
-    holder.send(&report).await;
-    Ok(())
+    holder.send(&ended).await;
+    let Some(report) = report else { return Ok(()) };
+    tokio::time::sleep(HOLDER_TIME).await;
+    // The holder is dead or paused. Without the variable, nobody takes this process for a part of the command.
+    Err(Command::new(PROGRAM).arg0(NAME).args(report).env_remove(FENCING_TOKEN).stdout(Stdio::null()).exec())
 }
 
 fn start(words: &[OsString], uses_terminal: bool, stdin: OwnedFd) -> Result<Pid, Ending> {
@@ -157,6 +165,8 @@ impl Guard {
         match order {
             Order::StopAt(at) => self.stop_at = at,
             Order::Stop => self.stop(),
+            Order::ShutDown if self.ended.is_some() => {}
+            Order::ShutDown => _ = [Signal::TERM, Signal::CONT].map(|signal| kill_process(self.command, signal)),
             Order::Signal(number) => match Signal::from_named_raw(number) {
                 Some(signal @ (Signal::TERM | Signal::INT | Signal::QUIT)) => {
                     _ = signal_descendants(&[signal, Signal::CONT])

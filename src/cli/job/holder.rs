@@ -20,7 +20,7 @@ use tokio::process::{Child, Command};
 
 use super::guard::{self, KILL_AGAIN};
 use super::processes::{adopt_orphans, signal_descendants};
-use super::protocol::{Channel, Ending, Order, Report};
+use super::protocol::{Assignment, Channel, Ending, Order, Report};
 
 pub const FENCING_TOKEN: &str = "FOLKMOOT_FENCING_TOKEN";
 pub const LOCK: &str = "FOLKMOOT_LOCK";
@@ -28,13 +28,18 @@ pub const PERIOD: &str = "FOLKMOOT_PERIOD";
 pub const QUEUE: &str = "FOLKMOOT_QUEUE";
 pub const TASK: &str = "FOLKMOOT_TASK";
 pub const ATTEMPT: &str = "FOLKMOOT_ATTEMPT";
+pub const VM: &str = "FOLKMOOT_VM";
+pub const WORKER: &str = "FOLKMOOT_WORKER";
 /// All variables that a command can get.
-pub const VARIABLES: [&str; 6] = [FENCING_TOKEN, LOCK, PERIOD, QUEUE, TASK, ATTEMPT];
+pub const VARIABLES: [&str; 8] = [FENCING_TOKEN, LOCK, PERIOD, QUEUE, TASK, ATTEMPT, VM, WORKER];
 
 /// The holder tries this long to report the end of a command. It is enough for the restart of a node.
 pub const REPORT_TIME: Duration = Duration::from_secs(60);
 /// The keeper gives up when a fifth of the lease is left. The command gets half of that time to react to SIGTERM.
 const GRACE_PART: u32 = 10;
+/// The holder renews after a sixth of the lease. After an outage of a third, the node then has at least three tenths
+/// of the lease to reach the voters again.
+const RENEW_PART: u32 = 6;
 /// The shortest lease. With it, the guard has 100 ms to kill the processes.
 const LEASE_MS_MIN: u64 = 1_000;
 
@@ -47,6 +52,8 @@ pub struct Job<'a> {
     pub stdout: Stdio,
     /// If true, the command stays in the process group of the holder. Only there can it use the terminal.
     pub uses_terminal: bool,
+    /// See [`Assignment::report`].
+    pub report: Option<Vec<String>>,
 }
 
 #[derive(Debug)]
@@ -76,11 +83,12 @@ impl Job<'_> {
         output: Output,
     ) -> Result<JobOutcome, Error> {
         let mut keeper = holding.keeper();
-        let command = self.command;
+        let assignment = Assignment { command: self.command.to_vec(), report: self.report.clone() };
         let (mut process, mut guard) = self.start_guard(holding, keeper.stop_at()).map_err(cannot_start)?;
-        guard.send(&command).await;
+        guard.send(&assignment).await;
         let renewals = futures::stream::unfold(&mut keeper, |keeper| async move {
-            let stop_at = keeper.renewed().await.map(|()| keeper.stop_at());
+            let due = keeper.ends_at() - holding.lease() + holding.lease() / RENEW_PART;
+            let stop_at = keeper.renewed_from(due).await.map(|()| keeper.stop_at());
             Some((stop_at, keeper))
         });
         let (mut renewals, mut orders) = (Box::pin(renewals), pin!(orders.fuse()));
@@ -117,7 +125,7 @@ impl Job<'_> {
             guard.send(&order).await;
         };
         drop(renewals);
-        let _ = process.wait().await;
+        let _ = process.kill().await;
         // This process has adopted the processes of the dead guard. It cannot tell which guard a process belongs to.
         while ending == Ending::GuardDied && signal_descendants(&[Signal::KILL]) {
             tokio::time::sleep(KILL_AGAIN).await;
@@ -129,8 +137,7 @@ impl Job<'_> {
         adopt_orphans()?;
         huge_pages::resume();
         let (channel, socket) = Channel::to_guard(self.stdin)?;
-        // This path names the running program, even after an upgrade has replaced its file.
-        let mut command = Command::new("/proc/self/exe");
+        let mut command = Command::new(guard::PROGRAM);
         command.arg0(guard::NAME).arg("guard").arg(format!("--stop-at-ms={}", stop_at.as_millis()));
         command.arg(format!("--grace-ms={}", (holding.lease() / GRACE_PART).as_millis()));
         match self.uses_terminal {
@@ -148,7 +155,11 @@ pub fn cannot_start(error: io::Error) -> Error {
 }
 
 pub fn parse_lease(text: &str) -> Result<Duration, String> {
-    match text.parse::<Millis>()?.0 {
+    check_lease(text.parse()?)
+}
+
+pub fn check_lease(lease: Millis) -> Result<Duration, String> {
+    match lease.0 {
         ms @ LEASE_MS_MIN..=LEASE_MS_MAX => Ok(Duration::from_millis(ms)),
         _ => Err("the lease of a command must be 1s to 24h long".to_owned()),
     }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::{fs, io};
 
-use rustix::process::{Pid, Signal, getpid, kill_process, set_child_subreaper};
+use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, wait};
 
 /// Some fields of `/proc/PID/stat`.
 #[derive(Debug)]
@@ -32,10 +32,8 @@ pub fn adopt_orphans() -> io::Result<()> {
 /// Parents come first. Otherwise a script could see the end of one step, and start the next step.
 pub fn signal_descendants(signals: &[Signal]) -> bool {
     let mut children: BTreeMap<i32, Vec<(i32, Stat)>> = BTreeMap::new();
-    for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
-        if let Ok(id) = entry.file_name().to_string_lossy().parse::<i32>()
-            && let Some(stat) = Stat::of(&id.to_string())
-        {
+    for id in process_ids() {
+        if let Some(stat) = Stat::of(&id.to_string()) {
             children.entry(stat.parent).or_default().push((id, stat));
         }
     }
@@ -51,6 +49,25 @@ pub fn signal_descendants(signals: &[Signal]) -> bool {
         }
     }
     any_alive
+}
+
+/// Collects the processes that a dead guard has left to this process. Call it only while no guard runs.
+pub fn reap_orphans() {
+    while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
+}
+
+/// The ids of the processes that were started with all these variables. Only root sees those of other users.
+pub fn with_variables(variables: &[(&str, String)]) -> Vec<String> {
+    let wanted: Vec<String> = variables.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let has_all = |id: &String| {
+        let environment = fs::read(format!("/proc/{id}/environ")).unwrap_or_default();
+        wanted.iter().all(|wanted| environment.split(|byte| *byte == 0).any(|entry| entry == wanted.as_bytes()))
+    };
+    process_ids().map(|id| id.to_string()).filter(has_all).collect()
+}
+
+fn process_ids() -> impl Iterator<Item = i32> {
+    fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
 pub fn has_terminal() -> bool {

@@ -4,6 +4,7 @@
 //! socket. Each later message is a line of JSON. The first line has the program and its arguments. They are not
 //! arguments of the guard, because `pkill -9 -f PROGRAM` would then kill both the holder and the guard.
 
+use std::ffi::OsString;
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
@@ -17,12 +18,22 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 
-/// A message to the guard.
+/// The first message to the guard.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Assignment {
+    pub command: Vec<OsString>,
+    /// Arguments for `folkmoot` that report the end of the command, if the holder cannot.
+    pub report: Option<Vec<String>>,
+}
+
+/// A later message to the guard.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Order {
     /// The lease was renewed. The command may run until this boot time.
     StopAt(Duration),
     Stop,
+    /// Send SIGTERM only to the first process, so that it can end the others in its own way.
+    ShutDown,
     /// Pass this signal on.
     Signal(i32),
 }

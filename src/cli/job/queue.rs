@@ -85,7 +85,7 @@ pub async fn work(args: WorkArgs, client: &Client, output: Output) -> Result<(),
         worker: args.worker.clone().unwrap_or_else(host_name),
         lease_ms: args.lease.as_millis() as u64,
         wait_ms: CLAIM_WAIT.as_millis() as u64,
-        host: None,
+        host: Some(host_name()),
     };
     let (nodes, stage) = (client.failover(), watch::Sender::new(Stage::Working));
     let (busy, failing_since, is_drained) = Default::default();

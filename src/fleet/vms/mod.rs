@@ -3,6 +3,7 @@
 //! | field | merges | rule |
 //! |---|---|---|
 //! | `host`, `migration` | decided by a quorum, under the lock of the VM's document | one owner, one token |
+//! | `keep_stopped` | decided by a quorum | while it is set, no worker gets the VM |
 //! | `power_state` | `contested`, `running` over `paused` over `stopped` | another node's write does not stop a running VM |
 //! | `size` | `contested`, last writer wins | cores and memory change together |
 //! | `disks` | `map` of `max`, MiB by id | a disk only grows |
@@ -10,6 +11,7 @@
 //! | `snapshots`, `hidden_snapshots` | `gset` | added and hidden, never removed |
 //! | `running_on` | `orset`, of hosts | two hosts at once are a critical conflict |
 //! | `running_under` | `map` of `max`, by host | the token under which each host runs the VM |
+//! | `supervised_under` | `map` of `max`, by host | the same token, if a supervisor runs the VM |
 //! | `restarts` | `pncounter` | increments on both sides of a partition add up |
 
 pub mod running;
@@ -20,7 +22,7 @@ use std::str::FromStr;
 
 use folkmoot_core::document::Edit;
 use folkmoot_core::engine::consensus::{Decision, LeaseState, Take};
-pub use running::{VmRun, VmStop, Vms, VmsError};
+pub use running::{VmCaller, VmRun, VmStop, Vms, VmsError};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
@@ -129,6 +131,8 @@ pub struct Vm {
     pub host: Option<String>,
     /// The move to another worker, if one is in progress.
     pub migration: Option<Migration>,
+    /// True if an operator has ordered a stop. No worker gets the VM until an operator starts it.
+    pub keep_stopped: bool,
     /// The cores and the memory, if they are known.
     pub size: Option<Size>,
     /// The size of each disk in MiB, by its name.
@@ -145,6 +149,8 @@ pub struct Vm {
     pub running_on: BTreeSet<String>,
     /// The token under which each host in `running_on` runs the VM.
     pub running_under: BTreeMap<String, u64>,
+    /// The hosts in `running_on` where a supervisor runs the VM.
+    pub supervised_on: BTreeSet<String>,
     /// The state of the host's lease, as the answering node knows it; `None` if there is no host.
     pub lease: Option<LeaseState>,
     /// Decided fields that may be outdated, because this node reaches no quorum.
@@ -225,11 +231,14 @@ impl Vm {
             |field: &str| fields.get(field).and_then(Json::as_array).into_iter().flatten().filter_map(Json::as_str);
         let map = |field: &str| fields.get(field).and_then(Json::as_object).cloned().unwrap_or_default();
         let hidden: BTreeSet<String> = names("hidden_snapshots").map(str::to_owned).collect();
+        let tokens = map("running_under");
+        let supervised = map("supervised_under").into_iter().filter(|(host, token)| tokens.get(host) == Some(token));
         Self {
             id: id.to_owned(),
             power: text("power_state").and_then(|name| name.parse().ok()).unwrap_or(Power::Stopped),
             host: text("host").map(str::to_owned),
             migration: fields.get("migration").and_then(|json| Migration::deserialize(json).ok()),
+            keep_stopped: fields.get("keep_stopped").and_then(Json::as_bool).unwrap_or_default(),
             size: fields.get("size").and_then(|json| Size::deserialize(json).ok()),
             disks: map("disks").into_iter().filter_map(|(disk, mb)| Some((disk, mb.as_u64()?))).collect(),
             network: map("network").into_iter().collect(),
@@ -237,10 +246,8 @@ impl Vm {
             hidden_snapshots: hidden,
             restarts: fields.get("restarts").and_then(Json::as_i64).unwrap_or_default(),
             running_on: names("running_on").map(str::to_owned).collect(),
-            running_under: map("running_under")
-                .into_iter()
-                .filter_map(|(host, of)| Some((host, of.as_u64()?)))
-                .collect(),
+            supervised_on: supervised.map(|(host, _)| host).collect(),
+            running_under: tokens.into_iter().filter_map(|(host, of)| Some((host, of.as_u64()?))).collect(),
             lease: None,
             stale,
         }
@@ -312,10 +319,10 @@ impl Vm {
         if from == to { Err(VmError::There(from)) } else { Ok(Migration { from, to: to.to_owned() }) }
     }
 
-    /// Assigns the VM to a worker for the duration of a lease. Also clears any planned migration.
+    /// Assigns the VM to a worker for the duration of a lease, unless it must stay stopped. Clears any migration.
     pub fn run(take: Take) -> Decision {
         let set = vec![("host".to_owned(), Some(take.holder.as_str().into())), ("migration".to_owned(), None)];
-        Decision { take: Some(take), set, ..Decision::default() }
+        Decision { take: Some(take), tests: vec![("keep_stopped".to_owned(), None)], set, ..Decision::default() }
     }
 
     /// Takes the VM from a host whose lease ended. The VM has the state `expired` until another host runs it, or until
@@ -334,7 +341,7 @@ impl Vm {
 }
 
 /// Fields that only the host of a VM writes.
-pub const OF_ITS_HOST: [&str; 3] = ["power_state", "running_on", "running_under"];
+pub const OF_ITS_HOST: [&str; 4] = ["power_state", "running_on", "running_under", "supervised_under"];
 
 /// True if a quorum has assigned the VM to a host, or if a host reports that it runs the VM.
 pub fn is_run(fields: &Map<String, Json>) -> bool {
@@ -361,7 +368,7 @@ pub fn restored(mut fields: Map<String, Json>) -> Map<String, Json> {
     if is_run(&fields) {
         fields.insert("power_state".to_owned(), Power::Stopped.name().into());
     }
-    for field in ["host", "migration", "running_on", "running_under"] {
+    for field in ["host", "migration", "running_on", "running_under", "supervised_under"] {
         fields.remove(field);
     }
     fields
@@ -386,6 +393,9 @@ pub fn stopped(vm: &Vm, worker: &str) -> Vec<Edit> {
     let mut edits = vec![Edit::Remove { field: "running_on".into(), value: worker.into() }];
     if vm.running_under.contains_key(worker) {
         edits.push(Edit::UnsetKey { field: "running_under".into(), key: worker.to_owned() });
+    }
+    if vm.supervised_on.contains(worker) {
+        edits.push(Edit::UnsetKey { field: "supervised_under".into(), key: worker.to_owned() });
     }
     if vm.running_on.iter().all(|host| host == worker) {
         edits.push(Edit::Set { field: "power_state".into(), value: Power::Stopped.name().into() });

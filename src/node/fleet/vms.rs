@@ -3,10 +3,11 @@
 use std::time::{Duration, Instant};
 
 use folkmoot_core::document::Edit;
-use folkmoot_fleet::vms;
+use folkmoot_fleet::deciding::read_decided;
 use folkmoot_fleet::vms::running::address;
 use folkmoot_fleet::vms::{COLLECTION, Vm, VmSpec};
 pub use folkmoot_fleet::vms::{VmStop, VmsError};
+use folkmoot_fleet::{Host, vms};
 
 use super::workflows::workflows_on_node;
 use crate::Broken;
@@ -16,6 +17,8 @@ use crate::runtime::handle::Node;
 
 /// The maximum number of VMs that a voter takes away from their hosts in one round.
 const TIDIED_MAX: usize = 64;
+/// A creation needs no quorum, so it waits only this long for the voters.
+const OLD_STOP_WAIT: Duration = Duration::from_secs(1);
 
 workflows_on_node! {
     /// The VMs of the cluster.
@@ -35,7 +38,22 @@ impl Vms {
     /// Creates a VM that no host runs yet. This needs no quorum.
     pub async fn create(&self, id: &str, spec: &VmSpec) -> Result<Receipt, VmsError> {
         let fields = spec.fields()?;
-        self.host.create(address(id)?, fields).await?.ok_or_else(|| VmsError::Exists(id.to_owned()))
+        let receipt = self.host.create(address(id)?, fields).await?.ok_or_else(|| VmsError::Exists(id.to_owned()))?;
+        // After a failure, `vm run` names the old stop, and `vm start` ends it.
+        let _ = tokio::time::timeout(OLD_STOP_WAIT, self.end_old_stop(id)).await;
+        Ok(receipt)
+    }
+
+    /// The voters may still have the stop of a deleted VM with this id. A node that is behind leaves it, because that
+    /// VM may still exist.
+    async fn end_old_stop(&self, id: &str) -> Result<(), VmsError> {
+        let now = self.host.now();
+        if self.host.look(|replica| replica.has_quorum() && replica.is_up_to_date(now))
+            && read_decided(&self.host, &address(id)?).await?.fields.contains_key("keep_stopped")
+        {
+            self.keep_stopped(id, false).await?;
+        }
+        Ok(())
     }
 
     /// Lists the VMs that this node knows, sorted by id. Starts after the id `after`.

@@ -1,8 +1,10 @@
-//! `lock run` and `queue work`: commands that run under a lease.
+//! `lock run`, `queue work` and `vm run`: commands that run under a lease.
 
 mod lock;
 mod nights;
+mod qemu;
 mod queue;
+mod vm;
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;

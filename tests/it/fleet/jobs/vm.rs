@@ -1,0 +1,174 @@
+//! `vm run ID -- COMMAND`: stops, migrations, drains, and what the cluster says after a supervisor has died.
+
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde_json::json;
+
+use super::{Background, has_processes, kill, line_in, read};
+use crate::harness::{Cluster, Ended, eventually, stays};
+
+/// Writes its own id and that of its guard to the file `WORKER.pids`.
+const GUEST: &str = "echo $$ $PPID > $FOLKMOOT_WORKER.pids; exec sleep 60";
+/// Shuts down after SIGTERM, as soon as the file `gate` exists.
+const SLOW_GUEST: &str = "trap 'echo > asked; until [ -e gate ]; do sleep 0.05; done; kill $! && echo > clean' TERM
+    sleep 60 & echo $FOLKMOOT_FENCING_TOKEN > token; wait";
+
+/// One node with one VM. Each test has its own id for the VM, because a supervisor sees the processes of all tests.
+struct Site {
+    cluster: Cluster,
+    id: &'static str,
+}
+
+impl Site {
+    async fn new(id: &'static str) -> Self {
+        let site = Self { cluster: Cluster::start(1).await, id };
+        site.cli("vm create ID --cpus 1 --memory-mb 1").await.ok();
+        site
+    }
+
+    async fn cli(&self, words: &str) -> Ended {
+        self.cluster[0].cli(&words.replace("ID", self.id).split(' ').collect::<Vec<_>>()).await
+    }
+
+    /// Starts a supervisor, and waits until it says `first`.
+    async fn supervisor(&self, options: &str, script: &str, first: &str) -> Background {
+        let words = format!("vm run {} --lease 3s --worker {options}", self.id);
+        let script = format!("exec 9> mutex; flock -n 9 || echo >> overlaps; {script}");
+        let supervisor = Background::start(&self.cluster[0], self.cluster.dir(), &words, &script);
+        says(&supervisor, first).await;
+        supervisor
+    }
+
+    async fn runs_on(&self, workers: &[&str]) {
+        self.cluster[0].http.shows(&format!("/v1/vms/{}", self.id), |vm| vm["running_on"] == json!(workers)).await;
+    }
+
+    async fn line(&self, file: &str) -> String {
+        line_in(self.cluster.dir().join(file)).await
+    }
+
+    fn has_guest(&self) -> bool {
+        has_processes(self.cluster.dir().join("mutex"))
+    }
+
+    fn overlaps(&self) -> usize {
+        read(self.cluster.dir().join("overlaps")).len()
+    }
+}
+
+async fn says(supervisor: &Background, words: &str) {
+    eventually(words, async || supervisor.stderr(), |said| said.contains(words)).await;
+}
+
+#[tokio::test]
+async fn a_supervisor_frees_the_vm_and_exits_with_the_code_of_its_command() {
+    let site = Site::new("codes").await;
+    let variables = "vm run ID --worker ash -- printenv FOLKMOOT_VM FOLKMOOT_WORKER FOLKMOOT_FENCING_TOKEN";
+    assert_eq!(site.cli(variables).await.ok(), "codes\nash\n1\n");
+    assert_eq!(site.cli("vm run ID -- false").await.code, Some(1));
+    assert_eq!(site.cli("vm run ID --standby -- no-such-program").await.code, Some(127));
+    assert!(site.cli("vm run ID -- qemu -daemonize").await.failed(2).contains("foreground"));
+    site.cli("vm run none -- true").await.failed(125);
+
+    let stubborn = format!("trap '' TERM; {GUEST}");
+    let mut ash = site.supervisor("ash --standby --stop-timeout 100ms", &stubborn, "starts").await;
+    site.line("ash.pids").await;
+    site.cli("vm run ID --worker oak -- true").await.failed(121);
+    assert!(site.cli("vm run ID --worker ash -- true").await.failed(125).contains("already runs"));
+    ash.signal(Signal::TERM);
+    ash.ended().await.ok();
+    assert!(!site.has_guest());
+    assert_eq!(site.cli("vm ls").await.rows(), "codes\tstopped\t-\t-\n");
+
+    // A new VM does not inherit the stop of a deleted one.
+    for words in ["vm stop ID", "rm vms/ID", "vm create ID --cpus 1 --memory-mb 1", "vm run ID -- true"] {
+        site.cli(words).await.ok();
+    }
+}
+
+#[tokio::test]
+async fn a_stop_waits_for_the_guest_and_lasts_until_a_start() {
+    let site = Site::new("stops").await;
+    let mut ash = site.supervisor("ash", SLOW_GUEST, "starts").await;
+    let report = format!("vm stop ID --worker ash --token {}", site.line("token").await);
+    let oak = site.supervisor("oak --standby", GUEST, "ash has VM").await;
+    let shut_down = async {
+        site.line("asked").await;
+        // The shutdown takes longer than the lease.
+        let has_lease = async || assert_eq!(site.cluster[0].http.get("/v1/vms/stops").await.ok()["host"], "ash");
+        stays(Duration::from_secs(4), has_lease).await;
+        std::fs::write(site.cluster.dir().join("gate"), "").unwrap();
+    };
+    tokio::join!(site.cli(&report), shut_down).0.ok();
+    assert!(!site.has_guest());
+    site.line("clean").await;
+    ash.ended().await.ok();
+    says(&oak, "stays stopped").await;
+    assert!(site.cli("vm run ID --worker elm").await.failed(5).contains("folkmoot vm start stops"));
+
+    site.cli("vm start ID").await.ok();
+    site.line("oak.pids").await;
+    site.cli("vm stop ID").await.ok();
+    assert_eq!((site.has_guest(), site.overlaps()), (false, 0));
+    assert_eq!(site.cli("vm ls").await.rows(), "stops\tstopped\t-\tkept stopped\n");
+}
+
+#[tokio::test]
+async fn a_standby_takes_a_vm_that_its_target_leaves_free_unless_it_is_drained() {
+    let site = Site::new("moves").await;
+    site.cli("worker register oak --cpus 1 --memory-mb 1").await.ok();
+    site.cli("worker drain oak").await.ok();
+    let mut ash = site.supervisor("ash", GUEST, "starts").await;
+    let oak = site.supervisor("oak --wait 10m", GUEST, "ash has VM").await;
+    site.cli("vm migrate ID --to nobody").await.ok();
+    ash.ended().await.ok();
+    says(&oak, "moves to nobody").await;
+    says(&oak, "is drained").await;
+    assert!(!site.has_guest());
+    site.cli("worker undrain oak").await.ok();
+    site.line("oak.pids").await;
+}
+
+#[tokio::test]
+async fn the_loss_of_either_supervisor_or_guard_leaves_no_split() {
+    let site = Site::new("losses").await;
+    let mut ash = site.supervisor("ash", GUEST, "starts").await;
+    site.line("ash.pids").await;
+    let mut oak = site.supervisor("oak --wait 1m", GUEST, "waiting").await;
+    ash.signal(Signal::KILL);
+    site.line("oak.pids").await;
+    site.runs_on(&["oak"]).await;
+
+    let mut elm = site.supervisor("elm --wait 1m", GUEST, "waiting").await;
+    oak.signal(Signal::STOP);
+    let pids = site.line("elm.pids").await;
+    site.runs_on(&["elm"]).await;
+    oak.signal(Signal::CONT);
+    assert_eq!(oak.ended().await.code, Some(124));
+
+    kill(pids.split_once(' ').unwrap().1);
+    assert_eq!(elm.ended().await.code, Some(122));
+    site.runs_on(&[]).await;
+    assert_eq!((site.has_guest(), site.overlaps()), (false, 0));
+}
+
+#[tokio::test]
+async fn a_restarted_supervisor_ends_a_split_only_after_the_old_guest_has_ended() {
+    let site = Site::new("splits").await;
+    let mut ash = site.supervisor("ash", GUEST, "starts").await;
+    let pids = site.line("ash.pids").await;
+    let (guest, guard) = pids.split_once(' ').unwrap();
+    ash.signal(Signal::STOP);
+    kill(guard);
+    ash.signal(Signal::KILL);
+    let _ash = site.supervisor("ash --standby", GUEST, &format!("`kill {guest}`")).await;
+    assert_eq!(site.overlaps(), 0);
+
+    let _oak = site.supervisor("oak --standby", GUEST, "starts").await;
+    let is_split = async || assert_eq!(site.cluster[0].http.get("/v1/vms/splits").await.ok()["split"], true);
+    stays(Duration::from_millis(1_500), is_split).await;
+    assert!(site.cli("vm stop ID").await.stderr.contains("may still run on ash"));
+    kill(guest);
+    site.runs_on(&[]).await;
+}
