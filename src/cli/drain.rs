@@ -16,7 +16,7 @@ const LOOK: Duration = Duration::from_secs(1);
 /// Give a worker no new tasks, VMs or reservations, until `worker undrain`
 ///
 /// Its tasks run to their end. Its VMs run until you migrate or stop them. The worker stays drained when it restarts.
-/// A drain of a host also drains the Python and TypeScript workers on it that have no name of their own.
+/// A drain of a host also drains the workers on it, except those that you have registered.
 #[derive(Debug, Args)]
 pub struct DrainArgs {
     /// The worker's id
@@ -78,7 +78,7 @@ fn obstacle(id: &str, work: &WorkerWork) -> Option<String> {
         WorkerWork { vms: 0, .. } => Some(format!("worker {id} still has {tasks}")),
         _ => Some(format!(
             "worker {id} still has {tasks} and {vms}. `folkmoot vm ls` lists the VMs, and `folkmoot vm migrate` moves \
-             one"
+             one. If the worker is dead, report each stop with `folkmoot vm stop --worker --token`"
         )),
     }
 }

@@ -304,6 +304,9 @@ pub async fn queue(RemoteArgs { api, command }: RemoteArgs<QueueCommand>, output
 
 /// Goes through the ids once. So a task that fails again meanwhile is not retried twice.
 async fn retry_failed(queues: QueueClient<'_>, queue: &str, output: Output) -> Result<(), Error> {
+    if queues.get(queue).await?.tasks.values().all(|count| *count == 0) {
+        return Err(Error::Nothing(format!("queue {queue} has no tasks: `folkmoot queue ls` lists the queues")));
+    }
     let mut total = queues.retry_failed(queue, None).await?;
     while let Some(after) = total.next.take() {
         let page = queues.retry_failed(queue, Some(after)).await.inspect_err(|_| {

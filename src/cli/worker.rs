@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use folkmoot_contract::{PublishedMetrics, Receipt, WorkNeeds, Worker, WorkerHeartbeat, WorkerMetrics};
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::workers::metrics::Ranking;
-use folkmoot_fleet::workers::{Candidate, REASONS, Resources, Selector, WorkerSpec, metrics};
+use folkmoot_fleet::workers::{Candidate, REASONS, Resources, Selector, Status, WorkerSpec, metrics};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table};
 
@@ -258,7 +258,8 @@ fn nobody(left_out: &BTreeMap<String, u64>) -> String {
 }
 
 fn cells(Worker { worker, state }: &Worker) -> [String; 4] {
-    [worker.id.clone(), state.to_string(), worker.running_tasks.len().to_string(), amounts(&worker.capacity)]
+    let drained = if worker.status == Status::Draining && !worker.alive { ", drained" } else { "" };
+    [worker.id.clone(), format!("{state}{drained}"), worker.running_tasks.len().to_string(), amounts(&worker.capacity)]
 }
 
 fn amounts(resources: &Resources) -> String {

@@ -114,7 +114,7 @@ pub struct QueueClaimRequest {
     #[serde(default)]
     #[schemars(range(max = 30_000))]
     pub wait_ms: u64,
-    /// The host of a worker whose name changes with each start. A drain of the host also drains this worker.
+    /// The name of the worker's host. A drain of the host also drains this worker, unless it is registered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
 }

@@ -35,7 +35,7 @@ pub type Workers = Page<Worker>;
 pub struct WorkerWork {
     /// The number of tasks that it has claimed, or that it reports as running while it is alive.
     pub tasks: u64,
-    /// The number of VMs that it hosts.
+    /// The number of VMs that it hosts, or has not reported as stopped.
     pub vms: u64,
     /// True if the worker gets no new work.
     pub drained: bool,

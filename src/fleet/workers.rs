@@ -58,7 +58,8 @@ pub const HOST_METRICS: [&str; 8] = [
 
 /// True if only the worker itself or its node writes this field.
 pub fn is_own(field: &str) -> bool {
-    HOST_METRICS.contains(&field) || ["heartbeat", metrics::FIELD, "node", "running_tasks"].contains(&field)
+    HOST_METRICS.contains(&field)
+        || ["heartbeat", automatic::HOSTNAME, metrics::FIELD, "node", "running_tasks"].contains(&field)
 }
 
 /// The declared status of a worker. Only the heartbeat shows whether the worker is alive.
@@ -218,6 +219,8 @@ pub struct Worker {
     pub automatic: bool,
     /// The host of an automatic worker, if the worker named it. A drain of the host also drains this worker.
     pub host: Option<String>,
+    /// The name of the node on that host, if it differs from the name of the host. Its drain has the same effect.
+    pub host_node: Option<String>,
     /// True if the worker was drained when it left.
     #[serde(skip)]
     pub left_drained: bool,
@@ -287,6 +290,7 @@ impl Worker {
             labels: labels.filter_map(|(label, value)| Some((label.clone(), value.as_str()?.to_owned()))).collect(),
             automatic: automatic.is_some(),
             host: automatic.and_then(|it| it["host"].as_str()).map(str::to_owned),
+            host_node: automatic.and_then(|it| it["node"].as_str()).map(str::to_owned),
             left_drained: fields.get("left_drained") == Some(&Json::Bool(true)),
             running_tasks: running.filter_map(Json::as_str).map(str::to_owned).collect(),
             tasks_started: integer("tasks_started"),
@@ -295,6 +299,11 @@ impl Worker {
             figures: HOST_METRICS.into_iter().filter_map(figure).collect(),
             metrics: BTreeMap::new(),
         }
+    }
+
+    /// The other workers whose drain also drains this one.
+    pub fn hosts(&self) -> impl Iterator<Item = &str> {
+        self.host.iter().chain(&self.host_node).map(String::as_str).filter(|host| *host != self.id)
     }
 
     /// True if the worker is alive and takes work.

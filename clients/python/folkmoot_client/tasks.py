@@ -93,9 +93,9 @@ class Queue:
     async def claim(self, *, worker: str | None = None, lease: float = 30, wait: float = CLAIM_WAIT_MAX) -> Task | None:
         """Waits for a node with a quorum, and then up to `wait` seconds for a task. You must renew its lease.
 
-        A drained worker gets no task. The default name is `HOST-PID`. A drain of the host also drains such a worker.
+        A drained worker gets no task. The default name is `HOST-PID`. A drain of the host also drains its workers.
         """
-        host = None if worker else socket.gethostname()
+        host = socket.gethostname()
         worker = worker or f"{host}-{os.getpid()}"
         body = {"worker": worker, "host": host, "lease_ms": round(lease * 1000), "wait_ms": round(wait * 1000)}
         asked = leases.now()

@@ -25,7 +25,7 @@ export interface PushOptions {
 }
 
 export interface WorkOptions {
-  /** The default name is `HOST-PID`, and random in a browser. A drain of the host also drains such a worker. */
+  /** The default name is `HOST-PID`, and random in a browser. A drain of the host also drains its workers. */
   worker?: string;
   /** The default is 30 s. */
   leaseMs?: number;
@@ -131,7 +131,7 @@ export class Queue<P = unknown> {
   async claim(options: WorkOptions & { waitMs?: number } = {}): Promise<Task<P> | undefined> {
     checkOptions("claim", options, [...WORK_OPTIONS, "waitMs"]);
     const { worker = WORKER_DEFAULT, leaseMs = 30_000, waitMs = CLAIM_WAIT_MS_MAX, signal } = options;
-    const body = { worker, host: options.worker ? undefined : HOST, lease_ms: leaseMs, wait_ms: waitMs };
+    const body = { worker, host: HOST, lease_ms: leaseMs, wait_ms: waitMs };
     const call = request("POST", `${this.#path}/claim`, { body });
     const asked = now();
     const claim = await this.#nodes.insist(call, waitMs + this.#nodes.timeoutMs, signal);

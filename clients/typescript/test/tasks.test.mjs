@@ -6,7 +6,7 @@ import test from "node:test";
 
 import { Client } from "../dist/client.js";
 
-test("a worker without a name belongs to its host, and each worker warns once about a drain", async (t) => {
+test("each worker names its host, and warns once about a drain", async (t) => {
   const [claims, warnings] = [[], []];
   async function fetch(_url, { body }) {
     const { worker, host } = await new Response(body).json();
@@ -18,6 +18,6 @@ test("a worker without a name belongs to its host, and each worker warns once ab
   t.after(() => client.close());
   const [queue, name] = [client.queue("q"), `${hostname()}-${process.pid}`];
   for (const worker of [undefined, undefined, "ash"]) assert.equal(await queue.claim({ worker }), undefined);
-  assert.deepEqual(claims.slice(1), [[name, hostname()], ["ash", undefined]]);
+  assert.deepEqual(claims.slice(1), [[name, hostname()], ["ash", hostname()]]);
   assert.deepEqual(warnings, [name, "ash"]);
 });

@@ -58,6 +58,8 @@ pub struct QueueIndex {
     busy: BTreeSet<String>,
     /// Pending tasks that somebody asked to cancel.
     unwanted: BTreeSet<String>,
+    /// Tasks whose documents show the decisions about a deleted task.
+    with_leftovers: BTreeSet<String>,
     /// Tasks that are held by a worker.
     held: BTreeSet<String>,
     /// The same tasks, by worker.
@@ -123,6 +125,7 @@ impl QueueIndex {
     fn read_all<H: Host>(&mut self, host: &H) {
         (self.tasks, self.queues) = Default::default();
         self.unwanted.clear();
+        self.with_leftovers.clear();
         self.held.clear();
         self.held_by.clear();
         let names: Vec<String> =
@@ -137,6 +140,8 @@ impl QueueIndex {
         }
         let task = fields(host, &address).map(|(fields, stale)| read(host, address.id(), &fields, stale));
         let now = host.now();
+        self.with_leftovers.remove(address.id());
+        self.with_leftovers.extend(task.iter().filter(|task| task.has_leftovers()).map(|task| task.id.clone()));
         let Some(task) = task else { return self.set(address.id(), None) };
         let [age_ms, state_age_ms, queue_age_ms] = host.look(|replica| {
             let document = replica.state().document(name);
@@ -261,6 +266,11 @@ impl QueueIndex {
             let states = pending.ids.keys().copied().filter(|state| state.is_finished());
             states.map(move |state| (queue.as_str(), state, pending.oldest(state).map(|(_, id)| id)))
         })
+    }
+
+    /// Tasks whose documents show the decisions about a deleted task.
+    pub fn with_leftovers(&self) -> impl Iterator<Item = &str> {
+        self.with_leftovers.iter().map(String::as_str)
     }
 
     /// The tasks that each worker holds.

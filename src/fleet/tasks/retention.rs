@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::working::address;
 use super::{Task, TaskError, TaskState, Tasks, TasksError};
-use crate::deciding::{DecideError, decide};
+use crate::deciding::decide;
 use crate::host::Host;
 
 /// The collection with the settings of queues. A queue without a document has the defaults.
@@ -70,16 +70,12 @@ pub fn read(replica: &Replica, queue: &str) -> Retention {
 
 /// Deletes a finished task and its agents, unless the task has changed since it was read. Call this on a voter.
 pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TasksError> {
-    let (host, address, decision) = (&tasks.host, address(&task.id)?, task.expire()?);
+    let (host, address, decision) = (&tasks.host, address(&task.id)?, task.expire(tasks.host.now().wall_ms)?);
     // Somebody may retry a failed task at this moment. And while the voters remember a task, a new task with its id
     // would count as finished. In a busy queue, most tasks are long forgotten and need no decision.
     let may_be_retried = task.state == TaskState::Failed;
     if may_be_retried || host.look(|replica| replica.ballots().remembers(address.as_str())) {
-        match decide(host, host.draw(), &address, &decision).await {
-            // The result fills the register.
-            Err(DecideError::TooLarge(_)) if !may_be_retried => {}
-            decided => drop(decided?),
-        }
+        decide(host, host.draw(), &address, &decision).await?;
     }
     let agents: Vec<Address> = host.look(|replica| {
         let documents = replica.state().visible(&format!("{address}/agents/"), None);
@@ -94,4 +90,9 @@ pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TasksE
         })?;
     }
     Ok(())
+}
+
+/// Removes the decisions about a deleted task from a new task with its id, so that plain reads do not show them.
+pub async fn clear_leftovers<H: Host>(tasks: &Tasks<H>, id: &str) -> Result<(), TasksError> {
+    tasks.decide(id, |task| Ok(task.clear_leftovers())).await.map(drop)
 }

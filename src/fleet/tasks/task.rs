@@ -48,7 +48,7 @@ pub struct Task {
     pub error: Option<String>,
     /// The fencing token that was used most recently to report the end of an attempt.
     pub ended_under: Option<u64>,
-    /// The `created_ms` of the task with this id whose retention has ended: this task, or an earlier one.
+    /// When the retention of a task with this id ended. Only a task that was created later is a new task.
     #[serde(skip)]
     pub expired: Option<u64>,
     /// True if somebody asked to cancel the task. Its worker must stop.
@@ -218,12 +218,24 @@ impl Task {
     }
 
     /// Ends the retention of a finished task. Afterwards nobody can retry it, and a new task can use its id.
-    pub(super) fn expire(&self) -> Result<Decision, TaskError> {
+    pub(super) fn expire(&self, now_ms: u64) -> Result<Decision, TaskError> {
         self.check(self.state.is_finished(), "deleted", "done, failed or cancelled")?;
-        let mut decision = self.becomes(self.state, [("expired", json!(self.created_ms))]);
+        // A member that is cut off may have created the same task a little later. Its copy must not count as new.
+        let expired = self.expired.unwrap_or(now_ms.max(self.created_ms));
+        let mut decision = self.becomes(self.state, [("expired", json!(expired)), ("result", Json::Null)]);
         // The task may have been retried, and have failed again.
         decision.tests.push(("ended_under".to_owned(), self.ended_under.map(Json::from)));
         Ok(decision)
+    }
+
+    /// True if the document shows the decisions about a deleted task with the same id.
+    pub(super) fn has_leftovers(&self) -> bool {
+        self.expired.is_some_and(|expired| expired < self.created_ms)
+    }
+
+    /// Removes these decisions.
+    pub(super) fn clear_leftovers(&self) -> Decision {
+        if self.has_leftovers() { self.becomes(TaskState::Pending, []) } else { Decision::default() }
     }
 
     /// Asks the task's current or next worker to stop.
@@ -257,7 +269,7 @@ impl Task {
     fn becomes<const N: usize>(&self, state: TaskState, set: [(&str, Json); N]) -> Decision {
         let set = [("state", said(state))].into_iter().chain(set);
         let mut set: Vec<_> = set.map(|(field, value)| (field.to_owned(), given(value))).collect();
-        let tests = match self.expired.filter(|expired| *expired < self.created_ms) {
+        let tests = match self.expired.filter(|_| self.has_leftovers()) {
             // The first decision about this task removes those about the deleted task with the same id.
             Some(expired) => {
                 for field in DECIDED {
@@ -444,7 +456,7 @@ mod tests {
     #[test]
     fn a_retry_and_the_end_of_the_retention_exclude_each_other() {
         let failed = task(json!({ "state": "failed", "attempt": 1, "created_ms": 5 }));
-        let (retry, expiry) = (failed.retry().unwrap(), failed.expire().unwrap());
+        let (retry, expiry) = (failed.retry().unwrap(), failed.expire(9).unwrap());
         for (first, second) in [(&retry, &expiry), (&expiry, &retry)] {
             let is_broken = |test: &(String, _)| first.set.iter().any(|set| set.0 == test.0 && set.1 != test.1);
             assert!(second.tests.iter().any(is_broken), "{first:?}");

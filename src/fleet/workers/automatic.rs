@@ -8,6 +8,8 @@ use serde_json::json;
 use super::{COLLECTION, Status, Worker, beat};
 
 pub(super) const FIELD: &str = "automatic";
+/// The field in which a node names its host, if the two names differ.
+pub const HOSTNAME: &str = "hostname";
 /// Claims add no worker if there are this many. It is half of what one request reads, so registered workers are found.
 pub const AUTOMATIC_MAX: usize = 5_000;
 /// A silent worker stays for this many times the time to live of its heartbeat: by default, for 10 minutes.
@@ -31,17 +33,23 @@ impl Contact<'_> {
     pub fn edits(&self, replica: &Replica, address: &Address, now: Now) -> Option<Vec<Edit>> {
         let (state, name) = (replica.state(), address.as_str());
         if !state.is_visible(name) {
-            let mark = Edit::Set { field: FIELD.into(), value: json!({ "host": self.host }) };
             let has_room = state.visible_in(COLLECTION).nth(AUTOMATIC_MAX - 1).is_none();
-            return has_room.then(|| vec![mark, Status::Active.set(), beat(now.wall_ms)]);
+            return has_room.then(|| vec![self.mark(replica), Status::Active.set(), beat(now.wall_ms)]);
         }
-        if replica.age_ms(state.document(name)?, "heartbeat", now).is_some_and(|ms| ms < ttl_ms(replica) / 3) {
+        let is_due = replica.age_ms(state.document(name)?, "heartbeat", now).is_none_or(|ms| ms >= ttl_ms(replica) / 3);
+        if !is_due {
             return None;
         }
         let worker = Worker::of(self.worker, &replica.view(name)?.fields, true);
         // The heartbeat of a host shows that its node runs.
         let may_beat = worker.automatic || self.may_write && worker.node.is_none();
-        may_beat.then(|| vec![beat(now.wall_ms)])
+        let has_moved = worker.automatic && self.host.is_some() && self.host != worker.host.as_deref();
+        may_beat.then(|| has_moved.then(|| self.mark(replica)).into_iter().chain([beat(now.wall_ms)]).collect())
+    }
+
+    fn mark(&self, replica: &Replica) -> Edit {
+        let node = self.host.and_then(|host| node_on(replica, host));
+        Edit::Set { field: FIELD.into(), value: json!({ "host": self.host, "node": node }) }
     }
 }
 
@@ -54,6 +62,16 @@ pub fn is_abandoned(replica: &Replica, name: &str, document: &Document, now: Now
             let worker = Worker::of(name, &view.fields, false);
             worker.automatic && (worker.status != Status::Draining || silent_ms > DRAINED_KEPT_MS)
         })
+}
+
+/// The name of the node on a host. `None` if the host has several nodes.
+fn node_on<'r>(replica: &'r Replica, host: &str) -> Option<&'r str> {
+    let mut nodes = replica.state().visible_in(COLLECTION).filter(|(name, document)| {
+        document.cells_of(HOSTNAME).next().is_some()
+            && replica.show(name, document).is_some_and(|view| view.fields.get(HOSTNAME).is_some_and(|it| it == host))
+    });
+    let (name, _) = nodes.next().filter(|_| nodes.next().is_none())?;
+    name.split_once('/').map(|(_, id)| id)
 }
 
 fn ttl_ms(replica: &Replica) -> u64 {

@@ -43,9 +43,10 @@ pub async fn admit<H: Host>(host: &H, worker: &str) -> Result<(), Withheld> {
 pub fn check_takes_work(replica: &Replica, worker: &str) -> Result<(), Withheld> {
     let read = |id: &str| Some(Worker::of(id, &replica.view(&format!("{COLLECTION}/{id}"))?.fields, true));
     let Some(worker) = read(worker) else { return Ok(()) };
-    match (worker.status, worker.host.as_deref().and_then(read)) {
+    let drained_host = worker.hosts().filter_map(read).find(|host| host.status == Status::Draining);
+    match (worker.status, drained_host) {
         (Status::Gone, _) => Err(Withheld::Gone(worker.id)),
-        (_, Some(host)) if host.status == Status::Draining => Err(Withheld::HostDrained(host.id)),
+        (_, Some(host)) => Err(Withheld::HostDrained(host.id)),
         (Status::Draining, _) => Err(Withheld::Drained(worker.id)),
         _ => Ok(()),
     }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use folkmoot_core::document::{Address, Edit};
+use folkmoot_fleet::workers::automatic::HOSTNAME;
 use folkmoot_fleet::workers::{COLLECTION, arrive};
 use serde_json::{Value as Json, json};
 use sysinfo::{Disks, System};
@@ -38,7 +39,10 @@ pub(crate) async fn report(node: Node) {
         let edits = edits.map(|(field, value)| Edit::Set { field: field.to_owned(), value });
         // The first report after a start sets the worker to active again. Later reports do not change its status.
         let known = workers.get(node.name()).ok();
-        let arrives = if starting || known.is_none() { arrive(known.as_ref()) } else { None };
+        let is_first = starting || known.is_none();
+        let hostname = is_first.then(|| System::host_name().ok()).flatten().filter(|name| name != node.name());
+        let edits = edits.chain(hostname.map(|name| Edit::Set { field: HOSTNAME.to_owned(), value: name.into() }));
+        let arrives = if is_first { arrive(known.as_ref()) } else { None };
         let edits = edits.chain(arrives).collect();
         let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(address.clone(), edits) };
         match node.write(vec![write], Durability::Memory).await {

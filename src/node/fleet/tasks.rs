@@ -198,6 +198,12 @@ impl Tasks {
                 tracing::debug!(task = id, %error, "not cancelled yet");
             }
         }
+        // Each voter does this, because the first one may be off. It is rare.
+        let is_voter = self.host.look(|replica| replica.ballots().is_voter(&self.host.id()));
+        let limit = if is_voter { DECIDED_AT_ONCE } else { 0 };
+        let reused: Vec<_> = self.with_index(|index| index.with_leftovers().take(limit).map(str::to_owned).collect());
+        // After a failure, the next round tries again.
+        join_all(reused.iter().map(|id| retention::clear_leftovers(&self.0, id))).await;
         let mut lapsed: Vec<_> = self.host.quorum().lapsed(COLLECTION).into_iter().map(|(id, _)| id).collect();
         // A worker that released the lock no longer has the task, even if the document still names the worker.
         lapsed.extend(self.on_queue_index(|queue_index, replica| {

@@ -123,6 +123,11 @@ impl Workers {
 
     /// Gives a worker no new tasks, VMs or reservations. It keeps those that it has: see [`Workers::work`].
     pub async fn drain(&self, id: &str) -> Result<Receipt, WorkersError> {
+        // A host without a node is known only through its workers.
+        let is_on_it = |(name, shown): (String, Shown)| self.worker(&name, &shown).hosts().any(|host| host == id);
+        if self.get(id).is_err() && self.node.documents(COLLECTION, None).any(is_on_it) {
+            note_worker(&self.node, Contact { worker: id, host: None, may_write: true });
+        }
         self.edit(id, |worker| worker.become_status(Status::Draining)).await
     }
 
@@ -146,7 +151,7 @@ impl Workers {
         let (mut names, mut tasks) = (BTreeSet::new(), BTreeSet::new());
         for (name, shown) in self.node.documents(COLLECTION, None) {
             let worker = self.worker(&name, &shown);
-            if name == id || worker.host.as_deref() == Some(id) {
+            if name == id || worker.hosts().any(|host| host == id) {
                 // A dead worker never corrects its last report.
                 if worker.alive {
                     tasks.extend(worker.running_tasks);
@@ -155,8 +160,10 @@ impl Workers {
                 names.insert(name);
             }
         }
-        let vms = self.node.documents(vms::COLLECTION, None).filter(|(_, shown)| {
-            shown.view.fields.get("host").and_then(|host| host.as_str()).is_some_and(|host| names.contains(host))
+        // A VM may still run after its lease has ended. It counts until its worker reports the stop.
+        let vms = self.node.documents(vms::COLLECTION, None).filter(|(id, shown)| {
+            let vm = vms::Vm::of(id, &shown.view.fields, Vec::new());
+            vm.host.iter().chain(&vm.running_on).any(|host| names.contains(host))
         });
         let drained = self.withheld(id).is_some();
         Ok(WorkerWork { tasks: tasks.len() as u64, vms: vms.count() as u64, drained, stale })

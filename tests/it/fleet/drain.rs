@@ -85,7 +85,7 @@ async fn a_drain_reaches_a_waiting_claim_and_a_node_that_was_off() {
 async fn a_drain_waits_for_the_vms_of_a_host_and_the_tasks_of_its_workers() {
     let cluster = Cluster::voting(1).await;
     let (node, http) = (&cluster[0], &cluster[0].http);
-    for line in ["worker register h", "task create t --queue q", "vm create a --cpus 1 --memory-mb 1"] {
+    for line in ["task create t --queue q", "vm create a --cpus 1 --memory-mb 1"] {
         cli(node, line).await.ok();
     }
     let task = claim(http, "h-1", Some("h"), 0).await;
@@ -122,6 +122,7 @@ async fn a_silent_automatic_worker_is_removed_unless_it_is_busy_drained_or_regis
     http.ask("PUT", "/v1/schemas/workers", &[], schema).await.ok();
     eventually("the removal", async || http.get("/v1/workers/youngest").await.status, |it| *it == 404).await;
     http.get("/v1/workers/silent").await.refused(404, "not-found");
+    assert!(cli(node, "worker ls").await.rows().contains("drained\tsilent, drained"));
     claim(http, "silent", None, 0).await;
     for (worker, wanted) in
         [("busy", "active"), ("drained", "draining"), ("registered", "active"), ("silent", "active")]
@@ -140,4 +141,20 @@ async fn a_declared_capacity_and_a_drain_win_over_a_concurrent_claim() {
     assert_eq!(cluster[1].http.get("/v1/workers/w").await.ok()["automatic"], true);
     cluster.heal().await;
     cluster[1].http.shows("/v1/workers/w", |it| it["automatic"] == false && it["status"] == "draining").await;
+}
+
+#[tokio::test]
+async fn a_drain_of_a_node_covers_the_workers_of_its_host_and_a_vm_without_a_lease() {
+    let mut cluster = Cluster::empty().await;
+    let mut launch = cluster.next("memory");
+    launch.name = "ash".to_owned();
+    cluster.launch(launch.with("--host-report=on")).await;
+    let node = &cluster[0];
+    eventually("the report", async || status(&node.http, "ash").await, |it| it == "active").await;
+    for line in ["queue push q", "vm create a --cpus 1 --memory-mb 1", "vm run a --worker ash --lease 1s"] {
+        cli(node, line).await.ok();
+    }
+    node.http.shows("/v1/vms/a", |vm| vm["host"].is_null()).await;
+    assert!(cli(node, "worker drain ash --wait 0s").await.failed(1).contains("1 VM"));
+    assert!(cli(node, "queue work q --worker named --until-empty -- true").await.failed(4).contains("undrain ash"));
 }

@@ -50,6 +50,10 @@ async fn only_finished_tasks_are_deleted_and_their_ids_can_be_used_again() {
     cli(node, "queue set q --failed-retention 1s").await.ok();
     only_these_stay(http, &["held", "other", "pending"]).await;
 
+    // The refused request copies the old decisions into the new document. A voter removes them.
+    create(http, "other", "cancelled").await;
+    assert!(cli(node, "task retry cancelled").await.failed(5).contains("is pending"));
+    eventually("a clean document", async || http.fields("tasks/cancelled").await, |it| it["state"].is_null()).await;
     for (id, old) in tokens {
         create(http, "other", id).await;
         let new = claim(http, id).await.ok();
@@ -73,6 +77,9 @@ async fn a_member_that_was_cut_off_neither_revives_nor_reruns_a_deleted_task() {
     finish(http, "failed", Some("no disk")).await;
     cluster.agree().await;
     cluster.partition(&[&order[..1], &order[1..]]).await;
+    create(http, "q", "twice").await;
+    finish(http, "twice", None).await;
+    create(absent, "q", "twice").await;
     finish(http, "done", None).await;
     cli(&cluster[order[1]], "queue set q --retention 1s --failed-retention 1s").await.ok();
     only_these_stay(http, &[]).await;
@@ -84,8 +91,10 @@ async fn a_member_that_was_cut_off_neither_revives_nor_reruns_a_deleted_task() {
         claim.status == 404 && retry.status == 404
     };
     eventually("the catch-up", revive, |are_gone| *are_gone).await;
+    let refusal = async || claim(absent, "twice").await.status;
+    eventually("the refusal of the second copy", refusal, |status| [404, 409].contains(status)).await;
     cluster.agree().await;
-    assert_eq!(http.list("tasks").await, []);
+    only_these_stay(http, &[]).await;
 }
 
 #[tokio::test]
@@ -115,6 +124,7 @@ async fn the_failed_tasks_of_a_queue_are_listed_and_retried_together() {
     assert!(http.get("/v1/queues/q").await.ok()["waiting_ms"].is_null());
     assert_eq!(cli(node, "queue retry q").await.ok().trim(), "retried 268 failed tasks of queue q");
     assert!(http.get("/v1/queues/q").await.ok()["waiting_ms"].is_u64());
+    cli(node, "queue retry typo").await.failed(4);
     let queues = cli(node, "queue ls").await.rows();
     assert_eq!(queues, "other\t1 failed\t1d, failed 7d\nq\t1 done, 268 pending\t1d, failed 7d\n");
 }
