@@ -28,6 +28,8 @@ class Network:
         self._servers: dict[int, asyncio.Server] = {}
         self.connections: set[_Connection] = set()
         self.traps: deque[Trap] = deque()
+        # A write without a trap gets this status and body, and reaches no node.
+        self.refusal: tuple[int, str] | None = None
         # The time, the node and the first line of the latest writes.
         self.writes: deque[tuple[float, int, str]] = deque(maxlen=1000)
         # The nodes at which the client has opened a WebSocket.
@@ -107,6 +109,12 @@ class _Connection:
             if data.startswith((b"PUT /", b"PATCH /", b"POST /", b"DELETE /")):
                 self.network.writes.append((time.monotonic(), self.node, data.split(b" HTTP/")[0].decode()))
                 self._trap = self.network.traps.popleft() if self.network.traps else None
+                if self.network.refusal and not self._trap:
+                    status, body = self.network.refusal
+                    head = f"HTTP/1.1 {status} No\r\nconnection: close\r\ncontent-length: {len(body)}"
+                    self.client.write(f"{head}\r\n\r\n{body}".encode())
+                    self.is_mute = True
+                    continue
             match self._trap and self._trap.kind:
                 case "request":
                     return server.write(self._part(data))

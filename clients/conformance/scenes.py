@@ -114,6 +114,19 @@ async def backoff(cluster: Cluster, client: Driver) -> None:
     expect((await client.ok("get", name=f"backoff/{client.name}"))["fields"], {"count": 1}, client.name)
 
 
+async def proxy(cluster: Cluster, client: Driver) -> None:
+    """The error page of a proxy proves nothing about an earlier attempt. A load balancer causes a clear error."""
+    await client.open()
+    client.network.trap("answer")
+    client.network.refusal = 404, "no such backend"
+    await client.fails("outcome-unknown", "put", name=f"proxy/{client.name}", fields={})
+    client.network.refusal = 410, '{"type": "urn:folkmoot:problem:stale-ticket", "detail": "from another node"}'
+    failed = await client.fails("unavailable", "put", name=f"proxy/{client.name}", fields={})
+    assert "exactly one node" in failed["detail"], failed
+    client.network.refusal = None
+    await client.ok("put", name=f"proxy/{client.name}", fields={})
+
+
 async def resume(cluster: Cluster, client: Driver) -> None:
     """At the same node, a subscription continues without a new copy of the state. It reads more than one window."""
     collection, node = f"resume-{client.name}", cluster.nodes[0]
@@ -308,4 +321,4 @@ async def forgotten_client(cluster: Cluster, clients: list[Driver]) -> None:
     expect(await node.documents("forgotten"), {client.name: {"count": 2} for client in clients}, "the counters")
 
 
-OF_ONE_CLIENT = [documents, tokens_and_tls, offline, priorities, backoff, resume, messages, worker]
+OF_ONE_CLIENT = [documents, tokens_and_tls, offline, priorities, backoff, proxy, resume, messages, worker]

@@ -135,7 +135,7 @@ impl SessionError {
     /// True if another node, or a later attempt, may succeed.
     pub(super) fn is_temporary(&self) -> bool {
         match self {
-            Self::Refused(problem) => matches!(problem.status, 408 | 429 | 503) || self.is_stale_ticket(),
+            Self::Refused(problem) => matches!(problem.status, 408 | 429 | 503),
             Self::Unavailable(_) | Self::Untrusted(_) | Self::OutcomeUnknown(_) => true,
             Self::QueueFull { .. } | Self::Invalid(_) => false,
         }

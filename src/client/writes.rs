@@ -22,6 +22,8 @@ use super::{Priority, SessionError};
 /// A write is never repeated later than this. It may have an idempotency key of the caller, and by default, the nodes
 /// forget a key after twice this time.
 const REPEAT_AGE_MAX: Duration = Duration::from_secs(12 * 3_600);
+/// One write gets at most this many new tickets. Only a load balancer makes so many stale.
+const RENEWALS_MAX: usize = 8;
 
 /// The result of a queued write. If you drop it, the write stays in the queue.
 #[derive(Debug)]
@@ -109,15 +111,22 @@ impl Sender {
 
     /// Tries the nodes in turn, until one may have received a write.
     async fn deliver(&mut self) -> WriteResult {
-        let (mut node, mut retry, mut may_renew) = (self.nodes.current(), self.nodes.retry(), true);
+        let (mut node, mut retry, mut renewals) = (self.nodes.current(), self.nodes.retry(), 0);
         loop {
             let error = match self.send_next(node).await {
+                Err(error) if error.is_stale_ticket() => error,
                 Err(error) if error.is_temporary() && !matches!(error, SessionError::OutcomeUnknown(_)) => error,
                 outcome => return outcome,
             };
             self.backlog.send_modify(Backlog::take_back);
-            if may_renew && error.is_stale_ticket() {
-                may_renew = false;
+            if error.is_stale_ticket() {
+                // Take a new id, because a copy of this process may use the old one.
+                (self.ticket, renewals) = (None, renewals + 1);
+                if renewals > RENEWALS_MAX {
+                    let cause =
+                        "refuses its own tickets, so nothing was written: each URL must lead to exactly one node";
+                    return Err(SessionError::Unavailable(format!("{} {cause}", self.nodes.clients[node].api())));
+                }
             } else {
                 node = self.nodes.leave(node);
                 retry.after(error, &self.nodes.seen).await?;
@@ -132,7 +141,8 @@ impl Sender {
         self.backlog.send_modify(|backlog| next = backlog.send_next());
         let request = next.expect("only this task can empty the backlog");
         self.number += 1;
-        let number = format!("{}:{}", self.ticket.as_deref().unwrap_or_default(), self.number);
+        let number =
+            format!("{}:{}:{:x}", self.ticket.as_deref().unwrap_or_default(), self.number, rand::random::<u64>());
         // The wall clock also runs while the host is suspended.
         let since = SystemTime::now();
         let outcome = self.nodes.send(node, &request, self.nodes.clock(), Some(&number)).await;
@@ -170,12 +180,12 @@ async fn repeat(nodes: &Nodes, node: usize, request: &Request, number: &str, sin
     while age() < REPEAT_AGE_MAX {
         // Send a clock, even an empty one. A restarted node then first fetches the writes that it lost.
         let error = match nodes.send(node, request, Some(nodes.clock().unwrap_or_default()), Some(number)).await {
-            // A refusal of the token or of the ticket says nothing about the first attempt.
-            Err(SessionError::Refused(problem)) if matches!(problem.status, 401 | 403 | 410) => {
-                cause = problem.to_string();
+            Err(error) if error.is_temporary() => error,
+            // A refusal of the token or of the ticket says nothing about the first attempt. Nor does that of a proxy.
+            Err(SessionError::Refused(it)) if matches!(it.status, 401 | 403 | 410) || it.code().is_none() => {
+                cause = it.to_string();
                 break;
             }
-            Err(error) if error.is_temporary() => error,
             outcome => return outcome,
         };
         // Giving up early helps only if the next write has another node to go to.

@@ -5,6 +5,7 @@ lost answer, the write is repeated only at the same node. Any other node could b
 """
 
 import asyncio
+import secrets
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -20,6 +21,8 @@ T = TypeVar("T")
 # A write is never repeated later than this, in seconds. It may have an idempotency key of the caller, and by default,
 # the nodes forget a key after twice this time.
 REPEAT_AGE_MAX = 12 * 3600
+# One write gets at most this many new tickets. Only a load balancer makes so many stale.
+RENEWALS_MAX = 8
 
 
 @dataclass(frozen=True)
@@ -88,14 +91,15 @@ class Writes:
 
     async def _deliver(self) -> Answer:
         """Tries the nodes in turn, until one may have received a write."""
-        node, retry, may_renew = self._nodes.current, self._nodes.retry(self._session), True
+        node, retry, renewals = self._nodes.current, self._nodes.retry(self._session), 0
         while True:
             try:
                 await self._prepare(node)
                 # Choose the write only now, because a more urgent one may have come meanwhile.
                 self._backlog.sent = write = self._backlog.first()
                 self._number += 1
-                headers = {**write.request.headers, "folkmoot-write": f"{self._ticket}:{self._number}"}
+                number = f"{self._ticket}:{self._number}:{secrets.token_hex(8)}"
+                headers = {**write.request.headers, "folkmoot-write": number}
                 self._attempt = attempt = _Attempt(node, replace(write.request, headers=headers), time.time())
                 answer = await self._nodes.send_watched(node, attempt.request, self._session.clock)
                 self._confirmed = (node, time.monotonic())
@@ -106,8 +110,12 @@ class Writes:
                 if not is_temporary(error) and not _is_stale(error):
                     raise
                 self._backlog.sent = None
-                if may_renew and _is_stale(error):
-                    may_renew = False
+                if _is_stale(error):
+                    # Take a new id, because a copy of this process may use the old one.
+                    self._ticket, renewals = None, renewals + 1
+                    if renewals > RENEWALS_MAX:
+                        why = "refuses its own tickets, so nothing was written: each URL must lead to exactly one node"
+                        raise Unavailable(f"{self._nodes.urls[node]} {why}") from error
                 else:
                     node = self._nodes.leave(node)
                     await retry.after(error)
@@ -133,11 +141,10 @@ class Writes:
                 return await self._nodes.send_watched(node, attempt.request, self._session.clock or "")
             except FolkmootError as error:
                 cause = str(error)
-                # These refusals say nothing about the first attempt.
-                if _is_stale(error) or (isinstance(error, Refused) and error.status in (401, 403)):
+                if isinstance(error, Refused) and not is_temporary(error):
+                    if _covers_first_attempt(error):
+                        raise
                     break
-                if not is_temporary(error):
-                    raise
                 # Giving up early helps only if the next write has another node to go to.
                 age = time.time() - attempt.since
                 besides = node if age < self._nodes.timeout else None
@@ -153,3 +160,8 @@ class Writes:
 
 def _is_stale(error: FolkmootError) -> bool:
     return isinstance(error, Refused) and error.code == "stale-ticket"
+
+
+def _covers_first_attempt(refusal: Refused) -> bool:
+    """A refusal of the token or of the ticket says nothing about the first attempt. Nor does that of a proxy."""
+    return refusal.status not in (401, 403, 410) and str(refusal.problem.get("type")).startswith("urn:folkmoot:")

@@ -51,3 +51,16 @@ def test_a_subscription_ends_if_the_library_refuses_an_event(nodes: list[str], m
 
     monkeypatch.setattr("folkmoot_client.subscription.EVENT_BYTES_MAX", 1_000)
     asyncio.run(main())
+
+
+def test_the_copies_of_a_forked_client_lose_no_write(nodes: list[str]) -> None:
+    async def main() -> None:
+        async with Client(nodes[0]) as parent, Client(nodes[0]) as child:
+            increment = [{"field": "n", "incr": 1}]
+            await parent.patch("forked/a", increment, upsert=True)
+            child._writes._ticket, child._writes._number = parent._writes._ticket, parent._writes._number
+            for client in (parent, child, child, parent):
+                await client.patch("forked/a", increment)
+            assert (document := await parent.get("forked/a")) and document.fields == {"n": 5}
+
+    asyncio.run(main())

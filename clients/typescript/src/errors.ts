@@ -34,9 +34,14 @@ export class LockLost extends FolkmootError {}
 /** Too many writes wait for a node. This write will not be sent. */
 export class QueueFull extends FolkmootError {}
 
+/** True if no other node and no later attempt can succeed. */
+export function isFinal(refused: Refused): boolean {
+  return ![408, 429, 503].includes(refused.status);
+}
+
 /** Returns the error if another node, or a later attempt, may succeed. Throws any other error. */
 export function temporary(error: unknown): FolkmootError {
-  if (error instanceof Refused ? [408, 429, 503].includes(error.status) : error instanceof FolkmootError) {
+  if (error instanceof Refused ? !isFinal(error) : error instanceof FolkmootError) {
     return error as FolkmootError;
   }
   throw error;

@@ -4,7 +4,7 @@
 // lost answer, the write is repeated only at the same node. Any other node could be on the other side of a partition.
 
 import { Backlog, Write } from "./backlog.js";
-import { OutcomeUnknown, Refused, Unavailable, temporary } from "./errors.js";
+import { OutcomeUnknown, Refused, Unavailable, isFinal, temporary } from "./errors.js";
 import type { Priority } from "./messages.js";
 import { type Answer, CLOCK, type Nodes, type Request, SILENCE_MS_MAX, request } from "./nodes.js";
 import type { Session } from "./retry.js";
@@ -14,6 +14,8 @@ import type { Session } from "./retry.js";
  * forget a key after twice this time.
  */
 const REPEAT_AGE_MS_MAX = 12 * 3_600_000;
+/** One write gets at most this many new tickets. Only a load balancer makes so many stale. */
+const RENEWALS_MAX = 8;
 
 interface Attempt {
   node: number;
@@ -70,13 +72,14 @@ export class Writes {
   /** Tries the nodes in turn, until one may have received a write. */
   private async deliver(): Promise<Answer> {
     const retry = this.nodes.retry(this.nodes.closing.signal, this.session);
-    for (let node = this.nodes.current, mayRenew = true; !this.nodes.isClosed; ) {
+    for (let node = this.nodes.current, renewals = 0; !this.nodes.isClosed; ) {
       let attempt: Attempt | undefined;
       try {
         await this.prepare(node);
         // Choose the write only now, because a more urgent one may have come meanwhile.
         const { request } = (this.backlog.sent = this.backlog.first());
-        const headers = { ...request.headers, "folkmoot-write": `${this.ticket}:${++this.number}` };
+        const nonce = crypto.getRandomValues(new Uint32Array(2)).join("-");
+        const headers = { ...request.headers, "folkmoot-write": `${this.ticket}:${++this.number}:${nonce}` };
         attempt = { node, request: { ...request, headers }, since: Date.now() };
         const answer = await this.nodes.sendWatched(node, attempt.request, this.session.clock);
         this.confirmed = { node, atMs: performance.now() };
@@ -85,8 +88,13 @@ export class Writes {
         if (attempt && error instanceof OutcomeUnknown) return await this.repeat(attempt);
         const failure = isStale(error) ? (error as Refused) : temporary(error);
         this.backlog.sent = undefined;
-        if (mayRenew && isStale(error)) {
-          mayRenew = false;
+        if (isStale(error)) {
+          // Take a new id, because a copy of this process may use the old one.
+          this.ticket = undefined;
+          if (++renewals > RENEWALS_MAX) {
+            const why = "refuses its own tickets, so nothing was written: each URL must lead to exactly one node";
+            throw new Unavailable(`${this.nodes.urls[node]} ${why}`, { cause: error });
+          }
         } else {
           node = this.nodes.leave(node);
           await retry.after(failure);
@@ -116,8 +124,7 @@ export class Writes {
         return await this.nodes.sendWatched(node, request, this.session.clock ?? "");
       } catch (error) {
         cause = error;
-        // These refusals say nothing about the first attempt.
-        if (isStale(error) || (error instanceof Refused && [401, 403].includes(error.status))) break;
+        if (error instanceof Refused && isFinal(error) && !coversFirstAttempt(error)) break;
         const [failure, ageMs] = [temporary(error), Date.now() - since];
         // Giving up early helps only if the next write has another node to go to.
         const besides = ageMs < this.nodes.timeoutMs ? node : undefined;
@@ -136,4 +143,9 @@ export class Writes {
 
 function isStale(error: unknown): boolean {
   return error instanceof Refused && error.code === "stale-ticket";
+}
+
+/** A refusal of the token or of the ticket says nothing about the first attempt. Nor does that of a proxy. */
+function coversFirstAttempt({ status, problem }: Refused): boolean {
+  return ![401, 403, 410].includes(status) && String(problem.type).startsWith("urn:folkmoot:");
 }

@@ -108,8 +108,9 @@ impl KeyUse {
             "in": "header",
             "description": "`TICKET:NUMBER`, with a ticket from this node's `/v1/ticket`. Send one write at a time, \
                             each with a higher number. A repeat of the last write changes nothing, and gets the first \
-                            answer. The node ignores this header if the request has an Idempotency-Key.",
-            "schema": { "type": "string", "pattern": "^[0-9a-f]{1,16}(-[0-9a-f]{1,16}){3}:[0-9]{1,19}$" },
+                            answer. A program that may be forked adds `:NONCE`, a random text for each write. \
+                            The node ignores this header if the request has an Idempotency-Key.",
+            "schema": { "type": "string", "pattern": "^[0-9a-f]{1,16}(-[0-9a-f]{1,16}){3}:[0-9]{1,19}(:[!-~]*)?$" },
         }));
         described["responses"]["200"]["headers"]["Idempotent-Replayed"] = json!({
             "description": "Present if an earlier request with this key or number made the write.",
@@ -146,12 +147,11 @@ impl Operation {
         };
         let head = self.head_of(&asked);
         let body = asked.received().map_or(&[][..], |received| received.bytes());
-        let request = [head.as_bytes(), body];
         asked.node = if asked.headers.contains_key(KEY) {
-            with_key(&asked.node, scope(&asked), &key_of(&asked.headers)?, &request)?
+            with_key(&asked.node, scope(&asked), &key_of(&asked.headers)?, &[head.as_bytes(), body])?
         } else {
-            let (ticket, number) = number_of(&asked.headers)?;
-            with_number(&asked.node, scope(&asked), ticket, number, &request)?
+            let (ticket, number, nonce) = number_of(&asked.headers)?;
+            with_number(&asked.node, scope(&asked), ticket, number, &[head.as_bytes(), body, nonce.as_bytes()])?
         };
         let req = Arc::new(asked);
         match run_once(&req.node, req.durability(), (self.handler)(req.clone())).await? {
@@ -191,11 +191,13 @@ fn key_of(headers: &HeaderMap) -> HandlerResult<IdempotencyKey> {
     String::from_utf8_lossy(value.as_bytes()).parse::<IdempotencyKey>().map_err(|error| refuse(&error.to_string()))
 }
 
-fn number_of(headers: &HeaderMap) -> HandlerResult<(Ticket, u64)> {
+/// The nonce tells equal writes apart, if a process was copied together with its ticket and its number.
+fn number_of(headers: &HeaderMap) -> HandlerResult<(Ticket, u64, &str)> {
     let parse = || {
         let mut values = headers.get_all(WRITE).iter();
         let (ticket, number) = values.next().filter(|_| values.next().is_none())?.to_str().ok()?.split_once(':')?;
-        Some((ticket.parse().ok()?, number.parse().ok()?))
+        let (number, nonce) = number.split_once(':').unwrap_or((number, ""));
+        Some((ticket.parse().ok()?, number.parse().ok()?, nonce))
     };
     let detail = "give Folkmoot-Write once, as TICKET:NUMBER with a ticket from this node; nothing was written";
     parse().ok_or_else(|| Problem::new(Kind::BadTicket, detail))
@@ -206,7 +208,7 @@ impl From<IdempotencyError> for Problem {
         let kind = match error {
             IdempotencyError::Write(error) => return error.into(),
             IdempotencyError::Address(error) => return error.into(),
-            IdempotencyError::Reused | IdempotencyError::Numbered(Refusal::Reused) => Kind::IdempotencyKeyReused,
+            IdempotencyError::Reused => Kind::IdempotencyKeyReused,
             IdempotencyError::Numbered(Refusal::CatchingUp) => Kind::NotReady,
             IdempotencyError::Numbered(_) => Kind::StaleTicket,
             IdempotencyError::Full(_) | IdempotencyError::ShareUsed(_) => Kind::Busy,

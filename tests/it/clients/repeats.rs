@@ -45,7 +45,9 @@ async fn a_number_counts_once_and_only_at_the_node_of_its_ticket() {
         assert!(replies.iter().all(|reply| reply.ok()["dot"] == replies[0].ok()["dot"]));
     }
     assert!(incr(node, &first, 1).await.refused(410, "stale-ticket").contains("later write"));
-    incr_with(node, &format!("{first}:2"), 5, &[]).await.refused(422, "idempotency-key-reused");
+    incr_with(node, &format!("{first}:2"), 5, &[]).await.refused(410, "stale-ticket");
+    // A copy of the client makes an equal write with the same number. It must not get the receipt of the original.
+    incr_with(node, &format!("{first}:2:copy"), 1, &[]).await.refused(410, "stale-ticket");
     incr_with(node, &first, 1, &[]).await.refused(400, "bad-ticket");
     let forged = format!("ffffffffffffffff-{}", first.split_once('-').unwrap().1);
     incr(node, &forged, 1).await.refused(410, "stale-ticket");
