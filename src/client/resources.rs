@@ -98,6 +98,9 @@ resources! {
         renew[id](token: u64) -> VmRun = PUT "/v1/vms/{id}/run" FencingToken { token };
         /// Reports that a VM has stopped, and ends its lease.
         stop[id](request: &VmStopRequest) -> VmStopped = DELETE "/v1/vms/{id}/run" request;
+        /// Reads a VM for its supervisor or a standby, and shows that this worker is alive.
+        heartbeat[id](worker: &str, host: &str) -> Vm
+            = POST "/v1/vms/{id}/heartbeat" json!({ "worker": worker, "host": host });
         /// Orders the supervisor to stop a VM, and lets no worker run it.
         keep_stopped[id] -> Vm = POST "/v1/vms/{id}/stop";
         /// Ends the order to stop a VM.

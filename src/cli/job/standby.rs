@@ -15,6 +15,7 @@ use folkmoot_terminal::output::Output;
 
 use super::holder::{FENCING_TOKEN, VM, WORKER};
 use super::processes::with_variables;
+use crate::config::host_name;
 
 /// The pause between two reads of the VM. A migration waits for two reads. 500 supervisors cause 1,000 reads a second.
 pub const LOOK: Duration = Duration::from_millis(500);
@@ -26,6 +27,11 @@ const TARGET_TIME_MIN: Duration = Duration::from_secs(5);
 /// The variables of a VM's command. They also identify its processes after the death of supervisor and guard.
 pub fn marks(id: &str, worker: &str, token: u64) -> [(&'static str, String); 3] {
     [(VM, id.to_owned()), (WORKER, worker.to_owned()), (FENCING_TOKEN, token.to_string())]
+}
+
+/// Reads the VM. This also lists the worker, so that an operator can drain it, or migrate a VM to it.
+pub async fn look(client: Client, id: &str, worker: &str) -> Result<Vm, folkmoot_client::Error> {
+    client.vms().heartbeat(id, worker, &host_name()).await
 }
 
 /// All times are boot times.
@@ -72,7 +78,7 @@ impl<'a> Standby<'a> {
 
     async fn attempt(&mut self, is_last: bool) -> Result<Holding<'a>, Error> {
         let Self { nodes, id, lease, .. } = *self;
-        let vm = nodes.each(DECISION_TIME, |client: Client| async move { client.vms().get(id).await }).await?;
+        let vm = nodes.each(DECISION_TIME, |client| look(client, id, self.worker)).await?;
         let is_host = vm.host.as_deref() == Some(self.worker);
         // A lease of this worker must run out first: it may belong to another supervisor with the same name.
         if !is_host {

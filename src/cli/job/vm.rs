@@ -21,7 +21,7 @@ use super::holder::{Job, REPORT_TIME, cannot_start, check_lease};
 use super::lock::{NOT_STARTED, STOPPED, UNKNOWN, exit_with};
 use super::processes::{has_terminal, reap_orphans};
 use super::protocol::{Ending, Order};
-use super::standby::{LOOK, Standby, marks};
+use super::standby::{LOOK, Standby, look, marks};
 use crate::config::host_name;
 
 /// After its VM has ended, a standby pauses, so that the other standbys come first.
@@ -214,7 +214,7 @@ impl Supervisor<'_> {
         let id = self.args.id.as_str();
         loop {
             sleep(LOOK).await;
-            let read = self.nodes.once(DECISION_TIME, |client| async move { client.vms().get(id).await }).await;
+            let read = self.nodes.once(DECISION_TIME, |client| look(client, id, &self.worker)).await;
             // A node that is behind can still show an order for an earlier run.
             match read.ok().filter(|vm| vm.running_under.get(&self.worker) == Some(&token)) {
                 Some(Vm { keep_stopped: true, .. }) => return "somebody has run `folkmoot vm stop`".to_owned(),

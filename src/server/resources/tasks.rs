@@ -170,7 +170,7 @@ async fn claim(req: ApiRequest, TaskClaimRequest { worker, lease_ms }: TaskClaim
     Ok(claimed(claim))
 }
 
-fn note_contact(req: &ApiRequest, worker: &str, host: Option<&str>) {
+pub(super) fn note_contact(req: &ApiRequest, worker: &str, host: Option<&str>) {
     let may_write = req.caller.has_document(&format!("{}/{worker}", workers::COLLECTION));
     note_worker(&req.node, Contact { worker, host, may_write });
 }

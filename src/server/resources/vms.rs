@@ -8,10 +8,11 @@ use folkmoot_contract::{
 };
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::vms;
-use folkmoot_fleet::vms::{Migration, VmCaller, VmSpec};
+use folkmoot_fleet::vms::{Migration, VmCaller, VmSpec, check_worker};
 use folkmoot_node::{Grant, Receipt, VmsError};
 
 use super::locks::left_ms;
+use super::tasks::note_contact;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
@@ -23,6 +24,16 @@ static SEARCH: Parameter = Parameter::text("search", ID_BYTES_MAX, "Only VMs who
 const WRITES: &[&[Kind]] = &[OF_WRITES, &[Kind::NotFound, Kind::BadVm, Kind::Frozen, Kind::DoesNotFit]];
 const DECIDES: &[&[Kind]] =
     &[OF_WRITES, OF_QUORUMS, &[Kind::NotFound, Kind::BadVm, Kind::Drained, Kind::Held, Kind::NotHolder, Kind::Frozen]];
+
+/// Shows that a supervisor runs a VM, or waits for it.
+#[derive(Debug, serde::Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct VmHeartbeat {
+    /// The worker of the supervisor.
+    worker: String,
+    /// The name of its host. A drain of the host also drains this worker, unless it is registered.
+    host: String,
+}
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/vms", "listVms", list)
@@ -66,6 +77,10 @@ pub(crate) fn operations(api: &mut Operations) {
              the lease runs out by itself. If a supervisor has the lease, a report of anybody else only orders a stop.",
         )
         .problems_of(DECIDES);
+    api.on("POST /v1/vms/{id}/heartbeat", "beatVm", heartbeat)
+        .needs(Role::Write, Subject::Item(vms::COLLECTION))
+        .says("Shows a VM to its supervisor or a standby. Adds the worker, or renews its heartbeat. Renews no lease.")
+        .problems(&[Kind::NotFound, Kind::BadVm]);
     api.on("POST /v1/vms/{id}/stop", "keepVmStopped", keep_stopped)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .says("Orders the supervisor to stop the VM, and lets no worker run it. Does not wait. A quorum decides.")
@@ -144,6 +159,13 @@ async fn stop(req: ApiRequest, VmStopRequest { worker, token, supervisor }: VmSt
     Ok(VmStopped { released: cause.is_none(), cause })
 }
 
+async fn heartbeat(req: ApiRequest, VmHeartbeat { worker, host }: VmHeartbeat) -> HandlerResult<Vm> {
+    check_worker(&worker).and(check_worker(&host)).map_err(VmsError::from)?;
+    let vm = req.node.vms().status(req.name())?;
+    note_contact(&req, &worker, Some(&host));
+    Ok(vm)
+}
+
 async fn keep_stopped(req: ApiRequest) -> HandlerResult<Vm> {
     req.wait_for_others().await?;
     req.node.vms().keep_stopped(req.name(), true).await?;
@@ -158,6 +180,14 @@ async fn start(req: ApiRequest) -> HandlerResult<Vm> {
 
 async fn migrate(req: ApiRequest, VmMigration { token, to }: VmMigration) -> HandlerResult<Migration> {
     req.wait_for_others().await?;
+    check_worker(&to).map_err(VmsError::from)?;
+    // A supervisor would stop the VM at once.
+    let vm = req.node.vms().get(req.name())?;
+    let is_supervised = vm.host.as_ref().is_some_and(|host| vm.supervised_on.contains(host));
+    if is_supervised && !req.node.workers().get(&to).is_ok_and(|worker| worker.alive) {
+        let advice = "check the name with `folkmoot worker ls`, and start a standby there; nothing was changed";
+        return Err(Problem::new(Kind::BadVm, format!("worker `{to}` is unknown or silent: {advice}")));
+    }
     Ok(req.node.vms().migrate(req.name(), token, &to).await?)
 }
 

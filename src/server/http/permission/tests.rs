@@ -29,7 +29,7 @@ const WRITE: &str = "addService removeService \
     releaseCacheLease publishWorkerMetrics updateQueue retryQueue \
     putDocument patchDocument deleteDocument writeBatch importDocuments restoreDocuments \
     resolveConflict acquireLock renewLock releaseLock createVm runVm renewVm stopVm migrateVm growVmDisk snapshotVm \
-    keepVmStopped startVm \
+    keepVmStopped startVm beatVm \
     createTask claimTask renewTask giveTaskBack startTask progressTask completeTask failTask cancelTask retryTask \
     pushTask claimFromQueue joinAgent changeAgent leaveAgent registerWorker updateWorker leaveWorker \
     heartbeatWorker drainWorker undrainWorker setCapacity place releasePlacement giveBackCapacity addKnowledge";

@@ -117,13 +117,15 @@ async fn a_stop_waits_for_the_guest_and_lasts_until_a_start() {
 #[tokio::test]
 async fn a_standby_takes_a_vm_that_its_target_leaves_free_unless_it_is_drained() {
     let site = Site::new("moves").await;
-    site.cli("worker register oak --cpus 1 --memory-mb 1").await.ok();
-    site.cli("worker drain oak").await.ok();
+    site.cli("worker register idle --cpus 1 --memory-mb 1").await.ok();
     let mut ash = site.supervisor("ash", GUEST, "starts").await;
     let oak = site.supervisor("oak --wait 10m", GUEST, "ash has VM").await;
-    site.cli("vm migrate ID --to nobody").await.ok();
+    site.cli("worker drain oak").await.ok();
+    site.cli("vm migrate ID --to oak").await.failed(5);
+    assert!(site.cli("vm migrate ID --to typo").await.failed(2).contains("unknown or silent"));
+    site.cli("vm migrate ID --to idle").await.ok();
     ash.ended().await.ok();
-    says(&oak, "moves to nobody").await;
+    says(&oak, "moves to idle").await;
     says(&oak, "is drained").await;
     assert!(!site.has_guest());
     site.cli("worker undrain oak").await.ok();
