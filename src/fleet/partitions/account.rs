@@ -57,7 +57,7 @@ pub struct Partition {
     pub observations: Vec<ObservationSummary>,
     /// The conflicts between the sides, up to a limit.
     #[serde(skip)]
-    pub disputed: Vec<ConflictRef>,
+    pub examples: Vec<ConflictRef>,
 }
 
 /// The number of documents, and a sorted list of their names. The list may be incomplete.
@@ -162,7 +162,7 @@ impl Partition {
         let owned = |nodes: BTreeSet<&str>| nodes.into_iter().map(str::to_owned).collect::<Vec<String>>();
         let silent = owned(lost.difference(&observers).copied().collect());
         let WidestSplit { sides, one_way, apart_within } = WidestSplit::of(&told);
-        let disputed: BTreeSet<ConflictRef> = all().flat_map(|told| told.disputed.iter().cloned()).collect();
+        let examples: BTreeSet<ConflictRef> = all().flat_map(|told| told.examples.iter().cloned()).collect();
         Self {
             id: told.first().map(|told| told.id.clone()).unwrap_or_default(),
             from_ms: all().map(|told| told.from_ms).min().unwrap_or_default(),
@@ -176,11 +176,11 @@ impl Partition {
             diverged: Counted::of(all().map(|told| (told.both, &told.diverged))),
             work: Counted::of(all().map(|told| (told.work, &told.work_names))),
             locks: locks(all()),
-            conflict_count: all().map(|told| told.conflicts).max().unwrap_or_default().max(disputed.len() as u64),
+            conflict_count: all().map(|told| told.conflicts).max().unwrap_or_default().max(examples.len() as u64),
             conflicts: Vec::new(),
             names: BTreeMap::new(),
             observations: told,
-            disputed: disputed.into_iter().take(NAMES_MAX).collect(),
+            examples: examples.into_iter().take(NAMES_MAX).collect(),
         }
     }
 
@@ -261,7 +261,7 @@ mod tests {
             work_names: Vec::new(),
             locks: Vec::new(),
             conflicts: 0,
-            disputed: Vec::new(),
+            examples: Vec::new(),
         };
         (format!("{from_ms:013}-{by}"), observation)
     }

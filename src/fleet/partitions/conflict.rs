@@ -44,11 +44,11 @@ pub struct PartitionConflict {
 
 impl PartitionConflict {
     /// Describes the conflict from this node's replicated state.
-    pub fn of(disputed: &ConflictRef, replica: &Replica) -> Self {
-        let ConflictRef { id, document, field } = disputed.clone();
+    pub fn of(reference: &ConflictRef, replica: &Replica) -> Self {
+        let ConflictRef { id, document, field } = reference.clone();
         let mut reported =
             Self { id, document, field, status: WRITTEN.to_owned(), by: None, policy: None, value: None };
-        match replica.conflicts().get(&disputed.id) {
+        match replica.conflicts().get(&reference.id) {
             Some(conflict) => reported.take_listed(conflict),
             None => reported.take_noted(replica),
         }
@@ -89,8 +89,8 @@ mod tests {
         world.put(0, "conflicts/c1", note("resolved"));
         world.put(0, "conflicts/c2", note("reopened"));
         let told = ["c1", "c2"].map(|id| {
-            let disputed = ConflictRef { id: id.to_owned(), document: "vms/7".to_owned(), field: None };
-            let reported = PartitionConflict::of(&disputed, world.replica(0));
+            let reference = ConflictRef { id: id.to_owned(), document: "vms/7".to_owned(), field: None };
+            let reported = PartitionConflict::of(&reference, world.replica(0));
             (reported.by.unwrap_or_default(), reported.value)
         });
         assert_eq!(told, [("ada".to_owned(), Some(json!("ash"))), ("bob".to_owned(), None)]);

@@ -30,7 +30,7 @@ pub fn partitions(replica: &Replica) -> Vec<Partition> {
     for partition in &mut partitions {
         partition.tell_names(|node| Some(replica.members().get(node)?.name.clone()));
         partition.conflicts =
-            partition.disputed.iter().map(|disputed| PartitionConflict::of(disputed, replica)).collect();
+            partition.examples.iter().map(|example| PartitionConflict::of(example, replica)).collect();
     }
     partitions
 }

@@ -41,7 +41,7 @@ pub struct Cuts {
 /// A conflict, as it was when this node found it.
 #[derive(Debug)]
 pub(super) struct Found {
-    pub disputed: ConflictRef,
+    pub reference: ConflictRef,
     /// The documents of the conflict, at most [`NAMES_MAX`].
     pub documents: Vec<String>,
 }
@@ -90,7 +90,7 @@ impl Found {
         let documents = std::iter::once(&conflict.document).chain(&conflict.others);
         Self {
             documents: documents.take(NAMES_MAX).cloned().collect(),
-            disputed: ConflictRef {
+            reference: ConflictRef {
                 id: conflict.id.clone(),
                 document: conflict.document.clone(),
                 field: conflict.field.clone(),

@@ -48,7 +48,7 @@ pub struct Observation {
     /// The number of conflicts between the writes of the two sides.
     pub conflicts: u64,
     /// The conflicts between the sides, up to a limit.
-    pub disputed: Vec<ConflictRef>,
+    pub examples: Vec<ConflictRef>,
 }
 
 /// A member that could not be reached.
@@ -109,7 +109,7 @@ impl Observation {
             && short(told.diverged.len())
             && short(told.work_names.len())
             && short(told.locks.len())
-            && short(told.disputed.len());
+            && short(told.examples.len());
         fits.then_some(told)
     }
 }
@@ -149,7 +149,7 @@ mod tests {
             work_names: vec!["vms/1".into()],
             locks: vec![Moved { name: "vms/1".into(), token: 4 }],
             conflicts: 1,
-            disputed: vec![ConflictRef { id: "c".into(), document: "vms/1".into(), field: None }],
+            examples: vec![ConflictRef { id: "c".into(), document: "vms/1".into(), field: None }],
         }
     }
 

@@ -113,7 +113,7 @@ impl Replica {
         let changed = cuts.changed();
         let both: Names = changed.here.intersection(&changed.there).cloned().collect();
         let (work, work_names) = self.work(&changed);
-        let (conflicts, disputed) = self.disputed(&changed, &both);
+        let (conflicts, examples) = self.conflicts_between(&changed, &both);
         Observation {
             observer: self.id.node.to_string(),
             from_ms: lost.iter().map(|lost| lost.from_ms).min().unwrap_or(now.wall_ms),
@@ -129,7 +129,7 @@ impl Replica {
             work_names,
             locks: self.locks_moved(),
             conflicts,
-            disputed,
+            examples,
             lost,
         }
     }
@@ -161,7 +161,7 @@ impl Replica {
 
     /// Counts the conflicts between the writes of the two sides, and returns some of them. This includes conflicts that
     /// were resolved since the sides met again.
-    fn disputed(&self, changed: &Changed, both: &Names) -> (u64, Vec<ConflictRef>) {
+    fn conflicts_between(&self, changed: &Changed, both: &Names) -> (u64, Vec<ConflictRef>) {
         let Changed { here, there } = changed;
         let has = |side: &Names, found: &Found| found.documents.iter().any(|name| side.contains(name.as_str()));
         let between = |found: &Found| match &found.documents[..] {
@@ -170,8 +170,8 @@ impl Replica {
         };
         let within = both.iter().flat_map(|name| self.conflicts.of(name)).map(|conflict| &**conflict);
         let across = self.conflicts.iter().filter(|conflict| !conflict.others.is_empty());
-        let listed = within.chain(across).map(Found::of).filter(between).map(|found| found.disputed);
-        let settled = self.cuts.found.values().filter(|found| between(found)).map(|found| found.disputed.clone());
+        let listed = within.chain(across).map(Found::of).filter(between).map(|found| found.reference);
+        let settled = self.cuts.found.values().filter(|found| between(found)).map(|found| found.reference.clone());
         let all: BTreeMap<String, ConflictRef> = listed.chain(settled).map(|found| (found.id.clone(), found)).collect();
         (all.len() as u64, all.into_values().take(NAMES_MAX).collect())
     }

@@ -63,7 +63,7 @@ fn each_node_reports_the_lost_members_and_the_changes_of_both_sides() {
         (first.diverged, first.work_names),
         (vec!["tasks/1".into()], ["tasks/1", "tasks/2", "tasks/3"].map(String::from).into())
     );
-    assert_eq!((first.conflicts, first.disputed[0].document.as_str()), (1, "tasks/1"));
+    assert_eq!((first.conflicts, first.examples[0].document.as_str()), (1, "tasks/1"));
     assert_eq!(told(&world, 0), told(&world, 4));
 }
 
@@ -87,7 +87,7 @@ fn the_report_includes_conflicts_that_are_already_resolved() {
     world.settle();
     assert!((0..3).all(|node| world.replica(node).conflicts().iter().next().is_none()));
     let first = told(&world, 2).into_iter().find(|told| told.both == 1).unwrap();
-    assert_eq!((first.conflicts, first.disputed[0].id.as_str()), (1, conflict.as_str()));
+    assert_eq!((first.conflicts, first.examples[0].id.as_str()), (1, conflict.as_str()));
 }
 
 #[test]
