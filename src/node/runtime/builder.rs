@@ -59,6 +59,7 @@ pub struct Builder {
     alerts: crate::AlertSettings,
     custom_resolvers: CustomResolvers,
     restore: Option<Vec<Vec<u8>>>,
+    limits: Limits,
 }
 
 impl Node {
@@ -93,6 +94,9 @@ impl Node {
             alerts: crate::AlertSettings::default(),
             custom_resolvers: CustomResolvers::default(),
             restore: None,
+            // A catch-up stalls if no complete chunk arrives for 3 s. Our transport delivers blocks of up to 64 KiB.
+            // The core's default chunk of 64 KiB can need two blocks, which takes too long on a slow link.
+            limits: Limits { chunk_bytes: 16 << 10, chunks_unacked: 32, ..Limits::default() },
         }
     }
 }
@@ -411,9 +415,7 @@ impl Builder {
             disk_id: dir.map_or(0, |dir| disk_id(dir.path())),
             max_clock_skew_ms: self.max_clock_skew_ms,
             replace_voters_after_ms: u64::try_from(self.replace_voters_after.as_millis()).unwrap_or(u64::MAX),
-            // A catch-up stalls if no complete chunk arrives for 3 s. Our transport delivers blocks of up to 64 KiB.
-            // The core's default chunk of 64 KiB can need two blocks, which takes too long on a slow link.
-            limits: Limits { chunk_bytes: 16 << 10, chunks_unacked: 32, ..Limits::default() },
+            limits: self.limits,
             hooks: Hooks::default(),
             custom_resolvers: self.custom_resolvers.clone(),
             region: self.region.clone(),
@@ -498,6 +500,41 @@ impl Node {
         let Some(net) = &self.inner.effects.net else { return };
         if !self.inner.wait_until(WAIT, || net.listen_addresses().len() >= wanted).await {
             tracing::warn!("a listener has no address yet; this node announces it later");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn until_reached(node: &Node, voters: usize) {
+        let reached = || node.inner.replica.read().voters_reached();
+        let mut due = tokio::time::interval(Duration::from_millis(20));
+        let waiting = async { while reached() != (voters, 5) && node.tick(&mut due).await {} };
+        assert!(tokio::time::timeout(Duration::from_secs(60), waiting).await.is_ok(), "{:?}", reached());
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn without_a_full_mesh_a_member_gets_its_links_to_all_voters_back() {
+        let mut nodes: Vec<Node> = Vec::new();
+        for number in 0..10 {
+            let region = if number < 5 { "west" } else { "east" };
+            let mut builder = Node::builder().name(format!("n{number}")).region(region).listen("127.0.0.1:0");
+            builder.limits.mesh_members = 2;
+            if let Some(net) = nodes.first().and_then(|first| first.inner.effects.net.as_ref()) {
+                builder = builder.join(net.listen_addresses()[0].to_string());
+            }
+            nodes.push(builder.start().await.unwrap());
+        }
+        for node in &nodes {
+            until_reached(node, 5).await;
+        }
+        for node in nodes.iter().filter(|node| !node.inner.replica.read().ballots().is_voter(&node.id())) {
+            node.chaos().set_blocked(nodes.iter().map(Node::id));
+            until_reached(node, 0).await;
+            node.chaos().set_blocked([]);
+            until_reached(node, 5).await;
         }
     }
 }

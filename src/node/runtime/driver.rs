@@ -250,10 +250,12 @@ impl Inner {
     /// dialling them. The transport dials the other members only while this node has no link at all.
     pub fn write_book(&self, replica: &Replica) {
         let Some(net) = &self.effects.net else { return };
-        let wanted = replica.wanted_links();
+        // Every member needs a link to each voter. Only the node with the smaller id opens it, so both must want it.
+        let (wanted, is_voter) = (replica.wanted_links(), replica.ballots().is_voter(&self.id.node));
         let members = replica.members().iter().filter(|(id, member)| !member.left && **id != self.id.node);
-        let (book, spared): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            members.map(|(id, member)| (*id, member.addresses.clone())).partition(|(id, _)| wanted.contains(id));
+        let (book, spared): (BTreeMap<_, _>, BTreeMap<_, _>) = members
+            .map(|(id, member)| (*id, member.addresses.clone()))
+            .partition(|(id, _)| is_voter || wanted.contains(id));
         net.set_book(book);
         net.set_spared(spared.into_keys().collect());
     }
