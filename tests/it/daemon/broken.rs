@@ -62,7 +62,7 @@ async fn a_hung_disk_is_reported_until_it_answers_and_a_freeze_is_not() {
         let list = node.http.get("/v1/alerts").await.ok();
         let alert = list["alerts"].as_array().unwrap().iter().find(|alert| alert["kind"] == "storage_failed").unwrap();
         assert!(alert["text"].as_str().unwrap().contains(cause), "{alert}");
-        assert_eq!(list["health"]["score"], 80);
+        assert_eq!(list["health"]["score"], 86);
         assert!(node.http.put("notes/b", json!({})).await.refused(500, "storage").contains("nothing was written"));
     }
     // The commit of this node is as old as the others, but the node has waited for only a second.
@@ -93,7 +93,7 @@ async fn a_hung_disk_does_not_keep_a_stopped_node_alive() {
     })
     .await;
     node.signal(rustix::process::Signal::TERM);
-    assert!(node.ended(Duration::from_secs(30)).await.is_some());
+    assert_eq!(node.ended(Duration::from_secs(30)).await, Some(1), "the last writes are not saved");
 }
 
 /// Starts a node that panics in this task, or in the step that creates this document.
