@@ -4,6 +4,7 @@ set shell := ["bash", "-cu"]
 
 # Runs integration tests, also the ignored ones, with the tools of `just install`.
 it := "source .ci/env && cargo test --locked --test it -- --include-ignored --nocapture"
+with_consul := "source .ci/env && PATH=$CI_TOOLS/consul/bin:$PATH python3 -B"
 
 default:
     @just --list
@@ -89,6 +90,15 @@ scale:
 crash rounds="20":
     export FOLKMOOT_CRASH_ROUNDS={{rounds}} FOLKMOOT_KILL_ROUNDS={{rounds}}; {{it}} storage::
 
+# Let a new node join this many MiB of documents. The default needs 10 GB of memory and 40 GB of disk.
+large-join mib="3072":
+    FOLKMOOT_JOIN_MIB={{mib}} cargo test --release --test it -- --ignored --nocapture without_a_second_copy
+
+# Compare a new cluster with one that has seen many starts. Then simulate 100,000 starts, and the return of an old disk.
+ageing starts="100000":
+    FOLKMOOT_STARTS={{starts}} cargo test --release --locked --test it -- --ignored --nocapture ageing::the_costs
+    cargo run --release -- sim run simulations/scale/hundred-thousand-starts.toml
+
 # Run a nightly job on three hosts, with kills, pauses and partitions. No night may run twice.
 nights count="100" seed="1":
     FOLKMOOT_NIGHTS={{count}} FOLKMOOT_SEED={{seed}} cargo test --locked --test it -- --nocapture jobs::nights
@@ -105,8 +115,12 @@ s3:
 lab *args:
     cargo build --release
     for scenario in simulations/locks-are-fenced.toml simulations/split-brain-heals.toml simulations/networks-of-all-shapes.toml simulations/restored-disk.toml \
-        simulations/crashes-lose-nothing-acknowledged.toml simulations/members-come-and-go.toml simulations/chaos/*.toml; do \
+        simulations/crashes-lose-nothing-acknowledged.toml simulations/members-come-and-go.toml simulations/hosts-behind-nat.toml simulations/thin-links-*.toml simulations/chaos/*.toml; do \
         cargo run --release -- chaos "$scenario" {{args}} || exit 1; done
+
+# Join a cluster over a link of 128 kbit/s that breaks every minute. Needs root, and about ten minutes.
+thin kilobytes="5000":
+    FOLKMOOT_THIN_KB={{kilobytes}} cargo test --release --test it -- --ignored --nocapture a_join_over_a_thin_link
 
 # Fuzz a decoder: message, conversation, store, page, scenario or body. Needs a C++ compiler for libFuzzer. The flags are
 # the ones of cargo-fuzz, which needs a nightly toolchain.
@@ -134,7 +148,13 @@ increments count="1000000" sessions="32":
     export FOLKMOOT_PROGRAM="${CARGO_TARGET_DIR:-$PWD/target}/release/folkmoot" \
         FOLKMOOT_INCREMENTS={{count}} FOLKMOOT_SESSIONS={{sessions}}; {{it}} repeats::one_token
 
-# Run one test suite against the Python client's store for LangGraph and against InMemoryStore. Needs `just install`.
+# Time `folkmoot.start`, and compare the store for LangGraph with the one for SQLite. Needs `just install`.
+bench-python:
+    cargo build --locked --release
+    source .ci/env && FOLKMOOT_PROGRAM="${CARGO_TARGET_DIR:-target}/release/folkmoot" PYTHONPATH=clients/python \
+        python3 benches/python_agent.py
+
+# Test the store and the checkpointer for LangGraph. Needs `just install`.
 langgraph:
     {{it}} langgraph
 
@@ -151,6 +171,19 @@ screenshots folder="target/screenshots":
 alerts duration="24h" seed="1":
     FOLKMOOT_QUIET_FOR={{duration}} FOLKMOOT_QUIET_SEED={{seed}} \
         cargo test --locked -p folkmoot-sim --lib no_alert_fires_in_normal_operation -- --nocapture
+
+# Install real proxies, monitors and Consul, and test service discovery with them. Needs root and micromamba.
+discovery: (install "debian" "servers" "python" "consul")
+    cargo build --locked
+    {{with_consul}} tests/discovery/clients.py target/debug/folkmoot
+    {{with_consul}} tests/discovery/compare.py target/debug/folkmoot
+    {{with_consul}} tests/discovery/proxies.py target/debug/folkmoot haproxy nginx http_sd traefik consul_sd
+
+# Test discovery in a large cluster, and measure it beside Consul. Needs micromamba and dnsperf.
+bench-discovery nodes="40" instances="10000": (install "debian" "consul")
+    cargo build --locked --release
+    {{with_consul}} tests/discovery/members.py target/release/folkmoot {{nodes}}
+    {{with_consul}} tests/discovery/speed.py target/release/folkmoot {{instances}}
 
 # Test the rules for Prometheus. Needs `just install`.
 prometheus:

@@ -48,6 +48,8 @@ pub struct Plan {
     pub program: Option<PathBuf>,
     /// Further flags for `folkmoot run`.
     pub flags: Vec<String>,
+    /// Further flags for single nodes, each with the index of its node.
+    pub node_flags: Vec<(usize, String)>,
     /// The namespace of each node. The list is empty if all nodes run on loopback.
     pub seats: Vec<HostNetwork>,
 }
@@ -399,6 +401,7 @@ fn arguments(plan: &Plan, index: usize, join: Option<&str>) -> Result<Vec<String
     ]);
     arguments.extend(plan.store.iter().map(|store| format!("--store={store}")));
     arguments.extend(plan.flags.iter().cloned());
+    arguments.extend(plan.node_flags.iter().filter(|(node, _)| *node == index).map(|(_, flag)| flag.clone()));
     arguments.extend(join.map(|join| format!("--join={join}")));
     arguments.extend(plan.chaos.then(|| String::from("--chaos")));
     // Clients are outside of the namespace, so the API cannot listen on loopback. Only this machine reaches its

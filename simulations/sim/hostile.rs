@@ -56,9 +56,12 @@ impl World {
             Attack::Fork | Attack::Replay | Attack::Future => Vec::new(),
         };
         let links: Vec<(u64, usize)> = self.network.open_links(host).map(|(id, link)| (id, link.other(host))).collect();
-        for message in bad {
+        // The engine has announced only the replicas that its own messages name.
+        let table = self.hosts[host].replica().filter(|_| !bad.is_empty()).map(|it| &it.state().replica_table);
+        let announce = table.map(|table| Message::Announce(table.iter().map(|(slot, id)| (slot, *id)).collect()));
+        for message in announce.map(|message| Arc::from(message.encode())).into_iter().chain(bad) {
             for (link, to) in &links {
-                self.dispatch(host, *to, *link, message.clone());
+                self.enqueue(host, *to, *link, message.clone());
             }
         }
     }
@@ -103,9 +106,16 @@ impl World {
         let report = slots.iter().map(|slot| (*slot, state.clock.get(*slot) + 50)).collect();
         let digests = Digests { clock: u128::from(self.rng.bits()), state: u128::from(self.rng.bits()) };
         vec![
-            Message::Heartbeat { digests, report, voters: 0, has_data: true, times: Default::default() }
-                .encode()
-                .into(),
+            Message::Heartbeat {
+                digests,
+                report,
+                voters: 0,
+                has_data: true,
+                times: Default::default(),
+                standing: Default::default(),
+            }
+            .encode()
+            .into(),
         ]
     }
 
@@ -113,7 +123,7 @@ impl World {
     fn forked(&mut self, host: usize, message: &[u8]) -> Option<Arc<[u8]>> {
         let (replica, fork) = (self.hosts[host].replica()?, self.hosts[host].fork.as_ref()?);
         let state = replica.state();
-        let table: Vec<Slot> = (0..state.replica_table.len() as u32).map(Slot).collect();
+        let table = PeerSlots::identity(state.replica_table.len());
         let Ok(Message::Batch { batch, prompt }) = Message::decode(message, &table) else { return None };
         if let Some((first, sent)) = &fork.last
             && *first == batch.first
@@ -123,7 +133,7 @@ impl World {
         // The fork continues right after its last batch. A new fork starts after the last batch that both histories
         // share.
         let previous = (fork.seq + 1 == batch.first).then_some(fork.head)?;
-        let ops: Vec<OpRef<'_>> = OpReader::new(&batch, PeerSlots { table: &table }).collect::<Result<_, _>>().ok()?;
+        let ops: Vec<OpRef<'_>> = OpReader::new(&batch, &table).collect::<Result<_, _>>().ok()?;
         let mut own = OpWriter::new(batch.replica, OwnSlots);
         let mut full = OpWriter::new(batch.replica, FullIds { replica_table: &state.replica_table });
         for (op, seq) in ops.iter().zip(batch.first..) {

@@ -57,8 +57,10 @@
 
 #![warn(missing_docs)]
 
+mod ageing;
 #[cfg(test)]
 mod alert_tests;
+mod bandwidth;
 mod cache;
 mod checkpoints;
 mod client;
@@ -84,6 +86,7 @@ mod locks;
 mod merges;
 mod messages;
 mod metrics;
+mod nat;
 #[doc(hidden)]
 pub mod network;
 mod oracle;

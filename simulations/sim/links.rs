@@ -22,6 +22,7 @@ impl World {
         if !self.hosts[host].is_up() {
             return;
         }
+        self.update_standing(host);
         for peer in self.wanted(host) {
             let ends = pair(host, peer);
             let busy = self.network.between.contains_key(&ends) || self.network.opening.contains(&ends);
@@ -48,7 +49,7 @@ impl World {
     }
 
     fn can_meet(&self, a: usize, b: usize) -> bool {
-        let apart = self.network.faults.is_cut(a, b) || self.network.faults.is_cut(b, a);
+        let apart = self.network.faults.is_cut(a, b) || self.network.faults.is_cut(b, a) || !self.has_path(a, b);
         let (a, b) = (&self.hosts[a], &self.hosts[b]);
         a.is_up() && b.is_up() && !apart && a.node != b.node
     }
@@ -75,6 +76,7 @@ impl World {
                 self.close_end(link, host, "replaced by a newer link");
             }
         }
+        self.choose_relay(a, b);
         let end = |host: usize| (host, self.hosts[host].generation, self.hosts[host].node);
         let link = self.network.open(end(a), end(b));
         self.happened(a, Some(b), What::Link, link ^ (b as u64) << 32, || format!("link {link} opened"));
@@ -85,6 +87,9 @@ impl World {
     }
 
     pub(super) fn send(&mut self, from: usize, link: u64, message: Arc<[u8]>) {
+        if self.has_lost_relay(link) {
+            return;
+        }
         let Some(open) = self.network.links.get(&link) else { return };
         let (side, to) = (open.side(from), open.other(from));
         if !open.open[side] {
@@ -101,7 +106,7 @@ impl World {
         self.probes.reached_if(Probe::LinkHalfOpen, !open.open[1 - side]);
         let messages = self.tamper(from, to, message);
         for message in messages {
-            self.dispatch(from, to, link, message);
+            self.enqueue(from, to, link, message);
         }
     }
 

@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
 
+use super::bandwidth::Outbox;
+use super::nat::Circuit;
 use super::rng::Rng;
 use super::scenario::Network as Settings;
 
@@ -23,6 +25,8 @@ pub struct Link {
     pub nodes: [NodeId; 2],
     /// For each end, `true` while it considers the link open.
     pub open: [bool; 2],
+    /// Messages that wait for bandwidth, for each direction.
+    pub(crate) outboxes: [Outbox; 2],
     /// Arrival time of the last message in each direction.
     arrives_us: [u64; 2],
     /// Messages that wait for a cut to end, for each direction.
@@ -77,6 +81,8 @@ pub struct Network {
     /// For each pair of hosts, the link that both consider open. `opening` has the pairs that are still connecting.
     pub between: BTreeMap<(usize, usize), u64>,
     pub opening: BTreeSet<(usize, usize)>,
+    /// For each pair of hosts behind NAT, the path of their latest link.
+    pub(super) circuits: BTreeMap<(usize, usize), Circuit>,
     rng: Rng,
     seed: u64,
     next: u64,
@@ -117,6 +123,9 @@ impl Network {
 
     /// The one-way delay without jitter, µs. Each pair of hosts keeps the same base delay for the whole run.
     pub fn delay_us(&self, from: usize, to: usize) -> u64 {
+        if let Some(Circuit { relay, .. }) = self.circuits.get(&pair(from, to)) {
+            return self.delay_us(from, *relay) + self.delay_us(*relay, to);
+        }
         let settings = &self.settings;
         let regions = settings.regions.len();
         let ms = if regions > 0 {
@@ -137,6 +146,7 @@ impl Network {
             generations: [low_generation, high_generation],
             nodes: [low_node, high_node],
             open: [true; 2],
+            outboxes: Default::default(),
             arrives_us: [0; 2],
             stuck: Default::default(),
         };
@@ -166,7 +176,7 @@ impl Network {
         if !must && self.rng.happens(self.settings.drop) {
             return Fate::Dropped;
         }
-        let takes_us = self.takes_us(from, to, message.len());
+        let takes_us = self.takes_us(from, to);
         let overtaken = !must && self.rng.happens(self.settings.reorder);
         let doubled = !must && self.rng.happens(self.settings.duplicate);
         let late_us = self.rng.between(100, 40_000);
@@ -179,7 +189,7 @@ impl Network {
         if doubled { Fate::Twice(at_us, at_us + late_us) } else { Fate::Arrives(at_us) }
     }
 
-    fn takes_us(&mut self, from: usize, to: usize, bytes: usize) -> u64 {
+    fn takes_us(&mut self, from: usize, to: usize) -> u64 {
         let mut us = self.delay_us(from, to) + self.rng.below((self.settings.jitter_ms * 1_000.0) as u64 + 1);
         let mut again_us = 2 * us + 20_000;
         let loss = self.settings.loss.max(self.faults.loss);
@@ -189,10 +199,7 @@ impl Network {
             us += again_us;
             again_us *= 2;
         }
-        match self.settings.kilobytes_per_s {
-            0 => us,
-            rate => us + bytes as u64 * 1_000 / rate,
-        }
+        us
     }
 
     /// Removes and returns the messages that a cut has held back on their way from `from` to `to`. Groups them by link.

@@ -25,6 +25,8 @@ probes! {
     LinkBroke, "a link breaks while a message is on its way";
     LinkReplaced, "a new link replaces one that is still open";
     SessionBroke, "a catch-up breaks off before its end";
+    CellsReused, "a catch-up reuses the cells of one that broke off";
+    DataOvertaken, "a control message overtakes data that waits for a link";
     FullPath, "a catch-up covers the whole state, not only the latest writes";
     BatchParked, "a batch waits for an earlier one";
     BatchDropped, "a batch is dropped because too many are waiting";
@@ -49,6 +51,7 @@ probes! {
     Diverged, "a node detects a peer with the same clock but another state";
     MendedByMajority, "a divergence is repaired with the state of the majority";
     MendedByUnion, "a divergence is repaired by keeping the entries of both nodes";
+    RelayLost, "a link between two nodes behind NAT loses its relay";
     Relayed, "a node passes on a batch of another node";
     Compared, "two nodes find out in which entries they differ";
     Checked, "a node compares its state with a peer to detect errors";

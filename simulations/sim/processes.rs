@@ -97,6 +97,7 @@ impl World {
             waiting: Vec::new(),
         };
         self.hosts[host].process = Some(process);
+        self.update_standing(host);
         self.happened(host, None, What::Start, u64::from(id.incarnation.0[0]), || format!("starts as {id:?}"));
         // After a rebuild or a rollback, the archive has ops that the store lacks. They must not show.
         self.ask_past(host, HybridTime::MAX);
@@ -244,7 +245,11 @@ impl World {
             self.archive_write(host, write, true);
         }
         let disk = &mut self.hosts[host].disk;
-        if works {
+        // A real node uses a redo file only for large flushes.
+        if works && ticket.0.is_multiple_of(2) && disk.sync_redo(ticket) {
+            self.disk_starts(host, ticket);
+            self.input(host, Input::RedoSynced { ticket });
+        } else if works {
             if disk.finish(ticket) {
                 self.input(host, Input::Persisted { ticket });
             }
@@ -266,6 +271,7 @@ impl World {
         let tally = process.replica.tally();
         for (probe, count) in [
             (Probe::SessionBroke, tally.pulls_broken),
+            (Probe::CellsReused, tally.bytes_reused),
             (Probe::BatchParked, tally.batches_parked),
             (Probe::BatchDropped, tally.batches_dropped),
             (Probe::KeptAside, tally.batches_quarantined),

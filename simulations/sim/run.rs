@@ -95,6 +95,8 @@ fn run_acts(plan: Plan, options: RunOptions) -> RunOutcome {
     let scenario = &world.plan.scenario;
     let hurt_ms = scenario.healed_ms().max(scenario.workload.until.0);
     world.run_until(hurt_ms * 1_000);
+    let had_joined = world.staying_replicas().all(Replica::has_data);
+    world.had_joined = had_joined;
     world.heal_all();
     let converged_us = world.second_act(hurt_ms * 1_000);
     world.outcome(converged_us)
@@ -119,6 +121,7 @@ impl World {
         }
         let converged_us = self.now_us - healed_us;
         self.check_members();
+        self.check_voters();
         self.decide_at_end();
         self.read_decisions_at_end();
         self.end_all_tasks();
@@ -224,6 +227,7 @@ impl World {
 
     fn check_process(&self, Process { replica, shadow, .. }: &Process, in_use: &[DiskEpoch]) -> Verdict {
         shadow.check_entries(replica, &self.ledger)?;
+        self.check_first_day(replica)?;
         conflicts::check_list(replica)?;
         self.clients.increments.check_all(COUNTER, replica, shadow)?;
         if shadow.is_blind() { Ok(()) } else { self.promises.check(in_use, shadow, &self.ledger) }
@@ -300,7 +304,8 @@ impl World {
     fn check_expectations(&mut self) {
         for expect in self.plan.scenario.expects.clone() {
             let met = match expect.oracle {
-                Expectation::Converged => true,
+                // The second act has checked these two.
+                Expectation::Converged | Expectation::Voters => true,
                 Expectation::Alert => self
                     .incidents
                     .iter()
@@ -308,6 +313,8 @@ impl World {
                 Expectation::FullReconcile => self.tally.full_paths > 0,
                 Expectation::NoConflicts => self.probes.count(Probe::Conflict) == 0,
                 Expectation::Rebuilt => self.tally.rebuilt > 0,
+                Expectation::Decided => self.probes.count(Probe::NoQuorum) + self.probes.count(Probe::Undecided) == 0,
+                Expectation::Joined => self.had_joined,
                 Expectation::Quorum => self.has_quorum(),
             };
             if !met {

@@ -8,6 +8,7 @@ use folkmoot_core::engine::Limits;
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 
+pub use super::ageing::Ageing;
 use super::fault::{Fault, FaultKind, REPLACE_MS_MAX};
 use super::plan::set_limit;
 use super::workload::{Durability, Kind, Recording};
@@ -78,6 +79,12 @@ pub struct Cluster {
     pub bystander: bool,
     /// The number of times that the first node has started and written before the run.
     pub earlier_starts: u16,
+    /// Makes the cluster old.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ageing: Option<Ageing>,
+    /// The nodes that have the setting `vote = off`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub non_voting: Vec<usize>,
 }
 
 /// The behaviour of the links without faults.
@@ -98,10 +105,13 @@ pub struct Network {
     pub duplicate: f64,
     /// The probability that a message is overtaken by the next one.
     pub reorder: f64,
-    /// The bandwidth of a link. The value 0 means no limit.
+    /// The bandwidth of a link in each direction. Control overtakes data that waits. The value 0 means no limit.
     pub kilobytes_per_s: u64,
     /// The shortest and the longest time until a node notices a dead connection.
     pub notice_ms: [u64; 2],
+    /// The nodes that can only dial out. Two of them need a third node as their relay.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub behind_nat: Vec<usize>,
     /// The names of the regions. The nodes are assigned to the regions round-robin.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub regions: Vec<String>,
@@ -192,6 +202,12 @@ pub enum Expectation {
     Rebuilt,
     /// At the end, a majority of the voters is running. Each of these voters still has the store with its promises.
     Quorum,
+    /// No request to the voters failed for lack of a quorum, or ended with an unknown outcome.
+    Decided,
+    /// Every node had the data of the cluster before the faults ended.
+    Joined,
+    /// At the end, the most suitable members vote: those that all can dial and that may vote, from all regions.
+    Voters,
 }
 
 /// The event after which an expectation should hold.
@@ -245,6 +261,8 @@ impl Default for Cluster {
             acquainted: false,
             bystander: false,
             earlier_starts: 0,
+            ageing: None,
+            non_voting: Vec::new(),
         }
     }
 }
@@ -260,6 +278,7 @@ impl Default for Network {
             reorder: 0.0,
             kilobytes_per_s: 0,
             notice_ms: [50, 3_000],
+            behind_nat: Vec::new(),
             regions: Vec::new(),
             region_delay_ms: Vec::new(),
         }
@@ -371,6 +390,9 @@ impl Scenario {
         if !(1..=4096).contains(&self.cluster.nodes) {
             return Err((top("cluster"), "a cluster has 1 to 4096 nodes".into()));
         }
+        if let Some(node) = self.cluster.non_voting.iter().find(|node| **node >= self.nodes_ever()) {
+            return Err((top("cluster"), format!("`non_voting` names the node {node}, which does not exist")));
+        }
         self.check_network().map_err(|cause| (top("network"), cause))?;
         self.check_workload().map_err(|cause| (top("workload"), cause))?;
         if let Some(name) = self.limits.keys().find(|name| set_limit(&mut Limits::default(), name, 1).is_none()) {
@@ -426,6 +448,9 @@ impl Scenario {
         }
         if network.notice_ms[0] > network.notice_ms[1] {
             return Err("`notice_ms` must be [least, most]".into());
+        }
+        if network.behind_nat.iter().any(|node| !(1..self.nodes_ever()).contains(node)) {
+            return Err("`behind_nat` must name existing nodes, and not node 0, which the others join".into());
         }
         let regions = network.regions.len();
         let square = network.region_delay_ms.len() == regions

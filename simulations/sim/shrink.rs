@@ -127,6 +127,8 @@ impl Shrinker<'_> {
             && self.try_change(|scenario| {
                 scenario.cluster.nodes -= 1;
                 let gone = scenario.cluster.nodes;
+                scenario.cluster.non_voting.retain(|node| *node < gone);
+                scenario.network.behind_nat.retain(|node| *node < gone);
                 scenario
                     .faults
                     .retain(|fault| fault.node.is_none_or(|node| node < gone) && fault.peer.is_none_or(|p| p < gone));

@@ -84,7 +84,8 @@ pub fn resolve(defaults: Layer, file: Layer, variables: Layer, flags: Layer) -> 
     let alerts = settings.alerts_file.as_deref().map(folkmoot_node::AlertSettings::read).transpose();
     alerts.map_err(|error| Error::Usage(error.to_string()))?;
     let is_remote = |join: &Join| matches!(join, Join::String(string) if string.is_remote());
-    let spans_hosts = settings.join.iter().any(is_remote) || has_remote_peers(&settings.data_dir);
+    let advertises = settings.advertise.iter().any(|address| folkmoot_node::net::is_open(address));
+    let spans_hosts = advertises || settings.join.iter().any(is_remote) || has_remote_peers(&settings.data_dir);
     if spans_hosts && given["listen"].origin == "default" {
         settings.listen = vec![LISTEN_FOR_OTHER_HOSTS.to_owned()];
     }

@@ -1,5 +1,6 @@
 //! Runs a node and its API server.
 
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
@@ -8,6 +9,7 @@ use folkmoot_node::net::is_open;
 use folkmoot_node::runtime::supervisor::Supervisor;
 use folkmoot_node::secret::Secret;
 use folkmoot_node::{Builder, Node, Ready, RunError};
+use folkmoot_server::DnsListeners;
 use folkmoot_terminal::local::socket_path;
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
 use tokio::net::{TcpListener, UnixListener};
@@ -44,22 +46,18 @@ pub async fn run(
     let options = setup.api_options()?;
     check_owner(&settings.data_dir)?;
     raise_descriptor_limit();
-    let listener = TcpListener::bind(settings.api).await.map_err(|error| {
-        let origin = given.get("api").map_or("default", |given| &given.origin);
-        if error.kind() == std::io::ErrorKind::AddrNotAvailable {
-            // The address may come later, so systemd must try again.
-            return RunError::Failed(format!(
-                "cannot serve the API on {} ({origin}): this host does not have the address. Start its interface, or \
-                 use another one",
-                settings.api
-            ));
-        }
-        RunError::Settings(format!(
-            "cannot serve the API on {} ({origin}): {error}. If a node already runs here, `folkmoot status` shows it. \
-             Otherwise choose another address with --api",
-            settings.api
-        ))
-    })?;
+    let refused = |what, key: &str, address, error| {
+        cannot_bind(what, key, given.get(key).map_or("default", |given| &given.origin), address, &error)
+    };
+    let listener = TcpListener::bind(settings.api).await.map_err(|it| refused("the API", "api", settings.api, it))?;
+    let dns = settings.dns.map(|at| DnsListeners::bind(at).map_err(|it| refused("DNS", "dns", at, it))).transpose()?;
+    let consul = match settings.consul_api {
+        Some(at) => Some(TcpListener::bind(at).await.map_err(|it| refused("Consul's API", "consul_api", at, it))?),
+        None => None,
+    };
+    if let Some(at) = settings.dns.filter(|at| !at.ip().is_loopback()) {
+        tracing::warn!("DNS has no tokens: everybody who reaches {at} can look up services. Keep it off the internet");
+    }
     let address = listener.local_addr().map_err(|error| RunError::Failed(error.to_string()))?;
     let builder = setup.into_builder()?;
     let builder = encryption_key.as_deref().into_iter().fold(builder, Builder::encryption_key);
@@ -67,11 +65,15 @@ pub async fn run(
     if encryption_key.is_some() {
         tracing::info!("the data directory and the checkpoints are encrypted");
     }
-    if node.keys().has_key() && settings.trust_loopback && !settings.listen.iter().any(|address| is_open(address)) {
+    if node.keys().has_key()
+        && settings.trust_loopback
+        && !settings.listen.iter().chain(&settings.advertise).any(|address| is_open(address))
+    {
         tracing::warn!(
             "this node has a cluster key, but other hosts cannot connect to it. If they should, set --listen"
         );
     }
+    let options = options.with_names_of(&node, address);
     let api = options.url(address);
     node.cluster().announce(&api);
     if let Some(error) = node.cluster().admission(REFUSAL_WAIT).await {
@@ -80,10 +82,14 @@ pub async fn run(
     }
     let (socket_file, unix) = bind_socket(&settings).unzip();
     let (close_api, api_closed) = tokio::sync::oneshot::channel::<()>();
-    let serve =
-        folkmoot_server::serve(node.clone(), folkmoot_server::Listeners { tcp: listener, unix }, options, async {
+    let serve = folkmoot_server::serve(
+        node.clone(),
+        folkmoot_server::Listeners { tcp: listener, unix, consul, dns },
+        options,
+        async {
             let _ = api_closed.await;
-        });
+        },
+    );
     let mut serving = tokio::spawn(serve);
     ready(
         &Ready {
@@ -131,6 +137,21 @@ pub async fn run(
         return Err(RunError::Failed(text.to_owned()));
     }
     outcome
+}
+
+/// `key` is the setting with the address, and `origin` says where it was set.
+fn cannot_bind(what: &str, key: &str, origin: &str, address: SocketAddr, error: &std::io::Error) -> RunError {
+    let failure = format!("cannot serve {what} on {address} ({origin})");
+    if error.kind() == std::io::ErrorKind::AddrNotAvailable {
+        // The address may come later, so systemd must try again.
+        let advice = "this host does not have the address. Start its interface, or use another one";
+        return RunError::Failed(format!("{failure}: {advice}"));
+    }
+    RunError::Settings(format!(
+        "{failure}: {error}. If a node already runs here, `folkmoot status` shows it. Otherwise choose another address \
+         with --{}",
+        key.replace('_', "-")
+    ))
 }
 
 /// Root can write to the data directory of another user, but that user's node could not read the new files. That user

@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::conflicts::actor_name;
 use crate::keys::rotated;
 use crate::shared_args::RemoteArgs;
-use crate::status::address_list;
+use crate::status::{address_list, member_addresses};
 use crate::{connections, replica};
 
 /// Manage the nodes of the cluster, their votes and their replicas.
@@ -126,14 +126,15 @@ impl<'a> Member<'a> {
     }
 
     fn cells(&self) -> [String; 6] {
-        let MemberView { name, node, state, api, addresses, .. } = self.view;
+        let MemberView { name, node, state, api, .. } = self.view;
         let voter = if self.voter { "yes" } else { "no" };
-        [name, short(node), state_word(state), voter, api, &address_list(addresses)].map(str::to_owned)
+        [name, short(node), state_word(state), voter, api, &member_addresses(self.view)].map(str::to_owned)
     }
 }
 
 fn peer_cells(peer: &PeerView) -> [String; 7] {
-    let link = if peer.blocked { "blocked" } else { &peer.link };
+    let link = peer.relay.as_ref().map_or_else(|| peer.link.clone(), |relay| format!("through {relay}"));
+    let link = if peer.blocked { "blocked" } else { &link };
     let (inward, outward) = (bytes(peer.bytes_in), bytes(peer.bytes_out));
     let error = peer.last_error.as_deref().unwrap_or_default();
     [&peer.name, short(&peer.node), link, &inward, &outward, &address_list(&peer.addresses), error].map(str::to_owned)

@@ -1,7 +1,7 @@
 //! `status`: the cluster as one node sees it.
 
 use folkmoot_client::view::{ClusterView, short, short_digest, state_word};
-use folkmoot_contract::{JoiningView, MemberView};
+use folkmoot_contract::{CatchUpView, JoiningView, MemberView};
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, bytes, word};
@@ -13,6 +13,9 @@ pub async fn status(api: ApiArg, output: Output) -> Result<(), Error> {
         return output.compact(&view);
     }
     output.line(Block(headline(&view)))?;
+    if let Some(catch_up) = view.catch_up.as_ref().filter(|catch_up| catch_up.received_bytes > 0) {
+        output.line(progress(catch_up))?;
+    }
     if let Some(checkpoints) = &view.checkpoints {
         let age = checkpoints.last.as_ref().map_or("none yet".to_owned(), |last| format!("{} ago", ago(last.at)));
         output.line(format!("last verified checkpoint: {age}, in {}", checkpoints.destination))?;
@@ -38,6 +41,7 @@ fn headline(view: &ClusterView) -> String {
         false if !view.has_cluster() => {
             format!("has NO CLUSTER yet: it waits for a member, or for all hosts of its join string{}", joining(view))
         }
+        false if view.lacks_data && view.catch_up.is_some() => String::from("has NO DATA yet: it is catching up"),
         false if view.lacks_data => String::from(
             "has NO DATA yet: it waits for a member that has the cluster's data. If no member has it, see \
              `folkmoot checkpoint rescue --help`",
@@ -55,6 +59,17 @@ fn headline(view: &ClusterView) -> String {
         view.cells,
         bytes(view.bytes),
     )
+}
+
+fn progress(catch_up: &CatchUpView) -> String {
+    let received = bytes(catch_up.received_bytes);
+    let Some(from) = &catch_up.from else { return format!("catching up: {received} so far, waiting for a link") };
+    let Some((left_bytes, left_ms)) = catch_up.left_bytes.zip(catch_up.left_ms) else {
+        return format!("catching up from {}: {received} so far", word(from));
+    };
+    let total = catch_up.received_bytes.saturating_add(left_bytes).max(1);
+    let (percent, left) = (catch_up.received_bytes * 100 / total, span(left_ms.div_ceil(1_000)));
+    format!("catching up from {}: {received} of about {} ({percent} %), about {left} left", word(from), bytes(total))
 }
 
 /// Lists the addresses through which the node tries to join a cluster. Shows the last error for each address.
@@ -83,9 +98,13 @@ fn members(members: &[MemberView]) -> Table {
         };
         let (name, node) = (member.name.clone(), short(&member.node).to_owned());
         let state = state_word(&member.state).to_owned();
-        table.add_row([name, node, state, has, member.api.clone(), address_list(&member.addresses)]);
+        table.add_row([name, node, state, has, member.api.clone(), member_addresses(member)]);
     }
     table
+}
+
+pub(super) fn member_addresses(member: &MemberView) -> String {
+    format!("{}{}", address_list(&member.addresses), if member.behind_nat { " (behind NAT)" } else { "" })
 }
 
 /// Leaves out the node id at the end of each address. `--join` does not need it, and it would fill half a line.
@@ -96,7 +115,10 @@ pub(super) fn address_list(addresses: &[String]) -> String {
 
 /// Formats the time that has passed since `at_ms`.
 pub(super) fn ago(at_ms: u64) -> String {
-    let seconds = (Timestamp::now().as_millisecond() as u64).saturating_sub(at_ms) / 1_000;
+    span((Timestamp::now().as_millisecond() as u64).saturating_sub(at_ms) / 1_000)
+}
+
+fn span(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7_200 => format!("{} min", seconds / 60),

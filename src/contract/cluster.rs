@@ -49,8 +49,10 @@ pub struct ClusterView {
     pub replicas: u64,
     /// True until a new or rebuilt node has received the data of its cluster.
     pub lacks_data: bool,
-    /// True while this node catches up from a peer.
+    /// True while a session of a catch-up is open.
     pub pulling: bool,
+    /// Null unless this node catches up, or waits to continue a catch-up.
+    pub catch_up: Option<CatchUpView>,
     /// The number of peers that catch up from this node now.
     pub serving: u64,
     /// True if the node cannot write to its disk.
@@ -85,6 +87,19 @@ impl ClusterView {
     }
 }
 
+/// The progress of a catch-up. Readers see none of its data before it is complete.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct CatchUpView {
+    /// The name of the member that sends the data. Null while the catch-up waits for a link.
+    pub from: Option<String>,
+    /// The size of the data that has arrived, before compression.
+    pub received_bytes: u64,
+    /// The estimated size of the rest. Null until the sender has begun.
+    pub left_bytes: Option<u64>,
+    /// The estimated time for the rest.
+    pub left_ms: Option<u64>,
+}
+
 /// An address that a node contacts to join a cluster.
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 pub struct JoiningView {
@@ -111,6 +126,9 @@ pub struct MemberView {
     pub addresses: Vec<String>,
     /// The address of its HTTP API.
     pub api: String,
+    /// True if some members cannot dial it, because of a NAT or a firewall. Always false for a member that this node
+    /// has had no link with.
+    pub behind_nat: bool,
     /// How many of this node's writes the member has on its disk.
     pub has_of_us: u64,
     /// How many of this node's writes the member has not confirmed.
@@ -203,6 +221,8 @@ pub struct PeerView {
     pub version: Option<String>,
     /// `linked`, `dialling`, `waiting` or `idle`.
     pub link: String,
+    /// The name of the member that relays the link. Null for a direct link.
+    pub relay: Option<String>,
     /// `alive`, `suspect` or `down`.
     pub liveness: String,
     /// True if this node was told to refuse the peer.

@@ -181,15 +181,31 @@ async fn start(args: &ChaosArgs, dir: &Path, plan: &Plan, timeline: &Timeline) -
         dir: dir.to_owned(),
         store: Some(args.store.clone()),
         seats: hosts.seats(),
+        node_flags: node_flags(&plan.scenario, timeline.hosts),
         ..processes::Plan::default()
     };
     let stage = Stage::open(processes, hosts, plan.scenario.cluster.nodes).await?;
     let schema: Value = serde_json::from_str(SCHEMA).unwrap_or_default();
     stage.client(0)?.call::<Value>(Method::PUT, &format!("/v1/schemas/{COLLECTION}"), &schema).await?;
     if has(plan, Kind::Lock) || has(plan, Kind::Decide) || plan.scenario.contest.is_some() {
-        wait_for_voters(&stage.clients()).await?;
+        wait_for_voters(&eligible(&stage, &plan.scenario)).await?;
     }
     Ok(stage)
+}
+
+fn node_flags(scenario: &Scenario, hosts: usize) -> Vec<(usize, String)> {
+    let regions = scenario.network.regions.iter().cycle().map(|region| format!("--region={region}"));
+    let non_voting = scenario.cluster.non_voting.iter().map(|node| (*node, "--vote=off".to_owned()));
+    (0..hosts).zip(regions).chain(non_voting).collect()
+}
+
+/// The clients of the nodes that can become voters. A node behind NAT only breaks the tie between two others.
+fn eligible(stage: &Stage, scenario: &Scenario) -> Vec<folkmoot_client::Client> {
+    let willing = stage.running().filter(|(node, _)| !scenario.cluster.non_voting.contains(node));
+    let (behind_nat, reachable): (Vec<_>, Vec<_>) =
+        willing.partition(|(node, _)| scenario.network.behind_nat.contains(node));
+    let third = behind_nat.first().filter(|_| reachable.len() == 2);
+    reachable.iter().chain(third).map(|(_, process)| process.client.clone()).collect()
 }
 
 fn has(plan: &Plan, kind: Kind) -> bool {

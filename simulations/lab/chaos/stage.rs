@@ -126,7 +126,9 @@ impl Stage {
                 let (data, _) = self.data_of(*node);
                 let removed = fs::remove_dir_all(&data);
                 removed.map_err(|error| Error::Failed(format!("cannot remove {}: {error}", data.display())))?;
-                let other = self.running().find_map(|(_, process)| process.ready.listen.first().cloned());
+                let is_reachable = |(other, _): &(usize, &Process)| !self.hosts.switch().network.is_behind_nat(*other);
+                let other =
+                    self.running().filter(is_reachable).find_map(|(_, process)| process.ready.listen.first().cloned());
                 // The new host has the same name as the old one. So the cluster must first notice that the old host is
                 // down.
                 let process = until("the new host joins", JOIN_TIMEOUT, async || {

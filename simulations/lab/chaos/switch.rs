@@ -30,7 +30,7 @@ const HEADER_BYTES: usize = 14;
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize)]
 pub struct Tally {
     pub passed: u64,
-    /// The frames that a cut dropped, including frames that were already in flight.
+    /// The frames that a cut or a NAT dropped, including frames that were already in flight.
     pub cut: u64,
     pub lost: u64,
     /// The frames that were dropped because too many bytes were in flight.
@@ -110,7 +110,7 @@ impl Switch {
             return self.queue(from, to, bytes, now_us);
         }
         let Network { settings, faults, .. } = &self.network;
-        if faults.is_cut(from, to) {
+        if faults.is_cut(from, to) || self.network.is_behind_nat(to) && opens_connection(bytes) {
             self.tally.cut += 1;
             return;
         }
@@ -171,6 +171,16 @@ impl Switch {
         }
         None
     }
+}
+
+/// True for the first frame of a TCP connection over IPv4. It has the flag SYN, but not ACK.
+fn opens_connection(frame: &[u8]) -> bool {
+    const TCP: u8 = 6;
+    const SYN: u8 = 0x02;
+    const ACK: u8 = 0x10;
+    let Some(([.., 0x08, 0x00], packet)) = frame.split_first_chunk::<HEADER_BYTES>() else { return false };
+    let flags = packet.first().and_then(|first| packet.get(usize::from(first & 0x0f) * 4 + 13));
+    packet.get(9) == Some(&TCP) && flags.is_some_and(|flags| flags & (SYN | ACK) == SYN)
 }
 
 #[cfg(test)]

@@ -31,6 +31,7 @@
 //! | a repeated write counts once, and the records of clients are bounded | [`repeats`] |
 //! | a breaker never opens for a healthy service, and connected nodes show each change in time | [`services`] |
 //! | each node knows which members run, also without a link to them | [`members`] |
+//! | the most suitable members vote | [`voters`] |
 //! | after a freeze, no timer runs before the node has caught up | [`timers`] |
 //! | buffers are bounded | [`bounds`] |
 //! | all nodes reach equal clocks, states and bytes within a bounded time | [`agreement`] |
@@ -66,6 +67,7 @@ pub mod state;
 pub mod tasks;
 pub mod timers;
 pub mod vms;
+pub mod voters;
 
 use std::fmt;
 

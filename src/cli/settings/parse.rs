@@ -95,6 +95,10 @@ pub fn listen(text: &str) -> Result<String, String> {
     listen_address(text).map_err(|error| error.to_string())
 }
 
+pub fn advertise(text: &str) -> Result<String, String> {
+    folkmoot_node::net::advertised_address(text).map_err(|error| error.to_string())
+}
+
 /// Accepts the same address formats as the client. So `run` and the other commands can share FOLKMOOT_API.
 pub fn socket(text: &str) -> Result<SocketAddr, String> {
     if has_secret(text) {

@@ -58,6 +58,14 @@ settings! {
         .default_help("`127.0.0.1:7118`, or `0.0.0.0:7118` if the node has joined other hosts with a join string")
         => ToSetup(|setup, addresses| setup.listen = addresses);
 
+    /// The address at which other hosts reach this node, if it is not the one that the node listens on. Without a port,
+    /// the port of --listen applies.
+    ///
+    /// It makes `0.0.0.0:7118` the default of `listen`. See [advertise an address](nat.md#advertise-an-address).
+    advertise: Vec<String> = list("HOST[:PORT]", parse::advertise)
+        .default_help("the addresses of the listener, and those that peers observe")
+        => ToBuilder(|node, addresses| addresses.into_iter().fold(node, Builder::advertise));
+
     /// Serve the HTTP API on this address. Clients on other hosts need TLS and a token.
     ///
     /// See [TLS](tls.md). The dashboard, the WebSocket and MCP use the same address.
@@ -77,6 +85,23 @@ settings! {
     socket: Option<String> = optional("PATH|off", parse::location)
         .default_help("`api.sock` in the data directory")
         .show_none_as("<data_dir>/api.sock")
+        => ToDaemon; // `daemon::run` binds it.
+
+    /// Answer DNS queries for services and members on this address, such as 127.0.0.1:8600. DNS has no tokens.
+    ///
+    /// See [discovery](../fleet/discovery.md#find-instances-with-dns).
+    dns: Option<SocketAddr> = optional("ADDR", parse::socket).checks_secrets_itself()
+        => ToDaemon; // `daemon::run` binds it.
+
+    /// The domain of the DNS names, as in `web.service.folkmoot`.
+    dns_domain: Parsed<folkmoot_server::DnsDomain> = one("DOMAIN", parse::displayed).default("folkmoot")
+        => ToSetup(|setup, domain| setup.server.dns_domain = domain.value);
+
+    /// Serve Consul's discovery API on this address, such as 127.0.0.1:8500. Clients on other hosts need TLS and a
+    /// token.
+    ///
+    /// See [Consul's API](../fleet/consul.md).
+    consul_api: Option<SocketAddr> = optional("ADDR", parse::socket).checks_secrets_itself()
         => ToDaemon; // `daemon::run` binds it.
 
     /// Let every user of this host use the API over loopback without a token, as an admin. With `off`, only the Unix
@@ -151,6 +176,13 @@ settings! {
     history_size: Parsed<u64> = one("SIZE", parse::size).default("2GiB")
         => ToSetup(|setup, size| setup.history.bytes = size.value);
 
+    /// The memory that the node may use. At this size, it refuses writes that add data.
+    ///
+    /// Set it if other programs share the host. See [memory](operate.md#plan-the-memory).
+    memory_budget: Option<Parsed<u64>> = optional("SIZE", parse::size)
+        .default_help("two thirds of the memory of the cgroup or the host")
+        => ToBuilder(|builder, size| builder.memory_budget(size.map(|size| size.value)));
+
     /// Remember idempotency keys for this long. Choose more than the time for which your clients repeat a write. Use
     /// the same value on all nodes.
     ///
@@ -201,8 +233,8 @@ settings! {
     recovery_commands: Vec<NamedCommand> = list("NAME for SERVICES=COMMAND", NamedCommand::parse_recovery)
         => ToSetup(|setup, commands| setup.checks.recovery_commands = commands);
 
-    /// The name of this host's region. It matters in a cluster of more than 32 members. A member that gets a change
-    /// from another region forwards it within its own region.
+    /// The name of this host's region. The voters are spread over the regions. Above 32 members, a member that gets a
+    /// change from another region forwards it within its own region.
     ///
     /// This saves traffic between regions.
     region: String = one("NAME", parse::region).default("").default_help("none")
@@ -224,6 +256,13 @@ settings! {
     /// A lower value causes false alerts. The name of the alert is `skewed`.
     max_clock_skew: Millis = one("DURATION", parse::skew).default("500ms")
         => ToBuilder(|node, skew| node.max_clock_skew(duration(skew)));
+
+    /// Let this node become a voter. Choose `off` for a node that is often away, such as a laptop or an agent.
+    ///
+    /// The node still gets locks. If it is the only [voter](../fleet/locks.md#voters), it votes until another member
+    /// can.
+    vote: bool = one("on|off", on_off).default("on")
+        => ToBuilder(Builder::vote);
 
     /// Replace a voter with another member if the voter is unreachable for this long.
     ///

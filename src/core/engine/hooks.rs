@@ -89,6 +89,10 @@ mutants! {
     SkipGap, "skip-gap", "R1: a batch is applied although an earlier one of its replica is missing";
     PagesBeforeClock, "pages-before-clock", "R2: each chunk is joined when it arrives, before the clock is merged";
     ClockNotOfSnapshot, "clock-not-of-snapshot", "R2: a catch-up takes the sender's latest clock, not the snapshot's";
+    KeptByName, "kept-by-name", "R2: a catch-up reuses the cell of an earlier session although it has changed since";
+    SurplusKept, "surplus-kept", "R2: a catch-up reuses cells that the new snapshot does not have";
+    ProgressDropped, "progress-dropped", "a catch-up that breaks off begins again with nothing";
+    ControlWaits, "control-waits", "votes and heartbeats wait behind the data of their link";
     FloorIgnored, "floor-ignored", "R3: a peer below the collection floor is served incrementally";
     FloorStays, "floor-stays", "R3: a catch-up does not transfer the collection floor";
     IncarnationReused, "incarnation-reused", "R4: a node starts again under its last incarnation";
@@ -167,7 +171,13 @@ mutants! {
     ExpiredEntryReturned, "expired-entry-returned", "the cache returns an expired entry until its next cleanup";
     FillLeaseIgnored, "fill-lease-ignored", "the cache grants a lease although another caller computes the value";
     MetricsShareAge, "metrics-share-age", "each metric of a worker counts as fresh if any of its metrics is";
-    AnnouncedTwice, "announced-twice", "a link accepts a second announcement of one replica, so its slots shift";
+    EndedReplicaForgotten, "ended-replica-forgotten", "the row of a replica without entries is dropped from the clock";
+    EndedReplicaSealed, "ended-replica-sealed", "late writes of a replica without entries count as seen";
+    EstateUnclaimed, "estate-unclaimed", "a start takes over the counter shares on its disk without asking a quorum";
+    CrashedShareInherited, "crashed-share-inherited", "a start takes over the counter share of a replica that crashed";
+    BaseUnchecked, "base-unchecked", "a new link compares only the newest rows, and takes the older ones as equal";
+    DifferenceOnlyRaises, "difference-only-raises", "the clock of a catch-up cannot be lower than that of its request";
+    DifferenceFromPresent, "difference-from-present", "the clock of a catch-up is read against the present clock";
     MessageOvertakes, "message-overtakes", "a message does not wait for the messages that its writer had";
     LateMessageSkipped, "late-message-skipped", "a position has one number for a mailbox, not one for each writer";
     PositionIgnored, "position-ignored", "a node ignores the position that a receiver presents";
@@ -181,5 +191,8 @@ mutants! {
     RepeatedAnywhere, "repeated-anywhere", "a node applies a write with the ticket of another node";
     RestartUnheeded, "restart-unheeded", "a restarted node applies a repeat before it has heard from the members";
     ClientsPileUp, "clients-pile-up", "the limit for the records of clients is ignored";
+    NatIgnored, "nat-ignored", "members behind NAT vote although three others can";
+    AbstainerVotes, "abstainer-votes", "a member with `vote = off` becomes a voter";
+    RegionsIgnored, "regions-ignored", "the voters are not spread over the regions";
     DiscardedReturn, "discarded-return", "a read of the past includes ops that the live clock does not cover";
 }

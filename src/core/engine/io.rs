@@ -61,8 +61,22 @@ pub enum Input {
         /// The encoded message.
         bytes: Vec<u8>,
     },
+    /// Bytes arrive on a link, and more data waits behind them. The transport repeats this input while that lasts, at
+    /// most every [`BACKLOG_MS`](super::limits::BACKLOG_MS).
+    Backlog {
+        /// The other node.
+        peer: NodeId,
+        /// Tells this connection from others to the same peer.
+        link: LinkId,
+    },
     /// This write is on the disk.
     Persisted {
+        /// Identifies the write.
+        ticket: Ticket,
+    },
+    /// The redo file of this flush is on the disk, so a start would finish the flush. [`Input::Persisted`] follows when
+    /// the store has all rows.
+    RedoSynced {
         /// Identifies the write.
         ticket: Ticket,
     },
@@ -175,7 +189,7 @@ pub enum Event {
     },
     /// These members cannot be reached now. The list is empty if all members are reachable.
     Partitioned(Vec<NodeId>),
-    /// This node now needs links to different members. This happens only in a cluster too large for a full mesh.
+    /// This node now needs links to different members, or different members suit as its relays.
     Neighbours,
     /// This node founded or joined a cluster, and the cluster's id is durable.
     ClusterKnown(ClusterId),

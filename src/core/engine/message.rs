@@ -1,16 +1,29 @@
 //! The messages between two nodes. Each has a version byte, a kind byte, and a body.
 //!
-//! A link is one pair of ordered, reliable streams. The sender names replicas by its own slots. Before it uses a slot
+//! A link is reliable, and each [`Lane`] is ordered. The sender names replicas by its own slots. Before it uses a slot
 //! on a link for the first time, it sends the replica's id in a [`Message::Announce`].
+
+use std::collections::BTreeSet;
+
+mod lane;
+mod rows;
+mod session;
 
 use serde::{Deserialize, Serialize};
 
+pub use self::lane::Lane;
+pub use self::rows::{AskedClock, ClockEntry};
+pub(super) use self::rows::{read_pairs, write_pairs};
+pub use self::session::{Compared, Goal, Mode};
 use super::consensus::{BallotMessage, DurabilityEvidence, Freed, StoreId};
 use super::fingerprint::{SHARDS, Shards};
 use super::members::freshness::Timestamps;
 use super::members::overview::Overview;
+use super::members::standing::Standing;
 use super::past::ClockReport;
 use super::sync::iblt;
+pub use super::wire::base::Round;
+use super::wire::references::{References, Role};
 use crate::clock::{Clock, ClusterId, Dot, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::{BATCH_BYTES_MAX, Batch, Naming, OPS_MAX, OwnSlots, PeerSlots};
 use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer, decode_serde, encode_serde};
@@ -60,23 +73,6 @@ pub enum Refusal {
     NameTaken { name: String, by: NodeId },
 }
 
-/// A replica in a clock, with the hash at the end of its chain.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClockEntry {
-    pub slot: Slot,
-    pub seq: u64,
-    pub head_seq: u64,
-    pub head: [u8; 32],
-}
-
-/// A replica in a request's clock. Eight bytes of the hash at the end of its chain are enough to notice a fork.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RequestEntry {
-    pub slot: Slot,
-    pub seq: u64,
-    pub head: [u8; 8],
-}
-
 /// A message between two nodes. Decoding translates the sender's slots to the receiver's slots.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Message<'a> {
@@ -84,38 +80,53 @@ pub enum Message<'a> {
     Hello(Hello),
     /// The sender refuses the receiver.
     Refuse(Refusal),
-    /// Announces the replica ids for the sender's new slots, in slot order.
-    Announce(Vec<ReplicaId>),
+    /// Announces the replica ids for the sender's slots. Decoding does not translate these slots.
+    Announce(Vec<(Slot, ReplicaId)>),
+    /// A step of the search for the [base](super::wire::base) of a new link.
+    Base(Round),
+    /// The next bytes of a large [`Message::SyncStart`].
+    Part { last: bool, body: &'a [u8] },
     /// New ops. `prompt`: a client waits until this batch is durable.
     Batch { batch: Batch<'a>, prompt: bool },
     /// The ops that became durable at the sender since its last report on this link.
     Report(Vec<(Slot, u64)>),
     /// Sent regularly. `report`: as in [`Message::Report`]. `voters`: the version of the voters that the sender knows.
     /// `has_data`: see [`Replica::has_data`](super::Replica::has_data).
-    Heartbeat { digests: Digests, report: Vec<(Slot, u64)>, voters: u64, has_data: bool, times: Timestamps },
-    /// Asks for a catch-up. `resume`: the chunk to continue with, after the session's link broke. `repair`: the shards
-    /// to repair; only these are sent.
-    SyncRequest { session: u64, resume: Option<u32>, repair: Option<Shards>, clock: Vec<RequestEntry> },
+    Heartbeat {
+        digests: Digests,
+        report: Vec<(Slot, u64)>,
+        voters: u64,
+        has_data: bool,
+        times: Timestamps,
+        standing: Standing,
+    },
+    /// Asks for a catch-up or a repair.
+    SyncRequest { session: u64, goal: Goal, clock: AskedClock },
     /// Begins a catch-up. `clock`: the entries that differ from the request's clock. `floor`: the sender's whole
     /// collection floor. `latest`: the latest stamp of all its ops.
-    SyncStart { session: u64, mode: Mode, clock: Vec<ClockEntry>, floor: Vec<(Slot, u64)>, latest: HybridTime },
-    /// Cells, as [`chunk`](super::sync::chunk) writes them.
-    SyncChunk { session: u64, index: u32, last: bool, body: &'a [u8] },
+    SyncStart { session: u64, mode: Mode, clock: Vec<ClockEntry>, floor: Clock, latest: HybridTime },
+    /// Cells, as [`chunk`](super::sync::chunk) writes them. `left_bytes` estimates the size of the later chunks. It
+    /// is 0 only in the last chunk.
+    SyncChunk { session: u64, index: u32, left_bytes: u64, body: &'a [u8] },
     /// The receiver has all chunks before `next`.
     SyncAck { session: u64, next: u32 },
     /// The session cannot continue. The receiver must ask again.
     SyncGone { session: u64 },
+    /// The receiver has abandoned the session.
+    SyncCancel { session: u64 },
     /// Symbols that encode the sender's set of entries, see [`iblt`]. `start` is the index of the first symbol. `items`
     /// is the number of entries in the set.
-    SyncSymbols { session: u64, start: usize, items: usize, body: &'a [u8] },
+    SyncSymbols { session: u64, of: Compared, start: usize, items: usize, body: &'a [u8] },
     /// Asks for more symbols.
     SyncMore { session: u64, have: usize },
     /// Ends the comparison. `wanted`: the entries to send. `whole`: the difference is too large, so send everything.
-    SyncFound { session: u64, whole: bool, wanted: Vec<u64> },
+    SyncFound { session: u64, of: Compared, whole: bool, wanted: Vec<u64> },
     /// The clock of the sender at one time.
     ClockReport(ClockReport),
     /// A voter's view of all members.
     Overview(Overview),
+    /// The members that the sender reaches, while it hears no voter.
+    Reach(BTreeSet<NodeId>),
     /// Asks a voter how many nodes have these ops on their disks.
     CountCopies(Clock),
     /// The answer to [`Message::CountCopies`].
@@ -127,27 +138,9 @@ pub enum Message<'a> {
     /// A consensus message to or from a voter.
     Ballot(BallotMessage),
     /// Asks for the digests of the peer's shards.
-    Check { session: u64, clock: Vec<RequestEntry> },
+    Check { session: u64, clock: AskedClock },
     /// The digests of the sender's shards, without the `touched` ones.
-    ShardDigests {
-        session: u64,
-        clock: Vec<(Slot, u64)>,
-        floor: Vec<(Slot, u64)>,
-        touched: Shards,
-        shard_digests: Vec<u32>,
-    },
-}
-
-/// How a session finds the entries that the receiver lacks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
-    /// Sends the cells with new entries. This mode requires that the sender still has all removal records that the
-    /// receiver needs.
-    Incremental,
-    /// Sends every cell.
-    Complete,
-    /// First compares the entries that both clocks cover. Sends cells only after that.
-    Compare,
+    ShardDigests { session: u64, clock: Clock, floor: Clock, touched: Shards, shard_digests: Vec<u32> },
 }
 
 /// The maximum number of entries that one repair session requests.
@@ -177,6 +170,10 @@ const OVERVIEW: u8 = 21;
 const COUNT_COPIES: u8 = 22;
 const COPIES: u8 = 23;
 const FREED: u8 = 24;
+const BASE: u8 = 25;
+const PART: u8 = 26;
+const SYNC_CANCEL: u8 = 40;
+const REACH: u8 = 60;
 
 impl Message<'_> {
     pub fn is_ballot(bytes: &[u8]) -> bool {
@@ -197,6 +194,7 @@ impl Message<'_> {
             Some(&SYNC_CHUNK) => "sync chunk",
             Some(&SYNC_ACK) => "sync ack",
             Some(&SYNC_GONE) => "sync gone",
+            Some(&SYNC_CANCEL) => "sync cancel",
             Some(&SYNC_SYMBOLS) => "sync symbols",
             Some(&SYNC_MORE) => "sync more",
             Some(&SYNC_FOUND) => "sync found",
@@ -206,15 +204,28 @@ impl Message<'_> {
             Some(&CLOCK_REPORT) => "word",
             Some(&ARCHIVE) => "archive",
             Some(&OVERVIEW) => "overview",
+            Some(&REACH) => "reach",
             Some(&COUNT_COPIES) => "count copies",
             Some(&COPIES) => "copies",
+            Some(&BASE) => "base",
+            Some(&PART) => "part",
             Some(&FREED) => "freed",
             _ => "noise",
         }
     }
 
-    /// Encodes with this node's own slots.
+    /// Encodes with this node's own slots, and with whole clocks.
     pub fn encode(&self) -> Vec<u8> {
+        self.encode_with(&mut References::default(), &mut Vec::new())
+    }
+
+    /// Decodes a message with whole clocks.
+    pub fn decode<'a>(bytes: &'a [u8], names: &PeerSlots) -> Result<Message<'a>, DecodeError> {
+        Message::decode_with(bytes, names, &mut References::default())
+    }
+
+    /// Encodes the clocks as differences, and adds the slots of these to `named`.
+    pub(super) fn encode_with(&self, references: &mut References, named: &mut Vec<Slot>) -> Vec<u8> {
         let mut w = Writer::new();
         w.u8(FORMAT_VERSION);
         match self {
@@ -222,7 +233,18 @@ impl Message<'_> {
             Message::Refuse(refusal) => serde_body(&mut w, REFUSE, refusal),
             Message::Announce(ids) => {
                 w.u8(ANNOUNCE);
-                ids.iter().for_each(|id| w.raw(&id.to_bytes()));
+                for (slot, id) in ids {
+                    OwnSlots.write(*slot, &mut w);
+                    w.raw(&id.to_bytes());
+                }
+            }
+            Message::Base(round) => {
+                w.u8(BASE);
+                round.write(&mut w);
+            }
+            Message::Part { last, body } => {
+                w.raw(&[PART, u8::from(*last)]);
+                w.raw(body);
             }
             Message::Batch { batch, prompt } => {
                 w.u8(if *prompt { BATCH_PROMPT } else { BATCH });
@@ -236,7 +258,7 @@ impl Message<'_> {
                 w.u8(REPORT);
                 write_pairs(&mut w, report);
             }
-            Message::Heartbeat { digests, report, voters, has_data, times } => {
+            Message::Heartbeat { digests, report, voters, has_data, times, standing } => {
                 w.u8(HEARTBEAT);
                 w.raw(&digests.clock.to_le_bytes());
                 w.raw(&digests.state.to_le_bytes());
@@ -245,14 +267,12 @@ impl Message<'_> {
                 w.u8(u8::from(*has_data));
                 w.varint(times.sent_ms);
                 w.varint(times.echo_ms);
+                w.u8(standing.to_byte());
             }
-            Message::SyncRequest { session, resume, repair, clock } => {
+            Message::SyncRequest { session, goal, clock } => {
                 begin(&mut w, SYNC_REQUEST, *session);
-                w.varint(resume.map_or(0, |chunk| u64::from(chunk) + 1));
-                write_asked(&mut w, clock);
-                if let Some(shards) = repair {
-                    w.raw(&shards.to_bytes());
-                }
+                goal.write(&mut w);
+                clock.write(&mut w, references, named);
             }
             Message::SyncStart { session, mode, clock, floor, latest } => {
                 begin(&mut w, SYNC_START, *session);
@@ -264,7 +284,7 @@ impl Message<'_> {
                     w.varint(entry.head_seq);
                     w.raw(&entry.head);
                 }
-                write_pairs(&mut w, floor);
+                references.write(&mut w, Role::Floor, floor, named);
                 w.u64(latest.0);
             }
             Message::ClockReport(report) => {
@@ -272,7 +292,7 @@ impl Message<'_> {
                 w.u8(u8::from(report.asks));
                 w.u64(report.at.0);
                 w.u64(report.final_until.0);
-                write_clock(&mut w, &report.clock);
+                references.write(&mut w, Role::Present, &report.clock, named);
                 w.varint(report.down.len() as u64);
                 for (node, heard) in &report.down {
                     w.raw(&node.0);
@@ -281,35 +301,40 @@ impl Message<'_> {
             }
             Message::Overview(Overview { stable, cleanup, down, away }) => {
                 w.u8(OVERVIEW);
-                write_clock(&mut w, stable);
-                write_pairs(&mut w, &Vec::from_iter(cleanup.iter().filter(|(slot, seq)| *seq > stable.get(*slot))));
+                references.write(&mut w, Role::Cleanup, cleanup, named);
+                references.write(&mut w, Role::Stable, stable, named);
                 for nodes in [down, away] {
                     w.varint(nodes.len() as u64);
                     nodes.iter().for_each(|node| w.raw(&node.0));
                 }
             }
+            Message::Reach(nodes) => {
+                w.u8(REACH);
+                w.varint(nodes.len() as u64);
+                nodes.iter().for_each(|node| w.raw(&node.0));
+            }
             Message::CountCopies(clock) => {
                 w.u8(COUNT_COPIES);
-                write_clock(&mut w, clock);
+                references.write(&mut w, Role::Counted, clock, named);
             }
             Message::Copies { copies, clock } => {
                 w.u8(COPIES);
                 w.varint(*copies as u64);
-                write_clock(&mut w, clock);
+                references.write(&mut w, Role::Counted, clock, named);
             }
             Message::Freed(Freed { since, clock }) => {
                 w.u8(FREED);
                 w.varint(*since);
-                write_clock(&mut w, clock);
+                references.write(&mut w, Role::Freed, clock, named);
             }
             Message::Archive(message) => {
                 w.u8(ARCHIVE);
                 w.raw(message);
             }
-            Message::SyncChunk { session, index, last, body } => {
+            Message::SyncChunk { session, index, left_bytes, body } => {
                 begin(&mut w, SYNC_CHUNK, *session);
                 w.varint(u64::from(*index));
-                w.u8(u8::from(*last));
+                w.varint(*left_bytes);
                 w.raw(body);
             }
             Message::SyncAck { session, next } => {
@@ -317,8 +342,10 @@ impl Message<'_> {
                 w.varint(u64::from(*next));
             }
             Message::SyncGone { session } => begin(&mut w, SYNC_GONE, *session),
-            Message::SyncSymbols { session, start, items, body } => {
+            Message::SyncCancel { session } => begin(&mut w, SYNC_CANCEL, *session),
+            Message::SyncSymbols { session, of, start, items, body } => {
                 begin(&mut w, SYNC_SYMBOLS, *session);
+                w.u8(*of as u8);
                 w.varint(*start as u64);
                 w.varint(*items as u64);
                 w.raw(body);
@@ -327,20 +354,21 @@ impl Message<'_> {
                 begin(&mut w, SYNC_MORE, *session);
                 w.varint(*have as u64);
             }
-            Message::SyncFound { session, whole, wanted } => {
+            Message::SyncFound { session, of, whole, wanted } => {
                 begin(&mut w, SYNC_FOUND, *session);
+                w.u8(*of as u8);
                 w.u8(u8::from(*whole));
                 wanted.iter().for_each(|item| w.u64(*item));
             }
             Message::Ballot(message) => serde_body(&mut w, BALLOT, message),
             Message::Check { session, clock } => {
                 begin(&mut w, CHECK, *session);
-                write_asked(&mut w, clock);
+                clock.write(&mut w, references, named);
             }
             Message::ShardDigests { session, clock, floor, touched, shard_digests } => {
                 begin(&mut w, SHARD_DIGESTS, *session);
-                write_pairs(&mut w, clock);
-                write_pairs(&mut w, floor);
+                references.write(&mut w, Role::Present, clock, named);
+                references.write(&mut w, Role::Floor, floor, named);
                 w.raw(&touched.to_bytes());
                 write_shard_digests(&mut w, shard_digests);
             }
@@ -348,21 +376,26 @@ impl Message<'_> {
         w.bytes
     }
 
-    /// Decodes what a peer sent. `table` maps the peer's slots, as announced on this link, to ours.
-    pub fn decode<'a>(bytes: &'a [u8], table: &[Slot]) -> Result<Message<'a>, DecodeError> {
+    /// Decodes what a peer sent. `names` maps the peer's slots, as announced on this link, to ours.
+    pub(super) fn decode_with<'a>(
+        bytes: &'a [u8],
+        names: &PeerSlots,
+        references: &mut References,
+    ) -> Result<Message<'a>, DecodeError> {
         let mut r = Reader::new(bytes);
         match r.u8()? {
             FORMAT_VERSION => {}
             version => return Err(DecodeError::Version(version)),
         }
-        let names = PeerSlots { table };
         let message = match r.u8()? {
             HELLO => return Ok(Message::Hello(decode_serde(r.rest())?)),
             REFUSE => return Ok(Message::Refuse(decode_serde(r.rest())?)),
+            BASE => Message::Base(Round::read(&mut r)?),
+            PART => return Ok(Message::Part { last: r.u8()? != 0, body: r.rest() }),
             ANNOUNCE => {
                 let mut ids = Vec::with_capacity(r.rest().len() / ReplicaId::LEN);
                 while !r.is_empty() {
-                    ids.push(ReplicaId::from_bytes(&r.array()?));
+                    ids.push((OwnSlots.read(&mut r)?, ReplicaId::from_bytes(&r.array()?)));
                 }
                 Message::Announce(ids)
             }
@@ -376,14 +409,13 @@ impl Message<'_> {
                 let report = read_pairs(&mut r, names)?;
                 let (voters, has_data) = (r.varint()?, r.u8()? != 0);
                 let times = Timestamps { sent_ms: r.varint()?, echo_ms: r.varint()? };
-                Message::Heartbeat { digests, report, voters, has_data, times }
+                Message::Heartbeat { digests, report, voters, has_data, times, standing: Standing::from_byte(r.u8()?)? }
             }
             SYNC_REQUEST => {
                 let session = r.u64()?;
-                let resume = r.varint()?.checked_sub(1).map(|chunk| chunk.min(u64::from(u32::MAX)) as u32);
-                let clock = read_asked(&mut r, names)?;
-                let repair = if r.is_empty() { None } else { Some(Shards::from_bytes(&r.array()?)) };
-                Message::SyncRequest { session, resume, repair, clock }
+                let goal = Goal::read(&mut r)?;
+                let clock = AskedClock::read(&mut r, references, names)?;
+                Message::SyncRequest { session, goal, clock }
             }
             SYNC_START => {
                 let session = r.u64()?;
@@ -401,57 +433,62 @@ impl Message<'_> {
                     session,
                     mode,
                     clock,
-                    floor: read_pairs(&mut r, names)?,
+                    floor: references.read(&mut r, Role::Floor, names)?,
                     latest: HybridTime(r.u64()?),
                 }
             }
             SYNC_CHUNK => {
                 let (session, index) = (r.u64()?, read_size(&mut r, u32::MAX as usize)? as u32);
-                return Ok(Message::SyncChunk { session, index, last: r.u8()? != 0, body: r.rest() });
+                return Ok(Message::SyncChunk { session, index, left_bytes: r.varint()?, body: r.rest() });
             }
             SYNC_ACK => Message::SyncAck { session: r.u64()?, next: read_size(&mut r, u32::MAX as usize)? as u32 },
+            SYNC_CANCEL => Message::SyncCancel { session: r.u64()? },
             SYNC_GONE => Message::SyncGone { session: r.u64()? },
             SYNC_SYMBOLS => {
-                let (session, start) = (r.u64()?, read_size(&mut r, iblt::SYMBOLS_MAX)?);
+                let (session, of, start) = (r.u64()?, Compared::read(&mut r)?, read_size(&mut r, iblt::SYMBOLS_MAX)?);
                 let items = read_size(&mut r, u32::MAX as usize)?;
-                return Ok(Message::SyncSymbols { session, start, items, body: r.rest() });
+                return Ok(Message::SyncSymbols { session, of, start, items, body: r.rest() });
             }
             SYNC_MORE => Message::SyncMore { session: r.u64()?, have: read_size(&mut r, iblt::SYMBOLS_MAX)? },
             SYNC_FOUND => {
-                let (session, whole) = (r.u64()?, r.u8()? != 0);
-                if r.rest().len() > WANTED_MAX * 8 {
+                let (session, of, whole) = (r.u64()?, Compared::read(&mut r)?, r.u8()? != 0);
+                if r.rest().len() > iblt::SYMBOLS_MAX * 8 {
                     return Err(DecodeError::Bounds("the entries wanted"));
                 }
                 let mut wanted = Vec::with_capacity(r.rest().len() / 8);
                 while !r.is_empty() {
                     wanted.push(r.u64()?);
                 }
-                Message::SyncFound { session, whole, wanted }
+                Message::SyncFound { session, of, whole, wanted }
             }
             CLOCK_REPORT => Message::ClockReport(ClockReport {
                 asks: r.u8()? != 0,
                 at: HybridTime(r.u64()?),
                 final_until: HybridTime(r.u64()?),
-                clock: read_clock(&mut r, names)?,
+                clock: references.read(&mut r, Role::Present, names)?,
                 down: read_all(&mut r, 40, |r| Ok((NodeId(r.array()?), HybridTime(r.u64()?))))?.into_iter().collect(),
             }),
             OVERVIEW => {
-                let (stable, mut cleanup) = (read_clock(&mut r, names)?, read_clock(&mut r, names)?);
+                let mut cleanup = references.read(&mut r, Role::Cleanup, names)?;
+                let stable = references.read(&mut r, Role::Stable, names)?;
                 cleanup.join(&stable);
                 let mut nodes = || read_all(&mut r, 32, |r| r.array().map(NodeId)).map(FromIterator::from_iter);
                 Message::Overview(Overview { stable, cleanup, down: nodes()?, away: nodes()? })
             }
-            COUNT_COPIES => Message::CountCopies(read_clock(&mut r, names)?),
-            COPIES => {
-                Message::Copies { copies: read_size(&mut r, u32::MAX as usize)?, clock: read_clock(&mut r, names)? }
-            }
-            FREED => Message::Freed(Freed { since: r.varint()?, clock: read_clock(&mut r, names)? }),
+            REACH => Message::Reach(BTreeSet::from_iter(read_all(&mut r, 32, |r| r.array().map(NodeId))?)),
+            COUNT_COPIES => Message::CountCopies(references.read(&mut r, Role::Counted, names)?),
+            COPIES => Message::Copies {
+                copies: read_size(&mut r, u32::MAX as usize)?,
+                clock: references.read(&mut r, Role::Counted, names)?,
+            },
+            FREED => Message::Freed(Freed { since: r.varint()?, clock: references.read(&mut r, Role::Freed, names)? }),
             ARCHIVE => return Ok(Message::Archive(r.rest())),
             BALLOT => return Ok(Message::Ballot(decode_serde(r.rest())?)),
-            CHECK => Message::Check { session: r.u64()?, clock: read_asked(&mut r, names)? },
+            CHECK => Message::Check { session: r.u64()?, clock: AskedClock::read(&mut r, references, names)? },
             SHARD_DIGESTS => {
                 let session = r.u64()?;
-                let (clock, floor) = (read_pairs(&mut r, names)?, read_pairs(&mut r, names)?);
+                let clock = references.read(&mut r, Role::Present, names)?;
+                let floor = references.read(&mut r, Role::Floor, names)?;
                 let touched = Shards::from_bytes(&r.array()?);
                 let shard_digests = read_shard_digests(&mut r, SHARDS - touched.iter().count())?;
                 Message::ShardDigests { session, clock, floor, touched, shard_digests }
@@ -474,7 +511,7 @@ fn serde_body<T: Serialize>(w: &mut Writer, kind: u8, body: &T) {
     w.raw(&encode_serde(body));
 }
 
-fn read_batch<'a>(mut r: Reader<'a>, names: PeerSlots<'_>) -> Result<Batch<'a>, DecodeError> {
+fn read_batch<'a>(mut r: Reader<'a>, names: &PeerSlots) -> Result<Batch<'a>, DecodeError> {
     let (replica, first) = (names.read(&mut r)?, read_seq(&mut r)?);
     let count = r.varint()?;
     let signature = r.array()?;
@@ -495,21 +532,8 @@ fn read_size(r: &mut Reader<'_>, max: usize) -> Result<usize, DecodeError> {
     usize::try_from(size).ok().filter(|size| *size <= max).ok_or(DecodeError::Bounds("a size"))
 }
 
-fn write_asked(w: &mut Writer, clock: &[RequestEntry]) {
-    w.varint(clock.len() as u64);
-    for entry in clock {
-        OwnSlots.write(entry.slot, w);
-        w.varint(entry.seq);
-        w.raw(&entry.head);
-    }
-}
-
-fn read_asked(r: &mut Reader<'_>, names: PeerSlots<'_>) -> Result<Vec<RequestEntry>, DecodeError> {
-    read_all(r, 10, |r| Ok(RequestEntry { slot: names.read(r)?, seq: read_seq(r)?, head: r.array()? }))
-}
-
 /// Reads a count, then that many items. Each takes at least `bytes_each` bytes.
-fn read_all<'a, T>(
+pub(super) fn read_all<'a, T>(
     r: &mut Reader<'a>,
     bytes_each: usize,
     mut read: impl FnMut(&mut Reader<'a>) -> Result<T, DecodeError>,
@@ -535,26 +559,6 @@ fn read_shard_digests(r: &mut Reader<'_>, count: usize) -> Result<Vec<u32>, Deco
         }
     }
     Ok(shard_digests)
-}
-
-fn write_clock(w: &mut Writer, clock: &Clock) {
-    write_pairs(w, &Vec::from_iter(clock.iter()));
-}
-
-fn read_clock(r: &mut Reader<'_>, names: PeerSlots<'_>) -> Result<Clock, DecodeError> {
-    read_pairs(r, names).map(Clock::from_iter)
-}
-
-fn write_pairs(w: &mut Writer, pairs: &[(Slot, u64)]) {
-    w.varint(pairs.len() as u64);
-    for (slot, seq) in pairs {
-        OwnSlots.write(*slot, w);
-        w.varint(*seq);
-    }
-}
-
-fn read_pairs(r: &mut Reader<'_>, names: PeerSlots<'_>) -> Result<Vec<(Slot, u64)>, DecodeError> {
-    read_all(r, 2, |r| Ok((names.read(r)?, read_seq(r)?)))
 }
 
 #[cfg(test)]

@@ -18,25 +18,29 @@ use super::gossip::salvaged::Salvaged;
 use super::gossip::tree::Tree;
 use super::hooks::Hooks;
 use super::indexes::Indexes;
+use super::inheritance::Inheritance;
 use super::keys::Keys;
 use super::members::fence::Fences;
 use super::members::freshness::Freshness;
 use super::members::has_data::DataFlag;
 use super::members::member::Members;
 use super::members::overview::Overviews;
-use super::members::peer::{Link, Peer};
+use super::members::peer::Peer;
+use super::members::reach::Reach;
+use super::members::standing::Standing;
 use super::message::{Digests, Founding, Message};
 use super::partition::Cuts;
 use super::past::ClockReports;
 use super::schemas::Schemas;
 use super::state::State;
 use super::sync::check::{Checker, ShardDigests};
-use super::sync::pull::Puller;
+use super::sync::puller::Puller;
 use super::sync::serve::Server;
-use super::{Event, Incident, Input, Limits, LinkId, Loaded, Mutant, Now, Output};
+use super::{Event, Incident, Input, Limits, Loaded, Mutant, Now, Output};
 use crate::clock::{Clock, ClusterId, HybridClock, Incarnation, NodeId, ReplicaId, Slot};
 use crate::conflict::CustomResolvers;
 use crate::crdt::based::Tips;
+use crate::document::batch::PeerSlots;
 use crate::document::codec::DecodeError;
 
 /// The configuration of a replica.
@@ -60,7 +64,7 @@ pub struct Config {
     pub max_clock_skew_ms: u64,
     /// The time after which another member replaces an unreachable voter, in ms.
     pub replace_voters_after_ms: u64,
-    /// The region of the host, or empty. Members of one region are near each other.
+    /// The region of the host, or empty. Members of one region are near each other, and can fail together.
     pub region: String,
     /// Name and version of the program. They are sent to peers.
     pub software: String,
@@ -93,6 +97,8 @@ pub struct Tally {
     pub pulls_broken: u64,
     pub cells_pulled: u64,
     pub bytes_pulled: u64,
+    /// The size of the cells that sessions took over from earlier sessions.
+    pub bytes_reused: u64,
     pub serves: u64,
     /// Sessions that compared states before anything was sent.
     pub compared: u64,
@@ -104,6 +110,8 @@ pub struct Tally {
     pub floors_raised: u64,
     /// The number of times that the collection floor rose early because there were too many removal records.
     pub floors_forced: u64,
+    /// Counter shares of earlier starts that this replica has taken over.
+    pub shares_inherited: u64,
     pub commits: u64,
     pub flushes: u64,
     pub conflicts_detected: u64,
@@ -149,7 +157,9 @@ pub struct Replica {
     /// Write snapshots share it.
     pub(super) tips: Arc<Tips>,
     pub(super) fences: Fences,
+    pub(super) inheritance: Inheritance,
     pub(super) overviews: Overviews,
+    pub(super) reach: Reach,
     pub(super) freshness: Freshness,
     /// For a number of disks, the ops that a voter has counted on so many disks.
     pub(super) counted_copies: BTreeMap<usize, Clock>,
@@ -157,6 +167,9 @@ pub struct Replica {
     pub(super) met: bool,
     pub(super) data: DataFlag,
     pub(super) founding: Founding,
+    pub(super) standing: Standing,
+    /// See [`Replica::limit_growth`].
+    pub(super) state_bytes_max: usize,
     pub(super) unreachable: Vec<NodeId>,
     pub(super) heartbeat_due_us: u64,
     pub(super) collect_due_us: u64,
@@ -170,6 +183,7 @@ impl Replica {
     /// Starts a new incarnation from the contents of a store. `keys`: the keys of the node that owns the store.
     pub fn new(config: Config, keys: Arc<dyn Keys>, loaded: Loaded, now: Now) -> Self {
         let data = DataFlag::load(&loaded);
+        let inheritance = Inheritance::new(loaded.estate.clone());
         let Loaded { mut state, cluster, log, salvaged, ledger, audit, ballots, quarantine, wrote, loss, .. } = loaded;
         let id = ReplicaId { node: keys.node(), incarnation: config.incarnation };
         let persistence = Persistence::new(&mut state, log, id.node, &config.limits);
@@ -212,10 +226,14 @@ impl Replica {
             frozen: BTreeMap::new(),
             fences: Fences::load(quarantine, wrote, config.incarnation),
             overviews: Overviews::default(),
+            reach: Reach::default(),
             freshness: Freshness::new(now),
             counted_copies: BTreeMap::new(),
             founding: Founding::Never,
+            standing: Standing::ORDINARY,
+            state_bytes_max: usize::MAX,
             met: false,
+            inheritance,
             data,
             unreachable: Vec::new(),
             heartbeat_due_us: now.mono_us,
@@ -251,7 +269,9 @@ impl Replica {
             Input::LinkUp { peer, link } => self.on_link_up(peer, link, now),
             Input::LinkDown { peer, link } => self.on_link_down(peer, link, now),
             Input::Message { peer, link, bytes } => self.on_message(peer, link, &bytes, now),
+            Input::Backlog { peer, link } => self.on_backlog(peer, link, now),
             Input::Persisted { ticket } => self.on_persisted(ticket, now),
+            Input::RedoSynced { ticket } => self.on_redo_synced(ticket, now),
             Input::PersistFailed { ticket, reason } => self.on_persist_failed(ticket, reason, now),
             Input::Forged { replica, seq } => self.on_forged(replica, seq, now),
             Input::Tick => self.on_tick(now),
@@ -343,6 +363,7 @@ impl Replica {
         self.detect_across_if_due(now);
         self.tick_audit(now);
         self.tick_ballots(now);
+        self.claim_estate_if_due(now);
         self.tick_cuts();
         self.send_clock_report_if_due(now);
         self.retry_persist(now);
@@ -351,7 +372,7 @@ impl Replica {
     fn schedule(&mut self, now: Now) {
         let group = self.group_due_us().unwrap_or(u64::MAX);
         let waits = self.conflicts.is_behind() || self.has_index_backlog() || self.has_released();
-        let detection = if waits { now.mono_us } else { u64::MAX };
+        let detection = if waits { now.mono_us } else { self.across_due_us().min(self.votes_due_us()) };
         let due_us = self.heartbeat_due_us.min(self.collect_due_us).min(self.consensus.due_us());
         let at_us = due_us.min(group).min(detection).min(self.persistence.lazy_due_us).max(now.mono_us + 1);
         if at_us != self.scheduled_us {
@@ -366,24 +387,6 @@ impl Replica {
 
     pub(super) fn emit(&mut self, event: Event) {
         self.output(Output::Emit(event));
-    }
-
-    /// Sends a message on an open link. The message may name new replicas, so these are announced first.
-    pub(super) fn send(&mut self, peer: NodeId, message: &Message<'_>) {
-        let bytes: Arc<[u8]> = message.encode().into();
-        self.send_bytes(peer, bytes);
-    }
-
-    pub(super) fn send_bytes(&mut self, peer: NodeId, message: Arc<[u8]>) {
-        let Some(link) = self.peers.get_mut(&peer).and_then(|peer| peer.link.as_mut()) else { return };
-        let (id, told) = (link.id, link.announced);
-        link.announced = self.state.replica_table.len();
-        if told < self.state.replica_table.len() {
-            let new = self.state.replica_table.iter().skip(told).map(|(_, id)| *id).collect();
-            let announce = Message::Announce(new).encode().into();
-            self.outputs.push_back(Output::Send { peer, link: id, message: announce });
-        }
-        self.outputs.push_back(Output::Send { peer, link: id, message });
     }
 
     pub(super) fn raise(&mut self, incident: Incident, now: Now) {
@@ -412,24 +415,13 @@ impl Replica {
         self.incidents.iter().any(|(_, incident)| same(incident))
     }
 
-    fn on_message(&mut self, peer: NodeId, link: LinkId, bytes: &[u8], now: Now) {
-        let Some(open) = self.open_link(peer, link) else { return };
-        let table = std::mem::take(&mut open.table);
-        let done = Message::decode(bytes, &table).and_then(|message| self.on_decoded(peer, message, &table, now));
-        if let Some(open) = self.open_link(peer, link).filter(|open| open.table.is_empty()) {
-            open.table = table;
-        }
-        if let Err(error) = done {
-            self.tally.malformed += 1;
-            self.output(Output::Disconnect { peer, link, reason: format!("malformed message: {error}") });
-        }
-    }
-
-    fn open_link(&mut self, peer: NodeId, link: LinkId) -> Option<&mut Link> {
-        self.peers.get_mut(&peer)?.link.as_mut().filter(|open| open.id == link)
-    }
-
-    fn on_decoded(&mut self, peer: NodeId, message: Message<'_>, table: &[Slot], now: Now) -> Result<(), DecodeError> {
+    pub(super) fn on_decoded(
+        &mut self,
+        peer: NodeId,
+        message: Message<'_>,
+        table: &mut PeerSlots,
+        now: Now,
+    ) -> Result<(), DecodeError> {
         let established = self.peers.get_mut(&peer).is_some_and(|peer| {
             peer.heard_ms = now.mono_ms();
             peer.established().is_some()
@@ -437,71 +429,55 @@ impl Replica {
         match message {
             Message::Hello(hello) => self.on_hello(peer, hello, now),
             Message::Refuse(refusal) => self.emit(Event::Refused { peer, refusal }),
-            Message::Announce(ids) => return self.on_announce(peer, ids, table),
+            Message::Announce(ids) => return self.on_announce(&ids, table),
+            Message::Base(round) => self.on_base_round(peer, round, now),
+            Message::Part { .. } => {}
             // The peer may have sent this message before it got our refusal. Ignore the message.
             _ if !established => self.tally.refused += 1,
             Message::Batch { batch, prompt } => return self.on_batch(peer, &batch, prompt, table, now),
             Message::Report(report) => self.on_report(peer, &report, now),
-            Message::Heartbeat { digests, report, voters, has_data, times } => {
+            Message::Heartbeat { digests, report, voters, has_data, times, standing } => {
+                self.on_standing(peer, standing);
                 self.peers.get_mut(&peer).into_iter().for_each(|record| record.voters = voters);
                 self.on_heartbeat(peer, digests, &report, has_data, now);
                 self.on_timestamps(peer, times, now);
                 self.drive(now, |consensus, _| consensus.handle_version(peer, voters));
             }
-            Message::SyncRequest { session, resume, repair, clock } => {
-                self.on_sync_request(peer, session, resume, repair, &clock, now);
+            Message::SyncRequest { session, goal, clock } => {
+                self.on_sync_request(peer, session, goal, &clock, now);
             }
             Message::SyncStart { session, mode, clock, floor, latest } => {
                 self.pull_mut(peer, session).into_iter().for_each(|pull| pull.latest = latest);
-                self.on_sync_start(peer, session, mode, &clock, &floor, now);
+                self.on_sync_start(peer, session, mode, &clock, floor, now);
             }
             Message::ClockReport(report) => self.on_clock_report(peer, report, now),
+            Message::Reach(members) => self.on_reach(peer, members),
             Message::Overview(overview) => self.on_overview(peer, overview),
             Message::CountCopies(clock) => self.on_count_copies(peer, clock),
             Message::Copies { copies, clock } => self.on_copies(peer, copies, &clock),
             Message::Freed(freed) => self.drive(now, |consensus, cx| consensus.raise_freed(&freed, cx)),
             Message::Archive(message) => self.output(Output::Archive { peer, message: message.to_vec() }),
-            Message::SyncChunk { session, index, last, body } => {
-                return self.on_sync_chunk(peer, session, (index, last), body, table, now);
+            Message::SyncChunk { session, index, left_bytes, body } => {
+                return self.on_sync_chunk(peer, session, (index, left_bytes), body, table, now);
             }
             Message::SyncAck { session, next } => self.on_sync_ack(peer, session, next, now),
+            Message::SyncCancel { session } => self.server.cancel(peer, session),
             Message::SyncGone { session } => self.on_sync_gone(peer, session, now),
-            Message::SyncSymbols { session, start, items, body } => {
-                return self.on_sync_symbols(peer, session, start, items, body, now);
+            Message::SyncSymbols { session, of, start, items, body } => {
+                return self.on_sync_symbols(peer, (session, of), start, items, body, now);
             }
             Message::SyncMore { session, have } => self.on_sync_more(peer, session, have, now),
-            Message::SyncFound { session, whole, wanted } => self.on_sync_found(peer, session, whole, &wanted, now),
+            Message::SyncFound { session, of, whole, wanted } => {
+                self.on_sync_found(peer, (session, of), whole, &wanted, now)
+            }
             Message::Ballot(message) => {
                 message.check()?;
                 self.drive(now, |consensus, cx| consensus.handle_message(peer, message, cx));
             }
             Message::Check { session, clock } => self.on_check(peer, session, &clock, now),
             Message::ShardDigests { session, clock, floor, touched, shard_digests } => {
-                let (clock, floor) = (clock.into_iter().collect(), floor.into_iter().collect());
                 self.on_shard_digests(peer, session, ShardDigests { clock, floor, touched, shard_digests }, now);
             }
-        }
-        Ok(())
-    }
-
-    fn on_announce(&mut self, peer: NodeId, ids: Vec<ReplicaId>, table: &[Slot]) -> Result<(), DecodeError> {
-        let mut table = table.to_vec();
-        for id in ids {
-            if self.state.replica_table.slot(&id).is_none()
-                && self.state.replica_table.len() >= self.config.limits.replicas
-            {
-                return Err(DecodeError::Bounds("the number of replicas"));
-            }
-            table.push(self.state.intern(id).ok_or(DecodeError::Bounds("the number of replicas"))?);
-        }
-        // A repeat would shift all later slots. This node would then count ops for the wrong replicas.
-        let mut sorted = table.clone();
-        sorted.sort();
-        if sorted.windows(2).any(|pair| pair[0] == pair[1]) && !self.config.hooks.planted(Mutant::AnnouncedTwice) {
-            return Err(DecodeError::Bounds("the number of announcements of one replica"));
-        }
-        if let Some(link) = self.peers.get_mut(&peer).and_then(|peer| peer.link.as_mut()) {
-            link.table = table;
         }
         Ok(())
     }

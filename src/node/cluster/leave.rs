@@ -44,6 +44,9 @@ pub enum LeaveError {
         .0.join(", ")
     )]
     MembersDown(Vec<String>),
+    /// No other member may vote. The node is still a member.
+    #[error("no other member may take over the vote. Start one with `--vote on` first; this node is still a member")]
+    NoSuccessor,
     /// The node has begun to leave, but nobody has taken over its vote. It keeps running.
     #[error(
         "this node has begun to leave, but could not transfer its vote, so it keeps running. Reconnect the other \
@@ -146,6 +149,9 @@ fn check_handover(replica: &Replica) -> Result<(), LeaveError> {
     let is_cut_off = others(replica).next().is_some() && !others(replica).any(|id| is_alive(replica, &id));
     if is_cut_off || !replica.has_caught_up() {
         return Err(LeaveError::CutOff);
+    }
+    if is_vote_needed(replica) && others(replica).all(|id| replica.standing(&id).abstains) {
+        return Err(LeaveError::NoSuccessor);
     }
     let down = names_of(replica, others(replica).filter(|id| !is_alive(replica, id) && is_voter(replica, id)));
     if down.is_empty() || !is_vote_needed(replica) { Ok(()) } else { Err(LeaveError::MembersDown(down)) }

@@ -199,8 +199,8 @@ pub(crate) fn names_of(replica: &Replica, nodes: impl Iterator<Item = NodeId>) -
 /// The names that several live members have, each with these members.
 pub(crate) fn shared_names(replica: &Replica) -> BTreeMap<&str, Vec<NodeId>> {
     let mut names: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
-    for (id, member) in replica.members().iter() {
-        if !member.left && replica.liveness(id) == Liveness::Alive {
+    for (id, member) in replica.members().current() {
+        if replica.liveness(id) == Liveness::Alive {
             names.entry(&member.name).or_default().push(*id);
         }
     }
@@ -369,6 +369,23 @@ impl Quorum {
 }
 
 impl Cluster {
+    /// The names and IP addresses from [`Builder::advertise`](crate::Builder::advertise), without ports.
+    pub fn advertised_hosts(&self) -> Vec<String> {
+        self.node.inner.effects.net.iter().filter(|net| net.advertises()).flat_map(|net| net.external_hosts()).collect()
+    }
+
+    /// The IP addresses at which peers have reached this node, although its host does not have them.
+    pub fn observed_hosts(&self) -> Vec<String> {
+        self.node
+            .inner
+            .effects
+            .net
+            .iter()
+            .filter(|net| !net.advertises())
+            .flat_map(|net| net.external_hosts())
+            .collect()
+    }
+
     /// Announces the addresses of this node and of its API to the cluster.
     pub fn announce(&self, api: &str) {
         *self.node.inner.apps.membership.announced_api.lock() = Some(api.to_owned());
@@ -387,8 +404,8 @@ impl Cluster {
             self.node.inner.apps.membership.refused.send_replace(Some(Refusal::NameTaken { name, by }));
             return;
         }
-        let listen = self.node.listen_addresses();
-        let written = self.node.inner.with_replica(|replica, now| replica.announce_self(&listen, api, now));
+        let addresses = self.node.addresses();
+        let written = self.node.inner.with_replica(|replica, now| replica.announce_self(&addresses, api, now));
         if let Ok(Err(error)) = written {
             tracing::error!(%error, "this node's member document could not be written");
         }

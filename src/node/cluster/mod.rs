@@ -12,3 +12,4 @@ pub(crate) mod membership;
 pub(crate) mod namesakes;
 pub(crate) mod replicas;
 pub(crate) mod second_cluster;
+pub(crate) mod standing;

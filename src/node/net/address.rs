@@ -39,6 +39,18 @@ pub fn listen_address(text: &str) -> Result<String, Error> {
     }
 }
 
+/// Like [`peer_address`], for an address that this node announces as its own. Without a port, the result has port 0.
+pub fn advertised_address(text: &str) -> Result<String, Error> {
+    let whole = match text.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(ip) => SocketAddr::new(ip, 0).to_string(),
+        Err(_) if is_host_name(text) => format!("{text}:0"),
+        Err(_) => text.to_owned(),
+    };
+    let (address, _) = parse(&whole)?;
+    let is_dialable = host(&address).is_some() && dialable(&with_port(&address, 1).to_string()).is_some();
+    if is_dialable { Ok(address.to_string()) } else { Err(Error::Advertise { address: text.to_owned() }) }
+}
+
 /// Parses `host:port` or a multiaddr. Splits `/ip4/…/tcp/…/p2p/<id>` into the address and the id.
 pub(super) fn parse(text: &str) -> Result<(Multiaddr, Option<NodeId>), Error> {
     let refuse = |reason: String| Error::Address { address: text.chars().take(80).collect(), reason };
@@ -112,6 +124,14 @@ pub(super) fn ip(address: &Multiaddr) -> Option<IpAddr> {
     }
 }
 
+/// The name or the IP address with which an address begins.
+pub(super) fn host(address: &Multiaddr) -> Option<String> {
+    match address.iter().next()? {
+        Protocol::Dns(name) | Protocol::Dns4(name) | Protocol::Dns6(name) => Some(name.into_owned()),
+        _ => ip(address).map(|ip| ip.to_string()),
+    }
+}
+
 pub(super) fn is_loopback(address: &Multiaddr) -> bool {
     match address.iter().next() {
         Some(Protocol::Dns(name) | Protocol::Dns4(name) | Protocol::Dns6(name)) => name == "localhost",
@@ -148,7 +168,8 @@ pub(super) fn worth_dialling(
     for address in claimed {
         let address = without_peer(&address);
         let is_unspecified = ip(&address).is_some_and(|ip| ip.is_unspecified());
-        let sensible = !address.is_empty() && !is_unspecified && (here || !is_loopback(&address));
+        // Kademlia also passes on the addresses of circuits, which name no host.
+        let sensible = host(&address).is_some() && !is_unspecified && (here || !is_loopback(&address));
         if sensible && address.len() <= ADDRESS_BYTES_MAX && !kept.contains(&address) {
             kept.push(address);
         }
@@ -265,6 +286,18 @@ mod tests {
         }
         for closed in ["/ip4/127.0.0.1/tcp/1", "/ip4/127.9.9.9/tcp/0", "/ip6/::1/tcp/1", "/ip6/0:0:0:0:0:0:0:1/tcp/1"] {
             assert!(!is_open(closed), "{closed}");
+        }
+    }
+
+    #[test]
+    fn an_advertised_address_needs_a_host_but_no_port() {
+        for (short, long) in
+            [("h1", "/dns/h1/tcp/0"), ("fd00::5", "/ip6/fd00::5/tcp/0"), ("[fd00::5]:9", "/ip6/fd00::5/tcp/9")]
+        {
+            assert_eq!([short, long].map(|text| advertised_address(text).unwrap()), [long; 2]);
+        }
+        for text in ["", "0.0.0.0", "[::]:7118", "fe80::1", "/tcp/1", "/ip4/10.0.0.1", "https://h1"] {
+            assert!(advertised_address(text).is_err(), "{text}");
         }
     }
 

@@ -17,6 +17,8 @@ pub struct Config {
     /// Multiaddrs to listen on, e.g. `/ip4/0.0.0.0/tcp/7700`. With port 0, the transport picks a free port and keeps it
     /// when the transport restarts. If the list is empty, this node only makes outgoing connections.
     pub listen: Vec<String>,
+    /// Multiaddrs that others should dial, in place of those in `listen`. Port 0 means the port of the first listener.
+    pub advertise: Vec<String>,
     /// Multiaddrs that this node dials whenever it has no link to them. If an address ends in `/p2p/<id>`, only that
     /// node is accepted there. An address without an id can lead to any node. The pre-shared key and the allow list
     /// still apply.
@@ -41,6 +43,7 @@ impl Config {
         Self {
             secret_key,
             listen: vec!["/ip4/127.0.0.1/tcp/0".to_owned()],
+            advertise: Vec::new(),
             seeds: Vec::new(),
             keys: None,
             allow: None,
@@ -56,6 +59,7 @@ impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Config")
             .field("listen", &self.listen)
+            .field("advertise", &self.advertise)
             .field("seeds", &self.seeds)
             .field("allow", &self.allow)
             .field("mdns", &self.mdns)
@@ -81,7 +85,7 @@ pub(super) const PEERS_KNOWN_MAX: usize = 4_096;
 
 /// The configurable limits on memory and time for each link.
 ///
-/// The memory of the transport is at most `CONNECTIONS_MAX × (queue_bytes_max + 4 × message_bytes_max) +
+/// The memory of the transport is at most `CONNECTIONS_MAX × (queue_bytes_max + 6 × message_bytes_max) +
 /// inbox_bytes_max`, plus libp2p's own buffers. It reaches this maximum only if all peers stop reading and also flood
 /// this node. The largest of libp2p's buffers is yamux's receive window: 256 KiB per stream at first. The window grows
 /// with the measured bandwidth. libp2p allows up to 1 GiB per connection for this window, and the limit cannot be
@@ -135,6 +139,12 @@ pub enum Error {
     ListenOnName {
         /// The host name.
         name: String,
+    },
+    /// No host could dial an address to advertise.
+    #[error("cannot advertise `{address}`: give the name or the IP address at which other hosts reach this one")]
+    Advertise {
+        /// The address in the settings.
+        address: String,
     },
     /// A port cannot be opened.
     #[error("cannot listen on {address}: {reason}. Check that the port is free and that this host has the address")]

@@ -7,6 +7,8 @@
 //! all dialling at once. During a known partition (`urgent`), no wait is longer than a second. An attempt succeeds when
 //! its link has stayed up for `STABLE_MS`. A connection alone proves nothing, because a peer can accept the connection
 //! and then refuse this node.
+//!
+//! Connections and links mean direct ones here. So the node keeps dialling a peer whose link goes through a relay.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,6 +86,7 @@ struct Attempts {
 struct Peer {
     book: Option<Vec<Multiaddr>>,
     found: Vec<Multiaddr>,
+    relay: Option<NodeId>,
     attempts: Attempts,
     /// The time when the peer's last link ended, or when this node first learned of the peer.
     seen_at: u64,
@@ -215,7 +218,33 @@ impl Planner {
         self.linked().next().is_none()
     }
 
+    pub fn is_linked_member(&self, id: &NodeId) -> bool {
+        self.peers.get(id).is_some_and(|peer| peer.is_linked() && (peer.book.is_some() || self.spared.contains(id)))
+    }
+
+    /// The peers of the book that lack a link. Each has a flag that is true if there is little hope for a direct one.
+    pub fn unlinked_members(&self) -> Vec<(NodeId, bool)> {
+        let unlinked =
+            self.peers.iter().filter(|(id, peer)| peer.book.is_some() && !peer.is_linked() && self.admits(id));
+        unlinked.map(|(id, peer)| (*id, peer.attempts.failures > 0 || peer.addresses().is_empty())).collect()
+    }
+
     // Events from the network.
+
+    /// The link with the peer now goes through this relay, or through none.
+    pub fn set_relay(&mut self, id: NodeId, relay: Option<NodeId>, now: u64) {
+        if let Some(peer) = self.entry(id, now)
+            && std::mem::replace(&mut peer.relay, relay).is_some()
+        {
+            peer.attempts.hasten(now + URGENT_MS_MAX);
+        }
+    }
+
+    pub fn on_circuit_failed(&mut self, id: &NodeId, reason: String) {
+        if let Some(peer) = self.peers.get_mut(id) {
+            peer.attempts.last_error = Some(reason);
+        }
+    }
 
     /// Other nodes say that the peer listens at these addresses.
     pub fn on_discovered(&mut self, id: NodeId, addresses: Vec<Multiaddr>, now: u64) {
@@ -296,6 +325,7 @@ impl Planner {
         let is_self = matches!(target, Target::Seed(index) if self.seeds.get(*index).is_some_and(|seed| seed.is_self));
         // Always dial seeds often. If all seeds lose their disks and no member dials them, they create a new cluster.
         let urgent = self.urgent || !matches!(target, Target::Peer(id) if !self.is_seed(id));
+        let is_relayed = matches!(target, Target::Peer(id) if self.peers.get(id).is_some_and(|it| it.relay.is_some()));
         let attempts = match target {
             Target::Peer(id) => self.peers.get_mut(id).map(|peer| &mut peer.attempts),
             Target::Seed(index) => self.seeds.get_mut(*index).map(|seed| &mut seed.attempts),
@@ -305,9 +335,9 @@ impl Planner {
         attempts.failures += 1;
         attempts.last_error = Some(reason.to_owned());
         // The wait starts when the attempt starts. So the duration of a slow attempt counts as part of the wait.
-        let at = since + self.backoff.wait(attempts.failures, urgent);
+        let at = since + self.backoff.wait(attempts.failures, urgent && !is_relayed);
         attempts.progress = Progress::Waiting { at: at.max(now + FIRST_JITTER_MS) };
-        let tell = !is_self && attempts.told_at.is_none_or(|told| now >= told + TELL_EVERY_MS);
+        let tell = !is_self && !is_relayed && attempts.told_at.is_none_or(|told| now >= told + TELL_EVERY_MS);
         if tell {
             attempts.told_at = Some(now);
         }
@@ -318,6 +348,8 @@ impl Planner {
     pub fn on_wrong_peer(&mut self, expected: NodeId, address: &Multiaddr, obtained: NodeId, now: u64) {
         if let Some(peer) = self.peers.get_mut(&expected) {
             peer.found.retain(|found| found != address);
+            // Private addresses repeat in other networks. The wrong host would answer first at each dial.
+            peer.book.iter_mut().filter(|book| book.len() > 1).for_each(|book| book.retain(|known| known != address));
         }
         for seed in self.seeds.iter_mut().filter(|seed| seed.address == *address) {
             seed.learned = None;
@@ -338,6 +370,7 @@ impl Planner {
 
     /// The transport restarted, so no peer is connected.
     pub fn reset(&mut self, now: u64) {
+        self.peers.values_mut().for_each(|peer| peer.relay = None);
         for attempts in self.all_attempts() {
             attempts.progress = Progress::Waiting { at: now };
         }
@@ -410,6 +443,7 @@ impl Planner {
                 Progress::Waiting { .. } if self.dialable(id, peer) => PeerState::Waiting,
                 Progress::Waiting { .. } => PeerState::Idle,
             },
+            relay: peer.relay,
             version: None,
             blocked: self.blocked.contains(id),
             addresses: self.addresses(id).iter().map(|address| with_peer(address, id)).collect(),
@@ -464,7 +498,7 @@ impl Planner {
                 .map(|(id, _)| *id);
             self.peers.remove(&victim?);
         }
-        let fresh = || Peer { book: None, found: Vec::new(), attempts: Attempts::at(now), seen_at: now };
+        let fresh = || Peer { book: None, found: Vec::new(), relay: None, attempts: Attempts::at(now), seen_at: now };
         Some(self.peers.entry(id).or_insert_with(fresh))
     }
 

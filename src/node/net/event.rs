@@ -4,11 +4,11 @@ use folkmoot_core::clock::NodeId;
 pub use folkmoot_core::engine::LinkId;
 
 /// An event of the transport. A process never reuses a link id, even after a restart of the transport. Each link
-/// produces one `LinkUp`, then its `Message`s in the order they were sent, then one `LinkDown`. The `LinkUp` of a
+/// produces one `LinkUp`, then its `Message`s in the order of each lane, then one `LinkDown`. The `LinkUp` of a
 /// peer's next link comes after the `LinkDown` of the previous one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// [`Handle::listen_addresses`](super::Handle::listen_addresses) has a new address.
+    /// [`Handle::addresses`](super::Handle::addresses) has a new address.
     Listening,
     /// `address` is the peer's end of the connection. If the peer dialled, the address does not contain the peer's
     /// listening port.
@@ -28,6 +28,13 @@ pub enum Event {
         link: LinkId,
         /// What went wrong.
         reason: String,
+    },
+    /// Bytes arrive, and more data waits behind them. The event repeats while that lasts.
+    Backlog {
+        /// The other node.
+        peer: NodeId,
+        /// The link with that node.
+        link: LinkId,
     },
     /// A message, as the peer sent it.
     Message {
@@ -61,6 +68,8 @@ pub struct PeerInfo {
     pub peer: NodeId,
     /// The state of the link.
     pub state: PeerState,
+    /// The member that relays the link. `None` for a direct link.
+    pub relay: Option<NodeId>,
     /// The version of the peer's program, as it was at the last connection.
     pub version: Option<String>,
     /// True if a test has blocked the peer.

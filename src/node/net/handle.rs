@@ -5,12 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::members::standing::Reachability;
+use folkmoot_core::engine::message::Lane;
 use tokio::sync::watch;
 
 use super::address;
 use super::claim::Claimed;
 use super::event::{LinkId, PeerInfo, PeerState};
 use super::link_sender::{Closing, ask_to_close};
+use super::nat::routes::RelayRank;
 use super::network_keys::{NetworkKeys, SharedKeys};
 use super::shared::Shared;
 use super::statistics::Statistics;
@@ -33,7 +36,9 @@ pub enum SendError {
         peer: NodeId,
     },
     /// The link is being closed; `LinkDown` follows.
-    #[error("{queued} bytes already wait for {peer}, which is too slow; the link is closed, and catch-up starts over")]
+    #[error(
+        "{queued} bytes already wait for {peer}, which is too slow; the link is closed, and the peer must catch up"
+    )]
     QueueFull {
         /// The other node.
         peer: NodeId,
@@ -56,16 +61,20 @@ impl Handle {
         self.shared.local
     }
 
-    /// Queues a message. A shared `Arc<[u8]>` goes to many peers without a copy.
+    /// Queues a control message.
     pub fn send(&self, peer: NodeId, link: LinkId, message: impl Into<Arc<[u8]>>) -> Result<(), SendError> {
-        let message = message.into();
+        self.send_in(Lane::Control, peer, link, message.into())
+    }
+
+    /// Queues a message in a lane. A shared message goes to many peers without a copy.
+    pub fn send_in(&self, lane: Lane, peer: NodeId, link: LinkId, message: Arc<[u8]>) -> Result<(), SendError> {
         let max = self.shared.config.limits.message_bytes_max;
         if message.len() > max {
             return Err(SendError::TooLarge { bytes: message.len(), max });
         }
         let sender = self.shared.sender(&peer).filter(|sender| sender.link == link);
         let sender = sender.ok_or(SendError::UnknownLink { peer })?;
-        let sent = sender.push(peer, message);
+        let sent = sender.push(peer, lane, message);
         if let Err(SendError::QueueFull { queued, .. }) = sent {
             self.shared.close(peer, link);
             self.shared.counters.queue_overflows.add(1);
@@ -159,9 +168,36 @@ impl Handle {
         self.shared.wake.notify_one();
     }
 
-    /// The addresses where this node can be dialled, each ending in `/p2p/<id>`.
+    /// The addresses that this node has bound, each ending in `/p2p/<id>`.
     pub fn listen_addresses(&self) -> Vec<String> {
-        self.shared.listening.lock().iter().take(address::OWN_ADDRESSES_MAX).cloned().collect()
+        self.shared.addresses.lock().listening().map(|own| address::with_peer(own, &self.shared.local)).collect()
+    }
+
+    /// The addresses that others should dial, each ending in `/p2p/<id>`.
+    pub fn addresses(&self) -> Vec<String> {
+        self.shared.addresses.lock().announced().iter().map(|own| address::with_peer(own, &self.shared.local)).collect()
+    }
+
+    /// The hosts of the advertised addresses, or else of those that peers have observed. Leaves out loopback addresses.
+    pub fn external_hosts(&self) -> Vec<String> {
+        let external = self.shared.addresses.lock().external();
+        external.iter().filter(|own| !address::is_loopback(own)).filter_map(address::host).collect()
+    }
+
+    /// True if the configuration names the addresses that others should dial.
+    pub fn advertises(&self) -> bool {
+        !self.shared.config.advertise.is_empty()
+    }
+
+    /// Follows whether the peers can dial this node.
+    pub fn reachability(&self) -> watch::Receiver<Reachability> {
+        self.shared.reachability.subscribe()
+    }
+
+    /// Sets the members that this node may ask for circuits.
+    pub fn set_relays(&self, relays: BTreeMap<NodeId, RelayRank>) {
+        *self.shared.relays.lock() = relays;
+        self.shared.wake.notify_one();
     }
 
     /// All known peers, in the order of their ids.

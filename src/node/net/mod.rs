@@ -6,13 +6,14 @@
 //!
 //! A **link** is one long-lived stream with one peer, numbered by a [`LinkId`]. Two nodes can have several connections
 //! with each other, but at most one link. They agree on which connection carries the link ([`hello`]). The messages of
-//! a link arrive in order, after its `LinkUp` and before its `LinkDown`. When a link breaks, the messages in flight are
-//! lost. The layer above asks for them again.
+//! a lane arrive in order, after the `LinkUp` and before the `LinkDown`. When a link breaks, the messages in flight are
+//! lost. The layer above asks for them again. Control overtakes data ([`outbox`], [`window`]).
 //!
 //! Read in this order: [`event`] and [`handle`] (the interface for the node), [`frame`] (bytes on the wire), [`link`]
 //! (the life of one link), [`pairing`] (the connection that carries a link), [`dial`] (which peers to dial, and when),
 //! [`names`] (host names in addresses), [`private`] (the pre-shared key), [`handshakes`] (their limit), [`claim`] (a
 //! message without a key), [`swarm`] (the loop that owns everything), [`supervisor`] (restarts that loop).
+//! [`nat`] and [`own_addresses`] serve hosts that cannot be dialled, or not at the address that they bind.
 
 mod address;
 mod backoff;
@@ -30,7 +31,10 @@ mod key;
 mod link;
 mod link_sender;
 mod names;
+mod nat;
 mod network_keys;
+mod outbox;
+mod own_addresses;
 mod pairing;
 mod private;
 mod probe;
@@ -39,11 +43,14 @@ mod statistics;
 mod supervisor;
 mod swarm;
 mod transport;
+mod window;
 
 #[cfg(test)]
 mod tests;
 
-pub use address::{OWN_ADDRESSES_MAX, dialable, has_fixed_port, is_open, listen_address, peer_address};
+pub use address::{
+    OWN_ADDRESSES_MAX, advertised_address, dialable, has_fixed_port, is_open, listen_address, peer_address,
+};
 pub use claim::{Claim, Claimed};
 pub(crate) use config::CONNECTIONS_MAX;
 pub use config::{Config, Error, Limits};
@@ -51,6 +58,7 @@ pub use event::{Event, LinkId, PeerInfo, PeerState};
 pub use handle::{Handle, SendError};
 pub use inbox::Events;
 pub use key::{SwarmKeyError, parse_swarm_key};
+pub use nat::routes::RelayRank;
 pub use network_keys::NetworkKeys;
 pub(crate) use probe::is_listening;
 pub use statistics::Statistics;

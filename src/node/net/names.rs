@@ -89,7 +89,7 @@ fn named(address: &Multiaddr) -> Option<(String, Family)> {
 /// Resolves a name through the operating system, which may take half a minute. The runtime cannot shut down while one
 /// of its threads is blocked. So each look-up runs on a separate thread outside the runtime. There are at most as many
 /// threads as dials.
-async fn look_up(name: &str) -> io::Result<Vec<IpAddr>> {
+pub(super) async fn look_up(name: &str) -> io::Result<Vec<IpAddr>> {
     let (answer, answered) = tokio::sync::oneshot::channel();
     let host = name.to_owned();
     std::thread::Builder::new().name("look-up".to_owned()).spawn(move || {

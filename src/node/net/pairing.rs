@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use folkmoot_core::clock::NodeId;
 use futures::AsyncWriteExt;
 use libp2p::core::transport::PortUse;
-use libp2p::core::{Endpoint, Multiaddr};
+use libp2p::core::{ConnectedPoint, Endpoint, Multiaddr};
 use libp2p::swarm::behaviour::{ConnectionClosed, ConnectionEstablished};
 use libp2p::swarm::{
     CloseConnection, ConnectionDenied, ConnectionId, FromSwarm, NetworkBehaviour, NotifyHandler, OneShotHandler,
@@ -26,10 +26,12 @@ use tokio::time::timeout;
 
 use super::address::without_peer;
 use super::dial::Planner;
+use super::event::LinkId;
 use super::hello::{GREETING_MAX, Greet, Greeting, Hello, Nonce};
 use super::key;
 use super::link::{self, Ended, Run, Start};
 use super::link_sender::{Closing, LinkSender, ask_to_close};
+use super::nat::circuit::relay_of;
 use super::network_keys::SharedKeys;
 use super::swarm::chain;
 
@@ -49,11 +51,24 @@ struct Connection {
     peer: NodeId,
     peer_id: PeerId,
     address: Multiaddr,
+    /// `None` for a direct connection.
+    relay: Option<NodeId>,
+    is_outgoing: bool,
     /// The time when the connection was opened, or when it last lost its link.
     since: Instant,
     heard: Instant,
     answers_pings: bool,
     tried: bool,
+}
+
+/// The other end of a connection.
+#[derive(Debug)]
+pub(super) struct Remote {
+    pub peer: NodeId,
+    pub peer_id: PeerId,
+    pub address: Multiaddr,
+    /// True if this node has dialled the address, without a relay.
+    pub was_dialled: bool,
 }
 
 #[derive(Debug)]
@@ -138,7 +153,7 @@ impl NetworkBehaviour for Pairing {
     fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
         match event {
             FromSwarm::ConnectionEstablished(ConnectionEstablished { peer_id, connection_id, endpoint, .. }) => {
-                self.on_connected(connection_id, peer_id, endpoint.get_remote_address());
+                self.on_connected(connection_id, peer_id, endpoint);
             }
             FromSwarm::ConnectionClosed(ConnectionClosed { connection_id, cause, .. }) => {
                 let reason = cause.map_or_else(|| "the connection was closed".to_owned(), |cause| chain(cause));
@@ -191,6 +206,39 @@ impl Pairing {
         self.connections.get(id).map(|connection| &connection.address)
     }
 
+    pub fn remote(&self, id: &ConnectionId) -> Option<Remote> {
+        let one = self.connections.get(id)?;
+        let was_dialled = one.is_outgoing && one.relay.is_none();
+        Some(Remote { peer: one.peer, peer_id: one.peer_id, address: one.address.clone(), was_dialled })
+    }
+
+    /// The connection that carries the link with `peer`.
+    pub fn carrier(&self, peer: &NodeId) -> Option<(PeerId, ConnectionId)> {
+        let id = self.living(peer)?.connection;
+        Some((self.connections.get(&id)?.peer_id, id))
+    }
+
+    pub fn links(&self) -> BTreeMap<NodeId, LinkId> {
+        self.links.iter().map(|(peer, link)| (*peer, link.sender.link)).collect()
+    }
+
+    pub fn has_connection(&self, peer: &NodeId) -> bool {
+        self.connections.values().any(|connection| connection.peer == *peer)
+    }
+
+    /// Closes the circuits of silent relays. They count as gone at once, because closing waits for the relay.
+    pub fn close_circuits(&mut self, is_silent: impl Fn(&NodeId) -> bool) {
+        let circuits = self.connections.iter().filter(|(_, one)| one.relay.as_ref().is_some_and(&is_silent));
+        for id in circuits.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.close(id);
+            self.on_disconnected(id, "its relay is silent");
+        }
+    }
+
+    fn relay(&self, id: &ConnectionId) -> Option<NodeId> {
+        self.connections.get(id)?.relay
+    }
+
     pub fn connection_count(&self) -> usize {
         self.connections.len()
     }
@@ -241,13 +289,15 @@ impl Pairing {
         }
     }
 
-    fn on_connected(&mut self, id: ConnectionId, peer_id: PeerId, address: &Multiaddr) {
+    fn on_connected(&mut self, id: ConnectionId, peer_id: PeerId, endpoint: &ConnectedPoint) {
         let Some(peer) = key::node_id(&peer_id) else { return };
         let now = Instant::now();
         let connection = Connection {
             peer,
             peer_id,
-            address: without_peer(address),
+            address: without_peer(endpoint.get_remote_address()),
+            relay: relay_of(endpoint.get_remote_address()),
+            is_outgoing: endpoint.is_dialer(),
             since: now,
             heard: now,
             answers_pings: true,
@@ -263,14 +313,14 @@ impl Pairing {
         if let Some(link) = self.links.get(&peer).filter(|link| link.connection == id) {
             ask_to_close(&link.sender.closing, Closing::Lost(reason.to_owned()));
         }
-        if !self.is_connected(peer) {
+        if !self.has_direct_connection(peer) {
             self.planner().on_disconnected(peer, reason, self.run.shared.now_ms());
         }
         self.next_attempt(peer);
     }
 
-    fn is_connected(&self, peer: NodeId) -> bool {
-        self.connections.values().any(|connection| connection.peer == peer)
+    fn has_direct_connection(&self, peer: NodeId) -> bool {
+        self.connections.values().any(|connection| connection.peer == peer && connection.relay.is_none())
     }
 
     /// Records the result of a ping. `answered` is `None` if the peer does not support pings.
@@ -300,14 +350,17 @@ impl Pairing {
             return;
         }
         let (carrying, current) = self.living(&peer).map_or((None, 0), |link| (Some(link.connection), link.nonce));
+        let is_relayed = carrying.is_some_and(|id| self.relay(&id).is_some());
         let untried = |(id, connection): &(&ConnectionId, &mut Connection)| {
             connection.peer == peer && !connection.tried && carrying != Some(**id)
         };
-        // Take the newest connection. An old connection may be dead at the other end.
+        // Take the newest connection, a direct one first. An old connection may be dead at the other end.
         let newest =
-            self.connections.iter_mut().filter(untried).max_by_key(|(id, connection)| (connection.since, **id));
+            self.connections.iter_mut().filter(untried).max_by_key(|(id, one)| (one.relay.is_none(), one.since, **id));
         let Some((id, connection)) = newest else { return };
         connection.tried = true;
+        // A direct link replaces a relayed one.
+        let current = if is_relayed && connection.relay.is_none() { 0 } else { current };
         let nonce = rand::random::<u64>().max(1);
         let (peer_id, handler, event) = (connection.peer_id, NotifyHandler::One(*id), Greet { nonce, current });
         self.orders.push_back(ToSwarm::NotifyHandler { peer_id, handler, event });
@@ -355,8 +408,12 @@ impl Pairing {
         if !kept {
             self.establish(id, peer, stream, nonce, None);
             // Keep only this connection with the peer. The opener chooses it.
-            let of_peer = self.connections.iter().filter(|(_, connection)| connection.peer == peer);
-            let spare: Vec<_> = of_peer.map(|(other, _)| *other).filter(|other| *other != id).collect();
+            let is_better = |one: &Connection| self.relay(&id).is_some() && one.relay.is_none() && !one.tried;
+            let of_peer = self.connections.iter().filter(|(other, one)| one.peer == peer && **other != id);
+            if of_peer.clone().any(|(_, one)| is_better(one)) {
+                return self.next_attempt(peer);
+            }
+            let spare: Vec<_> = of_peer.map(|(other, _)| *other).collect();
             return spare.into_iter().for_each(|other| self.close(other));
         }
         if self.living(&peer).is_some() {
@@ -380,14 +437,21 @@ impl Pairing {
         });
         let (sender, task) = link::spawn(Start { peer, address, stream, greeting, after }, self.run.clone());
         self.links.insert(peer, Link { nonce, connection: id, since: Instant::now(), sender, task });
-        self.planner().on_link_up(peer, now);
+        let relay = self.relay(&id);
+        self.planner().set_relay(peer, relay, now);
+        if relay.is_none() {
+            self.planner().on_link_up(peer, now);
+        }
+        // The loop asks the peer to dial back.
+        self.run.shared.wake.notify_one();
     }
 
     pub fn on_ended(&mut self, (peer, id, end): Ended) {
         let Some(link) = self.links.get(&peer).filter(|link| link.sender.link == id) else { return };
         let (carrier, lived) = (link.connection, link.since.elapsed());
         self.links.remove(&peer);
-        self.planner().on_link_down(peer, self.is_connected(peer), &end.reason, self.run.shared.now_ms());
+        self.planner().set_relay(peer, None, self.run.shared.now_ms());
+        self.planner().on_link_down(peer, self.has_direct_connection(peer), &end.reason, self.run.shared.now_ms());
         if let Some(connection) = self.connections.get_mut(&carrier) {
             connection.since = Instant::now();
             connection.tried = false;

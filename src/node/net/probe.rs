@@ -1,13 +1,14 @@
 //! Finds out whether a node listens at an address, without its cluster key.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
-use libp2p::multiaddr::Protocol;
+use libp2p::Multiaddr;
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::address;
+use super::{address, names};
 
 /// Enough for a lookup of the name, and for one lost packet.
 const CONNECT_WAIT: Duration = Duration::from_secs(2);
@@ -16,15 +17,18 @@ const CLOSE_WAIT: Duration = Duration::from_millis(500);
 
 /// True if the address accepts a TCP connection, and then waits for a handshake as a node does.
 pub(crate) async fn is_listening(text: &str) -> bool {
-    let Ok(Some(mut socket)) = timeout(CONNECT_WAIT, connect(text)).await else { return false };
+    let Ok((address, _)) = address::parse(text) else { return false };
+    let Ok(Some(mut socket)) = timeout(CONNECT_WAIT, connect(&address)).await else { return false };
     timeout(CLOSE_WAIT, socket.read_u8()).await.is_err()
 }
 
-async fn connect(text: &str) -> Option<TcpStream> {
-    let (address, _) = address::parse(text).ok()?;
-    let host = match address.iter().next()? {
-        Protocol::Dns(name) | Protocol::Dns4(name) | Protocol::Dns6(name) => name.into_owned(),
-        _ => address::ip(&address)?.to_string(),
+/// Opens a plain TCP connection. The caller needs a timeout.
+pub(super) async fn connect(address: &Multiaddr) -> Option<TcpStream> {
+    let port = address::port(address)?;
+    let ips = match address::ip(address) {
+        Some(ip) => vec![ip],
+        None => names::look_up(&address::host(address)?).await.ok()?,
     };
-    TcpStream::connect((host, address::port(&address)?)).await.ok()
+    let sockets: Vec<SocketAddr> = ips.into_iter().map(|ip| SocketAddr::new(ip, port)).collect();
+    TcpStream::connect(&sockets[..]).await.ok()
 }

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Instant;
 
 use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::members::standing::Reachability;
 use libp2p::Multiaddr;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
@@ -18,7 +19,11 @@ use super::config::{Config, PEERS_KNOWN_MAX};
 use super::dial::Planner;
 use super::event::LinkId;
 use super::link_sender::{LinkSender, Traffic};
+use super::nat::dial_back::Token;
+use super::nat::reach::Reach;
+use super::nat::routes::RelayRank;
 use super::network_keys::SharedKeys;
+use super::own_addresses::OwnAddresses;
 use super::statistics::Counters;
 
 /// A peer can report any text as its version. Real versions are much shorter.
@@ -33,8 +38,13 @@ pub(super) struct Shared {
     /// The listen addresses of the configuration. A port 0 is replaced by the port that the system chose, so that a
     /// restarted listener uses the same port.
     pub listen: Mutex<Vec<Multiaddr>>,
-    /// The addresses where this node listens now, each ending in `/p2p/<id>`.
-    pub listening: Mutex<Vec<String>>,
+    pub addresses: Mutex<OwnAddresses>,
+    /// Identifies this process when a peer dials it back.
+    pub token: Token,
+    pub reach: Mutex<Reach>,
+    /// Publishes the conclusion of `reach`.
+    pub reachability: watch::Sender<Reachability>,
+    pub relays: Mutex<BTreeMap<NodeId, RelayRank>>,
     pub counters: Counters,
     pub claimed: watch::Sender<Claimed>,
     /// Wakes the loop after a setting here has changed.
@@ -61,14 +71,24 @@ struct Peer {
 }
 
 impl Shared {
-    pub fn new(config: Config, listen: Vec<Multiaddr>, local: NodeId, planner: Planner) -> Self {
+    pub fn new(
+        config: Config,
+        listen: Vec<Multiaddr>,
+        advertised: Vec<Multiaddr>,
+        local: NodeId,
+        planner: Planner,
+    ) -> Self {
         Self {
             keys: config.keys.clone().map(SharedKeys::new),
             config,
             local,
             planner: Mutex::new(planner),
             listen: Mutex::new(listen),
-            listening: Mutex::default(),
+            addresses: Mutex::new(OwnAddresses::new(advertised)),
+            token: rand::random(),
+            reach: Mutex::default(),
+            reachability: watch::Sender::default(),
+            relays: Mutex::default(),
             counters: Counters::default(),
             claimed: watch::Sender::default(),
             wake: Notify::new(),

@@ -50,6 +50,8 @@ counters! {
     compression_raw_bytes,
     /// The total size on the wire of the frames that were sent compressed.
     compression_wire_bytes,
+    /// Bytes that this node has passed from one member to another, as their relay.
+    relayed_bytes,
     /// Links opened.
     links_up,
     /// Links ended.

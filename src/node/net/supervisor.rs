@@ -6,16 +6,15 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
 
-use super::address;
 use super::config::{Config, Error, INBOX_EVENTS_MAX};
 use super::dial::Planner;
 use super::handle::Handle;
 use super::inbox::{Events, Inbox};
-use super::key;
 use super::link::Run;
 use super::link_sender::{Closing, ask_to_close};
 use super::shared::Shared;
 use super::swarm::{Loop, check_free};
+use super::{address, key};
 
 /// The capacity of the channel on which links report their end. The loop never waits for the links, so there is no
 /// deadlock.
@@ -32,7 +31,9 @@ const LAST_WORDS: Duration = Duration::from_millis(200);
 /// taken. Errors after the start are logged.
 pub fn start(config: Config) -> Result<(Handle, Events), Error> {
     tokio::runtime::Handle::try_current().map_err(|_| Error::NoRuntime)?;
-    let listen = config.listen.iter().map(|text| Ok(address::parse(text)?.0)).collect::<Result<Vec<_>, Error>>()?;
+    let parse =
+        |texts: &[String]| texts.iter().map(|text| Ok(address::parse(text)?.0)).collect::<Result<Vec<_>, Error>>();
+    let (listen, advertised) = (parse(&config.listen)?, parse(&config.advertise)?);
     let seeds = config.seeds.iter().map(|text| address::parse(text)).collect::<Result<Vec<_>, Error>>()?;
     let keypair = key::keypair(&config.secret_key).ok_or(Error::SecretKey)?;
     let local = key::node_id(&keypair.public().to_peer_id()).ok_or(Error::SecretKey)?;
@@ -40,7 +41,7 @@ pub fn start(config: Config) -> Result<(Handle, Events), Error> {
     planner.allow.clone_from(&config.allow);
     let (inbox, events) = Inbox::new(INBOX_EVENTS_MAX, config.limits.inbox_bytes_max);
     check_free(&listen)?;
-    let (shared, inbox) = (Arc::new(Shared::new(config, listen, local, planner)), Arc::new(inbox));
+    let (shared, inbox) = (Arc::new(Shared::new(config, listen, advertised, local, planner)), Arc::new(inbox));
     let first = TransportRun::new(&shared, &inbox)?;
     let (stopped, stopped_seen) = watch::channel(false);
     tokio::spawn(supervise(shared.clone(), inbox, first, stopped));
@@ -57,7 +58,7 @@ async fn supervise(shared: Arc<Shared>, inbox: Arc<Inbox>, first: TransportRun, 
             Ok(transport) => {
                 let Err(reason) = transport.run().await else { break };
                 shared.counters.restarts.add(1);
-                shared.listening.lock().clear();
+                shared.addresses.lock().on_stopped();
                 shared.planner.lock().reset(shared.now_ms());
                 reason
             }
@@ -70,7 +71,7 @@ async fn supervise(shared: Arc<Shared>, inbox: Arc<Inbox>, first: TransportRun, 
         }
         next = TransportRun::new(&shared, &inbox);
     }
-    shared.listening.lock().clear();
+    shared.addresses.lock().on_stopped();
     drop(inbox);
     let _ = stopped.send(true);
 }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use folkmoot_core::clock::NodeId;
 use futures::StreamExt;
 use libp2p::core::transport::ListenerId;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
@@ -21,6 +22,10 @@ use super::inbox::Inbox;
 use super::key;
 use super::link::{Ended, Run};
 use super::link_sender::{Closing, ask_to_close};
+use super::nat::circuit::relay_of;
+use super::nat::dial_back::KNOCKED;
+use super::nat::request::Open;
+use super::nat::traversal::Traversal;
 use super::pairing::Pairing;
 use super::private::RETIRED;
 use super::shared::Shared;
@@ -43,8 +48,7 @@ pub(super) struct Loop {
     dials: HashMap<ConnectionId, Dial>,
     /// Maps each open listener to its index in [`Shared::listen`].
     listeners: HashMap<ListenerId, usize>,
-    /// True if a new address must still be reported, because the node was busy.
-    owes_listening: bool,
+    traversal: Traversal,
     ticked: Instant,
     walked: Instant,
     flushing_since: Option<Instant>,
@@ -68,15 +72,16 @@ pub(super) fn check_free(addresses: &[Multiaddr]) -> Result<(), Error> {
 impl Loop {
     /// Builds the swarm and opens its listeners.
     pub fn new(run: Run, ended: mpsc::Receiver<Ended>, closing: Arc<watch::Sender<Closing>>) -> Result<Self, Error> {
+        let (traversal, circuits) = Traversal::new(run.shared.clone());
         let mut assembled = Self {
             shared: run.shared.clone(),
             inbox: run.inbox.clone(),
-            swarm: transport::build(run)?,
+            swarm: transport::build(run, circuits)?,
             closing,
             ended,
             dials: HashMap::new(),
             listeners: HashMap::new(),
-            owes_listening: false,
+            traversal,
             ticked: Instant::now(),
             walked: Instant::now(),
             flushing_since: None,
@@ -116,17 +121,32 @@ impl Loop {
         let shared = self.shared.clone();
         while !self.has_stopped() {
             self.dial_due();
-            self.owes_listening = self.owes_listening && !self.inbox.try_push(Event::Listening);
+            self.tell_news();
             let idle = self.until_next_dial();
             tokio::select! {
                 event = self.swarm.select_next_some() => self.on_event(event),
                 Some(ended) = self.ended.recv() => self.pairing().on_ended(ended),
+                Some((peer, open)) = self.traversal.opens.recv() => self.open_stream(&peer, open),
                 // The node may have changed the peers that it admits.
                 () = shared.wake.notified() => self.pairing().drop_unwanted(),
                 () = tokio::time::sleep(idle) => {}
                 _ = ticker.tick() => self.on_tick(),
                 () = inbox.closed() => return,
             }
+        }
+    }
+
+    /// Tells the node at which addresses it can be dialled, and whether it can be dialled at all.
+    fn tell_news(&self) {
+        let reachability = self.shared.reach.lock().reachability();
+        self.shared.reachability.send_if_modified(|known| std::mem::replace(known, reachability) != reachability);
+        let mut addresses = self.shared.addresses.lock();
+        addresses.has_news = addresses.has_news && !self.inbox.try_push(Event::Listening);
+    }
+
+    fn open_stream(&mut self, peer: &NodeId, open: Open) {
+        if let Some((peer_id, connection)) = self.pairing().carrier(peer) {
+            self.swarm.behaviour_mut().requests.open(peer_id, connection, open);
         }
     }
 
@@ -159,6 +179,7 @@ impl Loop {
         }
         self.pairing().try_wanted();
         let now = self.shared.now_ms();
+        self.traversal.start_due(&mut self.swarm, now);
         let due = self.shared.planner.lock().due(now);
         for dial in due {
             let opts = match &dial.target {
@@ -187,12 +208,18 @@ impl Loop {
 
     fn until_next_dial(&self) -> Duration {
         let next = self.shared.planner.lock().next_at();
+        let next = next.into_iter().chain(self.traversal.next_at(self.shared.now_ms())).min();
         next.map_or(TICK, |at| Duration::from_millis(at.saturating_sub(self.shared.now_ms())).min(TICK))
     }
 
     fn on_event(&mut self, event: SwarmEvent<BehaviourEvent>) {
         match event {
             SwarmEvent::Behaviour(event) => self.on_behaviour(event),
+            SwarmEvent::ConnectionEstablished { connection_id, endpoint, .. }
+                if relay_of(endpoint.get_remote_address()).is_some() =>
+            {
+                self.traversal.on_dialled(&connection_id);
+            }
             SwarmEvent::ConnectionEstablished { peer_id, connection_id, .. } => {
                 let target = self.dials.remove(&connection_id).map(|dial| dial.target);
                 if let Some(node) = key::node_id(&peer_id) {
@@ -202,17 +229,19 @@ impl Loop {
             SwarmEvent::OutgoingConnectionError { connection_id, error, .. } => {
                 if let Some(dial) = self.dials.remove(&connection_id) {
                     self.on_dial_error(dial, &error);
+                } else if let Some(peer) = self.traversal.on_dialled(&connection_id) {
+                    let reason = explain(&error);
+                    tracing::debug!(peer = %peer.short(), reason, "could not connect through a relay");
+                    self.shared.planner.lock().on_circuit_failed(&peer, reason);
                 }
             }
+            SwarmEvent::IncomingConnectionError { error, .. } if chain(&error).contains(KNOCKED) => {}
             SwarmEvent::IncomingConnectionError { send_back_addr, error, .. } => {
                 self.shared.counters.refused.add(1);
                 tracing::debug!(address = %send_back_addr, reason = chain(&error), "refused a connection");
             }
             SwarmEvent::NewListenAddr { listener_id, address } => self.on_listening(listener_id, &address),
-            SwarmEvent::ExpiredListenAddr { address, .. } => {
-                let expired = with_peer(&address, &self.shared.local);
-                self.shared.listening.lock().retain(|known| *known != expired);
-            }
+            SwarmEvent::ExpiredListenAddr { address, .. } => self.shared.addresses.lock().on_expired(&address),
             SwarmEvent::ListenerClosed { listener_id, reason, .. } => {
                 // A shutdown has removed its listeners already.
                 let is_wanted = self.listeners.remove(&listener_id).is_some();
@@ -268,9 +297,7 @@ impl Loop {
         if self.swarm.behaviour().mdns.is_enabled() && transport::is_too_large_for_mdns() {
             self.swarm.behaviour_mut().mdns = None.into();
         }
-        let mut listening = self.shared.listening.lock();
-        listening.push(with_peer(address, &self.shared.local));
-        self.owes_listening |= listening.len() <= address::OWN_ADDRESSES_MAX;
+        self.shared.addresses.lock().on_listening(address.clone());
     }
 
     fn on_behaviour(&mut self, event: BehaviourEvent) {
@@ -290,6 +317,11 @@ impl Loop {
                 }
                 let met_at = self.pairing().address(&connection_id).cloned();
                 self.discovered(peer_id, info.listen_addrs, met_at.as_ref());
+            }
+            BehaviourEvent::Requests((connection, stream)) => {
+                if let Some(remote) = self.pairing().remote(&connection) {
+                    self.traversal.on_stream(remote, stream);
+                }
             }
             BehaviourEvent::Mdns(mdns::Event::Discovered(found)) => {
                 for (peer, address) in found {
@@ -368,8 +400,9 @@ fn deepest(error: &libp2p::TransportError<std::io::Error>) -> String {
     if text.contains(RETIRED) {
         return RETIRED.to_owned();
     }
-    let reached =
-        ["refused", "unreachable", "No route", "no answer", "the name "].iter().all(|word| !text.contains(word));
+    let reached = ["refused", "unreachable", "No route", "no answer", "no link", "the name "]
+        .iter()
+        .all(|word| !text.contains(word));
     match reached {
         true => {
             let advice = "Is this its port for peers, and not the port of its API? Is the cluster key the same?";

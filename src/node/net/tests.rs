@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::message::Lane;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
@@ -15,15 +16,15 @@ use crate::secret::Secret;
 /// The time limit for each wait. It is long enough for a busy machine. Each wait ends as soon as its condition holds.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-struct Node {
-    id: NodeId,
-    handle: Handle,
-    events: Events,
-    address: String,
+pub(super) struct Node {
+    pub id: NodeId,
+    pub handle: Handle,
+    pub events: Events,
+    pub address: String,
 }
 
 impl Node {
-    async fn start(config: Config) -> Self {
+    pub async fn start(config: Config) -> Self {
         let (handle, events) = start(config).unwrap();
         let mut node = Self { id: handle.local(), handle, events, address: String::new() };
         node.until("Listening", |event| (event == Event::Listening).then_some(())).await;
@@ -45,7 +46,7 @@ impl Node {
         found.await.unwrap_or_else(|_| panic!("no {what}; peers: {:#?}; seen: {seen:#?}", self.handle.peers()))
     }
 
-    async fn link_up(&mut self, with: NodeId) -> LinkId {
+    pub async fn link_up(&mut self, with: NodeId) -> LinkId {
         self.until("LinkUp", |event| match event {
             Event::LinkUp { peer, link, .. } if peer == with => Some(link),
             _ => None,
@@ -53,7 +54,7 @@ impl Node {
         .await
     }
 
-    async fn link_down(&mut self, with: NodeId) -> (LinkId, String) {
+    pub async fn link_down(&mut self, with: NodeId) -> (LinkId, String) {
         self.until("LinkDown", |event| match event {
             Event::LinkDown { peer, link, reason } if peer == with => Some((link, reason)),
             _ => None,
@@ -73,7 +74,7 @@ impl Node {
         wait_until(|| self.handle.peers().iter().any(|row| row.peer == peer && !row.addresses.is_empty())).await;
     }
 
-    async fn message(&mut self) -> (LinkId, Vec<u8>) {
+    pub async fn message(&mut self) -> (LinkId, Vec<u8>) {
         self.until("Message", |event| match event {
             Event::Message { link, bytes, .. } => Some((link, bytes)),
             _ => None,
@@ -103,11 +104,11 @@ impl Node {
     }
 }
 
-fn config(seed: u8) -> Config {
+pub(super) fn config(seed: u8) -> Config {
     Config::loopback(Secret::new(&[seed; 32]))
 }
 
-fn key(byte: u8) -> NetworkKeys {
+pub(super) fn key(byte: u8) -> NetworkKeys {
     NetworkKeys { current: Secret::new(&[byte; 32]), ..NetworkKeys::default() }
 }
 
@@ -127,7 +128,7 @@ async fn pair_with(of_alice: Limits, of_bob: Limits) -> (Node, LinkId, Node, Lin
     (alice, up_alice, bob, up_bob)
 }
 
-async fn wait_until(mut holds: impl FnMut() -> bool) {
+pub(super) async fn wait_until(mut holds: impl FnMut() -> bool) {
     let waiting = async {
         while !holds() {
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -137,7 +138,7 @@ async fn wait_until(mut holds: impl FnMut() -> bool) {
 }
 
 /// Bytes that LZ4 cannot shrink.
-fn noise(length: usize) -> Arc<[u8]> {
+pub(super) fn noise(length: usize) -> Arc<[u8]> {
     let words = (0..length.div_ceil(8)).flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes());
     words.take(length).collect()
 }
@@ -164,6 +165,27 @@ async fn ten_thousand_messages_arrive_in_order_both_ways() {
     assert_eq!((row.peer, row.state, row.queue_bytes), (bob.id, PeerState::Linked, 0));
     assert_eq!(row.bytes_out, sent.payload_bytes_out - 4 * u64::from(COUNT));
     assert!(alice.events.receiver.try_recv().is_err() && bob.events.receiver.try_recv().is_err());
+}
+
+#[tokio::test]
+async fn control_overtakes_data_but_data_never_overtakes_control() {
+    let (alice, to_bob, mut bob, _) = pair().await;
+    let data = |n: usize| noise(2 + n * 7_919 % 30_000);
+    for n in 0..100 {
+        alice.handle.send(bob.id, to_bob, vec![n as u8]).unwrap();
+        alice.handle.send_in(Lane::Data, bob.id, to_bob, data(n)).unwrap();
+    }
+    let (mut controls, mut datas) = (0, 0);
+    while datas < 100 {
+        let (_, message) = bob.message().await;
+        if message.len() == 1 {
+            assert!(message == [controls as u8] && datas < 10, "{message:?} came after {datas} data messages");
+            controls += 1;
+        } else {
+            assert!(message == *data(datas) && datas < controls, "data {datas} came after {controls} controls");
+            datas += 1;
+        }
+    }
 }
 
 #[tokio::test]
@@ -407,16 +429,18 @@ async fn a_slow_link_stays_up_while_its_pings_wait_behind_data() {
 
 #[tokio::test]
 async fn a_peer_that_reads_nothing_for_too_long_is_dropped() {
-    let of_alice = Limits { write_stall_max: Duration::from_millis(300), ..Limits::default() };
-    let of_bob = Limits { inbox_bytes_max: 1_000, ..Limits::default() };
-    let (mut alice, to_bob, bob, _) = pair_with(of_alice, of_bob).await;
-    let message = noise(1 << 20);
-    for _ in 0..30 {
-        alice.handle.send(bob.id, to_bob, message.clone()).unwrap();
+    for lane in [Lane::Control, Lane::Data] {
+        let of_alice = Limits { write_stall_max: Duration::from_millis(300), ..Limits::default() };
+        let of_bob = Limits { inbox_bytes_max: 1_000, ..Limits::default() };
+        let (mut alice, to_bob, bob, _) = pair_with(of_alice, of_bob).await;
+        let message = noise(1 << 20);
+        for _ in 0..30 {
+            alice.handle.send_in(lane, bob.id, to_bob, message.clone()).unwrap();
+        }
+        let (_, reason) = alice.link_down(bob.id).await;
+        assert!(reason.contains("read nothing"), "{reason}");
+        assert_eq!(alice.handle.statistics().write_stalls, 1);
     }
-    let (_, reason) = alice.link_down(bob.id).await;
-    assert!(reason.contains("read nothing"), "{reason}");
-    assert_eq!(alice.handle.statistics().write_stalls, 1);
 }
 
 #[tokio::test]
@@ -449,7 +473,7 @@ async fn a_frame_over_the_limit_closes_the_link_and_is_counted() {
 async fn shutdown_sends_what_is_queued() {
     let (mut alice, to_bob, mut bob, _) = pair().await;
     for n in 0..2_000u32 {
-        alice.handle.send(bob.id, to_bob, n.to_le_bytes().to_vec()).unwrap();
+        alice.handle.send_in(Lane::Data, bob.id, to_bob, n.to_le_bytes().into()).unwrap();
     }
     let began = Instant::now();
     let (_, received) = tokio::join!(alice.handle.clone().shutdown(), async {

@@ -1,4 +1,4 @@
-//! Builds the libp2p swarm: TCP, the pre-shared key, noise, yamux, and the behaviours on top.
+//! Builds the libp2p swarm: TCP or a circuit, the pre-shared key, noise, yamux, and the behaviours on top.
 
 use std::io;
 use std::time::Duration;
@@ -14,18 +14,18 @@ use libp2p::kad::store::MemoryStore;
 use libp2p::swarm::behaviour::toggle::Toggle;
 use libp2p::swarm::{self, NetworkBehaviour, Swarm};
 use libp2p::{PeerId, StreamProtocol, connection_limits, identify, kad, mdns, noise, ping, tcp, yamux};
-use tokio::sync::watch;
 
 use super::address::is_loopback;
-use super::claim::{self, Claimed};
 use super::config::{CONNECTIONS_MAX, CONNECTIONS_PER_PEER_MAX, Error, PENDING_MAX};
 use super::handshakes::Limited;
 use super::link::Run;
 use super::names::Named;
-use super::network_keys::SharedKeys;
+use super::nat::circuit::Circuits;
+use super::nat::request::Requests;
+use super::nat::{CIRCUITS_PER_MEMBER_MAX, dial_back};
 use super::pairing::Pairing;
 use super::shared::Shared;
-use super::{key, private};
+use super::{claim, key, private};
 
 /// The time limit for opening a TCP connection. The system resends a lost SYN after 1 s, and then at longer intervals.
 /// This limit ends the attempt before the intervals grow. So during a known partition, a SYN is sent about every
@@ -35,8 +35,8 @@ const CONNECT_MAX: Duration = Duration::from_millis(1_500);
 pub(super) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// The maximum number of streams on one connection. The link, `ping`, `identify` and Kademlia queries all use streams.
 /// Streams that are being closed also count. Each stream may buffer 256 KiB of unread data. Half of the streams may be
-/// new streams whose greeting is not complete.
-const STREAMS_MAX: usize = 64;
+/// new streams whose greeting is not complete. Each circuit is a stream too, also while it is being asked for.
+const STREAMS_MAX: usize = 128 + CIRCUITS_PER_MEMBER_MAX;
 const PING_EVERY: Duration = Duration::from_secs(2);
 const PING_MAX: Duration = Duration::from_secs(5);
 /// mDNS opens two sockets for each IPv4 address of the host, and each address answers the queries of all others. A host
@@ -50,16 +50,17 @@ pub(super) struct Behaviour {
     // connection.
     limits: connection_limits::Behaviour,
     pub pairing: Pairing,
+    pub requests: Requests,
     ping: ping::Behaviour,
     identify: identify::Behaviour,
     pub mdns: Toggle<mdns::tokio::Behaviour>,
     pub kad: Toggle<kad::Behaviour<MemoryStore>>,
 }
 
-pub(super) fn build(run: Run) -> Result<Swarm<Behaviour>, Error> {
+pub(super) fn build(run: Run, circuits: Circuits) -> Result<Swarm<Behaviour>, Error> {
     let keypair = key::keypair(&run.shared.config.secret_key).ok_or(Error::SecretKey)?;
     let setup = |error: io::Error| Error::Setup { reason: error.to_string() };
-    let addressed = addressed(&keypair, run.shared.keys.clone(), run.shared.claimed.clone()).map_err(setup)?;
+    let addressed = addressed(&keypair, &run.shared, circuits).map_err(setup)?;
     let transport = Named::new(Limited::new(addressed).boxed()).boxed();
     let peer = keypair.public().to_peer_id();
     let swarm_config = swarm::Config::with_tokio_executor()
@@ -68,31 +69,30 @@ pub(super) fn build(run: Run) -> Result<Swarm<Behaviour>, Error> {
     Ok(Swarm::new(transport, behaviour(run, &keypair), peer, swarm_config))
 }
 
-/// The transport below [`names`](super::names). It accepts only IP addresses.
-fn addressed(
-    keypair: &Keypair,
-    keys: Option<SharedKeys>,
-    claimed: watch::Sender<Claimed>,
-) -> io::Result<Boxed<(PeerId, StreamMuxerBox)>> {
+/// The transport below [`names`](super::names). It accepts only IP addresses and circuits.
+fn addressed(keypair: &Keypair, shared: &Shared, circuits: Circuits) -> io::Result<Boxed<(PeerId, StreamMuxerBox)>> {
+    let (keys, claimed, token) = (shared.keys.clone(), shared.claimed.clone(), shared.token);
     let tcp = tcp::tokio::Transport::new(tcp::Config::default().nodelay(true));
     let tcp = TransportTimeout::with_outgoing_timeout(tcp, CONNECT_MAX)
         .map_err(|error| in_time(error, "no answer to the attempt to connect".to_owned()));
-    let tcp = tcp.and_then(move |socket: tcp::tokio::TcpStream, endpoint: ConnectedPoint| async move {
+    let tcp = tcp.and_then(move |mut socket: tcp::tokio::TcpStream, endpoint: ConnectedPoint| async move {
         if endpoint.is_listener() {
             claim::intercept(&socket.0, &claimed).await?;
+            dial_back::intercept(&mut socket.0, &token).await?;
         }
         io::Result::Ok(socket)
     });
+    let plain = circuits.or_transport(tcp);
     #[cfg(feature = "quic")]
     let is_private = keys.is_some();
     let secured = match keys {
-        None => secure(tcp, keypair)?,
+        None => secure(plain, keypair)?,
         Some(keys) => {
             let handshake = move |socket, endpoint: ConnectedPoint| match endpoint.is_dialer() {
                 true => private::dial(socket, keys).boxed(),
                 false => private::accept(socket, keys).boxed(),
             };
-            secure(tcp.and_then(handshake), keypair)?
+            secure(plain.and_then(handshake), keypair)?
         }
     };
     #[cfg(feature = "quic")]
@@ -156,6 +156,7 @@ fn behaviour(run: Run, keypair: &Keypair) -> Behaviour {
         .with_cache_size(0);
     Behaviour {
         limits: connection_limits::Behaviour::new(limits),
+        requests: Requests::default(),
         ping: ping::Behaviour::new(ping::Config::new().with_interval(PING_EVERY).with_timeout(PING_MAX)),
         identify: identify::Behaviour::new(identify),
         mdns: mdns_behaviour(&run.shared, peer).into(),

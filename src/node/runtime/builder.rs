@@ -9,6 +9,7 @@ use folkmoot_core::clock::{ClusterId, Incarnation, NodeId};
 use folkmoot_core::conflict::{Case, CustomResolvers};
 use folkmoot_core::engine::hooks::Hooks;
 use folkmoot_core::engine::keys::{Ed25519, Keys};
+use folkmoot_core::engine::members::standing::Standing;
 use folkmoot_core::engine::message::MESSAGE_BYTES_MAX;
 use folkmoot_core::engine::{Config, Limits, Loaded, Now, Replica};
 use folkmoot_core::history::archive::Retention;
@@ -19,6 +20,7 @@ use zeroize::Zeroizing;
 use super::applications::Applications;
 use super::driver::{Effects, run_network};
 use super::handle::{Inner, Node, wall_ms};
+use super::memory::MemoryBudget;
 use super::open::{self, Opened};
 use super::settings::{Join, RunError};
 use super::supervisor::Ends;
@@ -50,6 +52,7 @@ pub struct Builder {
     chaos: bool,
     host_report: bool,
     region: String,
+    vote: bool,
     max_clock_skew_ms: u64,
     replace_voters_after: Duration,
     checkpoints: Schedule,
@@ -59,13 +62,16 @@ pub struct Builder {
     alerts: crate::AlertSettings,
     custom_resolvers: CustomResolvers,
     restore: Option<Vec<Vec<u8>>>,
+    memory_budget: Option<u64>,
     limits: Limits,
 }
 
 impl Node {
     /// Begins with the default settings. [`Builder::start`] starts the node.
     pub fn builder() -> Builder {
-        let limits = net::Limits { message_bytes_max: MESSAGE_BYTES_MAX, ..net::Limits::default() };
+        // A new member gets the rows of all replicas at once.
+        let queue_bytes_max = 64 * folkmoot_core::engine::limits::JOIN_REPLICAS_MAX;
+        let limits = net::Limits { message_bytes_max: MESSAGE_BYTES_MAX, queue_bytes_max, ..net::Limits::default() };
         Builder {
             name: "node".to_owned(),
             data_dir: None,
@@ -85,6 +91,7 @@ impl Node {
             chaos: false,
             host_report: false,
             region: String::new(),
+            vote: true,
             max_clock_skew_ms: 500,
             replace_voters_after: Duration::from_secs(120),
             checkpoints: Schedule::default(),
@@ -94,9 +101,8 @@ impl Node {
             alerts: crate::AlertSettings::default(),
             custom_resolvers: CustomResolvers::default(),
             restore: None,
-            // A catch-up stalls if no complete chunk arrives for 3 s. Our transport delivers blocks of up to 64 KiB.
-            // The core's default chunk of 64 KiB can need two blocks, which takes too long on a slow link.
-            limits: Limits { chunk_bytes: 16 << 10, chunks_unacked: 32, ..Limits::default() },
+            memory_budget: None,
+            limits: Limits::default(),
         }
     }
 }
@@ -129,6 +135,13 @@ impl Builder {
         self
     }
 
+    /// Sets the memory that this whole process may use, in bytes. At the budget, the node refuses local writes that add
+    /// data. With `None`, the budget is two thirds of the memory of the cgroup or the host.
+    pub fn memory_budget(mut self, bytes: Option<u64>) -> Self {
+        self.memory_budget = bytes;
+        self
+    }
+
     /// Sets how much history the node keeps. With `None`, it keeps no history, and asks its peers about the past.
     pub fn history(mut self, retention: Option<Retention>) -> Self {
         self.history = retention;
@@ -141,6 +154,21 @@ impl Builder {
     /// If other hosts can reach the address, a node without a cluster key creates one. See [`Node::keys`].
     pub fn listen(mut self, address: impl Into<String>) -> Self {
         self.network.listen.push(address.into());
+        self
+    }
+
+    /// Adds an address at which other hosts reach this node, if that is not the address that it listens on: `host`,
+    /// `host:port` or a multiaddr. Members and join strings then get only the advertised addresses. Client strings and
+    /// certificates get their hosts.
+    pub fn advertise(mut self, address: impl Into<String>) -> Self {
+        self.network.advertise.push(address.into());
+        self
+    }
+
+    /// With `false`, this node does not become a voter. Use it for a node that is often off. A node that is the only
+    /// voter, such as the founder of a cluster, still votes until another member can.
+    pub fn vote(mut self, on: bool) -> Self {
+        self.vote = on;
         self
     }
 
@@ -196,7 +224,7 @@ impl Builder {
         self
     }
 
-    /// The location of the host, as free text. It matters in a cluster of more than 32 members. There, a member that
+    /// The location of the host, as free text. The voters are spread over the regions. Above 32 members, a member that
     /// receives data from another region forwards it within its own region.
     pub fn region(mut self, region: impl Into<String>) -> Self {
         self.region = region.into();
@@ -282,6 +310,12 @@ impl Builder {
         for address in &mut self.network.listen {
             *address = net::listen_address(address)?;
         }
+        for address in &mut self.network.advertise {
+            *address = net::advertised_address(address)?;
+        }
+        if self.network.listen.is_empty() && !self.network.advertise.is_empty() {
+            return Err(RunError::Settings("a node that advertises an address must also listen: set --listen".into()));
+        }
         let checkpoints = Writer::new(&self.checkpoints, self.data_dir.as_deref(), self.store == StoreKind::Memory)?;
         let was_restored = self.data_dir.as_deref().is_some_and(disaster::was_restored);
         let skips_restore = self.restore.take_if(|_| was_restored).is_some();
@@ -342,6 +376,8 @@ impl Builder {
         }
         dir.iter().try_for_each(|dir| start.save(dir))?;
         let founds = restores || !known && !joins && !searches;
+        let memory = MemoryBudget::new(self.memory_budget);
+        self.limits.staged_bytes = memory.staged_bytes();
         let config = self.config(dir.as_deref(), founds.then_some(cluster), set_aside.is_some());
         let replica = match checkpoint {
             Some(checkpoint) => disaster::restore(checkpoint, config, keys.clone()).await?,
@@ -349,7 +385,7 @@ impl Builder {
         };
         let keeper = Keeper::new(start, dir.as_ref());
         let apps = Applications::new(keeper, self.chaos, self.key_retention, self.cache);
-        let inner = Arc::new(Inner::new(replica, effects, apps));
+        let inner = Arc::new(Inner::new(replica, effects, apps, memory));
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
         let ages_dir = dir.as_ref().map(Arc::downgrade).unwrap_or_default();
         let started = engines.start(&inner, store, dir, keys);
@@ -358,8 +394,10 @@ impl Builder {
             // This ends the threads that have started.
             RunError::Failed(inner.supervisor.fail(cause).cause)
         })?;
-        // Carries out the first outputs of the replica: rows to store, and the first timer.
-        inner.with_replica(|_, _| ())?;
+        // This also carries out the first outputs of the replica: rows to store, and the first timer.
+        inner.with_replica(|replica, _| {
+            replica.set_standing(Standing { abstains: !self.vote, ..Standing::default() })
+        })?;
         // Dial the members that were loaded from the store.
         inner.write_book(&inner.replica.read());
         if let Some(events) = events {
@@ -444,7 +482,7 @@ impl Builder {
         }
         // Every node that connects becomes a member and gets all data. So an open listener needs a key or a list.
         let needs_key = !self.insecure && self.network.allow.is_none();
-        let open = self.network.listen.iter().find(|address| net::is_open(address));
+        let open = self.network.listen.iter().chain(&self.network.advertise).find(|address| net::is_open(address));
         let exposed = open.or(self.network.listen.first().filter(|_| !self.trust_loopback));
         let exposed = exposed.filter(|_| needs_key).cloned();
         let swarm_key = self.swarm_key.take();
@@ -468,6 +506,8 @@ impl Node {
         supervisor.spawn("keys", Ends::WhenDone, crate::cluster::keys::keep(self.clone()));
         supervisor.spawn("knowledge", Ends::WithNode, crate::fleet::knowledge::follow(self.clone()));
         supervisor.spawn("reports", Ends::WithNode, crate::fleet::messages::send_reports(self.clone()));
+        supervisor.spawn("advisor", Ends::WithNode, crate::data::advisor::retrain_on_decisions(self.clone()));
+        supervisor.spawn("standing", Ends::WhenDone, crate::cluster::standing::follow(self.clone()));
         supervisor.spawn("rejoin", Ends::WithNode, crate::cluster::membership::come_back(self.clone()));
         supervisor.spawn(
             "announcement",
@@ -479,6 +519,7 @@ impl Node {
         supervisor.spawn("leases", Ends::WithNode, crate::cluster::ballots::tidy(self.clone()));
         supervisor.spawn("capacity", Ends::WithNode, crate::fleet::capacity::tend(self.clone()));
         supervisor.spawn("services", Ends::WithNode, crate::fleet::services::check(self.clone()));
+        supervisor.spawn("instances", Ends::WithNode, crate::fleet::instances::follow(self.clone()));
         supervisor.spawn("alerts", Ends::WithNode, super::alerts::evaluate_regularly(self.clone()));
         supervisor.spawn("inspection", Ends::WithNode, super::alerts::inspect_regularly(self.clone()));
         supervisor.spawn("webhook", Ends::WithNode, super::alerts::notify(self.clone()));
@@ -522,6 +563,7 @@ mod tests {
             let region = if number < 5 { "west" } else { "east" };
             let mut builder = Node::builder().name(format!("n{number}")).region(region).listen("127.0.0.1:0");
             builder.limits.mesh_members = 2;
+            builder.vote = region == "west";
             if let Some(net) = nodes.first().and_then(|first| first.inner.effects.net.as_ref()) {
                 builder = builder.join(net.listen_addresses()[0].to_string());
             }

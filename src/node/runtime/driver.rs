@@ -10,6 +10,7 @@ use folkmoot_core::conflict::Conflict;
 use folkmoot_core::conflict::policy::To;
 use folkmoot_core::engine::io::Signed;
 use folkmoot_core::engine::keys::Keys;
+use folkmoot_core::engine::message::Message;
 use folkmoot_core::engine::{Event, Input, Output, Replica};
 use tokio::sync::watch;
 use zeroize::Zeroize;
@@ -20,6 +21,7 @@ use super::shared::Holder;
 use super::signatures;
 use super::supervisor::{Ends, close_when_broken};
 use crate::cluster::membership::name_of;
+use crate::cluster::standing::relays;
 use crate::net;
 use crate::recovery::archive::{Archiver, HistoryThread, Request};
 use crate::store::{DataDir, Log, Store};
@@ -112,6 +114,7 @@ pub(crate) async fn run_network(inner: Arc<Inner>, mut events: net::Events) {
                 tracing::info!(peer = %peer.short(), reason, "link down");
                 inner.input(Input::LinkDown { peer, link });
             }
+            net::Event::Backlog { peer, link } => inner.input(Input::Backlog { peer, link }),
             net::Event::Message { peer, link, mut bytes } => {
                 if inner.intercept(peer, link, &bytes) {
                     // The message can contain a cluster key.
@@ -138,7 +141,7 @@ impl Inner {
         match output {
             Output::Send { peer, link, message } => {
                 if let Some(net) = &self.effects.net
-                    && let Err(error) = net.send(peer, link, message)
+                    && let Err(error) = net.send_in(Message::lane(&message), peer, link, message)
                 {
                     tracing::debug!(peer = %peer.short(), %error, "not sent");
                 }
@@ -186,6 +189,7 @@ impl Inner {
             }
             Event::StorageFailed { reason } => tracing::error!(reason, "the store failed; trying again"),
             Event::Liveness { peer, liveness } => {
+                self.effects.net.iter().for_each(|net| net.set_relays(relays(replica)));
                 // A new peer tells its name before this node has its member document.
                 let name = replica.peer(&peer).map(|peer| peer.name.clone()).filter(|name| !name.is_empty());
                 let name = name.unwrap_or_else(|| name_of(replica, &peer));
@@ -252,11 +256,12 @@ impl Inner {
         let Some(net) = &self.effects.net else { return };
         // Every member needs a link to each voter. Only the node with the smaller id opens it, so both must want it.
         let (wanted, is_voter) = (replica.wanted_links(), replica.ballots().is_voter(&self.id.node));
-        let members = replica.members().iter().filter(|(id, member)| !member.left && **id != self.id.node);
+        let members = replica.members().current().filter(|(id, _)| **id != self.id.node);
         let (book, spared): (BTreeMap<_, _>, BTreeMap<_, _>) = members
             .map(|(id, member)| (*id, member.addresses.clone()))
             .partition(|(id, _)| is_voter || wanted.contains(id));
         net.set_book(book);
+        net.set_relays(relays(replica));
         net.set_spared(spared.into_keys().collect());
     }
 }

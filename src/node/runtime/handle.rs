@@ -15,10 +15,14 @@ use tokio::sync::watch;
 use tokio::time::Interval;
 
 use super::applications::Applications;
+use super::bottleneck::Bottleneck;
 use super::driver::{Effects, FREE_BYTES_MIN};
+use super::memory::MemoryBudget;
+use super::pressure::Pressure;
 use super::shared::{Holder, Shared};
 use super::supervisor::Supervisor;
 use super::watchdog::{Operation, Watchdog};
+use super::writers::WaitingWriters;
 use crate::data::drafting::Drafting;
 use crate::data::idempotency::KeyedRequest;
 use crate::data::watch::Ring;
@@ -47,14 +51,18 @@ pub(crate) struct Inner {
     pub replica: Shared,
     pub supervisor: Supervisor,
     pub watchdog: Watchdog,
+    pub memory: MemoryBudget,
+    pub pressure: Pressure,
+    pub bottleneck: Bottleneck,
     pub drafting: Drafting,
     pub effects: Effects,
     pub ring: Ring,
     /// Changes whenever a waiter should check its condition again. For example, a clock has advanced, a disk write has
     /// finished, a peer has sent a report, or something has failed.
     pub progress: watch::Sender<()>,
-    /// Changes when a write to the disk ends. Writers wait for this, because `progress` changes with every write.
-    pub written: watch::Sender<()>,
+    /// Changes when a write to the disk ends. Unlike `progress`, it does not change with every write of a client.
+    written: watch::Sender<()>,
+    writers: WaitingWriters,
     /// This replica's ops up to this seq are on the local disk.
     pub durable: AtomicU64,
     /// A recent copy of the stable clock. It covers the ops that every member has on its disk.
@@ -69,7 +77,7 @@ pub(crate) struct Inner {
 }
 
 impl Inner {
-    pub fn new(replica: Replica, effects: Effects, apps: Applications) -> Self {
+    pub fn new(replica: Replica, effects: Effects, apps: Applications, memory: MemoryBudget) -> Self {
         let id = replica.id();
         let (low, _) = id.incarnation.0.split_first_chunk().unwrap_or((&[0; 4], &[]));
         let supervisor = Supervisor::default();
@@ -78,6 +86,9 @@ impl Inner {
             first_write: WriteId::new(id, 1),
             name: replica.config().name.clone(),
             has_data: AtomicBool::new(replica.has_data()),
+            memory,
+            pressure: Pressure::new(replica.config().limits.flush_bytes),
+            bottleneck: Bottleneck::default(),
             replica: Shared::new(replica, supervisor.clone()),
             watchdog: Watchdog::default(),
             drafting: Drafting::default(),
@@ -85,6 +96,7 @@ impl Inner {
             ring: Ring::new(u32::from_le_bytes(*low)),
             progress: watch::channel(()).0,
             written: watch::channel(()).0,
+            writers: WaitingWriters::default(),
             durable: AtomicU64::new(0),
             stable: RwLock::default(),
             trouble: Mutex::default(),
@@ -111,6 +123,7 @@ impl Inner {
     /// Like [`Inner::with_replica`], and records `holder` as the holder of the lock.
     pub fn with_replica_for<R>(&self, holder: Holder, step: impl FnOnce(&mut Replica, Now) -> R) -> Result<R, Broken> {
         self.replica.change(holder, |replica| {
+            self.memory.before_step(replica);
             let result = step(replica, self.now());
             self.finish_step(replica);
             result
@@ -121,6 +134,8 @@ impl Inner {
         #[cfg(debug_assertions)]
         super::supervisor::planted::in_step(replica);
         self.has_data.store(replica.has_data(), Ordering::Relaxed);
+        self.memory.after_step(replica);
+        self.pressure.note_backlog(replica.backlog_bytes());
         if let Some(write) = replica.take_disk_write() {
             self.carry_out(write, replica);
         }
@@ -172,7 +187,37 @@ impl Inner {
     /// Waits until `is_durable()` returns true, or until the store fails.
     pub async fn wait_durable(&self, is_durable: impl Fn() -> bool, wait: Duration) -> Result<(), StorageTrouble> {
         self.wait_on(&self.written, wait, || is_durable() || self.trouble.lock().is_some()).await;
-        if is_durable() {
+        self.outcome_of_wait(is_durable(), wait)
+    }
+
+    /// Like [`Inner::wait_durable`], for this replica's ops up to `seq`.
+    pub async fn wait_for_commit(&self, seq: u64, wait: Duration) -> Result<(), StorageTrouble> {
+        let is_over = || self.is_durable(seq) || self.has_failed();
+        let waiting = async {
+            while !is_over() {
+                let woken = self.writers.add(seq);
+                // The commit may have ended just before the writer was added.
+                if !is_over() {
+                    let _ = woken.await;
+                }
+            }
+        };
+        let _ = tokio::time::timeout(wait, waiting).await;
+        self.outcome_of_wait(self.is_durable(seq), wait)
+    }
+
+    /// Call this when a write to the disk has ended, or the node has broken.
+    pub fn wake_writers(&self) {
+        self.written.send_replace(());
+        self.writers.wake(if self.has_failed() { u64::MAX } else { self.durable.load(Ordering::Acquire) });
+    }
+
+    fn has_failed(&self) -> bool {
+        self.trouble.lock().is_some() || self.supervisor.check().is_err()
+    }
+
+    fn outcome_of_wait(&self, is_durable: bool, wait: Duration) -> Result<(), StorageTrouble> {
+        if is_durable {
             return Ok(());
         }
         let cause = format!("the disk did not answer within {} s", wait.as_secs());
@@ -201,7 +246,13 @@ impl Node {
         &self.inner.name
     }
 
-    /// The addresses where peers can reach this node, as multiaddrs that end in the node's id.
+    /// The addresses where peers can reach this node, as multiaddrs that end in the node's id. These are the advertised
+    /// addresses. Without any, they are those that it listens on, and those at which peers have reached it.
+    pub fn addresses(&self) -> Vec<String> {
+        self.inner.effects.net.as_ref().map(crate::net::Handle::addresses).unwrap_or_default()
+    }
+
+    /// The addresses that this node listens on, as multiaddrs that end in the node's id.
     pub fn listen_addresses(&self) -> Vec<String> {
         self.inner.effects.net.as_ref().map(crate::net::Handle::listen_addresses).unwrap_or_default()
     }
@@ -272,6 +323,7 @@ impl Node {
     /// are never writes that the node has confirmed as saved.
     pub async fn shutdown(&self) -> bool {
         self.inner.stopping.send_replace(true);
+        let _ = self.inner.with_replica(|replica, now| replica.stop_counting(now));
         let limit = Duration::from_secs(5);
         let (is_saved, _) = tokio::join!(
             self.inner.flush_to_disk(limit),

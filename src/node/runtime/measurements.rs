@@ -28,6 +28,9 @@ impl Node {
         let longest = self.inner.replica.longest().as_secs_f64();
         let help = "The longest time that the replica's lock was held since the start";
         metrics.push(gauge("folkmoot_replica_lock_longest_seconds", help, longest));
+        let memory = &self.inner.memory;
+        metrics.push(gauge("folkmoot_memory_budget_bytes", "The memory budget", memory.bytes as f64));
+        metrics.extend(self.inner.bottleneck.metrics(memory.is_full()));
         metrics.extend(queue_metrics(self));
         metrics.extend(self.workers().counts().unwrap_or_default().into_iter().map(|(state, count)| {
             let help = "Workers by their state, as this node knows them";
@@ -37,6 +40,7 @@ impl Node {
         metrics.extend(super::process::metrics());
         metrics.extend(self.capacity().metrics());
         metrics.extend(self.services().metrics());
+        metrics.extend(self.instances().metrics());
         metrics.extend(self.cache().metrics());
         metrics.extend(self.checkpoints().metrics());
         metrics.extend(self.alerts().metrics());
@@ -88,7 +92,7 @@ fn engine_metrics(node: &Node) -> Vec<Metric> {
         gauge("folkmoot_entries", "Live entries and removal records in the state", counts.entries as f64),
         gauge("folkmoot_removal_records", "Removal records that a member may lack", counts.removal_records as f64),
         gauge("folkmoot_state_bytes", "Estimated memory of the state", state.bytes() as f64),
-        gauge("folkmoot_replicas", "Replicas in the clock", state.clock.iter().count() as f64),
+        gauge("folkmoot_replicas", "Replicas in the clock", state.writer_count() as f64),
         gauge("folkmoot_parked_batches", "Batches that wait for an earlier one", replica.parked().len() as f64),
         flag("folkmoot_partitioned", "1 if a member cannot be reached", !replica.unreachable().is_empty()),
         members("alive"),
@@ -118,6 +122,11 @@ fn traffic_metrics(replica: &Replica) -> Vec<Metric> {
     let tally = replica.tally();
     vec![
         counter("folkmoot_ops_written", "Ops that this node wrote", tally.ops_written),
+        counter(
+            "folkmoot_shares_inherited",
+            "Counter shares of earlier starts that were merged",
+            tally.shares_inherited,
+        ),
         counter("folkmoot_ops_applied", "Ops of other nodes that were applied as they arrived", tally.ops_applied),
         counter("folkmoot_batches_sent", "Batches that this node signed and sent", tally.batches_sent),
         counter(
@@ -142,6 +151,7 @@ fn traffic_metrics(replica: &Replica) -> Vec<Metric> {
         counter("folkmoot_pulls_complete", "Catch-up sessions that compared everything", tally.pulls_full),
         counter("folkmoot_pulls_broken", "Catch-up sessions that ended early", tally.pulls_broken),
         counter("folkmoot_cells_pulled", "Cells received by catch-up", tally.cells_pulled),
+        counter("folkmoot_reused_bytes", "Bytes of cells kept from interrupted catch-ups", tally.bytes_reused),
         counter("folkmoot_pulled_bytes", "Bytes of cells received by catch-up", tally.bytes_pulled),
         counter("folkmoot_serves", "Catch-up sessions that this node served", tally.serves),
     ]
@@ -242,6 +252,7 @@ fn network_metrics(net: &net::Statistics) -> Vec<Metric> {
         ),
         counter("folkmoot_net_links_up", "Links opened", net.links_up),
         counter("folkmoot_net_links_down", "Links ended", net.links_down),
+        counter("folkmoot_net_relayed_bytes", "Bytes passed on between members behind NAT", net.relayed_bytes),
         counter("folkmoot_net_dials", "Dials", net.dials),
         counter("folkmoot_net_dials_failed", "Dials that failed", net.dials_failed),
         counter("folkmoot_net_refused", "Connections and streams refused", net.refused),

@@ -1,6 +1,6 @@
 //! The cluster, its peers and its finished partitions, as this node sees them.
 
-use folkmoot_contract::{ClusterView, JoiningView, MemberView, PeerView};
+use folkmoot_contract::{CatchUpView, ClusterView, JoiningView, MemberView, PeerView};
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::members::detector::Liveness;
@@ -8,6 +8,7 @@ use folkmoot_fleet::partitions::{Partition, partitions};
 
 use super::handle::Node;
 use crate::cluster::access::is_internal;
+use crate::cluster::membership::name_of;
 use crate::data::read::page;
 use crate::{Cluster, net};
 
@@ -39,7 +40,9 @@ impl Cluster {
         let replica = self.node.inner.replica.read();
         let (state, digests, counts) = (replica.state(), replica.digests(), replica.state().counts());
         let (own, now) = (replica.own_seq(), self.node.now());
-        let members = replica.members().iter().map(|(id, member)| {
+        // A member that left long ago has only a reduced document.
+        let listed = replica.members().iter().filter(|(_, member)| !member.left || !member.software.is_empty());
+        let members = listed.map(|(id, member)| {
             let is_self = *id == self.node.id();
             let has = if is_self { own } else { replica.reported_of_us(id) };
             MemberView {
@@ -49,6 +52,7 @@ impl Cluster {
                 is_self,
                 addresses: member.addresses.clone(),
                 api: member.api.clone(),
+                behind_nat: replica.standing(id).is_behind_nat(),
                 has_of_us: has,
                 lacks_of_us: own.saturating_sub(has),
             }
@@ -76,9 +80,15 @@ impl Cluster {
             removal_records: counts.removal_records as u64,
             bytes: 0,
             parked_batches: replica.parked().len() as u64,
-            replicas: state.clock.iter().count() as u64,
+            replicas: state.writer_count() as u64,
             lacks_data: self.node.lacks_data().is_some(),
             pulling: replica.puller().current().is_some(),
+            catch_up: replica.puller().progress(now).map(|progress| CatchUpView {
+                from: progress.peer.and_then(|peer| replica.peer(&peer)).map(|peer| peer.name.clone()),
+                received_bytes: progress.received_bytes,
+                left_bytes: progress.left_bytes,
+                left_ms: progress.left_ms,
+            }),
             serving: replica.server().len() as u64,
             storage_failed: replica.storage_failed() || self.node.inner.storage_trouble().is_some(),
             checkpoints: self.node.checkpoints().status(),
@@ -111,6 +121,7 @@ impl Cluster {
                 }
                 .to_owned(),
                 liveness: liveness_name(replica.link_liveness(&info.peer)).to_owned(),
+                relay: info.relay.map(|relay| name_of(&replica, &relay)),
                 version: info.version,
                 blocked: info.blocked,
                 addresses: info.addresses,

@@ -119,6 +119,7 @@ kinds! {
     Undecided 504 "undecided" "The outcome of the decision is unknown",
     TimedOut 504 "timed-out" "The request took too long",
     StorageFull 507 "storage-full" "The disk is full",
+    MemoryFull 507 "memory-full" "The memory budget is used up",
 }
 
 /// Any operation can return these problems.
@@ -144,7 +145,8 @@ pub(crate) const ANY: &[Kind] = &[
 /// Operations that take a body can return these problems.
 pub(crate) const OF_BODIES: &[Kind] = &[Kind::BadJson, Kind::BodyTimeout, Kind::BodyTooLarge, Kind::MediaType];
 /// Operations that write can return these problems.
-pub(crate) const OF_WRITES: &[Kind] = &[Kind::Storage, Kind::StorageFull, Kind::Fenced, Kind::ShuttingDown];
+pub(crate) const OF_WRITES: &[Kind] =
+    &[Kind::Storage, Kind::StorageFull, Kind::MemoryFull, Kind::Fenced, Kind::ShuttingDown];
 /// If the client chooses the durability, a write can return these problems in addition to [`OF_WRITES`].
 pub(crate) const OF_DURABLE_WRITES: &[Kind] =
     &[Kind::PreconditionFailed, Kind::BodyTooLarge, Kind::Held, Kind::NotReplicated];
@@ -339,6 +341,11 @@ impl From<WriteError> for Problem {
             }
             WriteError::Patch { .. } => advised(Kind::PatchConflict, "read the document and create a new patch"),
             WriteError::TooLarge { .. } => Self::new(Kind::BodyTooLarge, said),
+            WriteError::MemoryFull => advised(
+                Kind::MemoryFull,
+                "delete documents, or give the node more memory and check its setting `memory_budget`; reads and \
+                 deletions still work",
+            ),
             WriteError::Storage(trouble) => match trouble.is_full {
                 true => advised(Kind::StorageFull, "free some disk space; reads still work"),
                 false => advised(Kind::Storage, "see this node's log"),
@@ -432,9 +439,11 @@ impl From<LeaveError> for Problem {
             LeaveError::Storage { .. } | LeaveError::NotDurable(_) => Kind::Storage,
             LeaveError::Broken(_) => Kind::Internal,
             LeaveError::Fenced(_) => Kind::Fenced,
-            LeaveError::MembersDown(_) | LeaveError::StillNeeded | LeaveError::CutOff | LeaveError::Unconfirmed => {
-                Kind::NoQuorum
-            }
+            LeaveError::MembersDown(_)
+            | LeaveError::NoSuccessor
+            | LeaveError::StillNeeded
+            | LeaveError::CutOff
+            | LeaveError::Unconfirmed => Kind::NoQuorum,
             _ => Kind::Internal,
         };
         Self::new(kind, error.to_string())

@@ -18,6 +18,7 @@ use super::host::Hosts;
 use super::permits::RequestLimits;
 use super::tls::{CertificateFiles, Tls};
 use super::urls::ApiName;
+use crate::dns::{self, DnsDomain, DnsListeners};
 use crate::socket::Sockets;
 
 /// The settings of an API server.
@@ -31,6 +32,8 @@ pub struct Options {
     pub names: Vec<ApiName>,
     /// The certificate for TLS. With `None`, the node issues its own with the CA of its cluster.
     pub certificate: Option<Arc<CertificateFiles>>,
+    /// The domain of the names that [`Listeners::dns`] answers.
+    pub dns_domain: DnsDomain,
 }
 
 /// The sockets on which the API accepts connections.
@@ -40,16 +43,20 @@ pub struct Listeners {
     pub tcp: TcpListener,
     /// See [`SocketFile::bind`](crate::SocketFile::bind).
     pub unix: Option<UnixListener>,
+    /// The listener for Consul's discovery API. It has the same rules for TLS and tokens as `tcp`.
+    pub consul: Option<TcpListener>,
+    /// The sockets for DNS, which has no tokens.
+    pub dns: Option<DnsListeners>,
 }
 
 impl From<TcpListener> for Listeners {
     fn from(tcp: TcpListener) -> Self {
-        Self { tcp, unix: None }
+        Self { tcp, unix: None, consul: None, dns: None }
     }
 }
 
 /// The state that all requests share.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Api {
     pub node: Node,
     pub options: Options,
@@ -59,7 +66,11 @@ pub(crate) struct Api {
     pub tls: Arc<Tls>,
     pub metrics: Metrics,
     pub pools: RequestLimits,
-    pub rates: Rates,
+    pub rates: Arc<Rates>,
+    /// True on the port of Consul's API.
+    pub is_consul: bool,
+    /// The blocking queries that have woken wait in line here.
+    pub woken: Arc<tokio::sync::Mutex<()>>,
     pub sockets: Arc<Sockets>,
     /// Becomes true when the API stops. This signal also ends the open streams.
     pub stopping: watch::Receiver<bool>,
@@ -73,6 +84,7 @@ impl Api {
         pools: RequestLimits,
         stopping: watch::Receiver<bool>,
     ) -> Self {
+        let options = options.with_names_of(&node, bound);
         let hosts = Hosts {
             is_open: !bound.ip().is_loopback(),
             insecure: options.insecure,
@@ -93,7 +105,15 @@ impl Api {
         watch_limits(&node, move || {
             [watches.usage(Limit::HttpWatches), waiting.usage(Limit::WaitingRequests), open.usage()].concat()
         });
-        Self { node, options, bound, hosts, tls, metrics, pools, rates: Rates::default(), sockets, stopping }
+        let (rates, woken) = Default::default();
+        Self { node, options, bound, hosts, tls, metrics, pools, rates, is_consul: false, woken, sockets, stopping }
+    }
+
+    /// Consul's API shares the certificates and the rates of tokens. It has its own permits and threads, so that its
+    /// blocking queries take nothing from this API.
+    fn for_consul(&self, bound: SocketAddr, pools: RequestLimits) -> Self {
+        let hosts = Hosts { is_open: !bound.ip().is_loopback(), ..self.hosts.clone() };
+        Self { bound, hosts, pools, is_consul: true, ..self.clone() }
     }
 }
 
@@ -112,25 +132,46 @@ pub async fn serve(
 
 pub(crate) async fn serve_within(
     node: Node,
-    Listeners { tcp, unix }: Listeners,
+    Listeners { tcp, unix, consul, dns }: Listeners,
     options: Options,
-    pools: RequestLimits,
+    mut pools: RequestLimits,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     // If this future is dropped, `stop` is dropped with it, and the API stops, too.
     let (stop, stopping) = watch::channel(false);
+    let consul = consul.map(|listener| (listener, pools.split_for_consul()));
     let api = Api::new(node, tcp.local_addr()?, options, pools, stopping);
     let listeners = (tcp.into_std()?, unix.map(UnixListener::into_std).transpose()?);
-    let (end, mut ended) = oneshot::channel();
-    Supervisor::of(&api.node).clone().spawn_thread("api", Ends::WhenDone, move || {
-        let _ = end.send(front::run(listeners, api));
-    })?;
-    let lost = |_| Err(io::Error::other("the API's thread panicked: this is a bug"));
+    let (supervisor, mut threads) = (Supervisor::of(&api.node).clone(), Vec::new());
+    if let Some((listener, pools)) = consul {
+        let (api, listener) = (api.for_consul(listener.local_addr()?, pools), listener.into_std()?);
+        threads.push(spawn(&supervisor, "consul", move || front::run((listener, None), api))?);
+    }
+    if let Some(listeners) = dns {
+        let (node, domain, stopping) = (api.node.clone(), api.options.dns_domain.clone(), api.stopping.clone());
+        threads.push(spawn(&supervisor, "dns", move || dns::run(&node, listeners, domain, stopping))?);
+    }
+    threads.push(spawn(&supervisor, "api", move || front::run(listeners, api))?);
+    let mut ended = futures::future::try_join_all(threads.into_iter().map(outcome));
     tokio::select! {
-        outcome = &mut ended => return outcome.unwrap_or_else(lost),
+        outcome = &mut ended => return outcome.map(drop),
         () = shutdown => {}
     }
     // This fails only if the API has already stopped.
     let _ = stop.send(true);
-    ended.await.unwrap_or_else(lost)
+    ended.await.map(drop)
+}
+
+fn spawn(
+    supervisor: &Supervisor,
+    name: &'static str,
+    serve: impl FnOnce() -> io::Result<()> + Send + 'static,
+) -> io::Result<oneshot::Receiver<io::Result<()>>> {
+    let (end, ended) = oneshot::channel();
+    supervisor.spawn_thread(name, Ends::WhenDone, move || _ = end.send(serve()))?;
+    Ok(ended)
+}
+
+async fn outcome(thread: oneshot::Receiver<io::Result<()>>) -> io::Result<()> {
+    thread.await.unwrap_or_else(|_| Err(io::Error::other("a thread of the API panicked: this is a bug")))
 }

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::str::FromStr;
 
 use folkmoot_contract::{CLIENT_ADDRESSES_MAX, ClientString, MemberView};
+use folkmoot_node::Node;
 use rustls::pki_types::DnsName;
 
 use super::serve::{Api, Options};
@@ -61,6 +62,14 @@ impl fmt::Display for ApiName {
 }
 
 impl Options {
+    /// Adds the hosts that the node advertises to the names of an API that listens on `bound`.
+    pub fn with_names_of(mut self, node: &Node, bound: SocketAddr) -> Self {
+        let mut advertised = names_for(node.cluster().advertised_hosts(), bound);
+        advertised.retain(|name| self.names.iter().all(|known| known.host != name.host));
+        self.names.extend(advertised);
+        self
+    }
+
     /// The URL of an API that listens on `bound`. The node prints this URL, and announces it to the other members.
     pub fn url(&self, bound: SocketAddr) -> String {
         let scheme = if self.insecure { "http" } else { "https" };
@@ -89,7 +98,14 @@ impl Api {
         // Without a cluster key, each member has its own CA, and the client could not verify the others.
         let members =
             if ca.is_none() || self.node.keys().has_key() { self.node.cluster().status().members } else { vec![] };
-        let mut addresses = cluster_urls(self.options.public(self.bound), &members);
+        // Peers have tested only their own port at an observed address, so the best other URL stays first.
+        let (mut own, observed) = (self.options.public(self.bound), self.node.cluster().observed_hosts());
+        let second = own.len().min(self.options.names.len().max(1));
+        own.splice(
+            second..second,
+            names_for(observed, self.bound).iter().map(|name| name.authority(self.bound.port())),
+        );
+        let mut addresses = cluster_urls(own, &members);
         if addresses.is_empty() {
             // The certificate of an operator rarely names the loopback address.
             addresses.push(format!("{}://{}", if ca.is_some() { "https" } else { "http" }, local(self.bound)));
@@ -98,9 +114,16 @@ impl Api {
     }
 }
 
+/// Turns the hosts at which peers reach the node into names of its API. An API on loopback has none.
+fn names_for(hosts: Vec<String>, bound: SocketAddr) -> Vec<ApiName> {
+    hosts.iter().filter(|_| !bound.ip().to_canonical().is_loopback()).filter_map(|host| host.parse().ok()).collect()
+}
+
 /// All URLs use TLS, even if a member announces plain HTTP: a client never sends its token unencrypted.
 fn cluster_urls(own: Vec<String>, members: &[MemberView]) -> Vec<String> {
     let others = members.iter().filter(|member| !member.is_self && member.state == "alive");
+    // A client may be behind the same NAT, so these members only come last.
+    let others = others.clone().filter(|member| !member.behind_nat).chain(others.filter(|member| member.behind_nat));
     let others = others.filter_map(|member| member.api.split_once("://")?.1.parse::<ApiName>().ok());
     let is_local = |host: &str| host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback() || ip.is_unspecified());
     let others = others.filter(|name| !is_local(&name.host)).map(|name| name.to_string());

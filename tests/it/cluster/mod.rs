@@ -1,10 +1,13 @@
 //! Members, keys, partitions and the voters.
 
 pub mod admission;
+pub mod ageing;
 pub mod decided;
 pub mod hosts;
 pub mod join;
 pub mod keys;
 pub mod locks;
+pub mod nat;
 pub mod partition;
 pub mod replicas;
+pub mod thin;

@@ -88,6 +88,7 @@ impl Replica {
             members: &self.members,
             state: &self.state,
             overview: &self.overviews.own,
+            standing: self.standing,
         };
         let done = handle(&mut self.consensus, &cx);
         for action in std::mem::take(&mut self.consensus.actions) {
@@ -106,7 +107,7 @@ impl Replica {
                 if let (Some(name), Ok(QuorumReply::Fields(verdict))) = (register.strip_prefix(GUARD), &outcome) {
                     self.publish(name, &verdict.guard.fields, now);
                 }
-                if !self.on_voted(id, &outcome) {
+                if !self.on_estate_claimed(id, &outcome) && !self.on_voted(id, &outcome) {
                     self.emit(Event::Answered { id, outcome });
                 }
             }
@@ -124,7 +125,9 @@ impl Replica {
     fn send_ballot(&mut self, to: NodeId, message: BallotMessage) {
         let revision = self.consensus.freed_revision;
         let link = self.peers.get_mut(&to).and_then(|peer| peer.link.as_mut());
-        if link.is_some_and(|link| std::mem::replace(&mut link.freed_revision, revision) != revision) {
+        if link
+            .is_some_and(|link| link.established && std::mem::replace(&mut link.freed_revision, revision) != revision)
+        {
             self.send(to, &Message::Freed(self.consensus.freed.clone()));
         }
         self.send(to, &Message::Ballot(message));

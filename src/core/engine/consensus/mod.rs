@@ -15,7 +15,7 @@
 //! | [`message`] | messages between nodes |
 //! | `state` | [`Consensus`], the state at one node, and its interface to the replica |
 //! | `attempts`, `answers` | how this node sends and retries requests; how it answers as a voter |
-//! | `transfer` | the change from one set of voters to another |
+//! | `selection`, `transfer` | which members should vote; the change from one set of voters to another |
 //! | `survey` | reads all registers from a majority, for a checkpoint |
 //! | [`sweep`], `freed` | frees unused registers; tells whether a document is new enough to rebuild its register |
 //! | `storage`, `rollback` | the rows on the disk; detects that a voter's disk was rolled back |
@@ -45,6 +45,7 @@ mod publish;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod request;
 mod rollback;
+mod selection;
 mod state;
 mod storage;
 mod survey;
@@ -72,4 +73,5 @@ pub use rollback::DurabilityEvidence;
 pub(in crate::engine) use state::Context;
 pub use state::{BallotTally, Consensus, Due, QuorumError, QuorumRequestId, QuorumResult};
 pub use survey::Registers;
+pub use vote::OUTCOME;
 pub use voters::{StoreId, Voter, Voters};

@@ -22,6 +22,7 @@ use crate::engine::members::detector::Liveness;
 use crate::engine::members::member::Members;
 use crate::engine::members::overview::Overview;
 use crate::engine::members::peer::{Peer, Peers};
+use crate::engine::members::standing::Standing;
 use crate::engine::replica::Config;
 use crate::engine::state::State;
 use crate::engine::timing::Timing;
@@ -92,6 +93,8 @@ pub(in crate::engine) struct Context<'a> {
     pub members: &'a Members,
     pub state: &'a State,
     pub overview: &'a Overview,
+    /// The standing of this node.
+    pub standing: Standing,
 }
 
 impl Context<'_> {
@@ -303,7 +306,7 @@ impl Consensus {
     /// The time when the consensus needs the next tick, in µs.
     pub(in crate::engine) fn due_us(&self) -> u64 {
         let running = self.running.values().map(|running| running.due_us).min().unwrap_or(u64::MAX);
-        running.min(self.votes.due_us()).min(self.sweep.due_us())
+        running.min(self.sweep.due_us())
     }
 
     /// Handles a message. `peer` is the sender that the connection authenticated.

@@ -16,8 +16,6 @@ use crate::engine::members::detector::Liveness;
 
 /// The maximum number of registers to transfer at once.
 const AT_ONCE: usize = 16;
-/// The absence of a voter never shrinks the set below this size. A smaller set survives no failure.
-const VOTERS_MIN: usize = 3;
 
 /// The progress of a change of voters. Only the leader of the change tracks it. Each step can be repeated, so another
 /// node can take over.
@@ -238,117 +236,5 @@ impl Consensus {
             self.adjust_voters(cx);
         }
         true
-    }
-
-    /// The next set of voters, if a change is due. A majority of the new set must be able to answer. Otherwise the
-    /// change would never end.
-    fn wanted_voters(&self, voters: &Voters, cx: &Context<'_>) -> Option<Vec<Voter>> {
-        let can_answer =
-            |set: &Vec<Voter>| set.iter().filter(|voter| self.can_answer(voter, cx)).count() > set.len() / 2;
-        let changes = self.replaced_voters(voters, cx).chain(self.voters_without_gone(voters, cx));
-        changes.chain(self.grown_voters(voters, cx)).find(can_answer)
-    }
-
-    /// The possible next sets. Each one replaces or removes a voter that left, or updates the store id of one voter.
-    fn replaced_voters(&self, voters: &Voters, cx: &Context<'_>) -> impl Iterator<Item = Vec<Voter>> {
-        voters.set.iter().filter_map(move |voter| {
-            let member = cx.members.get(&voter.node)?;
-            let others = voters.set.iter().filter(|other| *other != voter).copied();
-            let new = member.acceptor.filter(|store| *store != voter.store && self.is_ready(&voter.node, voters, cx));
-            match new {
-                // Add the replacement in the same change. A smaller set may not survive the next failure.
-                _ if member.left => Some(others.chain(self.candidates(voters, cx).first().copied()).collect()),
-                Some(store) => Some(others.chain([Voter { node: voter.node, store }]).collect()),
-                None => None,
-            }
-        })
-    }
-
-    /// Records when each voter went down. If a voter was already down when this node started, the time of the first
-    /// check is used.
-    pub(in crate::engine) fn note_gone(&mut self, is_up_to_date: bool, cx: &Context<'_>) {
-        let Some(voters) = &self.voters else { return };
-        // A node that was frozen may not have noticed yet that a voter is back.
-        if is_up_to_date {
-            self.gone_checked_ms = cx.now.mono_ms();
-        }
-        let is_down = |node: &NodeId| {
-            *node != self.id.node && cx.peers.get(node).is_none_or(|peer| peer.liveness == Liveness::Down)
-        };
-        let down: BTreeSet<NodeId> = voters.nodes().into_iter().filter(is_down).collect();
-        self.gone.retain(|node, _| down.contains(node));
-        for node in down {
-            self.gone.entry(node).or_insert(cx.now.mono_ms());
-        }
-    }
-
-    /// The set of voters in which a member replaces one voter that is down. A member with the same host name replaces
-    /// the voter at once. Any other member waits for `replace_voters_after_ms`, because the voter may come back.
-    fn voters_without_gone(&self, voters: &Voters, cx: &Context<'_>) -> Option<Vec<Voter>> {
-        let candidates = self.candidates(voters, cx);
-        let name = |node: &NodeId| cx.members.get(node).map(|member| member.name.as_str());
-        let is_over = |node: &NodeId| {
-            let since_ms = self.gone.get(node);
-            since_ms.is_some_and(|since_ms| {
-                self.gone_checked_ms >= since_ms.saturating_add(cx.config.replace_voters_after_ms)
-            })
-        };
-        let replacement = |gone: &Voter| {
-            let namesake = candidates.iter().find(|candidate| name(&candidate.node) == name(&gone.node));
-            let namesake = namesake.filter(|_| self.gone.contains_key(&gone.node));
-            namesake.or_else(|| candidates.first().filter(|_| is_over(&gone.node))).copied()
-        };
-        let without = |gone: &Voter, new: Option<Voter>| {
-            let others = voters.set.iter().filter(|other| *other != gone).copied();
-            others.chain(new).collect::<Vec<Voter>>()
-        };
-        let replaced = voters.set.iter().find_map(|gone| Some(without(gone, Some(replacement(gone)?))));
-        // Voters free registers only while all voters are reachable. So remove a lost voter even without a replacement.
-        let is_lost = |gone: &&Voter| {
-            let blocks = cx.overview.away.contains(&gone.node) && self.acceptor.len() > cx.config.limits.registers;
-            voters.set.len() > VOTERS_MIN && is_over(&gone.node) && (blocks || self.is_crowded(cx))
-        };
-        replaced.or_else(|| voters.set.iter().find(is_lost).map(|gone| without(gone, None)))
-    }
-
-    /// True if this voter has more than half of the maximum number of registers.
-    pub(super) fn is_crowded(&self, cx: &Context<'_>) -> bool {
-        self.acceptor.len() > cx.config.limits.registers_max / 2
-    }
-
-    /// True if the node can become a voter, or return as a voter with a new store. It must have reported the current
-    /// version of the voters. This report proves that the node has caught up with the voters and has removed any old
-    /// registers.
-    fn is_ready(&self, node: &NodeId, voters: &Voters, cx: &Context<'_>) -> bool {
-        let of_peer = || cx.peers.get(node).map_or(0, |peer| peer.voters);
-        voters.version == if *node == self.id.node { self.version_reported } else { of_peer() }
-    }
-
-    /// The members that can become voters, in order of ids.
-    fn candidates(&self, voters: &Voters, cx: &Context<'_>) -> Vec<Voter> {
-        let as_voter = |node: NodeId| {
-            let store = cx.members.get(&node)?.acceptor?;
-            let is_voter = voters.at(&node).next().is_some();
-            Some(Voter { node, store })
-                .filter(|voter| !is_voter && self.is_ready(&node, voters, cx) && self.can_answer(voter, cx))
-        };
-        cx.members.present().filter_map(as_voter).collect()
-    }
-
-    /// Adds two voters to an odd set, or one voter to an even set. So the new size is odd. An even size has no benefit:
-    /// four voters are slower than three, and do not tolerate more failures.
-    fn grown_voters(&self, voters: &Voters, cx: &Context<'_>) -> Option<Vec<Voter>> {
-        let candidates = self.candidates(voters, cx);
-        let pair = if voters.set.len() % 2 == 1 { 2 } else { 1 };
-        let has_room = voters.set.len() + pair <= cx.config.limits.voters;
-        let new = candidates.get(..pair).filter(|_| has_room)?;
-        Some(voters.set.iter().chain(new).copied().collect())
-    }
-
-    /// True if the node is alive and has the store of this voter.
-    fn can_answer(&self, voter: &Voter, cx: &Context<'_>) -> bool {
-        let store = cx.members.get(&voter.node).and_then(|member| member.acceptor);
-        let is_alive = || cx.peers.get(&voter.node).is_some_and(|peer| peer.liveness == Liveness::Alive);
-        store == Some(voter.store) && (voter.node == self.id.node || is_alive())
     }
 }

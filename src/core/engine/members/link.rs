@@ -11,8 +11,15 @@ use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::message::{Digests, Founding, Hello, Message, Refusal};
 use crate::engine::replica::Replica;
 
+/// The time for which a node without a link is remembered although it is not a member, in ms. The document of a new
+/// member may still be on its way.
+const STRANGER_MS: u64 = 60_000;
+
 impl Replica {
     pub(in crate::engine) fn on_link_up(&mut self, peer: NodeId, link: LinkId, now: Now) {
+        if self.peers.len() >= self.config.limits.peers {
+            self.forget_strangers(0, now);
+        }
         if self.peers.len() >= self.config.limits.peers && !self.peers.contains_key(&peer) {
             self.output(Output::Disconnect { peer, link, reason: "too many peers".into() });
             return;
@@ -41,6 +48,18 @@ impl Replica {
             self.update_liveness(now);
             self.drive(now, Consensus::handle_peer_down);
         }
+    }
+
+    /// Forgets the nodes that are not members, and have been silent for this long.
+    fn forget_strangers(&mut self, silent_ms: u64, now: Now) {
+        self.peers.retain(|node, peer| {
+            let is_gone = peer.link.is_none() && peer.liveness == Liveness::Down;
+            let stays = !is_gone || now.mono_ms() < peer.heard_ms + silent_ms || self.members.is_present(node);
+            if !stays {
+                self.clock_reports.forget(node);
+            }
+            stays
+        });
     }
 
     /// The peers with a link, established or not.
@@ -94,7 +113,7 @@ impl Replica {
                     return self.refuse(peer, refusal);
                 }
                 self.drive(now, Consensus::check_rollback);
-                self.establish(peer, now);
+                self.search_base(peer, now);
             }
             (Some(ours), Some(_)) => self.refuse(peer, Refusal::OtherCluster { ours }),
             // A second hello admits the new node. The new node then adopts our cluster, and says hello as a member.
@@ -130,7 +149,7 @@ impl Replica {
         self.send(peer, &Message::Refuse(refusal));
     }
 
-    fn establish(&mut self, peer: NodeId, now: Now) {
+    pub(in crate::engine) fn establish(&mut self, peer: NodeId, now: Now) {
         let Some(record) = self.peers.get_mut(&peer) else { return };
         let Some(link) = record.link.as_mut().filter(|link| !link.established) else { return };
         link.established = true;
@@ -148,7 +167,7 @@ impl Replica {
             self.greet(peer);
             if self.peers.get(&peer).and_then(|peer| peer.link.as_ref()).is_some_and(|link| link.greeted) {
                 // The peer greeted us before we had a cluster. If it is in another cluster, it refuses this hello.
-                self.establish(peer, now);
+                self.search_base(peer, now);
             }
         }
     }
@@ -157,6 +176,7 @@ impl Replica {
         self.flush_group(now);
         self.heartbeat_due_us = now.mono_us + HEARTBEAT_MS * 1_000;
         self.select_overviews();
+        self.exchange_reach(now);
         self.grow_tree();
         self.close_spare_links(now);
         let neighbours: Vec<NodeId> = self.neighbours().collect();
@@ -164,6 +184,7 @@ impl Replica {
             self.send_heartbeat(peer, now);
         }
         self.update_liveness(now);
+        self.forget_strangers(STRANGER_MS, now);
         self.send_overview();
         self.finish_waking(now);
         self.ask_for_missing(now);
@@ -182,14 +203,15 @@ impl Replica {
         let voters = self.consensus.version_to_report(&self.persistence.durable);
         let echo_ms = self.peers.get(&peer).and_then(Peer::established).map_or(0, |link| link.echo_ms);
         let times = Timestamps { sent_ms: now.mono_ms(), echo_ms };
-        self.send(peer, &Message::Heartbeat { digests, report, voters, has_data: self.has_data(), times });
+        let (has_data, standing) = (self.has_data(), self.standing);
+        self.send(peer, &Message::Heartbeat { digests, report, voters, has_data, times, standing });
     }
 
     /// The ops that became durable here since the last report to this peer.
     fn report_for(&mut self, peer: NodeId) -> Vec<(Slot, u64)> {
         let durable = &self.persistence.durable;
         let Some(link) = self.peers.get_mut(&peer).and_then(|peer| peer.link.as_mut()) else { return Vec::new() };
-        let report = durable.iter().filter(|(slot, seq)| *seq > link.told.get(*slot)).collect();
+        let report = durable.above(&link.told).collect();
         link.told.clone_from(durable);
         link.untold_bytes = 0;
         link.awaited.take_if(|dot| durable.covers(*dot));
@@ -259,27 +281,6 @@ impl Replica {
         }
     }
 
-    /// Pulls ops that a peer reported but that did not arrive within a second.
-    fn ask_for_missing(&mut self, now: Now) {
-        if self.config.hooks.planted(Mutant::NeverAskedAgain) {
-            return;
-        }
-        let missing_ms = self.config.limits.missing_ms;
-        let mut wanted = Vec::new();
-        for (id, peer) in &mut self.peers {
-            let Some((since_ms, mark)) = &peer.missing else { continue };
-            if self.state.clock.covers_all(mark) {
-                peer.missing = None;
-            } else if now.mono_ms() >= since_ms + missing_ms {
-                peer.missing = None;
-                wanted.push(*id);
-            }
-        }
-        for peer in wanted {
-            self.want_pull(peer, now);
-        }
-    }
-
     /// Updates the liveness of every peer. Reports changes, and the members that cannot be reached.
     pub(in crate::engine) fn update_liveness(&mut self, now: Now) {
         let mut changes = Vec::new();
@@ -341,7 +342,7 @@ impl Replica {
         &self.unreachable
     }
 
-    /// All peers that this node has met since it started, sorted by id.
+    /// The members that this node has met, and other nodes that had a link lately, sorted by id.
     pub fn peers(&self) -> impl Iterator<Item = (&NodeId, &Peer)> {
         self.peers.iter()
     }

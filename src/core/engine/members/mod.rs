@@ -6,13 +6,17 @@
 //! | [`peer`], [`link`] | the state of one peer; hello, heartbeats and reports on its link |
 //! | `has_data` | whether this node has the data of its cluster |
 //! | [`overview`] | the members that this node has no link to; the stable clock and the clean-up clock |
+//! | `reach` | the members without a link, while this node hears no voter |
 //! | [`freshness`] | the time up to which this node has the writes of its peers |
 //! | `copies` | the number of disks that have a write |
+//! | [`standing`] | whether others can dial a node, and whether it may vote |
 //! | [`detector`] | failure detection |
 //! | [`eviction`] | removal of a lost member, by a quorum |
+//! | [`departed`] | what remains of a member that has left |
 //! | [`fence`] | replicas whose writes a quorum has stopped |
 
 mod copies;
+pub mod departed;
 pub mod detector;
 pub mod eviction;
 pub mod fence;
@@ -22,5 +26,7 @@ pub(crate) mod link;
 pub mod member;
 pub(crate) mod overview;
 pub mod peer;
+pub(in crate::engine) mod reach;
+pub mod standing;
 #[cfg(test)]
 mod tests;

@@ -1,17 +1,19 @@
 //! A peer, and its link if there is one.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::detector::{Detector, Liveness};
 use super::overview::Overview;
-use crate::clock::{Clock, Dot, NodeId, ReplicaId, Slot};
+use super::standing::Standing;
+use crate::clock::{Clock, Dot, NodeId, ReplicaId};
 use crate::engine::consensus::{DurabilityEvidence, StoreId};
 use crate::engine::io::LinkId;
 use crate::engine::limits::{HEARTBEAT_MS, LINK_DOWN_MS};
 use crate::engine::message::Founding;
+use crate::engine::wire::messages::Wire;
 
-/// All peers that this node has met since it started.
+/// The members that this node has met since it started, and other nodes that had a link lately.
 pub type Peers = BTreeMap<NodeId, Peer>;
 
 /// What this node knows about another node.
@@ -42,6 +44,8 @@ pub struct Peer {
     pub store: Option<StoreId>,
     /// The version of the voters in the peer's last heartbeat. See `Consensus::version_to_report`.
     pub voters: u64,
+    /// The standing in the peer's last heartbeat.
+    pub standing: Standing,
     /// The peer's last report of its own ops.
     pub evidence: Option<DurabilityEvidence>,
     /// This node's last report of its own ops, as the peer remembers it.
@@ -64,6 +68,7 @@ impl Peer {
             replica: None,
             store: None,
             voters: 0,
+            standing: Standing::default(),
             evidence: None,
             evidence_of_us: None,
         }
@@ -91,7 +96,7 @@ pub struct Link {
     pub id: LinkId,
     /// The time at which the link came up, in ms.
     pub since_ms: u64,
-    /// Both sides said hello and are in one cluster.
+    /// Both sides said hello, are in one cluster, and have found the base for their clocks.
     pub established: bool,
     /// The peer said hello.
     pub greeted: bool,
@@ -101,10 +106,7 @@ pub struct Link {
     pub contacted: bool,
     /// The peer has the data of the cluster, according to its last heartbeat.
     pub has_data: bool,
-    /// Number of our slots that were announced to the peer.
-    pub announced: usize,
-    /// Our slot for each slot of the peer.
-    pub table: Vec<Slot>,
+    pub(in crate::engine) wire: Wire,
     /// The ops that this node reported to the peer as durable.
     pub told: Clock,
     /// The time in the peer's last heartbeat, in ms of the peer's clock.
@@ -115,6 +117,10 @@ pub struct Link {
     pub overview: Option<Arc<Overview>>,
     /// This node has sent its last overview to the peer.
     pub has_overview: bool,
+    /// The members that the peer reaches, if it hears no voter.
+    pub reach: BTreeSet<NodeId>,
+    /// The last such report that this node sent to the peer.
+    pub told_reach: BTreeSet<NodeId>,
     /// The revision of the freed clock that this node has sent to the peer.
     pub freed_revision: u64,
     /// The size of the live batches that the peer has sent since this node last reported to it.
@@ -126,6 +132,8 @@ pub struct Link {
     window_bytes_max: usize,
     /// True if too many sent bytes are unacknowledged. The peer gets no live batches until it has caught up.
     pub lagging: bool,
+    /// Until this time in ms, data of the peer counts as waiting for the link.
+    pub backlog_until_ms: u64,
 }
 
 impl Link {
@@ -140,19 +148,21 @@ impl Link {
             founding: Founding::Never,
             contacted: false,
             has_data: false,
-            announced: 0,
-            table: Vec::new(),
+            wire: Wire::default(),
             told: Clock::new(),
             echo_ms: 0,
             syncing: None,
             overview: None,
             has_overview: false,
+            reach: BTreeSet::new(),
+            told_reach: BTreeSet::new(),
             freed_revision: 0,
             untold_bytes: 0,
             awaited: None,
             window: VecDeque::new(),
             window_bytes: 0,
             lagging: false,
+            backlog_until_ms: 0,
         }
     }
 
@@ -186,6 +196,7 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clock::Slot;
 
     #[test]
     fn a_peer_that_does_not_acknowledge_gets_at_most_a_window_of_live_bytes() {

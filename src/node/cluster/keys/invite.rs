@@ -31,7 +31,7 @@ impl Node {
 
 impl Keys {
     /// The string with which another host joins this cluster. It has the addresses of this node and of other live
-    /// members.
+    /// members. It names members behind NAT only if there are no others.
     pub fn invite(&self) -> Result<JoinString, KeysError> {
         let key = self.node.inner.apps.keeper.ring.read().current.clone().ok_or(KeysError::NoKey)?;
         let replica = self.node.inner.replica.read();
@@ -43,8 +43,15 @@ impl Keys {
             .members()
             .iter()
             .filter(|(id, member)| **id != self.node.id() && !member.left && replica.liveness(id) == Liveness::Alive);
-        let hosts = [self.node.listen_addresses()].into_iter().chain(live.map(|(_, member)| member.addresses.clone()));
-        let addresses = choose_addresses(hosts.collect());
+        let others = live.map(|(id, member)| (*id, member.addresses.clone()));
+        let hosts = [(self.node.id(), self.node.addresses())].into_iter().chain(others);
+        let mut hosts: Vec<_> = hosts.map(|(id, addresses)| (replica.standing(&id), addresses)).collect();
+        // This node stays first. In a large cluster, it does not know whether the unlinked members can be dialled.
+        hosts[1..].sort_by_key(|(standing, _)| standing.reachability);
+        if hosts.iter().any(|(standing, _)| !standing.is_behind_nat()) {
+            hosts.retain(|(standing, _)| !standing.is_behind_nat());
+        }
+        let addresses = choose_addresses(hosts.into_iter().map(|(_, addresses)| addresses).collect());
         if addresses.is_empty() {
             return Err(KeysError::NoAddress);
         }
@@ -57,7 +64,7 @@ impl Keys {
         let own = self.node.inner.apps.keeper.ring.read().current.as_ref().map(Key::id).ok_or(KeysError::NoKey)?;
         let replica = self.node.inner.replica.read();
         let gossip = self.node.inner.apps.keeper.gossip.lock();
-        let members = replica.members().iter().filter(|(_, member)| !member.left).map(|(id, member)| {
+        let members = replica.members().current().map(|(id, member)| {
             let holding = gossip.holding(id);
             let next = holding.filter(|holding| holding.newest != holding.current).map(|holding| holding.newest.number);
             let number = if *id == self.node.id() { Some(own.number) } else { holding.map(|held| held.current.number) };
@@ -73,7 +80,7 @@ impl Keys {
 
 /// Waits for an address that other hosts can reach. A listener on 0.0.0.0 learns its addresses one by one.
 pub async fn wait_for_open_address(node: &Node, wait: Duration) {
-    node.inner.wait_until(wait, || node.listen_addresses().iter().any(|address| net::is_open(address))).await;
+    node.inner.wait_until(wait, || node.addresses().iter().any(|address| net::is_open(address))).await;
 }
 
 impl From<&JoinString> for Invitation {

@@ -117,7 +117,8 @@ impl Tls {
         match &self.source {
             Source::Files(files) => Some(files.certificate(now_s)),
             Source::Cluster(node, issuer) => issuer
-                .certificate(&ca_seed(node), address, now_s)
+                .set_observed(&ca_seed(node), node.cluster().observed_hosts())
+                .and_then(|()| issuer.certificate(&ca_seed(node), address, now_s))
                 .inspect_err(|error| tracing::error!(%error, "the API has no certificate"))
                 .ok(),
         }

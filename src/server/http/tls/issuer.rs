@@ -31,6 +31,8 @@ pub struct Issuer {
 struct State {
     seed: Secret,
     authority: Arc<Authority>,
+    /// The observed hosts in the issued certificates.
+    observed: Vec<String>,
     /// The certificate of each local address, and the time at which it was issued.
     issued: HashMap<IpAddr, (Certificate, u64)>,
 }
@@ -45,17 +47,29 @@ impl Issuer {
         Ok(State::of(&mut self.state.lock(), seed)?.authority.clone())
     }
 
+    /// Sets the addresses at which peers have reached this node. Later certificates have them too.
+    pub fn set_observed(&self, seed: &[u8; 32], hosts: Vec<String>) -> Result<(), IssueError> {
+        let mut state = self.state.lock();
+        let state = State::of(&mut state, seed)?;
+        if state.observed != hosts {
+            state.observed = hosts;
+            state.issued.clear();
+        }
+        Ok(())
+    }
+
     /// The certificate for a client that connected to `address`.
     pub fn certificate(&self, seed: &[u8; 32], address: IpAddr, now_s: u64) -> Result<Certificate, IssueError> {
         let mut state = self.state.lock();
-        let State { authority, issued, .. } = State::of(&mut state, seed)?;
+        let State { authority, observed, issued, .. } = State::of(&mut state, seed)?;
         // The range has a start, because the clock can also step back.
         if let Some((certificate, at_s)) = issued.get(&address)
             && (*at_s..at_s + RENEW_AFTER_S).contains(&now_s)
         {
             return Ok(certificate.clone());
         }
-        let names: BTreeSet<String> = self.names.iter().cloned().chain([address.to_string()]).collect();
+        let names: BTreeSet<String> =
+            self.names.iter().chain(&*observed).cloned().chain([address.to_string()]).collect();
         let (from_s, expires_s) = (now_s.saturating_sub(SKEW_S_MAX), now_s + RENEW_AFTER_S + SKEW_S_MAX);
         let certificate = authority.issue(names.into_iter().collect(), from_s, expires_s)?;
         if issued.len() >= CERTIFICATES_MAX {
@@ -78,9 +92,12 @@ impl State {
     fn of<'a>(slot: &'a mut Option<Self>, seed: &[u8; 32]) -> Result<&'a mut Self, IssueError> {
         let state = match slot.take().filter(|state| *state.seed == *seed) {
             Some(state) => state,
-            None => {
-                Self { seed: Secret::new(seed), authority: Arc::new(Authority::derive(seed)?), issued: HashMap::new() }
-            }
+            None => Self {
+                seed: Secret::new(seed),
+                authority: Arc::new(Authority::derive(seed)?),
+                observed: Vec::new(),
+                issued: HashMap::new(),
+            },
         };
         Ok(slot.insert(state))
     }
@@ -124,6 +141,8 @@ mod tests {
         assert!(!verifies(&certificate, &SEED, "fd00::9", NOW_S));
         let later = issuer.certificate(&SEED, "fd00::9".parse().unwrap(), NOW_S).unwrap();
         assert!(verifies(&later, &SEED, "fd00::9", NOW_S));
+        issuer.set_observed(&SEED, vec!["198.51.100.1".into()]).unwrap();
+        assert!(verifies(&issuer.certificate(&SEED, ADDRESS, NOW_S).unwrap(), &SEED, "198.51.100.1", NOW_S));
     }
 
     #[test]

@@ -1,0 +1,101 @@
+//! Decides when to ask for a circuit to a member, and at which relay. The caller passes in the time, in ms.
+//!
+//! A *round* tries each relay once, the best first. Each failed round doubles the wait. A long wait delays nothing:
+//! a member that comes back opens its own circuits.
+
+use std::collections::BTreeMap;
+
+use folkmoot_core::clock::NodeId;
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::net::backoff::Backoff;
+
+/// A direct dial gets this head start, unless one has failed already. RFC 8305 uses the same delay.
+const HEAD_START_MS: u64 = 250;
+/// The attempts are forgotten when a connection has lasted this long. So a peer that closes each one gets the backoff.
+const STABLE_MS: u64 = 2_000;
+/// The maximum number of concurrent attempts. It lets a node reach a full mesh in one step.
+const DIALS_MAX: usize = 32;
+
+/// How well a peer suits as a relay. The variants are ordered from best to worst.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RelayRank {
+    /// All can dial the peer, and it is in the region of this node.
+    Near,
+    /// All can dial the peer.
+    Far,
+    /// The peer may be behind a NAT itself.
+    Doubtful,
+    /// The peer is silent. Its circuits move to other relays.
+    Down,
+}
+
+#[derive(Debug)]
+pub(super) struct Routes {
+    local: NodeId,
+    backoff: Backoff,
+    relays: BTreeMap<NodeId, RelayRank>,
+    targets: BTreeMap<NodeId, Target>,
+}
+
+#[derive(Debug)]
+struct Target {
+    attempts: usize,
+    due_at: u64,
+    is_dialling: bool,
+    /// The last time at which the member had no connection.
+    wanted_at: u64,
+}
+
+impl Routes {
+    pub fn new(local: NodeId, backoff: Backoff) -> Self {
+        Self { local, backoff, relays: BTreeMap::new(), targets: BTreeMap::new() }
+    }
+
+    /// Sets the usable relays. A new one is tried at once.
+    pub fn set_relays(&mut self, relays: BTreeMap<NodeId, RelayRank>, now: u64) {
+        if relays.keys().any(|relay| !self.relays.contains_key(relay)) {
+            for target in self.targets.values_mut().filter(|target| target.attempts > 0) {
+                (target.attempts, target.due_at) = (0, now);
+            }
+        }
+        self.relays = relays;
+    }
+
+    /// Takes the members without a connection, and for each whether a direct dial has failed. Returns the members to
+    /// dial now, each with its relay.
+    pub fn due(&mut self, wanted: &[(NodeId, bool)], now: u64) -> Vec<(NodeId, NodeId)> {
+        self.targets.retain(|_, target| target.is_dialling || now < target.wanted_at + STABLE_MS);
+        let room = DIALS_MAX.saturating_sub(self.targets.values().filter(|target| target.is_dialling).count());
+        let mut dials = Vec::new();
+        for (id, has_failed) in wanted {
+            let due_at = if *has_failed { now } else { now + HEAD_START_MS };
+            let target =
+                self.targets.entry(*id).or_insert(Target { attempts: 0, due_at, is_dialling: false, wanted_at: now });
+            target.wanted_at = now;
+            if target.is_dialling || target.due_at > now || self.relays.is_empty() || dials.len() == room {
+                continue;
+            }
+            // The hash spreads the circuits over the relays.
+            let mut relays: Vec<_> = self.relays.iter().collect();
+            relays.sort_by_key(|(relay, rank)| (**rank, xxh3_64([self.local.0, id.0, relay.0].as_flattened())));
+            dials.push((*id, *relays[target.attempts % relays.len()].0));
+            target.attempts += 1;
+            let rounds = if target.attempts.is_multiple_of(relays.len()) { target.attempts / relays.len() } else { 0 };
+            (target.is_dialling, target.due_at) = (true, now + self.backoff.wait(rounds as u32, false));
+        }
+        dials
+    }
+
+    /// An attempt has ended, with or without a connection.
+    pub fn on_ended(&mut self, id: &NodeId) {
+        if let Some(target) = self.targets.get_mut(id) {
+            target.is_dialling = false;
+        }
+    }
+
+    /// The time of the next call to [`due`](Self::due), if nothing else happens.
+    pub fn next_at(&self, now: u64) -> Option<u64> {
+        self.targets.values().map(|target| target.due_at).filter(|at| *at > now).min()
+    }
+}

@@ -1,0 +1,166 @@
+//! The part of the swarm loop that tests addresses, opens circuits, and answers the requests of peers.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::LinkId;
+use folkmoot_core::engine::members::standing::Reachability;
+use futures::AsyncWriteExt;
+use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
+use libp2p::swarm::{ConnectionId, Swarm};
+use libp2p::{PeerId, Stream};
+use tokio::sync::{Semaphore, mpsc};
+
+use super::circuit::{self, Circuits};
+use super::dial_back::DialBack;
+use super::relay::Relay;
+use super::request::{self, Open, Request, Requester};
+use super::routes::{RelayRank, Routes};
+use crate::net::backoff::Backoff;
+use crate::net::config::PENDING_MAX;
+use crate::net::key;
+use crate::net::pairing::{Pairing, Remote};
+use crate::net::shared::Shared;
+use crate::net::transport::Behaviour;
+
+/// The most peers that this node dials back at once. Each needs a socket for each of its addresses. Others wait.
+const DIAL_BACKS_MAX: usize = 64;
+
+pub(in crate::net) struct Traversal {
+    tasks: Arc<Tasks>,
+    routes: Routes,
+    /// The target of each circuit that is being opened.
+    dials: HashMap<ConnectionId, NodeId>,
+    /// The streams that tasks wait for.
+    pub opens: mpsc::Receiver<(NodeId, Open)>,
+}
+
+/// What the tasks of single requests share. Each task ends with its stream.
+struct Tasks {
+    shared: Arc<Shared>,
+    requester: Requester,
+    relay: Relay,
+    circuits: mpsc::Sender<(PeerId, Stream)>,
+    dial_backs: Semaphore,
+}
+
+impl Traversal {
+    /// Also returns the transport for circuits.
+    pub fn new(shared: Arc<Shared>) -> (Self, Circuits) {
+        let (open, opens) = mpsc::channel(PENDING_MAX as usize);
+        let (circuits, incoming) = mpsc::channel(PENDING_MAX as usize);
+        let (requester, limits) = (Requester(open), &shared.config.limits);
+        let routes =
+            Routes::new(shared.local, Backoff::new(limits.backoff_ms_min, limits.backoff_ms_max, rand::random()));
+        let (relay, dial_backs) = (Relay::new(shared.clone(), requester.clone()), Semaphore::new(DIAL_BACKS_MAX));
+        let tasks = Arc::new(Tasks { shared, requester: requester.clone(), relay, circuits, dial_backs });
+        (Self { tasks, routes, dials: HashMap::new(), opens }, Circuits { requester, incoming })
+    }
+
+    /// Starts the tests and the circuits that are due.
+    pub fn start_due(&mut self, swarm: &mut Swarm<Behaviour>, now: u64) {
+        let pairing = &mut swarm.behaviour_mut().pairing;
+        let due = self.tasks.shared.reach.lock().due(&pairing.links(), now);
+        for (peer, link) in due {
+            tokio::spawn(self.tasks.clone().test_addresses(peer, link));
+        }
+        self.update_relays(pairing, now);
+        let wanted = self.wanted(pairing);
+        for (target, relay) in self.routes.due(&wanted, now) {
+            match dial(swarm, &target, &relay) {
+                Some(id) => drop(self.dials.insert(id, target)),
+                None => self.routes.on_ended(&target),
+            }
+        }
+    }
+
+    pub fn next_at(&self, now: u64) -> Option<u64> {
+        self.routes.next_at(now)
+    }
+
+    /// A dial has ended. If it was for a circuit, returns its target.
+    pub fn on_dialled(&mut self, id: &ConnectionId) -> Option<NodeId> {
+        self.dials.remove(id).inspect(|target| self.routes.on_ended(target))
+    }
+
+    /// A peer has opened a stream.
+    pub fn on_stream(&self, remote: Remote, stream: Stream) {
+        tokio::spawn(self.tasks.clone().answer(remote, stream));
+    }
+
+    fn update_relays(&mut self, pairing: &mut Pairing, now: u64) {
+        let shared = &self.tasks.shared;
+        let mut relays = shared.relays.lock().clone();
+        relays.retain(|relay, _| shared.planner.lock().is_linked_member(relay));
+        // The connection of a relay that has lost its power would time out only after several seconds.
+        if relays.values().any(|rank| *rank <= RelayRank::Far) {
+            pairing.close_circuits(|relay| relays.get(relay) == Some(&RelayRank::Down));
+        }
+        relays.retain(|_, rank| *rank != RelayRank::Down);
+        self.routes.set_relays(relays, now);
+    }
+
+    /// The members that need a circuit, and for each whether a direct dial has failed. A reachable node opens no
+    /// circuits, because the members can dial it.
+    fn wanted(&self, pairing: &Pairing) -> Vec<(NodeId, bool)> {
+        let reachability = self.tasks.shared.reach.lock().reachability();
+        if reachability == Reachability::Reachable {
+            return Vec::new();
+        }
+        let mut wanted = self.tasks.shared.planner.lock().unlinked_members();
+        wanted.retain(|(member, has_failed)| {
+            (*has_failed || reachability == Reachability::BehindNat) && !pairing.has_connection(member)
+        });
+        wanted
+    }
+}
+
+fn dial(swarm: &mut Swarm<Behaviour>, target: &NodeId, relay: &NodeId) -> Option<ConnectionId> {
+    let opts = DialOpts::peer_id(key::peer_id(target)?).condition(PeerCondition::Always);
+    let opts = opts.addresses(vec![circuit::address(key::peer_id(relay)?)]).build();
+    let id = opts.connection_id();
+    swarm.dial(opts).ok().map(|()| id)
+}
+
+impl Tasks {
+    async fn test_addresses(self: Arc<Self>, peer: NodeId, link: LinkId) {
+        let shared = &self.shared;
+        let addresses = shared.addresses.lock().to_test();
+        let request = Request::DialBack(DialBack { token: shared.token, addresses });
+        let asking = async {
+            let mut stream = self.requester.send(peer, &request).await?;
+            request::read::<Option<String>>(&mut stream).await
+        };
+        let answer = asking.await;
+        tracing::debug!(peer = %peer.short(), ?answer, "asked a peer to dial back");
+        if let Ok(Some(address)) = &answer {
+            shared.addresses.lock().on_observed(address);
+        }
+        shared.reach.lock().on_answer(&peer, link, answer.ok().map(|at| at.is_some()), shared.now_ms());
+        shared.wake.notify_one();
+    }
+
+    async fn answer(self: Arc<Self>, remote: Remote, mut stream: Stream) -> io::Result<()> {
+        let request = request::read(&mut stream).await?;
+        match request {
+            Request::Relay(to) => self.relay.serve(remote.peer, to, stream).await,
+            Request::Circuit => {
+                // This fails only if the transport has ended.
+                let _ = self.circuits.send((remote.peer_id, stream)).await;
+                Ok(())
+            }
+            Request::DialBack(request) => {
+                let reached = if remote.was_dialled {
+                    Some(remote.address)
+                } else {
+                    let _permit = self.dial_backs.acquire().await;
+                    request.run(&remote.address).await
+                };
+                request::write(&mut stream, &reached.map(|address| address.to_string())).await?;
+                stream.close().await
+            }
+        }
+    }
+}
