@@ -445,7 +445,7 @@ pub mod capacity {
     pub use folkmoot_node::Capacities;
 }
 
-/// Health checks of services, with circuit breakers.
+/// Services and their instances: discovery, health checks and circuit breakers.
 ///
 /// ```
 /// use folkmoot::services::{Check, ServiceSpec};
@@ -458,10 +458,14 @@ pub mod capacity {
 /// ```
 pub mod services {
     pub use folkmoot_fleet::services::{
-        BreakerState, Check, EventKind, Health, LastCheck, Service, ServiceError, ServiceEvent, ServiceSpec,
+        BreakerState, Check, EventKind, Health, Instance, InstanceHealth, InstanceSpec, LastCheck, Service,
+        ServiceError, ServiceEvent, ServiceSpec,
     };
     #[cfg(feature = "node")]
-    pub use folkmoot_node::{CheckSettings, CheckTarget, NamedCommand, Services, ServicesError};
+    pub use folkmoot_node::{
+        CatalogPart, CheckSettings, CheckTarget, Instances, ListedInstance, MemberHost, NamedCommand, Services,
+        ServicesError,
+    };
 }
 
 /// Teams of agents that work on one task. See also `examples/agents.rs`.
@@ -559,7 +563,9 @@ pub mod cache {
 /// ```
 #[cfg(feature = "server")]
 pub mod server {
-    pub use folkmoot_server::{ApiName, CertificateError, CertificateFiles, Listeners, Options, SocketFile, serve};
+    pub use folkmoot_server::{
+        ApiName, CertificateError, CertificateFiles, DnsDomain, DnsListeners, Listeners, Options, SocketFile, serve,
+    };
 }
 
 /// The pages with Rust examples. `cargo test --doc` compiles these examples.

@@ -13,8 +13,8 @@ use folkmoot_terminal::signals::end_at_signal_in_container;
 use crate::shared_args::RemoteArgs;
 use crate::{
     about, cache, checkpoint, flags, groups, history, job, keys, lock, ls, mcp, members, message, nearest, overview,
-    partition, read, run as node, schema, secrets, service, status, task, token, top, transfer, usage, vm, watch,
-    write,
+    partition, read, run as node, schema, secrets, service, status, task, template, token, top, transfer, usage, vm,
+    watch, write,
 };
 
 const AFTER: &str = "\
@@ -106,6 +106,7 @@ enum Command {
     Queue(RemoteArgs<task::QueueCommand>),
     Worker(RemoteArgs<groups::Worker>),
     Service(RemoteArgs<service::ServiceCommand>),
+    Template(template::TemplateArgs),
     Agent(RemoteArgs<groups::Agent>),
     Mcp(mcp::McpArgs),
     Message(RemoteArgs<message::MessageCommand>),
@@ -182,6 +183,7 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
                 | Command::Top(_)
                 | Command::Chaos(_)
                 | Command::Sim(_)
+                | Command::Template(_)
                 | Command::Lock(RemoteArgs { command: lock::LockCommand::Run(_), .. })
                 | Command::Queue(RemoteArgs { command: task::QueueCommand::Work(_), .. })
         )
@@ -219,6 +221,7 @@ async fn dispatch(command: Command, output: Output) -> Result<(), Error> {
         Command::Queue(args) => task::queue(args, output).await,
         Command::Worker(args) => groups::worker(args, output).await,
         Command::Service(args) => service::service(args, output).await,
+        Command::Template(args) => template::template(args, output).await,
         Command::Agent(args) => groups::agent(args, output).await,
         Command::Mcp(args) => mcp::mcp(args, output).await,
         Command::Message(args) => message::message(args, output).await,

@@ -27,6 +27,7 @@ mod flags;
 mod groups;
 mod history;
 mod input;
+mod instance;
 mod job;
 mod keys;
 mod knowledge;
@@ -51,6 +52,7 @@ mod shared_args;
 mod status;
 mod systemd;
 mod task;
+mod template;
 #[cfg(test)]
 mod test_answers;
 mod time;

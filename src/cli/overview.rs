@@ -10,7 +10,7 @@ const GROUPS: [(&str, &[&str]); 9] = [
         &["get", "ls", "nearest", "put", "patch", "rm", "incr", "set", "watch", "schema", "export", "import"],
     ),
     ("Look back and undo", &["history", "restore", "checkpoint"]),
-    ("Coordinate hosts", &["lock", "vm", "task", "queue", "worker", "service", "message", "cache"]),
+    ("Coordinate hosts", &["lock", "vm", "task", "queue", "worker", "service", "template", "message", "cache"]),
     ("Connect AI agents", &["mcp", "agent"]),
     ("Resolve conflicts", &["conflicts", "partition"]),
     ("Inspect the cluster", &["status", "top", "alerts", "doctor"]),

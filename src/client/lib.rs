@@ -74,9 +74,9 @@ pub use inbox::Inbox;
 pub use reqwest::Method;
 pub use resources::{
     AdvisorClient, AgentClient, AlertClient, AuditClient, CacheClient, CapacityClient, CheckpointClient,
-    ConflictClient, DocumentClient, HistoryClient, KeyClient, KnowledgeClient, LockClient, MemberClient, MessageClient,
-    PartitionClient, PolicyClient, QueueClient, ReplicaClient, SchemaClient, ServiceClient, TaskClient, TokenClient,
-    VmClient, WorkerClient,
+    ConflictClient, DocumentClient, HistoryClient, InstanceClient, KeyClient, KnowledgeClient, LockClient,
+    MemberClient, MessageClient, PartitionClient, PolicyClient, QueueClient, ReplicaClient, SchemaClient,
+    ServiceClient, TaskClient, TokenClient, VmClient, WorkerClient,
 };
 pub use retry::Backoff;
 pub use session::{Session, SessionOptions};

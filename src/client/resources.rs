@@ -7,7 +7,7 @@ use folkmoot_fleet::agents::{Agent, AgentChange};
 use folkmoot_fleet::cache::CacheStatistics;
 use folkmoot_fleet::capacity::{Amounts, Placed};
 use folkmoot_fleet::partitions::Partition;
-use folkmoot_fleet::services::ServiceSpec;
+use folkmoot_fleet::services::{Instance, InstanceSpec, ServiceSpec};
 use folkmoot_fleet::tasks::{RetentionChange, Task, TaskSpec};
 use folkmoot_fleet::vms::{Migration, VmSpec};
 use folkmoot_fleet::workers::{Assignment, WorkerSpec};
@@ -178,6 +178,20 @@ resources! {
         events[name] -> ServiceEvents = GET "/v1/services/{name}/events";
         /// Deletes a service.
         remove[name] -> Receipt = DELETE "/v1/services/{name}";
+    }
+
+    /// The instances of services. See `docs/fleet/discovery.md` for what each call means.
+    InstanceClient = instances {
+        /// Registers an instance on the node of this client, or replaces its instance with this id.
+        register[service, id](spec: &InstanceSpec) -> Instance = PUT "/v1/instances/{service}/{id}" spec;
+        /// Returns a page of instances.
+        list(query: &InstanceQuery) -> InstancePage = GET "/v1/instances" query;
+        /// Reports the health of an instance that has a TTL.
+        heartbeat[service, id](healthy: bool) -> Instance
+            = POST "/v1/instances/{service}/{id}/heartbeat" InstanceHeartbeat { healthy };
+        /// Lists the changes of the health of an instance. The default node is that of this client.
+        events[service, id](node: Option<&str>) -> ServiceEvents
+            = GET "/v1/instances/{service}/{id}/events" json!({ "node": node });
     }
 
     /// The tasks of a cluster. See `docs/fleet/tasks.md` for what each call means.
@@ -436,6 +450,14 @@ resources! {
             = DELETE "/v1/peers/{node}?by={by}&keep_key={keep_key}&force={force}";
         /// Removes the node from its cluster permanently.
         leave -> Left = POST "/v1/leave";
+    }
+}
+
+impl InstanceClient<'_> {
+    /// Removes an instance. The default node is that of this client.
+    pub async fn remove(self, service: &str, id: &str, node: Option<&str>) -> Result<Instance, Error> {
+        let path = format!("/v1/instances/{}/{}{}", segment(service)?, segment(id)?, query(&json!({ "node": node })));
+        self.0.call(Method::DELETE, &path, &()).await
     }
 }
 

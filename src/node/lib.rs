@@ -56,6 +56,7 @@ pub use data::write::{
 pub use fleet::agents::{Agents, AgentsError};
 pub use fleet::cache::Cache;
 pub use fleet::capacity::{Capacities, EscrowError, Reclaimed, Released};
+pub use fleet::instances::{CatalogPart, Instances, ListedInstance, MemberHost};
 pub use fleet::knowledge::{Added, Knowledge, KnowledgeError};
 pub use fleet::messages::{InboxEvent, Messages, MessagesError, Sent};
 pub use fleet::services::{CheckSettings, CheckTarget, NamedCommand, Services, ServicesError};

@@ -10,13 +10,16 @@
 //! `budget` limits what all clients together can use.
 //!
 //! A connection is a `stream`: TCP with or without `tls`, or a `unix` socket. A request can turn it into a
-//! WebSocket (`socket/`). [`mcp`] offers the operations as tools for AI agents.
+//! WebSocket (`socket/`). [`mcp`] offers the operations as tools for AI agents. `dns/` and `consul/` serve the
+//! instances of services, each on a port of its own.
 //!
 //! The API does not decide what a write means. The node does. Read `resources/docs.rs` first.
 
 #![warn(missing_docs)]
 
+mod consul;
 mod dashboard;
+mod dns;
 mod http;
 pub mod mcp;
 mod resources;
@@ -30,9 +33,11 @@ pub fn read_any_body(bytes: &[u8]) {
     let _ = serde_json::from_slice::<http::wire::Batch>(bytes);
     let _ = serde_json::from_slice::<Vec<http::wire::Op>>(bytes);
     let _ = serde_json::from_slice::<json_patch::Patch>(bytes);
+    let _ = serde_json::from_slice(bytes).map(consul::parse_registration);
     let _ = std::str::from_utf8(bytes).map(folkmoot_core::document::Schema::from_json);
 }
 
+pub use dns::{DnsDomain, DnsListeners};
 pub use http::depth::depth_of;
 pub use http::serve::{Listeners, Options, serve};
 pub use http::tls::{CertificateError, CertificateFiles};

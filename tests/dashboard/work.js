@@ -47,6 +47,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await checkAccess(page);
   await page.getByRole('link', { name: '1 unavailable' }).click();
   await shows(rows('Services'), 'Service', ['payments']);
+  await shows(rows('Instances'), 'Endpoint', ['10.0.0.7:80']);
 
   // Tasks: counts, filters, and both kinds of retry.
   await open('tasks');

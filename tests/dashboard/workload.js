@@ -14,6 +14,7 @@ const LEASE_MS = 86_400_000;
  */
 export async function addWork(node, { vms, tasks, running, failed }) {
   await ask(node, 'PUT', 'services/payments', { check: { tcp: '127.0.0.1:1' }, failures: 1 });
+  await ask(node, 'PUT', 'instances/web/web', { port: 80, address: '10.0.0.7' });
   await putAll(node, 'vms', vms, (n) => ({
     id: `vm-${n}`,
     fields: { size: { cpus: 2 << n % 3, memory_mb: 4_096 << n % 3 }, disks: { root: 40_960 } },

@@ -1,7 +1,7 @@
 //! The table of the built-in collections: how the nodes treat each one, and which plain writes it takes. A *plain*
 //! write is one that a client or an embedding program composes itself. The types of the fields are in `builtin.toml`.
 
-use Property::{AdminsOnly, Internal, NoClashes, OfCluster, OwnDecisions, OwnFields, PerNode, System};
+use Property::{AdminsOnly, Bulk, Internal, NoClashes, OfCluster, OwnDecisions, OwnFields, PerNode, System};
 use Writes::{Any, Definitions, Never, NoDeletions, OnlyDeletions};
 
 /// A collection that Folkmoot itself uses.
@@ -50,22 +50,27 @@ pub enum Property {
     OwnDecisions,
     /// An import or a restore leaves some of its fields unchanged.
     OwnFields,
+    /// Clients can fill it. A node that has reached its memory budget creates no documents here.
+    Bulk,
 }
 
 /// The table of the built-in collections.
-pub static ALL: [BuiltinCollection; 22] = [
+pub static ALL: [BuiltinCollection; 25] = [
     row("advisor", Definitions, "`folkmoot conflicts advisor train`", &[System, AdminsOnly]),
-    row("agents", Any, "`folkmoot agent …`", &[]),
+    row("agents", Any, "`folkmoot agent …`", &[Bulk]),
     // A written entry would look new. The rule covers only the names that the cache itself uses.
-    row("cache", OnlyDeletions, "`folkmoot cache …`", &[]),
+    row("cache", OnlyDeletions, "`folkmoot cache …`", &[Bulk]),
     row("capacity", OnlyDeletions, "`folkmoot worker capacity …`", &[NoClashes, OwnDecisions]),
     row("conflicts", Any, "`folkmoot conflicts …`", &[AdminsOnly, OfCluster, NoClashes]),
+    row("disputes", Any, "`folkmoot conflicts …`", &[AdminsOnly, NoClashes, Bulk]),
+    row("embeddings", Any, "the setting `embeddings`", &[AdminsOnly, Internal, NoClashes, Bulk]),
     row("idempotency", Never, "a request with an idempotency key", &[System, AdminsOnly, Internal, PerNode]),
+    row("instances", OnlyDeletions, "`folkmoot service …`", &[OfCluster, NoClashes]),
     // A deletion would make old entries of the cache valid again.
     row("invalidations", NoDeletions, "`folkmoot cache …`", &[AdminsOnly, Internal]),
-    row("knowledge", Any, "`folkmoot agent knowledge …`", &[]),
+    row("knowledge", Any, "`folkmoot agent knowledge …`", &[Bulk]),
     row("locks", Any, "`folkmoot lock …`", &[]),
-    row("mailboxes", OnlyDeletions, "`folkmoot message …`", &[System, AdminsOnly, Internal, PerNode]),
+    row("mailboxes", OnlyDeletions, "`folkmoot message …`", &[System, AdminsOnly, Internal, PerNode, Bulk]),
     row(
         "members",
         Never,
@@ -79,10 +84,10 @@ pub static ALL: [BuiltinCollection; 22] = [
     row("replicas", Never, "`folkmoot members replica …`", &[AdminsOnly, OfCluster, NoClashes, OwnDecisions]),
     row("schemas", Definitions, "`folkmoot schema put`", &[System, AdminsOnly]),
     row("services", Any, "`folkmoot service …`", &[]),
-    row("tasks", Any, "`folkmoot task …`", &[OwnDecisions]),
+    row("tasks", Any, "`folkmoot task …`", &[OwnDecisions, Bulk]),
     row("tokens", Any, "`folkmoot token …`", &[System, AdminsOnly, OfCluster, OwnFields]),
-    row("vms", Any, "`folkmoot vm …`", &[OwnDecisions, OwnFields]),
-    row("workers", Any, "`folkmoot worker …`", &[OwnFields]),
+    row("vms", Any, "`folkmoot vm …`", &[OwnDecisions, OwnFields, Bulk]),
+    row("workers", Any, "`folkmoot worker …`", &[OwnFields, Bulk]),
 ];
 
 /// Returns `None` for a collection of the user.

@@ -31,6 +31,10 @@ named! {
         UnknownCommand => "unknown_command",
         /// The node could not open a socket or start the command, or its DNS resolver failed.
         NotStarted => "not_started",
+        /// The instance sent no heartbeat within its TTL.
+        Expired => "expired",
+        /// The instance said in its heartbeat that it fails.
+        Reported => "reported",
     }
 }
 
@@ -83,6 +87,8 @@ impl fmt::Display for Answer {
             (CheckOutcome::Forbidden, _) => f.write_str("target not allowed"),
             (CheckOutcome::UnknownCommand, _) => f.write_str("command not defined"),
             (CheckOutcome::NotStarted, _) => f.write_str("could not start"),
+            (CheckOutcome::Expired, _) => f.write_str("no heartbeat"),
+            (CheckOutcome::Reported, _) => f.write_str("reported a failure"),
         }
     }
 }

@@ -11,7 +11,7 @@
 use folkmoot_core::crdt::named::named;
 use serde::{Deserialize, Serialize};
 
-use super::spec::ServiceSpec;
+use super::spec::{FAILURES, INTERVAL_MS, ServiceError, ServiceSpec, check_range};
 
 named! {
     /// The state of a circuit breaker.
@@ -45,6 +45,28 @@ pub(super) struct Breaker {
     is_current: bool,
 }
 
+/// The part of a definition that the breaker needs.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Thresholds {
+    pub interval_ms: u64,
+    pub failures: u32,
+    pub backoff_ms_max: u64,
+}
+
+impl Thresholds {
+    pub fn validate(self) -> Result<(), ServiceError> {
+        check_range("the interval in ms", self.interval_ms, INTERVAL_MS)?;
+        check_range("the number of failures", self.failures.into(), FAILURES)?;
+        check_range("the longest backoff in ms", self.backoff_ms_max, INTERVAL_MS)
+    }
+}
+
+impl From<&ServiceSpec> for Thresholds {
+    fn from(spec: &ServiceSpec) -> Self {
+        Self { interval_ms: spec.interval_ms, failures: spec.failures, backoff_ms_max: spec.backoff_ms_max }
+    }
+}
+
 impl Breaker {
     /// Resets the counts of consecutive passes and failures. Call this after a gap in the results, and when this node
     /// takes over the breaker of another node.
@@ -52,7 +74,8 @@ impl Breaker {
         (self.failures, self.passes, self.is_current) = (0, 0, false);
     }
 
-    pub fn on_pass(&mut self, spec: &ServiceSpec) {
+    pub fn on_pass(&mut self, spec: impl Into<Thresholds>) {
+        let spec = spec.into();
         (self.failures, self.passes) = (0, self.passes.saturating_add(1));
         // Only several passes in a row reset the backoff. So after repeated failures, the breaker stays open longer.
         let is_stable = self.passes >= spec.failures;
@@ -68,7 +91,8 @@ impl Breaker {
     }
 
     /// `is_recovering` is true if the check began before the recovery command had ended.
-    pub fn on_failure(&mut self, spec: &ServiceSpec, is_recovering: bool) {
+    pub fn on_failure(&mut self, spec: impl Into<Thresholds>, is_recovering: bool) {
+        let spec = spec.into();
         (self.failures, self.passes, self.is_current) = (self.failures.saturating_add(1), 0, true);
         match self.state {
             BreakerState::Closed if self.failures >= spec.failures => self.open(spec),
@@ -78,13 +102,13 @@ impl Breaker {
         }
     }
 
-    fn open(&mut self, spec: &ServiceSpec) {
+    fn open(&mut self, spec: Thresholds) {
         let doubled_ms = spec.interval_ms.saturating_mul(2_u64.saturating_pow(self.openings));
         self.wait_ms = doubled_ms.min(spec.backoff_ms_max).max(spec.interval_ms);
         (self.state, self.openings) = (BreakerState::Open, self.openings.saturating_add(1));
     }
 
-    fn wait(&mut self, spec: &ServiceSpec) {
+    fn wait(&mut self, spec: Thresholds) {
         self.wait_ms = self.wait_ms.min(spec.backoff_ms_max).saturating_sub(spec.interval_ms);
         if self.wait_ms == 0 {
             self.state = BreakerState::HalfOpen;

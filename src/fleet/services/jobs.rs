@@ -22,7 +22,7 @@ pub const SLOW_COMMANDS_AT_ONCE_MAX: usize = 12;
 /// The maximum number of recovery commands that a node runs at once.
 pub const RECOVERIES_AT_ONCE_MAX: usize = 4;
 /// A check is slow, unless the last check of its service ended within this time.
-pub(super) const QUICK_MS: u64 = 1_000;
+pub const QUICK_MS: u64 = 1_000;
 /// A timeout is split into this many sleeps. The node must act several times during an HTTP check (lookup, connection,
 /// TLS and request), and each action can be late.
 const TIMEOUT_STEPS: u32 = 8;
@@ -89,7 +89,7 @@ impl Load {
 ///
 /// A slow node must not make the service time out. So the timeout is split into steps, and a step that ends late does
 /// not shorten the next one. A pause or an overload of the node uses up only one step.
-pub(super) async fn within<H: Host, T>(host: &H, timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
+pub async fn within<H: Host, T>(host: &H, timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
     let steps = async {
         for _ in 0..TIMEOUT_STEPS {
             host.sleep(timeout / TIMEOUT_STEPS).await;

@@ -21,10 +21,12 @@
 //! | `monitor` | the workflow that runs the checks of a node |
 //! | `jobs` | the running checks, their limits and their timeouts |
 //! | `status`, `events` | the reports and events in the document |
+//! | `instance` | a service that runs on members: each member checks its own instances, and nobody takes over |
 
 mod answer;
 mod breaker;
 mod events;
+mod instance;
 mod jobs;
 mod monitor;
 mod spec;
@@ -36,10 +38,11 @@ mod watcher;
 pub use answer::{Answer, CheckOutcome};
 pub use breaker::BreakerState;
 pub use events::{EVENTS_MAX, EventKind, ServiceEvent, events};
+pub use instance::{INSTANCES, INSTANCES_MAX, Instance, InstanceBreaker, InstanceHealth, InstanceSpec};
 pub use jobs::{
-    CHECKS_AT_ONCE_MAX, COMMANDS_AT_ONCE_MAX, RECOVERIES_AT_ONCE_MAX, SLOW_CHECKS_AT_ONCE_MAX,
-    SLOW_COMMANDS_AT_ONCE_MAX,
+    CHECKS_AT_ONCE_MAX, COMMANDS_AT_ONCE_MAX, QUICK_MS, RECOVERIES_AT_ONCE_MAX, SLOW_CHECKS_AT_ONCE_MAX,
+    SLOW_COMMANDS_AT_ONCE_MAX, within,
 };
 pub use monitor::{Prober, RECOVERY_MS_MAX, monitor};
-pub use spec::{Check, ServiceError, ServiceSpec, split_host};
+pub use spec::{Check, ServiceError, ServiceSpec, TIMEOUT_MS_MAX, split_host};
 pub use status::{COLLECTION, Health, LastCheck, SERVICES_MAX, SPEC, Service, address, define, is_service, names};

@@ -7,16 +7,17 @@ use folkmoot_core::document::AddressError;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
+use super::breaker::Thresholds;
 use super::status::SERVICES_MAX;
 use crate::name::{NameError, check_name, shortened};
 
 const DAY_MS: u64 = 86_400_000;
 /// Each check writes one report. So one service causes at most 10 writes per second.
-const INTERVAL_MS: RangeInclusive<u64> = 100..=DAY_MS;
+pub(super) const INTERVAL_MS: RangeInclusive<u64> = 100..=DAY_MS;
 /// The longest time for which one check can hold a connection or a process.
-const TIMEOUT_MS_MAX: u64 = 60_000;
-const TIMEOUT_MS_DEFAULT: u64 = 5_000;
-const FAILURES: RangeInclusive<u64> = 1..=100;
+pub const TIMEOUT_MS_MAX: u64 = 60_000;
+pub(super) const TIMEOUT_MS_DEFAULT: u64 = 5_000;
+pub(super) const FAILURES: RangeInclusive<u64> = 1..=100;
 /// The maximum length of a URL or an address, in bytes.
 const TARGET_BYTES_MAX: usize = 1_024;
 /// The maximum number of standbys that a service can name.
@@ -73,11 +74,11 @@ fn interval_ms() -> u64 {
     30_000
 }
 
-fn failures() -> u32 {
+pub(super) fn failures() -> u32 {
     5
 }
 
-fn backoff_ms_max() -> u64 {
+pub(super) fn backoff_ms_max() -> u64 {
     600_000
 }
 
@@ -132,6 +133,12 @@ pub enum ServiceError {
     /// The cluster has reached its limit of services.
     #[error("a cluster can have at most {SERVICES_MAX} services: remove one with `folkmoot service rm`")]
     TooMany,
+    /// The request about an instance is not valid. The text has the cause and the next step.
+    #[error("{0}")]
+    Instance(String),
+    /// This node does not know the instance.
+    #[error("there is no instance `{0}`")]
+    NoInstance(String),
 }
 
 impl Check {
@@ -243,10 +250,8 @@ impl ServiceSpec {
         }
         self.recover.iter().try_for_each(|name| check_name("a command", name))?;
         let standbys = self.standbys.as_deref().unwrap_or_default();
-        check_range("the interval in ms", self.interval_ms, INTERVAL_MS)?;
+        Thresholds::from(self).validate()?;
         check_range("the timeout in ms", self.timeout_ms(), 1..=TIMEOUT_MS_MAX.min(self.interval_ms))?;
-        check_range("the number of failures", self.failures.into(), FAILURES)?;
-        check_range("the longest backoff in ms", self.backoff_ms_max, INTERVAL_MS)?;
         check_range("the number of standbys", standbys.len() as u64, 0..=STANDBYS_MAX as u64)?;
         check_name("the owner", self.owner.as_deref().unwrap_or_default())?;
         standbys.iter().try_for_each(|node| check_name("a standby", node))?;
@@ -264,7 +269,7 @@ impl ServiceSpec {
     }
 }
 
-fn check_range(what: &'static str, got: u64, range: RangeInclusive<u64>) -> Result<(), ServiceError> {
+pub(super) fn check_range(what: &'static str, got: u64, range: RangeInclusive<u64>) -> Result<(), ServiceError> {
     let (min, max) = (*range.start(), *range.end());
     if range.contains(&got) { Ok(()) } else { Err(ServiceError::Range { what, min, max, got }) }
 }

@@ -230,7 +230,7 @@ pub fn define(replica: &Replica, address: &Address, spec: &ServiceSpec, now: Now
     let owner = spec.owner.clone().or_else(known).unwrap_or_else(|| me.clone());
     let complete = ServiceSpec { owner: Some(owner), ..spec.clone() };
     complete.validate()?;
-    let is_member = |node: &String| node == me || replica.members().values().any(|it| !it.left && it.name == *node);
+    let is_member = |node: &String| node == me || replica.members().current().any(|(_, it)| it.name == *node);
     if let Some(stranger) = spec.owner.iter().chain(spec.standbys.iter().flatten()).find(|node| !is_member(node)) {
         return Err(ServiceError::NoMember(stranger.clone()));
     }

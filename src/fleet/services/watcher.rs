@@ -177,7 +177,7 @@ impl Watcher {
         }
         let takeover_ms = *self.takeover_ms.get_or_insert_with(|| {
             let Some(own) = spec.precedence(service, &replica.config().name) else { return u64::MAX };
-            let members = replica.members().values().filter(|member| !member.left);
+            let members = replica.members().current().map(|(_, member)| member);
             let places = members.filter_map(|member| spec.precedence(service, &member.name));
             self.heard_ms + spec.takeover_ms(places.filter(|place| (1..own).contains(place)).count())
         });
@@ -186,7 +186,7 @@ impl Watcher {
     }
 }
 
-fn health_event(old: Health, new: Health) -> Option<EventKind> {
+pub(super) fn health_event(old: Health, new: Health) -> Option<EventKind> {
     match new {
         _ if new == old => None,
         Health::Healthy => Some(EventKind::Healthy),
@@ -197,7 +197,7 @@ fn health_event(old: Health, new: Health) -> Option<EventKind> {
     }
 }
 
-fn breaker_event(old: BreakerState, new: BreakerState) -> Option<EventKind> {
+pub(super) fn breaker_event(old: BreakerState, new: BreakerState) -> Option<EventKind> {
     match new {
         _ if new == old => None,
         BreakerState::Open if old == BreakerState::Closed => Some(EventKind::Opened),

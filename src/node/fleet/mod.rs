@@ -4,6 +4,7 @@ pub(crate) mod agents;
 pub(crate) mod cache;
 pub(crate) mod capacity;
 pub(crate) mod host;
+pub(crate) mod instances;
 pub mod knowledge;
 pub(crate) mod messages;
 pub(crate) mod services;

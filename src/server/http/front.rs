@@ -196,6 +196,11 @@ impl Dispatch {
         let shortcut = self.shortcut(route, &request);
         let mut request = request.map(Body::new);
         request.extensions_mut().insert(activity);
+        if self.api.is_consul {
+            let mut task = JoinSet::new();
+            task.spawn_on(crate::consul::answer(self.api.clone(), request), &self.workers);
+            return Ok(Outgoing::of(answer_of(task, uri.path()).await, exchange));
+        }
         let mut answering = Box::pin(gate(self.api.clone(), route, request));
         if let Some(shortcut) = shortcut
             && let Some(answer) = poll_fn(|cx| shortcut.poll(answering.as_mut(), cx)).await
@@ -215,15 +220,7 @@ impl Dispatch {
             }
             _ => _ = task.spawn_on(answering, &self.workers),
         }
-        let answer = match task.join_next().await {
-            Some(Ok(answer)) => answer,
-            _ => {
-                let detail = "the request ended without an answer. A write may have been applied. If it had an \
-                              idempotency key, repeat it with the same key. Otherwise read before you repeat it";
-                Problem::new(Kind::Internal, detail).render(uri.path())
-            }
-        };
-        Ok(Outgoing::of(answer, exchange))
+        Ok(Outgoing::of(answer_of(task, uri.path()).await, exchange))
     }
 
     /// Returns `None` if a worker must run the request.
@@ -235,6 +232,14 @@ impl Dispatch {
         // A query parameter can ask for a past state, which needs a read from the disk.
         (reads_document && request.uri().query().is_none()).then_some(&self.reads)
     }
+}
+
+async fn answer_of(mut task: JoinSet<Response<Body>>, path: &str) -> Response<Body> {
+    task.join_next().await.and_then(Result::ok).unwrap_or_else(|| {
+        let detail = "the request ended without an answer. A write may have been applied. If it had an idempotency \
+                      key, repeat it with the same key. Otherwise read before you repeat it";
+        Problem::new(Kind::Internal, detail).render(path)
+    })
 }
 
 /// The body of an answer. It keeps its exchange and its memory permit until the last byte is written.

@@ -14,6 +14,7 @@ use folkmoot_node::runtime::supervisor::Supervisor;
 use futures::{FutureExt, TryFutureExt};
 
 use super::caller::{Caller, needs_token};
+use super::gzip;
 use super::host::check_site;
 use super::operation::{HandlerResult, clock_of, with_clock};
 use super::problem::{Kind, Problem};
@@ -36,6 +37,7 @@ pub(crate) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Respo
     let instance = &uri.path()[..uri.path().floor_char_boundary(512)];
     // Check before the read, because the data can arrive just after it. `/v1/cluster` has the warning in its body.
     let warning = api.node.lacks_data().filter(|_| route.label() != "/v1/cluster");
+    let accepts_gzip = gzip::is_accepted(request.headers());
     let file = File::of(request.method(), uri.path());
     let outcome = match (admit(&api, &request), file) {
         (Err(problem), _) => Err(problem),
@@ -62,10 +64,11 @@ pub(crate) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Respo
     let (status, took) = (response.status().as_u16(), started.elapsed());
     api.metrics.on_request(route, method, status, took);
     tracing::debug!(route, method, status, took_us = took.as_micros() as u64, "answered");
-    with_clock(response, &clock)
+    let response = with_clock(response, &clock);
+    if accepts_gzip { Box::pin(gzip::answer(response)).await } else { response }
 }
 
-fn admit(api: &Api, request: &Request) -> Result<(), Problem> {
+pub(crate) fn admit(api: &Api, request: &Request) -> Result<(), Problem> {
     let url_bytes = request.uri().path().len() + request.uri().query().map_or(0, str::len);
     if url_bytes > URL_BYTES_MAX {
         let detail = format!("the URL is longer than {URL_BYTES_MAX} bytes: an id can have at most 512");
@@ -91,7 +94,7 @@ fn without_panic(
     })
 }
 
-fn method_of(method: &Method) -> &'static str {
+pub(crate) fn method_of(method: &Method) -> &'static str {
     const KNOWN: [&str; 7] = ["GET", "HEAD", "PUT", "PATCH", "POST", "DELETE", "OPTIONS"];
     KNOWN.into_iter().find(|known| *known == method.as_str()).unwrap_or("other")
 }

@@ -26,7 +26,7 @@ static FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const ADDRESS_BAR_PATHS: [&str; 4] = ["/healthz", "/readyz", "/metrics", "/openapi.json"];
 
 /// The names of this API.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Hosts {
     /// True if the API listens on a non-loopback address. Such an API accepts any IP address as `Host`, because DNS
     /// rebinding works only with names.

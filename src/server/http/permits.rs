@@ -22,6 +22,8 @@ use super::problem::{Kind, Problem};
 
 /// The maximum number of open connections.
 const CONNECTIONS_MAX: usize = 2_048;
+/// The same for Consul's API. Its clients hold one connection for each service that they follow.
+const CONSUL_CONNECTIONS_MAX: usize = 8_192;
 /// The maximum number of open WebSockets. They do not count as connections.
 const SOCKETS_MAX: usize = 16_384;
 /// The node accepts this many WebSockets even if it may open few files.
@@ -49,6 +51,11 @@ pub(crate) fn is_small_write(method: &Method, route: &str, body: &impl HttpBody)
         && body.size_hint().exact().is_some_and(|len| len <= SMALL_WRITE_BYTES)
 }
 
+/// True if the writes of this route can wait for the store.
+pub(crate) fn writes_documents(route: &str) -> bool {
+    [DOCUMENT_ROUTE, "/v1/batch"].contains(&route)
+}
+
 /// The resource limits of one API server.
 #[derive(Debug, Clone)]
 pub(crate) struct RequestLimits {
@@ -61,6 +68,8 @@ pub(crate) struct RequestLimits {
     /// Limits the small writes of documents. They also count as `work`. A flood of them waits here, so that locks and
     /// tasks still get permits. A token's share of this pool includes its waiting writes.
     pub small_writes: PermitPool,
+    /// Like `small_writes`, for batches and larger writes of documents.
+    pub large_writes: PermitPool,
     /// Limits the requests that wait for other nodes to vote or to store a write.
     pub others: PermitPool,
     /// Limits the requests that wait for a lock, a task or the session's clock.
@@ -99,6 +108,14 @@ impl RequestLimits {
         Self { sockets: sockets.clamp(SOCKETS_MIN, SOCKETS_MAX), ..Self::of(connections) }
     }
 
+    /// Returns the limits of Consul's API. It gets up to half of the file descriptors of the WebSockets.
+    pub fn split_for_consul(&mut self) -> Self {
+        let connections = (self.sockets / 2).clamp(SOCKETS_MIN, CONSUL_CONNECTIONS_MAX);
+        self.sockets = self.sockets.saturating_sub(connections).max(SOCKETS_MIN);
+        // No request there watches, or waits for other nodes. So the blocking queries also get those shares.
+        Self { long_polls: PermitPool::new(connections * 9 / 16, "blocking queries wait"), ..Self::of(connections) }
+    }
+
     /// At most seven eighths of the connections can hold a permit. The server can close the others to accept new
     /// connections.
     pub fn of(connections: usize) -> Self {
@@ -111,6 +128,10 @@ impl RequestLimits {
             small_writes: PermitPool {
                 token_max: share(1),
                 ..PermitPool::new(share(1).min(SMALL_WRITES_MAX), "small writes are in progress")
+            },
+            large_writes: PermitPool {
+                token_max: share(1),
+                ..PermitPool::new(share(1), "batches and large writes are in progress")
             },
             others: PermitPool::new(share(2), "requests wait for other nodes"),
             long_polls: PermitPool::new(share(4), "requests wait for a lock, a task or a clock"),

@@ -11,8 +11,8 @@ use super::operation::{Operation, Operations};
 use super::problem::{Kind, Problem};
 use crate::resources::{
     advisor, agents, audit, batch, ca, cache, capacity, checkpoints, cluster, conflicts, docs, health, history, import,
-    keys, knowledge, locks, messages, nearest, partitions, policies, replicas, schemas, services, tasks, tokens, vms,
-    watch, workers,
+    instances, keys, knowledge, locks, messages, nearest, partitions, policies, replicas, schemas, services, tasks,
+    tokens, vms, watch, workers,
 };
 use crate::{mcp, socket};
 
@@ -35,6 +35,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
         tasks::operations,
         workers::operations,
         services::operations,
+        instances::operations,
         agents::operations,
         messages::operations,
         partitions::operations,

@@ -17,6 +17,7 @@ pub(crate) mod find;
 pub(crate) mod health;
 pub(crate) mod history;
 pub(crate) mod import;
+pub(crate) mod instances;
 pub(crate) mod keys;
 pub(crate) mod knowledge;
 pub(crate) mod locks;

@@ -64,13 +64,14 @@ impl From<ServicesError> for Problem {
     fn from(error: ServicesError) -> Self {
         let said = error.to_string();
         match error {
-            ServicesError::Service(ServiceError::NotFound(_)) => {
+            ServicesError::Service(ServiceError::NotFound(_) | ServiceError::NoInstance(_)) => {
                 Self::new(Kind::NotFound, format!("{said}: `folkmoot service ls` lists the services"))
             }
             ServicesError::Service(ServiceError::Unreadable { .. }) => Self::new(Kind::BadService, said),
             ServicesError::Service(ServiceError::Address(error)) => error.into(),
             ServicesError::Service(_) => Self::new(Kind::BadService, format!("{said}; nothing was changed")),
             ServicesError::Write(error) => error.into(),
+            ServicesError::Starting => Self::new(Kind::NotReady, said),
             _ => Self::new(Kind::Internal, said),
         }
     }

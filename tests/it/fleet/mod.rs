@@ -2,6 +2,7 @@
 
 pub mod cache;
 pub mod capacity;
+pub mod discovery;
 pub mod drain;
 pub mod jobs;
 pub mod messages;

@@ -83,8 +83,8 @@ struct Page {
     ports: Vec<u16>,
 }
 
-/// The ports that the pages use: two for a single node, and six for a cluster of three.
-const PORTS: [&str; 8] = ["7117", "7118", "7200", "7201", "7202", "7203", "7204", "7205"];
+/// The ports that the pages use: two for a single node, six for a cluster of three, and two for discovery.
+const PORTS: [&str; 10] = ["7117", "7118", "7200", "7201", "7202", "7203", "7204", "7205", "8500", "8600"];
 
 impl Page {
     fn new(name: &str) -> Self {

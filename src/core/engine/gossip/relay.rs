@@ -53,10 +53,13 @@ impl Replica {
         let large = self.members.present().count() > self.config.limits.mesh_members;
         let is_member = self.members.get(&own).is_some_and(|member| !member.left);
         self.tree = (large && is_member).then(|| {
-            let members = self.members.iter().filter(|(_, member)| !member.left);
+            let members = self.members.current();
             // All nodes have the same view through the voters. So they choose the same gateways.
             let is_down = |id: &NodeId| match self.voters_reach(id) {
                 Some(is_reached) => !is_reached,
+                None if self.reach.is_voterless => {
+                    self.link_liveness(id) == Liveness::Down && !self.reach.members.contains(id)
+                }
                 None => self.peers.get(id).is_some_and(|peer| peer.gave_up()),
             };
             Tree::new(
@@ -66,6 +69,9 @@ impl Replica {
                 is_down,
             )
         });
+        if self.reach.is_voterless {
+            self.tree.iter_mut().for_each(Tree::search);
+        }
         if self.tree.as_ref().map(Tree::neighbours) != before {
             self.emit(Event::Neighbours);
         }
@@ -115,7 +121,7 @@ impl Replica {
         let ops = batch.encode_ops(ops, OwnSlots);
         let last = Dot::new(batch.replica, batch.last());
         let message = Message::Batch { batch: Batch { ops: &ops, ..*batch }, prompt: false };
-        self.tally.batches_relayed += self.send_live(last, &to, message.encode().into()) as u64;
+        self.tally.batches_relayed += self.send_live(last, &to, &message) as u64;
     }
 }
 

@@ -21,6 +21,8 @@ use crate::clock::NodeId;
 
 /// The number of gateway pairs between two groups.
 const GATEWAYS: usize = 2;
+/// A gateway tries this many members of lost groups: those of about four groups.
+const SEARCHED_MAX: usize = 128;
 
 /// Region and number of a group.
 type GroupName = (String, usize);
@@ -33,6 +35,8 @@ pub struct Tree {
     mates: Vec<NodeId>,
     /// The gateways of other groups that this node is linked to, if it is a gateway itself.
     beyond: Vec<NodeId>,
+    /// The members of the groups that are all down, and for which this node is a gateway.
+    lost: Vec<NodeId>,
 }
 
 impl Tree {
@@ -66,6 +70,9 @@ impl Tree {
             if ours.contains(&Some(me)) {
                 let pairs = ours.into_iter().zip(gateways(pair, nodes, &is_down));
                 tree.beyond.extend(pairs.filter(|(ours, _)| *ours == Some(me)).filter_map(|(_, theirs)| theirs));
+                if nodes.iter().all(&is_down) {
+                    tree.lost.extend(nodes);
+                }
             }
         }
         tree.beyond.sort_unstable();
@@ -74,25 +81,37 @@ impl Tree {
         tree
     }
 
+    /// Also wants links to the members of lost groups. Without a voter, nobody tells a gateway which of them are on its
+    /// side of a partition. The gateways of those groups search too, so both ends want a link.
+    pub fn search(&mut self) {
+        self.beyond.extend(self.lost.iter().take(SEARCHED_MAX));
+        self.beyond.sort_unstable();
+        self.beyond.dedup();
+    }
+
+    /// True if `node` is in the group of this node.
+    pub fn is_mate(&self, node: &NodeId) -> bool {
+        self.groups.get(node) == Some(&self.own)
+    }
+
     /// The members that this node must be linked to.
     pub fn neighbours(&self) -> BTreeSet<NodeId> {
         self.mates.iter().chain(&self.beyond).copied().collect()
     }
 
     pub fn is_neighbour(&self, node: &NodeId) -> bool {
-        self.groups.get(node) == Some(&self.own) || self.beyond.contains(node)
+        self.is_mate(node) || self.beyond.contains(node)
     }
 
     /// The nodes that this node forwards a batch to. `from` is the sender of the batch, or `None` if this node wrote
     /// it.
     pub fn passes_on(&self, from: Option<&NodeId>, origin: &NodeId) -> Vec<NodeId> {
-        let is_mate = |node: &NodeId| self.groups.get(node) == Some(&self.own);
         match from {
             None => self.mates.iter().chain(&self.beyond).copied().collect(),
             // A node of this group wrote the batch. Gateways forward it to other groups.
-            Some(from) if is_mate(from) && from == origin => self.beyond.clone(),
+            Some(from) if self.is_mate(from) && from == origin => self.beyond.clone(),
             // A gateway of this group received the batch, and has sent it to the whole group.
-            Some(from) if is_mate(from) => Vec::new(),
+            Some(from) if self.is_mate(from) => Vec::new(),
             Some(from) => self.mates.iter().copied().filter(|mate| mate != from && mate != origin).collect(),
         }
     }

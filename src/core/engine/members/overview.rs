@@ -47,12 +47,13 @@ pub(in crate::engine) struct Overviews {
 }
 
 impl Replica {
-    /// The status of a member. If this node needs no link to the member, the voters' view counts. A member about which
-    /// nothing is known counts as down.
+    /// The status of a member. If this node needs no link to the member, the view of the voters counts, or else that of
+    /// the neighbours. A member about which nothing is known counts as down.
     pub fn liveness(&self, node: &NodeId) -> Liveness {
         match self.link_liveness(node) {
             Liveness::Alive => Liveness::Alive,
             _ if !self.wants_link(node) && self.voters_reach(node) == Some(true) => Liveness::Alive,
+            _ if self.reach.members.contains(node) && !self.wants_link(node) => Liveness::Alive,
             liveness => liveness,
         }
     }
@@ -63,6 +64,11 @@ impl Replica {
             return Liveness::Alive;
         }
         self.peers.get(node).map_or(Liveness::Down, |peer| peer.liveness)
+    }
+
+    /// True if this node is a voter, or has the overview of one.
+    pub(super) fn hears_voter(&self) -> bool {
+        self.consensus.votes_here() || !self.overviews.received.is_empty()
     }
 
     /// True if any voter reaches the member. `None` if this node hears from no voter, or if `node` is not a member.
@@ -148,8 +154,8 @@ impl Replica {
         let receivers: Vec<NodeId> = self.peers.iter_mut().filter_map(lacks).collect();
         if !receivers.is_empty() {
             self.overviews.sent = self.overviews.own.clone();
-            let message: Arc<[u8]> = Message::Overview(self.overviews.own.clone()).encode().into();
-            receivers.into_iter().for_each(|peer| self.send_bytes(peer, message.clone()));
+            let message = Message::Overview(self.overviews.own.clone());
+            receivers.into_iter().for_each(|peer| self.send(peer, &message));
         }
     }
 

@@ -44,6 +44,28 @@ fn a_member_without_a_link_is_alive_until_the_voters_lose_it() {
 }
 
 #[test]
+fn a_side_without_a_voter_knows_exactly_its_members() {
+    let (mut world, ..) = large();
+    let (voters, mut side): (Vec<_>, Vec<_>) = (0..NODES).partition(|node| world.replica(*node).ballots().votes_here());
+    world.partition(&voters, &side);
+    // Each round loses one more member, so the gateways change too.
+    while side.len() > 1 {
+        for _ in 0..20 {
+            let wants = |a: usize, b: usize| side.contains(&a) && world.replica(a).wants_link(&world.id(b));
+            let pairs = (0..NODES).flat_map(|b| (0..b).map(move |a| (a, b)));
+            let unwanted: Vec<_> = pairs.filter(|(a, b)| !(wants(*a, *b) && wants(*b, *a))).collect();
+            world.heal_but(&unwanted);
+            world.run(500);
+        }
+        for node in &side {
+            let is_alive = |other: &usize| world.replica(*node).liveness(&world.id(*other)) != Liveness::Down;
+            assert_eq!(Vec::from_iter((0..NODES).filter(is_alive)), side, "n{node}");
+        }
+        cut_off(&mut world, side.remove(0));
+    }
+}
+
+#[test]
 fn only_the_clean_up_clock_skips_a_member_that_is_away() {
     let (mut world, a, b) = large();
     world.put(a, "c/x", json!({ "v": 1 }));

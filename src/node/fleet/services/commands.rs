@@ -18,6 +18,8 @@ use crate::runtime::huge_pages;
 const INHERITED: [&str; 4] = ["PATH", "HOME", "LANG", "TZ"];
 /// This variable has the name of the service.
 const SERVICE_VARIABLE: &str = "FOLKMOOT_SERVICE_NAME";
+/// This variable has the id of the instance.
+const INSTANCE_VARIABLE: &str = "FOLKMOOT_SERVICE_ID";
 /// The shell ends with one of these codes if it cannot run or find a program.
 const NOT_STARTED: [i32; 2] = [126, 127];
 /// The maximum number of attempts to reap killed processes, and the pause between two attempts.
@@ -76,11 +78,18 @@ pub(super) fn find<'a>(commands: &'a [NamedCommand], name: &str, service: &str) 
 }
 
 /// Runs the command with this name. Dropping the future kills the command and its process group.
-pub(super) async fn run(commands: &[NamedCommand], name: &str, service: &str, leftovers: Leftovers) -> Answer {
+pub(super) async fn run(
+    commands: &[NamedCommand],
+    name: &str,
+    service: &str,
+    instance: Option<&str>,
+    leftovers: Leftovers,
+) -> Answer {
     let Some(named) = find(commands, name, service) else { return CheckOutcome::UnknownCommand.into() };
     let inherited = INHERITED.into_iter().filter_map(|name| Some((name, std::env::var_os(name)?)));
     let mut command = Command::new("/bin/sh");
     command.args(["-c", &named.line]).env_clear().envs(inherited).env(SERVICE_VARIABLE, service);
+    command.envs(instance.map(|id| (INSTANCE_VARIABLE, id)));
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0);
     let Ok(mut child) = huge_pages::restored_for(|| command.spawn()) else { return CheckOutcome::NotStarted.into() };
     let mut group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));

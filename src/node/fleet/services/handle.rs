@@ -53,6 +53,9 @@ pub enum ServicesError {
     /// The write failed. The cause says whether it was applied.
     #[error(transparent)]
     Write(#[from] WriteError),
+    /// The node cannot list instances yet.
+    #[error("this node has just started, and does not know the available instances yet: wait, or ask another node")]
+    Starting,
 }
 
 impl Node {

@@ -12,5 +12,5 @@ mod targets;
 pub use commands::NamedCommand;
 pub(crate) use handle::ActiveSettings;
 pub use handle::{CheckSettings, Services, ServicesError};
-pub(crate) use prober::check;
+pub(crate) use prober::{NodeProber, check, has_recovery};
 pub use targets::CheckTarget;

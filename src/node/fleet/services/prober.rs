@@ -45,16 +45,22 @@ const VIA_CHECK: &str = "1.1 folkmoot-check";
 
 /// Checks services until the node stops. Commands that still run are then killed.
 pub(crate) async fn check(node: Node) {
-    let prober = NodeProber { node: node.clone(), lookups: Lookups::default(), clients: Arc::default() };
     tokio::select! {
-        () = monitor(node.clone(), prober) => {}
+        () = monitor(node.clone(), NodeProber::new(&node)) => {}
         () = node.stopping() => {}
     }
 }
 
+/// True if the node has this recovery command for this service.
+pub(crate) fn has_recovery(node: &Node, service: &str, command: &str) -> bool {
+    commands::find(&settings(node).recovery_commands, command, service).is_some()
+}
+
 #[derive(Clone)]
-struct NodeProber {
+pub(crate) struct NodeProber {
     node: Node,
+    /// The id of the checked instance, if the service has instances.
+    instance: Option<String>,
     lookups: Lookups,
     /// The four HTTP clients: with or without TLS, and with or without access to loopback addresses.
     clients: Arc<[[OnceCell<Client>; 2]; 2]>,
@@ -80,7 +86,14 @@ impl Prober for NodeProber {
             Check::Tcp(address) => self.connect(address, is_owner).await,
             Check::Command(name) => {
                 let settings = settings(&self.node);
-                return commands::run(&settings.check_commands, name, service, Leftovers::Kill).await;
+                return commands::run(
+                    &settings.check_commands,
+                    name,
+                    service,
+                    self.instance.as_deref(),
+                    Leftovers::Kill,
+                )
+                .await;
             }
         };
         checked.unwrap_or_else(Answer::from)
@@ -89,11 +102,11 @@ impl Prober for NodeProber {
     async fn recover(&self, service: &str, command: &str) -> Answer {
         let settings = settings(&self.node);
         // The command may have started the service in the background.
-        commands::run(&settings.recovery_commands, command, service, Leftovers::Keep).await
+        commands::run(&settings.recovery_commands, command, service, self.instance.as_deref(), Leftovers::Keep).await
     }
 
     fn has_recovery(&self, service: &str, command: &str) -> bool {
-        commands::find(&settings(&self.node).recovery_commands, command, service).is_some()
+        has_recovery(&self.node, service, command)
     }
 
     /// If the DNS did not answer, the check never reached the service.
@@ -109,6 +122,14 @@ impl Prober for NodeProber {
 }
 
 impl NodeProber {
+    pub fn new(node: &Node) -> Self {
+        Self { node: node.clone(), instance: None, lookups: Lookups::default(), clients: Arc::default() }
+    }
+
+    pub fn for_instance(&self, id: &str) -> Self {
+        Self { instance: Some(id.to_owned()), ..self.clone() }
+    }
+
     /// Sends a request, and reads only the head of the response.
     async fn get(&self, url: &str, is_owner: bool) -> Result<Answer, CheckOutcome> {
         let url = Url::parse(url).map_err(|_| CheckOutcome::Forbidden)?;

@@ -67,5 +67,6 @@ impl History {
 
 /// The nodes write these collections by themselves.
 fn is_bookkeeping(collection: &str) -> bool {
-    is_system(collection) || [workers::COLLECTION, capacity::COLLECTION, services::COLLECTION].contains(&collection)
+    is_system(collection)
+        || [workers::COLLECTION, capacity::COLLECTION, services::COLLECTION, services::INSTANCES].contains(&collection)
 }

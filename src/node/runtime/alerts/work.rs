@@ -89,7 +89,22 @@ pub(super) fn services(node: &Node) -> Option<Vec<Condition>> {
         let advice = format!("{advice}. See `folkmoot service show {}`", quoted(address.id()));
         Some(condition("service_unavailable", address.id(), text, advice))
     };
-    Some(names.iter().filter_map(|name| unavailable(Address::parse(name).ok()?)).collect())
+    Some(
+        names.iter().filter_map(|name| unavailable(Address::parse(name).ok()?)).chain(without_instance(node)).collect(),
+    )
+}
+
+/// The services of which no instance is both passing and reachable.
+fn without_instance(node: &Node) -> Vec<Condition> {
+    let listed = node.instances().list(None, &[]).unwrap_or_default();
+    let services = listed.chunk_by(|a, b| a.instance.service.eq_ignore_ascii_case(&b.instance.service));
+    let lost = services.filter(|instances| !instances.iter().any(|it| it.available && it.host.reachable));
+    let unavailable = |name: &String| {
+        let text = format!("the service {name} is unavailable: no reachable instance passes its check");
+        let advice = format!("Repair an instance, or its host. See `folkmoot service show {name}`");
+        condition("service_unavailable", name, text, advice)
+    };
+    lost.map(|instances| unavailable(&instances[0].instance.service)).take(services::SERVICES_MAX).collect()
 }
 
 /// The cause and the advice. They do not quote the target, because it can contain a secret.

@@ -48,11 +48,31 @@ const OUTCOMES = {
   forbidden: 'target not allowed',
   unknown_command: 'command not defined',
   not_started: 'could not start',
+  expired: 'no heartbeat',
+  reported: 'reported a failure',
 };
 const CODES = { bad_status: 'HTTP status', exited: 'exit code' };
 
 const answer = ({ outcome, code }) =>
   Number.isInteger(code) && CODES[outcome] ? `${CODES[outcome]} ${code}` : (OUTCOMES[outcome] ?? outcome);
+
+const INSTANCES_SHOWN = 1_000;
+const INSTANCE_COLUMNS = {
+  Instance: ({ service, node, id }) => documentLink(`instances/${service}/${node}/${id}`, `${service}/${node}/${id}`),
+  Endpoint: ({ endpoint }) => endpoint,
+  Health: ({ health, reachable }) => [badge(health), !reachable && badge('unreachable', 'warn')],
+  Available: COLUMNS.Available,
+  Breaker: COLUMNS.Breaker,
+  'Last result': (instance) => (instance.answer ? answer(instance.answer) : 'none'),
+};
+
+function Instances() {
+  const instances = useAnswer(`v1/instances?limit=${INSTANCES_SHOWN}`, { watch: 'instances/', ...BUSY });
+  return shown(instances, ({ items, next }) => items.length > 0 && html`
+    ${next && html`<p class="note">This page shows only the first ${INSTANCES_SHOWN} instances.</p>`}
+    <div class="card"><${PagedTable} label="Instances" columns=${INSTANCE_COLUMNS}
+      rows=${[...items].sort((a, b) => a.available - b.available)} /></div>`);
+}
 
 export function Services({ state = '' }) {
   const urgency = (service) => Object.keys(SERVICE_TONES).indexOf(stateOfService(service));
@@ -63,5 +83,7 @@ export function Services({ state = '' }) {
     ${next && html`<p class="note">This page shows only the first ${SERVICES_MAX} services.</p>`}
     <div class="card"><${PagedTable} label="Services" columns=${COLUMNS}
       rows=${items.filter(isWanted).sort((a, b) => urgency(b) - urgency(a))}
-      none=${state ? 'No service has this state.' : 'No services. Add one with `folkmoot service add`.'} /></div>`);
+      none=${state ? 'No service has this state.' : 'No services outside the fleet. See `folkmoot service add`.'} />
+    </div>
+    <${Instances} />`);
 }

@@ -17,13 +17,14 @@ use crate::test_server::{Answer, Events, Server};
 
 const PUBLIC: &str = "health readiness readCa logOut";
 const READ: &str = "issueTicket listServices readService listServiceEvents \
+    listInstances listInstanceEvents listServiceTargets \
     readCacheStatistics listCacheKeys readCacheEntry listWorkerMetrics readWorkerWork \
     metrics describe logIn readDocument listDocuments listVersions diffDocuments watch listConflicts \
     readConflict readLedger readLock listLocks listVms readVm listTasks readTask listQueues readQueue listAgents \
     readAgent listMessages listWorkers readWorker assignWork listCapacity readCapacity listKnowledge \
     similarKnowledge findNearest listFindings openSocket mcp \
     listChanges summarizeVms listInbox";
-const WRITE: &str = "addService removeService \
+const WRITE: &str = "addService removeService registerInstance removeInstance heartbeatInstance \
     postMessage acknowledgeMessages \
     invalidateCache invalidateTool storeCacheEntry lookUpCacheEntry renewCacheLease \
     releaseCacheLease publishWorkerMetrics updateQueue retryQueue \
@@ -37,12 +38,13 @@ const WRITE: &str = "addService removeService \
 /// These operations need the role `read`, and a token that is not limited to collections.
 const CLUSTER: &str = "readCluster readLag readTrends listPeers readVoters listAlerts listAlertRules \
     listPartitions readPartition listReplicas readReplica listCheckpoints readCheckpoint readAudit auditPatterns \
-    listRollbackPoints";
+    listRollbackPoints listMemberTargets";
 
 /// These operations use no documents, or their handlers check the documents.
 const ANY_SCOPE: &str = "issueTicket metrics describe logIn mcp openSocket watch listDocuments findNearest writeBatch \
     importDocuments diffDocuments restoreDocuments listConflicts readConflict resolveConflict readLedger listLocks \
-    listChanges postMessage listMessages listInbox acknowledgeMessages";
+    listChanges postMessage listMessages listInbox acknowledgeMessages \
+    listInstances listInstanceEvents listServiceTargets registerInstance removeInstance heartbeatInstance";
 
 /// The lowest role that may call an operation. `None` if it is public.
 fn lowest_role(operation: &Operation) -> Option<Role> {

@@ -33,24 +33,21 @@ limits! {
     Disk "disk": "bytes of the disk, or of its last 5 GiB",
         "this node refuses writes",
         "Free some space, or enlarge the disk";
-    Memory "memory": "bytes of memory",
-        "the kernel kills this node",
-        "Delete documents, or give the node more memory";
+    Memory "memory": "bytes of the memory budget",
+        "this node refuses writes that add data",
+        "Delete documents, or give the node more memory and check the setting `memory_budget`";
     OpenFiles "open_files": "open files",
         "connections and writes fail",
         "Raise the limit of open files, for example with LimitNOFILE, and restart the node";
-    State "state": "bytes of documents",
-        "a new member may not be able to catch up",
-        "Delete documents, or give them a time to live";
     Registers "registers": "registers for locks, tasks and VMs",
         "this voter accepts no new locks or tasks",
         "Replace or evict lost hosts, so that the voters can free unused registers";
     Replicas "replicas": "recorded starts of nodes",
-        "nodes refuse the writes of newly started nodes",
+        "new members cannot join",
         "Stop nodes that restart in a loop. Plan to move the data to a new cluster with `folkmoot export`";
     Peers "peers": "remembered peers",
         "this node refuses new peers",
-        "Restart this node. Let short-lived workers be clients, not members";
+        "Evict lost members. Let short-lived workers be clients, not members";
     Links "links": "links to other nodes",
         "this node refuses further links",
         "Remove members. Let workers be clients, not members";
@@ -66,6 +63,9 @@ limits! {
     Services "services": "services",
         "you cannot add services",
         "Remove unused services with `folkmoot service rm`";
+    Instances "instances": "instances of services on this node",
+        "you cannot register instances here",
+        "Remove unused instances with `folkmoot service rm`";
     Workers "workers": "workers",
         "claims register no further workers",
         "Delete old workers with `folkmoot rm workers/ID`";

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::time::{Duration, Instant};
 
 use folkmoot_core::conflict::RULE_DOCUMENTS_MAX;
 use folkmoot_core::conflict::policies::ENFORCED_MAX;
@@ -27,8 +26,6 @@ use crate::runtime::process;
 
 /// Only this much of a disk counts. The last fifth of a large disk is far more than a node needs.
 const DISK_BYTES_MAX: u64 = 5 << 30;
-/// Measuring the state visits every document while writers wait.
-const STATE_EVERY: Duration = Duration::from_secs(300);
 /// The number of VMs to visit while writers wait.
 const PAGE: usize = 64;
 
@@ -101,7 +98,6 @@ impl fmt::Debug for Gauges {
 #[derive(Default)]
 pub(crate) struct Counts {
     pub tokens: usize,
-    state_bytes: Option<(Instant, usize)>,
 }
 
 /// Adds the limits of an API. The node keeps `measure`, so it must not hold the node.
@@ -113,6 +109,7 @@ pub(crate) fn inspect(node: &Node, counts: &mut Counts) -> Vec<Condition> {
     let (apps, mut all) = (&node.inner.apps, node.look(|replica| of_replica(replica, counts)));
     all.extend(of_host(node).chain(snapshots(node)).chain(capacities(node)));
     let (keys, keys_max) = idempotency::usage(node);
+    all.push(node.instances().usage());
     all.push(Limit::IdempotencyKeys.at(keys, keys_max));
     all.extend([node.inner.ring.usage(), apps.filtered.usage()].into_iter().chain(apps.known.usage()));
     all.extend(apps.alerts.limits.of_api.lock().iter().flat_map(|measure| measure()));
@@ -129,23 +126,20 @@ fn of_host(node: &Node) -> impl Iterator<Item = Usage> {
         let max = size.saturating_sub(FREE_BYTES_MIN).min(DISK_BYTES_MAX);
         (max.saturating_sub(free.saturating_sub(FREE_BYTES_MIN)), max)
     });
-    let memory = process::memory_bytes().zip(process::memory_bytes_max());
+    let memory = Some((node.inner.memory.measure() as u64, node.inner.memory.bytes as u64));
     let files = process::open_files().zip(process::open_files_max());
     let all = [(Limit::Disk, disk), (Limit::Memory, memory), (Limit::OpenFiles, files)].into_iter();
     all.filter_map(|(limit, amounts)| amounts.map(|(used, max)| Usage { limit, owner: None, used, max }))
 }
 
-fn of_replica(replica: &Replica, counts: &mut Counts) -> Vec<Usage> {
+fn of_replica(replica: &Replica, counts: &Counts) -> Vec<Usage> {
     let (state, limits) = (replica.state(), &replica.config().limits);
-    counts.state_bytes.take_if(|(at, _)| at.elapsed() >= STATE_EVERY);
-    let (_, state_bytes) = *counts.state_bytes.get_or_insert_with(|| (Instant::now(), state.bytes()));
     let sizes: BTreeMap<&str, usize> = state.collections().collect();
     let size = |collection: &str| sizes.get(collection).copied().unwrap_or_default();
     let links = replica.peers().filter(|(_, peer)| peer.established().is_some()).count();
     let mut all = vec![
-        Limit::State.at(state_bytes, limits.staged_bytes),
         Limit::Registers.at(replica.ballots().acceptor().len(), limits.registers_max),
-        Limit::Replicas.at(state.replica_table.len(), limits.replicas),
+        Limit::Replicas.at(state.replica_table.len(), folkmoot_core::engine::limits::JOIN_REPLICAS_MAX),
         Limit::Peers.at(replica.peers().count(), limits.peers),
         Limit::Links.at(links, CONNECTIONS_MAX as usize),
         Limit::Tokens.at(counts.tokens, TOKENS_MAX),

@@ -1,0 +1,10 @@
+//! `template`: keeps a file up to date with documents and services.
+//!
+//! `command` has the loop, `render` runs the template, `sources` waits for changes, and `file` replaces the file.
+
+mod command;
+mod file;
+mod render;
+mod sources;
+
+pub use command::{TemplateArgs, template};

@@ -1,0 +1,69 @@
+//! Passes on liveness in a part of a large cluster that has no voter.
+//!
+//! One voter is enough to tell a node about all members: see [`overview`](super::overview). Without any, the neighbours
+//! do it, along the route of a batch. A gateway tells the other group which members of its own group it reaches. The
+//! gateway there tells its own group. No report flows back to its source, so a dead member cannot stay alive in a loop.
+
+use std::collections::BTreeSet;
+
+use super::detector::Liveness;
+use crate::clock::NodeId;
+use crate::engine::message::Message;
+use crate::engine::{Now, Replica};
+
+/// After this time without a voter, the reports decide who is a gateway, in ms. A node that starts has dialed the
+/// voters three times by then.
+const VOTERLESS_MS: u64 = 3_000;
+
+#[derive(Debug, Default)]
+pub(in crate::engine) struct Reach {
+    /// The time since which this node hears no voter, in ms.
+    since_ms: Option<u64>,
+    /// True if that has lasted for [`VOTERLESS_MS`].
+    pub is_voterless: bool,
+    /// The members that the neighbours reach. Empty while this node hears a voter.
+    pub members: BTreeSet<NodeId>,
+}
+
+impl Replica {
+    pub(in crate::engine) fn on_reach(&mut self, peer: NodeId, mut members: BTreeSet<NodeId>) {
+        members.retain(|node| self.members.contains_key(node));
+        if let Some(link) = self.peers.get_mut(&peer).and_then(|peer| peer.link.as_mut()) {
+            link.reach = members;
+        }
+    }
+
+    /// Collects the reports of the neighbours, and sends the own reports that have changed.
+    pub(in crate::engine) fn exchange_reach(&mut self, now: Now) {
+        let hears_none = || self.consensus.voters().is_some() && !self.hears_voter();
+        let tree = self.tree.as_ref().filter(|_| hears_none());
+        if tree.is_none() && self.reach.since_ms.is_none() {
+            return;
+        }
+        let is_mate = |node: &NodeId| tree.is_some_and(|tree| tree.is_mate(node));
+        let [mut members, mut within, mut beyond] = <[BTreeSet<NodeId>; 3]>::default();
+        for (node, peer) in self.peers.iter().filter(|(_, peer)| tree.is_some() && peer.liveness != Liveness::Down) {
+            let Some(link) = peer.established() else { continue };
+            members.extend(&link.reach);
+            match is_mate(node) {
+                true => _ = within.insert(*node),
+                false => beyond.extend(link.reach.iter().chain([node])),
+            }
+        }
+        let mut reports = Vec::new();
+        for (node, peer) in &mut self.peers {
+            let report = if is_mate(node) { &beyond } else { &within };
+            if let Some(link) = peer.link.as_mut().filter(|link| link.established && link.told_reach != *report) {
+                link.told_reach.clone_from(report);
+                reports.push((*node, Message::Reach(report.clone())));
+            }
+        }
+        let since_ms = tree.map(|_| self.reach.since_ms.unwrap_or(now.mono_ms()));
+        let is_voterless = since_ms.is_some_and(|since_ms| now.mono_ms() >= since_ms + VOTERLESS_MS);
+        self.tree_due |= is_voterless != self.reach.is_voterless || members != self.reach.members;
+        self.reach = Reach { since_ms, is_voterless, members };
+        for (peer, report) in reports {
+            self.send(peer, &report);
+        }
+    }
+}

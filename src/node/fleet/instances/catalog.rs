@@ -1,0 +1,186 @@
+//! The instances of all members, parsed and grouped by service. The catalog follows the documents, and stores nothing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use folkmoot_contract::InstanceStatus;
+use folkmoot_fleet::Host;
+use folkmoot_fleet::services::{INSTANCES, Instance};
+
+use super::checks::OwnInstances;
+use super::hosts::{Hosts, MemberHost};
+use crate::Node;
+
+pub(super) const PREFIX: &str = "instances/";
+
+/// An instance with its host. It is cheap to clone.
+#[derive(Clone, Debug)]
+pub struct ListedInstance {
+    /// The definition and the health.
+    pub instance: Arc<Instance>,
+    /// The member that it runs on.
+    pub host: Arc<MemberHost>,
+    /// True if clients should use it. See [`Instances::list`](crate::Instances::list).
+    pub available: bool,
+}
+
+/// A part of the catalog that has its own index. The index rises when the part changes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CatalogPart<'a> {
+    /// All instances and hosts.
+    All,
+    /// The same, without the results of checks.
+    Definitions,
+    /// The instances of one service, and their hosts.
+    Service(&'a str),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Catalog {
+    pub hosts: Hosts,
+    pub own: OwnInstances,
+    /// By their names in lower case.
+    services: BTreeMap<String, Group>,
+    /// The positions in the ring for instances and for members. `None` before the first read.
+    positions: Option<(u64, u64)>,
+    index: u64,
+    definitions_index: u64,
+    /// The index of each service without instances.
+    empty_index: u64,
+}
+
+#[derive(Debug, Default)]
+struct Group {
+    index: u64,
+    /// By the names of their documents.
+    instances: BTreeMap<Arc<str>, Arc<Instance>>,
+}
+
+impl ListedInstance {
+    /// The IP address or the host name that clients connect to.
+    pub fn address(&self) -> &str {
+        self.instance.spec.address.as_deref().unwrap_or(&self.host.address)
+    }
+
+    /// The address with the port.
+    pub fn endpoint(&self) -> String {
+        let (address, port) = (self.address(), self.instance.spec.port);
+        if address.contains(':') { format!("[{address}]:{port}") } else { format!("{address}:{port}") }
+    }
+}
+
+impl From<&ListedInstance> for InstanceStatus {
+    fn from(listed: &ListedInstance) -> Self {
+        Self {
+            instance: Instance::clone(&listed.instance),
+            address: listed.address().to_owned(),
+            endpoint: listed.endpoint(),
+            reachable: listed.host.reachable,
+            available: listed.available,
+        }
+    }
+}
+
+impl Catalog {
+    pub fn index(&self, part: CatalogPart<'_>) -> u64 {
+        match part {
+            CatalogPart::All => self.index,
+            CatalogPart::Definitions => self.definitions_index,
+            CatalogPart::Service(name) => self.group(name).map_or(self.empty_index, |group| group.index),
+        }
+    }
+
+    pub fn list(&self, service: Option<&str>, tags: &[&str]) -> Vec<ListedInstance> {
+        match service {
+            Some(name) => self.group(name).map(|group| self.select(group, tags)).unwrap_or_default(),
+            None => self.services.values().flat_map(|group| self.select(group, tags)).collect(),
+        }
+    }
+
+    /// Reads the documents that have changed.
+    pub fn update(&mut self, node: &Node) {
+        let changed = self.positions.as_mut().and_then(|(instances, members)| {
+            Some((changed(node, instances, PREFIX)?, changed(node, members, "members/")?))
+        });
+        let Some((instances, members)) = changed else { return self.read_all(node) };
+        if !members.is_empty() {
+            self.read_hosts(node);
+        }
+        instances.into_iter().for_each(|name| self.read(node, name));
+    }
+
+    pub fn read_hosts(&mut self, node: &Node) {
+        let changed = node.look(|replica| self.hosts.read(replica));
+        if changed.is_empty() {
+            return;
+        }
+        self.index += 1;
+        self.definitions_index = self.index;
+        for group in self.services.values_mut() {
+            if group.instances.values().any(|instance| changed.binary_search(&instance.node).is_ok()) {
+                group.index = self.index;
+            }
+        }
+    }
+
+    fn read_all(&mut self, node: &Node) {
+        if self.positions.replace((node.changes(), node.changes())).is_none() {
+            // A client may come with the index of an earlier run. Microseconds still fit into a number of JavaScript.
+            self.index = node.wall_ms().saturating_mul(1_000).max(1);
+            (self.definitions_index, self.empty_index) = (self.index, self.index);
+        }
+        self.read_hosts(node);
+        let mut names: BTreeSet<_> = self.services.values().flat_map(|group| group.instances.keys().cloned()).collect();
+        node.look(|replica| names.extend(replica.state().visible_in(INSTANCES).map(|(name, _)| name.clone())));
+        names.into_iter().for_each(|name| self.read(node, name));
+    }
+
+    fn read(&mut self, node: &Node, name: Arc<str>) {
+        let new = node.look(|replica| Instance::read(replica, &name)).map(Arc::new);
+        let service = name.split('/').nth(1).unwrap_or_default().to_ascii_lowercase();
+        let old = self.services.get(&service).and_then(|group| group.instances.get(&name));
+        if old == new.as_ref() {
+            return;
+        }
+        if old.or(new.as_ref()).is_some_and(|instance| instance.node == node.name()) {
+            self.own.replace(old, new.as_ref());
+        }
+        self.index += 1;
+        if old.map(|old| &old.spec) != new.as_ref().map(|new| &new.spec) {
+            self.definitions_index = self.index;
+        }
+        let group = self.services.entry(service.clone()).or_default();
+        group.index = self.index;
+        match new {
+            Some(new) => group.instances.insert(name, new),
+            None => group.instances.remove(&name),
+        };
+        if group.instances.is_empty() {
+            self.services.remove(&service);
+            self.empty_index = self.index;
+        }
+    }
+
+    fn group(&self, service: &str) -> Option<&Group> {
+        self.services.get(&service.to_ascii_lowercase())
+    }
+
+    /// Leaves out the instances of nodes that are no longer members.
+    fn select(&self, group: &Group, tags: &[&str]) -> Vec<ListedInstance> {
+        let with_host = |instance: &Arc<Instance>| {
+            let host = self.hosts.by_name.get(&instance.node)?.clone();
+            Some(ListedInstance { available: instance.status.is_passing(), instance: instance.clone(), host })
+        };
+        let tagged = group.instances.values().filter(|instance| tags.iter().all(|tag| instance.spec.has_tag(tag)));
+        let mut listed: Vec<_> = tagged.filter_map(with_host).collect();
+        if listed.iter().any(|it| it.available && it.host.reachable) {
+            listed.iter_mut().for_each(|it| it.available &= it.host.reachable);
+        }
+        listed
+    }
+}
+
+/// The names of the changed documents. `None` if the ring has dropped some.
+fn changed(node: &Node, position: &mut u64, prefix: &str) -> Option<BTreeSet<Arc<str>>> {
+    std::iter::from_fn(|| node.next_changed(position, prefix).transpose()).collect::<Result<_, _>>().ok()
+}

@@ -1,0 +1,238 @@
+//! The Rust API for instances, and the task that keeps the catalog current.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use folkmoot_core::document::{Address, Write};
+use folkmoot_fleet::Host;
+use folkmoot_fleet::name::shortened;
+use folkmoot_fleet::services::{INSTANCES, INSTANCES_MAX, Instance, InstanceSpec, ServiceError, ServiceEvent, events};
+use futures::StreamExt;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+use super::catalog::{Catalog, CatalogPart, ListedInstance, PREFIX};
+use super::checks::Checker;
+use super::hosts::MemberHost;
+use crate::data::watch::watch_any;
+use crate::runtime::alerts::limits::{Limit, Usage};
+use crate::runtime::measurements::{Metric, gauge, labelled};
+use crate::runtime::supervisor::run_blocking;
+use crate::{Node, ServicesError};
+
+/// The node looks at the liveness of the members at this interval.
+const LOOK: Duration = Duration::from_millis(500);
+/// After a start, the node answers after this time at the latest, if it has the data of its cluster.
+const START_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// The state of discovery on a node. The order of locks is `registering`, `catalog`, the replica.
+#[derive(Debug)]
+pub(crate) struct Discovery {
+    /// Keeps the ids of this node's instances unique.
+    registering: Mutex<()>,
+    catalog: Mutex<Catalog>,
+    index: watch::Sender<u64>,
+    started: Instant,
+    is_ready: AtomicBool,
+}
+
+impl Default for Discovery {
+    fn default() -> Self {
+        let (registering, catalog, is_ready) = Default::default();
+        Self { registering, catalog, index: watch::Sender::new(0), started: Instant::now(), is_ready }
+    }
+}
+
+/// The instances of all services. See `docs/fleet/discovery.md`.
+#[derive(Clone, Debug)]
+pub struct Instances {
+    node: Node,
+}
+
+impl Node {
+    /// Registers and finds instances of services.
+    pub fn instances(&self) -> Instances {
+        Instances { node: self.clone() }
+    }
+}
+
+impl Instances {
+    /// Registers an instance on this node, or replaces its instance with this id.
+    pub async fn register(&self, service: &str, id: &str, spec: InstanceSpec) -> Result<Instance, ServicesError> {
+        let instance = Instance::new(service, self.node.name(), id, spec)?;
+        self.write_registration(instance.clone())?;
+        let registered = self.own(id).unwrap_or(instance);
+        self.node.durable().await?;
+        Ok(registered)
+    }
+
+    /// Removes an instance of any node, and returns it.
+    pub async fn remove(&self, service: &str, node: &str, id: &str) -> Result<Instance, ServicesError> {
+        let (address, instance) = self.read(service, node, id)?;
+        self.node.write_by(|_| vec![(address, Write::Delete)])?;
+        self.node.durable().await?;
+        Ok(instance)
+    }
+
+    /// Takes the heartbeat of an instance of this node that has a TTL. Writes only if the health changes.
+    pub fn heartbeat(&self, id: &str, is_healthy: bool) -> Result<Instance, ServicesError> {
+        let own = self.catalog().own.with_id(id).ok_or_else(|| ServiceError::NoInstance(shortened(id)))?;
+        if own.instance.spec.ttl_ms.is_none() {
+            let cause = format!("the instance `{}` takes no heartbeats: register it with a TTL", own.instance);
+            return Err(ServiceError::Instance(cause).into());
+        }
+        own.on_heartbeat(&self.node, is_healthy)?;
+        Ok(own.current())
+    }
+
+    /// The instance of this node with this id.
+    pub fn own(&self, id: &str) -> Option<Instance> {
+        self.catalog().own.with_id(id).map(|own| own.current())
+    }
+
+    /// The instance of this node whose check has this id.
+    pub fn own_by_check(&self, check_id: &str) -> Option<Instance> {
+        self.catalog().own.with_check(check_id).map(|own| own.current())
+    }
+
+    /// The latest changes of an instance, oldest first.
+    pub fn events(&self, service: &str, node: &str, id: &str) -> Result<Vec<ServiceEvent>, ServicesError> {
+        let (address, _) = self.read(service, node, id)?;
+        Ok(self.node.look(|replica| events(replica, &address)))
+    }
+
+    /// The instances of one service, or of all services, that have all these tags. Names and tags ignore case.
+    ///
+    /// An instance is *available* if it is passing and its host is reachable. If that leaves none of the selected
+    /// instances of a service, all passing ones are available: perhaps only this node is cut off, and not its clients.
+    pub fn list(&self, service: Option<&str>, tags: &[&str]) -> Result<Vec<ListedInstance>, ServicesError> {
+        self.check_ready()?;
+        Ok(self.catalog().list(service, tags))
+    }
+
+    /// The members, in the order of their names.
+    pub fn hosts(&self) -> Result<Vec<Arc<MemberHost>>, ServicesError> {
+        self.check_ready()?;
+        Ok(self.catalog().hosts.by_name.values().cloned().collect())
+    }
+
+    /// A number that rises when this part changes. It is never 0, and has a meaning only at this node. Read it before
+    /// the instances, so that you miss no change.
+    pub fn index(&self, part: CatalogPart<'_>) -> u64 {
+        self.catalog().index(part)
+    }
+
+    /// Waits until the index of this part differs from `index`.
+    pub async fn changed(&self, part: CatalogPart<'_>, index: u64) {
+        let mut changes = self.state().index.subscribe();
+        while self.index(part) == index && changes.changed().await.is_ok() {}
+    }
+
+    /// Fails until this node has its data, and knows which members it reaches. A short list would make each restart
+    /// of a node reload its proxies. After an error, they keep their lists.
+    pub fn check_ready(&self) -> Result<(), ServicesError> {
+        self.node.check_intact()?;
+        let state = self.state();
+        if state.is_ready.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let (catalog, now) = (self.catalog(), self.node.now());
+        let is_ready = self.node.look(|replica| {
+            let knows_members = replica.synced(now).is_some() && catalog.hosts.is_settled(replica);
+            replica.has_data() && (knows_members || state.started.elapsed() >= START_WAIT_MAX)
+        });
+        state.is_ready.fetch_or(is_ready, Ordering::Relaxed);
+        if is_ready { Ok(()) } else { Err(ServicesError::Starting) }
+    }
+
+    pub(crate) fn usage(&self) -> Usage {
+        Limit::Instances.at(self.catalog().own.count(), INSTANCES_MAX)
+    }
+
+    pub(crate) fn metrics(&self) -> [Metric; 3] {
+        let listed = self.catalog().list(None, &[]);
+        let state_of = |it: &ListedInstance| match (it.host.reachable, it.available) {
+            (false, _) => "unreachable",
+            (true, true) => "available",
+            (true, false) => "unavailable",
+        };
+        ["available", "unavailable", "unreachable"].map(|state| {
+            let count = listed.iter().filter(|it| state_of(it) == state).count();
+            labelled(gauge("folkmoot_instances", "Instances of services by state", count as f64), [("state", state)])
+        })
+    }
+
+    fn write_registration(&self, instance: Instance) -> Result<(), ServicesError> {
+        let _registering = self.state().registering.lock();
+        let (old, check_id) = (self.own(&instance.id), instance.check_id());
+        let refuse = |cause| Err(ServiceError::Instance(cause).into());
+        if let Some(other) = self.own_by_check(&check_id).filter(|other| other.id != instance.id) {
+            return refuse(format!("the instance `{}` has the check id `{check_id}`: choose another one", other.id));
+        }
+        if old.is_none() && self.catalog().own.count() >= INSTANCES_MAX {
+            return refuse(format!("a node can have {INSTANCES_MAX} instances: remove one with `folkmoot service rm`"));
+        }
+        let writes = instance.register(old.as_ref())?;
+        Ok(self.node.write_by(|_| writes)?)
+    }
+
+    fn read(&self, service: &str, node: &str, id: &str) -> Result<(Address, Instance), ServicesError> {
+        let address = Address::new(INSTANCES, &format!("{service}/{node}/{id}")).map_err(ServiceError::from)?;
+        let instance = Instance::read(&*self.node.inner.replica.read_intact()?, address.as_str());
+        let instance = instance.ok_or_else(|| ServiceError::NoInstance(address.id().to_owned()))?;
+        Ok((address, instance))
+    }
+
+    fn state(&self) -> &Discovery {
+        &self.node.inner.apps.discovery
+    }
+
+    /// The catalog with all changes so far. So a client reads its own writes.
+    fn catalog(&self) -> MutexGuard<'_, Catalog> {
+        let mut catalog = self.state().catalog.lock();
+        catalog.update(&self.node);
+        let index = catalog.index(CatalogPart::All);
+        self.state().index.send_if_modified(|known| std::mem::replace(known, index) != index);
+        catalog
+    }
+
+    fn look_at_hosts(&self) {
+        let mut catalog = self.catalog();
+        if self.node.look(|replica| catalog.hosts.look(replica)) {
+            catalog.read_hosts(&self.node);
+        }
+    }
+}
+
+/// Wakes the readers that wait for a change, and checks the instances of this node, until the node stops.
+pub(crate) async fn follow(node: Node) {
+    // This fails only on a broken node.
+    let Ok(mut changes) = watch_any(&node, PREFIX, |_| true) else { return };
+    let (checker, mut tasks, mut due) = (Arc::new(Checker::new(&node)), JoinSet::new(), tokio::time::interval(LOOK));
+    loop {
+        let is_due = tokio::select! {
+            runs = node.tick(&mut due) => if runs { true } else { return },
+            Some(()) = changes.next() => false,
+        };
+        let instances = node.instances();
+        // A start or a catch-up can bring thousands of documents.
+        let unstarted = run_blocking(move || {
+            if is_due {
+                instances.look_at_hosts();
+                // Readiness must not depend on the moment of the first request.
+                let _ = instances.check_ready();
+            }
+            std::mem::take(&mut instances.catalog().own.unstarted)
+        });
+        for own in unstarted.await {
+            tasks.spawn(checker.clone().tend(own));
+        }
+        while let Some(ended) = tasks.try_join_next() {
+            if let Err(Ok(panic)) = ended.map_err(|error| error.try_into_panic()) {
+                std::panic::resume_unwind(panic);
+            }
+        }
+    }
+}

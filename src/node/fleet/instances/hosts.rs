@@ -1,0 +1,112 @@
+//! The members as hosts of instances: their addresses, and whether this node reaches them.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::members::detector::Liveness;
+
+/// A member is unreachable after it was down at this many looks in a row. A short stall must not reload every proxy.
+const DOWN_LOOKS: u32 = 4;
+
+/// A member, as discovery shows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberHost {
+    /// The id of its node.
+    pub id: NodeId,
+    /// The name of its node.
+    pub name: String,
+    /// The IP address or the name of its host.
+    pub address: String,
+    /// The URL of its API.
+    pub api: String,
+    /// Its region. May be empty.
+    pub region: String,
+    /// True if this node reaches it, directly or through other members.
+    pub reachable: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Hosts {
+    pub by_name: BTreeMap<String, Arc<MemberHost>>,
+    /// The members that are down, and at how many looks.
+    down: BTreeMap<NodeId, u32>,
+}
+
+impl Hosts {
+    /// Looks at the liveness of all members. Returns true if a member has become reachable or unreachable.
+    pub fn look(&mut self, replica: &Replica) -> bool {
+        let down = replica.members().present().filter(|node| replica.liveness(node) == Liveness::Down);
+        let down = down.map(|node| (node, self.down.get(&node).map_or(1, |looks| DOWN_LOOKS.min(looks + 1)))).collect();
+        let before = std::mem::replace(&mut self.down, down);
+        let is_lost = |(_, looks): &(&NodeId, &u32)| **looks == DOWN_LOOKS;
+        !before.iter().filter(is_lost).eq(self.down.iter().filter(is_lost))
+    }
+
+    /// True if no member is down and still counts as reachable.
+    pub fn is_settled(&self, replica: &Replica) -> bool {
+        replica.members().present().all(|node| self.reaches(&node) == (replica.liveness(&node) != Liveness::Down))
+    }
+
+    /// Reads the members again. Returns the names of those that have changed, in order.
+    pub fn read(&mut self, replica: &Replica) -> Vec<String> {
+        let members = || replica.members().current().map(|(id, member)| (*id, member));
+        let mut users: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+        for (id, member) in members() {
+            hosts_in(&member.addresses).for_each(|host| users.entry(host).or_default().push(id));
+        }
+        let before = std::mem::take(&mut self.by_name);
+        for (id, member) in members() {
+            let is_shared = |host: &str| users.get(host).is_some_and(|users| users.iter().any(|user| *user != id));
+            let (name, api, region) = (member.name.clone(), member.api.clone(), member.region.clone());
+            let address = best_address(&member.addresses, is_shared);
+            // A lost member can have the same name as its replacement.
+            if self.by_name.get(&name).is_none_or(|namesake| !namesake.reachable) {
+                let host = MemberHost { id, name, address, api, region, reachable: self.reaches(&id) };
+                self.by_name.insert(host.name.clone(), Arc::new(host));
+            }
+        }
+        let names = before.keys().chain(self.by_name.keys());
+        let mut changed: Vec<_> = names.filter(|name| before.get(*name) != self.by_name.get(*name)).cloned().collect();
+        changed.sort();
+        changed
+    }
+
+    fn reaches(&self, node: &NodeId) -> bool {
+        self.down.get(node) != Some(&DOWN_LOOKS)
+    }
+}
+
+/// The hosts in these multiaddresses. The address of a circuit names the relay, and not the member.
+fn hosts_in(addresses: &[String]) -> impl Iterator<Item = &str> {
+    addresses.iter().filter(|address| !address.contains("/p2p-circuit")).filter_map(|address| address.split('/').nth(2))
+}
+
+/// An address that several members have, such as that of Docker's bridge, does not lead to this member.
+fn best_address(addresses: &[String], is_shared: impl Fn(&str) -> bool) -> String {
+    let rank = |host: &&str| {
+        let is_local = match host.parse() {
+            Ok(IpAddr::V4(ip)) => ip.is_loopback() || ip.is_link_local(),
+            Ok(IpAddr::V6(ip)) => ip.is_loopback() || ip.is_unicast_link_local(),
+            Err(_) => false,
+        };
+        (is_local, is_shared(host))
+    };
+    hosts_in(addresses).min_by_key(rank).map_or_else(|| Ipv4Addr::LOCALHOST.to_string(), str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_address_of_a_member_is_its_first_one_that_leads_to_it() {
+        let all = ["ip4/127.0.0.1", "ip6/fe80::1", "ip4/172.17.0.1", "ip4/10.0.0.7", "ip4/10.0.1.7"];
+        let all = all.map(|host| format!("/{host}/tcp/7118"));
+        let best = |count: usize| best_address(&all[..count], |host| host == "172.17.0.1");
+        assert_eq!([best(0), best(2), best(3), best(5)], ["127.0.0.1", "127.0.0.1", "172.17.0.1", "10.0.0.7"]);
+    }
+}

@@ -1,0 +1,14 @@
+//! The instances of services, for discovery. Nothing here needs a quorum.
+//!
+//! Start with `handle`. `catalog` has the instances of all members, `hosts` says which members are reachable, and
+//! `checks` checks the instances of this node.
+
+mod catalog;
+mod checks;
+mod handle;
+mod hosts;
+
+pub use catalog::{CatalogPart, ListedInstance};
+pub use handle::Instances;
+pub(crate) use handle::{Discovery, follow};
+pub use hosts::MemberHost;

@@ -1,0 +1,163 @@
+//! Instances of services, templates, and the scripts in `tests/discovery`, which run real tools.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::harness::{Cluster, Ended, Node, Reaped, eventually, program, stays};
+
+async fn cli(node: &Node, line: &str) -> Ended {
+    node.cli(&line.split(' ').collect::<Vec<_>>()).await
+}
+
+/// Waits until exactly the instances on these nodes are available.
+async fn has(node: &Node, wanted: &[&str]) {
+    let nodes = |page: &Value| page["items"].as_array().is_some_and(|it| it.iter().map(|it| &it["node"]).eq(wanted));
+    node.http.shows("/v1/instances?service=web&available=true", nodes).await;
+}
+
+#[tokio::test]
+async fn each_side_of_a_partition_uses_its_passing_instances_or_the_fallback() {
+    let cluster = Cluster::voting(3).await;
+    for node in cluster.running() {
+        cli(node, "service add web --port 80 --ttl 1h --tag eu").await.ok();
+    }
+    cli(&cluster[0], "service show web --check").await.failed(1);
+    for node in cluster.running() {
+        cli(node, "service heartbeat web").await.ok();
+    }
+    has(&cluster[2], &["node-0", "node-1", "node-2"]).await;
+    cli(&cluster[1], "service heartbeat web --failing").await.ok();
+    has(&cluster[2], &["node-0", "node-2"]).await;
+    assert_eq!(cli(&cluster[2], "ls instances --where available==true --json").await.json_lines().len(), 2);
+    let first = cluster[2].http.get("/v1/instances?service=web&limit=2").await.ok();
+    let rest = cluster[2].http.get(&format!("/v1/instances?after={}", first["next"].as_str().unwrap())).await.ok();
+    assert_eq!((&rest["items"][0]["node"], &rest["next"]), (&json!("node-2"), &Value::Null));
+
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    let woken = cluster[2].http.get(&format!("/v1/instances?service=web&index={}", first["index"])).await.ok();
+    assert!(woken["index"].as_u64() > first["index"].as_u64());
+    has(&cluster[0], &["node-0"]).await;
+    has(&cluster[2], &["node-2"]).await;
+    cli(&cluster[2], "service rm web").await.ok();
+    has(&cluster[2], &["node-0"]).await;
+    cluster[2].http.shows("/v1/alerts", |alerts| alerts.to_string().contains("no reachable instance passes")).await;
+    cli(&cluster[2], "service add web --port 81").await.ok();
+    has(&cluster[2], &["node-2"]).await;
+
+    cluster.heal().await;
+    has(&cluster[1], &["node-0", "node-2"]).await;
+    assert_eq!(cli(&cluster[1], "service ls web --available --tag eu --json").await.json()["node"], "node-0");
+    cli(&cluster[1], "service rm web --node node-0").await.ok();
+    has(&cluster[0], &["node-2"]).await;
+}
+
+#[tokio::test]
+async fn each_instance_recovers_by_itself_and_an_unchanged_result_writes_nothing() {
+    let mut cluster = Cluster::empty().await;
+    let (dir, launch) = (cluster.dir().to_owned(), cluster.next("sled"));
+    let file = format!("{}/$FOLKMOOT_SERVICE_ID.ok", dir.display());
+    let launch = launch.with(format!("--check-commands=works=test -e {file}"));
+    cluster.launch(launch.with(format!("--recovery-commands=mend for web=touch {file}"))).await;
+    cli(&cluster[0], "service add web --port 1 --id a --command works --recover mend --every 500ms --failures 2")
+        .await
+        .ok();
+    cli(&cluster[0], "service add web --port 2 --id b --ttl 100ms").await.ok();
+    has(&cluster[0], &["node-0"]).await;
+    let events = async |id: &str| {
+        let events = cli(&cluster[0], &format!("service events web --id {id} --json")).await.json_lines();
+        events.iter().map(|event| event["kind"].as_str().unwrap()).collect::<Vec<_>>().join(" ")
+    };
+    eventually("a recovery", async || events("a").await, |it| it.starts_with("failing opened half_opened recovery"))
+        .await;
+    eventually("an open breaker", async || events("b").await, |it| it == "failing opened").await;
+    let before = cluster[0].http.document("instances/web/node-0/b").await;
+    cli(&cluster[0], "service add web --port 2 --id b --ttl 100ms").await.ok();
+    let is_same = async || assert_eq!(cluster[0].http.document("instances/web/node-0/b").await["etag"], before["etag"]);
+    assert!(before["etag"].is_string());
+    stays(Duration::from_secs(1), is_same).await;
+
+    let brief = json!({ "port": 3, "ttl_ms": 100, "remove_after_ms": 200 });
+    cluster[0].http.ask("PUT", "/v1/instances/brief/c", &[], brief).await.ok();
+    cluster[0].http.shows("/v1/instances?service=brief", |page| page["items"] == json!([])).await;
+
+    cluster[0].kill();
+    fs::remove_file(dir.join("a.ok")).unwrap();
+    cluster.restart(0).await;
+    eventually("a recovery after the restart", async || dir.join("a.ok").exists(), |it| *it).await;
+}
+
+#[tokio::test]
+async fn a_template_reloads_only_after_a_change_and_a_failure_keeps_the_file() {
+    let mut cluster = Cluster::voting(1).await;
+    let dir = cluster.dir().to_owned();
+    let read = |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
+    let shows = async |name: &str, text: &str| eventually(text, async || read(name), |it| it.contains(text)).await;
+    let source = "{{ doc('config/web').mode }} {{ docs('zones', where='on == true') | join }}\
+                  {{ doc('config/none', default='') }}\
+                  {% for name in services() %}{{ service(name, tag='eu') | map(attribute='endpoint') | join }}{% endfor %};";
+    fs::write(dir.join("in"), source).unwrap();
+    fs::write(dir.join("out"), "old").unwrap();
+    fs::set_permissions(dir.join("out"), fs::Permissions::from_mode(0o640)).unwrap();
+    let mut command = program();
+    command.args(["template", "in", "out", "--api", &cluster[0].http.base, "--", "sh", "-c", "cat gate out >> loaded"]);
+    command.current_dir(&dir).stdout(Stdio::null()).stderr(fs::File::create(dir.join("log")).unwrap());
+    let _running = Reaped(command.spawn().unwrap());
+    shows("log", "config/web").await;
+    cluster[0].http.put("config/web", json!({ "misspelled": 1 })).await.ok();
+    shows("log", "undefined").await;
+    assert_eq!(read("out"), "old");
+
+    cluster[0].http.put("config/web", json!({ "mode": "a" })).await.ok();
+    shows("log", "the reload command `sh` failed").await;
+    fs::write(dir.join("gate"), "").unwrap();
+    shows("log", "up to date again").await;
+    fs::remove_file(dir.join("loaded")).unwrap();
+    cli(&cluster[0], "service add web --port 80 --address fd00::1 --tag eu").await.ok();
+    shows("loaded", ":80;").await;
+
+    cluster[0].http.put("zones/y", json!({ "on": false })).await.ok();
+    cluster[0].kill();
+    shows("log", "cannot reach").await;
+    assert_eq!(read("out"), "a [fd00::1]:80;");
+    cluster.restart(0).await;
+    eventually("a render", async || read("log"), |log| log.ends_with("up to date again\n")).await;
+    cluster[0].http.put("zones/z", json!({ "on": true })).await.ok();
+    shows("loaded", "z").await;
+    assert_eq!(read("loaded"), "a [fd00::1]:80;a z[fd00::1]:80;");
+    assert_eq!(fs::metadata(dir.join("out")).unwrap().permissions().mode() & 0o777, 0o640);
+}
+
+#[tokio::test]
+async fn a_node_without_the_data_of_its_cluster_gives_no_empty_list() {
+    let mut cluster = Cluster::empty().await;
+    cluster.launch(cluster.next("sled").joining("127.0.0.1:1")).await;
+    cluster[0].http.get("/v1/prometheus/services").await.refused(503, "not-ready");
+    let dir = cluster.dir();
+    fs::write(dir.join("in"), "{{ docs('zones') }}").unwrap();
+    let ended = cli(&cluster[0], &format!("template {0}/in {0}/out --once", dir.display())).await;
+    assert!(ended.stderr.contains("ask another node") && !dir.join("out").exists(), "{}", ended.stderr);
+}
+
+#[tokio::test]
+#[ignore = "needs dig and py-consul from .ci/install"]
+async fn dig_and_py_consul_find_services_and_hostile_clients_disturb_nothing() {
+    script("clients.py", &[]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root, and HAProxy, nginx and Prometheus from .ci/install"]
+async fn real_proxies_follow_their_side_of_a_partition() {
+    script("proxies.py", &["haproxy", "nginx", "http_sd"]).await;
+}
+
+async fn script(name: &str, tools: &[&str]) {
+    let _turn = Cluster::empty().await;
+    let path = format!("{}/tests/discovery/{name}", env!("CARGO_MANIFEST_DIR"));
+    let output = Command::new("python3").args(["-B", &path]).arg(program().get_program()).args(tools).output().unwrap();
+    print!("{}", String::from_utf8_lossy(&output.stdout));
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}
