@@ -2,6 +2,7 @@
 
 use clap::{Args, CommandFactory, Subcommand};
 use clap_complete::Shell;
+use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::SERVICE_CONFIG_FILE;
 use folkmoot_terminal::output::{Block, Output, Table};
@@ -18,6 +19,9 @@ pub enum ConfigCommand {
     Show(Box<ShowArgs>),
     NewKey(NewKeyArgs),
     ChangeKey(Box<ChangeKeyArgs>),
+    /// Print the address that commands use. The Python client finds the node on its host in this way.
+    #[command(hide = true)]
+    Address,
 }
 
 /// Print each setting that `run` would use with the same flags.
@@ -40,6 +44,7 @@ pub struct ShowArgs {
 pub fn config(command: ConfigCommand, output: Output) -> Result<(), Error> {
     match command {
         ConfigCommand::Show(args) => show(&args, output),
+        ConfigCommand::Address => output.compact(&ApiArg::default().client()?.api()),
         ConfigCommand::NewKey(args) => encryption::new_key(&args, output),
         ConfigCommand::ChangeKey(args) => encryption::change_key(&args, output),
     }

@@ -1,11 +1,13 @@
 //! Connects to one of the addresses of a client, and adds the token to each request.
 
+use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use flate2::read::GzDecoder;
 use folkmoot_contract::ClientString;
-use reqwest::header::{AUTHORIZATION, HeaderValue};
+use reqwest::header::{AUTHORIZATION, CONTENT_ENCODING, HeaderValue};
 use reqwest::{Method, Request, RequestBuilder, Response, StatusCode};
 
 use super::error::{Error, Problem};
@@ -69,6 +71,11 @@ impl Connection {
         &self.endpoints[self.current.load(Ordering::Relaxed)].api
     }
 
+    /// False if all nodes are on this host. Compression would then only cost time.
+    pub(super) fn is_remote(&self) -> bool {
+        !self.endpoints.iter().all(Endpoint::is_local)
+    }
+
     /// Starts a request. `path` starts with a slash. Pass the request to [`Connection::send`].
     pub(super) fn request(&self, method: Method, path: &str) -> RequestBuilder {
         let request =
@@ -83,13 +90,14 @@ impl Connection {
         if let [only] = &*self.endpoints {
             return self.http.execute(request).await.map_err(|error| failure(&only.api, &error));
         }
-        if ["/v1/leave", "/v1/voters/recover"].contains(&request.url().path()) {
+        let path = request.url().path().strip_prefix(self.endpoints[0].prefix()).unwrap_or_default();
+        if ["/v1/leave", "/v1/voters/recover"].contains(&path) {
             return Err(Error::Address("this request acts on one node: use a client with only its address".to_owned()));
         }
         let (first, mut failures) = (self.current.load(Ordering::Relaxed), Vec::new());
         for index in (first..self.endpoints.len()).chain(0..first) {
             let endpoint = &self.endpoints[index];
-            match self.http.execute(addressed(&request, endpoint)?).await {
+            match self.http.execute(addressed(&request, endpoint, path)?).await {
                 Err(error) if error.is_connect() => failures.push(failure(&endpoint.api, &error)),
                 Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
                     let problem = Problem::parse(503, &read_body(&endpoint.api, response).await?);
@@ -116,18 +124,30 @@ pub(super) async fn read_body(api: &str, mut response: Response) -> Result<Vec<u
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(|error| failure(api, &error))? {
         if body.len() + chunk.len() > ANSWER_BYTES_MAX {
-            return Err(Error::TooLarge(format!("the answer of {api} is over {} MiB", ANSWER_BYTES_MAX >> 20)));
+            return Err(too_large(api, ANSWER_BYTES_MAX));
         }
         body.extend_from_slice(&chunk);
     }
-    Ok(body)
+    let is_packed = !body.is_empty() && response.headers().get(CONTENT_ENCODING).is_some_and(|name| name == "gzip");
+    if is_packed { gunzip(api, &body, ANSWER_BYTES_MAX) } else { Ok(body) }
+}
+
+pub(super) fn gunzip(api: &str, packed: &[u8], bytes_max: usize) -> Result<Vec<u8>, Error> {
+    let mut text = Vec::new();
+    let read = GzDecoder::new(packed).take(bytes_max as u64 + 1).read_to_end(&mut text);
+    read.map_err(|error| Error::Answer { api: api.to_owned(), cause: error.to_string() })?;
+    if text.len() > bytes_max { Err(too_large(api, bytes_max)) } else { Ok(text) }
+}
+
+fn too_large(api: &str, bytes_max: usize) -> Error {
+    Error::TooLarge(format!("the answer of {api} is over {} MiB", bytes_max >> 20))
 }
 
 /// A copy of `request` for another node.
-fn addressed(request: &Request, endpoint: &Endpoint) -> Result<Request, Error> {
+fn addressed(request: &Request, endpoint: &Endpoint, path: &str) -> Result<Request, Error> {
     let mut copy = request.try_clone().ok_or_else(|| Error::Setup("a streamed body needs one address".to_owned()))?;
     *copy.url_mut() = endpoint.url.clone();
-    copy.url_mut().set_path(request.url().path());
+    copy.url_mut().set_path(&format!("{}{path}", endpoint.prefix()));
     copy.url_mut().set_query(request.url().query());
     Ok(copy)
 }
@@ -212,6 +232,13 @@ mod tests {
         assert_eq!(client.api(), api);
         assert!(client.download("/w").await.unwrap().ends_with(TOKEN.as_bytes()));
         assert!(!format!("{client:?}").contains("s3cret"));
+    }
+
+    #[tokio::test]
+    async fn each_address_keeps_its_own_path() {
+        let (api, _) = echo().await;
+        let answer = client(&[&format!("{CLOSED}/ash"), &format!("{api}/fm/oak/")]).unwrap().get("/v1/x").await;
+        assert!(answer.unwrap().body.starts_with(b"/fm/oak/v1/x "));
     }
 
     #[tokio::test]

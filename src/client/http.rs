@@ -223,6 +223,9 @@ impl Client {
         number: Option<&str>,
     ) -> Result<Answer, Error> {
         let mut request = self.request(method, path)?.timeout(ANSWER_TIMEOUT);
+        if self.connection.is_remote() {
+            request = request.header("accept-encoding", "gzip");
+        }
         if let Some(clock) = &terms.clock {
             request = request.header("folkmoot-clock", clock);
         }

@@ -1,13 +1,14 @@
 //! A WebSocket with one subscription. Watches and the subscriptions of a session both use it.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use folkmoot_contract::{ClientFrame, Subscribe};
+use folkmoot_contract::{ClientFrame, Delta, EVENT_BYTES_MAX, Subscribe};
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt};
 use serde::Deserialize;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -15,6 +16,7 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
+use super::connection::gunzip;
 use super::{Client, Error, Problem};
 
 /// The pause after the rate limit of the token has refused the subscription.
@@ -34,6 +36,8 @@ pub(super) struct Socket {
     silence_max: Duration,
     /// An event is acknowledged when the caller asks for the next one.
     unacknowledged: Option<u64>,
+    /// The JSON texts that the next deltas refer to. The node limits their size.
+    texts: HashMap<String, String>,
 }
 
 impl Socket {
@@ -48,9 +52,11 @@ impl Socket {
             timeout(handshake_max, client.upgrade("/v1/ws")).await.map_err(|late| broken(client, late))??;
         let (sink, stream) = WebSocketStream::from_raw_socket(upgraded, Role::Client, None).await.split();
         let (sink, heartbeat) = (Arc::new(Mutex::new(sink)), JoinSet::new());
-        let mut socket = Self { client: client.clone(), stream, sink, heartbeat, silence_max, unacknowledged: None };
-        let subscribe = ClientFrame::Subscribe(Box::new(Subscribe { sub: "s".to_owned(), ..subscribe }));
-        let mut rate_wait = client.rate_wait;
+        let (client, texts) = (client.clone(), HashMap::new());
+        let mut socket = Self { client, stream, sink, heartbeat, silence_max, unacknowledged: None, texts };
+        let subscribe = Subscribe { sub: "s".to_owned(), deltas: true, gzip: true, ..subscribe };
+        let subscribe = ClientFrame::Subscribe(Box::new(subscribe));
+        let mut rate_wait = socket.client.rate_wait;
         loop {
             socket.send(&subscribe).await?;
             match socket.next_of_type("subscribed").await {
@@ -69,7 +75,23 @@ impl Socket {
         }
         let frame = self.next_of_type("event").await?;
         self.unacknowledged = frame["seq"].as_u64();
-        Ok(frame)
+        self.rebuild(frame).ok_or_else(|| self.client.malformed("a delta does not fit its document"))
+    }
+
+    /// Replaces the delta of an event with the whole document.
+    fn rebuild(&mut self, mut frame: Value) -> Option<Value> {
+        let Some(delta) = frame.as_object_mut()?.remove("delta") else { return Some(frame) };
+        let delta = Delta::deserialize(delta).ok()?;
+        if !delta.parts.is_empty() {
+            let name = format!("{}/{}", frame["collection"].as_str()?, frame["id"].as_str()?);
+            let text = self.texts.entry(name).or_default();
+            *text = delta.apply(text)?;
+            frame.as_object_mut()?.extend(serde_json::from_str::<Map<String, Value>>(text).ok()?);
+        }
+        for name in &delta.forget {
+            self.texts.remove(name);
+        }
+        Some(frame)
     }
 
     async fn next_of_type(&mut self, wanted: &str) -> Result<Value, Error> {
@@ -94,6 +116,10 @@ impl Socket {
             match timeout(self.silence_max / 2, self.stream.next()).await {
                 Ok(Some(Ok(Message::Text(text)))) => {
                     return serde_json::from_str(&text).map_err(|error| self.client.malformed(error));
+                }
+                Ok(Some(Ok(Message::Binary(packed)))) => {
+                    let text = gunzip(self.client.api(), &packed, EVENT_BYTES_MAX)?;
+                    return serde_json::from_slice(&text).map_err(|error| self.client.malformed(error));
                 }
                 Ok(Some(Ok(Message::Close(_))) | None) => return Err(broken(&self.client, "the node closed it")),
                 Ok(Some(Ok(_))) => {}

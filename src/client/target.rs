@@ -14,7 +14,8 @@ use super::trust::Trust;
 #[derive(Clone, Default)]
 pub struct Target {
     /// Each address is `https://host:port`, `http://host:port`, `host:port`, a port of this host, or `unix:PATH`. The
-    /// client tries the next address if it cannot connect, or if the node is not ready.
+    /// client tries the next address if it cannot connect, or if the node is not ready. The URL of a proxy can have a
+    /// path.
     pub addresses: Vec<String>,
     /// The access token (`fmt1_…`). The client sends it to other hosts only over TLS.
     pub token: Option<String>,
@@ -61,6 +62,8 @@ impl Endpoint {
             (None, Ok(port)) => Self::of(&format!("http://127.0.0.1:{port}")),
             _ if text.ends_with(':') => None,
             _ if text.contains("://") => Self::of(text),
+            // This is more likely the path of a socket than a host with a path.
+            _ if text.contains('/') => None,
             _ => Self::of(&format!("http://{text}"))
                 .filter(Self::is_local)
                 .or_else(|| Self::of(&format!("https://{text}"))),
@@ -70,8 +73,13 @@ impl Endpoint {
 
     fn of(text: &str) -> Option<Self> {
         let url = Url::parse(text).ok().filter(|url| ["http", "https"].contains(&url.scheme()))?;
-        let is_bare = url.path() == "/" && url.query().is_none() && url.fragment().is_none();
+        let is_bare = url.query().is_none() && url.fragment().is_none();
         is_bare.then(|| Self { api: text.to_owned(), url, socket: None })
+    }
+
+    /// The path under which a proxy serves the API, without a trailing slash.
+    pub(super) fn prefix(&self) -> &str {
+        self.url.path().trim_end_matches('/')
     }
 
     pub(super) fn uses_tls(&self) -> bool {
@@ -113,7 +121,7 @@ mod tests {
         ] {
             assert_eq!(Endpoint::parse(text).unwrap().api, api);
         }
-        for bad in ["ftp://a", "http://a/b", "", "http://", "a:", "unix:", "https://a:1?x", "https://a:1#x"] {
+        for bad in ["ftp://a", "data/api.sock", "", "http://", "a:", "unix:", "https://a:1?x", "https://a:1#x"] {
             assert!(Endpoint::parse(bad).is_err(), "{bad:?} was accepted");
         }
     }

@@ -7,7 +7,7 @@
 //! | 1 | 1 if the hash of a CA follows, else 0 |
 //! | 32 or 0 | the SHA-256 of the CA's public key |
 //! | any | the token, and then each address, separated by line feeds |
-//! | 4 | the start of the BLAKE3 hash of all bytes before |
+//! | 4 | the CRC-32 of all bytes before, little-endian. The clients in other languages check it too |
 
 use std::fmt;
 use std::str::FromStr;
@@ -105,9 +105,7 @@ impl fmt::Debug for ClientString {
 }
 
 fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
-    let mut sum = [0; CHECKSUM_BYTES];
-    blake3::Hasher::new().update(bytes).finalize_xof().fill(&mut sum);
-    sum
+    crc32fast::hash(bytes).to_le_bytes()
 }
 
 #[cfg(test)]

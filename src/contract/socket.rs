@@ -57,6 +57,12 @@ pub struct Subscribe {
     /// Only for `watch`: also report when conflicts begin and end.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub conflicts: bool,
+    /// Send each large document as a [`Delta`]. It has no effect on kinds without documents.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deltas: bool,
+    /// Send each large event as a binary message, compressed with gzip.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub gzip: bool,
     /// Only for `messages`: the receiver.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
@@ -108,6 +114,9 @@ pub enum ServerFrame {
         /// Like the header `Folkmoot-Clock-Dropped`: `reads` or `writes`, if `clock` was full.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         clock_dropped: Option<String>,
+        /// Only for a subscription with `deltas`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        delta: Option<Box<Delta>>,
         /// What happened.
         #[serde(flatten)]
         event: Box<SubscriptionEvent>,
@@ -125,6 +134,38 @@ pub enum ServerFrame {
     /// A frame of a newer node. Ignore it.
     #[serde(other)]
     Unknown,
+}
+
+/// Changes the JSON texts of documents that a client keeps for one subscription on one connection.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delta {
+    /// The parts of the new text of the event's document. Keep this text. Without parts, the event is complete.
+    pub parts: Vec<DeltaPart>,
+    /// The documents whose texts are no longer needed, as `collection/id`.
+    pub forget: Vec<String>,
+}
+
+/// A part of the new text of a document.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged)]
+pub enum DeltaPart {
+    /// The bytes of the previous text from the first offset up to the second one.
+    Copy(u32, u32),
+    /// New text.
+    Insert(String),
+}
+
+impl Delta {
+    /// Returns the new text. `None` if the parts do not fit `previous`, or if the text is larger than any event.
+    pub fn apply(&self, previous: &str) -> Option<String> {
+        self.parts.iter().try_fold(String::new(), |text, part| {
+            let part = match part {
+                DeltaPart::Copy(start, end) => previous.get(*start as usize..*end as usize)?,
+                DeltaPart::Insert(inserted) => inserted.as_str(),
+            };
+            (text.len() + part.len() <= crate::EVENT_BYTES_MAX).then(|| text + part)
+        })
+    }
 }
 
 /// An event of a subscription.
@@ -223,6 +264,26 @@ pub struct SocketSummary {
     pub closed: BTreeMap<String, u64>,
     /// The tokens that have a connection, sorted by id. Connections without a token are not listed.
     pub tokens: Vec<SocketToken>,
+    /// Each connection, with the largest backlog first.
+    pub clients: Vec<SocketClient>,
+}
+
+/// One WebSocket connection, and how far its client is behind.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct SocketClient {
+    /// The workers or agents whose messages it receives.
+    pub workers: Vec<String>,
+    /// The id of its access token.
+    pub token: Option<String>,
+    /// The client's IP address and port. `null` on the Unix socket.
+    pub address: Option<String>,
+    /// The number of its subscriptions.
+    pub subscriptions: u64,
+    /// The events that the client has not acknowledged, plus the messages that wait behind them. The count of each
+    /// worker's messages stops at 1,000.
+    pub backlog: u64,
+    /// How long the client has had a backlog without acknowledging anything, in milliseconds.
+    pub stalled_ms: u64,
 }
 
 /// The WebSocket connections of one token.

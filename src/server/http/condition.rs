@@ -12,7 +12,7 @@ pub(crate) fn quoted(etag: &str) -> String {
     format!("\"{etag}\"")
 }
 
-/// Reads `If-Match` or `If-None-Match`. Drops weak tags from `If-Match`, because they never match.
+/// Reads `If-Match` or `If-None-Match`.
 pub(crate) fn of(headers: &HeaderMap, name: &HeaderName) -> Result<Option<IfMatch>, Problem> {
     let malformed = || {
         let detail = format!("the header {name} is malformed: send `*` or at most {TAGS_MAX} tags like \"abc\"");
@@ -30,10 +30,7 @@ pub(crate) fn of(headers: &HeaderMap, name: &HeaderName) -> Result<Option<IfMatc
     if tags.len() > TAGS_MAX {
         return Err(malformed());
     }
-    if name == header::IF_MATCH {
-        tags.retain(|(is_weak, _)| !is_weak);
-    }
-    Ok(Some(IfMatch::Tags(tags.into_iter().map(|(_, tag)| tag.to_owned()).collect())))
+    Ok(Some(IfMatch::Tags(tags)))
 }
 
 pub(crate) fn matches(condition: &IfMatch, etag: &str) -> bool {
@@ -61,18 +58,25 @@ pub(crate) fn of_write(headers: &HeaderMap) -> Result<(Option<IfMatch>, bool), P
 pub(crate) fn of_batch(text: &str) -> IfMatch {
     match text {
         "*" => IfMatch::Any,
-        text => IfMatch::Tags(vec![text.trim_matches('"').to_owned()]),
+        text => IfMatch::Tags(vec![version(text).to_owned()]),
     }
 }
 
-/// Adds the tags of a header to `tags`. Each tag comes with a flag that is true if the tag is weak.
-fn tags_of<'a>(text: &'a str, tags: &mut Vec<(bool, &'a str)>) -> Option<()> {
+/// Removes the quotes of a tag, and the marks of a proxy that has compressed the answer: nginx puts `W/` before the
+/// tag, and Apache and Caddy append the encoding. RFC 9110 lets no weak tag pass `If-Match`. But the node issues no
+/// weak tags, so such a tag still names exactly one version.
+pub(crate) fn version(tag: &str) -> &str {
+    let tag = tag.strip_prefix("W/").unwrap_or(tag).trim_matches('"');
+    ["-gzip", "-br", "-zstd"].into_iter().find_map(|encoding| tag.strip_suffix(encoding)).unwrap_or(tag)
+}
+
+/// Adds the tags of a header to `tags`.
+fn tags_of(text: &str, tags: &mut Vec<String>) -> Option<()> {
     let mut rest = text;
     loop {
         rest = rest.trim_start_matches([' ', '\t']);
-        let weak = rest.strip_prefix("W/");
-        let (tag, after) = weak.unwrap_or(rest).strip_prefix('"')?.split_once('"')?;
-        tags.push((weak.is_some(), tag));
+        let (tag, after) = rest.strip_prefix("W/").unwrap_or(rest).strip_prefix('"')?.split_once('"')?;
+        tags.push(version(tag).to_owned());
         rest = after.trim_start_matches([' ', '\t']);
         if rest.is_empty() {
             return Some(());
@@ -91,12 +95,13 @@ mod tests {
     }
 
     #[test]
-    fn lists_of_tags_are_read_and_a_weak_tag_never_matches_strongly() {
+    fn lists_of_tags_are_read_without_the_marks_of_proxies() {
         let text = "\"a\", W/\"b\" ,\"c,d\"";
         let tags = |tags: &[&str]| Ok(Some(IfMatch::Tags(tags.iter().copied().map(str::to_owned).collect())));
-        assert_eq!(parse(header::IF_MATCH, text), tags(&["a", "c,d"]));
+        assert_eq!(parse(header::IF_MATCH, text), tags(&["a", "b", "c,d"]));
         assert_eq!(parse(header::IF_NONE_MATCH, text), tags(&["a", "b", "c,d"]));
-        assert_eq!(parse(header::IF_MATCH, "W/\"b\""), tags(&[]), "it matches nothing");
+        assert_eq!(parse(header::IF_MATCH, "\"b-gzip\""), tags(&["b"]));
+        assert_eq!(Ok(Some(of_batch("W/\"b\""))), tags(&["b"]));
         assert_eq!(parse(header::IF_MATCH, "*"), Ok(Some(IfMatch::Any)));
     }
 

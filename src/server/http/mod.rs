@@ -7,6 +7,7 @@ pub(crate) mod connection;
 pub(crate) mod depth;
 pub(crate) mod front;
 pub(crate) mod gate;
+pub(crate) mod gzip;
 pub(crate) mod host;
 pub(crate) mod idempotency;
 pub(crate) mod openapi;

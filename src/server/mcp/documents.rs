@@ -14,6 +14,7 @@ use serde_json::{Map, Value, json};
 
 use super::call::{Call, Failure, document_path};
 use super::tool::{ToolResult, check_writable, page_len};
+use crate::http::condition;
 
 /// Reads a shared JSON document. `siblings` lists values that were written concurrently.
 #[derive(Deserialize, JsonSchema)]
@@ -32,7 +33,7 @@ pub(super) async fn read(call: Call, Read { document, at }: Read) -> ToolResult 
     document.coverage.iter().flat_map(|coverage| coverage.warnings()).for_each(|warning| call.warn(warning));
     let mut shown = shown(document);
     if let Some(etag) = &reply.etag {
-        shown["etag"] = json!(etag.trim_matches('"'));
+        shown["etag"] = json!(condition::version(etag));
     }
     Ok(shown.into())
 }

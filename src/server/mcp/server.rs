@@ -11,7 +11,7 @@ use rmcp::model::{
 };
 use rmcp::service::RequestContext;
 use rmcp::{ErrorData, RoleServer, ServerHandler};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::call::{Call, Failure, Gateway, Seen};
 use super::tool::{Answer, TOOLS, Tool, shown};
@@ -119,17 +119,18 @@ impl ServerHandler for Server {
         context: RequestContext<RoleServer>,
     ) -> Result<ReadResourceResponse, ErrorData> {
         let uri = request.uri;
+        let not_found = |message: String| ErrorData::resource_not_found(message, Some(json!({ "uri": uri })));
         let (tool, arguments) = match uri.strip_prefix(DOCUMENTS_URI).and_then(|name| decoded(name, false)) {
             Some(name) => ("read_document", Map::from_iter([("document".to_owned(), Value::String(name))])),
             None if uri == GRAPH_URI => ("read_graph", Map::new()),
             None => {
                 let message = format!("`{}` is not a resource: use {DOCUMENTS_URI}COLLECTION/ID", shown(&uri));
-                return Err(ErrorData::resource_not_found(message, None));
+                return Err(not_found(message));
             }
         };
         let (outcome, seen) = self.run(tool, arguments, &context).await?;
         let answer = outcome.map_err(|failure| match failure.is("not-found") {
-            true => ErrorData::resource_not_found(failure.message, None),
+            true => not_found(failure.message),
             false => ErrorData::internal_error(failure.message, None),
         })?;
         let mut result = ReadResourceResult::new(vec![ResourceContents::text(answer.text, uri).with_mime_type(JSON)]);

@@ -21,8 +21,8 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 
 use crate::http::connection::ANSWER_BYTES_PER_S;
 use crate::http::problem::{Kind, Problem};
-use crate::http::stream::Stream;
-use crate::http::wire;
+use crate::http::stream::{Stream, Transport};
+use crate::http::{gzip, wire};
 
 /// The largest frame of a client has a filter of 1 KiB, a prefix, a position and a clock.
 const MESSAGE_BYTES_MAX: usize = 8 << 10;
@@ -130,6 +130,13 @@ impl Link {
         Self { socket, timeout, paid_until: Instant::now() }
     }
 
+    pub fn peer_address(&self) -> Option<String> {
+        match &self.socket.get_ref().stream.transport {
+            Transport::Tcp(socket) => socket.peer_addr().ok().map(|address| address.to_string()),
+            Transport::Unix(_) => None,
+        }
+    }
+
     /// Waits for the next message. Nothing is lost if this future is dropped.
     pub async fn receive(&mut self) -> Result<Message, End> {
         Ok(self.socket.next().await.ok_or(End::Left)??)
@@ -148,14 +155,16 @@ impl Link {
     }
 
     pub async fn send(&mut self, frame: &ServerFrame) -> Result<(), End> {
-        self.send_text(wire::text(frame)).await
+        self.send_text(wire::text(frame), false).await
     }
 
-    pub async fn send_text(&mut self, text: String) -> Result<(), End> {
-        let mut rest = Bytes::from(text);
+    pub async fn send_text(&mut self, text: String, accepts_gzip: bool) -> Result<(), End> {
+        let (mut kind, mut rest) = match accepts_gzip && text.len() >= gzip::BYTES_MIN {
+            true => (Data::Binary, Box::pin(gzip::compress(text.into())).await.map_err(|_| End::Stopping)?),
+            false => (Data::Text, Bytes::from(text)),
+        };
         let limit = self.timeout + Duration::from_secs(rest.len() as u64 / ANSWER_BYTES_PER_S);
         let sending = async {
-            let mut kind = Data::Text;
             while !rest.is_empty() {
                 let fragment = rest.split_to(rest.len().min(FRAGMENT_BYTES));
                 self.socket.send(Message::Frame(Frame::message(fragment, OpCode::Data(kind), rest.is_empty()))).await?;

@@ -11,10 +11,14 @@
 //! | `subscription` | one task for each subscription: builds events, and begins again after a gap |
 //! | `feed` | the kinds of subscriptions, and their positions. Add a new kind here |
 //! | `watch` | the kind `watch`, and its replay |
+//! | `delta` | sends only the changed parts of large documents |
 //! | `memory` | limits the memory of unsent events |
 //! | `pace` | limits the rate of large initial states |
 //! | `sockets` | the state that all connections share, and its summary |
+//! | `backlog` | the row of one connection in the summary |
 
+mod backlog;
+mod delta;
 mod feed;
 mod link;
 mod memory;

@@ -12,6 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_tungstenite::tungstenite::Message;
 
+use super::backlog::Backlog;
 use super::link::{End, Link, error_frame};
 use super::memory::Memory;
 use super::subscription::{Outgoing, Subscriber, Subscription};
@@ -62,8 +63,9 @@ impl Drop for Running {
 impl Session {
     pub fn new(api: Arc<Api>, caller: Caller, link: Link, timeout: Duration) -> Self {
         let ((sender, outbox), memory) = (mpsc::channel(1), Memory::new(api.sockets.pools.clone()));
+        let backlog = Backlog { address: link.peer_address(), ..Backlog::default() }.into();
         Self {
-            subscriber: Arc::new(Subscriber { api, caller, memory, outbox: sender }),
+            subscriber: Arc::new(Subscriber { api, caller, memory, backlog, outbox: sender }),
             link,
             timeout,
             subscriptions: Vec::new(),
@@ -77,13 +79,14 @@ impl Session {
     }
 
     pub async fn serve(&mut self) {
+        let number = self.subscriber.api.sockets.on_open(&self.subscriber);
         let mut stopping = self.subscriber.api.stopping.clone();
         let end = tokio::select! {
             _ = stopping.wait_for(|stopping| *stopping) => End::Stopping,
             end = self.run() => end,
         };
         tracing::debug!(reason = end.name(), "a WebSocket was closed");
-        self.subscriber.api.sockets.on_close(end.name());
+        self.subscriber.api.sockets.on_close(number, end.name());
         self.subscriptions.clear();
         self.waiting = None;
         Box::pin(self.link.close(&end)).await;
@@ -99,6 +102,7 @@ impl Session {
             if let Err(end) = outcome {
                 return end;
             }
+            self.note_backlog();
             outcome = tokio::select! {
                 message = self.link.receive() => match message {
                     // The box keeps the state of this large future out of idle connections.
@@ -109,6 +113,14 @@ impl Session {
                 _ = look.tick() => self.look().await,
             };
         }
+    }
+
+    fn note_backlog(&self) {
+        let mut backlog = self.subscriber.backlog.lock();
+        backlog.inboxes.retain(|key, _| self.subscriptions.iter().any(|running| running.key == *key));
+        backlog.subscriptions = self.subscriptions.len();
+        backlog.unacknowledged = self.window.lens.len() + usize::from(self.waiting.is_some());
+        backlog.since = self.window.since;
     }
 
     async fn on_message(&mut self, message: Message) -> Result<(), End> {
@@ -197,7 +209,7 @@ impl Session {
                 self.subscriptions[index].pause = unsent.take_pause().map(|pause| (seq, pause));
                 self.window.push(text.len());
                 self.subscriber.api.sockets.events.fetch_add(1, Ordering::Relaxed);
-                self.link.send_text(text).await
+                self.link.send_text(text, unsent.gzip).await
             }
             Err(problem) => {
                 let sub = self.subscriptions.remove(index).sub.clone();
@@ -236,6 +248,8 @@ fn parse(text: &str) -> Result<ClientFrame, End> {
 #[derive(Default)]
 struct Window {
     acknowledged: u64,
+    /// The time since which the node waits for the next acknowledgement.
+    since: Option<Instant>,
     lens: VecDeque<usize>,
     bytes: usize,
 }
@@ -246,6 +260,7 @@ impl Window {
     }
 
     fn push(&mut self, len: usize) {
+        self.since.get_or_insert_with(Instant::now);
         self.lens.push_back(len);
         self.bytes += len;
     }
@@ -258,6 +273,9 @@ impl Window {
         let count = seq.saturating_sub(self.acknowledged);
         self.bytes -= self.lens.drain(..count as usize).sum::<usize>();
         self.acknowledged += count;
+        if count > 0 {
+            self.since = (!self.lens.is_empty()).then(Instant::now);
+        }
         Ok(())
     }
 }

@@ -1,8 +1,9 @@
 //! The state that all WebSockets of a node share: their limits, and the numbers for the summary and the metrics.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use folkmoot_contract::{SocketSummary, SocketToken};
 use folkmoot_node::Metric;
@@ -11,9 +12,12 @@ use folkmoot_node::runtime::alerts::limits::{Limit, Usage};
 use folkmoot_node::runtime::measurements::{counter, gauge, labelled};
 use parking_lot::Mutex;
 
+use super::backlog::describe;
+use super::delta::DeltaPool;
 use super::feed::Alerts;
 use super::memory::Pools;
 use super::pace::Pace;
+use super::subscription::Subscriber;
 use crate::http::permits::PermitPool;
 
 /// A subscription needs at least one of the node's watches.
@@ -31,11 +35,13 @@ pub(crate) struct Sockets {
     pub(super) watches: PermitPool,
     pub(super) filter_checks: PermitPool,
     pub(super) pools: Pools,
+    pub(super) deltas: DeltaPool,
     pub(super) pace: Pace,
     pub(super) alerts: Alerts,
     /// Each connection holds a clone while its next event waits for an acknowledgement.
     pub(super) waiting: Arc<()>,
     pub(super) events: AtomicU64,
+    open: Mutex<BTreeMap<u64, Weak<Subscriber>>>,
     closed: Mutex<BTreeMap<String, u64>>,
 }
 
@@ -47,26 +53,44 @@ impl Sockets {
             watches: PermitPool::new(SUBSCRIBED_WATCHES_MAX, "mailboxes and prefixes are watched"),
             filter_checks: PermitPool::new(FILTER_CHECKS_MAX, "new filters are being checked"),
             pools: Pools::new(),
+            deltas: DeltaPool::default(),
             pace: Pace::new(std::thread::available_parallelism().map_or(1, usize::from)),
             alerts: Alerts::default(),
             waiting: Arc::new(()),
             events: AtomicU64::new(0),
+            open: Mutex::default(),
             closed: Mutex::default(),
         }
     }
 
-    pub(super) fn on_close(&self, reason: &str) {
+    /// Returns the number of the connection, for [`Sockets::on_close`].
+    pub(super) fn on_open(&self, subscriber: &Arc<Subscriber>) -> u64 {
+        let mut open = self.open.lock();
+        let number = open.last_key_value().map_or(0, |(last, _)| last + 1);
+        open.insert(number, Arc::downgrade(subscriber));
+        number
+    }
+
+    pub(super) fn on_close(&self, number: u64, reason: &str) {
+        self.open.lock().remove(&number);
         *self.closed.lock().entry(reason.to_owned()).or_default() += 1;
     }
 
-    pub(super) fn summary(&self) -> SocketSummary {
+    pub(super) async fn summary(&self) -> SocketSummary {
+        let open: Vec<Arc<Subscriber>> = self.open.lock().values().filter_map(Weak::upgrade).collect();
+        let mut clients = Vec::with_capacity(open.len());
+        for subscriber in open {
+            clients.push(describe(&subscriber).await);
+            tokio::task::coop::consume_budget().await;
+        }
+        clients.sort_by_key(|client| Reverse(client.backlog));
         let subscriptions = self.subscriptions.by_token();
         let token = |(id, connections): (String, usize)| SocketToken {
             connections: connections as u64,
             subscriptions: subscriptions.get(&id).map_or(0, |count| *count as u64),
             id,
         };
-        SocketSummary { tokens: self.connections.by_token().into_iter().map(token).collect(), ..self.totals() }
+        SocketSummary { tokens: self.connections.by_token().into_iter().map(token).collect(), clients, ..self.totals() }
     }
 
     fn totals(&self) -> SocketSummary {
@@ -80,6 +104,7 @@ impl Sockets {
             events: self.events.load(Ordering::Relaxed),
             closed: self.closed.lock().clone(),
             tokens: Vec::new(),
+            clients: Vec::new(),
         }
     }
 
@@ -89,13 +114,14 @@ impl Sockets {
     }
 
     pub fn metrics(&self) -> Vec<Metric> {
-        let totals = self.totals();
+        let (totals, evictions) = (self.totals(), self.deltas.evictions.load(Ordering::Relaxed));
         let mut metrics = vec![
             gauge("folkmoot_ws_connections", "Open WebSockets", totals.connections as f64),
             gauge("folkmoot_ws_subscriptions", "Subscriptions of all WebSockets", totals.subscriptions as f64),
             gauge("folkmoot_ws_waiting", "WebSockets that wait for an acknowledgement", totals.waiting as f64),
             gauge("folkmoot_ws_reserved_bytes", "Memory of unsent events over 4 KiB", totals.reserved_bytes as f64),
             counter("folkmoot_ws_events", "Events sent over WebSockets", totals.events),
+            counter("folkmoot_ws_delta_evictions", "Documents that found no room for their next delta", evictions),
         ];
         metrics.extend(totals.closed.iter().map(|(reason, count)| {
             labelled(counter("folkmoot_ws_closed", "WebSockets that ended", *count), [("reason", reason.as_str())])

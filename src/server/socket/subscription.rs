@@ -9,9 +9,12 @@ use std::time::Duration;
 use folkmoot_contract::{EVENT_BYTES_MAX, ServerFrame, Subscribe, SubscriptionEvent, event_too_large};
 use folkmoot_node::SessionToken;
 use futures::StreamExt;
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 
+use super::backlog::Backlog;
+use super::delta::Deltas;
 use super::feed::{Events, Feed};
 use super::memory::{Memory, Reservation};
 use super::pace::StateEvents;
@@ -33,6 +36,7 @@ pub(super) struct Subscriber {
     pub api: Arc<Api>,
     pub caller: Caller,
     pub memory: Memory,
+    pub backlog: Mutex<Backlog>,
     pub outbox: mpsc::Sender<Box<Outgoing>>,
 }
 
@@ -47,6 +51,7 @@ pub(super) struct Outgoing {
 /// An event that has no sequence number yet. Its subscription builds the next event when this value is dropped.
 pub(super) struct Unsent {
     text: String,
+    pub gzip: bool,
     _memory: Reservation,
     done: Option<oneshot::Sender<()>>,
     is_of_inbox: bool,
@@ -77,6 +82,8 @@ pub(super) struct Subscription {
     /// The clock that the client subscribed with. It tells which writes are the client's own.
     clock: SessionToken,
     state_events: StateEvents,
+    deltas: Option<Deltas>,
+    gzip: bool,
     _watches: Vec<Permit>,
 }
 
@@ -95,8 +102,13 @@ impl Subscription {
             (0..feed.watches()).map(|_| api.sockets.watches.try_enter_as(token)).collect::<Result<_, _>>()?;
         let since = request.since.as_deref().filter(|since| !since.is_empty());
         let (position, events) = resume(&subscriber, &feed, since)?;
+        if let Feed::Messages(inbox) = &feed {
+            subscriber.backlog.lock().inboxes.insert(key, (inbox.clone(), position.clone()));
+        }
         let state_events = StateEvents::new(since.is_none());
-        Ok(Self { subscriber, key, sub: request.sub, feed, events, position, clock, state_events, _watches })
+        let deltas = request.deltas.then(|| Deltas::new(api.sockets.deltas.clone()));
+        let Subscribe { sub, gzip, .. } = request;
+        Ok(Self { subscriber, key, sub, feed, events, position, clock, state_events, deltas, gzip, _watches })
     }
 
     /// Runs until the subscription fails, and then tells the connection.
@@ -128,8 +140,12 @@ impl Subscription {
             return Ok(Some(reserved));
         };
         let ((done, is_done), is_of_inbox) = (oneshot::channel(), matches!(self.feed, Feed::Messages(_)));
+        if let Some((_, reached)) = self.subscriber.backlog.lock().inboxes.get_mut(&self.key) {
+            reached.clone_from(&position);
+        }
         self.position = position;
-        self.hand_over(Ok(Unsent { text, _memory, done: Some(done), is_of_inbox })).await;
+        self.deltas.iter_mut().for_each(Deltas::on_sent);
+        self.hand_over(Ok(Unsent { text, gzip: self.gzip, _memory, done: Some(done), is_of_inbox })).await;
         let _ = is_done.await;
         self.subscriber.api.sockets.pace.wait(&self.state_events).await;
         Ok(None)
@@ -137,7 +153,7 @@ impl Subscription {
 
     /// Returns the position and the text of the next event.
     async fn next(&mut self) -> Result<(String, String), Problem> {
-        let event = loop {
+        let mut event = loop {
             match self.events.next().await {
                 Some(Ok(event)) => break event,
                 Some(Err(problem)) if self.feed.restarts_after(&problem) => {
@@ -156,7 +172,8 @@ impl Subscription {
         clock.merge(&node.token());
         node.compact(&mut clock);
         let (clock, clock_dropped) = (clock.to_string(), clock.dropped().map(|dropped| dropped.to_string()));
-        let frame = ServerFrame::Event { seq: 0, sub: self.sub.clone(), clock, clock_dropped, event: Box::new(event) };
+        let (sub, delta) = (self.sub.clone(), self.deltas.as_mut().and_then(|deltas| deltas.encode(&mut event)));
+        let frame = ServerFrame::Event { seq: 0, sub, clock, clock_dropped, delta, event: Box::new(event) };
         let mut text = wire::text(&frame);
         // Leave room for the digits of `seq`, and no more.
         let len = text.len() + 20;
