@@ -25,7 +25,7 @@ const verbs = {
   put: ({ name, fields, priority }) => client.put(name, fields, { priority }),
   patch: ({ name, patch, upsert, if_match }) => client.patch(name, patch, { upsert, ifMatch: if_match }),
   delete: ({ name }) => client.delete(name),
-  get: ({ name }) => client.get(name),
+  get: ({ name, at }) => client.get(name, { at }),
   write: ({ method, path, body }) => client.write(method, path, { body }),
   request: ({ method, path }) => client.request(method, path),
   queued: () => client.queued,
@@ -45,6 +45,13 @@ const verbs = {
   acknowledge: ({ name, position }) => client.inbox(name).acknowledge(position),
   async receive({ n, name, groups, since }) {
     for await (const item of client.inbox(name, { groups }).subscribe({ since })) say(n, item);
+  },
+  async call({ part, method, arguments: given, options }) {
+    const result = client[part][method](...given, ...(Object.keys(options).length ? [options] : []));
+    if (result instanceof Promise) return result;
+    const items = [];
+    for await (const item of result) items.push(item);
+    return items;
   },
   push: ({ queue, payload }) => client.queue(queue).push(payload, { maxAttempts: 2, backoffMs: 1 }),
   work({ n, queue, lease_ms }) {

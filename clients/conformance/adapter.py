@@ -1,13 +1,14 @@
-"""The adapter of the Python client. driver.py describes the protocol."""
+"""The adapter of the asynchronous Python client. driver.py describes the protocol."""
 
 import asyncio
 import json
 import logging
 import sys
+import threading
 from collections.abc import Awaitable
 from typing import Any
 
-import folkmoot_client as fm
+import folkmoot as fm
 
 ERRORS: dict[type, str] = {
     fm.Unavailable: "unavailable",
@@ -15,32 +16,44 @@ ERRORS: dict[type, str] = {
     fm.OutcomeUnknown: "outcome-unknown",
     fm.QueueFull: "queue-full",
 }
-client: fm.Client
+client: fm.AsyncClient
+printing = threading.Lock()
+logging.getLogger("folkmoot").setLevel(logging.ERROR)
 
 
 def say(n: int, **message: Any) -> None:
-    print(json.dumps({"n": n, **message}), flush=True)
+    with printing:
+        print(json.dumps({"n": n, **message}), flush=True)
 
 
-async def subscribe(n: int, prefix: str, where: str | None) -> None:
-    async for change in client.subscribe(prefix, where):
-        match change:
-            case fm.Enter(document) | fm.Update(document):
-                say(n, event=type(change).__name__.lower(), id=document.id, fields=document.fields)
-            case fm.Leave(id):
-                say(n, event="leave", id=id)
-            case fm.Synced():
-                say(n, event="synced")
+def say_change(n: int, change: fm.Change) -> None:
+    match change:
+        case fm.Enter(document) | fm.Update(document):
+            say(n, event=type(change).__name__.lower(), id=document.id, fields=document.fields)
+        case fm.Leave(id):
+            say(n, event="leave", id=id)
+        case fm.Synced():
+            say(n, event="synced")
 
 
-async def receive(n: int, name: str, groups: list[str], since: str | None) -> None:
-    async for item in client.inbox(name, groups=groups).subscribe(since=since):
-        fields = {name.rstrip("_"): value for name, value in vars(item).items()}
-        say(n, event=type(item).__name__.lower(), **fields)
+def say_item(n: int, item: fm.Message | fm.Dropped) -> None:
+    say(n, event=type(item).__name__.lower(), **{name.rstrip("_"): value for name, value in vars(item).items()})
+
+
+def failure(error: Exception) -> dict[str, str]:
+    if isinstance(error, fm.Refused):
+        return {"error": "refused", "code": error.code, "detail": error.detail}
+    return {"error": ERRORS.get(type(error), repr(error)), "detail": str(error)}
+
+
+def options_of(args: dict[str, Any]) -> dict[str, Any]:
+    backoff = fm.Backoff(first=args.pop("first_ms") / 1000, max=args.pop("max_ms") / 1000)
+    waits = {name: args.pop(f"{name}_ms") / 1000 for name in ("failover_wait", "timeout")}
+    return {**args, **waits, "backoff": backoff}
 
 
 def work(n: int, queue: str, lease_ms: int) -> Awaitable[None]:
-    async def handle(task: fm.Task) -> str:
+    async def handle(task: fm.AsyncTask) -> str:
         await task.progress(task.attempt)
         if task.payload == "raise":
             raise RuntimeError("raised")
@@ -58,9 +71,7 @@ async def run(n: int, do: str, **args: Any) -> Any:
     global client
     match do:
         case "open":
-            backoff = fm.Backoff(first=args.pop("first_ms") / 1000, max=args.pop("max_ms") / 1000)
-            waits = {name: args.pop(f"{name}_ms") / 1000 for name in ("failover_wait", "timeout")}
-            client = fm.Client(**args, **waits, backoff=backoff)
+            client = fm.AsyncClient(**options_of(args))
         case "put" | "patch" | "delete" | "write" | "request" | "flush" | "close":
             await getattr(client, do)(**args)
         case "get":
@@ -71,34 +82,37 @@ async def run(n: int, do: str, **args: Any) -> Any:
         case "queued":
             return client.queued
         case "subscribe":
-            await subscribe(n, **args)
+            async for change in client.subscribe(**args):
+                say_change(n, change)
         case "send":
             await client.send(args["to"], args["body"], from_=args["sender"], priority=args["priority"])
         case "acknowledge":
             await client.inbox(args["name"]).acknowledge(args["position"])
         case "receive":
-            await receive(n, **args)
+            async for item in client.inbox(args["name"], groups=args["groups"]).subscribe(since=args["since"]):
+                say_item(n, item)
         case "push":
             return await client.queue(args["queue"]).push(args["payload"], max_attempts=2, backoff=0.001)
         case "work":
             await work(n, **args)
+        case "call":
+            result = getattr(getattr(client, args["part"]), args["method"])(*args["arguments"], **args["options"])
+            return await result if isinstance(result, Awaitable) else [item async for item in result]
 
 
 async def answer(command: dict[str, Any]) -> None:
     try:
         say(command["n"], ok=await run(**command))
-    except fm.Refused as error:
-        say(command["n"], error="refused", code=error.code, detail=error.detail)
     except Exception as error:
-        say(command["n"], error=ERRORS.get(type(error), repr(error)), detail=str(error))
+        say(command["n"], **failure(error))
 
 
 async def main() -> None:
-    logging.getLogger("folkmoot_client").setLevel(logging.ERROR)
     running = set()
     while line := await asyncio.to_thread(sys.stdin.readline):
         running.add(task := asyncio.create_task(answer(json.loads(line))))
         task.add_done_callback(running.discard)
 
 
-asyncio.run(main())
+if __name__ == "__main__":
+    asyncio.run(main())

@@ -64,6 +64,11 @@ class Driver:
         assert "ok" in result, f"{self.name}: {do} {args} failed: {result}"
         return result["ok"]
 
+    async def call(self, name: str, *arguments: Any, **options: Any) -> Any:
+        """Calls a method such as `history.versions`. The sessions of the Rust client have no such methods."""
+        part, method = name.split(".")
+        return await self.ok("call", part=part, method=method, arguments=arguments, options=options)
+
     async def fails(self, error: str, do: str, **args: Any) -> Message:
         result = await self.result(self.send(do, **args))
         expect(result.get("code", result.get("error")), error, f"{self.name}: the error in {result}")

@@ -8,7 +8,7 @@ from typing import Any
 from cluster import ENVIRONMENT, LIMIT, Cluster, expect, until
 from tools import HERE, Adapter
 
-PAGES = ("data/clients", "fleet/messages", "data/nearest", "fleet/cache")
+PAGES = ("data/clients", "data/python", "fleet/messages", "data/nearest", "fleet/cache")
 
 
 async def check(cluster: Cluster, adapters: dict[str, Adapter]) -> None:
@@ -27,6 +27,8 @@ async def check(cluster: Cluster, adapters: dict[str, Adapter]) -> None:
             await _finishes(await _start(cluster, adapters[client], f"locked.{suffix}"), "saved under the token")
     if "python" in adapters:
         await _finishes(await _start(cluster, adapters["python"], "threaded.py"), "copied b.db")
+        await _finishes(await _start(cluster, adapters["python"], "past.py"), "'goal': 'rest'")
+        await _finishes(await _start(cluster, adapters["python"], "agents.py"), "'text': 'hello'")
         worker = await _start(cluster, adapters["python"], "worker.py")
         try:
             await _completes_a_task(cluster)
@@ -51,8 +53,8 @@ async def _start(cluster: Cluster, adapter: Adapter, name: str) -> asyncio.subpr
     # Node finds the package only beside the adapter.
     file = (Path(script).parent if program == "node" else cluster.directory) / name
     file.write_text(code.replace("http://127.0.0.1:7117", cluster.nodes[0].url), encoding="utf-8")
-    pipe = asyncio.subprocess.PIPE
-    return await asyncio.create_subprocess_exec(program, file, stdout=pipe, env=ENVIRONMENT | variables)
+    pipe, variables = asyncio.subprocess.PIPE, ENVIRONMENT | variables | {"FOLKMOOT_PROGRAM": cluster.program}
+    return await asyncio.create_subprocess_exec(program, file, stdout=pipe, env=variables, cwd=cluster.directory)
 
 
 async def _finishes(process: asyncio.subprocess.Process, words: str) -> None:

@@ -34,6 +34,8 @@ class Network:
         self.writes: deque[tuple[float, int, str]] = deque(maxlen=1000)
         # The nodes at which the client has opened a WebSocket.
         self.streams: set[int] = set()
+        # The bytes that the client has got over WebSockets, and its latest other requests.
+        self.stream_bytes, self.requests = 0, deque[bytes](maxlen=100)
 
     async def up(self, *nodes: int) -> None:
         """Accepts connections to these nodes, or to all."""
@@ -106,6 +108,8 @@ class _Connection:
             if data.startswith(b"GET /v1/ws"):
                 self.is_stream = True
                 self.network.streams.add(self.node)
+            if not self.is_stream:
+                self.network.requests.append(data)
             if data.startswith((b"PUT /", b"PATCH /", b"POST /", b"DELETE /")):
                 self.network.writes.append((time.monotonic(), self.node, data.split(b" HTTP/")[0].decode()))
                 self._trap = self.network.traps.popleft() if self.network.traps else None
@@ -139,6 +143,7 @@ class _Connection:
                     self._spring()
                     break
                 if not self.is_mute and not self.client.is_closing():
+                    self.network.stream_bytes += len(data) * self.is_stream
                     self.client.write(data)
         if not self.is_mute:
             self.client.close()

@@ -1,6 +1,6 @@
 """Checks the clients against three real nodes: first in fixed scenes, and then under random faults.
 
-`just clients` runs this script for all three clients. It needs the packages that `.ci/install python npm` installs.
+`just clients` runs this script for all clients. It needs the packages that `.ci/install python npm` installs.
 """
 
 import argparse
@@ -28,7 +28,7 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("program", help="the path of the program `folkmoot`")
     parser.add_argument("--faults", type=int, default=len(DECK), help="the number of random faults")
     parser.add_argument("--seed", type=int, default=1, help="chooses the faults")
-    parser.add_argument("--clients", default="python,typescript", help="the clients to check, besides Rust")
+    parser.add_argument("--clients", default="python,blocking,typescript", help="the clients to check, besides Rust")
     parser.add_argument("--rust", metavar="COMMAND", help="the command of the Rust adapter")
     return parser.parse_args()
 
@@ -58,6 +58,7 @@ async def check(args: argparse.Namespace, directory: Path, cleanup: AsyncExitSta
             await scene(cluster, client)
 
     await asyncio.gather(manual.check(cluster, found), *map(play, clients))
+    await scenes.conflicts(cluster, [client for client in clients if client.name != "rust"])
     await scenes.lagging_node(cluster, clients)
     await scenes.lost_node(cluster, clients)
     await scenes.frozen_node(cluster, clients)

@@ -1,6 +1,11 @@
 """Fixed scenes. Each checks one promise of docs/data/clients.md, with each client."""
 
 import asyncio
+import base64
+import json
+import random
+import re
+import zlib
 from typing import Any
 
 from cluster import LIMIT, Cluster, expect, until
@@ -57,6 +62,102 @@ async def tokens_and_tls(cluster: Cluster, client: Driver) -> None:
     await client.fails("untrusted", "subscribe", prefix=collection, where=None)
 
 
+async def addresses(cluster: Cluster, client: Driver) -> None:
+    """The Unix socket, and a client string. The string's CA is the only one that the client accepts."""
+
+    async def works(collection: str) -> None:
+        view = View(client, collection)
+        await client.ok("put", name=f"{collection}/a", fields={"version": 1})
+        await view.reaches({"a": {"version": 1}})
+
+    await client.open(nodes=[f"unix:{cluster.directory}/oak/api.sock"])
+    await works(f"unix-{client.name}")
+    await client.ok("close")
+    if client.name == "rust":
+        return
+    string = await cluster.command("token", "create", f"string-{client.name}", "--role=write")
+    own, foreign = (with_address(string, url.replace("http:", "https:")) for url in client.network.urls[:2])
+    for number, nodes in enumerate([string, own]):
+        await client.open(nodes=nodes)
+        await works(f"string-{client.name}-{number}")
+        await client.fails("forbidden", "request", method="GET", path="/v1/tokens")
+        await client.ok("close")
+    await client.open(nodes=foreign)
+    await client.fails("untrusted", "put", name="other/a", fields={})
+    await client.fails("untrusted", "subscribe", prefix="other", where=None)
+
+
+def with_address(string: str, url: str) -> str:
+    data = base64.urlsafe_b64decode(string[4:] + "==")
+    data = data[: data.index(b"\n", 33) + 1] + url.encode()
+    return "fmc1" + base64.urlsafe_b64encode(data + zlib.crc32(data).to_bytes(4, "little")).decode().rstrip("=")
+
+
+async def thin_link(cluster: Cluster, client: Driver) -> None:
+    """Small edits of a large document take a tenth of its size. The client rebuilds each version."""
+    collection, rng = f"thin-{client.name}", random.Random(1)
+    text, entries = "".join(rng.choices('abcdefgh"ü𝄞', k=8_000)), [rng.randbytes(20).hex() for _ in range(330)]
+    fields: dict[str, Any] = {"text": text, "entries": entries, "version": 1}
+    await client.open(nodes=client.network.urls[:1])
+    view, sizes = View(client, collection), []
+    edits: list[Any] = [{}, {"owner": "ada"}, {"text": f"{text[:3_000]}é{text[3_000:]}"}, {"entries": entries[1:]}, {}]
+    for edit in edits:
+        fields, before = {**fields, **edit, "version": fields["version"] + 1}, client.network.stream_bytes
+        await client.ok("put", name=f"{collection}/a", fields=fields)
+        await view.reaches({"a": fields})
+        sizes.append(client.network.stream_bytes - before)
+    whole = len(json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode())
+    print(f"{client.name}: the events of a document of {whole} bytes took {sizes} bytes")
+    assert sizes[0] < whole * 0.7 and max(sizes[1:]) < whole * 0.1
+    # A new connection has no earlier version.
+    client.network.cut()
+    await client.ok("patch", name=f"{collection}/a", patch={"version": 9})
+    await view.reaches({"a": {**fields, "version": 9}})
+    await client.ok("close")
+
+
+async def history_and_knowledge(cluster: Cluster, client: Driver) -> None:
+    if client.name == "rust":
+        return
+    await client.open(nodes=client.network.urls[:1])
+    name = f"past/{client.name}"
+    first = (await cluster.nodes[0].ask("PUT", f"/v1/docs/{name}", {"n": 1}))["dot"]
+    await client.ok("put", name=name, fields={"n": 2})
+    expect([it["fields"]["n"] for it in await client.call("history.versions", name)], [2, 1], client.name)
+    expect((await client.ok("get", name=name, at=first))["fields"], {"n": 1}, client.name)
+    expect([it["change"] for it in await client.call("history.diff", name, first)], ["changed"], client.name)
+    await client.call("history.restore", name, first, force=True)
+    expect((await client.ok("get", name=name))["fields"], {"n": 1}, client.name)
+
+    added = await client.call("knowledge.add", client.name, "the disk of ash is full", source="ada")
+    expect([it["id"] for it in await client.call("knowledge.find", type=client.name)], [added["id"]], client.name)
+    similar = await client.call("knowledge.similar", client.name, "The disk of ash is full.")
+    expect([it["class"] for it in similar["findings"]], ["duplicate"], client.name)
+
+
+async def conflicts(cluster: Cluster, clients: list[Driver]) -> None:
+    await cluster.isolate(cluster.nodes[0])
+    for client in clients:
+        for node, owner in zip(cluster.nodes, ["ada", "bob"]):
+            await node.ask("PUT", f"/v1/docs/owned-{client.name}/a", {"owner": owner})
+    await cluster.heal()
+    await cluster.share(cluster.nodes[1], cluster.nodes[0])
+    for client in clients:
+        collection = f"owned-{client.name}"
+
+        async def fields() -> list[str]:
+            return [it["field"] for it in await client.call("conflicts.find", collection=collection)]
+
+        await client.open(nodes=client.network.urls[:1])
+        await until(f"{client.name}: the conflicts", fields, ["owner"])
+        [found] = await client.call("conflicts.find", collection=collection)
+        older = (await client.call("conflicts.get", found["id"]))["siblings"][-1]
+        await client.call("conflicts.resolve", found["id"], choose=older["dot"])
+        expect(await cluster.nodes[0].documents(collection), {"a": {"owner": older["value"]}}, client.name)
+        await client.call("conflicts.reopen", found["id"])
+        await until(f"{client.name}: the reopened conflict", fields, ["owner"])
+
+
 async def offline(cluster: Cluster, client: Driver) -> None:
     """The queue keeps its bounds and its order. The client fails over to the only node that returns."""
     collection = f"offline-{client.name}"
@@ -83,7 +184,7 @@ async def priorities(cluster: Cluster, client: Driver) -> None:
     """Urgent writes go first, and displace low ones. The writes of one document keep their order."""
     collection = f"priorities-{client.name}"
     client.network.down(0, 1, 2)
-    client.network.writes.clear()
+    client.network.requests.clear()
     await client.open(queue_max=6)
     queued = zip("abcdebf", ["low", "low", "low", "normal", "high", "high", "urgent"])
     sent = [
@@ -94,7 +195,9 @@ async def priorities(cluster: Cluster, client: Driver) -> None:
     await client.fails("queue-full", "put", name=f"{collection}/g", fields={}, priority="low")
     await client.network.up()
     await client.ok("flush")
-    expect("".join(line[-1] for _, _, line in client.network.writes), "febbda", f"{client.name}: the order")
+    # A name is in the path of a request, or in the body of a batch.
+    order = re.findall(rf'{collection}(?:/|","id":")(\w)'.encode(), b"".join(client.network.requests))
+    expect(b"".join(order), b"febbda", f"{client.name}: the order")
     expect(["ok" in await client.result(write) for write in sent], [True] * 6, client.name)
     expect((await client.ok("get", name=f"{collection}/b"))["fields"], {"version": 5}, client.name)
 
@@ -275,9 +378,9 @@ async def frozen_node(cluster: Cluster, clients: list[Driver]) -> None:
     async def lose_request(client: Driver) -> list[asyncio.Future[Any]]:
         await client.open(**options)
         trap = client.network.trap("request", goes_down=True)
-        results = [increment(client, "sent"), increment(client, "queued")]
+        sent = increment(client, "sent")
         await until(f"{client.name} sends a write", lambda: trap.has_sprung)
-        return results
+        return [sent, increment(client, "queued")]
 
     async def move(client: Driver, results: list[asyncio.Future[Any]]) -> None:
         await client.network.up()
@@ -322,3 +425,4 @@ async def forgotten_client(cluster: Cluster, clients: list[Driver]) -> None:
 
 
 OF_ONE_CLIENT = [documents, tokens_and_tls, offline, priorities, backoff, proxy, resume, messages, worker]
+OF_ONE_CLIENT += [addresses, thin_link, history_and_knowledge]

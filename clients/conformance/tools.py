@@ -19,6 +19,11 @@ def python(scratch: Path) -> Adapter:
     return [sys.executable, str(HERE / "adapter.py")], {"PYTHONPATH": paths}
 
 
+def blocking(scratch: Path) -> Adapter:
+    """The blocking form of the Python client."""
+    return [sys.executable, str(HERE / "adapter_blocking.py")], {"PYTHONPATH": str(HERE.parent / "python")}
+
+
 def typescript(scratch: Path) -> Adapter:
     """Builds a copy of the package. The build also checks the types, and runs the unit tests."""
     source, built = HERE.parent / "typescript", scratch / "typescript"

@@ -3,9 +3,13 @@
 import json
 import os
 import subprocess
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
+
+from folkmoot.nodes import Answer, Nodes, Request
 
 
 @pytest.fixture(scope="session")
@@ -19,3 +23,23 @@ def nodes() -> Iterator[list[str]]:
         finally:
             cluster.terminate()
             cluster.communicate()
+
+
+@pytest.fixture
+def requests(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The path of each request that a client sends."""
+    paths, send = list[str](), Nodes.send
+
+    async def noting(nodes: Nodes, node: int, request: Request, *arguments: Any, **options: Any) -> Answer:
+        paths.append(request.path)
+        return await send(nodes, node, request, *arguments, **options)
+
+    monkeypatch.setattr(Nodes, "send", noting)
+    return paths
+
+
+def until(holds: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 60
+    while not holds():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)

@@ -15,7 +15,7 @@ from langgraph.store.base import BaseStore, GetOp, IndexConfig, InvalidNamespace
 from langgraph.store.base import Op, PutOp, Result, SearchOp
 from langgraph.store.memory import InMemoryStore
 
-from folkmoot_client.langgraph import FolkmootStore
+from folkmoot.langgraph import FolkmootStore
 
 WORDS = ["cat", "dog", "fish", "bird"]
 NOTES = ("notes",)

@@ -6,9 +6,9 @@ from functools import partial
 
 import pytest
 
-from folkmoot_client import Client, Refused
-from folkmoot_client.cache import LEASE, Cache
-from folkmoot_client.nodes import Answer, Nodes, Request
+from folkmoot import AsyncClient, Refused
+from folkmoot.cache import LEASE, AsyncCache
+from folkmoot.nodes import Answer, Nodes, Request
 
 
 async def own() -> str:
@@ -26,7 +26,7 @@ def test_one_caller_computes_and_another_takes_over_after_a_failure(nodes: list[
         return runs
 
     async def main() -> None:
-        async with Client(nodes) as client, asyncio.timeout(LEASE - 1):
+        async with AsyncClient(nodes) as client, asyncio.timeout(LEASE - 1):
             cache = client.cache("search")
             calls = [cache.get_or_compute("k", compute, tags=["web"], ttl=60) for _ in range(8)]
             results = await asyncio.gather(*calls, return_exceptions=True)
@@ -47,7 +47,7 @@ def test_waiting_lookups_leave_connections_for_other_requests(nodes: list[str], 
     computed: list[str] = []
 
     async def main() -> None:
-        async with Client(nodes) as client, asyncio.timeout(LEASE - 1):
+        async with AsyncClient(nodes) as client, asyncio.timeout(LEASE - 1):
             cache, may_finish = client.cache("crowded"), asyncio.Event()
 
             async def compute(key: str) -> str:
@@ -68,7 +68,7 @@ def test_waiting_lookups_leave_connections_for_other_requests(nodes: list[str], 
 
 def test_a_missing_key_does_not_invalidate_the_whole_tool(nodes: list[str]) -> None:
     async def main() -> None:
-        async with Client(nodes) as client:
+        async with AsyncClient(nodes) as client:
             cache = client.cache("invalidated")
             for key in "abc":
                 await cache.put(key, 1)
@@ -81,7 +81,7 @@ def test_a_missing_key_does_not_invalidate_the_whole_tool(nodes: list[str]) -> N
 
 def test_a_computation_that_needs_its_own_key_does_not_wait_forever(nodes: list[str]) -> None:
     async def main() -> None:
-        async with Client(nodes) as client, asyncio.timeout(LEASE - 1):
+        async with AsyncClient(nodes) as client, asyncio.timeout(LEASE - 1):
             cache = client.cache("nested")
             inner = partial(cache.get_or_compute, "k", own, wait=0.05)
             assert await cache.get_or_compute("k", inner) == "own"
@@ -92,7 +92,7 @@ def test_a_computation_that_needs_its_own_key_does_not_wait_forever(nodes: list[
 def test_a_caller_pauses_and_asks_again_if_the_node_has_no_room(monkeypatch: pytest.MonkeyPatch) -> None:
     lookups = 0
 
-    async def look_up(cache: Cache, key: str, wait: float) -> dict[str, str]:
+    async def look_up(cache: AsyncCache, key: str, wait: float) -> dict[str, str]:
         nonlocal lookups
         lookups += 1
         if lookups == 2:
@@ -100,17 +100,17 @@ def test_a_caller_pauses_and_asks_again_if_the_node_has_no_room(monkeypatch: pyt
         return {"state": "busy"}
 
     async def main() -> None:
-        async with Client("http://127.0.0.1:1") as client:
+        async with AsyncClient("http://127.0.0.1:1") as client:
             assert await client.cache("full").get_or_compute("k", own, wait=0.3) == "own"
 
-    monkeypatch.setattr(Cache, "_look_up", look_up)
+    monkeypatch.setattr(AsyncCache, "_look_up", look_up)
     asyncio.run(main())
     assert lookups <= 4
 
 
 def test_the_wait_ends_behind_a_caller_that_waits_longer(nodes: list[str]) -> None:
     async def main() -> None:
-        async with Client(nodes) as client, asyncio.timeout(LEASE - 1):
+        async with AsyncClient(nodes) as client, asyncio.timeout(LEASE - 1):
             cache = client.cache("queued")
 
             async def compute() -> str:
@@ -136,7 +136,7 @@ def test_a_caller_stays_at_a_node_that_has_no_room(monkeypatch: pytest.MonkeyPat
         return Answer({"state": "busy"}, {})
 
     async def main() -> None:
-        async with Client(["http://127.0.0.1:1", "http://127.0.0.1:2"]) as client:
+        async with AsyncClient(["http://127.0.0.1:1", "http://127.0.0.1:2"]) as client:
             await client.cache("full").get_or_compute("k", own, wait=0.1)
 
     monkeypatch.setattr(Nodes, "send", send)
@@ -153,7 +153,7 @@ def test_all_callers_compute_at_once_if_the_node_has_no_lease_left(monkeypatch: 
         return Answer({"state": next(states, "full")}, {})
 
     async def main() -> None:
-        async with Client("http://127.0.0.1:1") as client, asyncio.timeout(LEASE - 1):
+        async with AsyncClient("http://127.0.0.1:1") as client, asyncio.timeout(LEASE - 1):
             together = asyncio.Barrier(3)
             calls = [client.cache("full").get_or_compute("k", together.wait) for _ in range(3)]
             assert sorted(await asyncio.gather(*calls)) == [0, 1, 2]

@@ -7,8 +7,8 @@ from typing import Any
 import httpx
 import pytest
 
-from folkmoot_client import Client
-from folkmoot_client.connections import RUNNING_MAX
+from folkmoot import AsyncClient
+from folkmoot.connections import RUNNING_MAX
 
 
 def test_concurrent_requests_never_share_a_pool(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -26,7 +26,7 @@ def test_concurrent_requests_never_share_a_pool(monkeypatch: pytest.MonkeyPatch)
         return httpx.Response(200, json={})
 
     async def main() -> None:
-        async with Client("http://127.0.0.1:1") as client, asyncio.timeout(20):
+        async with AsyncClient("http://127.0.0.1:1") as client, asyncio.timeout(20):
             await asyncio.gather(*(client.request("GET", "/healthz") for _ in range(3 * RUNNING_MAX)))
 
     monkeypatch.setattr(httpx.AsyncClient, "request", request)

@@ -1,21 +1,22 @@
 """The abilities that `InMemoryStore` lacks: expiry, several nodes, and errors for values that are not JSON."""
 
 import asyncio
-import os
+import multiprocessing
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 import httpx
 import pytest
+from conftest import until
 from langgraph.store.base import IndexConfig, PutOp, TTLConfig
 from test_any_store import NOTES, embed, keys, read
 
-from folkmoot_client import Client, Refused, Unavailable
-from folkmoot_client.langgraph import FolkmootStore
-from folkmoot_client.langgraph.items import Items
+from folkmoot import AsyncClient, Refused, Unavailable
+from folkmoot.langgraph import FolkmootStore
+from folkmoot.langgraph.items import Items
 
 INDEX: IndexConfig = {"dims": 4, "embed": embed, "fields": ["text"]}
 
@@ -27,13 +28,6 @@ def collection() -> str:
 
 def ask(method: str, url: str, body: Any = None) -> Any:
     return httpx.request(method, url, json=body, trust_env=False, verify=False).raise_for_status().json()
-
-
-def until(holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 60
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 @contextmanager
@@ -115,7 +109,7 @@ def test_a_sweep_keeps_an_item_that_is_replaced_meanwhile(
     nodes: list[str], collection: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def sweep(store: FolkmootStore) -> int:
-        async with Client(nodes) as client:
+        async with AsyncClient(nodes) as client:
             send = client.request
 
             async def send_and_replace(method: str, *arguments: Any, **options: Any) -> Any:
@@ -140,11 +134,41 @@ def test_a_query_refuses_to_cut_its_result(nodes: list[str], collection: str) ->
             store.search(NOTES, query="cat", offset=999, limit=2)
 
 
-def test_a_child_process_gets_an_error(nodes: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    with FolkmootStore(nodes) as store, monkeypatch.context() as child:
-        child.setattr(os, "getpid", lambda: 0)
-        with pytest.raises(RuntimeError, match="after a fork"):
-            store.get(NOTES, "k")
+def test_a_forked_child_can_use_the_store(nodes: list[str], collection: str) -> None:
+    with FolkmootStore(nodes[0], collection=collection) as store:
+        store.put(NOTES, "parent", {})
+        (child := multiprocessing.get_context("fork").Process(target=store.put, args=(NOTES, "child", {}))).start()
+        until(lambda: child.exitcode == 0)
+        assert keys(store.search(NOTES)) == ["child", "parent"]
+
+
+def test_a_name_with_dots_filters_a_nested_field(nodes: list[str], collection: str) -> None:
+    values: dict[str, Any] = {"a": {"by": {"age": 36}}, "b": {"by": {"age": 20}}, "c": {"by.age": 36}, "d": {"by": 1}}
+    with FolkmootStore(nodes, collection=collection) as store:
+        store.batch([PutOp(NOTES, key, value) for key, value in values.items()])
+        for wanted, found in [(36, "ac"), ({"$gt": 1, "$lt": 30}, "b"), ({"$ne": 36}, "bd"), (None, "d")]:
+            assert keys(store.search(NOTES, filter={"by.age": wanted})) == list(found)
+
+
+def test_gathered_calls_travel_together_and_fail_alone(nodes: list[str], collection: str, requests: list[str]) -> None:
+    embedded: list[int] = []
+
+    def counting(texts: Any) -> Any:
+        embedded.append(len(texts))
+        return embed(texts)
+
+    async def main(store: FolkmootStore) -> None:
+        wrong = {7: object(), 150: 3**50}
+        puts = (store.aput(NOTES, str(n), {"text": f"cat {n}", "n": wrong.get(n, n)}) for n in range(300))
+        errors = await asyncio.gather(*puts, return_exceptions=True)
+        assert {n: type(error) for n, error in enumerate(errors) if error} == {7: TypeError, 150: Refused}
+        asked = [n for n in range(320) if n % 4]
+        items = await asyncio.gather(*(store.aget(NOTES, str(n)) for n in asked))
+        assert [it and it.value["n"] for it in items] == [None if n in wrong or n >= 300 else n for n in asked]
+
+    with FolkmootStore(nodes[0], collection=collection, index={**INDEX, "embed": counting}) as store:
+        asyncio.run(main(store))
+    assert embedded == [300] and len(requests) < 50
 
 
 def test_a_wrong_put_writes_nothing_of_its_batch(nodes: list[str], collection: str) -> None:

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from folkmoot_client import Client, LeaseEnded, LockLost, check_lease, leases
-from folkmoot_client.nodes import Answer, Nodes, Request
+from folkmoot import AsyncClient, LeaseEnded, LockLost, check_lease, leases
+from folkmoot.nodes import Answer, Nodes, Request
 
 LEASE = 600
 Handler = Callable[[Any], Awaitable[None]]
@@ -49,7 +49,7 @@ class Host:
 
     def run(self, kind: str, handler: Handler, test: Callable[[asyncio.Task[None]], Awaitable[object]]) -> None:
         async def main() -> None:
-            async with Client("http://127.0.0.1:1") as client, asyncio.timeout(10):
+            async with AsyncClient("http://127.0.0.1:1") as client, asyncio.timeout(10):
                 start: Callable[..., Coroutine[Any, Any, None]]
                 start = client.lock("l").run if kind == "lock" else client.queue("q").work
                 holder = asyncio.create_task(start(handler, lease=LEASE))

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from folkmoot_client import Backoff, Client, LockLost, OutcomeUnknown, Refused, Unavailable, leases
-from folkmoot_client.nodes import Answer, Nodes, Request
+from folkmoot import Backoff, AsyncClient, LockLost, OutcomeUnknown, Refused, Unavailable, leases
+from folkmoot.nodes import Answer, Nodes, Request
 
 
 async def same(token: int) -> int:
@@ -16,7 +16,7 @@ async def same(token: int) -> int:
 
 def test_a_lost_grant_is_fetched_from_another_node(nodes: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        async with Client(nodes) as client:
+        async with AsyncClient(nodes) as client:
             send, lost = client._nodes.send, list[int]()
 
             async def lose_first_answer(*args: Any, **options: Any) -> Any:
@@ -35,7 +35,7 @@ def test_a_lost_grant_is_fetched_from_another_node(nodes: list[str], monkeypatch
 
 def test_the_holder_keeps_the_lock_for_longer_than_one_lease(nodes: list[str]) -> None:
     async def main() -> None:
-        async with Client(nodes) as client:
+        async with AsyncClient(nodes) as client:
 
             async def hold(_: int) -> None:
                 with pytest.raises(Refused, match="held"):
@@ -48,7 +48,7 @@ def test_the_holder_keeps_the_lock_for_longer_than_one_lease(nodes: list[str]) -
 
 def test_a_lost_lease_is_an_error(nodes: list[str]) -> None:
     async def main() -> None:
-        async with Client(nodes) as client, asyncio.timeout(30):
+        async with AsyncClient(nodes) as client, asyncio.timeout(30):
 
             async def lose(token: int) -> None:
                 await client.request("DELETE", "/v1/locks/gone", {"token": token})
@@ -66,7 +66,7 @@ def test_a_lost_lease_is_an_error(nodes: list[str]) -> None:
 
 def test_a_cancelled_holder_keeps_the_lock_during_its_cleanup(nodes: list[str]) -> None:
     async def main() -> None:
-        async with Client(nodes) as client:
+        async with AsyncClient(nodes) as client:
             started, refusals = asyncio.Event(), list[str]()
 
             async def hold(_: int) -> None:
@@ -91,7 +91,7 @@ def test_a_cancelled_holder_keeps_the_lock_during_its_cleanup(nodes: list[str]) 
 
 def test_the_wait_ends_if_no_node_answers() -> None:
     async def main() -> None:
-        async with Client("http://127.0.0.1:1", backoff=Backoff(first=60)) as client, asyncio.timeout(20):
+        async with AsyncClient("http://127.0.0.1:1", backoff=Backoff(first=60)) as client, asyncio.timeout(20):
             with pytest.raises(Unavailable):
                 await client.lock("offline").run(same, wait=0.05)
 
@@ -113,7 +113,7 @@ def test_a_suspended_holder_does_not_continue(monkeypatch: pytest.MonkeyPatch, i
         await asyncio.Event().wait()
 
     async def main() -> None:
-        async with Client("http://127.0.0.1:1") as client, asyncio.timeout(20):
+        async with AsyncClient("http://127.0.0.1:1") as client, asyncio.timeout(20):
             with pytest.raises(LockLost):
                 await client.lock("suspended").run(hold, lease=600)
 
@@ -135,7 +135,7 @@ def test_a_node_that_hangs_leaves_time_to_release_at_another_node(monkeypatch: p
         return Answer({"token": 1}, {})
 
     async def main() -> None:
-        async with Client(["http://127.0.0.1:1", "http://127.0.0.1:2"]) as client:
+        async with AsyncClient(["http://127.0.0.1:1", "http://127.0.0.1:2"]) as client:
             await client.lock("hung").run(same)
 
     monkeypatch.setattr(Nodes, "send", send)

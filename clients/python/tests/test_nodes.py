@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from folkmoot_client import Client, Refused, Unavailable
-from folkmoot_client.nodes import CLOCK, Answer, Nodes, Request
+from folkmoot import AsyncClient, Refused, Unavailable
+from folkmoot.nodes import CLOCK, Answer, Nodes, Request
 
 
 @pytest.mark.parametrize("writes", [False, True])
@@ -23,7 +23,7 @@ def test_the_clock_is_forgotten_only_after_each_node_has_failed(monkeypatch: pyt
 
     async def main() -> None:
         nonlocal is_up
-        async with Client([f"http://127.0.0.1:{port}" for port in (1, 2, 3, 4)], failover_wait=0) as client:
+        async with AsyncClient([f"http://127.0.0.1:{port}" for port in (1, 2, 3, 4)], failover_wait=0) as client:
             await client.write("POST", "/x")
             for is_up in (True, False):
                 client._nodes.current = 1
@@ -36,26 +36,26 @@ def test_the_clock_is_forgotten_only_after_each_node_has_failed(monkeypatch: pyt
 
 def test_an_empty_token_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ValueError, match="empty"):
-        Client(token="")
+        AsyncClient(token="")
     monkeypatch.setenv("FOLKMOOT_TOKEN", "")
     with pytest.raises(ValueError, match="empty"):
-        Client()
+        AsyncClient()
 
 
 def test_a_subscription_ends_if_the_library_refuses_an_event(nodes: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
-        async with Client(nodes) as client, asyncio.timeout(10):
-            await client.put("large/a", {"text": "x" * 2_000})
+        async with AsyncClient(nodes) as client, asyncio.timeout(10):
+            await client.put("large/a", {"text": "x" * 900})
             with pytest.raises(Refused, match="too large"):
                 await anext(client.subscribe("large"))
 
-    monkeypatch.setattr("folkmoot_client.subscription.EVENT_BYTES_MAX", 1_000)
+    monkeypatch.setattr("folkmoot.subscription.EVENT_BYTES_MAX", 500)
     asyncio.run(main())
 
 
 def test_the_copies_of_a_forked_client_lose_no_write(nodes: list[str]) -> None:
     async def main() -> None:
-        async with Client(nodes[0]) as parent, Client(nodes[0]) as child:
+        async with AsyncClient(nodes[0]) as parent, AsyncClient(nodes[0]) as child:
             increment = [{"field": "n", "incr": 1}]
             await parent.patch("forked/a", increment, upsert=True)
             child._writes._ticket, child._writes._number = parent._writes._ticket, parent._writes._number

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from folkmoot_client import Client, LockLost, OutcomeUnknown, Unavailable, cache, leases
-from folkmoot_client.nodes import Answer, Nodes, Request
+from folkmoot import AsyncClient, LockLost, OutcomeUnknown, Unavailable, cache, leases
+from folkmoot.nodes import Answer, Nodes, Request
 
 LEASE = 0.9
 URL = "http://127.0.0.1:1"
@@ -51,7 +51,7 @@ class Node:
                     self.interruptions += 1
             self.is_clean = self.renewed.is_set()
 
-    def hold(self, client: Client, kind: str) -> Coroutine[Any, Any, None]:
+    def hold(self, client: AsyncClient, kind: str) -> Coroutine[Any, Any, None]:
         if kind == "cache":
             return client.cache("c").get_or_compute("k", self.handle)
         if kind == "lock":
@@ -78,7 +78,7 @@ def test_a_program_that_stops_renews_the_lease_during_the_cleanup(
         await asyncio.Event().wait()
 
     async def main() -> None:
-        async with Client(URL) as client:
+        async with AsyncClient(URL) as client:
             await asyncio.gather(node.hold(client, kind), idle())
 
     # A program in the background ignores SIGINT.
@@ -95,7 +95,7 @@ def test_a_program_that_stops_renews_the_lease_during_the_cleanup(
 @pytest.mark.parametrize("kind", ["lock", "task"])
 def test_the_end_of_the_block_cancels_the_handler_and_waits_for_it(node: Node, kind: str) -> None:
     async def main() -> None:
-        async with Client(URL) as client:
+        async with AsyncClient(URL) as client:
             holder = asyncio.create_task(node.hold(client, kind))
             await node.started.wait()
         assert node.is_clean and client._nodes.is_closed
@@ -108,7 +108,7 @@ def test_the_end_of_the_block_cancels_the_handler_and_waits_for_it(node: Node, k
 
 @kinds
 def test_a_cleanup_that_outlasts_the_wait_keeps_the_client_open(node: Node, kind: str) -> None:
-    client = Client(URL, timeout=0.01)
+    client = AsyncClient(URL, timeout=0.01)
 
     async def main() -> asyncio.Task[None]:
         async with client:
@@ -134,7 +134,7 @@ def test_a_node_that_hangs_does_not_delay_the_error_of_a_computation(monkeypatch
         raise LookupError
 
     async def main() -> None:
-        async with Client([URL, "http://127.0.0.1:2"]) as client:
+        async with AsyncClient([URL, "http://127.0.0.1:2"]) as client:
             with pytest.raises(LookupError):
                 await client.cache("c").get_or_compute("k", fail)
             assert timeouts == [5] and client._nodes.current == 1
@@ -155,14 +155,14 @@ def test_no_handler_starts_after_the_end_of_the_block(node: Node, monkeypatch: p
     async def never(token: int) -> None:
         raise AssertionError("the handler has started")
 
-    async def lead(client: Client) -> None:
+    async def lead(client: AsyncClient) -> None:
         with pytest.raises(LockLost, match="the client is closing"):
             await client.lock("late").run(never)
         with pytest.raises(Unavailable):
             await client.lock("later").run(never)
 
     async def main() -> None:
-        async with Client(URL) as client:
+        async with AsyncClient(URL) as client:
             holder = asyncio.create_task(node.hold(client, "task"))
             await node.started.wait()
             leader = asyncio.create_task(lead(client))
@@ -187,7 +187,7 @@ def test_the_end_of_the_block_waits_for_the_result_of_a_task(node: Node, monkeyp
         node.started.set()
 
     async def main() -> None:
-        async with Client(URL) as client:
+        async with AsyncClient(URL) as client:
             worker = asyncio.create_task(client.queue("q").work(finish))
             await refused.wait()
         await worker
@@ -204,7 +204,7 @@ def test_a_stop_does_not_interrupt_the_cleanup_of_a_cancelled_task(node: Node, m
         return Answer({**(await send(nodes, request)).body, "cancel": True}, {})
 
     async def main() -> None:
-        async with Client(URL) as client:
+        async with AsyncClient(URL) as client:
             worker = asyncio.create_task(node.hold(client, "task"))
             await node.cleaning.wait()
             worker.cancel()
@@ -231,10 +231,11 @@ def test_a_cleanup_can_write_although_the_program_has_cancelled_another_write(
         return await send(nodes, request)
 
     async def main() -> None:
-        async with Client([URL, "http://127.0.0.1:2"]) as client:
+        async with AsyncClient([URL, "http://127.0.0.1:2"]) as client:
 
             async def handle(_: object) -> None:
-                first, second = client.delete("c/first"), client.delete("c/second")
+                # A conditional write travels alone.
+                first, second = client.delete("c/first"), client.delete("c/second", if_match="*")
                 try:
                     await asyncio.Event().wait()
                 finally:
@@ -261,7 +262,7 @@ def test_a_task_that_keeps_writing_does_not_block_the_end(node: Node, monkeypatc
         await asyncio.sleep(0)
         return await send(nodes, request)
 
-    async def keep_writing(client: Client) -> None:
+    async def keep_writing(client: AsyncClient) -> None:
         with suppress(Unavailable):
             while True:
                 with suppress(OutcomeUnknown):
@@ -269,7 +270,7 @@ def test_a_task_that_keeps_writing_does_not_block_the_end(node: Node, monkeypatc
 
     async def main() -> None:
         async with asyncio.timeout(3 * LEASE):
-            async with Client(URL) as client:
+            async with AsyncClient(URL) as client:
                 writer = asyncio.create_task(keep_writing(client))
                 await node.started.wait()
             await writer

@@ -6,13 +6,13 @@ import socket
 
 import pytest
 
-from folkmoot_client import Client, Task
+from folkmoot import AsyncClient, AsyncTask
 
 
 def test_idle_workers_leave_connections_for_other_requests(nodes: list[str]) -> None:
     async def main() -> None:
         # An idle worker waits for 30 s at the node.
-        async with Client(nodes) as client, asyncio.timeout(20):
+        async with AsyncClient(nodes) as client, asyncio.timeout(20):
             await client.queue("busy").push(1)
             task = await client.queue("busy").claim()
             assert task
@@ -30,10 +30,10 @@ def test_idle_workers_leave_connections_for_other_requests(nodes: list[str]) -> 
 
 def test_a_cancelled_worker_keeps_its_task_during_the_cleanup(nodes: list[str]) -> None:
     async def main() -> None:
-        async with Client(nodes) as client, asyncio.timeout(30):
-            queue, started, stolen = client.queue("cleaned"), asyncio.Event(), list[Task | None]()
+        async with AsyncClient(nodes) as client, asyncio.timeout(30):
+            queue, started, stolen = client.queue("cleaned"), asyncio.Event(), list[AsyncTask | None]()
 
-            async def handle(_: Task) -> None:
+            async def handle(_: AsyncTask) -> None:
                 try:
                     started.set()
                     await asyncio.Event().wait()
@@ -52,7 +52,7 @@ def test_a_cancelled_worker_keeps_its_task_during_the_cleanup(nodes: list[str]) 
 
 def test_a_failure_is_reported_without_a_lone_surrogate(nodes: list[str]) -> None:
     async def main() -> None:
-        async with Client(nodes) as client, asyncio.timeout(20):
+        async with AsyncClient(nodes) as client, asyncio.timeout(20):
             await client.queue("failing").push(1)
             task = await client.queue("failing").claim()
             assert task
@@ -67,7 +67,7 @@ def test_a_worker_is_listed_and_follows_the_drain_of_its_host(
     monkeypatch.setattr(socket, "gethostname", lambda: "yew")
 
     async def main() -> None:
-        async with Client(nodes[:1]) as client, asyncio.timeout(20):
+        async with AsyncClient(nodes[:1]) as client, asyncio.timeout(20):
             queue = client.queue("drained")
             await client.put("workers/yew", {"status": "draining"})
             await queue.push(1)

@@ -4,15 +4,19 @@ import { pack, pathOf } from "./documents.js";
 import { Refused } from "./errors.js";
 import { Lock } from "./locks.js";
 import { Inbox, type InboxOptions, type Priority, type SendOptions, type Sent } from "./messages.js";
-import { Nodes, type Platform, type RequestOptions, request, segment } from "./nodes.js";
+import { Nodes, type Platform, type RequestOptions, request, segment, socketUrl } from "./nodes.js";
 import { checkOptions } from "./options.js";
+import { Conflicts, History, Knowledge, checkCoverage, pages } from "./resources.js";
 import { type Backoff, Session } from "./retry.js";
 import { type Change, type Frame, changes, events } from "./subscription.js";
 import { Queue } from "./tasks.js";
 import { Writes } from "./writes.js";
 
 export interface ClientOptions {
-  /** The URLs of the nodes. The default is the origin of the page. In Node, it is `FOLKMOOT_API`, or this host. */
+  /**
+   * The URLs of the nodes. The default is the origin of the page. Node also takes a client string or `unix:PATH`, and
+   * its default is `FOLKMOOT_API`, `FOLKMOOT_CONNECT`, or this host.
+   */
   nodes?: string | string[];
   /** In Node, the default is `FOLKMOOT_TOKEN`. */
   token?: string;
@@ -34,8 +38,9 @@ const BROWSER: Platform = {
   fetch: (url, init) => fetch(url, init),
   // A browser does not say whether a failed request was sent.
   unsent: () => undefined,
-  socket: (url) => new WebSocket(url),
+  socket: (url) => new WebSocket(socketUrl(url)),
   needsLogin: true,
+  hasUnixSockets: false,
 };
 
 /**
@@ -49,6 +54,9 @@ export class Client {
   #session: Session;
   #writes: Writes;
   #waiters = new Waiters();
+  readonly conflicts: Conflicts = new Conflicts(this);
+  readonly history: History = new History(this, (message) => this.#nodes.warn(message));
+  readonly knowledge: Knowledge = new Knowledge(this);
 
   constructor(options: ClientOptions = {}, platform = BROWSER) {
     checkOptions("new Client", options, OPTIONS);
@@ -61,10 +69,12 @@ export class Client {
     platform.attach?.(this.#nodes.closing.signal);
   }
 
-  /** Reads the document `collection/id`. Returns undefined if it does not exist. */
-  async get<F = Fields>(name: string): Promise<Document<F> | undefined> {
+  /** Reads the document `collection/id`. Returns undefined if it does not exist. `at` is a past time, as in `-2h`. */
+  async get<F = Fields>(name: string, options: { at?: string } = {}): Promise<Document<F> | undefined> {
+    checkOptions("get", options, ["at"]);
     try {
-      const { body, headers } = await this.#nodes.ask(request("GET", pathOf(name)), this.#session);
+      const { body, headers } = await this.#nodes.ask(request("GET", pathOf(name), { params: options }), this.#session);
+      checkCoverage(body.coverage, this.#nodes.warn);
       return { ...body, etag: headers.get("etag") ?? undefined };
     } catch (error) {
       if (error instanceof Refused && error.code === "not-found") return undefined;
@@ -78,22 +88,21 @@ export class Client {
     options: { where?: string; prefix?: string; sort?: string } = {},
   ): AsyncGenerator<Document<F>, void> {
     checkOptions("find", options, ["where", "prefix", "sort"]);
-    let after: string | undefined;
-    do {
-      const page = await this.request("GET", `/v1/docs/${segment(collection)}`, { params: { ...options, after } });
-      for (const item of page.items) yield { ...item, collection };
-      after = page.next ?? undefined;
-    } while (after !== undefined);
+    for await (const item of pages(this, `/v1/docs/${segment(collection)}`, options)) yield { ...item, collection };
   }
 
-  /** Finds the documents whose embeddings are most similar to `vector`. A warning of the node goes to `onWarning`. */
+  /**
+   * Finds the documents whose embeddings are most similar to `vector`. If the node has an embedding model, you can
+   * pass `{ text }` instead. A warning of the node goes to `onWarning`.
+   */
   async nearest<F = Fields>(
     collection: string,
-    vector: Iterable<number> | string,
+    vector: Iterable<number> | string | { text: string },
     options: NearestOptions = {},
   ): Promise<Neighbour<F>[]> {
     checkOptions("nearest", options, ["field", "limit", "prefix", "where", "select"]);
-    const body = { ...options, vector: typeof vector === "string" ? vector : pack(vector) };
+    const wanted = typeof vector === "string" ? { vector } : "text" in vector ? vector : { vector: pack(vector) };
+    const body = { ...options, ...wanted };
     const { items, warning } = await this.request("POST", `/v1/nearest/${segment(collection)}`, { body });
     if (warning) this.#nodes.warn(warning);
     return items.map(({ score, ...item }: any) => ({ score, document: { ...item, collection } }));

@@ -8,6 +8,7 @@ export { FolkmootError, LockLost, OutcomeUnknown, QueueFull, Refused, Unavailabl
 export type { Lock, LockHandler, LockOptions } from "./locks.js";
 export type { Dropped, Inbox, InboxOptions, Message, Priority, SendOptions, Sent } from "./messages.js";
 export type { RequestOptions } from "./nodes.js";
+export type { ApiObject, Conflicts, History, Knowledge, KnowledgeOptions, Resolution } from "./resources.js";
 export type { Backoff } from "./retry.js";
 export type { Change, Frame } from "./subscription.js";
 export type { Handler, PushOptions, Queue, Task, WorkOptions } from "./tasks.js";

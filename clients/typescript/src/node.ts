@@ -2,12 +2,14 @@
 
 import { setMaxListeners } from "node:events";
 import { readFileSync } from "node:fs";
+import type { TLSSocket } from "node:tls";
 import * as undici from "undici";
 
 import * as portable from "./client.js";
 import { Unavailable, Untrusted } from "./errors.js";
-import { CONNECT_TIMEOUT_MS, type Platform } from "./nodes.js";
+import { CONNECT_TIMEOUT_MS, type Platform, isLocal, socketUrl } from "./nodes.js";
 import { checkOptions } from "./options.js";
+import { distrust, targetOf } from "./target.js";
 
 export * from "./index.js";
 
@@ -20,41 +22,64 @@ export class Client extends portable.Client {
   constructor(options: ClientOptions = {}) {
     checkOptions("new Client", options, [...portable.OPTIONS, "caFile"]);
     const { caFile, ...rest } = options;
-    const { FOLKMOOT_API, FOLKMOOT_TOKEN, FOLKMOOT_CA_FILE } = process.env;
-    const nodes = options.nodes ?? (FOLKMOOT_API || "http://127.0.0.1:7117");
-    super({ ...rest, nodes, token: options.token ?? FOLKMOOT_TOKEN }, platform(caFile ?? FOLKMOOT_CA_FILE));
+    const { caHash, ...target } = targetOf(options.nodes, options.token);
+    super({ ...rest, ...target }, platform(caFile ?? process.env.FOLKMOOT_CA_FILE, caHash));
   }
 }
 
-function platform(caFile: string | undefined): Platform {
-  const ca = caFile ? readFileSync(caFile) : undefined;
-  const connector = undici.buildConnector({ ca, timeout: CONNECT_TIMEOUT_MS });
+function platform(caFile: string | undefined, caHash: Buffer | undefined): Platform {
+  // With a client string, `distrust` checks each connection. A resumed session would show it no certificates.
+  const trust = caHash ? { rejectUnauthorized: false, maxCachedSessions: 0 } : caFile && { ca: readFileSync(caFile) };
   // Only the errors of the connector prove that a request was not sent.
   const unconnected = new WeakSet<Error>();
-  const dispatcher = new undici.Agent({
-    connect: (options, callback) =>
-      connector(options, (...result) => {
-        if (result[0]) unconnected.add(result[0]);
-        callback(...result);
-      }),
-  });
+  const agents = new Map<string, undici.Agent>();
+
+  function newAgent(socketPath: string | undefined): undici.Agent {
+    const connector = undici.buildConnector({ ...trust, socketPath, timeout: CONNECT_TIMEOUT_MS });
+    const connect: typeof connector = (options, callback) =>
+      connector(options, (failure, socket) => {
+        const reason = socket && caHash && options.protocol === "https:" && distrust(socket as TLSSocket, caHash);
+        const error = reason ? Object.assign(new Error(reason), { code: "CERT_UNTRUSTED" }) : failure;
+        if (!error) return callback(null, socket!);
+        socket?.destroy();
+        unconnected.add(error);
+        callback(error, null);
+      });
+    return new undici.Agent({ connect });
+  }
+
+  function route(url: string) {
+    const socketPath = /^unix:(.+)/s.exec(url)?.[1];
+    if (!agents.has(url)) agents.set(url, newAgent(socketPath));
+    return { base: socketPath ? "http://localhost" : url, dispatcher: agents.get(url)! };
+  }
+
   return {
-    fetch: (url, init) => undici.fetch(url, { ...(init as object), dispatcher }) as Promise<any>,
+    fetch(url, init, node) {
+      const { base, dispatcher } = route(node);
+      // On this host, compression would only cost time.
+      const headers = { "accept-encoding": isLocal(base) ? "identity" : "gzip", ...(init.headers as object) };
+      return undici.fetch(base + url.slice(node.length), { ...(init as object), headers, dispatcher }) as Promise<any>;
+    },
     unsent(url, failure) {
       const cause = (failure as Error).cause as NodeJS.ErrnoException;
       if (!unconnected.has(cause)) return undefined;
       if (!/CERT|UNABLE_TO_VERIFY/.test(cause.code ?? "")) {
         return new Unavailable(`cannot reach ${url}: ${cause.code ?? cause.message}`, { cause });
       }
-      const advice = "Save the output of `folkmoot keys ca`, and pass it as `caFile`";
+      const advice = "Use a new client string from `folkmoot token create`";
       return new Untrusted(`cannot trust ${url}: ${cause.message}. ${advice}`, { cause });
     },
-    socket: (url, headers) => new undici.WebSocket(url, { headers, dispatcher }) as any,
+    socket(url, headers) {
+      const { base, dispatcher } = route(url);
+      return new undici.WebSocket(socketUrl(base), { headers, dispatcher }) as any;
+    },
     needsLogin: false,
+    hasUnixSockets: true,
     attach(closing) {
       // Each open request and subscription listens to this signal.
       setMaxListeners(0, closing);
-      closing.addEventListener("abort", () => void dispatcher.destroy());
+      closing.addEventListener("abort", () => agents.forEach((agent) => void agent.destroy()));
     },
   };
 }

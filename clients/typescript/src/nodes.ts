@@ -13,12 +13,14 @@ const PROBE_TIMEOUT_MS = 2_000;
 
 /** The parts that differ between a browser and Node. */
 export interface Platform {
-  fetch(url: string, init: RequestInit): Promise<Response>;
+  /** `url` starts with `node`, the address of its node. */
+  fetch(url: string, init: RequestInit, node: string): Promise<Response>;
   /** Returns an error if `failure` proves that nothing was sent. */
   unsent(url: string, failure: unknown): Unavailable | undefined;
   socket(url: string, headers: Record<string, string>): WebSocket;
   /** True if `socket` cannot send headers. */
   needsLogin: boolean;
+  hasUnixSockets: boolean;
   /** Gets the signal that aborts when the client is closed. */
   attach?(closing: AbortSignal): void;
 }
@@ -65,6 +67,14 @@ export function segment(name: string): string {
   return encodeURIComponent(name);
 }
 
+export function socketUrl(url: string): string {
+  return `${url.replace("http", "ws")}/v1/ws`;
+}
+
+export function isLocal(url: string): boolean {
+  return /^(localhost|127(\.\d+){3}|\[::1\])$/.test(new URL(url).hostname);
+}
+
 export class Nodes {
   readonly urls: string[];
   readonly headers: Record<string, string>;
@@ -91,7 +101,7 @@ export class Nodes {
     if (token && !/^fmt1_[!-~]+$/.test(token)) {
       throw new TypeError("a token starts with `fmt1_`: `folkmoot token create` prints one if you add --bearer");
     }
-    this.urls = urls.map((url) => checked(url, Boolean(token)));
+    this.urls = urls.map((url) => (platform.hasUnixSockets && /^unix:./.test(url) ? url : checked(url, !!token)));
     this.headers = token ? { authorization: `Bearer ${token}` } : {};
   }
 
@@ -118,7 +128,7 @@ export class Nodes {
     const init = { method: request.method, body: request.body, headers, signal: attempt.signal };
     let response: Response, body: any;
     try {
-      response = await this.platform.fetch(url + request.path, { ...init, redirect: "manual", cache: "no-store" });
+      response = await this.platform.fetch(url + request.path, { ...init, redirect: "manual", cache: "no-store" }, url);
       body = await response.text();
       if (response.ok && response.headers.get("content-type")?.startsWith("application/json")) body = parse(body);
     } catch (cause) {
@@ -157,7 +167,7 @@ export class Nodes {
         if (staysIfCrowded && isCrowded(error)) throw error;
         failures.push(temporary(error));
         node = this.leave(node);
-        const reads = request.method === "GET" || request.path.startsWith("/v1/nearest/");
+        const reads = request.method === "GET" || /^\/v1\/(nearest\/|knowledge\/similar)/.test(request.path);
         if (error instanceof OutcomeUnknown && !reads) throw error;
       }
     }
@@ -220,7 +230,7 @@ function checked(text: string, hasToken: boolean): string {
   }
   if (!URL.canParse(text)) throw new TypeError("the URL of a node has an invalid host or port");
   const url = new URL(text);
-  if (hasToken && url.protocol === "http:" && !/^(localhost|127(\.\d+){3}|\[::1\])$/.test(url.hostname)) {
+  if (hasToken && url.protocol === "http:" && !isLocal(text)) {
     throw new TypeError(`${text} is not encrypted, so others could read the token: use https://`);
   }
   return url.href.replace(/\/+$/, "");

@@ -44,7 +44,7 @@ export async function* events(nodes: Nodes, session: Session, options: Frame, si
   try {
     while (!life.signal.aborted) {
       let isSubscribed = false;
-      const subscribe = { ...options, type: "subscribe", sub: "s", since, clock: session.clock };
+      const subscribe = { deltas: true, gzip: true, ...options, type: "subscribe", sub: "s", since, clock: session.clock };
       try {
         for await (const frame of frames(nodes, node, subscribe, life.signal)) {
           // The socket can still hold frames that arrived before the abort.
@@ -82,7 +82,7 @@ async function* frames(nodes: Nodes, node: number, subscribe: object, signal: Ab
       await ask("GET", "/v1/ws").catch((error) => {
         if (error instanceof Refused ? [401, 403, 404].includes(error.status) : error instanceof Untrusted) throw error;
       });
-      throw new Unavailable(`cannot open a WebSocket to ${nodes.urls[node]}`);
+      throw new Unavailable(`cannot open a WebSocket to ${nodes.urls[node]}. A proxy must forward the header Upgrade`);
     }
     socket.send(subscribe);
     for (let frame; (frame = await socket.next(nodes.timeoutMs)); ) {
@@ -100,11 +100,14 @@ class Socket {
   readonly life: AbortController;
   private socket: WebSocket;
   /** The node sends only 64 KiB ahead of the acknowledgements. So this list cannot grow further. */
-  private received: string[] = [];
+  private received: (string | ArrayBuffer)[] = [];
+  /** The documents that deltas refer to. The node limits their size. */
+  private texts = new Map<string, Uint8Array>();
   private wake = () => {};
 
   constructor(nodes: Nodes, url: string, signal: AbortSignal) {
-    this.socket = nodes.platform.socket(`${url.replace("http", "ws")}/v1/ws`, nodes.headers);
+    this.socket = nodes.platform.socket(url, nodes.headers);
+    this.socket.binaryType = "arraybuffer";
     this.life = scope([signal]);
     this.socket.onclose = this.socket.onerror = () => this.life.abort();
     this.socket.onmessage = ({ data }) => {
@@ -130,6 +133,34 @@ class Socket {
       await new Promise<void>((resolve) => (timer = setTimeout((this.wake = resolve), timeoutMs / 2)));
       clearTimeout(timer);
     }
-    return this.received.length ? parse(this.received.shift()!) : undefined;
+    const message = this.received.shift();
+    return message ? this.rebuild(parse(typeof message === "string" ? message : await gunzip(message))) : undefined;
   }
+
+  /** Replaces the delta of an event with the whole document. */
+  private rebuild({ delta, ...frame }: Frame): Frame {
+    const [name, parts]: [string, (string | [number, number])[]] = [`${frame.collection}/${frame.id}`, delta?.parts];
+    if (parts?.length) {
+      const [old, encoder] = [this.texts.get(name)!, new TextEncoder()];
+      const text = concat(parts.map((it) => (typeof it === "string" ? encoder.encode(it) : old.subarray(...it))));
+      this.texts.set(name, text);
+      Object.assign(frame, parse(new TextDecoder().decode(text)));
+    }
+    for (const name of delta?.forget ?? []) this.texts.delete(name);
+    return frame;
+  }
+}
+
+function gunzip(packed: ArrayBuffer): Promise<string> {
+  return new Response(new Response(packed).body!.pipeThrough(new DecompressionStream("gzip"))).text();
+}
+
+function concat(pieces: Uint8Array[]): Uint8Array {
+  const whole = new Uint8Array(pieces.reduce((sum, piece) => sum + piece.length, 0));
+  let at = 0;
+  for (const piece of pieces) {
+    whole.set(piece, at);
+    at += piece.length;
+  }
+  return whole;
 }

@@ -20,20 +20,6 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use crate::harness::{Cluster, program};
 
 #[tokio::test]
-#[ignore = "needs Python and the packages of .ci/install"]
-async fn the_store_for_langgraph_passes_its_tests() {
-    let _room = Cluster::empty().await;
-    let mut pytest = Command::new("python3");
-    pytest.args(["-m", "pytest", "--quiet", "-p", "no:cacheprovider"]);
-    pytest.args(["tests/test_any_store.py", "tests/test_folkmoot_store.py", "tests/test_manual.py"]);
-    pytest.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/clients/python"));
-    pytest.env("FOLKMOOT_PROGRAM", env!("CARGO_BIN_EXE_folkmoot"));
-    let output = pytest.output().expect("this test needs `python3`");
-    print!("{}", String::from_utf8_lossy(&output.stdout));
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-}
-
-#[tokio::test]
 #[ignore = "needs Python, Node and the packages of .ci/install"]
 async fn all_clients_lose_and_repeat_nothing_while_connections_and_nodes_fail() {
     let _room = Cluster::empty().await;

@@ -1,5 +1,6 @@
 //! The clients in Rust, Python and TypeScript.
 
 pub mod conformance;
+pub mod python;
 pub mod repeats;
 pub mod two_agents;

@@ -18,6 +18,12 @@ async fn the_official_client_calls_every_tool_over_both_transports() {
     run("tools.js").await;
 }
 
+#[tokio::test]
+#[ignore = "needs Node and the packages of .ci/install"]
+async fn the_official_conformance_suite_passes_where_it_applies() {
+    run("conformance.js").await;
+}
+
 async fn run(script: &str) {
     let cluster = Cluster::voting(1).await;
     let args = [script, env!("CARGO_BIN_EXE_folkmoot"), &cluster[0].http.base];

@@ -1,0 +1,76 @@
+"""Folkmoot for Python. `start` runs a node, and `connect` uses a running one. The manual is docs/data/clients.md."""
+
+from .backlog import Priority
+from .blocking import Cache, Client, Conflicts, History, Inbox, Knowledge, Lock, Queue, Task, connect
+from .cache import AsyncCache, Hit
+from .client import AsyncClient
+from .documents import Document, Neighbour, Receipt, pack
+from .errors import (
+    FolkmootError,
+    LeaseEnded,
+    LockLost,
+    OutcomeUnknown,
+    QueueFull,
+    Refused,
+    StartError,
+    Unavailable,
+    Untrusted,
+)
+from .leases import check_lease
+from .locks import AsyncLock
+from .messages import AsyncInbox, Dropped, Message, Sent
+from .node import AsyncNode, Node, start
+from .resources import AsyncConflicts, AsyncHistory, AsyncKnowledge
+from .retry import Backoff
+from .subscription import Change, Enter, Leave, Synced, Update
+from .tasks import AsyncQueue, AsyncTask
+
+__all__ = [
+    "AsyncCache",
+    "AsyncClient",
+    "AsyncConflicts",
+    "AsyncHistory",
+    "AsyncInbox",
+    "AsyncKnowledge",
+    "AsyncLock",
+    "AsyncNode",
+    "AsyncQueue",
+    "AsyncTask",
+    "Backoff",
+    "Cache",
+    "Change",
+    "Client",
+    "Conflicts",
+    "Document",
+    "Dropped",
+    "Enter",
+    "FolkmootError",
+    "History",
+    "Hit",
+    "Inbox",
+    "Knowledge",
+    "LeaseEnded",
+    "Leave",
+    "Lock",
+    "LockLost",
+    "Message",
+    "Neighbour",
+    "Node",
+    "OutcomeUnknown",
+    "Priority",
+    "Queue",
+    "QueueFull",
+    "Receipt",
+    "Refused",
+    "Sent",
+    "StartError",
+    "Synced",
+    "Task",
+    "Unavailable",
+    "Untrusted",
+    "Update",
+    "check_lease",
+    "connect",
+    "pack",
+    "start",
+]

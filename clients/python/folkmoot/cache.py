@@ -1,0 +1,201 @@
+"""The cache of a node: the results of slow tools."""
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
+from time import monotonic
+from typing import Any, TypedDict, TypeVar, cast
+from weakref import WeakValueDictionary
+
+from .errors import FolkmootError, Refused, is_crowded
+from .leases import RELEASE_MAX
+from .nodes import Nodes, Request, segment
+from .retry import Session, log
+from .shutdown import Restarting
+from .writes import Writes
+
+T = TypeVar("T")
+
+# The lease for a computation, and the longest wait of one lookup, in seconds.
+LEASE = 10.0
+# At most this many lookups of a client wait at a node. Each occupies one of the client's 100 connections.
+WAITING_MAX = 32
+# If a node is too busy for a lookup, the next lookup follows after a random pause from this range, in seconds.
+PAUSE = (0.2, 1.0)
+
+
+@dataclass(frozen=True)
+class Hit:
+    value: Any
+    tags: list[str]
+    age_ms: int
+    expires_in_ms: int
+
+
+class ComputeOptions(TypedDict, total=False):
+    ttl: float | None
+    tags: Sequence[str]
+    replicate: bool
+    wait: float
+
+
+class Waiters:
+    """Limits the waiting lookups of one client. Otherwise they could leave no connection to store their value."""
+
+    def __init__(self) -> None:
+        self._places = asyncio.Semaphore(WAITING_MAX)
+        self._locks: WeakValueDictionary[tuple[str, str], asyncio.Lock] = WeakValueDictionary()
+
+    @asynccontextmanager
+    async def turn(self, path: str, key: str, deadline: float) -> AsyncIterator[None]:
+        """Each key takes at most one place, so that a popular key does not delay the others.
+
+        At the deadline, the caller continues without a place. Its lookup then does not wait.
+        """
+        async with AsyncExitStack() as taken:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(deadline - monotonic()):
+                    await taken.enter_async_context(self._locks.setdefault((path, key), asyncio.Lock()))
+                    await taken.enter_async_context(self._places)
+            yield
+
+
+class AsyncCache:
+    """The entries of one tool. `AsyncClient.cache` returns one. A `ttl` is in seconds, and the node has a default."""
+
+    def __init__(self, nodes: Nodes, session: Session, writes: Writes, waiters: Waiters, tool: str) -> None:
+        self._nodes, self._session, self._writes, self._waiters = nodes, session, writes, waiters
+        self._path = f"/v1/cache/{segment(tool)}"
+
+    async def get(self, key: str) -> Hit | None:
+        """Returns None if the node has no value. It does not wait for a running computation."""
+        try:
+            hit = await self._ask(Request.of("GET", f"{self._path}/entry", params={"key": key}))
+        except Refused as error:
+            if error.code == "not-found":
+                return None
+            raise
+        return Hit(hit["value"], hit["tags"], hit["age_ms"], hit["expires_in_ms"])
+
+    async def put(
+        self, key: str, value: Any, *, ttl: float | None = None, tags: Sequence[str] = (), replicate: bool = False
+    ) -> None:
+        """Stores a JSON value at the current node. With `replicate`, all nodes get a copy."""
+        await self._call("PUT", "entry", {**_entry(key, ttl, tags, replicate), "value": value})
+
+    async def get_or_compute(
+        self,
+        key: str,
+        compute: Callable[[], Awaitable[T]],
+        *,
+        ttl: float | None = None,
+        tags: Sequence[str] = (),
+        replicate: bool = False,
+        wait: float = 600.0,
+    ) -> T:
+        """Returns the cached value, or computes and stores it. Other callers at this node wait for the computation.
+
+        A caller waits for `wait` seconds. Then it computes the value for itself, and does not store it.
+        If the node has no lease left, each caller does that at once.
+        The value must be JSON. If the request to store it fails, the client logs a warning and returns the value.
+        """
+        entry, deadline = _entry(key, ttl, tags, replicate), monotonic() + wait
+        answer = await self._look_up(key, wait=0)
+        while answer["state"] == "busy" and monotonic() < deadline:
+            async with self._waiters.turn(self._path, key, deadline):
+                answer = await self._wait_for(key, deadline)
+        if answer["state"] == "hit":
+            return cast(T, answer["value"])
+        if answer["state"] != "fill":
+            return await compute()
+        lease = {"key": key, "lease": answer["lease"]}
+        async with self._nodes.holders.hold():
+            renewing, is_stored = self._renewer(lease), False
+            try:
+                value = await compute()
+                is_stored = await self._try("PUT", "entry", {**entry, **lease, "value": value})
+                return value
+            finally:
+                renewing.stop()
+                if not is_stored:
+                    await self._release(lease)
+
+    def invalidate(self, key: str | None = None, *, tag: str | None = None) -> asyncio.Future[int]:
+        """Invalidates one key, or the entries with a tag, on all nodes.
+
+        The request is queued behind your earlier writes. Its result counts the entries that the current node removed.
+        """
+        if (key is None) == (tag is None):
+            raise TypeError("`invalidate` needs either a key or a tag. For the whole tool, call `invalidate_all`")
+        return self._invalidate({"tag": tag} if key is None else {"key": key})
+
+    def invalidate_all(self) -> asyncio.Future[int]:
+        """Like `invalidate`, for all entries of the tool."""
+        return self._invalidate({})
+
+    def _invalidate(self, selection: dict[str, Any]) -> asyncio.Future[int]:
+        return self._writes.add(Request.of("DELETE", self._path, selection), lambda body: int(body["removed"]))
+
+    async def _wait_for(self, key: str, deadline: float) -> Any:
+        """Sends one lookup that waits. If the node is too busy, it answers at once, and this call pauses instead."""
+        until = min(deadline, monotonic() + min(LEASE, self._nodes.timeout / 2))
+        try:
+            answer = await self._look_up(key, wait=max(0, until - monotonic()))
+        except Refused as error:
+            if not is_crowded(error):
+                raise
+            answer = {"state": "busy"}
+        if answer["state"] == "busy":
+            await asyncio.sleep(min(random.uniform(*PAUSE), until - monotonic()))
+        return answer
+
+    async def _look_up(self, key: str, wait: float) -> Any:
+        lookup = {"key": key, "lease_ms": round(LEASE * 1000), "wait_ms": round(wait * 1000)}
+        request = Request.of("POST", f"{self._path}/lookup", lookup)
+        # Only this node knows the running computation. Another node would start a second one.
+        return (await self._nodes.ask(request, self._session, stays_if_crowded=wait > 0)).body
+
+    def _renewer(self, lease: dict[str, str]) -> Restarting:
+        # `due` is outside of `renew`, so it survives when `Restarting` calls `renew` again.
+        due = monotonic() + LEASE / 3
+
+        async def renew() -> None:
+            nonlocal due
+            while not self._nodes.is_closed:
+                await asyncio.sleep(due - monotonic())
+                await self._try("PUT", "lease", lease)
+                due = monotonic() + LEASE / 3
+
+        return Restarting(renew)
+
+    async def _release(self, lease: dict[str, str]) -> None:
+        """Makes one short attempt, because the caller may be cancelled, and no other node knows the lease."""
+        node, request = self._nodes.current, Request.of("DELETE", f"{self._path}/lease", lease)
+        try:
+            await self._nodes.send(node, request, timeout=min(self._nodes.timeout, RELEASE_MAX), is_urgent=True)
+        except FolkmootError as error:
+            log.warning("DELETE %s failed: %s", request.path, error)
+            if not isinstance(error, Refused):
+                self._nodes.leave(node)
+
+    async def _try(self, method: str, part: str, body: dict[str, Any]) -> bool:
+        try:
+            await self._call(method, part, body)
+        except FolkmootError as error:
+            log.warning("%s %s/%s failed: %s", method, self._path, part, error)
+            return False
+        return True
+
+    async def _call(self, method: str, part: str, body: dict[str, Any]) -> Any:
+        return await self._ask(Request.of(method, f"{self._path}/{part}", body))
+
+    async def _ask(self, request: Request) -> Any:
+        return (await self._nodes.ask(request, self._session)).body
+
+
+def _entry(key: str, ttl: float | None, tags: Sequence[str], replicate: bool) -> dict[str, Any]:
+    if isinstance(tags, str):
+        raise TypeError(f"`tags` is a list: write tags=[{tags!r}]")
+    return {"key": key, "ttl_ms": None if ttl is None else round(ttl * 1000), "tags": [*tags], "replicate": replicate}

@@ -1,0 +1,93 @@
+"""The client of a store or a checkpointer. It runs in the loop of `runner`, so any thread and any loop can use it."""
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, Self
+
+from .. import batches
+from ..blocking import Client
+from ..client import AsyncClient
+from ..documents import Receipt
+from ..errors import FolkmootError, QueueFull, Refused
+from ..nodes import encode
+from ..runner import submit
+
+Source = Client | AsyncClient | str | Sequence[str] | None
+# Writes that must be in the same batch.
+Group = Sequence[Mapping[str, Any]]
+
+# A request can have 8 MiB. A larger batch is split.
+BATCH_BYTES_MAX = 4 << 20
+
+
+class Connected:
+    def _connect(self, nodes: Source, options: Mapping[str, Any]) -> None:
+        """Makes a client of its own, which ends with the given one."""
+        given = nodes._inner() if isinstance(nodes, Client) else nodes
+        self._client = Client(given._nodes.target if isinstance(given, AsyncClient) else given, **options)
+        if isinstance(given, AsyncClient):
+            own = self._client
+            self._close_with_given = lambda: submit(own._inner().close)
+            given._on_close.add(self._close_with_given)
+
+    def close(self) -> None:
+        """Closes the connections now. Running operations fail. A node that you have passed keeps running."""
+        self._client.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await asyncio.to_thread(self.close)
+
+
+class Writer:
+    def __init__(self, client: AsyncClient, bytes_max: int = BATCH_BYTES_MAX) -> None:
+        self._client, self._bytes_max, self._queuing = client, bytes_max, asyncio.Lock()
+
+    async def write(self, groups: Sequence[Group], durability: str | None = None) -> None:
+        """Writes the groups in order, in as few batches as possible. If a value is not JSON, it writes nothing."""
+        for batch in groups if len(groups) == 1 else list(self._batches(groups)):
+            await (await self._enqueue(batches.Part.of(batch, durability)))
+
+    async def write_each(self, groups: Sequence[Group]) -> list[Exception | None]:
+        """Returns the error of each group. It is like one `write` for each, without the cost of a task for each."""
+        try:
+            part = batches.Part.of([write for group in groups for write in group], None)
+            if len(groups) == 1 or len(part.text) <= batches.BYTES_MAX:
+                await (await self._enqueue(part))
+                return [None] * len(groups)
+        except (Refused, TypeError, ValueError) as error:
+            if len(groups) == 1:
+                return [error]
+        except FolkmootError as error:
+            return [error] * len(groups)
+        half = len(groups) // 2
+        return await self.write_each(groups[:half]) + await self.write_each(groups[half:])
+
+    async def _enqueue(self, part: batches.Part) -> asyncio.Future[Receipt]:
+        """Waits for room, because the client refuses a write if its queue is full."""
+        async with self._queuing:
+            try:
+                return self._client._add_batch(part)
+            except QueueFull:
+                await self._client.flush()
+                return self._client._add_batch(part)
+
+    def _batches(self, groups: Sequence[Group]) -> Iterator[Group]:
+        batch, size = list[Mapping[str, Any]](), 0
+        for group in groups:
+            group_size = len(encode(group))
+            if batch and (len(batch) + len(group) > batches.WRITES_MAX or size + group_size > self._bytes_max):
+                yield batch
+                batch, size = [], 0
+            batch += group
+            size += group_size
+        if batch:
+            yield batch

@@ -1,0 +1,171 @@
+"""Runs the operations of LangGraph on one collection. The caller has already computed the embeddings."""
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Iterator, Sequence
+from itertools import takewhile
+from os.path import commonprefix
+from typing import Any
+
+from langgraph.store.base import GetOp, ListNamespacesOp, PutOp, SearchItem, SearchOp
+
+from ..client import AsyncClient
+from ..errors import FolkmootError, Refused
+from ..nodes import segment
+from ..retry import log
+from . import layout
+from .connection import Writer
+
+# The limit of a node for the documents on one page, the results of one search, and the writes in one batch.
+PAGE_LEN_MAX = 1_000
+# A filter can have 1,024 bytes. The rest is for the expiry.
+IDS_BYTES_MAX = 880
+# Fewer items of a namespace are read one by one, because a shared request visits all items between them.
+SHARED_GETS_MIN = 8
+# More reads at once would only wait at the node, which allows a token 64 searches.
+READS_MAX = 8
+# Reads leave out the embeddings, which are the largest part of most documents.
+SELECT = "doc.item"
+
+Found = dict[str, Any]
+
+
+class Items:
+    def __init__(self, client: AsyncClient, collection: str) -> None:
+        self._client, self._collection = client, collection
+        self._writer, self._reading = Writer(client), asyncio.Semaphore(READS_MAX)
+
+    async def get(self, namespace: tuple[str, ...], ops: Sequence[GetOp]) -> dict[str, Found]:
+        """Returns the documents of one namespace by their keys."""
+        keys = {layout.id_of(namespace, op.key): op.key for op in ops}
+        groups = _id_groups(sorted(keys)) if len(keys) >= SHARED_GETS_MIN else ([id] for id in keys)
+        found = {keys[it["id"]]: it for some in await asyncio.gather(*map(self._get, groups)) for it in some}
+        await self._renew([found[key] for key in {op.key for op in ops if op.refresh_ttl} & found.keys()])
+        return found
+
+    async def search(self, op: SearchOp, vector: str | None) -> list[SearchItem]:
+        prefix = layout.prefix_of(tuple(op.namespace_prefix))
+        where, end = layout.filter_of(op.filter), op.offset + op.limit
+        found: list[Found] = []
+        if vector is not None and op.limit > 0:
+            limit = min(end, PAGE_LEN_MAX)
+            query = {"vector": vector, "prefix": prefix, "where": where, "select": SELECT, "limit": limit}
+            async with self._reading:
+                found = (await self._client.request("POST", f"/v1/nearest/{segment(self._collection)}", query))["items"]
+            if len(found) == PAGE_LEN_MAX < end:
+                raise ValueError(f"a query can return only the best {PAGE_LEN_MAX} items: lower `offset` or `limit`")
+            # Items without an embedding fill the remaining places.
+            where += " && doc.embedding == null"
+        scored = {it["id"] for it in found}
+        found += [it for it in await self._list(prefix, where, end - len(found)) if it["id"] not in scored]
+        found = found[op.offset : end]
+        await self._renew(found if op.refresh_ttl else [])
+        return [SearchItem(**layout.arguments_of(it), score=it.get("score")) for it in found]
+
+    async def namespaces(self, op: ListNamespacesOp) -> list[tuple[str, ...]]:
+        conditions = op.match_conditions or ()
+        start = next((it.path for it in conditions if it.match_type == "prefix"), ())
+        prefix = layout.prefix_of(tuple(takewhile(lambda label: label != "*", start)))
+        found = {it async for it in self._namespaces(prefix) if all(layout.matches(it, one) for one in conditions)}
+        return sorted({namespace[: op.max_depth] for namespace in found})[op.offset : op.offset + op.limit]
+
+    async def write(self, puts: Sequence[tuple[PutOp, list[str]]]) -> None:
+        """Writes each item with its embeddings. If a value is not JSON, it writes nothing."""
+        await self._writer.write([self._writes(op, embeddings) for op, embeddings in puts])
+
+    async def write_each(self, puts: Sequence[tuple[PutOp, list[str]]]) -> list[Exception | None]:
+        """Writes the items of independent calls together, and returns the error of each."""
+        errors, step = list[Exception | None](), PAGE_LEN_MAX // 2
+        for at in range(0, len(puts), step):
+            errors += await self._writer.write_each([self._writes(*put) for put in puts[at : at + step]])
+        return errors
+
+    async def sweep(self) -> int:
+        """Deletes the expired items, unless somebody has renewed or replaced them meanwhile."""
+        deleted, where, after = 0, layout.is_expired(), None
+        while True:
+            page = await self._page(where=where, select="id", limit=PAGE_LEN_MAX, after=after)
+            deleted += await self._if_unchanged(page["items"], op="delete")
+            if (after := page["next"]) is None:
+                return deleted
+
+    async def _get(self, ids: list[str]) -> list[Found]:
+        # An id is the first one that starts with itself. Unlike a read, a list can filter and select.
+        prefix, where, after = commonprefix(ids), layout.is_live(), None
+        if len(ids) > 1:
+            # If an item is missing, a later one fills its place. That ends the search.
+            where, after = f"(id in {layout.literal(ids)} || id > {layout.literal(ids[-1])}) && {where}", ids[0][:-1]
+        return [it for it in await self._list(prefix, where, len(ids), after) if it["id"] in ids]
+
+    def _writes(self, op: PutOp, embeddings: list[str]) -> list[dict[str, Any]]:
+        # The first write empties the document. A put alone would skip unchanged fields, so concurrent puts could
+        # combine the value of one with the embedding of the other. A delete alone would fail for a missing item.
+        empty = {"op": "put", "collection": self._collection, "id": layout.id_of(op.namespace, op.key), "fields": {}}
+        if op.value is None:
+            return [empty, {**empty, "op": "delete", "fields": None}]
+        return [empty, {**empty, "fields": layout.fields_of(op, embeddings)}]
+
+    async def _renew(self, found: list[Found]) -> None:
+        expiring = [it for it in found if it["fields"][SELECT]["ttl"] is not None]
+        try:
+            await self._if_unchanged(expiring, op="patch", fields={"renewed_at": time.time()})
+        except FolkmootError as error:
+            log.warning("cannot renew the items of %s: %s", self._collection, error)
+
+    async def _if_unchanged(self, found: list[Found], **write: Any) -> int:
+        """Applies a write to each document that has not changed since it was read. Returns their number.
+
+        The condition makes a repeat harmless. So these writes need no idempotency key, and skip the queue.
+        """
+        if not found:
+            return 0
+        if len(found) <= PAGE_LEN_MAX:
+            writes = [{**write, "collection": self._collection, "id": it["id"], "if_match": it["etag"]} for it in found]
+            try:
+                await self._client.request("POST", "/v1/batch", {"writes": writes})
+                return len(found)
+            except Refused as error:
+                if error.code not in ("precondition-failed", "not-found"):
+                    raise
+        if len(found) == 1:
+            return 0
+        # The batch is too long, or a changed document made it fail. Try each half.
+        half = len(found) // 2
+        return await self._if_unchanged(found[:half], **write) + await self._if_unchanged(found[half:], **write)
+
+    async def _namespaces(self, prefix: str) -> AsyncIterator[tuple[str, ...]]:
+        select, after = "doc.item.namespace", None
+        while True:
+            page = await self._page(prefix=prefix, where=layout.is_live(), select=select, after=after, limit=100)
+            for it in page["items"]:
+                yield (last := tuple(it["fields"][select]))
+            if page["next"] is None:
+                return
+            after = max(page["next"], layout.end_of(last))
+
+    async def _list(self, prefix: str, where: str, limit: int, after: str | None = None) -> list[Found]:
+        found: list[Found] = []
+        while len(found) < limit:
+            wanted = min(limit - len(found), PAGE_LEN_MAX)
+            page = await self._page(prefix=prefix, where=where, select=SELECT, limit=wanted, after=after)
+            found += page["items"]
+            if (after := page["next"]) is None:
+                break
+        return found
+
+    async def _page(self, **params: Any) -> Any:
+        async with self._reading:
+            return await self._client.request("GET", f"/v1/docs/{segment(self._collection)}", params=params)
+
+
+def _id_groups(ids: Sequence[str]) -> Iterator[list[str]]:
+    """Fills each filter with as many ids as fit. A filter has its last id twice."""
+    group, size = list[str](), 0
+    for id in ids:
+        id_size = len(layout.literal(id).encode()) + 1
+        if group and size + 2 * id_size > IDS_BYTES_MAX:
+            yield group
+            group, size = [], 0
+        group.append(id)
+        size += id_size
+    yield group

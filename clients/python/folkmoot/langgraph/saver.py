@@ -1,0 +1,208 @@
+"""The checkpointer. States are serialized on the caller's thread, and the requests run in the loop of `runner`."""
+
+import base64
+import json
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from typing import Any
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import (
+    WRITES_IDX_MAP,
+    BaseCheckpointSaver,
+    ChannelVersions,
+    Checkpoint,
+    CheckpointMetadata,
+    CheckpointTuple,
+    get_checkpoint_id,
+    get_checkpoint_metadata,
+    writes_sort_key,
+)
+from langgraph.checkpoint.serde.base import SerializerProtocol
+
+from ..runner import PerProcess, arun, iterate, run
+from .connection import Connected, Source
+from .threads import Record, Threads, Values
+
+# The names of a checkpoint's values are `checkpoint`, `metadata`, and the name of each channel after this prefix.
+CHANNEL = "channel:"
+
+Work = Callable[[], Awaitable[None]]
+# A checkpoint and its writes, each with its values.
+Loaded = list[tuple[Record, Values]]
+
+
+class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
+    """Keeps the checkpoints of LangGraph in a Folkmoot cluster, so that a graph can continue on any host.
+
+    Args:
+        nodes: The result of `start` or `connect`, or the first argument of `connect`.
+        collection: The collection for the checkpoints. It must have no other documents.
+        durability: With `replicas:2`, each write waits until a second node has saved it.
+        serde: The serializer, as for the checkpointers of LangGraph.
+        options: The other arguments of `connect`.
+    """
+
+    def __init__(
+        self,
+        nodes: Source = None,
+        *,
+        collection: str = "langgraph-threads",
+        durability: str | None = None,
+        serde: SerializerProtocol | None = None,
+        **options: Any,
+    ) -> None:
+        super().__init__(serde=serde)
+        self._connect(nodes, options)
+        self._threads = PerProcess(lambda: Threads(self._client._inner(), collection, durability))
+
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        return next(self.list(_config(_key(config)), limit=1), None)
+
+    async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        return next(iter([it async for it in self.alist(_config(_key(config)), limit=1)]), None)
+
+    def list(
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,
+        before: RunnableConfig | None = None,
+        limit: int | None = None,
+    ) -> Iterator[CheckpointTuple]:
+        return map(self._decode, iterate(self._find(config, filter, before, limit)))
+
+    async def alist(
+        self,
+        config: RunnableConfig | None,
+        *,
+        filter: dict[str, Any] | None = None,
+        before: RunnableConfig | None = None,
+        limit: int | None = None,
+    ) -> AsyncIterator[CheckpointTuple]:
+        found = self._find(config, filter, before, limit)
+        while loaded := await arun(lambda: anext(found, None)):
+            yield self._decode(loaded)
+
+    def put(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        run(self._put(config, checkpoint, metadata))
+        return _config({**_key(config), "id": checkpoint["id"]})
+
+    async def aput(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        await arun(self._put(config, checkpoint, metadata))
+        return _config({**_key(config), "id": checkpoint["id"]})
+
+    def put_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        if writes:
+            run(self._put_writes(config, writes, task_id, task_path))
+
+    async def aput_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        if writes:
+            await arun(self._put_writes(config, writes, task_id, task_path))
+
+    def delete_thread(self, thread_id: str) -> None:
+        self.prune([thread_id], strategy="delete")
+
+    async def adelete_thread(self, thread_id: str) -> None:
+        await self.aprune([thread_id], strategy="delete")
+
+    def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        """`keep_latest` keeps the newest checkpoint of each namespace, and the ancestors that it needs."""
+        run(lambda: self._prune(thread_ids, strategy))
+
+    async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
+        await arun(lambda: self._prune(thread_ids, strategy))
+
+    async def _prune(self, thread_ids: Sequence[str], strategy: str) -> None:
+        if isinstance(thread_ids, str):
+            raise TypeError(f"`thread_ids` is a list: write [{thread_ids!r}]")
+        if strategy not in ("keep_latest", "delete"):
+            raise ValueError(f"{strategy!r} is not a strategy: choose 'keep_latest' or 'delete'")
+        for thread in map(str, thread_ids):
+            await (self._threads().delete(thread) if strategy == "delete" else self._threads().prune(thread))
+
+    def _put(self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata) -> Work:
+        plain = {CHANNEL + name: value for name, value in checkpoint["channel_values"].items()}
+        plain["checkpoint"] = {**checkpoint, "channel_values": {}}
+        plain["metadata"] = get_checkpoint_metadata(config, metadata)
+        values = {name: self.serde.dumps_typed(value) for name, value in plain.items()}
+        deltas = [CHANNEL + name for name in metadata.get("counters_since_delta_snapshot") or ()]
+        record = {**_key(config), "id": checkpoint["id"], "parent": get_checkpoint_id(config), "deltas": deltas}
+        return lambda: self._threads().put_checkpoint(record, values)
+
+    def _put_writes(self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task: str, path: str) -> Work:
+        """A special write, such as an interrupt, replaces the earlier one. Of the other writes, the first counts."""
+        slots, now = dict[str, Any](), str(time.time_ns())
+        for index, (channel, value) in enumerate(writes):
+            index, (type, data) = WRITES_IDX_MAP.get(channel, index), self.serde.dumps_typed(value)
+            rows = slots.setdefault(str(index) if index < 0 else now, {})
+            rows[index] = channel, type, base64.b64encode(data).decode()
+        values = {slot: {"writes": ("json", json.dumps(rows).encode())} for slot, rows in slots.items()}
+        return lambda: self._threads().put_writes({**_key(config), "task": task, "path": path}, values)
+
+    async def _find(
+        self,
+        config: RunnableConfig | None,
+        filter: Mapping[str, Any] | None,
+        before: RunnableConfig | None,
+        limit: int | None,
+    ) -> AsyncIterator[Loaded]:
+        threads, count, page = self._threads(), 0, 100 if filter else min(limit or 100, 100)
+        if limit is not None and limit <= 0:
+            return
+        async for record in self._candidates(config, get_checkpoint_id(before) if before else None, page):
+            if filter:
+                metadata = self.serde.loads_typed((await threads.values(record, ["metadata"]))["metadata"])
+                if any(metadata.get(name) != value for name, value in filter.items()):
+                    continue
+            yield [(it, await threads.values(it)) for it in [record, *await threads.writes(record)]]
+            if (count := count + 1) == limit:
+                return
+
+    async def _candidates(self, config: RunnableConfig | None, before: str | None, page: int) -> AsyncIterator[Record]:
+        given = config.get("configurable", {}) if config else {}
+        thread, ns, id = (given.get(name) for name in ("thread_id", "checkpoint_ns", "checkpoint_id"))
+        if config and id and None not in (thread, ns) and not before:
+            if record := await self._threads().checkpoint(_key(config)):
+                yield record
+            return
+        async for record in self._threads().checkpoints(None if thread is None else str(thread), ns, before, page):
+            if not id or id == record["id"]:
+                yield record
+
+    def _decode(self, loaded: Loaded) -> CheckpointTuple:
+        (record, values), writes = loaded[0], dict[tuple[str, int], Any]()
+        plain = {name: self.serde.loads_typed(value) for name, value in values.items()}
+        checkpoint, metadata = plain.pop("checkpoint"), plain.pop("metadata")
+        checkpoint["channel_values"] = {name.removeprefix(CHANNEL): value for name, value in plain.items()}
+        for it, values in loaded[1:]:
+            for index, (channel, type, text) in json.loads(values["writes"][1]).items():
+                key, value = (it["task"], int(index)), self.serde.loads_typed((type, base64.b64decode(text)))
+                writes.setdefault(key, (writes_sort_key(it["path"], *key), (it["task"], channel, value)))
+        parent = _config({**record, "id": record["parent"]}) if record["parent"] else None
+        return CheckpointTuple(_config(record), checkpoint, metadata, parent, [it for _, it in sorted(writes.values())])
+
+
+def _key(config: RunnableConfig) -> Record:
+    given = config["configurable"]
+    return {"thread": str(given["thread_id"]), "ns": given.get("checkpoint_ns") or "", "id": get_checkpoint_id(config)}
+
+
+def _config(key: Record) -> RunnableConfig:
+    return {"configurable": {"thread_id": key["thread"], "checkpoint_ns": key["ns"], "checkpoint_id": key["id"]}}

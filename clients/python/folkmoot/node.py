@@ -1,0 +1,122 @@
+"""A node that belongs to this program."""
+
+import asyncio
+import os
+import threading
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from .blocking import Client
+from .client import AsyncClient
+from .errors import FolkmootError, StartError
+from .process import Process, Setting
+from .retry import log
+from .runner import blocking, loop
+from .target import Target
+
+
+def start(
+    data_dir: str | os.PathLike[str], join: str | Sequence[str] | None = None, *, wait: float = 60, **settings: Setting
+) -> "Node":
+    """Starts a node, and returns its client. Use it as it is, with `with`, or with `async with`.
+
+    The node is a child process, and ends with this program. Unlike a native extension, a child survives a `fork`, and
+    needs no second build. This call blocks until the node is ready, or raises `StartError`.
+
+    Args:
+        data_dir: The directory of the node. With a new one, the node creates a cluster or joins one.
+        join: The result of `invite` at a member. A node that joins does not vote, unless you pass `vote=True`.
+        wait: The seconds to wait until a new member has the data of its cluster. With 0, reads can miss data at first.
+        settings: The settings of `folkmoot run`, such as `name="ash"` or `listen="0.0.0.0:7118"`.
+    """
+    joins = [it.strip() for it in ([join] if isinstance(join, str) else join or [])]
+    if not all(joins):
+        raise StartError("`join` is empty: pass a join string, or None to create a new cluster")
+    node = Node(process := Process(Path(data_dir).expanduser().absolute(), joins, settings))
+    try:
+        if wait:
+            _await_ready(node, process, wait)
+    except BaseException:
+        node.close()
+        raise
+    return node
+
+
+class AsyncNode(AsyncClient):
+    """The result of `async with start(…)`. It has the attributes and methods of `Node`."""
+
+    def __init__(self, process: Process) -> None:
+        super().__init__(Target([process.address]))
+        self._process, self.id, self.address, self.pid = process, process.id, process.address, process.pid
+
+    async def invite(self) -> str:
+        """The join string for another node. It contains the cluster key, so keep it secret."""
+        return str((await self.request("GET", "/v1/invite"))["join"])
+
+    async def leave(self) -> None:
+        """Leaves the cluster forever, and stops the node. Call this before you delete the data directory."""
+        await self.flush()
+        await self.request("POST", "/v1/leave")
+        await self.close()
+
+    async def close(self) -> None:
+        """Closes the client now, and stops the node."""
+        await super().close()
+        # After the main thread has ended, Python starts no more work on threads. The node then stops at the exit.
+        with suppress(RuntimeError):
+            await asyncio.to_thread(self._process.stop)
+
+
+class Node(Client):
+    """A running node, and its client. `start` returns one.
+
+    Attributes:
+        id: The id of the node in its cluster.
+        address: Other programs of this user can pass it to `connect`, or to `folkmoot --api`.
+        pid: The id of the node's process.
+    """
+
+    def __init__(self, process: Process) -> None:
+        self._process, self.id, self.address, self.pid = process, process.id, process.address, process.pid
+        self._open(lambda: AsyncNode(process))
+        self._clients = [(self._inner(), loop())]
+        threading.Thread(target=self._watch, name="folkmoot-node", daemon=True).start()
+
+    invite = blocking(AsyncNode.invite)
+    leave = blocking(AsyncNode.leave)
+
+    async def __aenter__(self) -> AsyncNode:
+        node = self._enter(AsyncNode(self._process))
+        self._clients.append((node, asyncio.get_running_loop()))
+        return node
+
+    def _watch(self) -> None:
+        """Closes the clients when the node has ended. Otherwise their writes would wait for it forever."""
+        if (code := self._process.wait()) and not self._process.is_stopping:
+            log.error("the node has ended with the code %d: see %s, and call `start` again", code, self._process.log)
+        self._process.stop()
+        for client, its_loop in self._clients:
+            # The loop may be closed.
+            with suppress(RuntimeError):
+                its_loop.call_soon_threadsafe(_close, client)
+
+
+def _close(client: AsyncClient) -> None:
+    if not client._nodes.is_closed:
+        asyncio.create_task(AsyncClient.close(client))
+
+
+def _await_ready(node: Node, process: Process, seconds: float) -> None:
+    deadline, pause = time.monotonic() + seconds, 0.005
+    while reasons := process.unready():
+        if process.is_stopping:
+            raise StartError(f"the node in {process.directory} has stopped: {process.last_error()}")
+        if time.monotonic() > deadline:
+            with suppress(FolkmootError):
+                seeds: list[dict[str, Any]] = node.request("GET", "/v1/cluster").get("joining", [])
+                reasons += [f"{it['address']}: {it['last_error']}" for it in seeds if it.get("last_error")]
+            raise StartError(f"the node is not ready after {seconds} s (`wait`): {'; '.join(reasons)}")
+        time.sleep(pause := min(pause * 1.2, 0.2))

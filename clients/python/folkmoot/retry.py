@@ -1,0 +1,79 @@
+"""Decides when and where to try again."""
+
+import asyncio
+import logging
+import math
+import random
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+
+from .errors import FolkmootError, Refused, Untrusted
+
+log = logging.getLogger("folkmoot")
+
+
+@dataclass(frozen=True)
+class Backoff:
+    """The pauses between attempts, in seconds. Each pause is shortened at random by up to a half."""
+
+    first: float = 1.0
+    factor: float = 1.5
+    max: float = 60.0
+
+
+class Retry:
+    """The failed attempts of one operation. It tries each node once, and then pauses."""
+
+    def __init__(self, backoff: Backoff, nodes: int, closed: asyncio.Event, session: "Session | None") -> None:
+        self._backoff, self._nodes, self._closed, self._session = backoff, nodes, closed, session
+        self._round: list[FolkmootError] = []
+        self._pause = backoff.first
+
+    async def after(self, error: FolkmootError, pause_max: float = math.inf) -> None:
+        """Waits until the next attempt is due. Raises if no node is trusted, because waiting cannot fix that."""
+        self._round.append(error)
+        if len(self._round) < self._nodes:
+            return
+        if all(isinstance(failure, Untrusted) for failure in self._round):
+            raise error
+        if self._session and self._session.forgets_clock_after(self._round):
+            self._round = []
+        else:
+            await self.pause(error, pause_max)
+
+    async def pause(self, error: FolkmootError, pause_max: float = math.inf) -> None:
+        # The jitter keeps clients from returning to a restarted node all at once.
+        pause = min(self._pause, self._backoff.max, pause_max) * random.uniform(0.5, 1.0)
+        self._round, self._pause = [], min(self._pause * self._backoff.factor, self._backoff.max)
+        log.warning("trying again in %.1f s: %s", pause, error)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(pause):
+                await self._closed.wait()
+
+
+class Session:
+    """The clock of the data that a client has written or seen. A node without all that data answers `behind`."""
+
+    def __init__(self, failover_wait: float, clock: str | None = None) -> None:
+        self.clock = clock
+        self._failover_wait = failover_wait
+        self._behind_since: float | None = None
+
+    def succeeded(self, clock: str | None = None) -> None:
+        self.clock, self._behind_since = clock or self.clock, None
+
+    def forgets_clock_after(self, failures: list[FolkmootError]) -> bool:
+        """Forgets the clock if the nodes stay behind. The only node that has this data may be lost forever.
+
+        Call this only after each node has failed. Otherwise the next node may have the data.
+        """
+        if self.clock is None or not any(isinstance(it, Refused) and it.code == "behind" for it in failures):
+            return False
+        if self._behind_since is None:
+            self._behind_since = time.monotonic()
+        if time.monotonic() - self._behind_since < self._failover_wait:
+            return False
+        log.warning("no reachable node has the latest data of this client: continuing with older data")
+        self.clock = self._behind_since = None
+        return True

@@ -1,0 +1,81 @@
+"""Decides which certificates a client accepts."""
+
+import asyncio
+import hashlib
+import ssl
+from collections import defaultdict
+
+import httpx
+
+from .errors import Unavailable, Untrusted
+from .target import Target
+
+# The certificate of a cluster's CA has less than 1 KiB.
+CA_BYTES_MAX = 16 << 10
+SEQUENCE = 0x30
+# The tags before the public key: version, serial number, algorithm, issuer, validity and subject (RFC 5280, 4.1).
+BEFORE_KEY = (0xA0, 0x02, SEQUENCE, SEQUENCE, SEQUENCE, SEQUENCE)
+
+
+class Trust:
+    def __init__(self, target: Target) -> None:
+        # Loading the CAs of the system is slow, and plain HTTP does not need them.
+        if not target.ca_hash and any(url.startswith("https:") for url in target.urls):
+            self.context = ssl.create_default_context(cafile=target.ca_file)
+        else:
+            self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        # The cluster's CA signs only for members, and each member is as good as another.
+        self.context.check_hostname = not target.ca_hash
+        self._missing, self._locks = target.ca_hash, defaultdict[str, asyncio.Lock](asyncio.Lock)
+
+    async def prepare(self, url: str, timeout: float) -> None:
+        """Fetches the CA of a client string. The string has only the hash of its key, but `ssl` needs a certificate."""
+        if not self._missing or not url.startswith("https:"):
+            return
+        try:
+            async with asyncio.timeout(timeout), self._locks[url]:
+                if wanted := self._missing:
+                    self.context.load_verify_locations(cadata=with_key(await _fetch(url), wanted))
+                    self._missing = None
+        except (ValueError, IndexError, ssl.SSLError) as error:
+            advice = "Get a new client string with `folkmoot token create`"
+            raise Untrusted(f"cannot trust {url}: it does not have the CA of the client string. {advice}") from error
+        except (httpx.HTTPError, OSError) as error:
+            raise Unavailable(f"cannot reach {url}: {str(error) or type(error).__name__}") from error
+
+
+def with_key(data: bytes, key_hash: bytes) -> bytes:
+    """Returns the first certificate in `data`, if its public key has this hash. Anybody may have made `data`."""
+    at, end = _element(data, 0, SEQUENCE)
+    at, _ = _element(certificate := data[:end], at, SEQUENCE)
+    for tag in BEFORE_KEY:
+        _, at = _element(certificate, at, tag)
+    if hashlib.sha256(certificate[at : _element(certificate, at, SEQUENCE)[1]]).digest() != key_hash:
+        raise ValueError("the certificate has another key")
+    return certificate
+
+
+def _element(data: bytes, at: int, tag: int) -> tuple[int, int]:
+    """The start and the end of the content of a DER element."""
+    size, start = data[at + 1], at + 2
+    if data[at] != tag or size == 0x80:
+        raise ValueError("the certificate is malformed")
+    if size > 0x80:
+        start += size - 0x80
+        size = int.from_bytes(data[at + 2 : start])
+    return start, start + size
+
+
+async def _fetch(url: str) -> bytes:
+    """This connection is not verified, so it carries no token."""
+    text = b""
+    async with (
+        httpx.AsyncClient(verify=False, trust_env=False, headers={"accept-encoding": "identity"}) as http,
+        http.stream("GET", f"{url}/v1/ca") as response,
+    ):
+        if response.is_server_error:
+            response.raise_for_status()
+        async for piece in response.aiter_raw():
+            if len(text := text + piece) > CA_BYTES_MAX:
+                raise ValueError("the certificate is too large")
+    return ssl.PEM_cert_to_DER_cert(text.decode())

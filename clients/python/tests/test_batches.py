@@ -1,0 +1,27 @@
+"""Concurrent writes travel together, and each keeps its own result."""
+
+import asyncio
+
+import folkmoot
+
+
+def test_gathered_writes_share_requests(nodes: list[str], requests: list[str]) -> None:
+    async def main() -> None:
+        async with folkmoot.connect(nodes[0]) as client:
+            await asyncio.gather(*(client.put(f"gathered/{n:04}", {"n": n}) for n in range(1_200)))
+            assert [path for path in requests if "ticket" not in path] == ["/v1/batch"] * 2
+            assert [it.fields["n"] async for it in client.find("gathered")] == list(range(1_200))
+
+    asyncio.run(main())
+
+
+def test_a_refused_write_harms_no_other(nodes: list[str]) -> None:
+    async def main() -> None:
+        async with folkmoot.connect(nodes[0]) as client:
+            writes = [client.patch(f"refused/{n}", [{"field": "n", "incr": 1}], upsert=n != 4) for n in range(9)]
+            writes += [client.put("refused/9", {"n": 3**50}), client.delete("refused/0")]
+            results = await asyncio.gather(*writes, return_exceptions=True)
+            assert [n for n, it in enumerate(results) if not isinstance(it, folkmoot.Receipt)] == [4, 9]
+            assert {it.id: it.fields["n"] async for it in client.find("refused")} == dict.fromkeys("1235678", 1)
+
+    asyncio.run(main())

@@ -1,0 +1,80 @@
+"""The blocking client, and locks as blocks. The conformance script checks the rest."""
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from conftest import until
+
+import folkmoot
+
+
+@pytest.mark.parametrize("name", [name for name in folkmoot.__all__ if name.startswith("Async")])
+def test_both_forms_have_the_same_methods(name: str) -> None:
+    first, second = ({it for it in dir(getattr(folkmoot, form)) if it[0] != "_"} for form in (name, name[5:]))
+    assert first == second
+
+
+def test_it_works_inside_an_event_loop_as_in_a_notebook(nodes: list[str]) -> None:
+    async def cell() -> None:
+        with folkmoot.connect(nodes) as client:
+            assert client.cache("cell").get_or_compute("k", threading.get_ident) == threading.get_ident()
+            assert next(client.subscribe("cell")) == folkmoot.Synced()
+            until(lambda: not client._inner()._nodes.sockets)
+
+    asyncio.run(cell())
+
+
+def test_a_lock_keeps_threads_apart(nodes: list[str]) -> None:
+    def count(_: int) -> None:
+        with lock:
+            old = client.get("counted/a")
+            client.put("counted/a", {"n": old.fields["n"] + 1 if old else 1})
+
+    with folkmoot.connect(nodes) as client, ThreadPoolExecutor(4) as threads:
+        lock = client.lock("threads")
+        list(threads.map(count, range(8)))
+        assert (counted := client.get("counted/a")) and counted.fields == {"n": 8}
+
+
+@pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
+def test_an_error_releases_the_lock(nodes: list[str], error: type[BaseException]) -> None:
+    def fail(token: int) -> None:
+        with pytest.raises(folkmoot.Refused, match="held"), client.lock("error", wait=0):
+            pass
+        raise error
+
+    with folkmoot.connect(nodes) as client:
+        with pytest.raises(error), client.lock("error") as token:
+            fail(token)
+        with pytest.raises(error):
+            client.lock("error", wait=0).run(fail)
+        assert client.lock("error").run(int, wait=0) > token
+
+
+def test_a_block_learns_that_its_lock_is_lost(nodes: list[str]) -> None:
+    with folkmoot.connect(nodes) as client, pytest.raises(folkmoot.LockLost), client.lock("lost", lease=3) as token:
+        folkmoot.check_lease()
+        client.request("DELETE", "/v1/locks/lost", {"token": token})
+        with pytest.raises(folkmoot.LeaseEnded):
+            until(folkmoot.check_lease)
+
+
+def test_an_async_block_is_cancelled_by_a_lost_lock_and_releases_after_a_cancel(nodes: list[str]) -> None:
+    async def main() -> None:
+        async with folkmoot.connect(nodes) as client, asyncio.timeout(60):
+            with pytest.raises(folkmoot.LockLost):
+                async with client.lock("async", lease=3) as token:
+                    await client.request("DELETE", "/v1/locks/async", {"token": token})
+                    await asyncio.Event().wait()
+            with pytest.raises(TimeoutError):
+                async with asyncio.timeout(None) as limit, client.lock("async"):
+                    limit.reschedule(0)
+                    await asyncio.Event().wait()
+            async with client.lock("async", wait=0):
+                folkmoot.check_lease()
+                with pytest.raises(folkmoot.Refused, match="held"):
+                    await client.lock("async", wait=0).__aenter__()
+
+    asyncio.run(main())
