@@ -12,7 +12,7 @@ use std::sync::Arc;
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::disk::journal::Change;
 use folkmoot_core::engine::disk::log::{Append, Contents, Header, SECTOR_BYTES};
-use folkmoot_core::engine::disk::persist::{DiskWrite, Tree, WriteBatch};
+use folkmoot_core::engine::disk::persist::{DiskWrite, Flush, Tree, WriteBatch};
 use folkmoot_core::engine::disk::rows::POSITION;
 use folkmoot_core::engine::disk::salvage::Salvage;
 use folkmoot_core::engine::hooks::Hooks;
@@ -67,6 +67,8 @@ pub struct Disk {
     /// The previous version of each replaced or removed row. [`Disk::lose_write`] brings one back.
     before: BTreeMap<Place, Row>,
     pub in_flight: BTreeMap<Ticket, DiskWrite>,
+    /// The flush whose redo file is synced. A start would finish it, so the model of the store has its rows already.
+    redo: Option<Arc<Flush>>,
     /// The files of the archive. They stay when the store is rebuilt or restored.
     pub history: Arc<MemoryFiles>,
     /// The position of the next record in the current log file.
@@ -121,15 +123,31 @@ impl Disk {
                 }
             }
             Some(DiskWrite::Flush(flush)) => {
-                let rows = flush.rows();
-                self.write_rows(&rows);
-                self.image.log.retain(|first, _| *first >= flush.keep_from);
-                for write in rows.writes.iter().filter(|_| flush.is_commit) {
-                    self.image.note_committed(write.tree, &write.key, write.value.as_deref());
+                if !self.redo.take().is_some_and(|redo| Arc::ptr_eq(&redo, &flush)) {
+                    self.write_flush(&flush);
                 }
+                self.image.log.retain(|first, _| *first >= flush.keep_from);
             }
         }
         true
+    }
+
+    /// Syncs the redo file of a flush, which stays in flight. Returns `false` if the write has no such step left.
+    pub fn sync_redo(&mut self, ticket: Ticket) -> bool {
+        let Some(DiskWrite::Flush(flush)) = self.in_flight.get(&ticket).cloned() else { return false };
+        let is_new = !self.redo.replace(flush.clone()).is_some_and(|redo| Arc::ptr_eq(&redo, &flush));
+        if is_new {
+            self.write_flush(&flush);
+        }
+        is_new
+    }
+
+    fn write_flush(&mut self, flush: &Flush) {
+        let rows = flush.rows();
+        self.write_rows(&rows);
+        for write in rows.writes.iter().filter(|_| flush.is_commit) {
+            self.image.note_committed(write.tree, &write.key, write.value.as_deref());
+        }
     }
 
     fn write_log(&mut self, append: &Append, sectors: &[u8]) {

@@ -49,6 +49,8 @@ impl Plan {
         limits.indexed_at_once = 8 << (self.seed % 4);
         // Most runs index after every step, as if a search came each time.
         limits.indexed_together = if self.seed % 5 == 4 { 8 } else { 1 };
+        // In half of the runs, all links search for a base, as they do in an older cluster.
+        limits.whole_clock_rows *= self.seed as usize % 2;
         for (name, value) in &self.scenario.limits {
             set_limit(&mut limits, name, *value);
         }
@@ -70,7 +72,7 @@ pub fn set_limit(limits: &mut Limits, name: &str, value: u64) -> Option<()> {
         group_us group_bytes batch_ops live_window_bytes report_bytes parked_batches parked_bytes missing_ms
         chunk_bytes chunks_unacked staged_bytes serves session_stall_ms session_resume_ms removal_records
         mesh_members group_members self_check_ms collect_ms checked_at_once incidents registers registers_max
-        flush_bytes flush_ms record_bytes kept_log_bytes token_replicas away_ms voters
+        flush_bytes flush_ms record_bytes kept_log_bytes token_replicas away_ms voters whole_clock_rows
     );
     // Keep reports frequent enough for the window. A scenario can still set `report_bytes`.
     if name == "live_window_bytes" {

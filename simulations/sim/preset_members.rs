@@ -12,6 +12,14 @@ impl World {
     /// Lets the first host record all members, and copies its disk to every host. The hosts then start as if they had
     /// run before.
     pub(super) fn preset_members(&mut self) {
+        self.record_members();
+        let image = self.hosts[0].disk.image().shared();
+        for host in &mut self.hosts {
+            host.disk.restore(image.clone());
+        }
+    }
+
+    pub(super) fn record_members(&mut self) {
         let member = |host: usize| {
             let fields =
                 json!({ "name": self.hosts[host].name, "status": "joined", "region": self.network.region(host) });
@@ -19,10 +27,6 @@ impl World {
         };
         let members = (0..self.hosts.len()).map(member).collect();
         self.run_earlier(members);
-        let image = self.hosts[0].disk.image().shared();
-        for host in &mut self.hosts {
-            host.disk.restore(image.clone());
-        }
     }
 
     /// Each start leaves a replica with a live write.
@@ -40,21 +44,21 @@ impl World {
         let (loaded, now) = (self.load(0).unwrap_or_default(), self.now(0));
         let config = self.config(0, &loaded);
         let mut replica = Replica::new(config, self.hosts[0].keys.clone(), loaded, now);
-        self.persist(&mut replica);
+        self.persist(0, &mut replica);
         for (name, fields) in documents {
             let (Ok(address), Json::Object(fields)) = (Address::parse(&name), fields) else { continue };
             let (before, from) = (copies(&replica, &[name]), replica.own_seq());
             let _ = replica.write(&[(address, Write::Put(fields))], Awaited::Here, now);
             let verdict = self.ledger.record(&replica, from, &before, 0);
             self.record_verdict(0, verdict);
-            self.persist(&mut replica);
+            self.persist(0, &mut replica);
         }
         replica.flush_store(now);
-        self.persist(&mut replica);
+        self.persist(0, &mut replica);
     }
 
-    fn persist(&mut self, replica: &mut Replica) {
-        let (now, disk) = (self.now(0), &mut self.hosts[0].disk);
+    pub(super) fn persist(&mut self, host: usize, replica: &mut Replica) {
+        let (now, disk) = (self.now(host), &mut self.hosts[host].disk);
         loop {
             for output in replica.drain() {
                 if let Output::Persist { ticket, write } = output {

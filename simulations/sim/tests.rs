@@ -204,6 +204,15 @@ fn planted_bugs_of_the_log_are_found() {
 
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+fn planted_bugs_of_thin_links_are_found() {
+    check_found("thin-links-decide", Mutant::ControlWaits, "expectation");
+    check_found("thin-links-break", Mutant::ProgressDropped, "expectation");
+    check_found("thin-links-break", Mutant::KeptByName, "state");
+    check_found("thin-links-break", Mutant::SurplusKept, "state");
+}
+
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn planted_bugs_of_the_history_are_found() {
     for mutant in [Mutant::AnyBase, Mutant::ReplacedAcrossCells, Mutant::StampBelowReplaced] {
         check_found("clocks-go-wrong", mutant, "history");
@@ -269,10 +278,8 @@ fn planted_bugs_of_the_messages_are_found() {
     let scenario = scenario("messages-arrive");
     let of_messages =
         [Mutant::MessageOvertakes, Mutant::LateMessageSkipped, Mutant::PositionIgnored, Mutant::DropUntold];
-    for (mutant, oracle) in
-        of_messages.map(|it| (it, "messages")).into_iter().chain([(Mutant::AnnouncedTwice, "state")])
-    {
-        let finds = |seed: &u64| run(&scenario, *seed, with(mutant)).finding.is_some_and(|it| it.oracle == oracle);
+    for mutant in of_messages {
+        let finds = |seed: &u64| run(&scenario, *seed, with(mutant)).finding.is_some_and(|it| it.oracle == "messages");
         let seed = (1..=16).find(finds);
         println!("{}: seed {seed:?}", mutant.name());
         assert!(seed.is_some(), "{}", mutant.name());
@@ -366,4 +373,12 @@ fn a_scenario_error_gives_the_cause_and_the_line() {
     assert!(error("[workload]\nmix = { sett = 1 }\n").contains("unknown variant `sett`"));
     assert!(error("speed = 9\n").starts_with("line 3: unknown field `speed`"));
     assert!(error("[limits]\nchunks = 9\n").contains("there is no limit `chunks`"));
+}
+
+#[test]
+#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+fn planted_bugs_of_an_old_cluster_are_found() {
+    for mutant in [Mutant::EndedReplicaForgotten, Mutant::EndedReplicaSealed, Mutant::DifferenceOnlyRaises] {
+        check_found("cluster-grows-old", mutant, "state");
+    }
 }

@@ -48,10 +48,14 @@ const LARGE: usize = 64;
 /// An event in the queue.
 #[derive(Debug)]
 pub(super) enum Next {
+    Restart { host: usize },
     Start { host: usize },
     Dial { host: usize },
     Opened { a: usize, b: usize },
     Arrive { link: u64, to: usize, bytes: Arc<[u8]> },
+    // A link with limited bandwidth is free for the next bytes.
+    Transmit { link: u64, from: usize },
+    Backlog { link: u64, to: usize },
     // An end of a link checks whether the other end still exists.
     Notice { link: u64, host: usize },
     // An end of a link learns that the other end closed it.
@@ -71,9 +75,16 @@ pub(super) enum Next {
 
 #[derive(Debug)]
 pub(super) enum Due {
-    Tick { at_us: u64 },
+    /// A clean stop ends, and the node starts again.
+    Stopped,
+    Tick {
+        at_us: u64,
+    },
     // The disk has finished a write, or failed.
-    Disk { ticket: Ticket, works: bool },
+    Disk {
+        ticket: Ticket,
+        works: bool,
+    },
     // The operator learns that writes of the node were discarded.
     Discarded,
     // The cluster refused the node, because another node has its name.
@@ -83,7 +94,10 @@ pub(super) enum Due {
     // The archive does the work that is due.
     History,
     // The archive gets a message of a peer.
-    Archive { peer: NodeId, message: Vec<u8> },
+    Archive {
+        peer: NodeId,
+        message: Vec<u8>,
+    },
 }
 
 #[derive(Default)]
@@ -124,6 +138,8 @@ pub struct World {
     pub(super) asked: BTreeMap<(usize, u64, QuorumRequestId), Question>,
     /// The quorum decisions about fields. A decision is recorded when any client learns of it.
     pub(super) decided: decisions::History,
+    /// Every node had the data when the faults ended.
+    pub(super) had_joined: bool,
     /// The first violation that an oracle found.
     pub finding: Option<Finding>,
     pub(super) hooks: HookChoice,
@@ -213,7 +229,9 @@ impl World {
             let skew = self.rng.between(0, 2 * cluster.skew_ms) as i64 - cluster.skew_ms as i64;
             self.hosts[index].clock.offset_ms = skew;
             let start_us = if host == 0 { 0 } else { self.rng.below(cluster.start_within.us() + 1) };
-            self.at(start_us, Next::Start { host });
+            if self.sleeper() != Some(host) {
+                self.at(start_us, Next::Start { host });
+            }
             self.at(start_us + 1_000, Next::Dial { host });
         }
         self.preset_starts(cluster.earlier_starts);
@@ -223,6 +241,7 @@ impl World {
         if cluster.acquainted {
             self.preset_members();
         }
+        self.preset_age();
         self.at(self.plan.scenario.workload.from.us(), Next::Client);
         self.plan_faults();
     }
@@ -279,6 +298,9 @@ impl World {
         match next {
             Next::Start { host } => self.start(host),
             Next::Arrive { link, to, bytes } => self.arrive(link, to, &bytes),
+            Next::Transmit { link, from } => self.transmit(link, from),
+            Next::Backlog { link, to } => self.backlog_arrives(link, to),
+            Next::Restart { host } => self.begin_restart(host),
             Next::Dial { host } => self.dial(host),
             Next::Opened { a, b } => self.opened(a, b),
             Next::Notice { link, host } => self.notice(link, host),
@@ -297,6 +319,10 @@ impl World {
                     }
                 }
                 Due::Disk { ticket, works } => self.disk_done(host, ticket, works),
+                Due::Stopped => {
+                    self.stop(host, false);
+                    self.start(host);
+                }
                 Due::Discarded => self.restart_discarded(host),
                 Due::Refused => {
                     // The cluster may not have noticed yet that the old host with this name is down. So start the
@@ -387,7 +413,7 @@ impl World {
         let now = self.now(host);
         let may_decide = match &input {
             Input::Message { bytes, .. } => Message::is_ballot(bytes),
-            input => matches!(input, Input::Persisted { .. } | Input::Tick),
+            input => matches!(input, Input::Persisted { .. } | Input::RedoSynced { .. } | Input::Tick),
         };
         let asked = self.hosts[host].replica().filter(|_| may_decide).map(|replica| replica.documents_asked());
         if let Some(asked) = asked.filter(|asked| !asked.is_empty()) {

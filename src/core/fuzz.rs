@@ -5,7 +5,8 @@
 
 use std::sync::Arc;
 
-use crate::clock::{ClusterId, Incarnation, NodeId, ReplicaId, Slot};
+use crate::clock::{ClusterId, Incarnation, NodeId, ReplicaId};
+use crate::document::batch::{OwnSlots, PeerSlots};
 use crate::document::page::Page;
 use crate::engine::consensus::StoreId;
 use crate::engine::disk::log::{Append, Header};
@@ -17,20 +18,18 @@ use crate::engine::message::{Founding, Hello, Message};
 use crate::engine::sync::chunk::read_cells;
 use crate::engine::{Config, Input, Limits, LinkId, Loaded, Loader, Now, Output, Replica};
 
-/// The slot table of a peer, for the targets that need one. It maps each slot to itself.
-const TABLE: &[Slot] = &[Slot(0), Slot(1), Slot(2)];
-
 /// Reads a message, and the cells of a chunk.
 pub fn message(bytes: &[u8]) {
-    if let Ok(message) = Message::decode(bytes, TABLE) {
+    let table = PeerSlots::identity(3);
+    if let Ok(message) = Message::decode(bytes, &table) {
         // The slots are the same on both sides, so the message can be encoded and decoded again.
         let again = message.encode();
-        assert!(Message::decode(&again, TABLE).is_ok(), "{message:?}");
+        assert!(Message::decode(&again, &table).is_ok(), "{message:?}");
         if let Message::SyncChunk { body, .. } = message {
-            read_cells(body, TABLE).for_each(drop);
+            read_cells(body, OwnSlots).for_each(drop);
         }
     }
-    read_cells(bytes, TABLE).for_each(drop);
+    read_cells(bytes, OwnSlots).for_each(drop);
 }
 
 /// Passes a series of messages from a member to a replica. In `bytes`, each message has a two-byte length prefix.

@@ -118,6 +118,9 @@ pub enum WriteError {
         /// Names the limit.
         detail: String,
     },
+    /// The node has reached its memory budget. It still takes deletions, and writes that do not add data.
+    #[error("this node has reached its memory budget, and the write would add data; nothing was written")]
+    MemoryFull,
     /// The node cannot write to its disk.
     #[error("{0}; nothing was written")]
     Storage(StorageTrouble),
@@ -180,6 +183,8 @@ impl WriteError {
                 let index = writes.iter().position(|(of, _)| *of == address).unwrap_or_default();
                 WriteError::Plan { index, error: cause }
             }
+            engine::WriteError::MemoryFull => WriteError::MemoryFull,
+            engine::WriteError::Stopping => WriteError::ShuttingDown,
             error @ engine::WriteError::Fenced { .. } => WriteError::Fenced(error.to_string()),
             error @ (engine::WriteError::TooLarge { .. } | engine::WriteError::Address(_)) => {
                 WriteError::TooLarge { detail: error.to_string() }

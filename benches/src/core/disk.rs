@@ -78,7 +78,7 @@ pub fn fill(dir: &Path, kind: StoreKind, documents: usize, with_log: bool) -> Re
     let mut replica = fixture::replica(1, fixture::state(documents, 20));
     replica.flush_store(fixture::now());
     while let Some((ticket, flush)) = append_until_flush(&mut replica, &mut log)? {
-        store.apply(&flush.rows(), store::Durability::Durable)?;
+        store.flush(flush.borrowed_rows(), &mut |_| {})?;
         replica.handle(Input::Persisted { ticket }, fixture::now());
     }
     if with_log { fill_log(&mut replica, &mut log) } else { Ok(()) }

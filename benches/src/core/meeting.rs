@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use folkmoot_core::clock::{NodeId, Slot};
+use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::{Edit, Write};
 use folkmoot_core::engine::message::Message;
 use folkmoot_core::engine::{Awaited, Input, LinkId, Now, Output, Replica};
@@ -173,11 +173,10 @@ impl Pair {
 
     /// Collects the output of one side. Its disk never answers, because other cases measure disks.
     fn collect(&mut self, from: usize) {
-        let table = [0, 1, 2].map(Slot);
         for output in self.replicas[from].drain() {
             if let Output::Send { link, message, .. } = output {
                 let len = message.len() as u64;
-                let is_heartbeat = matches!(Message::decode(&message, &table), Ok(Message::Heartbeat { .. }));
+                let is_heartbeat = Message::kind(&message) == "heartbeat";
                 self.bytes += len;
                 self.heartbeat_bytes += if is_heartbeat { len } else { 0 };
                 self.wires[1 - from].push_back((link, message));

@@ -118,7 +118,11 @@ fn receiver(disk: &mut Disk) -> Replica {
     let inputs = [
         Input::LinkUp { peer, link: LINK },
         Input::Message { peer, link: LINK, bytes: Message::Hello(hello).encode() },
-        Input::Message { peer, link: LINK, bytes: Message::Announce(vec![fixture::origin(), writer_id()]).encode() },
+        Input::Message {
+            peer,
+            link: LINK,
+            bytes: Message::Announce(vec![(Slot(0), fixture::origin()), (Slot(1), writer_id())]).encode(),
+        },
     ];
     for input in inputs {
         replica.handle(input, now());

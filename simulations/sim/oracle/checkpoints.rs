@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::sync::Arc;
 
 use folkmoot_core::clock::{ClusterId, Incarnation, NodeId};
-use folkmoot_core::engine::checkpoint::Checkpoint;
+use folkmoot_core::engine::checkpoint::{Chain, Checkpoint};
 use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
 use folkmoot_core::engine::consensus::{QuorumReply, Registers};
 use folkmoot_core::engine::hooks::Hooks;
@@ -21,6 +21,7 @@ use crate::keys::SimKeys;
 const ORACLE: &str = "checkpoints";
 
 pub fn check_chain(chain: &[Vec<u8>], replica: &Replica, registers: &Registers) -> Verdict {
+    Chain::of(chain).and_then(Chain::verify).map_err(violation)?;
     let checkpoint = Checkpoint::load(chain).map_err(violation)?;
     let [saved, live] = [checkpoint.state(), replica.state()].map(|of| (of.digest(), of.clock_digest(), of.counts()));
     if saved != live || !checkpoint.state().floor.covers_all(&replica.state().floor) {

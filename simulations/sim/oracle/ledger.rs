@@ -256,8 +256,8 @@ pub struct Slots {
 impl Slots {
     pub fn follow(&mut self, replica: &Replica, ledger: &mut Ledger) {
         let replica_table = &replica.state().replica_table;
-        for (slot, id) in replica_table.iter().skip(self.numbers.len()) {
-            let number = ledger.number(id);
+        for slot in (self.numbers.len() as u32..replica_table.len() as u32).map(Slot) {
+            let number = ledger.number(replica_table.id(slot));
             self.numbers.push(number);
             if self.slots.len() <= number as usize {
                 self.slots.resize(number as usize + 1, None);

@@ -75,8 +75,8 @@ impl Shadow {
 
     fn follow(&mut self, clock: &Clock, ledger: &Ledger) -> Verdict {
         let mut new: Vec<GlobalDot> = Vec::new();
-        for (slot, to) in clock.iter() {
-            let (number, from) = (self.slots.number(slot), self.clock.get(slot));
+        for (slot, to, from) in clock.differences(&self.clock) {
+            let number = self.slots.number(slot);
             if to < from {
                 let replica = ledger.replica(number);
                 return wrong("state", format!("the clock went back from {from} to {to} for {replica:?}"));
@@ -92,9 +92,6 @@ impl Shadow {
                     Some(_) => new.extend((from + 1..=to).map(|seq| (number, seq))),
                 }
             }
-        }
-        if self.clock.iter().any(|(slot, seq)| clock.get(slot) < seq) {
-            return wrong("state", "the clock lost a replica");
         }
         let before = std::mem::replace(&mut self.clock, clock.clone());
         if !self.blind {

@@ -11,6 +11,7 @@ pub(crate) mod duration;
 pub(crate) mod hybrid;
 pub mod id;
 pub(crate) mod replica_table;
+mod trie;
 pub(crate) mod vector;
 
 pub use dot::{Dot, Slot};

@@ -1,5 +1,8 @@
 //! A version vector records which ops a state includes.
 
+use std::fmt;
+
+use super::trie::{EMPTY, Node, Position};
 use super::{Dot, Slot};
 
 /// How two clocks relate (Mattern, "Virtual time and global states of distributed systems", 1989, section 4).
@@ -15,21 +18,22 @@ pub enum Order {
     Concurrent,
 }
 
-/// For each slot, a clock stores the highest seq up to which all ops are covered. The index is the slot. Missing
-/// entries at the end count as 0, so clocks of different lengths can be compared.
-#[derive(Default, Debug)]
+/// For each slot, a clock stores the highest seq up to which all ops are covered. This pair is a *row*.
+///
+/// A copy is cheap, and the cost of an operation on two clocks depends on the rows in which they differ.
+#[derive(Default)]
 pub struct Clock {
-    seqs: Vec<u64>,
+    root: Node,
 }
 
 impl Clone for Clock {
     fn clone(&self) -> Self {
-        Self { seqs: self.seqs.clone() }
+        Self { root: self.root.clone() }
     }
 
     /// Reuses the allocation, because every heartbeat copies a clock for each peer.
     fn clone_from(&mut self, source: &Self) {
-        self.seqs.clone_from(&source.seqs);
+        self.root.clone_from(&source.root);
     }
 }
 
@@ -40,20 +44,15 @@ impl Clock {
     }
 
     /// The highest covered seq of a replica, or 0.
+    #[inline]
     pub fn get(&self, slot: Slot) -> u64 {
-        self.seqs.get(slot.index()).copied().unwrap_or(0)
+        self.root.get(slot.index())
     }
 
     /// Sets `slot` to `seq`, even if that is lower than before. [`Clock::raise`] never lowers it.
     pub fn set(&mut self, slot: Slot, seq: u64) {
-        if self.seqs.len() <= slot.index() {
-            // Replicas arrive one at a time, and in a large cluster this node keeps a clock for each neighbour. To save
-            // memory, grow the vector by only an eighth.
-            self.seqs.reserve_exact((slot.index() + 1 - self.seqs.len()).max(self.seqs.len() / 8));
-            self.seqs.resize(slot.index() + 1, 0);
-        }
         // No dot has a higher seq, and `compare` relies on this limit.
-        self.seqs[slot.index()] = seq.min(Dot::SEQ_MAX);
+        self.root.set(slot.index(), seq.min(Dot::SEQ_MAX));
     }
 
     /// Covers the ops of a replica up to `seq`. Never lowers the clock.
@@ -76,15 +75,7 @@ impl Clock {
     /// The causal order of two clocks.
     #[inline]
     pub fn compare(&self, other: &Clock) -> Order {
-        let common = self.seqs.len().min(other.seqs.len());
-        // The loop over the common part has no branches, so that it compiles to vector code. Seqs have 40 bits, so a
-        // negative difference has its top bit set. (Plain SSE2 can subtract 64-bit words, but not compare them.)
-        let step = |(behind, ahead): (u64, u64), (a, b): (&u64, &u64)| {
-            (behind | a.wrapping_sub(*b), ahead | b.wrapping_sub(*a))
-        };
-        let (behind, ahead) = self.seqs[..common].iter().zip(&other.seqs[..common]).fold((0, 0), step);
-        let rest = |seqs: &[u64]| seqs[common..].iter().any(|seq| *seq > 0);
-        match (behind >> 63 == 1 || rest(&other.seqs), ahead >> 63 == 1 || rest(&self.seqs)) {
+        match self.root.compare(&other.root) {
             (false, false) => Order::Equal,
             (true, false) => Order::Before,
             (false, true) => Order::After,
@@ -95,35 +86,48 @@ impl Clock {
     /// Sets each entry to the maximum of the two clocks.
     #[inline]
     pub fn join(&mut self, other: &Clock) {
-        if self.seqs.len() < other.seqs.len() {
-            self.seqs.resize(other.seqs.len(), 0);
-        }
-        for (a, b) in self.seqs.iter_mut().zip(&other.seqs) {
-            *a = (*a).max(*b);
-        }
+        self.root.combine::<true>(&other.root, Position::default());
     }
 
     /// Sets each entry to the minimum of the two clocks.
     pub fn meet(&mut self, other: &Clock) {
-        self.seqs.truncate(other.seqs.len());
-        for (a, b) in self.seqs.iter_mut().zip(&other.seqs) {
-            *a = (*a).min(*b);
-        }
+        self.root.combine::<false>(&other.root, Position::default());
     }
 
-    /// The number of entries, including those that are 0.
-    pub fn len(&self) -> usize {
-        self.seqs.len()
-    }
-
-    /// Slots with at least one covered dot, in slot order.
+    /// Slots with at least one covered dot, in slot order. An old cluster has very many, so recurring work uses
+    /// [`Clock::above`] or [`Clock::differences`].
     pub fn iter(&self) -> impl Iterator<Item = (Slot, u64)> {
-        self.seqs.iter().enumerate().filter(|(_, seq)| **seq > 0).map(|(i, seq)| (Slot(i as u32), *seq))
+        self.rows::<true>(&EMPTY).map(|(slot, seq, _)| (slot, seq))
+    }
+
+    /// The rows that are higher than in `other`, in slot order.
+    pub fn above(&self, other: &Clock) -> impl Iterator<Item = (Slot, u64)> {
+        self.rows::<true>(&other.root).map(|(slot, seq, _)| (slot, seq))
+    }
+
+    /// The slots whose seqs differ, in slot order. Each comes with its seq in this clock, and then in `other`.
+    pub fn differences(&self, other: &Clock) -> impl Iterator<Item = (Slot, u64, u64)> {
+        self.rows::<false>(&other.root)
     }
 
     /// True if the clock covers no op.
     pub fn is_empty(&self) -> bool {
-        self.seqs.iter().all(|seq| *seq == 0)
+        self.iter().next().is_none()
+    }
+
+    fn rows<const HIGHER: bool>(&self, other: &Node) -> impl Iterator<Item = (Slot, u64, u64)> {
+        let mut from = 0;
+        std::iter::from_fn(move || {
+            let (slot, ours, theirs) = self.root.find::<HIGHER>(other, Position::default(), from)?;
+            from = slot + 1;
+            Some((Slot(slot as u32), ours, theirs))
+        })
+    }
+}
+
+impl fmt::Debug for Clock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter().map(|(slot, seq)| (slot.0, seq))).finish()
     }
 }
 
@@ -152,7 +156,7 @@ mod tests {
     use super::*;
 
     fn clock(seqs: &[u64]) -> Clock {
-        Clock { seqs: seqs.to_vec() }
+        (0..).map(Slot).zip(seqs.iter().copied()).collect()
     }
 
     #[test]
@@ -162,7 +166,40 @@ mod tests {
         assert_eq!(clock(&[1, 0]).compare(&clock(&[0, 1])), Order::Concurrent);
     }
 
+    /// Slots at the borders of the nodes on each level.
+    const SLOTS: [u32; 10] = [0, 63, 64, 65, 128, 2_047, 2_048, 65_535, 65_536, Slot::MAX];
+
     proptest! {
+        #[test]
+        fn clocks_that_share_memory_behave_like_separate_arrays(
+            steps in prop::collection::vec((0..8, 0..3_usize, 0..3_usize, 0..SLOTS.len(), 0..3_u64), 0..60),
+        ) {
+            let (mut clocks, mut arrays) = (<[Clock; 3]>::default(), [[0_u64; SLOTS.len()]; 3]);
+            for (step, a, b, at, seq) in steps {
+                let (other, theirs) = (clocks[b].clone(), arrays[b]);
+                match step {
+                    0 => clocks[a].join(&other),
+                    1 => clocks[a].meet(&other),
+                    2 => clocks[a].clone_from(&other),
+                    _ => clocks[a].set(Slot(SLOTS[at]), seq),
+                }
+                arrays[a] = std::array::from_fn(|n| match step {
+                    0 => arrays[a][n].max(theirs[n]),
+                    1 => arrays[a][n].min(theirs[n]),
+                    2 => theirs[n],
+                    _ if n == at => seq,
+                    _ => arrays[a][n],
+                });
+                let rows = || (0..SLOTS.len()).map(|n| (Slot(SLOTS[n]), arrays[a][n], theirs[n]));
+                let above = rows().filter(|row| row.1 > row.2).map(|row| (row.0, row.1));
+                prop_assert!(rows().all(|row| (clocks[a].get(row.0), other.get(row.0)) == (row.1, row.2)));
+                prop_assert!(clocks[a].differences(&other).eq(rows().filter(|row| row.1 != row.2)));
+                prop_assert!(clocks[a].above(&other).eq(above));
+                prop_assert_eq!(clocks[a].compare(&other), clock(&arrays[a]).compare(&clock(&theirs)));
+                prop_assert_eq!(&clocks[a], &Clock::from_iter(rows().map(|row| (row.0, row.1))));
+            }
+        }
+
         #[test]
         fn join_and_meet_form_a_lattice_that_agrees_with_compare(
             a in prop::collection::vec(0u64..4, 0..6), b in prop::collection::vec(0u64..4, 0..6),

@@ -107,6 +107,15 @@ pub fn sum(live: &[Live<'_>]) -> i128 {
     live.iter().map(|entry| net(entry.value)).sum()
 }
 
+/// One share with the counts of both. `None` if it would overflow.
+pub fn add_shares(a: &[u8], b: &[u8]) -> Option<Vec<u8>> {
+    let (Ok(Value::Count { up, down }), Ok(Value::Count { up: u, down: d })) = (Value::decode(a), Value::decode(b))
+    else {
+        return None;
+    };
+    Some(Value::Count { up: up.checked_add(u)?, down: down.checked_add(d)? }.encode())
+}
+
 fn net(value: &[u8]) -> i128 {
     match Value::decode(value) {
         Ok(Value::Count { up, down }) => i128::from(up) - i128::from(down),

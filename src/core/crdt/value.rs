@@ -78,6 +78,11 @@ pub fn within_depth(json: &Json, levels: usize) -> bool {
 }
 
 impl Value {
+    /// True if these bytes encode the share of a counter.
+    pub(crate) fn is_count(bytes: &[u8]) -> bool {
+        bytes.first() == Some(&COUNT)
+    }
+
     /// The bytes that are stored and sent.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();

@@ -93,21 +93,56 @@ impl Naming for OwnSlots {
     }
 }
 
-/// Names replicas by a peer's slots. The peer announces the replica of each of its slots on this link.
-/// `table[peer's slot]` is our slot of the same replica.
-#[derive(Debug, Clone, Copy)]
-pub struct PeerSlots<'a> {
-    pub table: &'a [Slot],
+/// Names replicas by a peer's slots. The peer announces the replica of a slot before it first uses the slot on a link.
+#[derive(Debug, Clone, Default)]
+pub struct PeerSlots {
+    /// Our slot for each announced slot. In an old cluster, most pages stay empty.
+    pages: Vec<Vec<Option<Slot>>>,
+    count: usize,
 }
 
-impl Naming for PeerSlots<'_> {
+impl PeerSlots {
+    const PAGE_SLOTS: usize = 512;
+
+    /// The table of a peer that has the same first slots as this node.
+    pub fn identity(count: usize) -> Self {
+        (0..count as u32).map(Slot).collect()
+    }
+
+    /// Fails if the peer has announced another replica for this slot.
+    pub fn insert(&mut self, theirs: Slot, ours: Slot) -> Result<(), DecodeError> {
+        let (page, at) = (theirs.index() / Self::PAGE_SLOTS, theirs.index() % Self::PAGE_SLOTS);
+        self.pages.resize_with(self.pages.len().max(page + 1), Vec::new);
+        let page = &mut self.pages[page];
+        page.resize(page.len().max(at + 1), None);
+        self.count += usize::from(page[at].is_none());
+        if *page[at].get_or_insert(ours) == ours { Ok(()) } else { Err(DecodeError::Bounds("the replicas of a slot")) }
+    }
+
+    /// The number of announced slots.
+    pub fn count(&self) -> usize {
+        self.count
+    }
+}
+
+/// Takes our slots for the peer's slots 0, 1, 2, and so on.
+impl FromIterator<Slot> for PeerSlots {
+    fn from_iter<I: IntoIterator<Item = Slot>>(ours: I) -> Self {
+        let ours: Vec<_> = ours.into_iter().map(Some).collect();
+        Self { pages: ours.chunks(Self::PAGE_SLOTS).map(<[_]>::to_vec).collect(), count: ours.len() }
+    }
+}
+
+impl Naming for &PeerSlots {
     fn write(&self, _: Slot, _: &mut Writer) {
         unreachable!("a node writes in its own slots")
     }
 
     fn read(&self, reader: &mut Reader<'_>) -> Result<Slot, DecodeError> {
-        let Slot(theirs) = OwnSlots.read(reader)?;
-        self.table.get(theirs as usize).copied().ok_or(DecodeError::Bounds("a slot never announced"))
+        let theirs = OwnSlots.read(reader)?.index();
+        let page = self.pages.get(theirs / PeerSlots::PAGE_SLOTS);
+        page.and_then(|page| *page.get(theirs % PeerSlots::PAGE_SLOTS)?)
+            .ok_or(DecodeError::Bounds("a slot never announced"))
     }
 }
 
@@ -297,9 +332,10 @@ pub fn chain(previous: &[u8; 32], replica: &ReplicaId, first: u64, count: usize,
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
     use smallvec::smallvec;
+
+    use super::*;
 
     fn ops() -> Vec<OpRef<'static>> {
         let at = HybridTime::from_ms(1_700_000_000_000);
@@ -334,7 +370,7 @@ mod tests {
     #[test]
     fn a_slot_that_was_not_announced_is_refused() {
         let bytes = encode(OwnSlots);
-        let read = batch(&bytes, 3).read_ops(PeerSlots { table: &[Slot(5)] });
+        let read = batch(&bytes, 3).read_ops(&PeerSlots::from_iter([Slot(5)]));
         assert_eq!(read, Err(DecodeError::Bounds("a slot never announced")));
     }
 

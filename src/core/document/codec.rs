@@ -8,7 +8,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 /// The first byte of every message. A stored row also starts with this byte, unless the row is self-describing.
-pub const FORMAT_VERSION: u8 = 1;
+pub const FORMAT_VERSION: u8 = 2;
 
 /// The maximum size of an encoded serde message.
 pub const SERDE_BYTES_MAX: usize = 4 << 20;

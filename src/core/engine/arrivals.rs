@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::clock::{Dot, HybridTime, Slot};
+use crate::clock::{Clock, Dot, HybridTime, Slot};
 use crate::document::{CellRef, Document};
 use crate::engine::{Mutant, Now, Replica};
 
@@ -34,12 +34,17 @@ struct Arrival {
 
 /// The arrivals of each replica's ops, in order.
 #[derive(Debug, Default)]
-pub struct Arrivals(BTreeMap<Slot, Vec<Arrival>>);
+pub struct Arrivals {
+    by_replica: BTreeMap<Slot, Vec<Arrival>>,
+    /// The clock after the last catch-up.
+    caught_up: Clock,
+}
 
 impl Arrivals {
     /// Records when the ops of a replica up to `seq` arrived.
     pub fn note(&mut self, replica: Slot, seq: u64, live: bool, now: Now) {
-        let arrivals = self.0.entry(replica).or_default();
+        // Most replicas have ended, and get no second arrival.
+        let arrivals = self.by_replica.entry(replica).or_insert_with(|| Vec::with_capacity(1));
         match arrivals.last_mut() {
             Some(last) if last.seq >= seq => {}
             Some(last) if last.live == live && now.mono_us < last.at_us + STEP_US => last.seq = seq,
@@ -52,7 +57,7 @@ impl Arrivals {
 
     /// The arrival of an op. `None` if this node does not have the op.
     fn of(&self, dot: Dot) -> Option<Arrival> {
-        let arrivals = self.0.get(&dot.slot())?;
+        let arrivals = self.by_replica.get(&dot.slot())?;
         arrivals.get(arrivals.partition_point(|arrival| arrival.seq < dot.seq())).copied()
     }
 
@@ -118,7 +123,8 @@ impl Replica {
 
     /// Records the arrival of ops that did not come in live batches. Call this after a start and after a catch-up.
     pub(in crate::engine) fn note_caught_up(&mut self, now: Now) {
-        for (replica, seq) in self.state.clock.iter() {
+        let before = std::mem::replace(&mut self.arrivals.caught_up, self.state.clock.clone());
+        for (replica, seq) in self.state.clock.above(&before) {
             self.arrivals.note(replica, seq, false, now);
         }
     }
@@ -165,7 +171,7 @@ mod tests {
         for (seq, at_ms) in (1..).zip(&times) {
             arrivals.note(Slot(1), seq, true, now(*at_ms));
         }
-        assert!(arrivals.0[&Slot(1)].len() < 200, "{}", arrivals.0[&Slot(1)].len());
+        assert!(arrivals.by_replica[&Slot(1)].len() < 200, "{}", arrivals.by_replica[&Slot(1)].len());
         let end = now(8_760 * HOUR_MS);
         for (seq, at_ms) in (1..).zip(&times) {
             let (age_ms, real_ms) = (arrivals.age_ms(dot(seq), HybridTime::default(), end), end.mono_ms() - at_ms);

@@ -99,12 +99,11 @@ impl DotIndex {
     }
 
     /// The documents that may hold a dot in the range `(low, high]`. The list is sorted and has no duplicates.
-    pub fn documents_between(&self, low: &Clock, high: Option<&Clock>) -> Vec<u32> {
+    pub fn documents_between(&self, low: &Clock, high: &Clock) -> Vec<u32> {
         let mut documents = Vec::new();
-        for (i, postings) in self.postings.iter().enumerate() {
-            let slot = Slot(i as u32);
-            let (low, high) = (low.get(slot), high.map_or(Dot::SEQ_MAX, |high| high.get(slot)));
-            if low < high {
+        for (slot, high) in high.above(low) {
+            if let Some(postings) = self.postings.get(slot.index()) {
+                let low = low.get(slot);
                 let above = &postings.runs[postings.runs.partition_point(|run| run.last() <= low)..];
                 documents
                     .extend(above[..above.partition_point(|run| run.first() <= high)].iter().map(|run| run.document));
@@ -138,10 +137,6 @@ impl DotIndex {
         live.into_iter().for_each(|(seq, document)| postings.push(seq, document));
     }
 
-    pub fn bytes(&self) -> usize {
-        self.postings.iter().map(|postings| postings.runs.capacity() * size_of::<Run>()).sum()
-    }
-
     fn slot_mut(&mut self, slot: Slot) -> &mut Postings {
         if self.postings.len() <= slot.index() {
             self.postings.resize_with(slot.index() + 1, Postings::default);
@@ -171,10 +166,10 @@ mod tests {
             index.push(Dot::new(Slot(1), seq), document);
         }
         let clock = |seq| [(Slot(1), seq)].into_iter().collect::<Clock>();
-        assert_eq!(index.documents_between(&Clock::new(), None), [4, 9]);
-        assert_eq!(index.documents_between(&clock(2), None), [9]);
-        assert_eq!(index.documents_between(&clock(1), Some(&clock(2))), [4]);
-        assert!(index.documents_between(&clock(4), None).is_empty());
+        assert_eq!(index.documents_between(&Clock::new(), &clock(Dot::SEQ_MAX)), [4, 9]);
+        assert_eq!(index.documents_between(&clock(2), &clock(Dot::SEQ_MAX)), [9]);
+        assert_eq!(index.documents_between(&clock(1), &clock(2)), [4]);
+        assert!(index.documents_between(&clock(4), &clock(Dot::SEQ_MAX)).is_empty());
     }
 
     proptest! {
@@ -199,7 +194,7 @@ mod tests {
             for (low, high) in (0..24).flat_map(|low| [0, low, low + 1, low + 3].map(|high| (low, high))) {
                 let within = model.iter().filter(|(seq, _)| low < **seq && **seq <= high);
                 let expected = distinct(within.map(|(_, document)| *document).collect());
-                prop_assert_eq!(index.documents_between(&clock(low), Some(&clock(high))), expected);
+                prop_assert_eq!(index.documents_between(&clock(low), &clock(high)), expected);
             }
         }
     }

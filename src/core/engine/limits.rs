@@ -16,12 +16,19 @@ pub const GROUP_BYTES_MAX: usize = 16 << 10;
 /// The time from a broken link until the peer counts as down, in ms. During this time, the peer is suspect.
 pub const LINK_DOWN_MS: u64 = 800;
 
+/// A transport reports a backlog when data has waited for a link this long, in ms.
+pub const BACKLOG_MS: u64 = HEARTBEAT_MS / 2;
+
 /// The delay in ms before the engine retries a failed write to the store.
 pub const PERSIST_RETRY_MS: u64 = 1_000;
 
 /// A replica takes about 8 bytes in a session token, and base64 turns 3 bytes into 4 characters. So the text of a full
 /// token has about 4 KiB.
 pub const TOKEN_REPLICAS_MAX: usize = 350;
+
+/// The number of replicas up to which a new member can join. It gets about 60 bytes for each replica at once, and these
+/// must fit into the queue of a link. Existing members go on until all slots are taken.
+pub const JOIN_REPLICAS_MAX: usize = 1 << 20;
 
 /// The bounds of a replica's memory, and its timeouts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,13 +59,13 @@ pub struct Limits {
     pub quarantine_bytes: usize,
     /// The time to wait for an op that a peer has reported, in ms. After this time, the node requests the op.
     pub missing_ms: u64,
-    /// The approximate size of a chunk of cells, bytes.
+    /// The approximate size of a chunk of cells, bytes. Chunks are smaller on a slow link.
     pub chunk_bytes: usize,
-    /// The maximum number of unacknowledged chunks in a session. By default, they take half a megabyte.
+    /// The maximum number of unacknowledged chunks in a session. By default, they take 4 MiB, which fills a link of
+    /// 300 Mbit/s with a round trip of 100 ms. On a slower link, about one second of data is in flight.
     pub chunks_unacked: usize,
     /// The maximum number of bytes that a session buffers before it merges them into the state. If a peer sends more,
-    /// its link is closed. A new member buffers the whole state, so this value also limits the size of the state. The
-    /// default allows about two million documents of 1 KB each.
+    /// its link is closed. A new member buffers the whole state, so a node sets this limit to its memory budget.
     pub staged_bytes: usize,
     /// The maximum number of catch-up sessions that a node serves at once. The snapshot of a session keeps old versions
     /// of changed pages in memory.
@@ -85,9 +92,10 @@ pub struct Limits {
     /// Clean-ups stop waiting for a member that has lacked ops for this long, in ms. The member loses nothing, but its
     /// next catch-up compares the whole state. The default is longer than a reboot.
     pub away_ms: u64,
-    /// The maximum number of entries in the replica table. Each takes 150 bytes, so the default needs 10 MB.
-    pub replicas: usize,
-    /// The maximum number of peers that the engine remembers.
+    /// A new link sends a clock with up to this many rows whole, at about 50 bytes for each row. For a larger clock, it
+    /// first spends one and a half round trips to find the rows that the peer knows.
+    pub whole_clock_rows: usize,
+    /// The maximum number of members and linked nodes that the engine remembers.
     pub peers: usize,
     /// The maximum number of replicas in a session token, up to [`TOKEN_REPLICAS_MAX`].
     pub token_replicas: usize,
@@ -112,7 +120,8 @@ pub struct Limits {
     /// voters, the limit is multiplied by `voters`, because a new voter must hold the registers of all old voters.
     pub registers_max: usize,
     /// A flush starts when the current log file has this size. At twice this size, commits wait for the running flush.
-    /// A higher value saves writes to the store, but a start after a crash takes longer.
+    /// Commits with votes wait at four times this size. A higher value saves writes to the store, but a start after a
+    /// crash takes longer.
     pub flush_bytes: usize,
     /// The maximum time from a commit to its flush, in ms.
     pub flush_ms: u64,
@@ -138,8 +147,8 @@ impl Default for Limits {
             quarantine_bytes: 32 << 20,
             missing_ms: 1_000,
             chunk_bytes: 64 << 10,
-            chunks_unacked: 8,
-            staged_bytes: 2 << 30,
+            chunks_unacked: 64,
+            staged_bytes: usize::MAX / 2,
             serves: 16,
             session_stall_ms: 3_000,
             session_resume_ms: 30_000,
@@ -149,7 +158,7 @@ impl Default for Limits {
             self_check_ms: 30_000,
             collect_ms: 5_000,
             away_ms: 3_600_000,
-            replicas: 1 << 16,
+            whole_clock_rows: 16,
             peers: 4096,
             token_replicas: TOKEN_REPLICAS_MAX,
             checked_at_once: 256,

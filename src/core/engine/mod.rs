@@ -6,8 +6,9 @@
 //! | [`state`], [`index`], [`fingerprint`] | the documents, an index of their dots, and their digest |
 //! | [`write`](mod@write), [`own`] | local writes, and the documents that a node writes about itself |
 //! | [`session`] | the tokens with which clients read their own writes on any node |
+//! | [`inheritance`] | merges the counter shares of earlier starts |
 //! | [`expiry`] | deletes documents after their time to live |
-//! | [`message`] | the messages between nodes |
+//! | [`message`], [`wire`] | the messages between nodes, and how they carry clocks |
 //! | [`gossip`] | new batches on their way to every node |
 //! | [`sync`] | catch-up and repair between two nodes |
 //! | [`members`] | members, links to them, failure detection, eviction, fencing |
@@ -35,10 +36,12 @@ pub(crate) mod expiry;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod fingerprint;
 pub(crate) mod gossip;
+mod growth;
 pub mod hooks;
 pub mod incident;
 pub(crate) mod index;
 pub mod indexes;
+pub(crate) mod inheritance;
 pub mod io;
 pub mod keys;
 pub mod limits;
@@ -57,6 +60,7 @@ pub mod session;
 pub mod state;
 pub(crate) mod sync;
 pub mod timing;
+pub(crate) mod wire;
 pub mod write;
 
 #[cfg(test)]
@@ -70,4 +74,5 @@ pub use incident::Incident;
 pub use io::{Event, Input, LinkId, Now, Output, Ticket};
 pub use limits::Limits;
 pub use replica::{Config, Replica};
+pub use sync::pace::Progress;
 pub use write::Awaited;

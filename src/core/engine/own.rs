@@ -6,6 +6,7 @@ use serde_json::json;
 use super::conflicts::escalation;
 use super::members::member;
 use super::{Awaited, Now, Replica};
+use crate::clock::NodeId;
 use crate::document::{Edit, Write};
 
 /// A write that a node makes by itself. Each is one transaction.
@@ -17,6 +18,8 @@ pub enum OwnWrite {
     /// Records the outcome of the vote on the conflict with this id.
     Vote(String),
     Store,
+    /// Reduces the documents of these departed members.
+    Departed(Vec<NodeId>),
     /// Writes the partition report with this id.
     Observation(String),
 }
@@ -31,6 +34,7 @@ impl Replica {
         due.extend(self.consensus.votes_decided().map(OwnWrite::Vote));
         due.extend(self.is_store_unpublished().then_some(OwnWrite::Store));
         due.extend(self.observation_due(now).map(OwnWrite::Observation));
+        due.extend(self.departures_due(now).map(OwnWrite::Departed));
         due
     }
 
@@ -39,6 +43,7 @@ impl Replica {
             OwnWrite::Escalations(_) => self.escalate_if_due(now),
             OwnWrite::Anchor => self.publish_anchor_if_due(now),
             OwnWrite::Vote(conflict) => self.settle_vote(conflict, now),
+            OwnWrite::Departed(nodes) => self.reduce_departed(nodes, now),
             OwnWrite::Store => self.tell_store(now),
             OwnWrite::Observation(id) => self.tell_observation(id, now),
         }
@@ -50,6 +55,7 @@ impl Replica {
         match own {
             OwnWrite::Escalations(conflicts) => conflicts.iter().map(note).collect(),
             OwnWrite::Anchor | OwnWrite::Store => vec![format!("{}/{}", member::COLLECTION, self.id.node)],
+            OwnWrite::Departed(nodes) => nodes.iter().map(|node| format!("{}/{node}", member::COLLECTION)).collect(),
             OwnWrite::Vote(id) => {
                 let document = self.conflicts.get(id).map(|conflict| conflict.document.clone());
                 document.into_iter().chain([note(id)]).collect()

@@ -41,6 +41,14 @@ pub struct ClockReports {
     due_ms: u64,
 }
 
+impl ClockReports {
+    pub(super) fn forget(&mut self, node: &NodeId) {
+        self.waiting.remove(node);
+        self.heard.remove(node);
+        self.ahead_ms.remove(node);
+    }
+}
+
 /// Passes the batches of a committed record to the archive.
 pub fn archive_record(archive: &Archive, record: &[u8]) {
     for change in Change::read_all(record) {
@@ -143,8 +151,8 @@ impl Replica {
             heard.partition(|(node, _)| self.overviews.own.down.contains(node));
         let final_until = others.into_values().min().unwrap_or_default().min(at);
         let report = ClockReport { asks, at, final_until, clock: self.state.clock.clone(), down };
-        let message = Message::ClockReport(report).encode().into();
-        to.iter().for_each(|peer| self.send_bytes(*peer, std::sync::Arc::clone(&message)));
+        let message = Message::ClockReport(report);
+        to.iter().for_each(|peer| self.send(*peer, &message));
     }
 
     pub(super) fn on_clock_report(&mut self, peer: NodeId, mut report: ClockReport, now: Now) {

@@ -86,7 +86,7 @@ impl SessionToken {
     }
 
     fn of_read(seen: &Clock, replica_table: &ReplicaTable, stable: &Clock) -> Self {
-        let unstable = seen.iter().filter(|(slot, seq)| stable.get(*slot) < *seq);
+        let unstable = seen.above(stable);
         let entries = unstable.map(|(slot, seq)| Entry { key: replica_table.id(slot).key(), seq, is_own: false });
         Self { entries: entries.collect(), dropped: None }
     }
@@ -178,7 +178,14 @@ impl Replica {
 
     /// The token of a client that has seen the ops in `seen`.
     pub fn token_of_clock(&self, seen: &Clock, stable: &Clock) -> SessionToken {
-        SessionToken::of_read(seen, &self.state.replica_table, stable)
+        if seen.above(stable).nth(2 * TOKEN_REPLICAS_MAX).is_none() {
+            return SessionToken::of_read(seen, &self.state.replica_table, stable);
+        }
+        // While a member is away, every start adds an unstable replica. Do not visit those that cannot fit anyway.
+        let newest = [self.slot].into_iter().chain(self.state.newest_rows()).map(|slot| (slot, seen.get(slot)));
+        let newest = newest.filter(|(slot, seq)| *seq > stable.get(*slot)).take(TOKEN_REPLICAS_MAX + 1).collect();
+        let token = SessionToken::of_read(&newest, &self.state.replica_table, stable);
+        SessionToken { dropped: Some(Dropped::Reads), ..token }
     }
 
     /// The token of a read that depends on all writes at this node.

@@ -39,6 +39,12 @@ pub enum WriteError {
         /// The state of the fence.
         state: FenceState,
     },
+    /// See [`Replica::limit_growth`].
+    #[error("this node has reached its memory budget, and the write would add data")]
+    MemoryFull,
+    /// See [`Replica::stop_counting`].
+    #[error("this node is stopping: send the write to another node")]
+    Stopping,
     /// The transaction exceeds the limits of a batch.
     #[error(
         "the write sets {values} values ({bytes} bytes in total), but a transaction can set at most {OPS_MAX} \
@@ -178,7 +184,9 @@ impl Basis<'_> {
             }
             if last.get(address).is_some_and(|last| *last > n) {
                 let next = self.next_seq + all.len() as u64;
-                let document = document.cloned().unwrap_or_default();
+                // Copy the document only once. The copy of a large set has many pages.
+                let document =
+                    ahead.remove(address.as_str()).or_else(|| (self.document)(address).cloned()).unwrap_or_default();
                 ahead.insert(address.as_str(), document_after(document, &ops, self.me, next));
             }
             all.extend(ops.drain(..).map(|op| (n, op)));
@@ -246,6 +254,8 @@ impl Replica {
                 op.value = self.with_stable_base(address, op).or(op.value.take());
             }
         }
+        self.take_over_shares(&mut planned)?;
+        self.check_growth(&planned)?;
         let seq = self.commit(&planned, awaited, now)?;
         self.settle(now);
         Ok(Written { seq: Some(seq) })

@@ -137,7 +137,7 @@ impl Sampler {
 
 /// The members that have sent a heartbeat on their current link, and are not down.
 fn connected(replica: &Replica) -> impl Iterator<Item = (&NodeId, &Peer)> + Clone {
-    let members = replica.members().iter().filter(|(_, member)| !member.left);
+    let members = replica.members().current();
     let peers = members.filter_map(|(node, _)| Some((node, replica.peer(node)?)));
     peers.filter(|(_, peer)| peer.liveness != Liveness::Down && peer.established().is_some_and(|link| link.contacted))
 }

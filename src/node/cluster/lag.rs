@@ -1,11 +1,11 @@
 //! Finds out which writes each member lacks, from the clocks that the members have reported to this node.
 
 use std::cmp::Reverse;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use folkmoot_contract::{Lag, MemberLag};
-use folkmoot_core::clock::{Clock, NodeId};
+use folkmoot_core::clock::{Clock, NodeId, ReplicaTable};
 use folkmoot_core::engine::{Now, Replica};
 use parking_lot::Mutex;
 
@@ -18,13 +18,35 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 /// writes of that sample.
 const SAMPLES_MAX: usize = 4;
 
-/// The writes that existed in each of the last seconds, the oldest sample first.
 #[derive(Debug, Default)]
-pub(crate) struct Samples(Mutex<VecDeque<Clock>>);
+pub(crate) struct Samples {
+    /// The writes that existed in each of the last seconds, the oldest sample first.
+    clocks: Mutex<VecDeque<Clock>>,
+    totals: Mutex<Totals>,
+}
+
+/// The number of writes in a clock. An update visits only the replicas that have changed.
+#[derive(Debug, Default)]
+struct Totals {
+    clock: Clock,
+    all: u64,
+    by_node: BTreeMap<NodeId, u64>,
+}
+
+impl Totals {
+    fn update(&mut self, clock: &Clock, table: &ReplicaTable) {
+        for (slot, new, old) in clock.differences(&self.clock) {
+            for total in [&mut self.all, self.by_node.entry(table.id(slot).node).or_default()] {
+                *total = *total - old + new;
+            }
+        }
+        self.clock.clone_from(clock);
+    }
+}
 
 impl Samples {
     fn push(&self, clock: Clock) {
-        let mut samples = self.0.lock();
+        let mut samples = self.clocks.lock();
         if samples.len() == SAMPLES_MAX {
             samples.pop_front();
         }
@@ -33,7 +55,7 @@ impl Samples {
 
     /// The writes that are at least 3 s old. Empty in the first seconds of the node.
     fn old_writes(&self) -> Clock {
-        let samples = self.0.lock();
+        let samples = self.clocks.lock();
         samples.front().filter(|_| samples.len() == SAMPLES_MAX).cloned().unwrap_or_else(Clock::new)
     }
 }
@@ -48,26 +70,27 @@ pub(crate) async fn sample(node: Node) {
 }
 
 impl Cluster {
-    /// The cost depends on the number of members and replicas, and not on the number of documents.
+    /// The cost depends on the members and on what they lack, and not on the number of documents.
     pub fn lag(&self) -> Lag {
         let (old_writes, not_ready) = (self.node.inner.apps.lag_samples.old_writes(), self.node.readiness());
         let replica = self.node.inner.replica.read();
-        let members: Vec<_> = replica.members().iter().filter(|(_, member)| !member.left).collect();
+        let members: Vec<_> = replica.members().current().collect();
         let newest = newest(&replica, self.node.id());
         // Each start of a node creates a replica. So several replicas can share the column of one member.
         let table = &replica.state().replica_table;
         let column_of = |slot| members.binary_search_by_key(&table.id(slot).node, |&(id, _)| *id).ok();
-        let writers: Vec<_> = newest.iter().map(|(slot, seq)| (slot, seq, column_of(slot))).collect();
         // Returns the writes after a clock: for each member, and for all former members together.
         let after = |clock: &Clock| {
             let (mut counts, mut of_former) = (vec![0_u64; members.len()], 0);
-            for &(slot, seq, column) in &writers {
-                let count = column.map_or(&mut of_former, |column| &mut counts[column]);
+            for (slot, seq) in newest.above(clock) {
+                let count = column_of(slot).map_or(&mut of_former, |column| &mut counts[column]);
                 *count = u64::saturating_add(*count, seq.saturating_sub(clock.get(slot)));
             }
             (counts, of_former)
         };
-        let (written, _) = after(&Clock::new());
+        let mut totals = self.node.inner.apps.lag_samples.totals.lock();
+        totals.update(&newest, table);
+        let written = members.iter().map(|(id, _)| totals.by_node.get(*id).copied().unwrap_or(0));
         let (voters, now) = (replica.ballots().voters(), self.node.now());
         let rows = members.iter().zip(written).map(|(&(id, member), written)| {
             let mut clock = clock_of(&replica, self.node.id(), id).cloned();
@@ -79,8 +102,7 @@ impl Cluster {
             let clock = clock.as_ref();
             let (lacks, of_former) = clock.map(&after).unzip();
             let lacks_of_former = of_former.unwrap_or(0);
-            let is_behind =
-                |clock: &Clock| writers.iter().any(|&(slot, seq, _)| clock.get(slot) < seq.min(old_writes.get(slot)));
+            let is_behind = |clock: &Clock| newest.above(clock).any(|(slot, _)| clock.get(slot) < old_writes.get(slot));
             MemberLag {
                 node: id.to_string(),
                 name: member.name.clone(),
@@ -97,8 +119,7 @@ impl Cluster {
                 lacks_of_former,
             }
         });
-        let writes = newest.iter().map(|(_, seq)| seq).fold(0, u64::saturating_add);
-        Lag { writes, writers: (0..members.len()).collect(), members: rows.collect(), not_ready }
+        Lag { writes: totals.all, writers: (0..members.len()).collect(), members: rows.collect(), not_ready }
     }
 
     /// Like [`Cluster::lag`], with at most `writers_max` columns. It keeps the writers with the most missing writes.

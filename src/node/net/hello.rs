@@ -20,7 +20,7 @@ use futures::{AsyncReadExt, AsyncWriteExt, FutureExt};
 use libp2p::core::upgrade::{InboundUpgrade, OutboundUpgrade, UpgradeInfo};
 use libp2p::{Stream, StreamProtocol};
 
-const PROTOCOL: StreamProtocol = StreamProtocol::new("/folkmoot/delta/3");
+const PROTOCOL: StreamProtocol = StreamProtocol::new("/folkmoot/delta/4");
 const MAGIC: [u8; 4] = *b"fkm1";
 const HELLO_BYTES: usize = 24;
 /// The time limit for the acceptor's answer. libp2p allows 10 s for the whole greeting.

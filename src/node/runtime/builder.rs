@@ -27,13 +27,13 @@ use super::supervisor::Ends;
 use crate::cluster::keys::{JoinString, Keeper, Sources, Start};
 use crate::data::idempotency::KeyRetention;
 use crate::fleet::services::CheckSettings;
-use crate::net;
 use crate::recovery::archive::Archiver;
 use crate::recovery::checkpoints::{Schedule, Writer};
 use crate::recovery::disaster;
 use crate::recovery::disaster::wait_restored;
 use crate::secret::Secret;
 use crate::store::{CheckpointKeys, Cipher, DataDir, StoreKind, disk_id};
+use crate::{EmbeddingsEndpoint, net};
 
 /// The settings of a node. The defaults are safe on a laptop: a store in memory, and no network.
 #[derive(Debug, Clone)]
@@ -51,6 +51,7 @@ pub struct Builder {
     trust_loopback: bool,
     chaos: bool,
     host_report: bool,
+    embeddings: Option<EmbeddingsEndpoint>,
     region: String,
     vote: bool,
     max_clock_skew_ms: u64,
@@ -90,6 +91,7 @@ impl Node {
             trust_loopback: true,
             chaos: false,
             host_report: false,
+            embeddings: None,
             region: String::new(),
             vote: true,
             max_clock_skew_ms: 500,
@@ -215,6 +217,12 @@ impl Builder {
     /// Allows [`Chaos::set_blocked`](crate::Chaos::set_blocked) over the API.
     pub fn chaos(mut self, on: bool) -> Self {
         self.chaos = on;
+        self
+    }
+
+    /// Lets the node compute vectors for knowledge, for the memory of agents, and for searches by a text.
+    pub fn embeddings(mut self, endpoint: EmbeddingsEndpoint) -> Self {
+        self.embeddings = Some(endpoint);
         self
     }
 
@@ -385,6 +393,9 @@ impl Builder {
         };
         let keeper = Keeper::new(start, dir.as_ref());
         let apps = Applications::new(keeper, self.chaos, self.key_retention, self.cache);
+        if let Some(endpoint) = &self.embeddings {
+            apps.known.set_endpoint(endpoint.clone());
+        }
         let inner = Arc::new(Inner::new(replica, effects, apps, memory));
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
         let ages_dir = dir.as_ref().map(Arc::downgrade).unwrap_or_default();

@@ -3,6 +3,7 @@
 //! ```text
 //! <data dir>/store/FORMAT    one line: folkmoot-store <version> <kind>; if encrypted, also key-<fingerprint>
 //! <data dir>/store/WATERMARK the last durable batch (see `watermark`)
+//! <data dir>/store/REDO      a large flush, while it runs (see `redo`)
 //! <data dir>/store/log/      the write-ahead log (see `log`)
 //! <data dir>/store/…         the backend's files
 //! ```
@@ -28,7 +29,7 @@ use super::watermark::{self, Watermark};
 
 /// The version of the store format. Raise it for each new kind of row, and for each change of the bytes of a value. A
 /// node opens only stores of this version.
-const VERSION: u32 = 5;
+const VERSION: u32 = 6;
 const MAGIC: &str = "folkmoot-store";
 const FORMAT: &str = "FORMAT";
 /// A longer `FORMAT` file counts as damaged.
@@ -54,7 +55,9 @@ pub fn open(data_dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result
         LogDir::of(&dir, cipher).create().map_err(io)?;
         write_format(&dir, kind, cipher).map_err(io)?;
     }
+    super::redo::remove_unfinished(&dir);
     let mut store = open_files(&dir, kind, cipher)?;
+    store.finish_flush(&dir)?;
     let watermark = Watermark::open(&dir).map_err(|cause| match cause.kind() {
         io::ErrorKind::NotFound => OpenError::Damaged { reason: "its WATERMARK is missing".to_owned() },
         _ => OpenError::Io { cause },

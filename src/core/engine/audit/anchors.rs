@@ -45,6 +45,15 @@ impl Anchors {
         self.of.values().flat_map(BTreeMap::values)
     }
 
+    /// If the limit keeps a present member out, drops the anchors of a departed one. Its document still has the last.
+    pub(super) fn make_room(&mut self, node: &NodeId, has_left: impl Fn(&NodeId) -> bool, rows: &mut Rows) {
+        if self.of.len() >= NODES_MAX && !self.of.contains_key(node) && !has_left(node) {
+            let departed = self.of.keys().copied().find(has_left);
+            let dropped = departed.and_then(|departed| self.of.remove(&departed)).unwrap_or_default();
+            dropped.values().for_each(|anchor| rows.remove(key_of(anchor)));
+        }
+    }
+
     /// Stores a new anchor. The caller must have checked its signature.
     pub(super) fn hold(&mut self, anchor: &Anchor, own: bool, rows: &mut Rows) {
         let is_one_too_many = !self.of.contains_key(&anchor.node) && self.of.len() >= NODES_MAX;

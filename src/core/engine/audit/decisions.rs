@@ -14,6 +14,7 @@ use crate::engine::conflicts::TOKENS;
 use crate::engine::conflicts::escalation::{COLLECTION, ESCALATED};
 use crate::engine::{Now, Replica};
 use crate::history::audit::detail::{BEFORE, NODES, STRATEGY, VALUE};
+use crate::history::audit::mark::MARK_REPLICAS_MAX;
 use crate::history::audit::{Kind, Mark};
 
 impl Replica {
@@ -126,7 +127,9 @@ impl Replica {
             let seq = if slot == newest.slot() { seq.min(first - 1) } else { seq };
             (*self.state.replica_table.id(slot), seq)
         });
-        Some(Mark::new(HybridTime(at.0.saturating_sub(1)), clock.filter(|(_, seq)| *seq > 0).collect()))
+        // One row too many is enough to make the mark leave out its clock.
+        let clock = clock.filter(|(_, seq)| *seq > 0).take(MARK_REPLICAS_MAX + 1);
+        Some(Mark::new(HybridTime(at.0.saturating_sub(1)), clock.collect()))
     }
 }
 

@@ -63,7 +63,7 @@ impl Replica {
     /// The extra delay of this node. It keeps nodes that started together from publishing their anchors together.
     fn spread_ms(&self) -> u64 {
         let [high, low, ..] = self.id.node.0;
-        let over_ms = (self.members.len() as u64 * SPREAD_MS).min(SPREAD_MS_MAX);
+        let over_ms = (self.members.present().count() as u64 * SPREAD_MS).min(SPREAD_MS_MAX);
         (over_ms * u64::from(u16::from_be_bytes([high, low]))) >> 16
     }
 
@@ -79,6 +79,11 @@ impl Replica {
     /// Stores the anchor from a member's document.
     pub(in crate::engine) fn hold_anchor(&mut self, node: &NodeId) {
         if let Some(anchor) = self.published_anchor_of(node) {
+            self.audit.anchors.make_room(
+                node,
+                |node| self.members.get(node).is_some_and(|it| it.left),
+                &mut self.audit.rows,
+            );
             self.audit.anchors.hold(&anchor, *node == self.id.node, &mut self.audit.rows);
             self.persistence.touch();
         }

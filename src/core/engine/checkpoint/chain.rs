@@ -1,18 +1,27 @@
-//! Loads a chain of files into memory. The rows go through the same [`Loader`] as the rows of a store. So a chain that
-//! loads has passed the checks of a start: valid pages, a clock that covers every dot, and the right digests.
+//! Reads the files of a chain side by side, in the order of the documents. Only a restore keeps the documents.
+//!
+//! Each way of reading makes the checks of a start: valid pages, a clock that covers every dot, and the right digests.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::io::BufRead;
 use std::sync::Arc;
 
-use super::format::{Damage, FileReader, Record};
-use super::{CheckpointError, Header, Snapshot};
-use crate::document::codec::decode_serde;
+use super::cursor::{Cursor, Rows, Saved, damaged, resolve};
+use super::format::{BlockWriter, Damage, FileWriter, Record};
+use super::{CheckpointError, Header};
+use crate::clock::Dot;
+use crate::document::Document;
+use crate::document::codec::encode_serde;
 use crate::engine::Loader;
-use crate::engine::consensus::{Accepted, Registers};
+use crate::engine::consensus::Registers;
 use crate::engine::disk::persist::Tree;
-use crate::engine::disk::rows::page_key;
+use crate::engine::fingerprint::{cell_hash, document_hash};
 use crate::engine::hooks::Hooks;
 use crate::engine::state::State;
+
+type Result<T> = std::result::Result<T, CheckpointError>;
+
+const MISMATCH: &str = "its contents do not match its header";
 
 /// A verified chain, in memory.
 #[derive(Debug)]
@@ -24,14 +33,8 @@ pub struct Checkpoint {
 
 impl Checkpoint {
     /// Restores a chain into memory and verifies it. Pass the full checkpoint first.
-    pub fn load(chain: &[impl AsRef<[u8]>]) -> Result<Self, CheckpointError> {
-        let files = chain.iter().map(|file| FileReader::open(file.as_ref())).collect::<Result<Vec<_>, _>>()?;
-        let last = check_order(files.iter().map(|(header, _)| header))?.clone();
-        let mut rows = NewestRows::default();
-        for (age, (header, file)) in files.into_iter().rev().enumerate() {
-            rows.read(file, age == 0, header.parent.is_none()).map_err(|damage| damaged(&header, &damage))?;
-        }
-        rows.finish(last.clone()).map_err(|damage| damaged(&last, &damage))
+    pub fn load(chain: &[impl AsRef<[u8]>]) -> Result<Self> {
+        Chain::of(chain)?.load()
     }
 
     /// The header of the last file.
@@ -48,72 +51,193 @@ impl Checkpoint {
     pub fn registers(&self) -> &Registers {
         &self.registers
     }
+}
 
-    /// The whole chain as one full checkpoint with the same id.
-    pub fn fold(&self) -> Snapshot {
-        Snapshot::of(&self.header, &self.state, self.registers.clone())
+/// The open files of a chain.
+#[derive(Debug)]
+pub struct Chain<R> {
+    /// The header of the last checkpoint.
+    header: Header,
+    rows: Rows,
+    cursors: Vec<Cursor<R>>,
+    /// The documents in the shipped changes. These are too many checkpoints to read side by side.
+    changes: BTreeMap<String, Vec<Saved>>,
+}
+
+impl<'a> Chain<&'a [u8]> {
+    /// Opens files that are in memory. Pass the full checkpoint first.
+    pub fn of(files: &'a [impl AsRef<[u8]>]) -> Result<Self> {
+        let none = || CheckpointError::BrokenChain("there is no checkpoint".to_owned());
+        let (full, others) = files.split_first().ok_or_else(none)?;
+        let mut chain = Self::open(full.as_ref())?;
+        others.iter().try_for_each(|file| chain.push(file.as_ref()))?;
+        Ok(chain)
     }
 }
 
-/// Checks that each file follows its parent. Returns the last header.
-fn check_order<'a>(headers: impl Iterator<Item = &'a Header>) -> Result<&'a Header, CheckpointError> {
-    let mut last: Option<&Header> = None;
-    for header in headers {
-        if header.parent.as_ref() != last.map(|last| &last.id) {
-            return Err(CheckpointError::BrokenChain(match &header.parent {
-                Some(parent) => format!("checkpoint {} needs checkpoint {parent}", header.id),
-                None => format!("checkpoint {} begins another chain", header.id),
-            }));
-        }
-        last = Some(header);
+impl<R: BufRead> Chain<R> {
+    /// Begins with a full checkpoint.
+    pub fn open(full: R) -> Result<Self> {
+        let (mut cursor, mut rows) = (Cursor::open(full)?, Rows::default());
+        check_parent(&cursor.header, None)?;
+        cursor.read_rows(&mut rows)?;
+        Ok(Self { header: cursor.header.clone(), rows, cursors: vec![cursor], changes: BTreeMap::new() })
     }
-    last.ok_or_else(|| CheckpointError::BrokenChain("there is no checkpoint".to_owned()))
-}
 
-fn damaged(header: &Header, damage: &Damage) -> CheckpointError {
-    CheckpointError::Damaged { id: header.id.clone(), reason: damage.to_string() }
-}
+    /// Adds the next incremental checkpoint. Add all of them before any shipped changes.
+    pub fn push(&mut self, file: R) -> Result<()> {
+        let cursor = self.follow(file)?;
+        self.cursors.push(cursor);
+        Ok(())
+    }
 
-/// Reads files from the newest to the oldest, and takes each document and register from the first file that names it.
-#[derive(Default)]
-struct NewestRows {
-    loader: Loader,
-    /// The documents in the incremental files so far.
-    named: BTreeSet<String>,
-    registers: BTreeMap<String, Option<Accepted>>,
-}
-
-impl NewestRows {
-    fn read(&mut self, file: FileReader<'_>, is_newest: bool, is_oldest: bool) -> Result<(), Damage> {
-        let (mut document, mut pages, mut is_wanted) = (String::new(), 0, false);
-        file.read(|record| {
-            match record {
-                Record::Meta { key, value } if is_newest => self.loader.row(Tree::Meta, key, value)?,
-                Record::Register { name, value } => {
-                    self.registers.entry(name.to_owned()).or_insert(value.map(decode_serde).transpose()?);
+    /// Reads the next file of shipped changes, up to the checkpoint `last_id`.
+    pub fn push_changes(&mut self, mut file: R, last_id: &str) -> Result<()> {
+        loop {
+            let mut cursor = self.follow(&mut file)?;
+            while let Some((name, mut pages)) = cursor.next_document()? {
+                if let Some(previous) = self.changes.get(&name) {
+                    resolve(&mut pages, previous).map_err(|damage| self.damaged(&damage))?;
                 }
-                Record::Document(name) if name <= document.as_str() => return Err("documents are out of order".into()),
-                Record::Document(name) => {
-                    is_wanted = if is_oldest { !self.named.contains(name) } else { self.named.insert(name.to_owned()) };
-                    name.clone_into(&mut document);
-                    pages = 0;
-                }
-                Record::Page(bytes) if is_wanted => {
-                    self.loader.row(Tree::Cells, &page_key(&document, pages), bytes)?;
-                    pages += 1;
-                }
-                Record::Meta { .. } | Record::Page(_) => {}
+                self.changes.insert(name, pages);
             }
-            Ok(())
-        })
+            if self.header.id == last_id {
+                return Ok(());
+            }
+            if cursor.ends_file() {
+                return Err(self.damaged(&format!("its file ends before {last_id}")));
+            }
+        }
     }
 
-    fn finish(self, header: Header) -> Result<Checkpoint, Damage> {
-        let state = self.loader.replay(Hooks::default())?.finish(0)?.state;
-        let registers: Registers = self.registers.into_iter().filter_map(|(name, last)| Some((name, last?))).collect();
-        if state.digest() != header.digest || registers.len() as u64 != header.registers.unwrap_or_default() {
-            return Err("its contents do not match its header".into());
+    /// Restores the chain into memory.
+    pub fn load(mut self) -> Result<Checkpoint> {
+        let mut loader = self.loader()?;
+        while let Some((name, document)) = self.next_document(loader.state())? {
+            loader.state().adopt(&name, document);
         }
-        Ok(Checkpoint { header, state, registers: Arc::new(registers) })
+        let loaded = loader.replay(Hooks::default()).and_then(|replay| replay.finish(0));
+        let state = loaded.map_err(|error| self.damaged(&error))?.state;
+        if state.digest() != self.header.digest {
+            return Err(self.damaged(&MISMATCH));
+        }
+        Ok(Checkpoint { header: self.header, state, registers: Arc::new(self.rows.registers) })
     }
+
+    /// Makes the checks of [`Chain::load`], but keeps no document. Returns the header for [`Chain::fold`].
+    pub fn verify(self) -> Result<Header> {
+        self.read(|_, _| ())
+    }
+
+    /// Passes the whole chain to `write` as one full checkpoint, in small pieces.
+    pub fn fold(self, header: &Header, mut write: impl FnMut(Vec<u8>)) -> Result<()> {
+        let (mut file, mut blocks) = (FileWriter::new(header), BlockWriter::default());
+        self.rows.meta.iter().for_each(|(key, value)| blocks.push(Record::Meta { key, value }));
+        for (name, value) in &self.rows.registers {
+            blocks.push(Record::Register { name, value: Some(&encode_serde(value)) });
+        }
+        self.read(|name, document| {
+            blocks.push(Record::Document(name));
+            document.pages().iter().for_each(|page| blocks.push(Record::Page(page.bytes())));
+            file.append(&blocks.take());
+            let piece = file.take();
+            if !piece.is_empty() {
+                write(piece);
+            }
+        })?;
+        file.append(&blocks.finish());
+        write(file.finish());
+        Ok(())
+    }
+
+    fn read(mut self, mut visit: impl FnMut(&str, &Document)) -> Result<Header> {
+        let (mut loader, mut changed) = (self.loader()?, 0);
+        let (mut values, mut records, mut entries) = (0u128, 0u128, 0);
+        while let Some((name, document)) = self.next_document(loader.state())? {
+            let name_hash = document_hash(&name);
+            for cell in document.cells() {
+                for entry in cell.entries() {
+                    let sum = if entry.value.is_some() { &mut values } else { &mut records };
+                    *sum = sum.wrapping_add(loader.state().entry_hash(&entry, cell_hash(name_hash, cell.key)));
+                    entries += 1;
+                }
+            }
+            visit(&name, &document);
+            changed += 1;
+        }
+        if values != self.header.digest || !loader.expects(values, records, entries) {
+            return Err(self.damaged(&MISMATCH));
+        }
+        Ok(Header { parent: None, changed, ..self.header })
+    }
+
+    fn follow<F: BufRead>(&mut self, file: F) -> Result<Cursor<F>> {
+        let mut cursor = Cursor::open(file)?;
+        check_parent(&cursor.header, Some(&self.header.id))?;
+        cursor.read_rows(&mut self.rows)?;
+        self.header = cursor.header.clone();
+        Ok(cursor)
+    }
+
+    fn loader(&mut self) -> Result<Loader> {
+        let mut loader = Loader::default();
+        for (key, value) in std::mem::take(&mut self.rows.meta) {
+            loader.row(Tree::Meta, &key, &value).map_err(|error| self.damaged(&error))?;
+        }
+        let has_registers = self.rows.registers.len() as u64 == self.header.registers.unwrap_or_default();
+        if has_registers { Ok(loader) } else { Err(self.damaged(&MISMATCH)) }
+    }
+
+    /// The last version of the next document that is not empty. `state` has the clock of the chain.
+    fn next_document(&mut self, state: &State) -> Result<Option<(String, Document)>> {
+        loop {
+            for mut cursor in self.cursors.extract_if(.., |cursor| cursor.name.is_none()) {
+                if !cursor.ends_file() {
+                    return Err(damaged(&cursor.header, &"bytes follow its end"));
+                }
+            }
+            let names = self.cursors.iter().flat_map(|cursor| &cursor.name).chain(self.changes.keys().next());
+            let Some(name) = names.min().cloned() else { return Ok(None) };
+            let mut last = Vec::new();
+            for cursor in self.cursors.iter_mut().filter(|cursor| cursor.name.as_ref() == Some(&name)) {
+                let (_, mut pages) = cursor.next_document()?.unwrap_or_default();
+                resolve(&mut pages, &last).map_err(|damage| damaged(&cursor.header, &damage))?;
+                last = pages;
+            }
+            if let Some(mut pages) = self.changes.remove(&name) {
+                resolve(&mut pages, &last).map_err(|damage| self.damaged(&damage))?;
+                last = pages;
+            }
+            let document = document_of(last, state).map_err(|damage| self.damaged(&damage))?;
+            if !document.is_empty() {
+                return Ok(Some((name, document)));
+            }
+        }
+    }
+
+    fn damaged(&self, damage: &impl ToString) -> CheckpointError {
+        damaged(&self.header, damage)
+    }
+}
+
+fn document_of(saved: Vec<Saved>, state: &State) -> std::result::Result<Document, Damage> {
+    let mut pages = Vec::with_capacity(saved.len());
+    for (saved, id) in saved.into_iter().zip(0..) {
+        let Saved::Page(mut page) = saved else { return Err("a page is missing".into()) };
+        let is_known = |dot: Dot| state.clock.covers(dot) && dot.slot().index() < state.replica_table.len();
+        if !page.cells().flat_map(|cell| cell.entries()).all(|entry| is_known(entry.dot)) {
+            return Err("a dot is beyond the clock".into());
+        }
+        page.id = id;
+        pages.push(page);
+    }
+    Ok(Document::from_pages(pages).ok_or("the pages of a document overlap")?)
+}
+
+fn check_parent(header: &Header, previous: Option<&String>) -> Result<()> {
+    Err(CheckpointError::BrokenChain(match &header.parent {
+        parent if parent.as_ref() == previous => return Ok(()),
+        Some(parent) => format!("checkpoint {} needs checkpoint {parent}", header.id),
+        None => format!("checkpoint {} begins another chain", header.id),
+    }))
 }

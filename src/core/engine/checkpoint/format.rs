@@ -2,6 +2,9 @@
 //!
 //! Each checksum is the seed of the next one. So a reader notices a block that is missing, moved, or from another file.
 
+use std::collections::BTreeMap;
+use std::io::{BufRead, Read};
+
 use lz4_flex::block::{compress, decompress_into};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -14,7 +17,7 @@ use crate::document::codec::{DecodeError, Reader, Writer, decode_serde, encode_s
 pub const HEADER_BYTES_MAX: usize = 16 << 10;
 
 const MAGIC: [u8; 4] = *b"fkcp";
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 /// A block ends after the record that brings it to this size. LZ4 uses a smaller, faster table for blocks below 64 KiB.
 pub(super) const BLOCK_BYTES: usize = 56 << 10;
 /// LZ4 cannot compress better than this. The limit prevents a huge allocation if a length is wrong.
@@ -39,12 +42,18 @@ pub struct Header {
     pub changed: u64,
     /// The digest of the whole state.
     pub digest: u128,
-    /// The number of the voters' registers. `None` if no majority answered.
+    /// The number of the voters' registers. `None` if no majority answered, and in shipped changes.
     pub registers: Option<u64>,
+    /// True if the node reached a majority of the voters.
+    pub quorum: bool,
+    /// The number of ops that the clock covers. It shows which of two members is ahead.
+    pub ops: u64,
     /// No fencing token that the node knew of is above this number.
     pub token_max: u64,
     /// The members whose latest writes may be missing. A file lists as many as fit into its header.
     pub missing: Vec<String>,
+    /// When the node last reached the missing members, as far as it knows, in ms since 1970.
+    pub last_seen_ms: BTreeMap<String, u64>,
 }
 
 impl Header {
@@ -58,7 +67,9 @@ impl Header {
         let mut header = self.clone();
         loop {
             let bytes = encode_serde(&header);
-            if bytes.len() + FRAMING_BYTES <= HEADER_BYTES_MAX || header.missing.pop().is_none() {
+            if bytes.len() + FRAMING_BYTES <= HEADER_BYTES_MAX
+                || header.last_seen_ms.pop_last().is_none() && header.missing.pop().is_none()
+            {
                 return bytes;
             }
         }
@@ -67,7 +78,7 @@ impl Header {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Record<'a> {
-    /// A row of the store's tree `meta`: a replica with its seq, the collection floor, the latest stamp, or the digests.
+    /// A row of the store's tree `meta`: a replica, the latest stamp, or the digests.
     Meta {
         key: &'a [u8],
         value: &'a [u8],
@@ -80,15 +91,25 @@ pub(super) enum Record<'a> {
     /// All pages of this document follow. If none follows, the document has become empty.
     Document(&'a str),
     Page(&'a [u8]),
+    /// Stands for `count` pages of the document's previous version, from the position `first` on.
+    Unchanged {
+        first: u32,
+        count: u32,
+    },
 }
 
 impl<'a> Record<'a> {
     fn write(self, writer: &mut Writer) {
+        let numbers;
         let (tag, key, value) = match self {
             Self::Meta { key, value } => (1, key, Some(value)),
             Self::Register { name, value } => (2, name.as_bytes(), value),
             Self::Document(name) => (3, name.as_bytes(), None),
             Self::Page(bytes) => (4, &[][..], Some(bytes)),
+            Self::Unchanged { first, count } => {
+                numbers = [first, count].map(u32::to_le_bytes);
+                (5, numbers.as_flattened(), None)
+            }
         };
         writer.u8(tag);
         writer.slice(key);
@@ -102,6 +123,9 @@ impl<'a> Record<'a> {
             (2, name, value) => Ok(Self::Register { name: text(name)?, value }),
             (3, name, None) => Ok(Self::Document(text(name)?)),
             (4, [], Some(bytes)) => Ok(Self::Page(bytes)),
+            (5, &[a, b, c, d, e, f, g, h], None) => {
+                Ok(Self::Unchanged { first: u32::from_le_bytes([a, b, c, d]), count: u32::from_le_bytes([e, f, g, h]) })
+            }
             _ => Err(DecodeError::Bounds("the kind of a record")),
         }
     }
@@ -124,6 +148,11 @@ impl BlockWriter {
         if self.records.bytes.len() >= BLOCK_BYTES {
             self.end_block();
         }
+    }
+
+    /// Removes and returns the blocks that are complete.
+    pub fn take(&mut self) -> Blocks {
+        std::mem::take(&mut self.blocks)
     }
 
     pub fn finish(mut self) -> Blocks {
@@ -188,48 +217,71 @@ fn write_checked(output: &mut Writer, bytes: &[u8], seed: u64) -> u64 {
 /// The reason why a file is damaged.
 pub(super) type Damage = Box<dyn std::error::Error>;
 
-/// The blocks of a file.
-pub(super) struct FileReader<'a> {
-    reader: Reader<'a>,
+/// Reads the records of one checkpoint. It has one block in memory.
+#[derive(Debug)]
+pub(super) struct FileReader<R> {
+    pub input: R,
     checksum: u64,
+    block: Vec<u8>,
+    position: usize,
 }
 
-impl<'a> FileReader<'a> {
-    pub fn open(bytes: &'a [u8]) -> Result<(Header, Self), CheckpointError> {
-        let mut file = Self { reader: Reader::new(bytes), checksum: 0 };
-        let header = match (file.reader.array(), file.reader.u8()) {
-            (Ok(MAGIC), Ok(VERSION)) => file.checked().ok().and_then(|header| decode_serde(header).ok()),
-            (Ok(MAGIC), Ok(version @ 1..VERSION)) => return Err(CheckpointError::OlderFormat(version)),
-            (Ok(MAGIC), Ok(version)) if version > VERSION => return Err(CheckpointError::NewerFormat(version)),
+impl<R: BufRead> FileReader<R> {
+    pub fn open(input: R) -> Result<(Header, Self), CheckpointError> {
+        let mut file = Self { input, checksum: 0, block: Vec::new(), position: 0 };
+        let header = match (file.array::<4>(), file.array::<1>()) {
+            (Ok(MAGIC), Ok([VERSION])) => file.checked().ok().and_then(|header| decode_serde(&header).ok()),
+            (Ok(MAGIC), Ok([version @ 1..VERSION])) => return Err(CheckpointError::OlderFormat(version)),
+            (Ok(MAGIC), Ok([version])) if version > VERSION => return Err(CheckpointError::NewerFormat(version)),
             _ => None,
         };
         Ok((header.ok_or(CheckpointError::NotACheckpoint)?, file))
     }
 
-    /// Passes every record to `visit`, in order.
-    pub fn read(mut self, mut visit: impl FnMut(Record<'_>) -> Result<(), Damage>) -> Result<(), Damage> {
-        let mut raw = Vec::new();
-        loop {
-            let len = self.reader.varint()?;
+    /// Returns `None` once, at the end of the checkpoint.
+    pub fn next_record(&mut self) -> Result<Option<Record<'_>>, Damage> {
+        if self.position == self.block.len() {
+            let len = self.varint()?;
             self.checksum ^= len;
             let compressed = self.checked()?;
             if len == 0 {
-                return Ok(self.reader.finish()?);
+                return Ok(None);
             }
-            raw.resize(len.min(compressed.len() as u64 * RATIO_MAX) as usize, 0);
-            if !decompress_into(compressed, &mut raw).is_ok_and(|found| found as u64 == len) {
+            self.position = 0;
+            self.block.resize(len.min(compressed.len() as u64 * RATIO_MAX) as usize, 0);
+            if !decompress_into(&compressed, &mut self.block).is_ok_and(|found| found as u64 == len) {
                 return Err("a block cannot be decompressed".into());
             }
-            let mut records = Reader::new(&raw);
-            while !records.is_empty() {
-                visit(Record::read(&mut records)?)?;
-            }
         }
+        let mut records = Reader::new(&self.block[self.position..]);
+        let record = Record::read(&mut records)?;
+        self.position = self.block.len() - records.rest().len();
+        Ok(Some(record))
     }
 
-    fn checked(&mut self) -> Result<&'a [u8], Damage> {
-        let bytes = self.reader.slice().map_err(|_| "the file ends in the middle of a block")?;
-        self.checksum = xxh3_64_with_seed(bytes, self.checksum);
-        if self.reader.u64()? == self.checksum { Ok(bytes) } else { Err("a block has a wrong checksum".into()) }
+    fn checked(&mut self) -> Result<Vec<u8>, Damage> {
+        let len = self.varint()?;
+        let mut bytes = Vec::with_capacity(len.min(2 * BLOCK_BYTES as u64) as usize);
+        self.input.by_ref().take(len).read_to_end(&mut bytes)?;
+        self.checksum = xxh3_64_with_seed(&bytes, self.checksum);
+        let stored = u64::from_le_bytes(self.array()?);
+        if stored == self.checksum { Ok(bytes) } else { Err("a block has a wrong checksum".into()) }
+    }
+
+    fn varint(&mut self) -> Result<u64, Damage> {
+        let mut bytes = [0; 10];
+        for byte in &mut bytes {
+            *byte = u8::from_le_bytes(self.array()?);
+            if *byte < 0x80 {
+                break;
+            }
+        }
+        Ok(Reader::new(&bytes).varint()?)
+    }
+
+    fn array<const N: usize>(&mut self) -> Result<[u8; N], Damage> {
+        let mut bytes = [0; N];
+        self.input.read_exact(&mut bytes).map_err(|_| "the file ends in the middle of a block")?;
+        Ok(bytes)
     }
 }

@@ -9,23 +9,31 @@
 //! | `change_log` | tracks the documents that changed since a checkpoint |
 //! | `snapshot` | takes a [`Snapshot`] of a replica, and encodes it |
 //! | `format` | the [`Header`], the blocks and the records of a file |
-//! | `chain` | loads a chain into memory as a [`Checkpoint`], which verifies the chain |
+//! | `news` | tells whether any change is worth shipping |
+//! | `pages` | leaves out the unchanged pages of large documents |
+//! | `cursor` | reads one file |
+//! | `chain` | verifies a [`Chain`], or loads it into memory as a [`Checkpoint`] |
 //! | `restore` | starts a replica from a checkpoint: to read its [`Contents`], or as a new cluster |
 //!
 //! Nothing here knows where the files are, or when a checkpoint is due.
 
 mod chain;
 mod change_log;
+mod cursor;
 mod format;
+mod news;
+mod pages;
 mod restore;
 mod snapshot;
 
 #[cfg(test)]
 mod tests;
 
-pub use chain::Checkpoint;
+pub use chain::{Chain, Checkpoint};
 pub(super) use change_log::ChangeLog;
+pub use cursor::check_file;
 pub use format::{Blocks, FileWriter, HEADER_BYTES_MAX, Header};
+pub use news::Seen;
 pub use restore::{Contents, Restoring};
 pub use snapshot::{Mark, Part, Snapshot};
 

@@ -1,46 +1,53 @@
 //! Takes a snapshot of a replica. The snapshot shares its pages with the state, so it needs the replica only briefly.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::format::{BLOCK_BYTES, BlockWriter, Blocks, FileWriter, Record};
+use super::pages::SavedPages;
 use super::{CheckpointError, Header};
 use crate::clock::{HybridTime, ReplicaId};
 use crate::document::Document;
 use crate::document::codec::encode_serde;
 use crate::engine::consensus::{Consensus, Registers};
-use crate::engine::state::State;
+use crate::engine::disk::rows::ReplicaMark;
 use crate::engine::{Loaded, Mutant, Now, Replica};
 
 /// A part ends after the document that brings it to this size. A thread compresses a part in about a millisecond.
 const PART_BYTES: usize = 8 * BLOCK_BYTES;
 
 /// The data that the next incremental checkpoint needs from its parent. A mark is valid until its process ends.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Mark {
-    id: String,
+    /// The id of the checkpoint.
+    pub id: String,
     position: Option<(ReplicaId, u64)>,
     registers: Arc<Registers>,
+    replicas: ReplicaMark,
+    pages: Arc<SavedPages>,
 }
 
 /// A checkpoint that is not encoded yet.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    /// You can set `id` and `missing` before you call a method.
+    /// You can set `id`, `quorum`, `missing` and `last_seen_ms` before you call a method.
     pub header: Header,
     meta: Vec<(Vec<u8>, Vec<u8>)>,
     documents: Vec<(Arc<str>, Document)>,
     registers: Arc<Registers>,
-    parent_registers: Arc<Registers>,
+    replicas: ReplicaMark,
+    /// Empty in a full checkpoint.
+    parent: Mark,
     /// The position in the change log of a replica.
     position: Option<(ReplicaId, u64)>,
 }
 
 /// A range of the documents of a snapshot.
 #[derive(Debug)]
-pub struct Part(Vec<(Arc<str>, Document)>);
+pub struct Part(Vec<(Arc<str>, Document)>, Arc<SavedPages>);
 
 impl Replica {
     /// A checkpoint needs the writes of all members up to this time. The wall clock is not enough: if a member's clock
@@ -72,19 +79,20 @@ impl Replica {
             changed: documents.len() as u64,
             digest: self.state.digest(),
             registers: registers.as_ref().map(|registers| registers.len() as u64),
+            quorum: registers.is_some(),
+            ops: self.state.change_log.count_ops(&self.state.clock),
             token_max: self.consensus.token_max(),
             missing: Vec::new(),
+            last_seen_ms: BTreeMap::new(),
         };
-        let parent_registers = parent.map(|mark| mark.registers.clone()).unwrap_or_default();
-        let (meta, registers) = (self.state.meta_rows(), registers.unwrap_or_default());
-        Ok(Snapshot { header, meta, documents, registers, parent_registers, position })
+        let (parent, replicas) = (parent.cloned().unwrap_or_default(), self.state.replica_mark());
+        let (meta, registers) = (self.state.meta_rows_since(&parent.replicas), registers.unwrap_or_default());
+        Ok(Snapshot { header, meta, documents, registers, replicas, parent, position })
     }
 
     fn changed_since(&self, mark: &Mark) -> Option<Vec<(Arc<str>, Document)>> {
         let (_, position) = mark.position.filter(|(replica, _)| *replica == self.id)?;
-        let mut names: Vec<&Arc<str>> = self.state.change_log.since(position)?.collect();
-        names.sort_unstable();
-        names.dedup();
+        let mut names = self.state.changed_after(position)?;
         if self.config.hooks.planted(Mutant::CheckpointForgetsDeletion) {
             names.retain(|name| self.state.document(name).is_some());
         }
@@ -97,7 +105,8 @@ impl Loaded {
     /// A full snapshot of a store whose node does not run. It has no registers, because the votes of one node do not
     /// show what a majority has decided.
     pub fn into_snapshot(self, node: &str, at_ms: u64) -> Result<Snapshot, CheckpointError> {
-        let (state, cluster) = (self.state, self.cluster.ok_or(CheckpointError::NoCluster)?);
+        let (mut state, cluster) = (self.state, self.cluster.ok_or(CheckpointError::NoCluster)?);
+        let documents = state.snapshot();
         let consensus = Consensus::load(self.ballots, 0, ReplicaId::from_bytes(&[0; 48]), std::iter::empty());
         let header = Header {
             id: format!("cp-{at_ms}-{:08x}", xxh3_64(&encode_serde(&state.digest())) as u32),
@@ -106,27 +115,27 @@ impl Loaded {
             node: node.to_owned(),
             at_ms,
             documents: state.counts().documents as u64,
-            changed: 0,
+            changed: documents.len() as u64,
             digest: state.digest(),
             registers: None,
+            quorum: false,
+            ops: state.change_log.count_ops(&state.clock),
             token_max: consensus.token_max(),
             missing: Vec::new(),
+            last_seen_ms: BTreeMap::new(),
         };
-        Ok(Snapshot::of(&header, &state, Arc::default()))
+        let (registers, replicas, parent, position) = Default::default();
+        Ok(Snapshot { header, meta: state.meta_rows(), documents, registers, replicas, parent, position })
     }
 }
 
 impl Snapshot {
-    /// A full snapshot of a state that belongs to no replica.
-    pub(super) fn of(header: &Header, state: &State, registers: Arc<Registers>) -> Self {
-        let documents = state.snapshot();
-        let header = Header { parent: None, changed: documents.len() as u64, ..header.clone() };
-        Self { header, meta: state.meta_rows(), documents, registers, parent_registers: Arc::default(), position: None }
-    }
-
     /// Keep the mark once the file is stored. If the file cannot be stored, the previous mark is still valid.
     pub fn mark(&self) -> Mark {
-        Mark { id: self.header.id.clone(), position: self.position, registers: self.registers.clone() }
+        let changed = if self.header.parent.is_some() { &self.documents[..] } else { &[] };
+        let (registers, replicas) = (self.registers.clone(), self.replicas.clone());
+        let pages = Arc::new(self.parent.pages.after(changed));
+        Mark { id: self.header.id.clone(), position: self.position, registers, replicas, pages }
     }
 
     /// The size of the pages before compression.
@@ -139,7 +148,7 @@ impl Snapshot {
     pub fn into_parts(self) -> (FileWriter, impl Iterator<Item = Part> + Send) {
         let mut file = FileWriter::new(&self.header);
         file.append(&self.meta_and_registers());
-        let mut documents = self.documents.into_iter();
+        let (mut documents, saved) = (self.documents.into_iter(), self.parent.pages);
         let next_part = move || {
             let mut bytes = 0;
             let last = documents.as_slice().iter().position(|(name, document)| {
@@ -147,7 +156,7 @@ impl Snapshot {
                 bytes >= PART_BYTES
             });
             let len = last.map_or(documents.len(), |last| last + 1);
-            (len > 0).then(|| Part(documents.by_ref().take(len).collect()))
+            (len > 0).then(|| Part(documents.by_ref().take(len).collect(), saved.clone()))
         };
         (file, std::iter::from_fn(next_part))
     }
@@ -179,10 +188,12 @@ impl Snapshot {
         for (key, value) in &self.meta {
             blocks.push(Record::Meta { key, value });
         }
-        for (name, value) in self.registers.iter().filter(|(name, now)| self.parent_registers.get(*name) != Some(now)) {
+        for (name, value) in self.registers.iter().filter(|(name, now)| self.parent.registers.get(*name) != Some(now)) {
             blocks.push(Record::Register { name, value: Some(&encode_serde(value)) });
         }
-        for name in self.parent_registers.keys().filter(|name| !self.registers.contains_key(*name)) {
+        // A header without registers removes all of them.
+        let earlier = self.header.registers.iter().flat_map(|_| self.parent.registers.keys());
+        for name in earlier.filter(|name| !self.registers.contains_key(*name)) {
             blocks.push(Record::Register { name, value: None });
         }
         blocks.finish()
@@ -193,10 +204,7 @@ impl Part {
     /// Also releases the pages. That is cheapest now, while they are in the cache of this CPU.
     pub fn compress(self) -> Blocks {
         let mut blocks = BlockWriter::default();
-        for (name, document) in &self.0 {
-            blocks.push(Record::Document(name));
-            document.pages().iter().for_each(|page| blocks.push(Record::Page(page.bytes())));
-        }
+        self.0.iter().for_each(|(name, document)| self.1.write(name, document, &mut blocks));
         blocks.finish()
     }
 }

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
 
-use super::{Checkpoint, CheckpointError, Header, Mark, Snapshot};
+use super::change_log::NAMES_MAX;
+use super::{Chain, Checkpoint, CheckpointError, Header, Mark, Snapshot, check_file};
 use crate::crdt::Value;
 use crate::document::Write;
 use crate::engine::Event;
@@ -25,7 +26,8 @@ fn take(net: &mut TestCluster, since: Option<&Mark>, registers: Option<Arc<Regis
 
 fn documents(chain: &[&Snapshot], prefix: &str) -> Json {
     let files: Vec<Vec<u8>> = chain.iter().map(|snapshot| snapshot.to_bytes()).collect();
-    let folded = Checkpoint::load(&files).unwrap().fold().to_bytes();
+    let (header, mut folded) = (Chain::of(&files).unwrap().verify().unwrap(), Vec::new());
+    Chain::of(&files).unwrap().fold(&header, |piece| folded.extend(piece)).unwrap();
     Checkpoint::load(&[folded]).unwrap().into_contents().documents(prefix).collect()
 }
 
@@ -66,6 +68,10 @@ fn an_incremental_checkpoint_has_catch_ups_and_collected_deletions_but_not_the_r
     assert!(next.header.changed < 10, "{:?}", next.header);
     assert_eq!(documents(&[&full], "notes/"), json!({ "notes/old": { "n": 1 } }));
     assert_eq!(documents(&[&full, &next], "notes/"), json!({ "notes/new": { "n": 2 } }));
+    (0..NAMES_MAX).for_each(|_| net.nodes[0].replica.state.change_log.note(&"other/1".into(), &mut 0));
+    let after_overflow = take(&mut net, Some(&full.mark()), None);
+    assert_eq!(after_overflow.header.changed, next.header.changed);
+    assert_eq!(documents(&[&full, &after_overflow], "notes/"), json!({ "notes/new": { "n": 2 } }));
     assert!(matches!(Checkpoint::load(&[next.to_bytes()]), Err(CheckpointError::BrokenChain(_))));
     net.restart(0, None);
     assert_eq!(take(&mut net, Some(&next.mark()), None).header.parent, None, "a mark ends with its process");
@@ -79,6 +85,8 @@ fn every_changed_byte_and_every_cut_is_detected() {
     for at in 0..file.len() {
         let mut changed = file.clone();
         changed[at] ^= 1 << (at % 8);
+        assert!(check_file(&changed[..], u64::MAX).is_err(), "byte {at}");
+        assert!(Chain::of(&[&changed]).and_then(Chain::verify).is_err(), "byte {at}");
         assert!(Checkpoint::load(&[changed]).is_err(), "byte {at}");
         assert!(Checkpoint::load(&[&file[..at]]).is_err(), "cut at {at}");
     }
@@ -120,5 +128,42 @@ fn a_register_supplies_a_decision_that_the_document_lacks() {
 #[test]
 fn a_checkpoint_of_another_format_is_refused_by_its_number() {
     assert_eq!(Header::read(b"fkcp\x01"), Err(CheckpointError::OlderFormat(1)));
-    assert_eq!(Header::read(b"fkcp\x03"), Err(CheckpointError::NewerFormat(3)));
+    assert_eq!(Header::read(b"fkcp\x04"), Err(CheckpointError::NewerFormat(4)));
+}
+
+#[test]
+fn a_small_change_of_a_large_document_costs_few_pages_and_merged_changes_keep_each_version() {
+    let mut net = settled(1);
+    let mut fields: Json = (0..100).map(|n| (format!("f{n}"), format!("{n:03}").repeat(400))).collect();
+    let (mut chain, mut versions) = (vec![take(&mut net, None, None)], Vec::new());
+    for n in 0..4 {
+        fields[format!("f{}", 30 * n)] = json!("y".repeat(3_000));
+        net.put(0, "notes/large", fields.clone());
+        net.run(100);
+        chain.push(take(&mut net, Some(&chain[n].mark()), None));
+        versions.push(json!({ "notes/large": fields }));
+    }
+    assert_eq!(documents(&Vec::from_iter(&chain), "notes/"), versions[3]);
+    let files: Vec<_> = chain.iter().map(Snapshot::to_bytes).collect();
+    assert!(2 * files[3].len() < files[1].len(), "{} of {} bytes", files[3].len(), files[1].len());
+    let merged = files[2..].concat();
+    for (snapshot, version) in chain[2..].iter().zip(&versions[1..]) {
+        assert_eq!(check_file(&merged[..], snapshot.header.at_ms).as_ref(), Ok(&snapshot.header));
+        let mut read = Chain::of(&files[..2]).unwrap();
+        read.push_changes(&merged, &snapshot.header.id).unwrap();
+        assert_eq!(&Json::from_iter(read.load().unwrap().into_contents().documents("notes/")), version);
+    }
+}
+
+#[test]
+fn a_verification_notices_a_change_that_no_file_has() {
+    let mut net = settled(1);
+    net.put(0, "notes/a", json!({ "n": 1 }));
+    let full = take(&mut net, None, None);
+    net.put(0, "notes/a", json!({ "n": 2 }));
+    let mut wrong = take(&mut net, None, None).mark();
+    wrong.id.clone_from(&full.header.id);
+    net.put(0, "notes/b", json!({ "n": 3 }));
+    let files = [full.to_bytes(), take(&mut net, Some(&wrong), None).to_bytes()];
+    assert!(matches!(Chain::of(&files).unwrap().verify(), Err(CheckpointError::Damaged { .. })));
 }

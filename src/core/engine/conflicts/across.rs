@@ -23,8 +23,13 @@ impl Replica {
         self.conflicts.due.extend(lookers);
     }
 
+    /// The time of the next check, in µs.
+    pub(in crate::engine) fn across_due_us(&self) -> u64 {
+        if self.conflicts.due.is_empty() { u64::MAX } else { self.conflicts.look_at_ms * 1_000 }
+    }
+
     pub(in crate::engine) fn detect_across_if_due(&mut self, now: Now) {
-        if self.conflicts.due.is_empty() || now.mono_ms() < self.conflicts.look_at_ms {
+        if now.mono_us < self.across_due_us() {
             return;
         }
         let mut read = 0;

@@ -14,7 +14,7 @@ use crate::conflict::advice::suggest;
 use crate::conflict::detect::across::has_rules;
 use crate::conflict::detect::within;
 use crate::conflict::variables::{STEPS_MAX, Spent};
-use crate::conflict::{Conflict, Policy};
+use crate::conflict::{Conflict, Policy, dispute};
 use crate::document::Document;
 use crate::document::collections::Property;
 use crate::engine::schemas::Schemas;
@@ -34,6 +34,9 @@ impl Replica {
         }
         for name in changed {
             let collection = collection_of(name);
+            if collection == dispute::COLLECTION {
+                due.insert(name.clone());
+            }
             if !self.schemas.with_rules.contains(collection) {
                 continue;
             }
@@ -243,10 +246,12 @@ impl Portion {
     }
 }
 
-/// The documents of all collections whose schemas have rules for single documents.
+/// The documents of all collections whose schemas have rules for single documents, and all disputes.
 fn documents_with_rules(schemas: &Schemas, state: &State, collection: Option<&str>) -> Vec<Arc<str>> {
     let concerned = |name: &str| collection.is_none_or(|collection| collection == name);
-    let with_rules = schemas.detectors().filter(|(name, detector)| detector.has_rules_within() && concerned(name));
+    let with_rules = schemas
+        .detectors()
+        .filter(|(name, detector)| (detector.has_rules_within() || *name == dispute::COLLECTION) && concerned(name));
     let mut documents = Vec::new();
     for (collection, _) in with_rules {
         documents.extend(state.collection(collection).map(|(name, _)| name.clone()));

@@ -6,8 +6,8 @@
 use serde_json::{Value as Json, json};
 
 use crate::clock::{Dot, HybridTime};
-use crate::conflict::Conflict;
 use crate::conflict::policy::To;
+use crate::conflict::{Conflict, dispute};
 use crate::document::{Address, Sibling, Write};
 use crate::engine::{Awaited, Now, Replica};
 
@@ -65,6 +65,9 @@ impl Replica {
 
     /// The time since this node received the newest value of a conflict, in ms.
     fn waited_ms(&self, conflict: &Conflict, now: Now) -> Option<u64> {
+        if dispute::is_dispute(&conflict.document) {
+            return self.age_ms(self.state.document(&conflict.document)?, dispute::PAIR, now);
+        }
         let age_ms = |sibling: &Sibling| {
             let (replica, seq) = sibling.dot.rsplit_once(':')?;
             let dot = Dot::new(self.state.replica_table.slot(&replica.parse().ok()?)?, seq.parse().ok()?);

@@ -5,9 +5,9 @@
 //! document has changed since it was checked, a read computes the results again.
 
 use super::{Conflicts, collection_of};
-use crate::conflict::Policies;
 use crate::conflict::detector::{InForce, Settlement, put_settled};
 use crate::conflict::variables::Spent;
+use crate::conflict::{Policies, dispute};
 use crate::document::collections::Property;
 use crate::document::{Document, DocumentView, Sibling};
 use crate::engine::{Mutant, Replica};
@@ -38,7 +38,8 @@ impl Replica {
 
     /// A document with merged fields, before its conflicts are resolved.
     pub fn merged(&self, name: &str, document: &Document) -> Option<DocumentView> {
-        DocumentView::of(document, self.schemas.of(collection_of(name)).0, &self.state.replica_table)
+        let view = DocumentView::of(document, self.schemas.of(collection_of(name)).0, &self.state.replica_table)?;
+        Some(dispute::expand(name, view))
     }
 
     /// The cached results for a document. `None` if the document has changed since it was checked, or if `document`

@@ -5,6 +5,7 @@ use smallvec::smallvec;
 
 use super::{MAILBOXES, REPEATS, collection_of};
 use crate::clock::Dot;
+use crate::conflict::dispute::COLLECTION as DISPUTES;
 use crate::crdt::collaborative::Cells;
 use crate::crdt::{FieldKind, Live, State, Value, json, map};
 use crate::document::view::print_dot;
@@ -19,7 +20,7 @@ impl Replica {
         let mut siblings = std::mem::take(&mut self.state.siblings);
         // Readers of these collections use all concurrent values. So no value is overruled. Listing them would flood
         // the ledger.
-        siblings.retain(|sibling| ![MAILBOXES, REPEATS].contains(&collection_of(&sibling.document)));
+        siblings.retain(|sibling| ![MAILBOXES, REPEATS, DISPUTES].contains(&collection_of(&sibling.document)));
         let mixed = self.state.take_mixed();
         if siblings.is_empty() && mixed.is_empty() {
             return;

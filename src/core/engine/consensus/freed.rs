@@ -8,6 +8,8 @@
 //! before its next ballot message on a link, and the receiver stores it before its own next answer. So a proposer knows
 //! the clock before it learns that a register is empty, and new voters inherit the clock with the registers.
 
+use std::collections::BTreeSet;
+
 use super::request::GUARD;
 use super::{Consensus, Context, Fields};
 use crate::clock::{Clock, Slot};
@@ -23,22 +25,45 @@ pub struct Freed {
     pub clock: Clock,
 }
 
-/// `since`, and the slot and the seq of each entry of the clock.
+/// A page of the clock on the disk: `since` (only in the first page), and the slot and the seq of each entry.
 pub(super) type Row = (u64, Vec<(u32, u64)>);
 
+/// The number of slots in a page. A change writes only its own page, which has about 2 KB.
+const PAGE_SLOTS: u32 = 256;
+
 impl Freed {
-    pub(super) fn to_row(&self) -> Row {
-        (self.since, self.clock.iter().map(|(slot, seq)| (slot.0, seq)).collect())
+    /// The pages that may differ from those of `other`.
+    pub(super) fn changed_pages(&self, other: &Self) -> BTreeSet<u32> {
+        let pages = self.clock.differences(&other.clock).map(|(slot, ..)| slot.0 / PAGE_SLOTS);
+        pages.chain((self.since != other.since).then_some(0)).collect()
+    }
+
+    /// `None` for an empty page.
+    pub(super) fn row(&self, page: u32) -> Option<Row> {
+        let entries = (page * PAGE_SLOTS..(page + 1) * PAGE_SLOTS).map(|slot| (slot, self.clock.get(Slot(slot))));
+        let row: Row = (if page == 0 { self.since } else { 0 }, entries.filter(|(_, seq)| *seq > 0).collect());
+        (row != Row::default()).then_some(row)
     }
 
     /// `None` if the row names a slot that does not exist.
-    pub(super) fn from_row((since, entries): Row, slots: usize) -> Option<Self> {
-        let entry = |(slot, seq): (u32, u64)| ((slot as usize) < slots).then_some((Slot(slot), seq));
-        Some(Self { since, clock: entries.into_iter().map(entry).collect::<Option<_>>()? })
+    pub(super) fn load_row(&mut self, (since, entries): Row, slots: usize) -> Option<()> {
+        self.since = self.since.max(since);
+        entries
+            .into_iter()
+            .try_for_each(|(slot, seq)| ((slot as usize) < slots).then(|| self.clock.set(Slot(slot), seq)))
     }
 }
 
 impl Consensus {
+    /// See [`Freed::since`].
+    pub(in crate::engine) fn last_recovery(&self) -> u64 {
+        self.freed.since
+    }
+
+    pub(in crate::engine) fn freed_clock(&self) -> &Clock {
+        &self.freed.clock
+    }
+
     pub(in crate::engine) fn raise_freed(&mut self, other: &Freed, cx: &Context<'_>) {
         let mut freed = other.clone();
         if freed.since == self.freed.since {

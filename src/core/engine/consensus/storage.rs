@@ -29,7 +29,7 @@ const WAITING_MAX: usize = 65_536;
 
 const STORE: &[u8] = b"store";
 pub(in crate::engine) const VOTERS: &[u8] = b"voters";
-const FREED: &[u8] = b"freed";
+const FREED: &[u8] = b"freed/";
 const EVIDENCE: &[u8] = b"heard/";
 const REGISTER: u8 = b'/';
 
@@ -50,6 +50,14 @@ impl Storage {
         let before = before.map_or(0, |before| hash(&key, &encode_serde(before)));
         self.sum = self.sum.wrapping_sub(before).wrapping_add(hash(&key, &row));
         self.dirty.insert(key, Some(row));
+    }
+
+    fn put_freed(&mut self, before: &Freed, now: &Freed) {
+        for page in now.changed_pages(before) {
+            let key = [FREED, &page.to_be_bytes()].concat();
+            before.row(page).iter().for_each(|row| self.remove(key.clone(), row));
+            now.row(page).iter().for_each(|row| self.put(key.clone(), None, row));
+        }
     }
 
     fn remove<T: Serialize>(&mut self, key: Vec<u8>, before: &T) {
@@ -131,8 +139,8 @@ impl Consensus {
                     self.round = self.round.max(held.promised.round);
                     self.acceptor.restore(name, held);
                 }
-                _ if key == FREED => {
-                    self.freed = Freed::from_row(decode_serde(row)?, slots).ok_or(DecodeError::Bounds("a slot"))?;
+                _ if key.starts_with(FREED) => {
+                    self.freed.load_row(decode_serde(row)?, slots).ok_or(DecodeError::Bounds("a slot"))?;
                     self.freed_revision = 1;
                 }
                 _ if key == VOTERS => {
@@ -163,9 +171,7 @@ impl Consensus {
         self.held.clear();
         self.waiting.clear();
         self.promises.clear();
-        if self.freed_revision > 0 {
-            self.storage.put(FREED.to_vec(), None, &self.freed.to_row());
-        }
+        self.storage.put_freed(&Freed::default(), &self.freed);
         let evidence = std::mem::take(&mut self.evidence);
         if let Some(voters) = self.voters.take() {
             self.keep_voters(voters);
@@ -192,8 +198,7 @@ impl Consensus {
 
     /// Stores the freed clock. It goes to the disk with the next write.
     pub(super) fn keep_freed(&mut self, freed: Freed) {
-        let before = (self.freed_revision > 0).then(|| self.freed.to_row());
-        self.storage.put(FREED.to_vec(), before.as_ref(), &freed.to_row());
+        self.storage.put_freed(&self.freed, &freed);
         (self.freed, self.freed_revision) = (freed, self.freed_revision + 1);
     }
 
@@ -254,6 +259,11 @@ impl Consensus {
     pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) -> Vec<Due> {
         self.storage.take_rows(rows);
         std::mem::take(&mut self.waiting)
+    }
+
+    /// True if answers of this voter wait for the next commit.
+    pub(in crate::engine) fn has_waiting_answers(&self) -> bool {
+        !self.waiting.is_empty()
     }
 }
 

@@ -4,6 +4,9 @@
 //! chooses by its own policy. The leader proposes the most frequent nomination as the value of the register for this
 //! conflict. The first decided value is the outcome, even if other nodes proposed different values. The outcome then
 //! replaces the siblings, as if a person had resolved the conflict.
+//!
+//! No step waits for a timer. A vote starts when the leader has the conflict and a quorum. A voter that does not have
+//! the conflict yet answers when it arrives.
 
 use std::collections::BTreeMap;
 
@@ -30,13 +33,13 @@ use crate::engine::replica::Replica;
 
 /// The field of `conflicts/<id>` that holds the outcome.
 pub const OUTCOME: &str = "vote";
-/// The maximum number of votes to run at once. The others wait.
-pub const VOTES_MAX: usize = 16;
+/// The maximum number of votes to run at once. The others wait, so that locks keep their share of the ballots.
+pub const VOTES_MAX: usize = 128;
+/// The maximum number of requests that wait for their conflict. The leader repeats the others.
+const EARLY_MAX: usize = 2 * VOTES_MAX;
 /// The maximum length of a nomination, in bytes. A voter with a longer value abstains.
 pub const NOMINATION_MAX: usize = 16 << 10;
-/// The interval between searches for conflicts that need a vote, in µs.
-const LOOK_US: u64 = 200_000;
-/// The timeout of a vote, in µs. A vote that times out is repeated.
+/// The timeout of a vote, in µs. A vote that has not ended its conflict by then is repeated.
 const PATIENCE_US: u64 = 2_000_000;
 
 #[derive(Debug, Default)]
@@ -44,7 +47,10 @@ pub struct Votes {
     running: BTreeMap<String, Vote>,
     /// Outcomes to write over the siblings.
     decided: BTreeMap<String, Vec<u8>>,
-    looked_us: u64,
+    /// The conflict of the latest vote. The next vote follows it, so votes that keep failing cannot starve the others.
+    latest: Option<String>,
+    /// Requests for a nomination that came before their conflict: the leader, and the time of the request in µs.
+    early: BTreeMap<String, (NodeId, u64)>,
 }
 
 #[derive(Debug)]
@@ -62,44 +68,53 @@ impl Consensus {
     }
 }
 
-impl Votes {
-    /// The time of the next step, in µs.
-    pub(super) fn due_us(&self) -> u64 {
-        match (self.decided.is_empty(), self.running.is_empty()) {
-            // The next tick writes the outcomes.
-            (false, _) => 0,
-            (true, false) => self.looked_us + LOOK_US,
-            (true, true) => u64::MAX,
+impl Replica {
+    /// The time of the next step of a vote, in µs.
+    pub(in crate::engine) fn votes_due_us(&self) -> u64 {
+        let votes = &self.consensus.votes;
+        if !votes.decided.is_empty() || self.nominations_due().next().is_some() || self.next_vote().is_some() {
+            return 0;
+        }
+        votes.running.values().map(|vote| vote.begun_us + PATIENCE_US).min().unwrap_or(u64::MAX)
+    }
+
+    /// Runs on every tick. Sends the nominations that were waiting, and starts votes.
+    pub(super) fn tick_votes(&mut self, now: Now) {
+        let votes = &mut self.consensus.votes;
+        let is_open = |conflict: &str| self.conflicts.get(conflict).is_some();
+        // Keep a vote with a pending request, so that its answer is recognized.
+        votes
+            .running
+            .retain(|id, vote| now.mono_us < vote.begun_us + PATIENCE_US && (vote.asked.is_some() || is_open(id)));
+        votes.early.retain(|_, (_, asked_us)| now.mono_us < *asked_us + PATIENCE_US);
+        for (conflict, leader) in Vec::from_iter(self.nominations_due()) {
+            self.consensus.votes.early.remove(&conflict);
+            self.nominate(leader, conflict, now);
+        }
+        while let Some(conflict) = self.next_vote() {
+            self.begin_vote(conflict.id.clone(), now);
         }
     }
-}
 
-impl Replica {
-    /// Runs on every tick. If this node is the leader, it starts a vote on each conflict that needs one.
-    pub(super) fn tick_votes(&mut self, now: Now) {
-        if now.mono_us < self.consensus.votes.looked_us + LOOK_US {
-            return;
+    fn nominations_due(&self) -> impl Iterator<Item = (String, NodeId)> {
+        let arrived = self.consensus.votes.early.iter().filter(|(id, _)| self.conflicts.get(id).is_some());
+        arrived.map(|(id, (leader, _))| (id.clone(), *leader))
+    }
+
+    /// A conflict on which this node must start a vote now.
+    fn next_vote(&self) -> Option<&Conflict> {
+        let votes = &self.consensus.votes;
+        if votes.running.len() >= VOTES_MAX {
+            return None;
         }
-        let votes = &mut self.consensus.votes;
-        votes.looked_us = now.mono_us;
-        votes.running.retain(|_, vote| now.mono_us < vote.begun_us + PATIENCE_US);
-        let room = VOTES_MAX.saturating_sub(votes.running.len() + votes.decided.len());
-        if room == 0 || !self.has_quorum() || !self.leads() {
-            return;
-        }
-        let waits = |conflict: &&Conflict| {
-            let votes = &self.consensus.votes;
-            conflict.status == Status::NoQuorum
-                && !votes.running.contains_key(&conflict.id)
-                && !votes.decided.contains_key(&conflict.id)
-        };
-        let due: Vec<String> =
-            self.conflicts.within().filter(waits).take(room).map(|conflict| conflict.id.clone()).collect();
-        due.into_iter().for_each(|conflict| self.begin_vote(conflict, now));
+        let after = |id| self.conflicts.with_status(Status::NoQuorum, id);
+        let next = after(votes.latest.as_deref()).chain(after(None)).find(|it| !votes.running.contains_key(&it.id));
+        next.filter(|_| self.has_quorum() && self.leads())
     }
 
     fn begin_vote(&mut self, conflict: String, now: Now) {
-        let Some(nodes) = self.consensus.voters().map(Voters::nodes) else { return };
+        let nodes = self.consensus.voters().map(Voters::nodes).unwrap_or_default();
+        self.consensus.votes.latest = Some(conflict.clone());
         let vote = Vote { begun_us: now.mono_us, nominations: BTreeMap::new(), asked: None };
         self.consensus.votes.running.insert(conflict.clone(), vote);
         for node in nodes {
@@ -111,15 +126,23 @@ impl Replica {
     pub(super) fn on_vote(&mut self, peer: NodeId, message: BallotMessage, now: Now) {
         match message {
             BallotMessage::Nominate { conflict } if self.consensus.is_voter(&self.id.node) => {
-                let (store, value) = (self.consensus.store(), self.nominee(&conflict));
-                let nominated = BallotMessage::Nominated { conflict, store, value };
-                self.drive(now, |consensus, cx| consensus.say(peer, nominated, cx));
+                if self.conflicts.get(&conflict).is_some() {
+                    self.nominate(peer, conflict, now);
+                } else if self.consensus.votes.early.len() < EARLY_MAX {
+                    self.consensus.votes.early.insert(conflict, (peer, now.mono_us));
+                }
             }
             BallotMessage::Nominated { conflict, store, value } => {
                 self.on_nominated(Voter { node: peer, store }, &conflict, value, now);
             }
             _ => {}
         }
+    }
+
+    fn nominate(&mut self, leader: NodeId, conflict: String, now: Now) {
+        let (store, value) = (self.consensus.store(), self.nominee(&conflict));
+        let nominated = BallotMessage::Nominated { conflict, store, value };
+        self.drive(now, |consensus, cx| consensus.say(leader, nominated, cx));
     }
 
     /// This node's nomination, from its own policies. `None` if it does not see the conflict or has no policy for it.
@@ -161,7 +184,6 @@ impl Replica {
         let votes = &mut self.consensus.votes;
         let Some((conflict, _)) = votes.running.iter().find(|(_, vote)| vote.asked == Some(id)) else { return false };
         let conflict = conflict.clone();
-        votes.running.remove(&conflict);
         if let Ok(QuorumReply::Fields(verdict)) = outcome
             && matches!(verdict.outcome, FieldsOutcome::Done | FieldsOutcome::Differs(_))
             && let Some(value) = verdict.guard.fields.get(OUTCOME)
@@ -175,14 +197,16 @@ impl Replica {
     pub(in crate::engine) fn settle_vote(&mut self, id: &str, now: Now) {
         let Some(value) = self.consensus.votes.decided.remove(id) else { return };
         // The conflict may have ended by now.
-        let Some(conflict) = self.conflicts.get(id).filter(|conflict| conflict.status == Status::NoQuorum) else {
-            return;
-        };
-        let Ok(value) = Value::decode(&value).map(Value::into_json) else { return };
-        if let Ok(writes) = self.settlement_of(conflict, value, now) {
+        if let Some(conflict) = self.conflicts.get(id).filter(|conflict| conflict.status == Status::NoQuorum)
+            && let Ok(value) = Value::decode(&value).map(Value::into_json)
+            && let Ok(writes) = self.settlement_of(conflict, value, now)
+        {
             // This write can fail, for example if this node is fenced. The vote is then repeated, with the same
             // outcome.
             let _ = self.write(&writes, Awaited::Here, now);
+        }
+        if self.conflicts.get(id).is_none() {
+            self.consensus.votes.running.remove(id);
         }
     }
 

@@ -34,7 +34,7 @@ pub enum Change<'a> {
     Joined { last: Dot, head: (u64, [u8; 32]), latest: HybridTime },
     /// The cell changes directly before this mark came from a repair.
     Repaired,
-    /// The collection floor rose to this clock.
+    /// These rows of the collection floor rose.
     Floor(Clock),
     /// A change of a row outside the state, for example a voter's promise.
     Row { tree: Tree, key: &'a [u8], value: Option<&'a [u8]> },
@@ -130,7 +130,7 @@ fn read_dot(reader: &mut Reader<'_>) -> Result<Dot, DecodeError> {
     fits.then(|| Dot::new(Slot(slot as u32), seq)).ok_or(DecodeError::Bounds("a dot"))
 }
 
-pub(super) fn encode_clock(clock: &Clock) -> Vec<u8> {
+fn encode_clock(clock: &Clock) -> Vec<u8> {
     let mut writer = Writer::new();
     for (slot, seq) in clock.iter() {
         writer.varint(slot.0.into());
@@ -139,7 +139,7 @@ pub(super) fn encode_clock(clock: &Clock) -> Vec<u8> {
     writer.bytes
 }
 
-pub(super) fn decode_clock(bytes: &[u8]) -> Result<Clock, DecodeError> {
+fn decode_clock(bytes: &[u8]) -> Result<Clock, DecodeError> {
     let (mut reader, mut clock) = (Reader::new(bytes), Clock::new());
     while !reader.is_empty() {
         let dot = read_dot(&mut reader)?;

@@ -12,7 +12,7 @@ use crate::document::page::Page;
 pub enum DiskWrite {
     /// Append a record to the log, and sync it.
     Append(Arc<Append>),
-    /// Write rows to the store in one atomic step, and sync them.
+    /// Write rows to the store, and sync them. After a crash, a start must find all of them or none.
     Flush(Arc<Flush>),
 }
 
@@ -35,6 +35,53 @@ impl Flush {
         let mut rows = self.rows.clone();
         self.pages.iter().for_each(|(name, page)| rows.put(Tree::Cells, page_key(name, page.id), page.bytes()));
         rows
+    }
+
+    /// The same rows as [`Flush::rows`], without a copy. The pages come last, in the order of their keys.
+    pub fn borrowed_rows(&self) -> Vec<RowRef<'_>> {
+        let mut pages: Vec<_> = self.pages.iter().collect();
+        pages.sort_unstable_by(|a, b| (&a.0, a.1.id).cmp(&(&b.0, b.1.id)));
+        self.rows.writes.iter().map(RowRef::Write).chain(pages.into_iter().map(RowRef::Page)).collect()
+    }
+}
+
+/// A row of a flush.
+#[derive(Clone, Copy, Debug)]
+pub enum RowRef<'a> {
+    Write(&'a StoreWrite),
+    /// The name of a document, and one of its pages.
+    Page(&'a (Arc<str>, Page)),
+}
+
+impl<'a> RowRef<'a> {
+    pub fn tree(self) -> Tree {
+        match self {
+            Self::Write(write) => write.tree,
+            Self::Page(_) => Tree::Cells,
+        }
+    }
+
+    pub fn key(self) -> Vec<u8> {
+        match self {
+            Self::Write(write) => write.key.clone(),
+            Self::Page((name, page)) => page_key(name, page.id),
+        }
+    }
+
+    /// `None` removes the key.
+    pub fn value(self) -> Option<&'a [u8]> {
+        match self {
+            Self::Write(write) => write.value.as_deref(),
+            Self::Page((_, page)) => Some(page.bytes()),
+        }
+    }
+
+    /// The approximate size of the key and the value.
+    pub fn bytes(self) -> usize {
+        match self {
+            Self::Write(write) => write.key.len() + write.value.as_ref().map_or(0, Vec::len),
+            Self::Page((name, page)) => name.len() + page.bytes().len(),
+        }
     }
 }
 

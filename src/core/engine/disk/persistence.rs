@@ -5,7 +5,8 @@
 //! its record is synced, a flush writes these pages to the store. Later commits do not wait for the flush.
 //!
 //! In three cases, a commit skips the log and is a flush itself: the store is new, the node has just got its cluster,
-//! or the changes exceed [`Limits::record_bytes`].
+//! or the changes exceed [`Limits::record_bytes`]. A large flush goes through a redo file. The commit is durable as
+//! soon as this file is, and later commits use the log while the store takes the rows.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -170,8 +171,10 @@ impl Replica {
             && (file_bytes >= limits.flush_bytes
                 || self.state.dirty.distinct_pages >= FLUSH_PAGES
                 || disk.flush_due_ms.is_some_and(|due_ms| due_ms <= now.mono_ms()));
-        // If the store falls behind, commits wait for it. This limits the size of the log.
-        if !(disk.touched || flush_is_due) || is_flushing && file_bytes >= 2 * limits.flush_bytes {
+        // If the store falls behind, commits wait for it. This limits the size of the log. Votes get more room, so
+        // that leases do not expire meanwhile.
+        let file_bytes_max = limits.flush_bytes * if self.consensus.has_waiting_answers() { 4 } else { 2 };
+        if !(disk.touched || flush_is_due) || is_flushing && file_bytes >= file_bytes_max {
             return;
         }
         // A stored clock must cover only whole batches.
@@ -230,6 +233,7 @@ impl Replica {
         rows.writes.extend(audit.map(|(key, value)| StoreWrite { tree: Tree::Audit, key, value }));
         self.fences.take_rows(&mut rows);
         self.data.take_rows(&mut rows);
+        self.inheritance.take_rows(&mut rows);
         let answers = self.consensus.take_rows(&mut rows);
         (rows, answers)
     }
@@ -287,6 +291,13 @@ impl Replica {
         }
         if let Some(commit) = done.commit {
             self.on_committed(commit, done.number, now);
+        }
+    }
+
+    pub(in crate::engine) fn on_redo_synced(&mut self, ticket: Ticket, now: Now) {
+        let running = self.persistence.running.iter_mut().find(|running| running.ticket == ticket);
+        if let Some((commit, number)) = running.and_then(|running| Some((running.commit.take()?, running.number))) {
+            self.on_committed(commit, number, now);
         }
     }
 
@@ -374,6 +385,17 @@ impl Replica {
     /// The size of the log. Files that a running flush will delete do not count.
     pub fn log_bytes(&self) -> usize {
         self.persistence.files.iter().map(|file| file.bytes).sum()
+    }
+
+    /// The size of the changes that wait for the disk to finish its work. At twice [`Limits::flush_bytes`], commits
+    /// stop, so slow the writers down before that. `usize::MAX` if the next commit must skip the log.
+    pub fn backlog_bytes(&self) -> usize {
+        let disk = &self.persistence;
+        let is_flushing = disk.running.iter().any(|running| matches!(running.write, DiskWrite::Flush(_)));
+        match self.state.journal.is_recording() {
+            true => self.journal_bytes() + if is_flushing { disk.current_file_bytes() } else { 0 },
+            false => usize::MAX,
+        }
     }
 
     /// The size of the changes that wait for the next commit.

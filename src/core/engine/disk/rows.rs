@@ -3,9 +3,8 @@
 //! | tree | key | value |
 //! |---|---|---|
 //! | `meta` | `cluster` | cluster id, 16 bytes |
-//! | `meta` | `replica/` slot u32 BE | replica id, seq, and the head of its batch chain: seq and hash |
+//! | `meta` | `replica/` slot u32 BE | replica id, seq, its chain's head (seq and hash), seq in the floor, recency u32 |
 //! | `meta` | `log` | the [`Header`] of the first log file that the store lacks |
-//! | `meta` | `floor` | (slot, seq) pairs, varints |
 //! | `meta` | `latest` | the latest stamp of any op, u64 |
 //! | `meta` | `digest` | clock digest, state digest, digest of the removal records, number of entries |
 //! | `meta` | `restored` | the id of the checkpoint from which this store was restored, if any |
@@ -15,6 +14,7 @@
 //! | `ballots` | see [`consensus`](crate::engine::consensus) | the promises and votes of this node as a voter |
 //! | `aside` | slot u32 BE, first seq u64 BE | a signed batch beyond a fence, with full replica ids |
 //! | `aside` | `wrote/` incarnation | empty. This incarnation of the node wrote into this store |
+//! | `aside` | `estate` | the replicas whose shares the next start may [inherit](crate::engine::inheritance) |
 //! | `aside` | `has-data` | u8. 1 if the store has got the data of its cluster, otherwise 0 |
 //!
 //! The digests are written in the same atomic step as the pages. So if the disk silently loses a page, the node notices
@@ -25,17 +25,17 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::journal::{decode_clock, encode_clock};
 use super::log::Header;
 use super::persist::{Flush, Tree};
 use super::replay::{LoadedLog, Replay, SideRows};
-use crate::clock::{ClusterId, Dot, HybridTime, Incarnation, ReplicaId, Slot};
+use crate::clock::{Clock, ClusterId, Dot, HybridTime, Incarnation, ReplicaId, Slot};
 use crate::document::Document;
 use crate::document::batch::check_name;
-use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer};
+use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer, decode_serde};
 use crate::document::page::Page;
 use crate::engine::audit::Loss;
 use crate::engine::hooks::Hooks;
+use crate::engine::inheritance::{ESTATE, Estate};
 use crate::engine::members::fence::WROTE;
 use crate::engine::members::has_data::HAS_DATA;
 use crate::engine::state::State;
@@ -46,11 +46,17 @@ use crate::history::ledger::{self, Ledger};
 pub(in crate::engine) struct DirtyRows {
     pages: Vec<(u32, u32)>,
     gone: Vec<Vec<u8>>,
-    pub floor: bool,
-    /// The two seqs that were last written for each slot: the seq in the clock, and the seq of the chain's head.
-    written: Vec<(u64, u64)>,
+    written: ReplicaMark,
     /// The number of changed pages when duplicates were last removed from `pages`.
     pub distinct_pages: usize,
+}
+
+/// The rows of the replicas at one moment. The default has none. The head of a chain changes only with its seq.
+#[derive(Clone, Debug, Default)]
+pub(in crate::engine) struct ReplicaMark {
+    slots: usize,
+    clock: Clock,
+    floor: Clock,
 }
 
 impl DirtyRows {
@@ -163,36 +169,38 @@ impl State {
             rows.remove(Tree::Cells, key);
         }
         self.dirty.remove_duplicates();
-        for (at, page) in std::mem::take(&mut self.dirty.pages) {
-            let stored = self.stored(at);
-            if let Some(page) = stored.document.page(page) {
+        flush.pages.reserve_exact(self.dirty.pages.len());
+        for dirty in std::mem::take(&mut self.dirty.pages).chunk_by(|a, b| a.0 == b.0) {
+            // Visit the pages once. A search for each id would take quadratic time in a large set.
+            let (at, stored) = (dirty[0].0, self.stored(dirty[0].0));
+            for page in stored.document.pages().iter().filter(|page| dirty.binary_search(&(at, page.id)).is_ok()) {
                 flush.pages.push((stored.name.clone(), page.clone()));
             }
         }
-        for (slot, _) in self.replica_table.iter() {
-            let row = (self.clock.get(slot), self.head(slot).0);
-            if self.dirty.written.get(slot.index()) != Some(&row) {
-                // Slots are in order, so the list grows by at most one.
-                self.dirty.written.resize(self.dirty.written.len().max(slot.index() + 1), (0, 0));
-                self.dirty.written[slot.index()] = row;
-                rows.put(Tree::Meta, replica_key(slot), self.replica_row(slot));
-            }
+        self.note_clock();
+        for (key, row) in self.meta_rows_since(&self.dirty.written) {
+            flush.rows.put(Tree::Meta, key, row);
         }
-        if std::mem::take(&mut self.dirty.floor) {
-            rows.put(Tree::Meta, b"floor".as_slice(), encode_clock(&self.floor));
-        }
-        rows.put(Tree::Meta, b"latest".as_slice(), self.latest.0.to_le_bytes());
-        rows.put(Tree::Meta, b"digest".as_slice(), self.digest_row());
+        self.dirty.written = self.replica_mark();
+    }
+
+    pub(in crate::engine) fn replica_mark(&self) -> ReplicaMark {
+        ReplicaMark { slots: self.replica_table.len(), clock: self.clock.clone(), floor: self.floor.clone() }
     }
 
     /// All rows of `meta` that describe the state, as keys and values.
     pub(in crate::engine) fn meta_rows(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let replicas = self.replica_table.iter().map(|(slot, _)| (replica_key(slot), self.replica_row(slot)));
-        let others = [
-            (b"floor".to_vec(), encode_clock(&self.floor)),
-            (b"latest".to_vec(), self.latest.0.to_le_bytes().to_vec()),
-            (b"digest".to_vec(), self.digest_row()),
-        ];
+        self.meta_rows_since(&ReplicaMark::default())
+    }
+
+    /// Like [`State::meta_rows`], without the replicas that have not changed since `mark`.
+    pub(in crate::engine) fn meta_rows_since(&self, mark: &ReplicaMark) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let changed = self.clock.differences(&mark.clock).chain(self.floor.differences(&mark.floor));
+        let changed = BTreeSet::from_iter(changed.map(|(slot, ..)| slot).filter(|slot| slot.index() < mark.slots));
+        let new = (mark.slots as u32..self.replica_table.len() as u32).map(Slot);
+        let replicas = changed.into_iter().chain(new).map(|slot| (replica_key(slot), self.replica_row(slot)));
+        let others =
+            [(b"latest".to_vec(), self.latest.0.to_le_bytes().to_vec()), (b"digest".to_vec(), self.digest_row())];
         replicas.chain(others).collect()
     }
 
@@ -202,6 +210,8 @@ impl State {
         writer.u64(self.clock.get(slot));
         writer.u64(head_seq);
         writer.raw(&head);
+        writer.u64(self.floor.get(slot));
+        writer.raw(&self.recency(slot).to_le_bytes());
         writer.bytes
     }
 
@@ -211,11 +221,15 @@ impl State {
     }
 
     fn digest_row(&self) -> Vec<u8> {
+        self.digest_row_of(self.digest(), self.records, self.counts().entries as u64)
+    }
+
+    fn digest_row_of(&self, values: u128, records: u128, entries: u64) -> Vec<u8> {
         let mut row = Vec::with_capacity(56);
         row.extend_from_slice(&self.clock_digest().to_le_bytes());
-        row.extend_from_slice(&self.digest().to_le_bytes());
-        row.extend_from_slice(&self.records.to_le_bytes());
-        row.extend_from_slice(&(self.counts().entries as u64).to_le_bytes());
+        row.extend_from_slice(&values.to_le_bytes());
+        row.extend_from_slice(&records.to_le_bytes());
+        row.extend_from_slice(&entries.to_le_bytes());
         row
     }
 }
@@ -263,6 +277,8 @@ pub struct Loader {
     /// The pages of the document being read. Rows are in order, so there is one document at a time.
     name: String,
     pages: Vec<Page>,
+    /// The pages that came out of order, with the names of their documents.
+    unsorted: Option<Vec<(Box<str>, Page)>>,
 }
 
 /// The contents of a store.
@@ -282,6 +298,7 @@ pub struct Loaded {
     pub(in crate::engine) quarantine: BTreeMap<(Slot, u64), Vec<u8>>,
     /// The incarnations of this node that wrote into this store.
     pub(in crate::engine) wrote: BTreeSet<Incarnation>,
+    pub(in crate::engine) estate: Estate,
     /// See [`Loaded::has_data`].
     pub(in crate::engine) data_flag: Option<bool>,
     /// The batches of this node that were recovered from a damaged store. The node applies them again after it has
@@ -297,6 +314,7 @@ impl Loaded {
         let invalid = |error| LoadError::of_row(tree, &key, error);
         match tree {
             Tree::Quarantine if key == HAS_DATA => self.data_flag = Some(value == [1]),
+            Tree::Quarantine if key == ESTATE => self.estate = decode_serde(&value).map_err(invalid)?,
             Tree::Quarantine => self.quarantine_row(&key, value).map_err(invalid)?,
             Tree::History if ledger::is_key(&key) => self.ledger.load(&key, &value).map_err(invalid)?,
             // The audit reports its own damage.
@@ -324,6 +342,11 @@ impl Loaded {
 }
 
 impl Loader {
+    /// A loader that takes the rows of `cells` in any order. An encrypted store has them in no useful order.
+    pub fn unsorted() -> Self {
+        Self { unsorted: Some(Vec::new()), ..Self::default() }
+    }
+
     pub fn row(&mut self, tree: Tree, key: &[u8], value: &[u8]) -> Result<(), LoadError> {
         let invalid = |error| LoadError::of_row(tree, key, error);
         match tree {
@@ -334,11 +357,23 @@ impl Loader {
         Ok(())
     }
 
+    /// The state that the rows so far give.
+    pub(in crate::engine) fn state(&mut self) -> &mut State {
+        &mut self.loaded.state
+    }
+
+    /// True if documents with these digests and this number of entries match the rows of `meta`.
+    pub(in crate::engine) fn expects(&self, values: u128, records: u128, entries: u64) -> bool {
+        self.digest == Some(self.loaded.state.digest_row_of(values, records, entries))
+    }
+
     /// Checks that no row is missing, and continues with the log.
     pub fn replay(mut self, hooks: Hooks) -> Result<Replay, LoadError> {
-        self.end_document().map_err(|error| LoadError::Inconsistent(error.to_string()))?;
+        self.end_pages().map_err(|error| LoadError::Inconsistent(error.to_string()))?;
         let state = &mut self.loaded.state;
         state.finish_join();
+        state.note_clock();
+        state.dirty.written = state.replica_mark();
         match &self.digest {
             Some(row) if *row != state.digest_row() => Err(LoadError::Inconsistent(
                 "rows are missing or were changed: their digest differs from the stored one".into(),
@@ -356,7 +391,6 @@ impl Loader {
         match key {
             CLUSTER => self.loaded.cluster = Some(ClusterId(reader.array()?)),
             b"digest" => self.digest = Some(reader.raw(value.len())?.to_vec()),
-            b"floor" => state.floor = decode_clock(reader.raw(value.len())?)?,
             b"latest" => state.latest = HybridTime(reader.u64()?),
             RESTORED => self.loaded.log.restored_from = Some(String::from_utf8_lossy(reader.raw(value.len())?).into()),
             POSITION => self.loaded.log.next = Some(Header::decode(reader.raw(value.len())?)?),
@@ -371,7 +405,8 @@ impl Loader {
                 }
                 state.clock.set(slot, seq);
                 state.heads[slot.index()] = (head_seq, head);
-                state.dirty.written.push((seq, head_seq));
+                state.floor.set(slot, reader.u64()?);
+                state.raise_recency(slot, u32::from_le_bytes(reader.array()?));
             }
         }
         reader.finish()
@@ -381,11 +416,6 @@ impl Loader {
         let (name, id) = key.split_last_chunk::<4>().ok_or(DecodeError::Truncated)?;
         let name = name.strip_suffix(&[0]).ok_or(DecodeError::Bounds("a page's key"))?;
         let name = std::str::from_utf8(name).map_err(|_| DecodeError::Utf8)?;
-        if name != self.name {
-            check_name(name)?;
-            self.end_document()?;
-            self.name = name.to_owned();
-        }
         let page = Page::from_bytes(u32::from_be_bytes(*id), value);
         let page = page.map_err(|_| DecodeError::Bounds("a page"))?;
         let state = &self.loaded.state;
@@ -393,8 +423,26 @@ impl Loader {
         if !page.cells().flat_map(|cell| cell.entries()).all(|entry| known(entry.dot)) {
             return Err(DecodeError::Bounds("a dot beyond the clock"));
         }
+        let Some(unsorted) = &mut self.unsorted else { return self.next_page(name, page) };
+        unsorted.push((name.into(), page));
+        Ok(())
+    }
+
+    fn next_page(&mut self, name: &str, page: Page) -> Result<(), DecodeError> {
+        if name != self.name {
+            check_name(name)?;
+            self.end_document()?;
+            name.clone_into(&mut self.name);
+        }
         self.pages.push(page);
         Ok(())
+    }
+
+    fn end_pages(&mut self) -> Result<(), DecodeError> {
+        let mut pages = self.unsorted.take().unwrap_or_default();
+        pages.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
+        pages.into_iter().try_for_each(|(name, page)| self.next_page(&name, page))?;
+        self.end_document()
     }
 
     fn end_document(&mut self) -> Result<(), DecodeError> {

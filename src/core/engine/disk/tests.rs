@@ -74,6 +74,40 @@ fn a_stuck_store_limits_the_log_and_the_journal() {
 }
 
 #[test]
+fn commits_use_the_log_again_as_soon_as_the_redo_file_is_synced() {
+    let mut world = TestCluster::with_limits(1, Limits { record_bytes: 2_048, ..Limits::default() });
+    world.slow_disks = true;
+    let is_durable = |world: &TestCluster| world.replica(0).durable().covers_all(&world.replica(0).state().clock);
+    world.put(0, "a/large", json!({"v": "x".repeat(4_000)}));
+    let (ticket, flush) = world.nodes[0].pending.pop_front().unwrap();
+    assert!(matches!(flush, DiskWrite::Flush(_)) && !is_durable(&world));
+    world.input(0, crate::engine::Input::RedoSynced { ticket });
+    assert!(is_durable(&world));
+    world.put(0, "a/small", json!({"v": 1}));
+    world.sync(0);
+    assert!(is_durable(&world));
+    world.put(0, "a/second", json!({"v": "x".repeat(4_000)}));
+    assert!(world.nodes[0].pending.is_empty(), "only one flush runs at a time");
+    world.complete(0, ticket, flush);
+    world.restart(0, None);
+    assert_eq!(world.get(0, "a/small"), json!({"v": 1}));
+}
+
+#[test]
+fn the_size_of_the_state_follows_its_changes() {
+    let mut world = cluster(1);
+    let before = world.replica(0).state().bytes();
+    for n in 0..30 {
+        world.put(0, &format!("a/{}", n % 20), json!({"v": "x".repeat(10_000 + n)}));
+    }
+    (0..10).for_each(|n| world.write(0, &format!("a/{n}"), Write::Delete));
+    world.run(20_000);
+    let (bytes, loaded) = (world.replica(0).state().bytes(), load_with(&world.disk(0), &world.nodes[0].log).unwrap());
+    assert!((100_000..120_000).contains(&(bytes - before)), "{before} -> {bytes}");
+    assert_eq!(loaded.state.bytes(), bytes);
+}
+
+#[test]
 fn own_writes_that_nobody_else_has_survive_a_damaged_store() {
     let mut world = TestCluster::with_limits(3, Limits { parked_batches: 4, flush_ms: 1_000, ..Limits::default() });
     world.put(1, "vms/1", json!({"a": 1}));

@@ -86,7 +86,7 @@ impl Replica {
         from: NodeId,
         batch: &Batch<'_>,
         prompt: bool,
-        table: &[Slot],
+        table: &PeerSlots,
         now: Now,
     ) -> Result<(), DecodeError> {
         let Some(link) = self.peers.get_mut(&from).and_then(|peer| peer.link.as_mut()) else { return Ok(()) };
@@ -100,7 +100,7 @@ impl Replica {
             return Ok(());
         }
         // The slot in the header is already one of this node's slots. The ops still contain the slots of the peer.
-        let ops = batch.read_ops(PeerSlots { table })?;
+        let ops = batch.read_ops(table)?;
         match self.try_apply(from, batch, &ops, now) {
             Ok(()) => {
                 self.relay(from, batch, &ops);

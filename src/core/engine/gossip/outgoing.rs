@@ -123,13 +123,14 @@ impl Replica {
         let to = self.receivers(None, &self.id.node);
         if !to.is_empty() {
             let batch = Batch { replica: self.slot, first, count, signature: self.keys.sign(&head), ops: &ops };
-            self.send_live(Dot::new(self.slot, batch.last()), &to, Message::Batch { batch, prompt }.encode().into());
+            self.send_live(Dot::new(self.slot, batch.last()), &to, &Message::Batch { batch, prompt });
         }
     }
 
     /// Sends a batch to the nodes in `to`. Skips nodes that have no link or are lagging. `last` is the last dot of the
     /// batch. Returns the number of receivers.
-    pub(in crate::engine) fn send_live(&mut self, last: Dot, to: &[NodeId], message: Arc<[u8]>) -> usize {
+    pub(in crate::engine) fn send_live(&mut self, last: Dot, to: &[NodeId], message: &Message<'_>) -> usize {
+        let (named, message) = (message.slots(), Arc::<[u8]>::from(message.encode()));
         let mut sent = 0;
         for peer in to {
             let shed = self.config.hooks.rare();
@@ -138,7 +139,7 @@ impl Replica {
             if !link.lagging && !shed {
                 link.sent(last, message.len());
                 self.tally.windows_closed += u64::from(link.lagging);
-                self.send_bytes(*peer, message.clone());
+                self.send_bytes(*peer, &named, message.clone());
                 sent += 1;
             }
         }

@@ -1,10 +1,11 @@
 //! The members of the cluster. Each has an ordinary replicated document, `members/<node id>`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 
 use serde_json::{Map, Value as Json, json};
 
+use super::departed::Departures;
 use super::detector::Liveness;
 use super::eviction::departure;
 use crate::clock::{NodeId, ReplicaId};
@@ -41,22 +42,37 @@ pub struct Member {
     pub acceptor: Option<StoreId>,
 }
 
-/// The members, as read from their documents.
+/// The members, as read from their documents. The map also has all members that have ever left, so recurring work uses
+/// [`Members::present`] or [`Members::current`].
 #[derive(Clone, Debug, Default)]
-pub struct Members(BTreeMap<NodeId, Member>);
+pub struct Members {
+    all: BTreeMap<NodeId, Member>,
+    present: BTreeSet<NodeId>,
+    pub(super) departures: Departures,
+}
 
 impl Deref for Members {
     type Target = BTreeMap<NodeId, Member>;
 
     fn deref(&self) -> &Self::Target {
-        &self.0
+        &self.all
     }
 }
 
 impl Members {
     /// The members that have not left.
     pub fn present(&self) -> impl Iterator<Item = NodeId> {
-        self.iter().filter(|(_, member)| !member.left).map(|(id, _)| *id)
+        self.present.iter().copied()
+    }
+
+    /// The members that have not left, with their descriptions.
+    pub fn current(&self) -> impl Iterator<Item = (&NodeId, &Member)> + Clone {
+        self.present.iter().filter_map(|node| self.all.get_key_value(node))
+    }
+
+    /// True if the node is a member, and has not left.
+    pub fn is_present(&self, node: &NodeId) -> bool {
+        self.present.contains(node)
     }
 
     /// True if this node is the leader, which means that it sees no live member with a lower id. Each side of a
@@ -66,9 +82,13 @@ impl Members {
     }
 
     pub(in crate::engine) fn set(&mut self, node: NodeId, member: Option<Member>) {
+        match &member {
+            Some(member) if !member.left => self.present.insert(node),
+            _ => self.present.remove(&node),
+        };
         match member {
-            Some(member) => drop(self.0.insert(node, member)),
-            None => drop(self.0.remove(&node)),
+            Some(member) => drop(self.all.insert(node, member)),
+            None => drop(self.all.remove(&node)),
         }
     }
 }
@@ -148,6 +168,7 @@ impl Replica {
             self.record_member(&node, before.as_ref(), member.as_ref(), now);
         }
         self.members.set(node, member);
+        self.note_departure(node, name);
         self.hold_anchor(&node);
     }
 

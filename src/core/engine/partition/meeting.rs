@@ -66,8 +66,12 @@ impl Replica {
         // If the link survived the partition, batches may have arrived on it before this heartbeat.
         let mut low = if contact { self.state.clock.clone() } else { away.clock.clone() };
         let mut lacked = high.clone();
-        for (slot, id) in self.state.replica_table.iter() {
-            match self.is_of_this_side(&id.node) {
+        let table = &self.state.replica_table;
+        // Later heartbeats can still raise the rows of running replicas.
+        let running = self.peers.values().filter_map(|peer| table.slot(&peer.replica?)).chain([self.slot]);
+        let differing = Vec::from_iter(high.above(&low).chain(self.state.clock.above(&high)).map(|(slot, _)| slot));
+        for slot in differing.into_iter().chain(running) {
+            match self.is_of_this_side(&table.id(slot).node) {
                 true => low.set(slot, Dot::SEQ_MAX),
                 false => lacked.set(slot, Dot::SEQ_MAX),
             }

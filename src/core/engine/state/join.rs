@@ -36,7 +36,11 @@ impl State {
             self.replica_table.iter().for_each(|(slot, _)| everything.set(slot, Dot::SEQ_MAX));
         }
         let their_clock = if everything.is_empty() { their_clock } else { &everything };
+        let seals = self.hooks.planted(Mutant::EndedReplicaSealed);
         for cell in theirs {
+            if seals && cell.entries.iter().any(|staged| self.is_superseded(staged.entry.dot.slot(), &clock)) {
+                continue;
+            }
             self.change_cell(at, cell.key, |old, packed| {
                 join_cell(CellRef { key: cell.key, packed: old }, &cell.entries, &clock, their_clock, packed);
             });

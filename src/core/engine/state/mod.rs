@@ -10,6 +10,7 @@
 mod conflicts;
 mod join;
 mod numbers;
+mod rows;
 mod visibility;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +34,15 @@ use crate::document::batch::OpRef;
 use crate::document::cell::apply_op;
 use crate::document::kinds::possible_kind_conflicts;
 use crate::document::packed::{CellPosition, Touched};
+use crate::document::page::packed_len;
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellRef, Document, EntryRef};
+
+/// The memory of a document without its cells and its name. Its reference counts take 32 bytes, the maps of names about
+/// 56, and the index of dots 12.
+const DOCUMENT_BYTES: usize = size_of::<Stored>() + 100;
+/// The list of added dots keeps this capacity. A start or a catch-up can add millions.
+const ADDED_KEPT: usize = 1_024;
 
 #[derive(Clone, Debug)]
 pub(super) struct Stored {
@@ -65,8 +73,7 @@ pub struct State {
     pub replica_table: ReplicaTable,
     replica_hashes: Vec<u64>,
     pub clock: Clock,
-    /// The clock at the last call of `note_clock`, and its digest.
-    clock_digest: (Clock, u128),
+    noted: rows::NotedRows,
     /// For each slot, the seq and the hash at the end of its chain of batches.
     pub(super) heads: Vec<(u64, [u8; 32])>,
     /// Removal records that this clock covers may have been deleted (rule R3).
@@ -87,6 +94,8 @@ pub struct State {
     /// node, the sums in memory and on disk must be equal.
     pub(super) records: u128,
     counts: Counts,
+    /// The size of all cells and names.
+    content_bytes: usize,
     visible: BTreeMap<Box<str>, usize>,
     /// The documents with an expiry mark.
     marked: BTreeSet<Arc<str>>,
@@ -172,38 +181,10 @@ impl State {
         self.fingerprint.total()
     }
 
-    /// The digest of the clock. It is computed from replica ids, not from local slots.
-    pub fn clock_digest(&self) -> u128 {
-        let (seen, digest) = &self.clock_digest;
-        let slots = self.clock.len().max(seen.len()) as u32;
-        let moved = (0..slots).map(Slot).filter(|slot| self.clock.get(*slot) != seen.get(*slot));
-        moved.fold(*digest, |digest, slot| {
-            let (old, new) = (self.seq_hash(slot, seen.get(slot)), self.seq_hash(slot, self.clock.get(slot)));
-            digest.wrapping_sub(old).wrapping_add(new)
-        })
-    }
-
-    /// Stores the digest of the clock as it is now. The next digest is computed from it.
-    pub(super) fn note_clock(&mut self) {
-        if self.clock_digest.0 != self.clock {
-            let digest = self.clock_digest();
-            self.clock_digest.0.clone_from(&self.clock);
-            self.clock_digest.1 = digest;
-        }
-    }
-
-    fn seq_hash(&self, slot: Slot, seq: u64) -> u128 {
-        match seq {
-            0 => 0,
-            _ => fingerprint::entry_hash(self.replica_hashes[slot.index()], seq, 0, HybridTime::default(), b"clock"),
-        }
-    }
-
     /// An estimate of the memory that the state takes, bytes.
     pub fn bytes(&self) -> usize {
-        let pages = |stored: &Stored| stored.document.pages().iter().map(|page| page.allocated()).sum::<usize>();
-        let documents: usize = self.stored.iter().map(|s| pages(s) + s.name.len() + size_of::<Stored>() + 48).sum();
-        documents + self.index.bytes()
+        // The allocator rounds sizes up, and pages have spare capacity.
+        self.content_bytes + self.content_bytes / 8 + self.by_name.len() * DOCUMENT_BYTES
     }
 
     /// The names of the documents that changed since the last call.
@@ -228,14 +209,24 @@ impl State {
         self.finish_join();
     }
 
+    /// True if a value or a removal record of this replica is left.
+    pub fn has_entries_of(&self, slot: Slot) -> bool {
+        self.index.live(slot) > 0
+    }
+
+    /// True if the replica has written ops, but none of its entries is left.
+    pub(super) fn is_superseded(&self, slot: Slot, clock: &Clock) -> bool {
+        clock.get(slot) > 0 && !self.has_entries_of(slot)
+    }
+
     /// Documents that may hold a dot in the range `(low, high]`.
     pub(super) fn documents_between(&self, low: &Clock, high: &Clock) -> Vec<u32> {
-        self.index.documents_between(low, Some(high))
+        self.index.documents_between(low, high)
     }
 
     /// The shards of documents that may hold a dot above `clock`.
     pub fn shards_above(&self, clock: &Clock) -> Shards {
-        let documents = self.index.documents_between(clock, None);
+        let documents = self.index.documents_between(clock, &self.clock);
         documents.into_iter().map(|at| fingerprint::shard_of(self.stored[at as usize].hash)).collect()
     }
 
@@ -249,10 +240,9 @@ impl State {
         if self.floor.covers_all(stable) {
             return;
         }
-        let documents = self.index.documents_between(&self.floor, Some(stable));
+        let documents = self.index.documents_between(&self.floor, stable);
+        self.journal.push(&Change::Floor(stable.above(&self.floor).collect()));
         self.floor.join(stable);
-        self.dirty.floor = true;
-        self.journal.push(&Change::Floor(stable.clone()));
         let floor = self.floor.clone();
         let (changed_before, touched) = (self.changed.len(), self.touched.take());
         for at in documents {
@@ -275,7 +265,7 @@ impl State {
     /// The documents that may hold a dot above `clock`, sorted by name. The snapshot shares their memory with this
     /// state (copy-on-write).
     pub fn snapshot_above(&self, clock: &Clock) -> Vec<(Arc<str>, Document)> {
-        let mut documents = self.index.documents_between(clock, None);
+        let mut documents = self.index.documents_between(clock, &self.clock);
         documents.sort_by(|a, b| self.stored[*a as usize].name.cmp(&self.stored[*b as usize].name));
         let share = |at: u32| (self.stored[at as usize].name.clone(), self.stored[at as usize].document.clone());
         documents.into_iter().map(share).collect()
@@ -284,6 +274,21 @@ impl State {
     /// Every document, in order of names.
     pub fn snapshot(&self) -> Vec<(Arc<str>, Document)> {
         self.names_from(Bound::Unbounded).map(|(name, document)| (name.clone(), document.clone())).collect()
+    }
+
+    /// The documents that changed after a position of the change log, sorted. `None` if some of them are forgotten.
+    pub(super) fn changed_after(&self, position: u64) -> Option<Vec<&Arc<str>>> {
+        let mut names: Vec<_> = match self.change_log.since(position) {
+            Some(names) => names.collect(),
+            None => {
+                let all = self.ordered.iter().chain(&self.deleted);
+                let changed = all.filter(|(_, at)| self.stored[**at as usize].listed > position);
+                changed.map(|(name, _)| name).chain(self.change_log.gone_since(position)?).collect()
+            }
+        };
+        names.sort();
+        names.dedup();
+        Some(names)
     }
 
     /// The document with the number `at`, and its name.
@@ -309,7 +314,6 @@ impl State {
     /// Makes the next flush write the whole state. A state that did not come from the store needs this.
     pub(super) fn mark_all_dirty(&mut self) {
         self.dirty = DirtyRows::default();
-        self.dirty.floor = true;
         for (stored, at) in self.stored.iter().zip(0..) {
             stored.document.pages().iter().for_each(|page| self.dirty.page(at, page.id));
         }
@@ -371,6 +375,8 @@ impl State {
             }
         }
         self.counts.cells = self.counts.cells + usize::from(old.packed.is_empty()) - usize::from(new.packed.is_empty());
+        let bytes = |cell: CellRef<'_>| if cell.packed.is_empty() { 0 } else { packed_len(&cell) };
+        self.content_bytes = self.content_bytes + bytes(new) - bytes(old);
         if had > 1 || has > 1 {
             self.note_siblings(at, old, new, (had > 1, has > 1));
         }
@@ -417,6 +423,7 @@ impl State {
                 self.compact_index(dot.slot());
             }
         }
+        added.shrink_to(ADDED_KEPT);
         self.added = added;
     }
 
@@ -460,6 +467,7 @@ impl State {
         }
         let hashes = |at: &u32| self.stored[*at as usize].hash;
         self.by_name.insert_unique(hash, at, hashes);
+        self.content_bytes += name.len();
         self.ordered.insert(name, at);
         at
     }
@@ -472,7 +480,9 @@ impl State {
         }
         if let Ok(found) = self.by_name.find_entry(stored.hash, |other| *other == at) {
             found.remove();
+            self.change_log.note_gone(&stored.name, stored.listed);
             self.deleted.remove(&stored.name).or_else(|| self.ordered.remove(&stored.name));
+            self.content_bytes -= stored.name.len();
             self.free.push(at);
         }
     }

@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 use super::compare::Repair;
 use crate::clock::{Clock, NodeId};
 use crate::engine::fingerprint::{SHARDS, Shards};
-use crate::engine::message::{Message, RequestEntry};
+use crate::engine::message::{AskedClock, Message};
 use crate::engine::{Incident, Mutant, Now, Replica};
 
 /// The maximum number of peers to ask when a digest differs.
@@ -89,6 +89,8 @@ impl Replica {
     pub(in crate::engine) fn check_if_due(&mut self, now: Now) {
         match &self.checker.round {
             Some(round) if now.mono_ms() >= round.since_ms + PATIENCE_MS => self.evaluate_round(now),
+            // A node without the data has nothing to check, and needs its link for the catch-up.
+            None if !self.has_data() && self.puller.is_running() => {}
             None if now.mono_ms() >= self.checker.due_ms => {
                 self.checker.due_ms = now.mono_ms() + self.config.limits.self_check_ms;
                 let peers: Vec<NodeId> = self.neighbours().collect();
@@ -128,22 +130,22 @@ impl Replica {
             self.checker.next_session += 1;
             let session = self.checker.next_session;
             round.asked.insert(peer, session);
-            let clock = self.asked_clock();
+            let clock = self.asked_clock(everyone);
             self.send(peer, &Message::Check { session, clock });
         }
         self.tally.checks += 1;
         self.checker.round = Some(round);
     }
 
-    pub(in crate::engine) fn on_check(&mut self, peer: NodeId, session: u64, clock: &[RequestEntry], now: Now) {
+    pub(in crate::engine) fn on_check(&mut self, peer: NodeId, session: u64, clock: &AskedClock, now: Now) {
         self.flush_group(now);
         self.check_asked_clock(peer, clock, now);
-        let mut meet: Clock = clock.iter().map(|entry| (entry.slot, entry.seq)).collect();
+        let mut meet = clock.clock.clone();
         meet.meet(&self.state.clock);
         let touched = self.touched_above(&meet);
         let shard_digests = self.state.shard_digests().into_iter().enumerate();
         let shard_digests = shard_digests.filter(|(shard, _)| !touched.contains(*shard)).map(|(_, sum)| sum).collect();
-        let (clock, floor) = (self.state.clock.iter().collect(), self.state.floor.iter().collect());
+        let (clock, floor) = (self.state.clock.clone(), self.state.floor.clone());
         self.send(peer, &Message::ShardDigests { session, clock, floor, touched, shard_digests });
     }
 

@@ -8,11 +8,25 @@
 //! If the receiver's clock covers an entry, only the entry's dot is sent. The receiver either has this entry, or has
 //! already removed or replaced it.
 
-use crate::clock::{Clock, Dot, HybridTime, Slot};
-use crate::document::batch::{Naming, OwnSlots, PeerSlots, VALUE_BYTES_MAX, read_cell_name, write_cell_name};
+use crate::clock::{Clock, Dot, HybridTime};
+use crate::document::batch::{Naming, OwnSlots, VALUE_BYTES_MAX, read_cell_name, write_cell_name};
 use crate::document::codec::{DecodeError, Reader, Writer};
 use crate::document::{CellRef, EntryRef};
 use crate::engine::state::{StagedCell, StagedEntry};
+
+/// A position in the order of cells.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CellName {
+    pub document: String,
+    pub key: Vec<u8>,
+}
+
+impl CellName {
+    /// True if that cell is this one, or comes before it.
+    pub fn reaches(&self, document: &str, key: &[u8]) -> bool {
+        (document, key) <= (self.document.as_str(), self.key.as_slice())
+    }
+}
 
 /// Encodes cells for one receiver. `clock` is the clock of this receiver.
 #[derive(Debug)]
@@ -28,19 +42,30 @@ impl<'a> ChunkWriter<'a> {
     }
 
     pub fn push(&mut self, document: &str, cell: CellRef<'_>) {
-        let w = &mut self.writer;
-        write_cell_name(w, &mut self.document, document, cell.key);
-        w.varint(cell.entries().count() as u64);
-        for entry in cell.entries() {
-            let known = self.clock.covers(entry.dot);
-            w.u8(if known { 0 } else { 1 + u8::from(entry.value.is_some()) });
-            OwnSlots.write(entry.dot.slot(), w);
-            w.varint(entry.dot.seq());
-            if !known {
-                w.u64(entry.at.0);
-                if let Some(value) = entry.value {
-                    w.slice(value);
-                }
+        let clock = self.clock;
+        let entries = || cell.entries().map(|entry| StagedEntry { entry, is_known: clock.covers(entry.dot) });
+        write_cell(&mut self.writer, &mut self.document, document, cell.key, entries);
+    }
+}
+
+/// `last` is the document of the previous cell.
+pub fn write_cell<'a, I: Iterator<Item = StagedEntry<'a>>>(
+    w: &mut Writer,
+    last: &mut String,
+    document: &str,
+    key: &[u8],
+    entries: impl Fn() -> I,
+) {
+    write_cell_name(w, last, document, key);
+    w.varint(entries().count() as u64);
+    for StagedEntry { entry, is_known } in entries() {
+        w.u8(if is_known { 0 } else { 1 + u8::from(entry.value.is_some()) });
+        OwnSlots.write(entry.dot.slot(), w);
+        w.varint(entry.dot.seq());
+        if !is_known {
+            w.u64(entry.at.0);
+            if let Some(value) = entry.value {
+                w.slice(value);
             }
         }
     }
@@ -49,14 +74,14 @@ impl<'a> ChunkWriter<'a> {
 /// Iterates over the cells of one chunk, each with the name of its document. The iterator ends after the first error.
 pub fn read_cells<'a>(
     bytes: &'a [u8],
-    table: &[Slot],
+    names: impl Naming + Copy,
 ) -> impl Iterator<Item = Result<(&'a str, StagedCell<'a>), DecodeError>> {
     let (mut reader, mut document) = (Reader::new(bytes), "");
     std::iter::from_fn(move || {
         if reader.is_empty() {
             return None;
         }
-        let cell = read_cell(&mut reader, &mut document, PeerSlots { table });
+        let cell = read_cell(&mut reader, &mut document, names);
         if cell.is_err() {
             reader = Reader::new(&[]);
         }
@@ -64,7 +89,7 @@ pub fn read_cells<'a>(
     })
 }
 
-fn read_cell<'a>(r: &mut Reader<'a>, last: &mut &'a str, names: PeerSlots<'_>) -> Result<StagedCell<'a>, DecodeError> {
+fn read_cell<'a>(r: &mut Reader<'a>, last: &mut &'a str, names: impl Naming) -> Result<StagedCell<'a>, DecodeError> {
     let key = read_cell_name(r, last)?;
     let count = r.count(3)?;
     let mut entries = Vec::with_capacity(count);
@@ -93,14 +118,12 @@ fn read_cell<'a>(r: &mut Reader<'a>, last: &mut &'a str, names: PeerSlots<'_>) -
     Ok(StagedCell { key, entries })
 }
 
-/// Iterates over the cells of several chunks. Errors are ignored, because the chunks were checked when they arrived.
-pub fn staged_cells<'a>(chunks: &'a [Vec<u8>], table: &[Slot]) -> impl Iterator<Item = (&'a str, StagedCell<'a>)> {
-    chunks.iter().flat_map(move |chunk| read_cells(chunk, table)).flatten()
-}
-
-/// Calls `each` once for every document in `chunks`, and passes all cells of the document.
-pub fn for_each_document<'a>(chunks: &'a [Vec<u8>], table: &[Slot], mut each: impl FnMut(&'a str, &[StagedCell<'a>])) {
-    let mut cells = staged_cells(chunks, table).peekable();
+/// Calls `each` once for every document in `cells`, and passes all cells of the document.
+pub fn for_each_document<'a>(
+    cells: impl Iterator<Item = (&'a str, StagedCell<'a>)>,
+    mut each: impl FnMut(&str, &[StagedCell<'_>]),
+) {
+    let mut cells = cells.peekable();
     let mut staged = Vec::new();
     while let Some((document, first)) = cells.next() {
         staged.push(first);
@@ -115,6 +138,8 @@ pub fn for_each_document<'a>(chunks: &'a [Vec<u8>], table: &[Slot], mut each: im
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::clock::Slot;
+    use crate::document::batch::PeerSlots;
 
     fn chunk(clock: &Clock) -> Vec<u8> {
         let entry = |seq, value| EntryRef { dot: Dot::new(Slot(0), seq), at: HybridTime(9), value };
@@ -132,7 +157,7 @@ mod tests {
     fn an_entry_that_the_receiver_covers_is_sent_without_its_value() {
         let clock: Clock = [(Slot(0), 3)].into_iter().collect();
         let bytes = chunk(&clock);
-        let cells: Vec<_> = read_cells(&bytes, &[Slot(6)]).map(Result::unwrap).collect();
+        let cells: Vec<_> = read_cells(&bytes, &PeerSlots::from_iter([Slot(6)])).map(Result::unwrap).collect();
         assert_eq!(cells.iter().map(|(document, _)| *document).collect::<Vec<_>>(), ["vms/1", "vms/1"]);
         let read = cells[0].1.entries.iter().map(|staged| (staged.entry, staged.is_known));
         let read: Vec<_> = read.map(|(e, known)| (e.dot.slot().0, e.dot.seq(), known, e.value)).collect();

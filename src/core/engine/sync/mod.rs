@@ -3,17 +3,29 @@
 //! | | |
 //! |---|---|
 //! | [`pull`], [`serve`] | the two sides of a catch-up |
-//! | [`chunk`] | the cells that a catch-up sends |
+//! | [`missing`], [`puller`], [`pace`] | when a catch-up runs, with which peer, and how fast |
+//! | [`source`], [`chunk`], [`staged`] | its cells: at the sender, on the link, and at the receiver |
+//! | [`asked`] | the clock in a request, and the search for forks |
+//! | [`reuse`] | keeps the progress of a catch-up that broke off |
 //! | [`reconcile`], [`compare`], [`iblt`] | find the differences between two states |
 //! | [`check`] | detect and repair states that differ although their clocks are equal |
 
+pub(crate) mod asked;
 pub(crate) mod check;
 pub(crate) mod chunk;
 pub(crate) mod compare;
 pub(crate) mod iblt;
+pub(crate) mod missing;
+pub(crate) mod pace;
 pub(crate) mod pull;
+pub(crate) mod puller;
 pub(crate) mod reconcile;
+pub(crate) mod reuse;
 pub(crate) mod serve;
+pub(crate) mod source;
+pub(crate) mod staged;
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+mod thin_tests;

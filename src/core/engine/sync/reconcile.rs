@@ -4,47 +4,54 @@
 //! (rule R3), the entries that only this side has are dead. A repair fetches the entries that only the peer has.
 //! [`check`](super::check) decides whether the repair also drops the entries that only this side has.
 
-use super::chunk::for_each_document;
 use super::compare::{Repair, Repaired};
-use super::iblt::{self, Difference};
-use super::pull::{Aim, Pull};
-use crate::clock::{NodeId, Slot};
+use super::iblt::{self, Decoder, Difference};
+use super::pull::{Aim, Phase, Pull};
+use crate::clock::NodeId;
 use crate::document::codec::{DecodeError, Reader};
 use crate::engine::disk::journal::Change;
-use crate::engine::message::{Message, WANTED_MAX};
+use crate::engine::message::{Compared, Message, WANTED_MAX};
 use crate::engine::{Incident, Now, Replica};
 
 impl Replica {
     pub(in crate::engine) fn on_sync_symbols(
         &mut self,
         peer: NodeId,
-        session: u64,
+        (session, of): (u64, Compared),
         start: usize,
         items: usize,
         body: &[u8],
         now: Now,
     ) -> Result<(), DecodeError> {
         let Some(pull) = self.pull_mut(peer, session) else { return Ok(()) };
-        let Some(decoder) = pull.decoder.as_mut().filter(|decoder| decoder.taken() == start) else { return Ok(()) };
+        match (&pull.phase, of) {
+            (Phase::Reconciling(decoder), Compared::States) if decoder.taken() == start => {}
+            (Phase::Reusing(decoder), Compared::Kept) if decoder.as_ref().map_or(0, Decoder::taken) == start => {}
+            _ => return Ok(()),
+        }
         pull.touched_ms = now.mono_ms();
         let block = iblt::read_symbols(&mut Reader::new(body), start, items)?;
         // A peer that sends blocks that are too small could keep the session open for ever.
         if block.len() < iblt::next_block(start) {
             return Err(DecodeError::Bounds("the symbols of a block"));
         }
+        let Phase::Reconciling(decoder) = &mut pull.phase else {
+            self.compare_kept(&block, items, now);
+            return Ok(());
+        };
         let have = start + block.len();
         match decoder.take(&block) {
-            Ok(Some(difference)) => self.on_difference(peer, session, difference),
+            Ok(Some(difference)) => self.on_difference(peer, session, difference, now),
             Ok(None) if iblt::next_block(have) > 0 => self.send(peer, &Message::SyncMore { session, have }),
             _ => self.on_no_difference(peer, session, now),
         }
         Ok(())
     }
 
-    fn on_difference(&mut self, peer: NodeId, session: u64, difference: Difference) {
+    fn on_difference(&mut self, peer: NodeId, session: u64, difference: Difference, now: Now) {
         self.tally.compared += 1;
         let Some(pull) = self.pull_mut(peer, session) else { return };
-        pull.decoder = None;
+        pull.expect_cells(now);
         if let Some((_, ours)) = &mut pull.compared {
             *ours = difference.ours.into_iter().collect();
         }
@@ -54,25 +61,25 @@ impl Replica {
             Aim::CatchUp => Vec::new(),
             Aim::Repair(..) => difference.theirs.into_iter().take(WANTED_MAX).collect(),
         };
-        self.send(peer, &Message::SyncFound { session, whole: false, wanted });
+        self.send(peer, &Message::SyncFound { session, of: Compared::States, whole: false, wanted });
     }
 
     /// Called when the comparison fails because the two states differ too much.
     fn on_no_difference(&mut self, peer: NodeId, session: u64, now: Now) {
         let Some(pull) = self.pull_mut(peer, session) else { return };
-        pull.decoder = None;
+        pull.expect_cells(now);
         pull.compared = None;
         match &pull.aim {
             Aim::CatchUp => {
                 if let Some(start) = &mut pull.start {
                     start.complete = true;
                 }
-                self.send(peer, &Message::SyncFound { session, whole: true, wanted: Vec::new() });
+                self.send(peer, &Message::SyncFound { session, of: Compared::States, whole: true, wanted: Vec::new() });
             }
             Aim::Repair(shards, how) => {
                 // Try again with half of the shards. They hold about half of the difference.
                 let (how, shards): (Repair, Vec<usize>) = (*how, shards.iter().collect());
-                self.puller.current = None;
+                self.abandon_pull(now);
                 if shards.len() > 1 {
                     let half = shards.len() / 2;
                     self.want_repair(peer, shards.into_iter().take(half).collect(), how, now);
@@ -82,7 +89,7 @@ impl Replica {
     }
 
     /// Repairs the state in one step. Documents that changed since the comparison stay as they are.
-    pub(in crate::engine) fn finish_repair(&mut self, pull: Pull, how: Repair, table: &[Slot], now: Now) {
+    pub(in crate::engine) fn finish_repair(&mut self, pull: Pull, how: Repair, now: Now) {
         let (Some(start), Some((scope, ours))) = (&pull.start, &pull.compared) else { return };
         self.flush_group(now);
         let mut repaired = Repaired::default();
@@ -92,7 +99,7 @@ impl Replica {
             if how == Repair::Take {
                 repaired.dropped += self.state.strike(scope, ours, true);
             }
-            for_each_document(&pull.staged, table, |document, staged| {
+            pull.staged.consume(|document, staged| {
                 self.state.repair_document(document, staged, scope, &mut repaired);
             });
             self.state.index_added();

@@ -2,17 +2,16 @@
 //! them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
-use super::chunk::ChunkWriter;
+use super::chunk::CellName;
 use super::compare::Scope;
 use super::iblt::{self, Encoder};
+use super::pace::ChunkWindow;
+use super::source::Source;
 use crate::clock::{Clock, NodeId, ReplicaId, Slot};
-use crate::document::Document;
 use crate::document::codec::Writer;
-use crate::engine::fingerprint::Shards;
-use crate::engine::message::{ClockEntry, Message, Mode, RequestEntry};
-use crate::engine::{Incident, Mutant, Now, Replica};
+use crate::engine::message::{AskedClock, Compared, Goal, Message, Mode};
+use crate::engine::{Incident, Limits, Mutant, Now, Replica};
 
 /// The sessions that this node serves. There is at most one for each peer, and at most `Limits::serves` in total.
 #[derive(Debug, Default)]
@@ -26,37 +25,44 @@ pub struct Server {
 #[derive(Debug)]
 struct Serve {
     session: u64,
-    /// The receiver's clock. If it covers an entry, only the dot of this entry is sent.
-    clock: Clock,
-    /// Set while the states are compared. No cells are sent before the comparison ends.
+    source: Source,
+    /// Set during a comparison. No cells are sent before it ends.
     comparing: Option<Comparing>,
-    choice: Choice,
-    documents: Vec<(Arc<str>, Document)>,
-    /// The next chunk starts in the document at index `at`, after the cell with the key `after`.
-    at: usize,
-    after: Option<Vec<u8>>,
+    /// The last cell that the receiver has kept, until these cells have been compared.
+    kept_until: Option<CellName>,
     /// Chunks that the receiver has not acknowledged. The first of them has the number `acked`.
-    unacked: VecDeque<(bool, Vec<u8>)>,
+    unacked: VecDeque<Unacked>,
     acked: u32,
+    window: ChunkWindow,
     finished: bool,
     touched_ms: u64,
+    /// The time at which the link of the session broke.
+    unlinked_ms: Option<u64>,
 }
 
-/// The cells to send.
-#[derive(Debug)]
-enum Choice {
-    /// Cells with an entry that the receiver's clock does not cover.
-    News,
-    All,
-    /// The cells that a repair asked for, by document and key.
-    Wanted(BTreeSet<(Arc<str>, Vec<u8>)>),
+#[derive(Clone, Debug)]
+struct Unacked {
+    body: Vec<u8>,
+    left_bytes: u64,
+    sent_ms: u64,
 }
 
 #[derive(Debug)]
 struct Comparing {
-    scope: Scope,
+    /// The entries of the two states to compare. `None`: the receiver's kept cells are compared.
+    scope: Option<Scope>,
     encoder: Encoder,
 }
+
+impl Comparing {
+    fn of(&self) -> Compared {
+        if self.scope.is_some() { Compared::States } else { Compared::Kept }
+    }
+}
+
+/// A session with a link ends if the receiver acknowledges nothing for this long, in ms. At 128 kbit/s, a chunk can
+/// wait 9 minutes behind a full window of live batches.
+const IDLE_MS_MAX: u64 = 900_000;
 
 /// The maximum number of comparisons that this node serves at the same time. A comparison takes 24 bytes per entry.
 const COMPARISONS_MAX: usize = 2;
@@ -81,6 +87,18 @@ impl Server {
         self.serves.values().find(|serve| serve.comparing.is_some()).map(|serve| serve.session)
     }
 
+    /// The link of `peer` broke, or was replaced.
+    pub(super) fn on_unlinked(&mut self, peer: &NodeId, now: Now) {
+        if let Some(serve) = self.serves.get_mut(peer) {
+            serve.unlinked_ms.get_or_insert(now.mono_ms());
+        }
+    }
+
+    /// The receiver does not need the session any more.
+    pub(in crate::engine) fn cancel(&mut self, peer: NodeId, session: u64) {
+        self.serves.retain(|of, serve| (*of, serve.session) != (peer, session));
+    }
+
     /// Returns true if `peer` may have another comparison now.
     fn grants_comparison(&mut self, peer: NodeId, now_ms: u64) -> bool {
         self.compared.retain(|_, (began_ms, _)| now_ms < *began_ms + COMPARISON_PERIOD_MS);
@@ -91,44 +109,11 @@ impl Server {
 }
 
 impl Serve {
-    /// Returns the next chunk, and a flag that is true for the last chunk. Returns `None` if no chunk is left.
-    fn next_chunk(&mut self, chunk_bytes: usize) -> Option<(bool, Vec<u8>)> {
-        if self.finished {
-            return None;
-        }
-        let mut chunk = ChunkWriter::new(&self.clock);
-        while chunk.writer.bytes.len() < chunk_bytes
-            && let Some((name, document)) = self.documents.get(self.at)
-        {
-            let after = self.after.take();
-            let mut cut = None;
-            for cell in document.cells() {
-                if after.as_deref().is_some_and(|after| cell.key <= after) {
-                    continue;
-                }
-                let chosen = match &self.choice {
-                    Choice::All => true,
-                    Choice::News => cell.entries().any(|entry| !self.clock.covers(entry.dot)),
-                    Choice::Wanted(cells) => cells.contains(&(name.clone(), cell.key.to_vec())),
-                };
-                if chosen {
-                    chunk.push(name, cell);
-                }
-                if chunk.writer.bytes.len() >= chunk_bytes {
-                    cut = Some(cell.key.to_vec());
-                    break;
-                }
-            }
-            match cut {
-                Some(key) => self.after = Some(key),
-                None => self.at += 1,
-            }
-        }
-        self.finished = self.at >= self.documents.len();
-        if self.finished {
-            self.documents = Vec::new();
-        }
-        Some((self.finished, chunk.writer.bytes))
+    fn may_send(&self, limits: &Limits) -> bool {
+        !self.finished
+            && self.comparing.is_none()
+            && self.unacked.len() < limits.chunks_unacked
+            && self.unacked.iter().map(|chunk| chunk.body.len()).sum::<usize>() < self.window.bytes()
     }
 }
 
@@ -138,8 +123,7 @@ impl Replica {
     fn drop_lost_comparisons(&mut self) {
         let comparing = self.server.serves.values().filter(|serve| serve.comparing.is_some()).count();
         if comparing >= COMPARISONS_MAX {
-            let is_linked = |node: &NodeId| self.peers.get(node).is_some_and(|peer| peer.link.is_some());
-            self.server.serves.retain(|node, serve| serve.comparing.is_none() || is_linked(node));
+            self.server.serves.retain(|_, serve| serve.comparing.is_none() || serve.unlinked_ms.is_none());
         }
     }
 
@@ -147,23 +131,23 @@ impl Replica {
         &mut self,
         peer: NodeId,
         session: u64,
-        resume: Option<u32>,
-        repair: Option<Shards>,
-        clock: &[RequestEntry],
+        goal: Goal,
+        clock: &AskedClock,
         now: Now,
     ) {
         self.flush_group(now);
         self.check_asked_clock(peer, clock, now);
-        if let Some(chunk) = resume {
-            self.resume_serve(peer, session, chunk, now);
-            return;
-        }
+        let (kept_until, repair) = match goal {
+            Goal::Resume { chunk } => return self.resume_serve(peer, session, chunk, now),
+            Goal::CatchUp { kept_until } => (kept_until, None),
+            Goal::Repair(shards) => (None, Some(shards)),
+        };
         // Do not answer a repeated request. The second answer would come from another snapshot. The receiver would
         // combine the chunks of the second answer with the clock of the first.
         if self.server.serves.get(&peer).is_some_and(|serve| serve.session == session) {
             return;
         }
-        let theirs: Clock = clock.iter().map(|entry| (entry.slot, entry.seq)).collect();
+        let theirs = clock.clock.clone();
         let Some(mode) = self.mode_for(peer, &theirs, repair.is_some(), now) else {
             self.send(peer, &Message::SyncGone { session });
             return;
@@ -173,38 +157,47 @@ impl Replica {
         meet.meet(&theirs);
         let records_above = repair.is_none().then(|| self.state.floor.clone());
         let scope = Scope { salt: session, meet, records_above, shards: repair };
-        let (documents, choice) = match mode {
-            Mode::Incremental => (self.state.snapshot_above(&theirs), Choice::News),
-            Mode::Complete => (self.state.snapshot(), Choice::All),
+        let documents = match mode {
+            Mode::Incremental => self.state.snapshot_above(&theirs),
+            Mode::Complete => self.state.snapshot(),
             // The comparison decides which cells of this snapshot are sent.
-            Mode::Compare => (self.state.snapshot_in(&scope), Choice::All),
+            Mode::Compare => self.state.snapshot_in(&scope),
         };
-        let comparing =
-            (mode == Mode::Compare).then(|| Comparing { encoder: Encoder::new(self.state.items(&scope)), scope });
+        let comparing = (mode == Mode::Compare)
+            .then(|| Comparing { encoder: Encoder::new(self.state.items(&scope)), scope: Some(scope) });
         let start = Message::SyncStart {
             session,
             mode,
             clock: self.clock_beyond(&theirs),
-            floor: self.state.floor.iter().collect(),
+            floor: self.state.floor.clone(),
             latest: self.state.latest,
         };
         self.send(peer, &start);
         let serve = Serve {
             session,
-            clock: theirs,
+            source: Source::new(documents, theirs, mode != Mode::Incremental),
             comparing,
-            choice,
-            documents,
-            at: 0,
-            after: None,
+            kept_until,
             unacked: VecDeque::new(),
             acked: 0,
+            window: ChunkWindow::new(),
             finished: false,
             touched_ms: now.mono_ms(),
+            unlinked_ms: None,
         };
         self.server.serves.insert(peer, serve);
+        self.begin_phase(peer, now);
+    }
+
+    /// Sends the first symbols of the next comparison. If no comparison is left, sends the first chunks.
+    fn begin_phase(&mut self, peer: NodeId, now: Now) {
+        let Some(serve) = self.server.serves.get_mut(&peer) else { return };
+        if let (None, Some(until)) = (&serve.comparing, &serve.kept_until) {
+            let encoder = Encoder::new(serve.source.items(&self.state, serve.session, until).map(|(item, ..)| item));
+            serve.comparing = Some(Comparing { scope: None, encoder });
+        }
         self.send_symbols(peer);
-        self.pump_chunks(peer);
+        self.pump_chunks(peer, now);
     }
 
     /// Chooses how to serve a peer that has the clock `theirs`. Returns `None` if the peer cannot be served now.
@@ -238,12 +231,13 @@ impl Replica {
     /// Sends the next block of symbols, if a comparison with `peer` is running.
     fn send_symbols(&mut self, peer: NodeId) {
         let Some(serve) = self.server.serves.get_mut(&peer) else { return };
-        let (session, Some(Comparing { encoder, .. })) = (serve.session, &mut serve.comparing) else { return };
+        let (session, Some(comparing)) = (serve.session, &mut serve.comparing) else { return };
+        let (of, encoder) = (comparing.of(), &mut comparing.encoder);
         let (start, items) = (encoder.made(), encoder.len());
         let block = encoder.block(iblt::next_block(start));
         let mut w = Writer::new();
         iblt::write_symbols(&mut w, &block, start, items);
-        self.send(peer, &Message::SyncSymbols { session, start, items, body: &w.bytes });
+        self.send(peer, &Message::SyncSymbols { session, of, start, items, body: &w.bytes });
     }
 
     pub(in crate::engine) fn on_sync_more(&mut self, peer: NodeId, session: u64, have: usize, now: Now) {
@@ -254,60 +248,29 @@ impl Replica {
     }
 
     /// The receiver knows the differences, and says which cells it needs.
-    pub(in crate::engine) fn on_sync_found(&mut self, peer: NodeId, session: u64, whole: bool, want: &[u64], now: Now) {
-        let Some(serve) = self.serve_mut(peer, session, now) else { return };
-        let Some(Comparing { scope, .. }) = serve.comparing.take() else { return };
-        if scope.shards.is_some() {
-            let documents = std::mem::take(&mut serve.documents);
-            let wanted: BTreeSet<u64> = want.iter().copied().collect();
-            let mut cells = BTreeSet::new();
-            self.state.each_item(
-                documents.iter().map(|(name, document)| (name, document)),
-                &scope,
-                |name, cell, _, item| {
-                    if wanted.contains(&item) {
-                        cells.insert((name.clone(), cell.key.to_vec()));
-                    }
-                },
-            );
-            let Some(serve) = self.serve_mut(peer, session, now) else { return };
-            serve.documents = documents;
-            serve
-                .documents
-                .retain(|(name, _)| cells.range((name.clone(), Vec::new())..).next().is_some_and(|c| c.0 == *name));
-            serve.choice = Choice::Wanted(cells);
-            // The receiver lacks these entries although its clock covers them. Use an empty clock to send them in full.
-            serve.clock = Clock::new();
-        } else if !whole {
-            serve.choice = Choice::News;
-        }
-        self.pump_chunks(peer);
-    }
-
-    /// The entries of this node's clock that differ from `theirs`.
-    fn clock_beyond(&self, theirs: &Clock) -> Vec<ClockEntry> {
-        let slots = (0..self.state.replica_table.len() as u32).map(Slot);
-        let differs = slots.filter(|slot| self.state.clock.get(*slot) != theirs.get(*slot));
-        differs
-            .map(|slot| {
-                let (head_seq, head) = self.state.heads[slot.index()];
-                ClockEntry { slot, seq: self.state.clock.get(slot), head_seq, head }
-            })
-            .collect()
-    }
-
-    /// Looks for a fork. In a fork, this node and the peer have the same seq for a replica, but different hashes.
-    pub(in crate::engine) fn check_asked_clock(&mut self, peer: NodeId, clock: &[RequestEntry], now: Now) {
-        for entry in clock {
-            self.check_own_replica(peer, entry.slot, entry.seq, now);
-            let (head_seq, head) = self.state.heads[entry.slot.index()];
-            let same_seq = entry.seq > 0 && entry.seq == self.state.clock.get(entry.slot) && head_seq == entry.seq;
-            if same_seq && head[..8] != entry.head && entry.head != [0; 8] {
-                self.frozen.insert(entry.slot, ());
-                let replica = *self.state.replica_table.id(entry.slot);
-                self.raise(Incident::Forked { replica: (&replica).into(), seq: entry.seq }, now);
+    pub(in crate::engine) fn on_sync_found(
+        &mut self,
+        peer: NodeId,
+        (session, of): (u64, Compared),
+        whole: bool,
+        wanted: &[u64],
+        now: Now,
+    ) {
+        let Some(serve) = self.server.serves.get_mut(&peer).filter(|serve| serve.session == session) else { return };
+        let Some(Comparing { scope, .. }) = serve.comparing.take_if(|comparing| comparing.of() == of) else { return };
+        serve.touched_ms = now.mono_ms();
+        let wanted: BTreeSet<u64> = wanted.iter().copied().collect();
+        match scope {
+            Some(scope) if scope.shards.is_some() => serve.source.choose_entries(&self.state, &scope, &wanted),
+            Some(_) if whole => {}
+            Some(_) => serve.source.choose_new(),
+            None => {
+                if let Some(until) = serve.kept_until.take().filter(|_| !whole) {
+                    serve.source.skip_kept(&self.state, session, until, &wanted);
+                }
             }
         }
+        self.begin_phase(peer, now);
     }
 
     /// Checks if the peer has ops of this node that are missing here. If so, this disk was rolled back or copied.
@@ -335,46 +298,52 @@ impl Replica {
             self.send(peer, &Message::SyncGone { session });
             return;
         };
-        serve.touched_ms = now.mono_ms();
+        (serve.touched_ms, serve.unlinked_ms) = (now.mono_ms(), None);
         let taken = (chunk - serve.acked) as usize;
         serve.unacked.drain(..taken);
         serve.acked = chunk;
         let again: Vec<_> = serve.unacked.iter().cloned().zip(chunk..).collect();
-        for ((last, body), index) in again {
-            self.send(peer, &Message::SyncChunk { session, index, last, body: &body });
+        for (Unacked { body, left_bytes, .. }, index) in again {
+            self.send(peer, &Message::SyncChunk { session, index, left_bytes, body: &body });
         }
-        self.pump_chunks(peer);
+        self.pump_chunks(peer, now);
     }
 
     pub(in crate::engine) fn on_sync_ack(&mut self, peer: NodeId, session: u64, next: u32, now: Now) {
+        let limits = self.config.limits;
         let Some(serve) = self.serve_mut(peer, session, now) else { return };
-        while serve.acked < next && serve.unacked.pop_front().is_some() {
+        while serve.acked < next
+            && let Some(chunk) = serve.unacked.pop_front()
+        {
+            serve.window.on_ack(chunk.body.len(), now.mono_ms().saturating_sub(chunk.sent_ms), &limits);
             serve.acked += 1;
         }
         if serve.finished && serve.unacked.is_empty() {
             self.server.serves.remove(&peer);
         } else {
-            self.pump_chunks(peer);
+            self.pump_chunks(peer, now);
         }
     }
 
-    fn pump_chunks(&mut self, peer: NodeId) {
+    fn pump_chunks(&mut self, peer: NodeId, now: Now) {
         let limits = self.config.limits;
-        while let Some(serve) = self.server.serves.get_mut(&peer)
-            && serve.comparing.is_none()
-            && serve.unacked.len() < limits.chunks_unacked
-            && let Some((last, body)) = serve.next_chunk(limits.chunk_bytes)
-        {
+        while let Some(serve) = self.server.serves.get_mut(&peer).filter(|serve| serve.may_send(&limits)) {
+            let (body, left_bytes) = serve.source.next_chunk(serve.window.chunk_bytes(&limits));
+            serve.finished = left_bytes == 0;
             let (session, index) = (serve.session, serve.acked + serve.unacked.len() as u32);
-            serve.unacked.push_back((last, body.clone()));
-            self.send(peer, &Message::SyncChunk { session, index, last, body: &body });
+            serve.unacked.push_back(Unacked { body: body.clone(), left_bytes, sent_ms: now.mono_ms() });
+            self.send(peer, &Message::SyncChunk { session, index, left_bytes, body: &body });
         }
     }
 
     /// Ends sessions whose receiver was silent for too long.
     pub(in crate::engine) fn expire_serves(&mut self, now: Now) {
         let resume_ms = self.config.limits.session_resume_ms;
-        self.server.serves.retain(|_, serve| now.mono_ms() < serve.touched_ms + resume_ms);
+        let end_ms = |serve: &Serve| serve.unlinked_ms.map_or(serve.touched_ms + IDLE_MS_MAX, |ms| ms + resume_ms);
+        let ended: Vec<_> = self.server.serves.extract_if(.., |_, serve| now.mono_ms() >= end_ms(serve)).collect();
+        for (peer, serve) in ended.into_iter().filter(|(_, serve)| serve.unlinked_ms.is_none()) {
+            self.send(peer, &Message::SyncGone { session: serve.session });
+        }
     }
 
     /// The sessions that this node is serving.

@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::clock::NodeId;
 use crate::document::codec::DecodeError;
 use crate::document::{CellRef, EntryRef, Write};
-use crate::engine::message::Mode;
+use crate::engine::message::{Compared, Goal, Mode};
 use crate::engine::state::State;
 use crate::engine::test_cluster::TestCluster;
 use crate::engine::{Event, Incident};
@@ -160,7 +160,7 @@ fn asking(mode: Mode) -> (TestCluster, NodeId, u64) {
     let replica = &mut world.nodes[1].replica;
     replica.want_pull(peer, now);
     let session = replica.puller.current.as_ref().unwrap().session;
-    replica.on_sync_start(peer, session, mode, &[], &[], now);
+    replica.on_sync_start(peer, session, mode, &[], Default::default(), now);
     (world, peer, session)
 }
 
@@ -168,14 +168,18 @@ fn asking(mode: Mode) -> (TestCluster, NodeId, u64) {
 fn a_peer_cannot_keep_a_session_open_with_empty_answers() {
     let (mut world, peer, session) = asking(Mode::Compare);
     let now = world.now;
-    let refused = world.nodes[1].replica.on_sync_symbols(peer, session, 0, 0, &[], now);
+    let refused = world.nodes[1].replica.on_sync_symbols(peer, (session, Compared::States), 0, 0, &[], now);
     assert_eq!(refused, Err(DecodeError::Bounds("the symbols of a block")));
 
     let (mut world, peer, session) = asking(Mode::Incremental);
     let replica = &mut world.nodes[1].replica;
-    let refused = replica.on_sync_chunk(peer, session, (0, false), &[], &[], now);
+    let refused = replica.on_sync_chunk(peer, session, (0, 1), &[], &Default::default(), now);
     assert_eq!(refused, Err(DecodeError::Bounds("the cells of a chunk")));
-    assert_eq!(replica.on_sync_chunk(peer, session, (0, true), &[], &[], now), Ok(()), "nothing was missing");
+    assert_eq!(
+        replica.on_sync_chunk(peer, session, (0, 0), &[], &Default::default(), now),
+        Ok(()),
+        "nothing was missing"
+    );
     assert!(replica.puller.current.is_none());
 }
 
@@ -184,8 +188,8 @@ fn repeated_comparisons_of_one_peer_are_rate_limited() {
     let mut world = world_of(2);
     let (peer, now) = (world.id(1), world.now);
     let ask = |world: &mut TestCluster, session| {
-        let shards = Some((0..10).collect());
-        world.nodes[0].replica.on_sync_request(peer, session, None, shards, &[], now);
+        let goal = Goal::Repair((0..10).collect());
+        world.nodes[0].replica.on_sync_request(peer, session, goal, &Default::default(), now);
         world.nodes[0].replica.server().comparing()
     };
     let served = (1..=60).filter(|session| ask(&mut world, *session) == Some(*session)).count();
@@ -199,7 +203,7 @@ fn a_peer_that_stalls_a_catch_up_is_not_asked_again_before_the_others() {
     let (mut now, replica) = (world.now, &mut world.nodes[2].replica);
     replica.want_pull(stalls, now);
     let session = replica.puller.current.as_ref().unwrap().session;
-    replica.on_sync_start(stalls, session, Mode::Incremental, &[], &[], now);
+    replica.on_sync_start(stalls, session, Mode::Incremental, &[], Default::default(), now);
     replica.want_pull(stalls, now);
     replica.want_pull(other, now);
     now.mono_us += replica.config().limits.session_stall_ms * 1_000;

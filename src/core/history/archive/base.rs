@@ -30,12 +30,12 @@ impl View {
     /// Returns the best base for reads at `now` or later.
     pub(super) fn current_start(&self, now: HybridTime) -> Option<&Arc<Segment>> {
         let mut starts = self.starts().rev().filter(|base| base.is_none_or(|base| base.summary.at <= now));
-        let whole = starts.clone().filter(|base| self.gaps(*base).is_empty());
+        let whole = starts.clone().filter(|base| self.is_whole(*base));
         whole.min_by_key(|base| exact_from(*base).max(now)).or(starts.next()).flatten()
     }
 
     fn base_summary(&self, at: HybridTime, exact_from: HybridTime, origin: Ranges) -> Summary {
-        Summary { kind: Kind::Base, covered: self.wanted.clone(), at, exact_from, omitted: Omitted::default(), origin }
+        Summary { kind: Kind::Base, covered: self.wanted(), at, exact_from, omitted: Omitted::default(), origin }
     }
 }
 
@@ -46,7 +46,7 @@ impl Archive {
         let start = view.current_start(at);
         // Missing ops can have any stamp up to the latest one. The live state cannot tell which documents they changed,
         // because it drops removal records.
-        let exact_from = if view.gaps(start).is_empty() { exact_from(start).min(latest) } else { latest }.max(at);
+        let exact_from = if view.is_whole(start) { exact_from(start).min(latest) } else { latest }.max(at);
         let origin = start.filter(|_| latest > at).map(|base| base.summary.origin.clone()).unwrap_or_default();
         self.save_base(&view, snapshot, view.base_summary(at, exact_from, origin))
     }
@@ -55,12 +55,12 @@ impl Archive {
     /// the snapshot is its exact state at `at`, even if some values have later stamps.
     pub fn add_origin(&self, snapshot: Snapshot, at: HybridTime) -> Result<()> {
         let view = self.view(snapshot.live.clone())?;
-        self.save_base(&view, Snapshot { latest: at, ..snapshot }, view.base_summary(at, at, view.wanted.clone()))
+        self.save_base(&view, Snapshot { latest: at, ..snapshot }, view.base_summary(at, at, view.wanted()))
     }
 
     fn save_base(&self, view: &View, Snapshot { documents, latest, .. }: Snapshot, mut summary: Summary) -> Result<()> {
         let (at, start) = (summary.at, view.current_start(summary.at));
-        let mut writer = SegmentWriter::new(view.replica_table());
+        let (mut writer, mut draft) = (SegmentWriter::new(view.replica_table()), self.draft()?);
         let mut push = |name: &str, archived: Vec<PastOp<'_>>, live: Option<&Document>| {
             let mut ops: Vec<PastOp<'_>> = archived;
             for cell in live.into_iter().flat_map(Document::cells) {
@@ -69,21 +69,23 @@ impl Archive {
             view.live.omitted.filter(name, &mut ops, |collection, field| summary.omitted.insert(collection, field));
             sort(&mut ops);
             writer.push(name, &ops);
+            writer.take_piece().map_or(Ok(()), |piece| draft.append(&piece))
         };
-        let mut documents = documents.iter().peekable();
+        // Each document is released when it is written. Until then, a write to it must copy its pages.
+        let mut documents = documents.into_iter().peekable();
         let mut archived = view.read_from(start, HybridTime::MAX, false).merge(&Selection::default());
         while latest > at
             && let Some((name, mut ops)) = archived.next_document()?
         {
             while let Some((earlier, document)) = documents.next_if(|(other, _)| **other < *name) {
-                push(earlier, Vec::new(), Some(document));
+                push(&earlier, Vec::new(), Some(&document))?;
             }
             ops.retain(|op| view.live.clock.covers(op.entry.dot));
             let document = documents.next_if(|(other, _)| **other == *name).map(|(_, document)| document);
-            push(name, ahead_of(at, &ops, document), document);
+            push(name, ahead_of(at, &ops, document.as_ref()), document.as_ref())?;
         }
-        documents.for_each(|(name, document)| push(name, Vec::new(), Some(document)));
-        self.replace(&[], &writer.finish(&summary))
+        documents.try_for_each(|(name, document)| push(&name, Vec::new(), Some(&document)))?;
+        draft.finish(&writer.finish(&summary)).map(|base| self.insert(&[], base))
     }
 }
 

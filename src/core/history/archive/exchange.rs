@@ -8,10 +8,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use serde::{Deserialize, Serialize};
 
-use super::files::{ArchiveError, Result};
+use super::files::{ArchiveError, Draft, Result};
 use super::merge::{Selection, covered_by, rewrite, verify};
 use super::ranges::Ranges;
 use super::segment::{Kind, Segment, Source, Summary, decode};
@@ -21,8 +22,15 @@ use super::view::{View, exact_from};
 use crate::clock::{HybridTime, NodeId};
 use crate::document::codec::{DecodeError, Reader, Writer, encode_serde};
 
-const PART_BYTES: usize = 256 << 10;
-/// The maximum size of a reply. A base is as large as the compressed state.
+/// The first part takes a second at 128 kbit/s. Parts grow while they arrive quickly, because a part that misses the
+/// time limit ends its download.
+const PART_BYTES_MIN: usize = 16 << 10;
+const PART_BYTES_MAX: usize = 256 << 10;
+/// A download of at least this size survives a break of its link: it asks for the next part up to `REPEATS_MAX` more
+/// times. Otherwise a thin link that breaks now and then would carry the same beginning for ever.
+const RESUMED_BYTES_MIN: usize = 64 << 10;
+const REPEATS_MAX: u64 = 5;
+/// The maximum size of a reply in memory. A base goes from disk to disk, and can be larger.
 const REPLY_BYTES_MAX: usize = 2 << 30;
 /// The maximum size of the reply to a query.
 const QUERY_BYTES_MAX: usize = 64 << 20;
@@ -34,24 +42,32 @@ const QUERIES_MAX: usize = 64;
 /// When the pause between rounds has reached its maximum, a round asks only this many peers, in turn. A gap can stay
 /// open for days: for example, a new node never gets the ops that have already expired on its peers.
 const RETRY_PEERS_MAX: usize = 4;
+/// After each series of this many rounds for the same ops, the pause doubles again, up to [`DOUBLINGS_MAX`] times.
+const SERIES_ROUNDS: u32 = 16;
+/// With a patience of 10 s, the longest pause is 43 minutes.
+const DOUBLINGS_MAX: u32 = 8;
+/// The ops before the oldest base help only if none of them has expired. So a round asks only for those of the first
+/// few replicas. If a peer has them, the node asks it for larger portions, of about 250 KB.
+const PROBED_REPLICAS: usize = 8;
+const PORTION_REPLICAS: usize = 4_096;
 
 #[derive(Debug, Serialize, Deserialize)]
 enum Message {
     Ask(Request),
     /// Asks for the part of the reply that starts at this offset.
     More(usize),
-    /// The length of the whole reply, and its next bytes.
-    Part(usize, Vec<u8>),
+    /// The length of the whole reply, the offset of this part, and its bytes.
+    Part(usize, usize, Vec<u8>),
     Refused,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 enum Request {
-    /// The ops that the peer has, and the summaries of its bases.
-    Catalog,
+    /// The ops that the peer has, and the summaries of its bases. Both name only ops within these ranges.
+    Catalog(Ranges),
     /// A segment with some of these ops.
     Ops(Ranges),
-    /// The base of this time and clock.
+    /// The base of this time that covers these ops.
     Base(HybridTime, Ranges),
     /// All segments, reduced to these documents.
     Query(Selection),
@@ -76,13 +92,45 @@ struct Download {
     peer: NodeId,
     request: Request,
     bytes: Vec<u8>,
+    base: Option<Draft>,
+    received: usize,
+    /// How often the next part was asked for again.
+    repeats: u64,
     deadline_ms: u64,
+}
+
+impl Download {
+    /// A client waits for a query, so another peer must answer it.
+    fn can_wait(&self) -> bool {
+        self.received >= RESUMED_BYTES_MIN && self.repeats < REPEATS_MAX && !matches!(self.request, Request::Query(_))
+    }
+
+    /// Returns the number of bytes so far.
+    fn add(&mut self, archive: &Archive, part: &[u8], reply_bytes: usize) -> Result<usize> {
+        if let Request::Base(..) = self.request {
+            let draft = self.base.take().map_or_else(|| archive.draft(), Ok)?;
+            let draft = self.base.insert(draft);
+            return draft.append(part).map(|()| draft.len);
+        }
+        if reply_bytes > REPLY_BYTES_MAX {
+            return Err(DecodeError::Bounds("the size of a reply").into());
+        }
+        self.bytes.extend(part);
+        Ok(self.bytes.len())
+    }
+}
+
+#[derive(Debug)]
+enum Body {
+    Built(Source),
+    Base(Arc<Segment>),
 }
 
 #[derive(Debug)]
 struct Reply {
     id: u64,
-    bytes: Vec<u8>,
+    body: Body,
+    part_bytes: usize,
     deadline_ms: u64,
 }
 
@@ -98,6 +146,8 @@ pub struct Exchange {
     round: Vec<NodeId>,
     /// The ops that were missing at the start of the last round.
     asked_for: Ranges,
+    /// The number of rounds since further ops went missing.
+    rounds: u32,
     pause_ms: u64,
     next_round_ms: u64,
     queries: VecDeque<(Selection, HybridTime)>,
@@ -133,11 +183,20 @@ impl Exchange {
 
     /// Handles the timeouts and the work that is due.
     pub fn tick(&mut self, archive: &Archive, now: &Surroundings) {
-        self.replies.retain(|_, reply| now.mono_ms < reply.deadline_ms);
-        let is_lost =
-            |download: &mut Download| now.mono_ms >= download.deadline_ms || !now.peers.contains(&download.peer);
-        if self.download.take_if(is_lost).is_some() {
-            self.ask_next_peer(now);
+        // A reply waits for its link only while there is room for others.
+        let grace_ms = if self.replies.len() < REPLIES_MAX { REPEATS_MAX * self.patience_ms } else { 0 };
+        self.replies.retain(|_, reply| now.mono_ms < reply.deadline_ms + grace_ms);
+        let is_lost = |download: &mut Download| {
+            now.mono_ms >= download.deadline_ms || !now.peers.contains(&download.peer) && !download.can_wait()
+        };
+        match self.download.take_if(is_lost) {
+            Some(download) if download.can_wait() => {
+                self.send(download.peer, self.id, &Message::More(download.received));
+                let (deadline_ms, repeats) = (now.mono_ms + self.patience_ms, download.repeats + 1);
+                self.download = Some(Download { deadline_ms, repeats, ..download });
+            }
+            Some(_) => self.ask_next_peer(now),
+            None => {}
         }
         if self.download.is_none() && (!self.queries.is_empty() || self.is_round_due(archive, now)) {
             self.round.clone_from(&now.peers);
@@ -150,18 +209,20 @@ impl Exchange {
     }
 
     fn is_round_due(&mut self, archive: &Archive, now: &Surroundings) -> bool {
-        if !archive.keeps_history() || now.peers.is_empty() {
+        if !archive.keeps_history() || now.peers.is_empty() || archive.is_given_up.load(Ordering::Relaxed) {
             return false;
         }
         let view = archive.outline(now.live.clone());
-        let missing = if view.is_inexact() { view.missing } else { view.to_fetch() };
+        let missing = view.to_ask(PROBED_REPLICAS);
         if !self.asked_for.covers(&missing) {
-            (self.pause_ms, self.next_round_ms) = (self.patience_ms / 32, 0);
+            (self.pause_ms, self.next_round_ms, self.rounds) = (self.patience_ms / 32, 0, 0);
         }
         let is_due = !missing.is_empty() && now.mono_ms >= self.next_round_ms;
         if is_due {
             self.pause_ms = self.patience_ms.min(2 * self.pause_ms);
-            (self.asked_for, self.next_round_ms) = (missing, now.mono_ms + self.pause_ms);
+            self.rounds = self.rounds.saturating_add(1);
+            let pause_ms = self.pause_ms << (self.rounds / SERIES_ROUNDS).min(DOUBLINGS_MAX);
+            (self.asked_for, self.next_round_ms) = (missing, now.mono_ms + pause_ms);
         }
         is_due
     }
@@ -169,7 +230,7 @@ impl Exchange {
     fn ask_next_peer(&mut self, now: &Surroundings) {
         let Some(peer) = self.round.pop() else { return self.answer() };
         let query = self.queries.front().map(|(selection, _)| Request::Query(selection.clone()));
-        self.ask(peer, query.unwrap_or(Request::Catalog), now);
+        self.ask(peer, query.unwrap_or_else(|| Request::Catalog(self.asked_for.clone())), now);
     }
 
     fn answer(&mut self) {
@@ -180,8 +241,15 @@ impl Exchange {
     fn ask(&mut self, peer: NodeId, request: Request, now: &Surroundings) {
         self.id = self.id.wrapping_add(1);
         self.send(peer, self.id, &Message::Ask(request.clone()));
-        self.download =
-            Some(Download { peer, request, bytes: Vec::new(), deadline_ms: now.mono_ms + self.patience_ms });
+        self.download = Some(Download {
+            peer,
+            request,
+            bytes: Vec::new(),
+            base: None,
+            received: 0,
+            repeats: 0,
+            deadline_ms: now.mono_ms + self.patience_ms,
+        });
     }
 
     fn send(&mut self, peer: NodeId, id: u64, message: &Message) {
@@ -196,22 +264,33 @@ impl Exchange {
             Message::Ask(request) => {
                 self.replies.remove(&peer);
                 match (self.replies.len() < REPLIES_MAX).then(|| serve(archive, &request, now)) {
-                    Some(Ok(bytes)) => self.send_part(peer, Reply { id, bytes, deadline_ms }, 0),
+                    Some(Ok(body)) => {
+                        self.send_part(peer, Reply { id, body, part_bytes: PART_BYTES_MIN, deadline_ms }, 0)
+                    }
                     _ => self.send(peer, id, &Message::Refused),
                 }
             }
             Message::More(offset) => match self.replies.remove(&peer).filter(|reply| reply.id == id) {
-                Some(reply) => self.send_part(peer, Reply { deadline_ms, ..reply }, offset),
+                Some(reply) => {
+                    let was_quick = deadline_ms < reply.deadline_ms + self.patience_ms / 10;
+                    let wanted = if was_quick { 2 * reply.part_bytes } else { reply.part_bytes / 2 };
+                    let part_bytes = wanted.clamp(PART_BYTES_MIN, PART_BYTES_MAX);
+                    self.send_part(peer, Reply { deadline_ms, part_bytes, ..reply }, offset);
+                }
                 None => self.send(peer, id, &Message::Refused),
             },
+            Message::Part(_, offset, _) if self.download.as_ref().is_some_and(|it| it.received != offset) => {}
             reply => match (self.download.take_if(|download| (download.peer, self.id) == (peer, id)), reply) {
                 (None, _) => {}
-                (Some(mut download), Message::Part(len @ ..=REPLY_BYTES_MAX, part)) => {
-                    download.bytes.extend(&part);
-                    if download.bytes.len() < len && part.len() == PART_BYTES {
-                        self.send(peer, id, &Message::More(download.bytes.len()));
-                        self.download = Some(Download { deadline_ms, ..download });
-                    } else if let Err(error) = self.on_reply(archive, download, now) {
+                (Some(mut download), Message::Part(len, _, part)) => {
+                    let added = download.add(archive, &part, len);
+                    if let Ok(received) = added
+                        && received < len
+                        && part.len() >= PART_BYTES_MIN
+                    {
+                        self.send(peer, id, &Message::More(received));
+                        self.download = Some(Download { deadline_ms, received, repeats: 0, ..download });
+                    } else if let Err(error) = added.and_then(|_| self.on_reply(archive, download, now)) {
                         tracing::warn!(peer = %peer.short(), %error, "cannot use the history that a peer sent");
                         self.ask_next_peer(now);
                     }
@@ -222,9 +301,14 @@ impl Exchange {
     }
 
     fn send_part(&mut self, peer: NodeId, reply: Reply, offset: usize) {
-        let rest = reply.bytes.get(offset..).unwrap_or_default();
-        self.send(peer, reply.id, &Message::Part(reply.bytes.len(), rest[..rest.len().min(PART_BYTES)].to_vec()));
-        if rest.len() > PART_BYTES {
+        let source = match &reply.body {
+            Body::Built(source) => source,
+            Body::Base(base) => &base.source,
+        };
+        let rest = source.bytes().saturating_sub(offset);
+        let part = source.read(offset, rest.min(reply.part_bytes));
+        self.send(peer, reply.id, &part.map_or(Message::Refused, |part| Message::Part(source.bytes(), offset, part)));
+        if rest > reply.part_bytes {
             self.replies.insert(peer, reply);
         }
     }
@@ -232,41 +316,46 @@ impl Exchange {
     fn on_reply(
         &mut self,
         archive: &Archive,
-        Download { peer, request, bytes, .. }: Download,
+        Download { peer, request, bytes, base, .. }: Download,
         now: &Surroundings,
     ) -> Result<()> {
         let view = archive.outline(now.live.clone());
         match request {
-            Request::Catalog => {
+            Request::Catalog(asked) => {
                 let (kept, bases): (Ranges, Vec<Summary>) = decode(&bytes)?;
                 // Expired ops are worth fetching again only if they make the answers exact.
-                let takes_all = view.is_inexact() && kept.covers(&view.missing);
-                let missing = if takes_all { view.missing.clone() } else { view.to_fetch() };
+                let asked = asked.without(&view.kept);
+                let takes_all = view.retains_beginning() || view.is_inexact() && kept.covers(&asked);
+                let missing = if takes_all { asked } else { view.gaps_of_bases() };
                 match bases.into_iter().find(|base| view.needs(base)) {
                     _ if missing.is_empty() && !view.is_inexact() => {}
-                    _ if missing.overlaps(&kept) => self.ask(peer, Request::Ops(missing), now),
+                    _ if missing.overlaps(&kept) => self.ask(peer, Request::Ops(missing.within(&kept)), now),
                     Some(base) => self.ask(peer, Request::Base(base.at, base.covered), now),
                     None => self.ask_next_peer(now),
                 }
             }
             Request::Ops(_) | Request::Base(..) => {
-                let summary = &received(&bytes)?.summary;
+                let segment = base.map_or_else(|| archive.draft(), Ok)?.finish(&bytes)?;
+                let summary = &segment.summary;
                 let is_wanted = match (&request, summary.kind) {
                     (Request::Ops(asked), Kind::Ops) => !summary.covered.is_empty() && asked.covers(&summary.covered),
                     (_, kind) => kind == Kind::Base && view.needs(summary),
                 };
-                if !is_wanted {
-                    return Err(DecodeError::Bounds("the ops of a reply").into());
+                let unwanted = || Err(DecodeError::Bounds("the ops of a reply").into());
+                let checked = if is_wanted { verify(&segment) } else { unwanted() };
+                checked.inspect_err(|_| segment.retire())?;
+                archive.insert(&[], segment);
+                let missing = archive.outline(now.live.clone()).to_ask(PORTION_REPLICAS);
+                if !missing.is_empty() {
+                    self.ask(peer, Request::Catalog(missing), now);
                 }
-                archive.replace(&[], &bytes)?;
-                self.ask(peer, Request::Catalog, now);
             }
             Request::Query(_) => {
                 let (mut reader, mut segments) = (Reader::new(&bytes), archive.view(now.live.clone())?.all);
                 while !reader.is_empty() {
                     segments.push(received(reader.slice()?)?);
                 }
-                let view = Box::new(View::new(view.live, &segments, &Ranges::default()));
+                let view = Box::new(View::new(view.live, &segments, &Ranges::default(), &mut Default::default()));
                 let start = |view: &View| view.complete_from().unwrap_or(HybridTime::MAX);
                 if self.queries.front().is_some_and(|(_, from)| start(&view) <= *from) {
                     self.round.clear();
@@ -285,12 +374,19 @@ fn received(bytes: &[u8]) -> Result<Arc<Segment>> {
 }
 
 impl View {
-    /// The missing ops that a read within the retention can need.
-    fn to_fetch(&self) -> Ranges {
-        match self.bases.first().is_some_and(|oldest| oldest.summary.at <= self.retained_from()) {
-            true => Ranges::union(&Vec::from_iter(self.bases.iter().map(|base| self.gaps(Some(base))))),
-            false => self.missing.clone(),
-        }
+    /// The missing ops that could improve an answer. Those before the oldest base come from at most `replicas`.
+    fn to_ask(&self, replicas: usize) -> Ranges {
+        let replicas = if self.retains_beginning() || self.is_inexact() { replicas } else { 0 };
+        Ranges::union([&self.gaps_of_bases(), &self.oldest_gaps(None, replicas)])
+    }
+
+    fn gaps_of_bases(&self) -> Ranges {
+        Ranges::union(&Vec::from_iter(self.bases.iter().map(|base| self.gaps(Some(base)))))
+    }
+
+    /// True if a read within the retention can start from the empty state.
+    fn retains_beginning(&self) -> bool {
+        self.bases.first().is_none_or(|oldest| oldest.summary.at > self.retained_from())
     }
 
     /// True if some answers within the retention are incomplete.
@@ -301,18 +397,23 @@ impl View {
     /// True if a peer's base helps: without it, every read at the time of the base lacks ops that the base covers.
     fn needs(&self, base: &Summary) -> bool {
         let mut own = self.starts().filter(|own| exact_from(*own) <= base.exact_from);
+        let lacked = base.covered.without(&self.kept);
         base.at >= self.retained_from()
-            && self.wanted.covers(&base.covered)
-            && own.all(|own| self.gaps(own).overlaps(&base.covered))
+            && self.wanted_of(&base.covered).covers(&base.covered)
+            && own.all(|own| !own.map_or(lacked.is_empty(), |own| own.summary.covered.covers(&lacked)))
     }
 }
 
-fn serve(archive: &Archive, request: &Request, now: &Surroundings) -> Result<Vec<u8>> {
+fn serve(archive: &Archive, request: &Request, now: &Surroundings) -> Result<Body> {
     let live = now.live.clone();
-    let view = if let Request::Catalog = request { archive.outline(live) } else { archive.view(live)? };
-    match request {
-        Request::Catalog => {
-            Ok(encode_serde(&(&view.kept, Vec::from_iter(view.bases.iter().map(|base| &base.summary)))))
+    let view = if let Request::Catalog(_) = request { archive.outline(live) } else { archive.view(live)? };
+    let bytes = match request {
+        Request::Catalog(asked) => {
+            let bases = view.bases.iter().map(|base| {
+                let Summary { kind, at, exact_from, ref covered, .. } = base.summary;
+                Summary { kind, at, exact_from, ..Summary::of_ops(asked.within(covered)) }
+            });
+            Ok(encode_serde(&(asked.within(&view.kept), Vec::from_iter(bases))))
         }
         Request::Ops(wanted) => {
             let (mut segments, mut bytes) = (Vec::new(), 0);
@@ -324,8 +425,11 @@ fn serve(archive: &Archive, request: &Request, now: &Surroundings) -> Result<Vec
             rewrite(&segments, &Selection::default(), Summary::of_ops(covered_by(&segments).within(wanted)))
         }
         Request::Base(at, covered) => {
-            let base = view.bases.iter().find(|base| (&base.summary.at, &base.summary.covered) == (at, covered));
-            reduced(base.ok_or(ArchiveError::Unavailable)?, &Selection::default())
+            let base = view.bases.iter().find(|base| base.summary.at == *at && base.summary.covered.covers(covered));
+            let base = base.ok_or(ArchiveError::Unavailable)?;
+            // Otherwise this node would never notice the damage, and would send the base again and again.
+            base.index.blocks.iter().try_for_each(|block| base.block(block).map(drop))?;
+            return Ok(Body::Base(base.clone()));
         }
         Request::Query(_) if !archive.keeps_history() => Err(ArchiveError::Unavailable),
         Request::Query(selection) => {
@@ -338,7 +442,8 @@ fn serve(archive: &Archive, request: &Request, now: &Surroundings) -> Result<Vec
             }
             Ok(reply.bytes)
         }
-    }
+    };
+    Ok(Body::Built(Source::Memory(bytes?)))
 }
 
 fn reduced(segment: &Arc<Segment>, selection: &Selection) -> Result<Vec<u8>> {

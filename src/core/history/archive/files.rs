@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use super::segment::{Segment, Source};
 use crate::document::codec::DecodeError;
 
 /// Files that are written once. Each has a number as its name.
@@ -12,7 +13,9 @@ pub trait Files: fmt::Debug + Send + Sync {
     fn list(&self) -> Result<Vec<(u64, usize)>>;
     /// Returns `len` bytes of a file, from `offset`.
     fn read(&self, name: u64, offset: usize, len: usize) -> Result<Vec<u8>>;
-    /// After a crash, the file is complete or absent.
+    /// Adds bytes to an unfinished file. [`Files::write`] finishes it, and [`Files::delete`] discards it.
+    fn append(&self, name: u64, bytes: &[u8]) -> Result<()>;
+    /// Writes a file, or its last bytes. After a crash, the file is complete or absent.
     fn write(&self, name: u64, bytes: &[u8]) -> Result<()>;
     /// Removes a file for good.
     fn delete(&self, name: u64);
@@ -56,24 +59,71 @@ impl From<DecodeError> for ArchiveError {
 
 /// Files that exist only in memory.
 #[derive(Debug, Default)]
-pub struct MemoryFiles(Mutex<BTreeMap<u64, Vec<u8>>>);
+pub struct MemoryFiles {
+    finished: Mutex<BTreeMap<u64, Vec<u8>>>,
+    unfinished: Mutex<BTreeMap<u64, Vec<u8>>>,
+}
 
 impl Files for MemoryFiles {
     fn list(&self) -> Result<Vec<(u64, usize)>> {
-        Ok(locked(&self.0).iter().map(|(name, bytes)| (*name, bytes.len())).collect())
+        Ok(locked(&self.finished).iter().map(|(name, bytes)| (*name, bytes.len())).collect())
     }
 
     fn read(&self, name: u64, offset: usize, len: usize) -> Result<Vec<u8>> {
-        part(locked(&self.0).get(&name).map_or(&[], Vec::as_slice), offset, len)
+        part(locked(&self.finished).get(&name).map_or(&[], Vec::as_slice), offset, len)
+    }
+
+    fn append(&self, name: u64, bytes: &[u8]) -> Result<()> {
+        locked(&self.unfinished).entry(name).or_default().extend_from_slice(bytes);
+        Ok(())
     }
 
     fn write(&self, name: u64, bytes: &[u8]) -> Result<()> {
-        locked(&self.0).insert(name, bytes.to_vec());
+        let mut file = locked(&self.unfinished).remove(&name).unwrap_or_default();
+        file.extend_from_slice(bytes);
+        locked(&self.finished).insert(name, file);
         Ok(())
     }
 
     fn delete(&self, name: u64) {
-        locked(&self.0).remove(&name);
+        locked(&self.unfinished).remove(&name);
+        locked(&self.finished).remove(&name);
+    }
+}
+
+/// A segment that is written in pieces, because it can be as large as the state. Its drop deletes an unfinished file.
+#[derive(Debug)]
+pub(super) struct Draft {
+    files: Arc<dyn Files>,
+    name: u64,
+    pub len: usize,
+    is_finished: bool,
+}
+
+impl Draft {
+    pub fn new(files: Arc<dyn Files>, name: u64) -> Self {
+        Self { files, name, len: 0, is_finished: false }
+    }
+
+    pub fn append(&mut self, bytes: &[u8]) -> Result<()> {
+        self.len += bytes.len();
+        self.files.append(self.name, bytes)
+    }
+
+    pub fn finish(mut self, rest: &[u8]) -> Result<Arc<Segment>> {
+        self.files.write(self.name, rest)?;
+        let segment =
+            Segment::open(Source::File { files: self.files.clone(), name: self.name, len: self.len + rest.len() })?;
+        self.is_finished = true;
+        Ok(segment)
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        if !self.is_finished {
+            self.files.delete(self.name);
+        }
     }
 }
 

@@ -19,6 +19,7 @@
 //! | [`exchange`] | fetching missing ops from peers |
 
 mod base;
+mod coverage;
 mod exchange;
 mod files;
 mod merge;
@@ -38,5 +39,5 @@ pub use merge::Selection;
 pub use segment::Omitted;
 pub use store::{Archive, Damage};
 pub use timeline::Timeline;
-pub use upkeep::{Retention, Surroundings, Upkeep};
+pub use upkeep::{Retention, Space, Surroundings, Upkeep};
 pub use view::{Changed, Flaw, Live, Past, View};

@@ -27,6 +27,8 @@ const MAGIC: [u8; 8] = *b"fkmhist1";
 const FOOTER_BYTES: usize = 24;
 /// A block ends with the document that brings it to this size. A read of one document decompresses one block.
 const BLOCK_BYTES: usize = 16 << 10;
+/// A base goes to the disk in pieces of this size. Each takes about a millisecond.
+const PIECE_BYTES: usize = 256 << 10;
 /// LZ4 cannot compress data by more than this factor.
 const COMPRESSION_MAX: usize = 255;
 /// A peer can claim any size for a block, and a failed allocation ends the process.
@@ -269,6 +271,8 @@ pub struct SegmentWriter<'a> {
     ops: Writer,
     block: Writer,
     file: Writer,
+    /// The number of bytes that were taken from `file`.
+    taken: usize,
 }
 
 impl<'a> SegmentWriter<'a> {
@@ -276,7 +280,7 @@ impl<'a> SegmentWriter<'a> {
     pub fn new(table: &'a ReplicaTable) -> Self {
         let index = Index { earliest: HybridTime::MAX, ..Index::default() };
         let (last_document, ops, block, file) = Default::default();
-        Self { table, positions: vec![None; table.len()], index, last_document, ops, block, file }
+        Self { table, positions: vec![None; table.len()], index, last_document, ops, block, file, taken: 0 }
     }
 
     /// Adds all ops of a document. Add the documents in the order of their names.
@@ -306,6 +310,13 @@ impl<'a> SegmentWriter<'a> {
         }
     }
 
+    /// Removes and returns the finished bytes, if they are worth a write. [`SegmentWriter::finish`] returns the rest.
+    pub fn take_piece(&mut self) -> Option<Vec<u8>> {
+        let piece = (self.file.bytes.len() >= PIECE_BYTES).then(|| std::mem::take(&mut self.file.bytes))?;
+        self.taken += piece.len();
+        Some(piece)
+    }
+
     fn push_dot(&mut self, dot: Dot) {
         let position = self.positions[dot.slot().index()].get_or_insert_with(|| {
             self.index.replicas.push(*self.table.id(dot.slot()));
@@ -319,7 +330,7 @@ impl<'a> SegmentWriter<'a> {
         let bytes = lz4_flex::block::compress(&self.block.bytes);
         self.index.blocks.push(Block {
             last_document: self.last_document.clone(),
-            offset: self.file.bytes.len(),
+            offset: self.taken + self.file.bytes.len(),
             len: bytes.len(),
             raw_len: self.block.bytes.len(),
             checksum: xxh3_64(&bytes),

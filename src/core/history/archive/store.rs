@@ -5,10 +5,11 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use super::files::{ArchiveError, Files, Result, locked};
+use super::coverage::BaseClocks;
+use super::files::{ArchiveError, Draft, Files, Result, locked};
 use super::merge::{combine, sort};
 use super::ranges::{Ranges, Span};
 use super::segment::{Kind, Omitted, PastOp, Segment, SegmentWriter, Source, Summary};
@@ -32,8 +33,11 @@ pub struct Archive {
     /// `None` if the node keeps no history.
     files: Option<Arc<dyn Files>>,
     next_name: AtomicU64,
+    /// True from the time when a full disk took the whole history until the next base. Nothing is fetched meanwhile.
+    pub(super) is_given_up: AtomicBool,
     segments: Mutex<Vec<Arc<Segment>>>,
     waiting: Mutex<Waiting>,
+    base_clocks: Mutex<BaseClocks>,
     damage: Mutex<Option<Damage>>,
 }
 
@@ -120,7 +124,7 @@ impl Archive {
     pub fn view(&self, live: Live) -> Result<View> {
         let mut segments = locked(&self.segments);
         self.index_waiting(&mut segments, &live.omitted)?;
-        Ok(View::new(live, &segments, &Ranges::default()))
+        Ok(View::new(live, &segments, &Ranges::default(), &mut locked(&self.base_clocks)))
     }
 
     /// A cheaper view, which only tells which ops the archive has. Do not read documents from it.
@@ -128,7 +132,7 @@ impl Archive {
         let mut segments = locked(&self.segments);
         self.drop_retired(&mut segments);
         let waiting: Vec<Span> = locked(&self.waiting).batches.iter().map(|(span, _)| *span).collect();
-        View::new(live, &segments, &waiting.into())
+        View::new(live, &segments, &waiting.into(), &mut locked(&self.base_clocks))
     }
 
     /// Writes all unsaved ops to a file. After an error, they stay in memory for the next attempt.
@@ -146,15 +150,27 @@ impl Archive {
 
     /// Saves a new segment, and then retires the `old` ones.
     pub(super) fn replace(&self, old: &[Arc<Segment>], new: &[u8]) -> Result<()> {
+        self.draft()?.finish(new).map(|new| self.insert(old, new))
+    }
+
+    pub(super) fn draft(&self) -> Result<Draft> {
         let files = self.files.clone().ok_or(ArchiveError::Unavailable)?;
-        let name = self.next_name.fetch_add(1, Ordering::Relaxed);
-        files.write(name, new)?;
-        let new = Segment::open(Source::File { files, name, len: new.len() })?;
+        Ok(Draft::new(files, self.next_name.fetch_add(1, Ordering::Relaxed)))
+    }
+
+    /// Deletes segments, as soon as nobody reads them.
+    pub(super) fn remove(&self, old: &[Arc<Segment>]) {
+        let mut segments = locked(&self.segments);
+        old.iter().for_each(|old| old.retire());
+        self.drop_retired(&mut segments);
+    }
+
+    /// Adds a saved segment in the place of the `old` ones.
+    pub(super) fn insert(&self, old: &[Arc<Segment>], new: Arc<Segment>) {
         let mut segments = locked(&self.segments);
         old.iter().for_each(|old| old.retire());
         self.drop_retired(&mut segments);
         segments.push(new);
-        Ok(())
     }
 
     /// Turns the waiting batches into a segment in memory. Returns all unsaved segments.

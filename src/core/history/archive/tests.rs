@@ -36,6 +36,10 @@ impl Files for FullDisk {
         self.0.read(name, offset, len)
     }
 
+    fn append(&self, _: u64, _: &[u8]) -> Result<(), ArchiveError> {
+        Err(ArchiveError::Disk("full".to_owned()))
+    }
+
     fn write(&self, name: u64, bytes: &[u8]) -> Result<(), ArchiveError> {
         let fits = Segment::open(Source::Memory(bytes.to_vec()))?.index.blocks.is_empty();
         if fits { self.0.write(name, bytes) } else { Err(ArchiveError::Disk("full".to_owned())) }
@@ -63,7 +67,11 @@ impl Host {
     }
 
     fn write(&mut self, ms: u64) {
-        let (seq, at, value) = (self.live.clock.get(WRITER) + 1, HybridTime::from_ms(ms), Some(b"v".as_slice()));
+        self.write_value(ms, b"v");
+    }
+
+    fn write_value(&mut self, ms: u64, value: &[u8]) {
+        let (seq, at, value) = (self.live.clock.get(WRITER) + 1, HybridTime::from_ms(ms), Some(value));
         let key = CellKey { field: "f", tag: FieldKind::Lww.tag(), sub: &[] }.encode();
         let supersedes = (seq > 1).then(|| Dot::new(WRITER, seq - 1)).into_iter().collect();
         let (mut ops, mut packed) = (OpWriter::new(WRITER, OwnSlots), Vec::new());
@@ -173,6 +181,29 @@ fn the_oldest_history_goes_when_the_files_are_too_large() {
     let host = Host::new(Retention { bytes: 2_000, ..FOREVER }, 100);
     assert!(host.files.list().unwrap().iter().map(|(_, len)| len).sum::<usize>() < 3_000);
     assert_eq!([10, 990].map(|ms| read(&host.view(), ms)), [None, Some(99)]);
+}
+
+#[test]
+fn a_download_continues_after_lost_and_repeated_parts() {
+    let (mut host, mut peer, mut value) = (Host::new(FOREVER, 0), Host::new(FOREVER, 0), vec![0; 600_000]);
+    blake3::Hasher::new().finalize_xof().fill(&mut value);
+    peer.write_value(10, &value);
+    host.live = peer.live.clone();
+    let (id, mut parts, mut bytes) = (NodeId([1; 32]), 0, 0);
+    let (mut client, mut server) = (Exchange::new(100, 0), Exchange::new(100, 0));
+    for ms in (20..2_000).step_by(20) {
+        let now = Surroundings { peers: vec![id], ..host.now(ms) };
+        client.tick(&host.archive, &now);
+        server.tick(&peer.archive, &peer.now(ms));
+        let Some(Output::Send { message, .. }) = client.take_outputs().pop() else { continue };
+        server.handle(&peer.archive, id, &message, &peer.now(ms));
+        let Some(Output::Send { message, .. }) = server.take_outputs().pop() else { panic!("no reply") };
+        (parts, bytes) = (parts + 1, bytes + message.len());
+        let copies = if parts % 15 == 0 { 0 } else { 2 };
+        (0..copies).for_each(|_| client.handle(&host.archive, id, &message, &now));
+    }
+    assert_eq!(read(&host.view(), 10), Some(1));
+    assert!(bytes < 700_000, "{bytes}");
 }
 
 #[test]
@@ -331,4 +362,37 @@ fn a_file_of_a_newer_format_is_reported_and_stays() {
     host.files.write(name, &bytes).unwrap();
     assert!(Archive::open(host.files.clone()).unwrap().damage().unwrap().last_cause.contains("newer version"));
     assert_eq!(host.files.list().unwrap(), [(name, len)]);
+}
+
+#[test]
+fn a_large_base_is_written_in_pieces_and_not_again_for_a_few_ops() {
+    let mut host = Host::new(Retention { base_ms: 50, ..FOREVER }, 1);
+    let noise = (0..200_000u32).flat_map(|n| xxhash_rust::xxh3::xxh3_64(&n.to_le_bytes()).to_le_bytes());
+    let (noise, mut packed, mut large) = (Vec::from_iter(noise), Vec::new(), Document::default());
+    EntryRef { dot: Dot::new(WRITER, 1), at: HybridTime(1), value: Some(&noise) }.encode_into(&mut packed);
+    large.put(&CellKey { field: "f", tag: FieldKind::Lww.tag(), sub: &[] }.encode(), &packed);
+    let mut snapshot = host.snapshot();
+    snapshot.documents.insert(0, ("large/a".into(), large));
+    host.archive.add_base(snapshot, HybridTime::end_of_ms(10)).unwrap();
+    for seq in 2..=30 {
+        host.write(10 * seq);
+        host.tick(10 * seq);
+    }
+    let view = host.view();
+    assert_eq!(view.bases.len(), 1);
+    assert_eq!(view.at(HybridTime::end_of_ms(10)).documents(&Selection::default()).flatten().count(), 2);
+    let changed = view.changed_documents(&Selection::default(), HybridTime::from_ms(15)..=HybridTime::MAX, 9);
+    assert_eq!(changed, Ok(Some(vec![NAME.to_owned()])));
+}
+
+#[test]
+fn history_that_leaves_no_room_for_a_base_is_deleted_and_begins_again() {
+    let mut host = Host::new(FOREVER, 30);
+    host.archive = Archive::open(Arc::new(FullDisk(host.files.clone()))).unwrap();
+    host.upkeep.space = Some(Space { spare_bytes: i64::MIN, kept_bytes: 100 });
+    assert!(host.try_tick(310).is_err());
+    assert!(host.files.list().unwrap().is_empty());
+    (host.archive, host.upkeep.space) = (Archive::open(host.files.clone()).unwrap(), None);
+    (32..60).for_each(|n| host.tick(10 * n));
+    assert_eq!([200, 600].map(|ms| read(&host.view(), ms)), [None, Some(30)]);
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::base::Snapshot;
 use super::files::{ArchiveError, Result};
@@ -18,6 +19,10 @@ const FAN_IN: usize = 8;
 const SMALL_BYTES: usize = 32 << 10;
 /// Segments of this size before compression are not merged any more.
 const LARGE_BYTES: usize = 4 << 20;
+/// A base up to this size is always worth its cost.
+const SMALL_BASE_BYTES: u64 = 1 << 20;
+/// A larger base waits until the new ops have this fraction of its size.
+const BASE_TO_OPS: u64 = 4;
 
 /// Says how much history a node keeps. The lower of the two limits applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -26,7 +31,8 @@ pub struct Retention {
     pub age_ms: u64,
     /// The size of all files. The newest base and the ops after it stay even if they exceed this size.
     pub bytes: u64,
-    /// The time between two bases. With a shorter time, reads are faster, but the bases need more space.
+    /// The time between two bases. With a shorter time, reads are faster, but the bases need more space. If little
+    /// has changed, the next base waits for a quarter of `age_ms`.
     pub base_ms: u64,
 }
 
@@ -34,6 +40,15 @@ impl Default for Retention {
     fn default() -> Self {
         Self { age_ms: 7 * 24 * 3_600_000, bytes: 2 << 30, base_ms: 6 * 3_600_000 }
     }
+}
+
+/// The share of the disk that the history can have.
+#[derive(Clone, Copy, Debug)]
+pub struct Space {
+    /// The history may grow by this size. If it is negative, the history must shrink.
+    pub spare_bytes: i64,
+    /// The history does not shrink below this size.
+    pub kept_bytes: u64,
 }
 
 /// The state of the node at one tick.
@@ -68,6 +83,12 @@ pub struct Upkeep {
     first_seen_ms: BTreeMap<HybridTime, u64>,
     /// The size of the archive at the last tick.
     pub bytes: usize,
+    /// The size of the newest base at the last tick.
+    pub base_bytes: u64,
+    /// Set this before each tick, if the disk has a limit.
+    pub space: Option<Space>,
+    /// True if the last tick has deleted history for its size, or has prepared that.
+    pub is_shrinking: bool,
     /// The last error. It stays until all due work is done.
     pub failure: Option<ArchiveError>,
 }
@@ -78,16 +99,32 @@ impl Upkeep {
         // History can be deleted only up to a base, so a short retention needs frequent bases.
         let retention = Retention { base_ms: retention.base_ms.min(retention.age_ms / 4).max(1), ..retention };
         let (gap, snapshot, repaired, paused_until_ms, first_seen_ms, bytes, failure) = Default::default();
-        Self { retention, gap_ms, gap, snapshot, repaired, paused_until_ms, first_seen_ms, bytes, failure }
+        let (base_bytes, space, is_shrinking) = Default::default();
+        Self {
+            retention,
+            gap_ms,
+            gap,
+            snapshot,
+            repaired,
+            paused_until_ms,
+            first_seen_ms,
+            bytes,
+            base_bytes,
+            space,
+            is_shrinking,
+            failure,
+        }
     }
 
     /// Does the work that is due. Call this about once a second.
     pub fn tick(&mut self, archive: &Archive, now: &Surroundings, snapshot: impl FnOnce() -> Snapshot) -> Result<()> {
+        self.is_shrinking = false;
         if now.mono_ms < self.paused_until_ms {
             return Ok(());
         }
         let view = archive.outline(now.live.clone());
         self.bytes = view.bytes();
+        self.base_bytes = view.bases.last().map_or(0, |base| base.source.bytes() as u64);
         let first_seen_ms = |at| (at, self.first_seen_ms.get(&at).copied().unwrap_or(now.mono_ms));
         self.first_seen_ms = view.bases.iter().map(|base| first_seen_ms(base.summary.at)).collect();
         if self.snapshot.is_none() && self.is_base_due(&view, now) {
@@ -98,16 +135,42 @@ impl Upkeep {
         })
     }
 
+    fn disk_bytes_max(&self) -> u64 {
+        let allowed = |space: Space| (self.bytes as u64).saturating_add_signed(space.spare_bytes).max(space.kept_bytes);
+        self.space.map_or(u64::MAX, allowed)
+    }
+
+    fn bytes_max(&self) -> u64 {
+        self.retention.bytes.min(self.disk_bytes_max())
+    }
+
+    /// History can be deleted only up to a base. If it leaves no room for that base, all of it must go.
+    fn add_base(&self, archive: &Archive, view: &View, snapshot: Snapshot, now: &Surroundings) -> Result<()> {
+        let added = archive.add_base(snapshot, HybridTime::end_of_ms(now.wall_ms));
+        match added {
+            Ok(()) => archive.is_given_up.store(false, Ordering::Relaxed),
+            Err(ArchiveError::Disk(_)) if self.bytes as u64 > self.disk_bytes_max() => {
+                tracing::warn!(bytes = self.bytes, "the disk has no room for a base, so this node deletes its history");
+                archive.is_given_up.store(true, Ordering::Relaxed);
+                archive.remove(&[&view.ops[..], &view.bases[..]].concat());
+            }
+            Err(_) => {}
+        }
+        added
+    }
+
     fn work(&mut self, archive: &Archive, view: &View, now: &Surroundings) -> Result<()> {
         if let Some(segment) = self.spare_future(view, HybridTime::end_of_ms(now.wall_ms)) {
             segment.retire();
             return Ok(());
         }
-        if let Some(base) = self.new_horizon(view, now) {
+        let horizon = self.new_horizon(view, now);
+        self.is_shrinking = self.bytes as u64 > self.bytes_max() && (horizon.is_some() || self.snapshot.is_some());
+        if let Some(base) = horizon {
             return expire(archive, view, &base.summary);
         }
         match self.snapshot.take_if(|snapshot| now.live.clock.covers_all(&snapshot.live.clock)) {
-            Some(snapshot) => archive.add_base(snapshot, HybridTime::end_of_ms(now.wall_ms))?,
+            Some(snapshot) => self.add_base(archive, view, snapshot, now)?,
             None => to_merge(view).try_for_each(|segments| archive.replace(&segments, &combine(&segments)?))?,
         }
         self.failure.take_if(|_| self.snapshot.is_none());
@@ -119,7 +182,7 @@ impl Upkeep {
     fn spare_future<'a>(&self, view: &'a View, now: HybridTime) -> Option<&'a Arc<Segment>> {
         let start = view.current_start(now);
         // The clock may be wrong now instead. So delete a base only if space is short and no read needs the base.
-        let may_go = view.bytes() as u64 > self.retention.bytes && view.gaps(start).is_empty();
+        let may_go = view.bytes() as u64 > self.bytes_max() && view.is_whole(start);
         let bases = view.bases.iter().filter(|base| may_go && exact_from(start) <= base.summary.exact_from);
         view.horizon.iter().chain(bases).find(|segment| segment.summary.at > now)
     }
@@ -132,31 +195,38 @@ impl Upkeep {
             return now.mono_ms >= self.gap.get_or_insert((gaps, now.mono_ms)).1 + self.gap_ms;
         }
         let is_later = |ops: &&Arc<Segment>| {
-            start.is_none_or(|base| !base.summary.covered.covers(&ops.summary.covered.within(&view.wanted)))
+            start.is_none_or(|base| !base.summary.covered.covers(&view.wanted_of(&ops.summary.covered)))
         };
         let later = view.ops.iter().filter(is_later);
         let since = start.map(|base| base.summary.at).or(later.clone().map(|ops| ops.index.earliest).min());
+        let is_older = |ms: u64| since.is_some_and(|since| since.ms().saturating_add(ms) <= now.wall_ms);
+        let new_bytes: u64 = later.clone().map(|ops| ops.source.bytes() as u64).sum();
+        let is_worth_it = self.base_bytes <= SMALL_BASE_BYTES.max(BASE_TO_OPS * new_bytes);
         std::mem::replace(&mut self.repaired, now.repaired) != now.repaired
             // If history is turned on again for a field, its history begins at the next base.
             || later.clone().chain(start).any(|segment| !now.live.omitted.covers(&segment.summary.omitted))
-            || since.is_some_and(|since| since.ms().saturating_add(self.retention.base_ms) <= now.wall_ms)
-            || later.map(|ops| ops.source.bytes() as u64).sum::<u64>() > self.retention.bytes / 4
+            || is_worth_it && (is_older(self.retention.base_ms) || new_bytes > self.bytes_max() / 4)
+            // Without later bases, ops would never expire.
+            || is_older(self.retention.age_ms / 4) && view.ops.iter().any(|ops| !ops.index.blocks.is_empty())
     }
 
     /// Returns a base if the history before it must be deleted.
     fn new_horizon<'a>(&self, view: &'a View, now: &Surroundings) -> Option<&'a Arc<Segment>> {
-        let (Retention { age_ms, bytes, base_ms }, wall_ms) = (self.retention, now.wall_ms);
+        let (Retention { age_ms, base_ms, .. }, wall_ms) = (self.retention, now.wall_ms);
         let is_candidate =
             |base: &&Arc<Segment>| base.summary.at > view.retained_from() && base.summary.at.ms() <= wall_ms;
         let mut bases = view.bases.iter().filter(is_candidate);
         let oldest = bases.next()?;
         // A clock that jumps ahead must not delete the whole history, so the age needs a second proof: the number of
         // newer bases, or the monotonic clock. The monotonic clock is needed because a node with a full disk saves no
-        // new bases.
+        // new bases. One base proves at most a quarter of the age.
         let known_ms = self.first_seen_ms.get(&oldest.summary.at).map_or(0, |ms| now.mono_ms.saturating_sub(*ms));
-        let is_proven = bases.count() as u64 >= age_ms / base_ms || known_ms >= age_ms;
+        let (proven_ms, _) = bases.clone().fold((0u64, oldest.summary.at.ms()), |(sum, previous_ms), base| {
+            (sum.saturating_add((base.summary.at.ms() - previous_ms).min(age_ms / 4)), base.summary.at.ms())
+        });
+        let is_proven = bases.count() as u64 >= age_ms / base_ms || proven_ms.max(known_ms) >= age_ms;
         let is_old = oldest.summary.at.ms().saturating_add(age_ms) <= wall_ms && is_proven;
-        (is_old || view.bytes() as u64 > bytes).then_some(oldest)
+        (is_old || view.bytes() as u64 > self.bytes_max()).then_some(oldest)
     }
 }
 
@@ -164,12 +234,14 @@ impl Upkeep {
 fn expire(archive: &Archive, view: &View, base: &Summary) -> Result<()> {
     let is_expired = |segment: &&Arc<Segment>| match (segment.summary.kind, &segment.summary.covered) {
         // No base covers discarded ops, so they expire by their age.
-        (Kind::Ops, covered) if segment.index.latest < base.at => base.covered.covers(&covered.within(&view.wanted)),
+        (Kind::Ops, covered) if segment.index.latest < base.at => base.covered.covers(&view.wanted_of(covered)),
         (Kind::Ops, covered) => base.covered.covers(covered),
         (Kind::Base | Kind::Horizon, _) => segment.summary.at < base.at,
     };
     let horizon = SegmentWriter::new(view.replica_table()).finish(&Summary { kind: Kind::Horizon, ..base.clone() });
-    archive.replace(&Vec::from_iter(view.all.iter().filter(is_expired).cloned()), &horizon)
+    let expired = Vec::from_iter(view.all.iter().filter(is_expired).cloned());
+    // On a full disk, the horizon fits only afterwards.
+    archive.replace(&expired, &horizon).inspect_err(|_| archive.remove(&expired))
 }
 
 /// The groups of segments to merge. The same bases cover all segments of a group, so these segments expire together.

@@ -5,11 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
+use super::coverage::BaseClocks;
 use super::files::Result;
 use super::merge::{Merge, Selection, covered_by};
 use super::ranges::Ranges;
 use super::segment::{Kind, Omitted, PastOp, Segment};
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
+use crate::crdt::Value;
 use crate::document::Document;
 use crate::document::expiry::MARK_KEY;
 
@@ -43,8 +45,6 @@ pub enum Flaw {
 #[derive(Debug)]
 pub struct View {
     pub(super) live: Live,
-    /// The live clock.
-    pub(super) wanted: Ranges,
     pub(super) all: Vec<Arc<Segment>>,
     pub(super) ops: Vec<Arc<Segment>>,
     /// The bases that the live clock covers, oldest first.
@@ -52,8 +52,7 @@ pub struct View {
     pub(super) horizon: Option<Arc<Segment>>,
     /// The ops that the segments in `ops` cover.
     pub(super) kept: Ranges,
-    /// The live clock without `kept`.
-    pub(super) missing: Ranges,
+    pub(super) base_clocks: BaseClocks,
     /// See [`View::trust_until`].
     trusted_until: HybridTime,
 }
@@ -71,17 +70,18 @@ pub struct Changed {
 
 impl View {
     /// The ops in `waiting` count as kept.
-    pub(super) fn new(live: Live, segments: &[Arc<Segment>], waiting: &Ranges) -> Self {
+    pub(super) fn new(live: Live, segments: &[Arc<Segment>], waiting: &Ranges, clocks: &mut BaseClocks) -> Self {
         let of = |kind| segments.iter().filter(move |segment| segment.summary.kind == kind).cloned();
-        let wanted = Ranges::of_clock(&live.clock, &live.replica_table);
-        let is_valid =
-            |base: &Arc<Segment>| wanted.covers(&base.summary.covered) || live.flaw == Some(Flaw::DiscardedReturn);
+        let is_valid = |base: &Arc<Segment>| {
+            clocks.learn(base, &live.replica_table).is_some_and(|clock| live.clock.covers_all(clock))
+                || live.flaw == Some(Flaw::DiscardedReturn)
+        };
         let (ops, mut bases) = (Vec::from_iter(of(Kind::Ops)), Vec::from_iter(of(Kind::Base).filter(is_valid)));
         bases.sort_by_key(|base| base.summary.at);
         let horizon = of(Kind::Horizon).max_by_key(|horizon| horizon.summary.at);
         let kept = Ranges::union([&covered_by(&ops), waiting]);
-        let (missing, trusted_until) = (wanted.without(&kept), HybridTime::MAX);
-        Self { missing, live, wanted, all: segments.to_vec(), ops, bases, horizon, kept, trusted_until }
+        let (base_clocks, trusted_until) = (clocks.clone(), HybridTime::MAX);
+        Self { base_clocks, live, all: segments.to_vec(), ops, bases, horizon, kept, trusted_until }
     }
 
     /// Declares that all stamps after `stamp` come from a clock that was ahead.
@@ -134,14 +134,9 @@ impl View {
         [None].into_iter().chain(self.bases.iter().map(Some))
     }
 
-    /// The ops that a read from this start lacks.
-    pub(super) fn gaps(&self, base: Option<&Arc<Segment>>) -> Ranges {
-        base.map_or_else(|| self.missing.clone(), |base| self.missing.without(&base.summary.covered))
-    }
-
     /// The time from which the history is complete. `None` while recent ops are missing.
     pub fn complete_from(&self) -> Option<HybridTime> {
-        self.starts().filter(|base| self.gaps(*base).is_empty()).map(|base| self.exact_for(base, HybridTime(0))).min()
+        self.starts().filter(|base| self.is_whole(*base)).map(|base| self.exact_for(base, HybridTime(0))).min()
     }
 
     /// True if this node could answer completely for `at`, after it has fetched all segments of `peers` that its
@@ -149,8 +144,12 @@ impl View {
     pub fn could_complete<'a>(&self, at: HybridTime, peers: impl Iterator<Item = &'a Self>) -> bool {
         let is_retained = |base: &&Arc<Segment>| base.summary.at >= self.retained_from();
         let theirs = peers.flat_map(|peer| peer.ops.iter().chain(peer.bases.iter().filter(is_retained)));
-        let joined =
-            Self::new(self.live.clone(), &Vec::from_iter(self.all.iter().cloned().chain(theirs.cloned())), &self.kept);
+        let joined = Self::new(
+            self.live.clone(),
+            &Vec::from_iter(self.all.iter().cloned().chain(theirs.cloned())),
+            &self.kept,
+            &mut self.base_clocks.clone(),
+        );
         at >= self.retained_from() && joined.complete_from().is_some_and(|from| from <= at)
     }
 
@@ -190,7 +189,7 @@ impl View {
         segments.iter().for_each(|segment| omitted.extend(&segment.summary.omitted));
         segments.retain(|segment| segment.index.earliest <= at || !segment.summary.origin.is_empty());
         let origin = base.map(|base| base.summary.origin.clock(self.replica_table())).unwrap_or_default();
-        let base = base.map(|base| base.summary.covered.clock(self.replica_table())).unwrap_or_default();
+        let base = self.clock_of(base);
         Past { view: self, at, segments, base, origin, omitted, is_complete, removals_since: None }
     }
 
@@ -257,11 +256,36 @@ impl View {
         Ok(changes.collect())
     }
 
+    /// The documents that can differ between the ends of `range`, sorted. `None` if they are more than `limit`, or if
+    /// ops may be missing.
+    pub fn changed_documents(
+        &self,
+        selection: &Selection,
+        range: RangeInclusive<HybridTime>,
+        limit: usize,
+    ) -> Result<Option<Vec<String>>> {
+        let Some(base) = self.starts().rev().find(|base| exact_from(*base) <= *range.start() && self.is_whole(*base))
+        else {
+            return Ok(None);
+        };
+        // A base has ops after its own time if a clock was ahead.
+        let mut segments = self.read_from(base, *range.end(), false).segments;
+        segments.retain(|segment| segment.index.latest > *range.start());
+        let (mut merge, mut names) = (Merge::new(&segments, self.replica_table(), selection, Clock::new()), Vec::new());
+        while let Some((name, ops)) = merge.next_document()? {
+            names.extend(ops.iter().any(|op| range.contains(&op.entry.at)).then(|| name.to_owned()));
+            if names.len() > limit {
+                return Ok(None);
+            }
+        }
+        Ok(Some(names))
+    }
+
     fn segments_within(&self, range: &RangeInclusive<HybridTime>) -> Vec<Arc<Segment>> {
         let overlaps =
             |segment: &&Arc<Segment>| segment.index.earliest <= *range.end() && *range.start() <= segment.index.latest;
         // Only a base knows the values whose ops are missing.
-        let bases = self.bases.iter().filter(|base| base.summary.covered.overlaps(&self.missing));
+        let bases = self.bases.iter().filter(|base| !self.kept.covers(&base.summary.covered));
         self.ops.iter().chain(bases).filter(overlaps).cloned().collect()
     }
 
@@ -326,6 +350,21 @@ pub struct Past<'a> {
 }
 
 impl Past<'_> {
+    /// Removes the counter shares from an earlier version of a document that later shares include or have reset.
+    pub fn drop_replaced_shares(&self, name: &str, earlier: &mut Document) -> Result<()> {
+        let selection = Selection::document(name);
+        let mut merge = Merge::new(&self.segments, self.view.replica_table(), &selection, self.base.clone());
+        let Some((_, ops)) = merge.next_document()? else { return Ok(()) };
+        let counts = |op: &&PastOp<'_>| op.entry.at <= self.at && self.view.live.clock.covers(op.entry.dot);
+        for op in ops.iter().filter(counts).filter(|op| op.entry.value.is_some_and(Value::is_count)) {
+            let Some(cell) = earlier.cell(op.key) else { continue };
+            let mut kept = Vec::new();
+            cell.entries().filter(|old| !op.supersedes.contains(&old.dot)).for_each(|old| old.encode_into(&mut kept));
+            earlier.put(op.key, &kept);
+        }
+        Ok(())
+    }
+
     /// False if the archive lacks ops that may be stamped up to this time.
     pub fn is_complete(&self) -> bool {
         self.is_complete

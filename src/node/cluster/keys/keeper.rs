@@ -183,7 +183,7 @@ impl Inner {
     /// Refuses the hello of another cluster, as long as this node has not joined the cluster of its join string.
     fn check_hello(&self, bytes: &[u8]) -> Option<&'static str> {
         let target = self.apps.keeper.target.as_ref().filter(|_| EngineMessage::kind(bytes) == "hello")?;
-        let Ok(EngineMessage::Hello(hello)) = EngineMessage::decode(bytes, &[]) else { return None };
+        let Ok(EngineMessage::Hello(hello)) = EngineMessage::decode(bytes, &Default::default()) else { return None };
         let is_foreign = !target.admits(hello.cluster?) && self.replica.read().cluster().is_none();
         is_foreign.then_some("the node belongs to another cluster than the join string. Run `folkmoot invite` again")
     }

@@ -110,7 +110,8 @@ impl Partitions {
             let schema = self.node.inner.replica.read().schema(address.collection()).0.clone();
             let clashes = split.clashes(&document, &schema, |time| {
                 let read = at(time)?.documents(&Selection::document(&name)).next().transpose()?;
-                let earlier = read.map(|(_, document)| document).unwrap_or_default();
+                let mut earlier = read.map(|(_, document)| document).unwrap_or_default();
+                past.drop_replaced_shares(&name, &mut earlier)?;
                 bytes += earlier.bytes();
                 Ok::<_, PartitionError>(earlier)
             })?;

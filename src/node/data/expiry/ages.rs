@@ -86,8 +86,11 @@ impl Ages {
     /// Records the vector clock of this node, with the running time.
     pub fn note(&mut self, replica: &Replica, now: Now) {
         let total_ms = self.total_ms(now);
-        for (slot, seq) in replica.state().clock.iter() {
-            let notes = self.notes.entry(replica.state().replica_table.name(slot).to_owned()).or_default();
+        let (state, mut earlier) = (replica.state(), std::mem::take(&mut self.notes));
+        // In an old cluster, most replicas have no entries left whose age could matter.
+        for (slot, seq) in state.clock.iter().filter(|(slot, _)| state.has_entries_of(*slot)) {
+            let name = state.replica_table.name(slot);
+            let notes = self.notes.entry(name.to_owned()).or_insert(earlier.remove(name).unwrap_or_default());
             if notes.last().is_none_or(|(last, _)| *last < seq) {
                 notes.push((seq, total_ms));
             }

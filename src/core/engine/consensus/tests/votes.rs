@@ -87,3 +87,47 @@ fn a_vote_on_a_conflict_that_is_over_writes_nothing() {
     until_settled(&mut world);
     assert_eq!(world.get(0, "things/1")["f"], 7);
 }
+
+/// Lets 1 ms pass at a time. Disks and links take no time, so only a timer can delay a vote.
+fn hurry(world: &mut TestCluster, ms: u64) {
+    for _ in 0..ms {
+        (0..3).for_each(|node| world.sync(node));
+        world.drain_wires();
+        world.pass(1);
+    }
+}
+
+/// Writes conflicting values to each of these documents, and heals the partition.
+fn make_conflicts(world: &mut TestCluster, writes: impl Iterator<Item = (String, [Json; 2])>) {
+    world.partition(&[0], &[1, 2]);
+    for (name, values) in writes {
+        for (node, value) in values.into_iter().enumerate() {
+            world.put(node, &name, json!({ "f": value }));
+        }
+    }
+    world.heal();
+    world.drain_wires();
+}
+
+#[test]
+fn many_votes_wait_for_no_timer() {
+    let mut world = world(json!({ "fallback": ["max"] }));
+    make_conflicts(&mut world, (0..300).map(|n| (format!("things/{n}"), [json!(n + 9), json!(4)])));
+    assert!((0..3).any(|node| world.replica(node).votes_due_us() == 0), "the leader asks for a tick at once");
+    hurry(&mut world, 90);
+    for node in 0..3 {
+        assert_eq!(world.replica(node).conflicts().undecided_len(), 0);
+        assert!((0..300).all(|n| world.get(node, &format!("things/{n}"))["f"] == n + 9));
+        assert_eq!(world.replica(node).votes_due_us(), u64::MAX);
+    }
+}
+
+#[test]
+fn votes_without_nominations_do_not_starve_the_others() {
+    let mut world = world(json!({ "fallback": ["max"] }));
+    let values = |n| if n < 200 { [json!([1]), json!([2])] } else { [json!(9), json!(4)] };
+    make_conflicts(&mut world, (0..220).map(|n| (format!("things/{n}"), values(n))));
+    world.settle();
+    assert_eq!(world.replica(0).conflicts().undecided_len(), 200);
+    assert!((200..220).all(|n| world.get(2, &format!("things/{n}"))["f"] == 9));
+}

@@ -74,9 +74,7 @@ impl Replica {
     }
 
     fn enforce(&mut self, replica: ReplicaId, fence: Fence, now: Now) {
-        let room = self.state.replica_table.slot(&replica).is_some()
-            || self.state.replica_table.len() < self.config.limits.replicas;
-        let Some(slot) = Some(replica).filter(|_| room).and_then(|replica| self.state.intern(replica)) else { return };
+        let Some(slot) = self.state.intern(replica) else { return };
         if self.fences.by_slot.get(&slot).is_some_and(|known| known.version >= fence.version) {
             return;
         }

@@ -140,6 +140,11 @@ pub struct Fences {
 pub(in crate::engine) const WROTE: &[u8] = b"wrote/";
 
 impl Fences {
+    /// The replicas about which a quorum has decided.
+    pub(in crate::engine) fn slots(&self) -> impl Iterator<Item = Slot> {
+        self.by_slot.keys().copied()
+    }
+
     pub(in crate::engine) fn load(
         quarantine: BTreeMap<(Slot, u64), Vec<u8>>,
         mut wrote: BTreeSet<Incarnation>,

@@ -1,0 +1,160 @@
+//! A cluster that is old when the run begins, and whose nodes go on restarting.
+//!
+//! The last host is off since the cluster's first day. Its disk has writes that it never sent, and documents that the
+//! others have deleted since. It returns when the faults have ended.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use folkmoot_core::clock::{Dot, Millis};
+use folkmoot_core::document::Address;
+use folkmoot_core::document::batch::{Dots, OpRef};
+use folkmoot_core::document::plan::Write;
+use folkmoot_core::engine::members::departed::WHOLE_MS;
+use folkmoot_core::engine::state::State;
+use folkmoot_core::engine::{Awaited, Loaded, Now, Replica};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value as Json, json};
+
+use super::keys::SimKeys;
+use super::oracle::ledger::copies;
+use super::oracle::{Verdict, wrong};
+use super::world::{Due, Next, World};
+
+const DELETED: &str = "first-day/deleted";
+const UNSENT: &str = "first-day/unsent";
+/// The time from the begin of a clean stop to the end of the process, in µs.
+const STOP_US: u64 = 30_000;
+/// The share of restarts that follow a power cut.
+const CRASH_P: f64 = 0.2;
+
+/// The age of a cluster. Its last node stays off from the first day until the faults have ended.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Ageing {
+    /// The number of starts before the run. Their writes are put directly on the disks.
+    pub generated_starts: u32,
+    /// So many of these starts belong to members that have left since.
+    pub replaced_members: u32,
+    /// The number of restarts during the run.
+    pub restarts: u16,
+    /// The time between two restarts.
+    pub every: Millis,
+}
+
+impl World {
+    /// The host that is off since the first day.
+    pub(super) fn sleeper(&self) -> Option<usize> {
+        let cluster = &self.plan.scenario.cluster;
+        cluster.ageing.map(|_| cluster.nodes - 1).filter(|host| *host > 0)
+    }
+
+    pub(super) fn preset_age(&mut self) {
+        let (Some(ageing), Some(sleeper)) = (self.plan.scenario.cluster.ageing, self.sleeper()) else { return };
+        self.record_members();
+        let first_day = self.hosts[0].disk.image().shared();
+        self.hosts[sleeper].disk.restore(first_day);
+        let mut old = self.load(0).unwrap_or_default();
+        self.live_first_day(sleeper, &mut old.state);
+        for start in 0..ageing.generated_starts {
+            let is_replaced = ageing.generated_starts - start <= ageing.replaced_members;
+            self.generate_start(start, sleeper, is_replaced, &mut old.state);
+        }
+        // These removal records are long gone.
+        let clock = old.state.clock.clone();
+        old.state.raise_floor(&clock);
+        let (config, now) = (self.config(0, &old), self.now(0));
+        let mut replica = Replica::new(config, self.hosts[0].keys.clone(), old, now);
+        self.write_earlier(&mut replica, DELETED, Write::Delete, now);
+        replica.flush_store(now);
+        self.persist(0, &mut replica);
+        let image = self.hosts[0].disk.image().shared();
+        self.hosts[1..sleeper].iter_mut().for_each(|host| host.disk.restore(image.clone()));
+        for restart in 1..=u64::from(ageing.restarts) {
+            let host = self.rng.index(sleeper);
+            self.at(ageing.every.us().saturating_mul(restart), Next::Restart { host });
+        }
+    }
+
+    /// One replica writes twice, but only its first write reaches `others`.
+    fn live_first_day(&mut self, sleeper: usize, others: &mut State) {
+        let loaded = self.load(sleeper).unwrap_or_default();
+        let (config, now) = (self.config(sleeper, &loaded), self.now(sleeper));
+        let mut replica = Replica::new(config, self.hosts[sleeper].keys.clone(), loaded, now);
+        self.write_earlier(&mut replica, DELETED, put(json!({ "n": 1 })), now);
+        deliver(&replica, others);
+        self.write_earlier(&mut replica, UNSENT, put(json!({ "n": 2 })), now);
+        replica.flush_store(now);
+        self.persist(sleeper, &mut replica);
+    }
+
+    /// A real start loads the whole state. This one has an empty state, so its cost does not grow with the age.
+    fn generate_start(&mut self, start: u32, hosts: usize, is_replaced: bool, into: &mut State) {
+        let (host, name) = (start as usize % hosts, format!("former-{start}"));
+        let node = if is_replaced { self.node_id(&name) } else { self.hosts[host].node };
+        let (config, mut now) = (self.config(host, &Loaded::default()), self.now(host));
+        now.wall_ms -= 2 * WHOLE_MS;
+        let mut replica = Replica::new(config, Arc::new(SimKeys(node)), Loaded::default(), now);
+        if is_replaced {
+            let fields = json!({ "name": name, "status": "left", "software": "simulated", "api": "gone" });
+            self.write_earlier(&mut replica, &format!("members/{node}"), put(fields), now);
+        } else {
+            for write in [put(json!({})), Write::Delete] {
+                self.write_earlier(&mut replica, &format!("starts/{name}"), write, now);
+            }
+        }
+        deliver(&replica, into);
+    }
+
+    fn write_earlier(&mut self, replica: &mut Replica, name: &str, write: Write, now: Now) {
+        let (before, from) = (copies(replica, &[name.to_owned()]), replica.own_seq());
+        let address = Address::parse(name).expect("the name is valid");
+        replica.write(&[(address, write)], Awaited::Here, now).expect("nothing forbids the write");
+        let verdict = self.ledger.record(replica, from, &before, 0);
+        self.record_verdict(0, verdict);
+    }
+
+    pub(super) fn begin_restart(&mut self, host: usize) {
+        let (now, is_up) = (self.now(host), self.hosts[host].is_up());
+        let Some(process) = self.hosts[host].process.as_mut().filter(|_| is_up) else { return };
+        if self.rng.happens(CRASH_P) {
+            self.stop(host, true);
+            return self.start(host);
+        }
+        process.replica.stop_counting(now);
+        self.flush(host);
+        self.due_at(host, self.now_us + STOP_US, Due::Stopped);
+    }
+
+    pub(super) fn check_first_day(&self, replica: &Replica) -> Verdict {
+        match [UNSENT, DELETED].map(|name| replica.state().is_visible(name)) {
+            [false, _] if self.sleeper().is_some() => wrong("durability", "a write of the first day never arrived"),
+            [_, true] => wrong("state", "a document that was deleted after the first day is back"),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn put(fields: Json) -> Write {
+    Write::Put(fields.as_object().cloned().unwrap_or_default())
+}
+
+/// Gives `state` the ops of a replica that has replaced no entry of another one.
+fn deliver(writer: &Replica, state: &mut State) {
+    let (Some(own), Some(slot)) = (writer.state().replica_table.slot(&writer.id()), state.intern(writer.id())) else {
+        return;
+    };
+    let mut ops = Vec::new();
+    for (document, cells) in writer.state().names_from(Bound::Unbounded) {
+        for cell in cells.cells() {
+            for entry in cell.entries().filter(|entry| entry.dot.slot() == own) {
+                let op = OpRef { document, key: cell.key, value: entry.value, at: entry.at, supersedes: Dots::new() };
+                ops.push((entry.dot.seq(), op));
+            }
+        }
+    }
+    ops.sort_by_key(|(seq, _)| *seq);
+    ops.iter().for_each(|(seq, op)| state.apply(Dot::new(slot, *seq), op));
+    state.clock.set(slot, writer.own_seq());
+    state.take_changed();
+}
