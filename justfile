@@ -111,6 +111,13 @@ qemu faults="50" seed="1":
 s3:
     .ci/run s3
 
+# Lose all hosts under load, and restore them from a directory and from S3. Prints the losses. Needs `just install`.
+total-losses rounds="20":
+    #!/usr/bin/env bash
+    source .ci/env
+    FOLKMOOT_LOSSES={{rounds}} cargo test --release -p folkmoot --features s3 --test it -- \
+        --include-ignored --nocapture --test-threads 1 total_losses
+
 # Run scenarios with real processes in network namespaces. Needs root.
 lab *args:
     cargo build --release

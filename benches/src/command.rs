@@ -11,7 +11,9 @@ use serde_json::json;
 use tokio::runtime::Runtime;
 
 use crate::measurement::{Measurement, table};
-use crate::{cache, cluster, core, find, growth, history, load, locks, nearest, part, peers, queues, sockets, writes};
+use crate::{
+    cache, cluster, core, find, growth, history, load, locks, nearest, part, peers, queues, sockets, sustained, writes,
+};
 
 /// Measure this build on this machine.
 ///
@@ -34,6 +36,7 @@ Examples:
   folkmoot-bench locks
   folkmoot-bench queues
   folkmoot-bench writes
+  folkmoot-bench sustained
   folkmoot-bench history
   folkmoot-bench find
   folkmoot-bench nearest
@@ -70,6 +73,7 @@ enum What {
     Locks(locks::LocksArgs),
     Queues(queues::QueuesArgs),
     Writes(writes::WritesArgs),
+    Sustained(sustained::SustainedArgs),
     History(history::HistoryArgs),
     Find(find::FindArgs),
     Nearest(nearest::NearestArgs),
@@ -111,6 +115,7 @@ async fn bench(args: BenchArgs, output: Output) -> Result<(), Error> {
         Some(What::Locks(args)) => return locks::locks(args, output).await,
         Some(What::Queues(args)) => return queues::queues(args, output).await,
         Some(What::Writes(args)) => return writes::writes(args, output).await,
+        Some(What::Sustained(args)) => return Box::pin(sustained::sustained(args, output)).await,
         Some(What::History(args)) => return history::history(args, output).await,
         Some(What::Find(args)) => return find::find(args, output).await,
         Some(What::Nearest(args)) => return nearest::nearest(args, output).await,

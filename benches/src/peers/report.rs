@@ -9,8 +9,8 @@ use crate::page::Page;
 use crate::plot::{Bar, Bars, short};
 
 const CAVEATS: [&str; 3] = [
-    "**etcd is at a disadvantage.** It gets JSON through its gateway, which translates each request to gRPC. Its \
-     usual clients use gRPC directly, and avoid this cost. The local read of etcd shows how large the cost can be.",
+    "**etcd gets its requests through gRPC,** on one connection, as from its usual clients. Only the comparison of \
+     watches uses its JSON gateway, which puts etcd at a disadvantage there.",
     "**The rates are those of short bursts.** A system can postpone work, such as a flush or a compaction, until the \
      turn of another system. Folkmoot does so: it flushes its log to the store later. `folkmoot-bench load` measures \
      a sustained rate.",
@@ -93,8 +93,7 @@ impl Report {
              nodes have the durability `memory`. The time until a write is visible starts at its answer, and includes \
              one read over HTTP at each other node. The bytes include heartbeats. The partition lasts 20 s, and each \
              side writes 10,000 documents. The restart reads cached files. The partition and the restart were measured \
-             once. The memory of a document is the growth of the process. The target for locks is the time of etcd \
-             through its gateway, so a narrow lead does not show that Folkmoot is faster than etcd with gRPC.",
+             once. The memory of a document is the growth of the process.",
         );
         let row = |it: &targets::Row| {
             let figure = it.value.map_or("not measured".to_owned(), |value| format!("{} {}", short(value), it.unit));

@@ -69,10 +69,9 @@ pub async fn measure(args: &WritesArgs, output: Output) -> Result<Report, Error>
         servers.push(Server::new(&format!("Folkmoot {store}"), Protocol::Folkmoot, &node.ready.api));
         nodes.push(node);
     }
-    for (system, note) in [
-        (Protocol::Etcd, "is measured through its JSON gateway (/v3/kv/put). gRPC can be faster."),
-        (Protocol::Redis, "runs with `appendfsync always`."),
-    ] {
+    for (system, note) in
+        [(Protocol::Etcd, "is measured through gRPC."), (Protocol::Redis, "runs with `appendfsync always`.")]
+    {
         match version(system).await {
             Ok(version) => {
                 let started = Servers::start(system, 1, dir).await?;

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::io::{self, Write};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use folkmoot_terminal::exit::Error;
@@ -9,15 +10,16 @@ use futures::future::try_join_all;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
+use super::grpc::Etcd;
 use super::requests::{Item, Request};
 
 pub const KEYS: u64 = 10_000;
 /// Each value is this text, with the number of the write at its start. The text does not compress.
-const VALUE: [u8; 100] =
-    *b"Pu9NbFr5ZATWeT4UPjNa2VJvRIz3y6JGddCWViZk88shV0VEUOAKZ6lD3Zamv3Ccpf6jVYMzjExIhApocCj2VkA7F0pXbC7FhNB0";
+const VALUE: &str =
+    "Pu9NbFr5ZATWeT4UPjNa2VJvRIz3y6JGddCWViZk88shV0VEUOAKZ6lD3Zamv3Ccpf6jVYMzjExIhApocCj2VkA7F0pXbC7FhNB0";
 /// The last reply must arrive within this time after the end of a measurement.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The slowest server writes several thousand keys per second.
+/// The time for 100,000 keys. The slowest server writes several thousand keys per second.
 const FILL_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Clone)]
@@ -27,8 +29,11 @@ pub struct Server {
     /// The number of writes so far. It selects the next key, and makes each value new.
     pub written: u64,
     pub request: Request,
-    /// The requests use this many keys in turn. A key has five digits, so the maximum is 100,000.
+    /// The requests use this many keys in turn.
     pub keys: u64,
+    /// With a rate per second, requests are due at even intervals. A request that finds no free client waits, and this
+    /// time counts as latency. Without a rate, each client sends its next request when it gets a reply.
+    pub rate: Option<f64>,
     /// The clients stop at this value of `written`.
     written_max: u64,
     pub(super) address: String,
@@ -38,13 +43,28 @@ impl Server {
     pub fn new(name: &str, protocol: Protocol, url: &str) -> Self {
         let address = url.trim_start_matches("http://").trim_end_matches('/').to_owned();
         let request = Request::Write;
-        Self { name: name.to_owned(), protocol, written: 0, request, keys: KEYS, written_max: u64::MAX, address }
+        Self {
+            name: name.to_owned(),
+            protocol,
+            written: 0,
+            request,
+            keys: KEYS,
+            rate: None,
+            written_max: u64::MAX,
+            address,
+        }
     }
 
     /// Writes each of `keys` keys once.
     pub async fn fill(&mut self, keys: u64) -> Result<(), Error> {
-        let mut filler = Self { keys, written_max: self.written + keys, ..self.clone() };
-        let written = filler.load(keys.min(64) as usize, FILL_TIMEOUT).await?.0.len();
+        Self { keys, ..self.clone() }.write(keys).await.map(|()| self.written += keys)
+    }
+
+    /// Writes the next `keys` keys.
+    pub async fn write(&mut self, keys: u64) -> Result<(), Error> {
+        let mut filler = Self { written_max: self.written + keys, ..self.clone() };
+        let limit = FILL_TIMEOUT * keys.div_ceil(100_000).max(1) as u32;
+        let written = filler.load(keys.min(64) as usize, limit).await?.0.len();
         self.written = filler.written;
         match written as u64 == keys {
             true => Ok(()),
@@ -68,41 +88,85 @@ impl Server {
     }
 
     async fn run_clients(&self, clients: usize, length: Duration) -> io::Result<(Vec<Duration>, Duration)> {
-        let streams = try_join_all((0..clients).map(|_| TcpStream::connect(self.address.as_str()))).await?;
+        let connections = match self.protocol {
+            Protocol::Etcd => {
+                let etcd = Etcd::connect(self.connect().await?).await?;
+                (0..clients).map(|_| Connection::Grpc(etcd.clone())).collect()
+            }
+            _ => try_join_all((0..clients).map(|_| self.greet())).await?,
+        };
         let (next, start) = (Cell::new(self.written), Instant::now());
-        let all = try_join_all(streams.into_iter().map(|stream| self.run_client(stream, &next, start + length)));
+        let all = try_join_all(connections.into_iter().map(|it| self.run_client(it, &next, start..start + length)));
         let times = tokio::time::timeout(length + REPLY_TIMEOUT, all).await??;
         let took = start.elapsed();
         Ok((times.concat(), took))
     }
 
-    async fn run_client(&self, mut stream: TcpStream, next: &Cell<u64>, end: Instant) -> io::Result<Vec<Duration>> {
-        stream.set_nodelay(true)?;
+    async fn connect(&self) -> io::Result<TcpStream> {
+        let stream = TcpStream::connect(self.address.as_str()).await?;
+        stream.set_nodelay(true).map(|()| stream)
+    }
+
+    async fn greet(&self) -> io::Result<Connection> {
+        let mut stream = self.connect().await?;
         let inbox = stream.local_addr()?.port();
         stream.write_all(&self.protocol.greeting(inbox)).await?;
-        let (mut times, mut body, mut buffer) = (Vec::new(), Vec::new(), Vec::with_capacity(4 << 10));
+        Ok(Connection::Plain { stream, inbox, body: Vec::new(), buffer: Vec::with_capacity(4 << 10) })
+    }
+
+    async fn run_client(
+        &self,
+        mut connection: Connection,
+        next: &Cell<u64>,
+        turn: Range<Instant>,
+    ) -> io::Result<Vec<Duration>> {
+        let mut times = Vec::new();
         // Without a request, the turn would have a latency of zero.
-        while (times.is_empty() || Instant::now() < end) && next.get() < self.written_max {
-            self.format_request(next.replace(next.get() + 1), inbox, &mut body, &mut buffer)?;
-            let before = Instant::now();
-            stream.write_all(&buffer).await?;
-            buffer.clear();
-            while !self.protocol.is_acknowledged(self.request, &buffer)? {
-                if stream.read_buf(&mut buffer).await? == 0 {
-                    return Err(io::Error::other("the server closed the connection"));
-                }
+        while (times.is_empty() || Instant::now() < turn.end) && next.get() < self.written_max {
+            let (n, now) = (next.replace(next.get() + 1), Instant::now());
+            let due = |rate| turn.start + Duration::from_secs(n - self.written).div_f64(rate);
+            let mut before = self.rate.map_or(now, due);
+            if before > now {
+                // The timer fires up to a millisecond late. That is not the server's latency.
+                tokio::time::sleep_until(before.into()).await;
+                before = Instant::now();
             }
+            self.send(&mut connection, n).await?;
             times.push(before.elapsed());
         }
         Ok(times)
     }
 
+    /// Sends request number `n`, and waits for its success.
+    async fn send(&self, connection: &mut Connection, n: u64) -> io::Result<()> {
+        match connection {
+            Connection::Grpc(etcd) => {
+                let (key, value) = self.key_and_value(n);
+                etcd.send(self.request, Item { n, key: &key, value: &value, inbox: 0 }).await
+            }
+            Connection::Plain { stream, inbox, body, buffer } => {
+                self.format_request(n, *inbox, body, buffer)?;
+                stream.write_all(buffer).await?;
+                buffer.clear();
+                while !self.protocol.is_acknowledged(self.request, buffer)? {
+                    if stream.read_buf(buffer).await? == 0 {
+                        return Err(io::Error::other("the server closed the connection"));
+                    }
+                }
+                Ok(())
+            }
+        }
+    }
+
+    fn key_and_value(&self, n: u64) -> (String, String) {
+        let mut value = format!("{n}-");
+        value.push_str(&VALUE[value.len()..]);
+        (format!("k{:05}", n % self.keys), value)
+    }
+
     /// Replaces `out` with the request for write number `n`. `body` is scratch space.
     pub(super) fn format_request(&self, n: u64, inbox: u16, body: &mut Vec<u8>, out: &mut Vec<u8>) -> io::Result<()> {
-        let (mut key, mut value) = ([0_u8; 6], VALUE);
-        write!(&mut key[..], "k{:05}", n % self.keys)?;
-        write!(&mut value[..], "{n}-")?;
-        let (key, value) = (String::from_utf8_lossy(&key), String::from_utf8_lossy(&value));
+        let (key, value) = self.key_and_value(n);
         body.clear();
         out.clear();
         self.request.format(self.protocol, Item { n, key: &key, value: &value, inbox }, body, out)?;
@@ -114,6 +178,12 @@ impl Server {
         out.extend_from_slice(body);
         Ok(())
     }
+}
+
+/// The connection of one client.
+enum Connection {
+    Plain { stream: TcpStream, inbox: u16, body: Vec<u8>, buffer: Vec<u8> },
+    Grpc(Etcd),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -130,7 +200,7 @@ impl Protocol {
         let success = match self {
             Self::Redis => request.redis_success(reply),
             Self::Nats => request.nats_success(reply),
-            Self::Folkmoot | Self::Etcd => http_success(reply).map(|good| good && request.is_proven_by(self, reply)),
+            Self::Folkmoot | Self::Etcd => http_success(reply),
         };
         match success {
             Some(false) => Err(io::Error::other(format!("unexpected reply: {}", String::from_utf8_lossy(reply)))),

@@ -1,9 +1,11 @@
 //! `folkmoot-bench writes`: compares durable writes on one node with etcd, with Redis, and with one disk sync.
 //!
 //! `command` starts the servers and runs the rounds. `load` is the client for all servers. `requests` has the requests
-//! of each system. `watch` measures the delay of events. `report` computes the medians, and checks the targets.
+//! of each system, and `grpc` those of etcd. `watch` measures the delay of events. `report` computes the medians, and
+//! checks the targets.
 
 mod command;
+mod grpc;
 mod load;
 mod report;
 mod requests;

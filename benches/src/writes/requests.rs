@@ -11,7 +11,7 @@ use super::load::Protocol;
 /// The lease of a lock is longer than a whole run, so that it never expires during a measurement.
 pub const LEASE_S: u64 = 3_600;
 /// The id of the lease that all locks in etcd share.
-pub const ETCD_LEASE: &str = "1";
+pub const ETCD_LEASE: i64 = 1;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Request {
@@ -43,7 +43,7 @@ impl Request {
     pub(super) fn format(self, to: Protocol, item: Item, body: &mut Vec<u8>, out: &mut Vec<u8>) -> io::Result<()> {
         match to {
             Protocol::Folkmoot => self.folkmoot(item, body, out),
-            Protocol::Etcd => self.etcd(item, body, out),
+            Protocol::Etcd => Self::etcd_gateway(item, body, out),
             Protocol::Redis => self.redis(item, out),
             Protocol::Nats => self.nats(item, out),
         }
@@ -64,32 +64,18 @@ impl Request {
         }
     }
 
-    fn etcd(self, Item { n, key, value, .. }: Item, body: &mut Vec<u8>, out: &mut Vec<u8>) -> io::Result<()> {
-        match self {
-            Self::Write | Self::ReplicatedWrite => {
-                write!(out, "POST /v3/kv/put")?;
-                write!(body, r#"{{"key":"{}","value":"{}"}}"#, base64(key), base64(value))
-            }
-            Self::Read | Self::LocalRead => {
-                write!(out, "POST /v3/kv/range")?;
-                write!(body, r#"{{"key":"{}","serializable":{}}}"#, base64(key), self == Self::LocalRead)
-            }
-            Self::Lock => {
-                let name = format!("l{n}");
-                let (key, holder) = (base64(&name), base64("bench"));
-                write!(out, "POST /v3/kv/txn")?;
-                write!(body, r#"{{"compare":[{{"key":"{key}","target":"CREATE","create_revision":"0"}}],"success":"#)?;
-                write!(body, r#"[{{"request_put":{{"key":"{key}","value":"{holder}","lease":"{ETCD_LEASE}"}}}}]}}"#)
-            }
-        }
+    /// Only the writes for watches use the gateway. All other requests use [gRPC](super::grpc).
+    fn etcd_gateway(Item { key, value, .. }: Item, body: &mut Vec<u8>, out: &mut Vec<u8>) -> io::Result<()> {
+        write!(out, "POST /v3/kv/put")?;
+        write!(body, r#"{{"key":"{}","value":"{}"}}"#, base64(key), base64(value))
     }
 
     fn redis(self, Item { n, key, value, .. }: Item, out: &mut Vec<u8>) -> io::Result<()> {
         match self {
             Self::Write | Self::ReplicatedWrite => {
-                write!(out, "*3\r\n$3\r\nSET\r\n$6\r\n{key}\r\n$100\r\n{value}\r\n")?;
+                write!(out, "*3\r\n$3\r\nSET\r\n${}\r\n{key}\r\n$100\r\n{value}\r\n", key.len())?;
             }
-            Self::Read | Self::LocalRead => write!(out, "*2\r\n$3\r\nGET\r\n$6\r\n{key}\r\n")?,
+            Self::Read | Self::LocalRead => write!(out, "*2\r\n$3\r\nGET\r\n${}\r\n{key}\r\n", key.len())?,
             Self::Lock => write!(out, "SET l{n} bench NX EX {LEASE_S}\r\n")?,
         }
         if matches!(self, Self::ReplicatedWrite | Self::Lock) { write!(out, "WAIT 1 0\r\n") } else { Ok(()) }
@@ -106,15 +92,6 @@ impl Request {
                 let len = IF_ABSENT.len();
                 write!(out, "HPUB $KV.bench.l{n} in.{inbox} {len} {}\r\n{IF_ABSENT}bench\r\n", len + "bench".len())
             }
-        }
-    }
-
-    /// Checks a complete HTTP reply with a good status. etcd also gives such a status for a missing key.
-    pub(super) fn is_proven_by(self, protocol: Protocol, reply: &[u8]) -> bool {
-        match (protocol, self) {
-            (Protocol::Etcd, Self::Read | Self::LocalRead) => contains(reply, r#""kvs""#),
-            (Protocol::Etcd, Self::Lock) => contains(reply, r#""succeeded":true"#),
-            _ => true,
         }
     }
 
@@ -213,6 +190,5 @@ mod tests {
             assert!((0..reply.len()).all(|len| request.nats_success(&reply.as_bytes()[..len]).is_none()), "{reply}");
             assert_eq!(request.nats_success(reply.as_bytes()), Some(expected), "{reply}");
         }
-        assert!(!Request::Lock.is_proven_by(Protocol::Etcd, br#"{"header":{}}"#));
     }
 }

@@ -55,3 +55,12 @@ async fn queues_compares_both_lengths() {
     let figures = &report["figures"];
     assert!(figures[0]["samples"] == 3 && figures[1]["samples"] == 3 && figures[2]["target"] == "≤ 2", "{report}");
 }
+
+#[tokio::test]
+#[ignore = "needs `etcd`"]
+async fn sustained_compares_with_etcd() {
+    let report = run(&["--json", "sustained", "--seconds=1", "--documents=200"], &[]).await.json();
+    let figures = report["figures"].as_array().unwrap();
+    assert!(figures.iter().any(|figure| figure["name"] == "sustained writes: Folkmoot / etcd"), "{report}");
+    assert!(figures.iter().all(|figure| figure["value"].as_f64() > Some(0.0)), "{report}");
+}

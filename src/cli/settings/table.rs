@@ -176,6 +176,13 @@ settings! {
     history_size: Parsed<u64> = one("SIZE", parse::size).default("2GiB")
         => ToSetup(|setup, size| setup.history.bytes = size.value);
 
+    /// The size of the data directory. Near it, the node deletes old history, and then old checkpoints.
+    ///
+    /// Set it if other programs share the disk. See [disk](operate.md#plan-the-disk).
+    disk_budget: Option<Parsed<u64>> = optional("SIZE", parse::size)
+        .default_help("what the disk has room for")
+        => ToBuilder(|builder, size| builder.disk_budget(size.map(|size| size.value)));
+
     /// The memory that the node may use. At this size, it refuses writes that add data.
     ///
     /// Set it if other programs share the host. See [memory](operate.md#plan-the-memory).
@@ -272,7 +279,7 @@ settings! {
         => ToBuilder(|node, time| node.replace_voters_after(duration(time)));
 
     /// Write checkpoints to this directory, or to s3://BUCKET/PREFIX. Choose a place that survives the loss of this
-    /// host.
+    /// host. The changes between checkpoints are shipped there too.
     ///
     /// See [checkpoints](checkpoints.md).
     checkpoint_to: Option<String> = optional("DIR|URL", parse::location)
@@ -282,7 +289,7 @@ settings! {
 
     /// The time between two checkpoints.
     ///
-    /// Give at least `1s`, or `off`. A disaster loses the writes since the last one. With the store `memory`, the node
+    /// Give at least `1s`, or `off`. With `off`, this node also ships no changes. With the store `memory`, the node
     /// writes checkpoints only if you set `checkpoint_to`.
     checkpoint_every: Option<Millis> = one("DURATION|off", parse::interval).default("5m").show_none_as("off")
         => ToSetup(|setup, time| setup.checkpoints.every = time.map(duration));
@@ -306,6 +313,13 @@ settings! {
     /// It shows how to [tune an alert](alerts.md#tune-a-built-in-alert).
     alerts_file: Option<PathBuf> = optional("FILE", parse::path)
         => ToSetup(|setup, file| setup.alerts_file = file);
+
+    /// An OpenAI-compatible embeddings endpoint and its model, such as `http://127.0.0.1:11434/v1#all-minilm`. The node
+    /// sends texts there, to compare and find them by meaning.
+    ///
+    /// See [compare by meaning](../fleet/knowledge.md#compare-by-meaning).
+    embeddings: Option<Parsed<folkmoot_node::EmbeddingsEndpoint>> = optional("URL#MODEL", parse::displayed)
+        => ToBuilder(|node, endpoint| endpoint.into_iter().map(|it| it.value).fold(node, Builder::embeddings));
 
     /// The log filter, as in info,folkmoot=debug.
     ///

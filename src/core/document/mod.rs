@@ -34,6 +34,7 @@ pub mod kinds;
 mod number;
 pub(crate) mod packed;
 pub(crate) mod page;
+mod page_list;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod plan;
 pub(crate) mod reading;

@@ -4,6 +4,7 @@ use smallvec::SmallVec;
 
 use super::cell::CellRef;
 use super::page::{Cells, Page, Place, is_before};
+use super::page_list::PageList;
 
 /// The cells of a document, sorted by key.
 ///
@@ -12,8 +13,7 @@ use super::page::{Cells, Page, Place, is_before};
 #[derive(Clone, Debug, Default)]
 pub struct Document {
     /// Sorted by key. No page is empty.
-    pages: SmallVec<[Page; 1]>,
-    next_page_id: u32,
+    pages: PageList,
 }
 
 /// The rows on disk that an edit changed.
@@ -39,13 +39,12 @@ impl Document {
         pages.sort_by(|a, b| a.first_key().cmp(&b.first_key()));
         let last_key = |page: &Page| page.cells().last().map(|cell| cell.key.to_vec());
         let disjoint = pages.windows(2).all(|pair| last_key(&pair[0]).as_deref() < pair[1].first_key());
-        let next_page_id = pages.iter().map(|page| page.id).max().map_or(0, |id| id.wrapping_add(1));
-        disjoint.then(|| Self { pages: pages.into_iter().collect(), next_page_id })
+        disjoint.then(|| Self { pages: pages.into() })
     }
 
     /// Returns true if `other` is a copy of this document and neither has changed since.
     pub fn is_same(&self, other: &Self) -> bool {
-        self.pages.len() == other.pages.len() && self.pages.iter().zip(&other.pages).all(|(a, b)| a.is_same(b))
+        self.pages.len() == other.pages.len() && self.pages.iter().zip(other.pages()).all(|(a, b)| a.is_same(b))
     }
 
     /// True if the document has no cells.
@@ -164,6 +163,7 @@ impl Document {
         if entries.is_empty() && matches!(place, Place::Vacant { .. }) {
             return Touched::Nothing;
         }
+        let new_id = self.pages.next_id();
         let page = &mut self.pages[at];
         let id = page.id;
         page.put(place, key, entries);
@@ -174,10 +174,8 @@ impl Document {
         if !page.wants_split() {
             return Touched::Page(id);
         }
-        let new_id = self.next_page_id;
         let upper = page.split(new_id);
         self.pages.insert(at + 1, upper);
-        self.next_page_id = new_id.wrapping_add(1);
         Touched::Split(id, new_id)
     }
 
@@ -185,11 +183,10 @@ impl Document {
         if entries.is_empty() {
             return Touched::Nothing;
         }
-        let mut page = Page::new(self.next_page_id);
-        self.next_page_id = self.next_page_id.wrapping_add(1);
+        let mut page = Page::new(self.pages.next_id());
         page.put(Place::Vacant { at: 0 }, key, entries);
         let id = page.id;
-        self.pages.push(page);
+        self.pages.insert(0, page);
         Touched::Page(id)
     }
 

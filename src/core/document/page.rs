@@ -18,12 +18,30 @@ const CELL_HEADER: usize = 6;
 #[derive(Clone, Debug)]
 pub struct Page {
     pub id: u32,
-    /// The cells take this many bytes of the buffer. The rest is spare.
-    len: u32,
-    /// False if the page has only removal records. Readers skip such a page.
-    has_values: bool,
+    content: Content,
     /// An `Arc<Vec<u8>>` would cost each read one more cache miss.
     buffer: Arc<[u8]>,
+}
+
+/// The number of bytes that the cells take in the buffer, and whether one of them has a value. Two fields would cost
+/// each document 8 bytes more.
+#[derive(Clone, Copy, Debug, Default)]
+struct Content(u32);
+
+impl Content {
+    fn new(len: usize, has_values: bool) -> Self {
+        Self((len as u32) << 1 | u32::from(has_values))
+    }
+
+    #[inline]
+    fn len(self) -> usize {
+        (self.0 >> 1) as usize
+    }
+
+    #[inline]
+    fn has_values(self) -> bool {
+        self.0 & 1 == 1
+    }
 }
 
 /// The position of an existing cell, or the position at which to insert a new cell.
@@ -40,12 +58,12 @@ pub struct MalformedPage;
 
 impl Page {
     pub(super) fn new(id: u32) -> Self {
-        Self { id, len: 0, has_values: false, buffer: Arc::default() }
+        Self { id, content: Content::default(), buffer: Arc::default() }
     }
 
     fn copied_from(id: u32, bytes: &[u8]) -> Self {
         let has_values = Cells { rest: bytes }.any(|cell| cell.has_value());
-        Self { id, len: bytes.len() as u32, has_values, buffer: bytes.into() }
+        Self { id, content: Content::new(bytes.len(), has_values), buffer: bytes.into() }
     }
 
     /// Validates bytes that were read from disk, and builds a page from them.
@@ -65,16 +83,16 @@ impl Page {
 
     #[inline]
     pub fn bytes(&self) -> &[u8] {
-        &self.buffer[..self.len as usize]
+        &self.buffer[..self.content.len()]
     }
 
     pub fn is_empty(&self) -> bool {
-        self.len == 0
+        self.content.len() == 0
     }
 
-    /// False if the page has only removal records.
+    /// False if the page has only removal records. Readers skip such a page.
     pub fn has_values(&self) -> bool {
-        self.has_values
+        self.content.has_values()
     }
 
     /// The memory that this page has allocated: its cells, spare capacity, and two reference counts.
@@ -151,25 +169,31 @@ impl Page {
             cell[6..6 + key.len()].copy_from_slice(key);
             cell[6 + key.len()..].copy_from_slice(entries);
         }
+        // Look behind the cell first. A set that is emptied in order has only removal records before it.
+        let (before, behind) = self.bytes().split_at(start);
+        let any_value = |rest| Cells { rest }.any(|cell| cell.has_value());
         let is_value = CellRef { key, packed: entries }.has_value();
-        self.has_values = is_value || self.has_values && self.cells().any(|cell| cell.has_value());
+        let has_values = is_value || self.has_values() && (any_value(behind) || any_value(before));
+        self.content = Content::new(self.content.len(), has_values);
     }
 
     /// Changes the length of `start..end` to `len` bytes, and returns these bytes. Reserves little spare capacity,
     /// because there are at least as many pages as documents.
     fn make_room(&mut self, start: usize, end: usize, len: usize) -> &mut [u8] {
-        let old_len = self.len as usize;
+        let old_len = self.content.len();
         let new_len = old_len - (end - start) + len;
         // A buffer also shrinks, because a write during a snapshot copies all of it.
         if new_len > self.buffer.len() || new_len < self.buffer.len() / 2 {
-            let mut fitted = vec![0; new_len + new_len / 16];
+            // A larger page has only one cell, or is split at once.
+            let spare = if new_len > PAGE_BYTES_MAX { 0 } else { new_len / 16 };
+            let mut fitted = vec![0; new_len + spare];
             fitted[..start].copy_from_slice(&self.buffer[..start]);
             fitted[start + len..new_len].copy_from_slice(&self.buffer[end..old_len]);
             self.buffer = fitted.into();
         } else if new_len != old_len {
             Arc::make_mut(&mut self.buffer).copy_within(end..old_len, start + len);
         }
-        self.len = new_len as u32;
+        self.content = Content::new(new_len, self.has_values());
         &mut Arc::make_mut(&mut self.buffer)[start..start + len]
     }
 
@@ -201,24 +225,19 @@ impl Page {
 
 /// The same as `key < bound`, but faster for short keys, because it does not call `memcmp`.
 #[inline]
-pub(super) fn is_before(key: &[u8], bound: &[u8]) -> bool {
-    let Some(last) = key.len().min(bound.len()).checked_sub(8) else { return key.iter().lt(bound) };
-    let word = |bytes: &[u8], at: usize| bytes[at..].first_chunk().map_or(0, |word| u64::from_be_bytes(*word));
-    let mut at = 0;
-    loop {
-        let (a, b) = (word(key, at), word(bound, at));
+pub(super) fn is_before(mut key: &[u8], mut bound: &[u8]) -> bool {
+    while let (Some((a, key_rest)), Some((b, bound_rest))) = (key.split_first_chunk(), bound.split_first_chunk()) {
         if a != b {
-            return a < b;
+            return u64::from_be_bytes(*a) < u64::from_be_bytes(*b);
         }
-        if at == last {
-            return key.len() < bound.len();
-        }
-        // The last word may overlap the one before it.
-        at = last.min(at + 8);
+        (key, bound) = (key_rest, bound_rest);
     }
+    key.iter().lt(bound)
 }
 
-fn packed_len(cell: &CellRef<'_>) -> usize {
+/// The bytes that a cell takes in its page.
+#[inline]
+pub(crate) fn packed_len(cell: &CellRef<'_>) -> usize {
     CELL_HEADER + cell.key.len() + cell.packed.len()
 }
 

@@ -76,7 +76,7 @@ impl Host for Node {
 
     async fn durable(&self) -> Result<(), WriteError> {
         let seq = self.inner.replica.read().own_seq();
-        self.reach_disk(|| self.inner.is_durable(seq)).await
+        self.reach_disk(seq).await
     }
 
     fn changes(&self) -> u64 {

@@ -18,6 +18,7 @@ use rand::random;
 use zeroize::Zeroizing;
 
 use super::applications::Applications;
+use super::disk_budget::DiskBudget;
 use super::driver::{Effects, run_network};
 use super::handle::{Inner, Node, wall_ms};
 use super::memory::MemoryBudget;
@@ -28,7 +29,7 @@ use crate::cluster::keys::{JoinString, Keeper, Sources, Start};
 use crate::data::idempotency::KeyRetention;
 use crate::fleet::services::CheckSettings;
 use crate::recovery::archive::Archiver;
-use crate::recovery::checkpoints::{Schedule, Writer};
+use crate::recovery::checkpoints::{Schedule, Source, Writer};
 use crate::recovery::disaster;
 use crate::recovery::disaster::wait_restored;
 use crate::secret::Secret;
@@ -62,7 +63,8 @@ pub struct Builder {
     checks: CheckSettings,
     alerts: crate::AlertSettings,
     custom_resolvers: CustomResolvers,
-    restore: Option<Vec<Vec<u8>>>,
+    restore: Option<Source>,
+    disk_budget: Option<u64>,
     memory_budget: Option<u64>,
     limits: Limits,
 }
@@ -103,6 +105,7 @@ impl Node {
             alerts: crate::AlertSettings::default(),
             custom_resolvers: CustomResolvers::default(),
             restore: None,
+            disk_budget: None,
             memory_budget: None,
             limits: Limits::default(),
         }
@@ -141,6 +144,13 @@ impl Builder {
     /// data. With `None`, the budget is two thirds of the memory of the cgroup or the host.
     pub fn memory_budget(mut self, bytes: Option<u64>) -> Self {
         self.memory_budget = bytes;
+        self
+    }
+
+    /// Sets the size of the data directory, in bytes. Near it, the node deletes old history, and then old checkpoints.
+    /// At it, the node refuses writes. With `None`, only the free space of the disk counts.
+    pub fn disk_budget(mut self, bytes: Option<u64>) -> Self {
+        self.disk_budget = bytes;
         self
     }
 
@@ -299,17 +309,16 @@ impl Builder {
         self
     }
 
-    /// Creates a new cluster from a checkpoint, after all nodes of the old cluster were lost. `chain` holds the files:
-    /// a full checkpoint, and then its incremental ones. In the new cluster, the old members have left, all locks are
-    /// free, VMs are stopped, unfinished tasks are pending, and no capacity is reserved. If this host's clock is right,
-    /// fencing tokens are higher than all earlier ones.
+    /// Creates a new cluster from a checkpoint, after all nodes of the old cluster were lost. In the new cluster, the
+    /// old members have left, all locks are free, VMs are stopped, unfinished tasks are pending, and no capacity is
+    /// reserved. If this host's clock is right, fencing tokens are higher than all earlier ones.
     ///
     /// Give a join string of the lost cluster to [`Builder::join`]. The new cluster then keeps the certificate
     /// authority, so client strings stay valid. Other nodes need a new join string in any case.
     ///
-    /// The store must be empty. If the data directory was restored before, the node ignores `chain` and starts.
-    pub fn restore(mut self, chain: Vec<Vec<u8>>) -> Self {
-        self.restore = Some(chain);
+    /// The store must be empty. If the data directory was restored before, the node ignores `source` and starts.
+    pub fn restore(mut self, source: Source) -> Self {
+        self.restore = Some(source);
         self
     }
 
@@ -330,6 +339,12 @@ impl Builder {
         let mut sources = self.key_sources()?;
         let lost = sources.string.take_if(|_| self.restore.is_some());
         self.data_dir.as_deref().map_or(Ok(()), super::open::check_format)?;
+        let disk_budget = DiskBudget::new(self.data_dir.clone(), self.disk_budget)?;
+        // A damaged checkpoint must leave no data directory behind.
+        let checkpoint = match &self.restore {
+            Some(source) => Some(Box::pin(source.load()).await?.1),
+            None => None,
+        };
         let dir = self.data_dir.as_deref().map(|dir| DataDir::lock(dir, self.encryption_key.as_ref())).transpose()?;
         let dir = dir.map(Arc::new);
         dir.iter().try_for_each(|dir| crate::cluster::second_cluster::check_marker(dir.path()))?;
@@ -346,8 +361,7 @@ impl Builder {
             disaster::skip(&loaded, !self.network.seeds.is_empty())?;
         }
         let needs_marker = self.restore.is_some() && store.is_some();
-        let checkpoint =
-            self.restore.take().map(|chain| disaster::load(chain, &checkpoint_keys, &loaded)).transpose()?.flatten();
+        let checkpoint = checkpoint.map(|checkpoint| disaster::check_empty(checkpoint, &loaded)).transpose()?.flatten();
         let restores = checkpoint.is_some();
         start.choose(loaded.cluster, restores)?;
         let cluster = match (&lost, &checkpoint) {
@@ -396,7 +410,7 @@ impl Builder {
         if let Some(endpoint) = &self.embeddings {
             apps.known.set_endpoint(endpoint.clone());
         }
-        let inner = Arc::new(Inner::new(replica, effects, apps, memory));
+        let inner = Arc::new(Inner::new(replica, effects, apps, memory, disk_budget));
         let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
         let ages_dir = dir.as_ref().map(Arc::downgrade).unwrap_or_default();
         let started = engines.start(&inner, store, dir, keys);

@@ -18,7 +18,7 @@ use super::handle::{Inner, StorageTrouble};
 use super::supervisor::Ends;
 use super::watchdog::{self, Operation};
 use crate::recovery::archive::{HistoryThread, Request};
-use crate::store::{DataDir, Durability, Log, LogDir, Store, StoreError};
+use crate::store::{DataDir, FlushStep, Log, LogDir, Store, StoreError};
 
 /// A queue has at most one job, because the replica waits for its result.
 struct Job<T> {
@@ -133,9 +133,10 @@ impl DiskThreads {
         let node = inner.clone();
         supervisor.spawn_thread("store", Ends::WithNode, move || {
             for job in self.flushes {
+                let ticket = job.ticket;
                 job.run(&node, |flush| {
                     node.save_history(flush);
-                    store.iter_mut().try_for_each(|(store, log)| run_flush(&node, store, log, flush))
+                    store.iter_mut().try_for_each(|(store, log)| run_flush(&node, store, log, ticket, flush))
                 });
             }
             let _ = node.effects.history.requests.send(Request::Stop);
@@ -148,10 +149,17 @@ impl DiskThreads {
     }
 }
 
-fn run_flush(node: &Inner, store: &mut Store, log: &LogDir, flush: &Flush) -> Result<(), StoreError> {
-    let rows = flush.rows();
-    let bytes = rows.writes.iter().map(|row| row.key.len() + row.value.as_ref().map_or(0, Vec::len)).sum();
-    node.watchdog.watch(Operation::Flush, bytes, || store.apply(&rows, Durability::Durable))?;
+fn run_flush(node: &Inner, store: &mut Store, log: &LogDir, ticket: Ticket, flush: &Flush) -> Result<(), StoreError> {
+    let rows = flush.borrowed_rows();
+    let bytes = rows.iter().map(|row| row.bytes()).sum();
+    let mut on_step = |step| {
+        if step == FlushStep::Synced && flush.is_commit {
+            node.input(Input::RedoSynced { ticket });
+            node.wake_writers();
+            node.moved();
+        }
+    };
+    node.watchdog.watch(Operation::Flush, bytes, || store.flush(rows, &mut on_step))?;
     if let Err(error) = node.watchdog.watch(Operation::Flush, bytes, || log.delete_below(flush.keep_from)) {
         tracing::warn!(%error, "cannot delete old files of the write-ahead log; the next flush tries again");
     }
@@ -178,7 +186,7 @@ impl Inner {
                 replica.handle(Input::PersistFailed { ticket, reason: error.cause() }, now);
             }
         });
-        self.written.send_replace(());
+        self.wake_writers();
         self.moved();
     }
 

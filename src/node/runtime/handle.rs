@@ -16,6 +16,7 @@ use tokio::time::Interval;
 
 use super::applications::Applications;
 use super::bottleneck::Bottleneck;
+use super::disk_budget::DiskBudget;
 use super::driver::{Effects, FREE_BYTES_MIN};
 use super::memory::MemoryBudget;
 use super::pressure::Pressure;
@@ -52,6 +53,7 @@ pub(crate) struct Inner {
     pub supervisor: Supervisor,
     pub watchdog: Watchdog,
     pub memory: MemoryBudget,
+    pub disk_budget: DiskBudget,
     pub pressure: Pressure,
     pub bottleneck: Bottleneck,
     pub drafting: Drafting,
@@ -77,7 +79,13 @@ pub(crate) struct Inner {
 }
 
 impl Inner {
-    pub fn new(replica: Replica, effects: Effects, apps: Applications, memory: MemoryBudget) -> Self {
+    pub fn new(
+        replica: Replica,
+        effects: Effects,
+        apps: Applications,
+        memory: MemoryBudget,
+        disk_budget: DiskBudget,
+    ) -> Self {
         let id = replica.id();
         let (low, _) = id.incarnation.0.split_first_chunk().unwrap_or((&[0; 4], &[]));
         let supervisor = Supervisor::default();
@@ -87,6 +95,7 @@ impl Inner {
             name: replica.config().name.clone(),
             has_data: AtomicBool::new(replica.has_data()),
             memory,
+            disk_budget,
             pressure: Pressure::new(replica.config().limits.flush_bytes),
             bottleneck: Bottleneck::default(),
             replica: Shared::new(replica, supervisor.clone()),
@@ -171,7 +180,10 @@ impl Inner {
 
     /// The current problem with the store. While there is one, writes are refused before they change anything.
     pub fn storage_trouble(&self) -> Option<StorageTrouble> {
-        let cause = || format!("less than {} MiB are free on the data directory's disk", FREE_BYTES_MIN >> 20);
+        let cause = || match self.disk_budget.usage().filter(|(used, max)| used >= max) {
+            Some((_, max)) => format!("the data directory has reached the setting `disk_budget`, {} MiB", max >> 20),
+            None => format!("less than {} MiB are free on the data directory's disk", FREE_BYTES_MIN >> 20),
+        };
         let low =
             || self.disk_is_full.load(Ordering::Relaxed).then(|| StorageTrouble { is_full: true, cause: cause() });
         let hung = || self.watchdog.overdue(&[Operation::Commit, Operation::Flush, Operation::Probe]);
@@ -325,10 +337,12 @@ impl Node {
         self.inner.stopping.send_replace(true);
         let _ = self.inner.with_replica(|replica, now| replica.stop_counting(now));
         let limit = Duration::from_secs(5);
+        let shipped_by = tokio::time::Instant::now() + limit;
         let (is_saved, _) = tokio::join!(
             self.inner.flush_to_disk(limit),
             tokio::time::timeout(limit, self.inner.apps.saving_ages.finished())
         );
+        let _ = tokio::time::timeout_at(shipped_by, self.checkpoints().shipped()).await;
         self.inner.effects.stop().await;
         is_saved
     }

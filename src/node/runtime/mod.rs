@@ -4,17 +4,21 @@
 
 pub mod alerts;
 pub(crate) mod applications;
+mod bottleneck;
 pub(crate) mod builder;
 pub(crate) mod chaos;
 pub(crate) mod disk;
+pub(crate) mod disk_budget;
 pub(crate) mod driver;
 pub mod front_thread;
 pub(crate) mod handle;
 pub mod huge_pages;
 pub mod measurements;
+pub mod memory;
 pub mod metrics;
 pub(crate) mod open;
-mod process;
+pub(crate) mod pressure;
+pub mod process;
 pub mod scrape;
 pub mod settings;
 pub(crate) mod shared;
@@ -24,3 +28,4 @@ pub mod supervisor;
 pub(crate) mod sweep;
 pub(crate) mod trends;
 pub(crate) mod watchdog;
+mod writers;

@@ -214,10 +214,11 @@ fn damaged(error: LoadError) -> StoreError {
 
 /// Reads and checks all rows. The caller then passes the files of the log to the returned [`Replay`].
 pub(crate) fn read_store(store: &Store) -> Result<Replay, StoreError> {
-    let mut loader = Loader::default();
+    let mut loader = if store.is_encrypted() { Loader::unsorted() } else { Loader::default() };
     for tree in Tree::LOADED {
         let mut taken = Ok(());
-        let read = store.scan(tree, &mut |key, value| {
+        let scan = if tree == Tree::Cells { Store::scan_unsorted } else { Store::scan };
+        let read = scan(store, tree, &mut |key, value| {
             taken = loader.row(tree, key, value);
             if taken.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
         });

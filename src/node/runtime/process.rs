@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::Path;
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
@@ -22,8 +23,7 @@ static START_S: LazyLock<Option<f64>> = LazyLock::new(|| {
 
 /// The metrics that all client libraries of Prometheus have.
 pub(super) fn metrics() -> Vec<Metric> {
-    let (status, cpu) = (read("/proc/self/status"), clock_gettime(ClockId::ProcessCPUTime));
-    let cpu_s = cpu.tv_sec as f64 + cpu.tv_nsec as f64 / 1e9;
+    let (status, cpu_s) = (read("/proc/self/status"), cpu_time().as_secs_f64());
     let cpu = gauge("process_cpu_seconds", "User and system time of the processor", cpu_s);
     let start = START_S.map(|at| gauge("process_start_time_seconds", "The start, since the Unix epoch", at));
     let address_space = getrlimit(Resource::As).current.unwrap_or(u64::MAX);
@@ -37,6 +37,10 @@ pub(super) fn metrics() -> Vec<Metric> {
     ];
     let gauges = gauges.into_iter().filter_map(|(name, help, value)| Some(gauge(name, help, value? as f64)));
     gauges.chain(start).chain([Metric { kind: MetricKind::Counter, ..cpu }]).collect()
+}
+
+pub(super) fn cpu_time() -> Duration {
+    clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
 pub(super) fn open_files() -> Option<u64> {
@@ -57,12 +61,27 @@ pub(super) fn memory_bytes() -> Option<u64> {
     bytes(&read("/proc/self/status"), "RssAnon:")
 }
 
-/// The memory of the host, or a lower limit of a container or a systemd unit (cgroup v2).
+/// The memory of the host, or a lower limit of a container or a systemd unit.
 pub(super) fn memory_bytes_max() -> Option<u64> {
-    let groups = read("/proc/self/cgroup");
-    let own = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/")).unwrap_or_default());
-    let limit = |group: &Path| number(&read(Path::new("/sys/fs/cgroup").join(group).join("memory.max")), "");
-    own.ancestors().filter_map(limit).chain(bytes(&read("/proc/meminfo"), "MemTotal:")).min()
+    let limit = cgroup_limit(Path::new("/sys/fs/cgroup"), &read("/proc/self/cgroup"));
+    limit.into_iter().chain(bytes(&read("/proc/meminfo"), "MemTotal:")).min()
+}
+
+/// The lowest memory limit of a cgroup and its parents.
+///
+/// `groups` is the text of `/proc/PID/cgroup`. Version 2 of cgroups has no controller in its line.
+pub fn cgroup_limit(root: &Path, groups: &str) -> Option<u64> {
+    let lowest = |line: &str| {
+        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
+        let (tree, file) = match controllers {
+            "" => (root.to_owned(), "memory.max"),
+            "memory" => (root.join("memory"), "memory.limit_in_bytes"),
+            _ => return None,
+        };
+        let limit = |group: &Path| fs::read_to_string(tree.join(group).join(file)).ok()?.trim().parse::<u64>().ok();
+        Path::new(group).ancestors().filter_map(limit).min()
+    };
+    groups.lines().filter_map(lowest).min()
 }
 
 fn read(path: impl AsRef<Path>) -> String {
@@ -75,4 +94,22 @@ fn number(text: &str, key: &str) -> Option<u64> {
 
 fn bytes(text: &str, key: &str) -> Option<u64> {
     number(text, key).map(|kib| kib << 10)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_of_a_cgroup_and_its_parents_counts() {
+        let root = tempfile::tempdir().unwrap();
+        for (file, limit) in [("a/b/memory.max", "max"), ("a/memory.max", "70"), ("memory/memory.limit_in_bytes", "90")]
+        {
+            fs::create_dir_all(root.path().join(file).parent().unwrap()).unwrap();
+            fs::write(root.path().join(file), format!("{limit}\n")).unwrap();
+        }
+        let limits =
+            ["0::/a/b\n", "4:memory:/docker/1\n1:cpu:/a\n", "0::/c\n"].map(|text| cgroup_limit(root.path(), text));
+        assert_eq!(limits, [Some(70), Some(90), None]);
+    }
 }

@@ -57,7 +57,9 @@ impl Holder {
             Input::LinkUp { .. } => ("link up", 0),
             Input::LinkDown { .. } => ("link down", 0),
             Input::Message { bytes, .. } => ("message of a peer", bytes.len()),
+            Input::Backlog { .. } => ("backlog", 0),
             Input::Persisted { .. } => ("persisted", 0),
+            Input::RedoSynced { .. } => ("redo file synced", 0),
             Input::PersistFailed { .. } => ("persist failed", 0),
             Input::Forged { .. } => ("forged", 0),
             Input::Tick => ("tick", 0),
@@ -126,6 +128,11 @@ impl Shared {
     /// The time that readers and writers held the lock.
     pub fn held(&self) -> [(&'static str, Timing); 2] {
         [("read", *self.held.reading.lock()), ("write", *self.held.writing.lock())]
+    }
+
+    /// The total time that writers held the lock.
+    pub fn written_for(&self) -> Duration {
+        Duration::from_micros(self.held.writing.lock().sum_us())
     }
 
     /// The longest time that the lock was held since the start.

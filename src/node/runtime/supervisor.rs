@@ -141,7 +141,7 @@ pub(crate) fn close_when_broken(inner: &Arc<Inner>) {
         let _ = stopping.wait_for(|_| failure.get().is_some()).await;
         let Some(inner) = inner.upgrade() else { return };
         inner.moved();
-        inner.written.send_replace(());
+        inner.wake_writers();
         inner.ring.wake_all();
         inner.effects.stop().await;
     });

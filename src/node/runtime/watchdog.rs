@@ -35,11 +35,14 @@ pub(crate) enum Operation {
 #[derive(Debug, Default)]
 pub(crate) struct Watchdog {
     running: Mutex<[Option<Running>; 4]>,
+    /// The total time of the finished operations of each kind.
+    worked: Mutex<[Duration; 4]>,
     space: Mutex<Option<(u64, u64)>>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Running {
+    since: Instant,
     waited_s: u64,
     limit_s: u64,
 }
@@ -48,10 +51,18 @@ impl Watchdog {
     /// Runs `work`, which writes about `bytes`.
     pub fn watch<R>(&self, operation: Operation, bytes: usize, work: impl FnOnce() -> R) -> R {
         let limit_s = PATIENCE_S + bytes as u64 / BYTES_PER_S_MIN;
-        self.running.lock()[operation as usize] = Some(Running { waited_s: 0, limit_s });
+        let since = Instant::now();
+        self.running.lock()[operation as usize] = Some(Running { since, waited_s: 0, limit_s });
         let result = work();
         self.running.lock()[operation as usize] = None;
+        self.worked.lock()[operation as usize] += since.elapsed();
         result
+    }
+
+    /// The total time that the operations of one kind have taken so far.
+    pub fn worked(&self, operation: Operation) -> Duration {
+        let finished = self.worked.lock()[operation as usize];
+        finished + self.running.lock()[operation as usize].map_or(Duration::ZERO, |running| running.since.elapsed())
     }
 
     /// Describes the first of these operations that has exceeded its time limit.
@@ -84,6 +95,7 @@ pub(crate) async fn count_ticks(node: Node) {
     due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while node.tick(&mut due).await {
         node.inner.watchdog.tick();
+        node.inner.bottleneck.sample(&node.inner);
     }
 }
 
@@ -107,7 +119,8 @@ pub(crate) fn probe(node: &Inner, dir: &Path) {
 fn check_space(node: &Inner, dir: &Path) {
     let Ok((free, size)) = durable::space(dir) else { return };
     *node.watchdog.space.lock() = Some((free, size));
-    let full = free < FREE_BYTES_MIN;
+    node.disk_budget.measure_if_due(free);
+    let full = free < FREE_BYTES_MIN || node.disk_budget.usage().is_some_and(|(used, max)| used >= max);
     if node.disk_is_full.swap(full, Ordering::Relaxed) != full {
         tracing::warn!(full, "the free disk space crossed the limit; this node refuses writes while `full` is true");
     }

@@ -5,6 +5,8 @@
 //! backend into `Damaged`. It keeps a reserve of free space. It reopens the backend after a write has failed, for
 //! example on a full disk.
 
+pub(super) mod flush;
+
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::fs::File;
@@ -14,7 +16,7 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use std::{fmt, io};
 
-use folkmoot_core::engine::disk::persist::{Tree, WriteBatch};
+use folkmoot_core::engine::disk::persist::{RowRef, StoreWrite, Tree, WriteBatch};
 
 use super::contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};
 use super::durable::{self, OpenPath};
@@ -75,6 +77,8 @@ pub struct Store {
     /// The number of the last batch.
     number: u64,
     watermark: Option<Watermark>,
+    /// The last batch of the redo file, while the backend lacks it. The watermark has this number already.
+    redo_end: Option<u64>,
     /// The backend's file with the records. It stays open, so that no new file can get its inode.
     records_file: Option<(File, OpenPath)>,
     /// True if a write failed inside the backend. The backend must be reopened before the next write. Until it is
@@ -102,7 +106,19 @@ impl Store {
         let backend = Some(backend);
         let (damaged, cipher) = (OnceLock::new(), cipher.cloned());
         let (watermark, records_file) = (None, None);
-        Ok(Self { backend, opener, cipher, dir, tallies, number, watermark, records_file, stopped: false, damaged })
+        Ok(Self {
+            backend,
+            opener,
+            cipher,
+            dir,
+            tallies,
+            number,
+            watermark,
+            redo_end: None,
+            records_file,
+            stopped: false,
+            damaged,
+        })
     }
 
     /// Refuses a store that has lost its last durable batch. `watermark` contains the number of that batch. The check
@@ -129,7 +145,7 @@ impl Store {
     fn check_age(&self) -> Result<(), StoreError> {
         let Some(watermark) = &self.watermark else { return Ok(()) };
         match watermark.read() {
-            Ok(Some(durable)) if durable <= self.number => Ok(()),
+            Ok(Some(durable)) if durable <= self.redo_end.unwrap_or(self.number) => Ok(()),
             Ok(Some(durable)) => {
                 let number = self.number;
                 Err(self.condemn(format!("it ends at batch {number}, but batch {durable} was durable")))
@@ -142,24 +158,41 @@ impl Store {
     /// Writes all of a batch or nothing. A `Durable` batch, and every batch before it, survives a power cut. If a batch
     /// writes a key twice, the last write counts.
     pub fn apply(&mut self, batch: &WriteBatch, durability: Durability) -> Result<(), StoreError> {
-        self.alive()?;
+        self.write(self.flatten(batch.writes.iter().map(RowRef::Write))?, durability)
+    }
+
+    /// Turns rows into the records of the backend.
+    fn flatten<'a>(&self, rows: impl IntoIterator<Item = RowRef<'a>>) -> Result<FlatWrites, StoreError> {
         let mut writes = FlatWrites::new();
-        let mut batch_bytes = 0;
-        for write in &batch.writes {
-            if write.key.len() > KEY_BYTES_MAX {
-                return Err(StoreError::KeyTooLong { len: write.key.len() });
+        for row in rows {
+            let (tree, key, value) = (row.tree(), row.key(), row.value());
+            if key.len() > KEY_BYTES_MAX {
+                return Err(StoreError::KeyTooLong { len: key.len() });
             }
-            let encrypted = self.cipher.as_ref().map(|cipher| rows::encrypt(cipher, write));
-            let write = encrypted.as_ref().unwrap_or(write);
-            let sealed = write.value.as_ref().map(|value| seal(write.tree, &write.key, value));
-            batch_bytes += (write.key.len() + sealed.as_ref().map_or(0, Vec::len)) as u64;
-            writes.insert(flat_key(write.tree, &write.key), sealed);
+            let mut insert = |key: &[u8], value: Option<&[u8]>| {
+                writes.insert(flat_key(tree, key), value.map(|value| seal(tree, key, value)));
+            };
+            match &self.cipher {
+                Some(cipher) => {
+                    let hidden = rows::encrypt(cipher, &StoreWrite { tree, key, value: value.map(<[u8]>::to_vec) });
+                    insert(&hidden.key, hidden.value.as_deref());
+                }
+                None => insert(&key, value),
+            }
         }
+        Ok(writes)
+    }
+
+    /// Checks that the store can take this many bytes. Reopens the backend if it has failed.
+    fn prepare(&mut self, bytes: usize) -> Result<(), StoreError> {
+        self.alive()?;
         self.check_paths().map_err(|cause| StoreError::from_io(cause, Changed::Nothing))?;
-        self.check_space(batch_bytes)?;
-        if self.stopped || self.backend.is_none() {
-            self.reopen()?;
-        }
+        self.check_space(bytes as u64)?;
+        if self.stopped || self.backend.is_none() { self.reopen() } else { Ok(()) }
+    }
+
+    fn write(&mut self, mut writes: FlatWrites, durability: Durability) -> Result<(), StoreError> {
+        self.prepare(writes.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, Vec::len)).sum())?;
         let tallies = self.tally(&writes)?;
         for (tree, tally) in &tallies {
             writes.insert(tally_key(*tree), tally.map(|tally| tally.to_bytes(*tree)));
@@ -173,7 +206,9 @@ impl Store {
         self.tallies.extend(tallies);
         self.number = number;
         if let (Durability::Durable, Some(watermark)) = (durability, &self.watermark) {
-            watermark.raise(number).map_err(|cause| StoreError::from_io(cause, Changed::Unknown))?;
+            watermark
+                .raise(self.redo_end.unwrap_or(number))
+                .map_err(|cause| StoreError::from_io(cause, Changed::Unknown))?;
         }
         Ok(())
     }
@@ -182,20 +217,37 @@ impl Store {
     /// record; the records before it were good. At the end of the tree, it also returns `Damaged` if records are
     /// missing. An encrypted store reads and checks the whole tree before it visits the first record.
     pub fn scan(&self, tree: Tree, visit: Visit<'_>) -> Result<(), StoreError> {
+        if !self.is_encrypted() {
+            return self.scan_stored(tree, visit);
+        }
+        let mut records = Vec::new();
+        self.scan_unsorted(tree, &mut |key, value| {
+            records.push((key.to_vec(), value.to_vec()));
+            ControlFlow::Continue(())
+        })?;
+        records.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
+        let _ = records.into_iter().try_for_each(|(key, value)| visit(&key, &value));
+        Ok(())
+    }
+
+    /// Like [`Store::scan`], but never copies the tree. The records of an encrypted store come in no useful order.
+    pub fn scan_unsorted(&self, tree: Tree, visit: Visit<'_>) -> Result<(), StoreError> {
         let Some(cipher) = &self.cipher else { return self.scan_stored(tree, visit) };
-        let (mut records, mut is_authentic) = (Vec::new(), true);
+        let mut is_authentic = true;
         self.scan_stored(tree, &mut |key, value| {
             let record = rows::decrypt(cipher, tree, key, value);
-            is_authentic &= record.is_some();
-            records.extend(record);
-            ControlFlow::Continue(())
+            is_authentic = record.is_some();
+            record.map_or(ControlFlow::Break(()), |(key, value)| visit(&key, &value))
         })?;
         if !is_authentic {
             return Err(StoreError::Damaged { what: format!("a record of {} cannot be decrypted", tree.name()) });
         }
-        records.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
-        let _ = records.into_iter().try_for_each(|(key, value)| visit(&key, &value));
         Ok(())
+    }
+
+    /// True if the records are encrypted.
+    pub fn is_encrypted(&self) -> bool {
+        self.cipher.is_some()
     }
 
     /// Like [`Store::scan`], but does not decrypt the records.

@@ -9,6 +9,7 @@
 //! checked     the code that all backends share: trees, checksums, tallies, panics, the space reserve
 //! sled, redb  the backends: one flat ordered map each
 //! log         the write-ahead log, which takes each commit before the store does
+//! redo        the file that makes a large flush atomic
 //! history     the files of the archive
 //! open        the directory's layout and format
 //! datadir     the lock and the key
@@ -33,6 +34,7 @@ mod open;
 mod quarantine;
 mod record;
 mod redb;
+mod redo;
 mod sled;
 mod tally;
 mod watermark;
@@ -47,10 +49,12 @@ mod damage_tests;
 mod full_disk_tests;
 
 pub use checked::Store;
+pub use checked::flush::FlushStep;
 pub use contract::{Changed, Durability, KEY_BYTES_MAX, StoreError, Visit};
 pub use datadir::{DataDir, DataDirError, READ_ONLY_ADVICE};
-pub use encryption::{CheckpointKeys, Cipher, EnvelopeError, KeyError};
+pub use encryption::{CheckpointKeys, Cipher, Decryptor, Encryptor, EnvelopeError, KeyError};
 pub use history::HistoryDir;
+pub(crate) use history::Limiter;
 pub use log::{Log, LogDir};
 pub use open::{OpenError, StoreFormat, StoreKind, disk_id, format_of, open, read_format};
 pub use quarantine::{Salvaged, mark, open_copy, quarantine, quarantined, salvage, set_history_aside};

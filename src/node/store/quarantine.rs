@@ -15,6 +15,7 @@ use super::contract::{Changed, StoreError};
 use super::durable;
 use super::encryption::{Cipher, rows};
 use super::open::{OpenError, StoreKind, open_files, store_dir};
+use super::redo::RedoReader;
 
 const DAMAGED: &str = "store.damaged";
 
@@ -49,6 +50,7 @@ pub fn mark(data_dir: &Path, name: &str) -> io::Result<()> {
 /// Opens a temporary copy of the store in `dir`, and ignores its watermark. Drop the store before the directory.
 pub fn open_copy(dir: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result<(Store, TempDir), OpenError> {
     let copy = copy_aside(dir).map_err(|cause| OpenError::from(StoreError::from_io(cause, Changed::Nothing)))?;
+    finish_flush(copy.path(), kind, cipher)?;
     Ok((open_files(copy.path(), kind, cipher)?, copy))
 }
 
@@ -85,6 +87,7 @@ pub fn salvage(
 ) -> Result<Salvaged, OpenError> {
     let copy =
         copy_aside(quarantined).map_err(|cause| OpenError::from(StoreError::from_io(cause, Changed::Nothing)))?;
+    finish_flush(copy.path(), kind, cipher)?;
     let mut salvaged = Salvaged { whole: true, ..Salvaged::default() };
     // The highest key that the first pass has read. The second pass reads in descending order, and stops at this key.
     let mut highest: Option<Vec<u8>> = None;
@@ -116,6 +119,18 @@ pub fn salvage(
         salvaged.whole = false;
     }
     Ok(salvaged)
+}
+
+/// Finishes an interrupted flush in a copy. If damage prevents this, the older records may still be useful.
+fn finish_flush(copy: &Path, kind: StoreKind, cipher: Option<&Cipher>) -> Result<(), OpenError> {
+    if matches!(RedoReader::open(copy), Ok(None)) {
+        return Ok(());
+    }
+    match open_files(copy, kind, cipher)?.finish_flush(copy) {
+        Err(StoreError::Damaged { what }) => tracing::warn!(reason = what, "the last flush of the store is lost"),
+        finished => finished?,
+    }
+    Ok(())
 }
 
 /// Copies the store, because opening it would write to it.

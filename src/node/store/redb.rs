@@ -14,7 +14,8 @@ use super::record::checksum_of;
 
 pub(super) const FILE: &str = "records.redb";
 const RECORDS: TableDefinition<&[u8], &[u8]> = TableDefinition::new("records");
-const CACHE_BYTES: usize = 32 << 20;
+/// The cache is small, because the store is only read at the start.
+const CACHE_BYTES: usize = 8 << 20;
 /// When a buffered commit replaces pages, the old pages stay in memory and in the file until the next durable commit.
 /// So after this many bytes, a commit is made durable.
 const BUFFERED_BYTES_MAX: usize = 8 << 20;

@@ -37,7 +37,9 @@ const HEAD_LEN: usize = 4;
 /// heads.
 const PART_BIT: u8 = 0x80;
 /// The cache is small, because the store is only read at the start.
-const CACHE_BYTES: u64 = 32 << 20;
+const CACHE_BYTES: u64 = 4 << 20;
+/// See [`Sled::count_use`]. The cache then exceeds its size by at most 16,384 times this size.
+const USE_BYTES: usize = 512;
 /// The threads of a database that was just closed can keep its file locked for a while.
 const UNLOCK_WAIT: Duration = Duration::from_secs(5);
 
@@ -75,9 +77,16 @@ impl Sled {
         for index in 1..=u32::from_le_bytes(*count) {
             // If a part is missing, return the incomplete value. Its checksum then shows the damage.
             let Some(part) = self.db.get(part_key(key, index)).map_err(sled_error)? else { break };
+            self.count_use(&part_key(key, index), part.len())?;
             value.extend_from_slice(&part);
         }
         Ok(value)
+    }
+
+    /// sled evicts from each of the 256 shards of its cache only after 64 uses of that shard. So it would keep 16,384
+    /// pages of any size, which can be a copy of the whole state. These reads make a page count by its size.
+    fn count_use(&self, key: &[u8], bytes: usize) -> Result<(), StoreError> {
+        (0..bytes / USE_BYTES).try_for_each(|_| self.db.contains_key(key).map(drop)).map_err(sled_error)
     }
 
     /// The number of parts that follow the head of the value under `key`.
@@ -128,6 +137,11 @@ impl Backend for Sled {
             self.split(&mut batch, key, value.as_deref())?;
         }
         self.db.apply_batch(batch).map_err(sled_error)?;
+        for (key, value) in writes {
+            let mut parts = value.iter().flat_map(|value| value.chunks(PART_BYTES));
+            self.count_use(key, parts.next().map_or(0, <[u8]>::len))?;
+            parts.zip(1..).try_for_each(|(part, index)| self.count_use(&part_key(key, index), part.len()))?;
+        }
         if durability == Durability::Durable {
             self.db.flush().map_err(sled_error)?;
             self.file.sync_all().map_err(|cause| StoreError::from_io(cause, Changed::Unknown))?;
@@ -149,8 +163,11 @@ impl Backend for Sled {
     }
 
     fn scan(&self, from: &[u8], to: &[u8], order: Order, visit: Visit<'_>) -> Result<(), StoreError> {
+        let mut uncounted = 0;
         for record in ordered(self.db.range(from..to), order) {
             let (key, head): (IVec, IVec) = record.map_err(sled_error)?;
+            uncounted = uncounted % USE_BYTES + key.len() + head.len();
+            self.count_use(&key, uncounted)?;
             if visit(&key, &self.join(&key, &head)?).is_break() {
                 break;
             }

@@ -24,7 +24,7 @@ use super::caller::Caller;
 use super::idempotency::{self, KeyUse};
 use super::openapi::{self, OBJECT, SCHEMA_TEXT, Shape};
 use super::permission::{Permission, Subject};
-use super::permits::{RequestLimits, RequestPermit, Share, is_small_write};
+use super::permits::{RequestLimits, RequestPermit, Share, is_small_write, writes_documents};
 use super::problem::{ANY, Kind, OF_BODIES, OF_DURABLE_WRITES, OF_WRITES, Problem};
 use super::query::{Parameter, Params, Takes, decoded};
 use super::serve::Api;
@@ -497,7 +497,9 @@ impl Operation {
             _ if health::is_check(self.path) => {}
             Some(Durability::Replicas(2..)) => turn.enter(&api.pools.others).await?,
             _ if self.method == Method::GET => turn.enter(&api.pools.reads).await?,
-            _ => turn.enter_part(&api.pools.work, is_small.then_some(&api.pools.small_writes)).await?,
+            _ if is_small => turn.enter_part(&api.pools.work, Some(&api.pools.small_writes)).await?,
+            _ if writes_documents(self.path) => turn.enter_part(&api.pools.work, Some(&api.pools.large_writes)).await?,
+            _ => turn.enter(&api.pools.work).await?,
         }
         // A client can delay its body or wait for a clock, to act after its token was revoked.
         caller.check_current(&api.node)?;

@@ -109,6 +109,7 @@ kinds! {
     Storage 500 "storage" "The store failed",
     Busy 503 "busy" "The node is at one of its limits",
     NoQuorum 503 "no-quorum" "This node does not reach a majority of the voters",
+    NoEmbeddings 502 "no-embeddings" "The embeddings endpoint of this node failed",
     NoHistory 503 "no-history" "This node cannot read the history",
     TooNew 503 "too-new" "A newer version of this program wrote this data",
     Behind 503 "behind" "This node has not caught up with the session",

@@ -16,7 +16,8 @@ use crate::http::problem::{Kind, Problem};
 /// The maximum number of documents that wait for a quorum at the same time.
 const AT_ONCE: usize = 128;
 /// These problems affect the whole node, so they make the whole import fail.
-const OF_THE_NODE: [Kind; 5] = [Kind::Internal, Kind::Storage, Kind::StorageFull, Kind::Fenced, Kind::ShuttingDown];
+const OF_THE_NODE: [Kind; 6] =
+    [Kind::Internal, Kind::Storage, Kind::StorageFull, Kind::MemoryFull, Kind::Fenced, Kind::ShuttingDown];
 /// A problem has this JSON member if a part of the document was written.
 pub(crate) const PARTIAL: &str = "partial";
 

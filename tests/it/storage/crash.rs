@@ -29,16 +29,16 @@ fn obstacle() -> Option<&'static str> {
     missing.then_some("mkfs.ext4, mount or umount is missing")
 }
 
-fn run(program: &str, args: &[&str]) {
+pub fn run(program: &str, args: &[&str]) {
     let said = Command::new(program).args(args).output().unwrap();
     assert!(said.status.success(), "{program} {args:?}: {}", String::from_utf8_lossy(&said.stderr));
 }
 
 /// A mounted file system. It is always unmounted at the end.
-struct Mounted(PathBuf);
+pub struct Mounted(pub PathBuf);
 
 impl Mounted {
-    fn new(dir: &Path, args: &[&str], source: &str) -> Self {
+    pub fn new(dir: &Path, args: &[&str], source: &str) -> Self {
         std::fs::create_dir_all(dir).unwrap();
         run("mount", &[args, &[source, dir.to_str().unwrap()]].concat());
         Self(dir.to_owned())
@@ -189,7 +189,7 @@ async fn write_when_possible(http: &Http, id: &str, held: &mut Vec<String>) {
 }
 
 /// Writes until the disk is full.
-fn fill(ballast: &Path) {
+pub fn fill(ballast: &Path) {
     use std::io::Write;
     let mut file = std::fs::File::options().create(true).append(true).open(ballast).unwrap();
     while file.write_all(&[7; 4096]).is_ok() {}

@@ -5,4 +5,5 @@ pub mod damage;
 pub mod durability;
 pub mod encryption;
 pub mod log;
+pub mod redo;
 pub mod restored;

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use folkmoot_node::runtime::process::cgroup_limit;
 use folkmoot_terminal::listeners::{Listener, listeners};
 use serde::Serialize;
 
@@ -133,21 +134,6 @@ fn listening(process: &Path, open: &[PathBuf]) -> Vec<u16> {
     listeners(process).into_iter().filter(is_own).map(|listener| listener.port).collect()
 }
 
-/// `groups` is the text of `/proc/PID/cgroup`. Version 2 of cgroups has no controller in its line.
-fn cgroup_limit(root: &Path, groups: &str) -> Option<u64> {
-    let lowest = |line: &str| {
-        let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
-        let (tree, file) = match controllers {
-            "" => (root.to_owned(), "memory.max"),
-            "memory" => (root.join("memory"), "memory.limit_in_bytes"),
-            _ => return None,
-        };
-        let limit = |group: &Path| fs::read_to_string(tree.join(group).join(file)).ok()?.trim().parse::<u64>().ok();
-        Path::new(group).ancestors().filter_map(limit).min()
-    };
-    groups.lines().filter_map(lowest).min()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -161,18 +147,5 @@ mod tests {
         assert_eq!(Presence::read(dir.path(), Some(true)), Presence::Runs { pid: None });
         let _open = File::open(dir.path().join("lock")).unwrap();
         assert_eq!(Presence::read(dir.path(), None), Presence::Runs { pid: Some(std::process::id()) });
-    }
-
-    #[test]
-    fn the_lowest_limit_of_a_cgroup_and_its_parents_counts() {
-        let root = tempfile::tempdir().unwrap();
-        for (file, limit) in [("a/b/memory.max", "max"), ("a/memory.max", "70"), ("memory/memory.limit_in_bytes", "90")]
-        {
-            fs::create_dir_all(root.path().join(file).parent().unwrap()).unwrap();
-            fs::write(root.path().join(file), format!("{limit}\n")).unwrap();
-        }
-        let limits =
-            ["0::/a/b\n", "4:memory:/docker/1\n1:cpu:/a\n", "0::/c\n"].map(|text| cgroup_limit(root.path(), text));
-        assert_eq!(limits, [Some(70), Some(90), None]);
     }
 }

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use folkmoot_core::clock::Clock;
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::draft::Drafts;
-use folkmoot_core::document::{Address, Document, Edit, Field, PlanError, Write};
+use folkmoot_core::document::{Address, Document, Edit, Field, PlanError, Write, collections};
 use folkmoot_core::engine::consensus::LeaseState;
 use folkmoot_core::engine::write::{Planned, Written};
 use folkmoot_core::engine::{Awaited, Now, Replica};
@@ -25,6 +25,10 @@ const QUICK_BYTES_MAX: usize = 64 << 10;
 const LOCKED_BYTES_MAX: usize = 256 << 10;
 /// The maximum number of attempts to plan a large write if its documents change in the meantime.
 const DRAFTS_MAX: usize = 8;
+/// The approximate size of a write in the log, without its values.
+const LOGGED_BYTES: usize = 64;
+/// A heartbeat or a renewal has at most this size.
+const URGENT_BYTES_MAX: usize = 2 << 10;
 
 /// The result of applying a transaction. It names the ops that must become durable.
 #[derive(Debug)]
@@ -50,6 +54,7 @@ impl Node {
             self.inner.warm(write.address.as_str());
         }
         let bytes = writes.iter().map(|write| write.body.bytes()).sum();
+        self.admit(writes, bytes).await?;
         match self.try_apply(writes, bytes, QUICK_BYTES_MAX, &Drafts::quick(), durability) {
             Err(WriteError::Plan { error: PlanError::Undrafted, .. }) => {}
             done => return done,
@@ -124,6 +129,7 @@ impl Node {
         edits: &[Edit],
     ) -> Result<Option<Document>, WriteError> {
         let writes = [DocumentWrite::edit(address.clone(), edits.to_vec())];
+        self.admit(&writes, writes[0].body.bytes()).await?;
         let (stored, has_texts) = self.stored(&writes);
         let _turn = self.inner.drafting.turn(writes[0].body.bytes(), stored, has_texts).await?;
         self.check_writable()?;
@@ -190,8 +196,21 @@ impl Node {
         Ok(Applied::of(replica, written.map_err(|error| WriteError::of(&plain, error))?))
     }
 
+    /// Waits while the store is behind. `bytes` is the size of the bodies. Heartbeats, renewals and other small writes
+    /// to built-in collections never wait.
+    async fn admit(&self, writes: &[DocumentWrite], bytes: usize) -> Result<(), WriteError> {
+        self.inner.bottleneck.note_writer();
+        let bytes = bytes + writes.len() * LOGGED_BYTES;
+        let is_builtin = |write: &DocumentWrite| collections::find(write.address.collection()).is_some();
+        if bytes <= URGENT_BYTES_MAX && writes.iter().all(is_builtin) {
+            return Ok(());
+        }
+        self.inner.pressure.admit(bytes).await
+    }
+
     pub(crate) fn check_writable(&self) -> Result<(), WriteError> {
         self.refuse_if_stopping()?;
+        self.inner.memory.measure();
         self.inner.storage_trouble().map_or(Ok(()), |trouble| Err(WriteError::Storage(trouble)))
     }
 

@@ -8,6 +8,7 @@ use folkmoot_core::engine::{Awaited, Replica};
 
 use super::WriteError;
 use crate::Node;
+use crate::runtime::handle::StorageTrouble;
 
 /// The maximum time to wait for the disks of other nodes.
 const REPLICAS_WAIT: Duration = Duration::from_secs(10);
@@ -31,26 +32,30 @@ impl Node {
         if durability != Durability::Memory && !here() {
             self.inner.with_replica(Replica::commit_now)?;
         }
-        self.reach(durability, here, |_| clock.clone()).await
+        self.reach(durability, self.stored_by(self.inner.wait_durable(here, DISK_WAIT)), |_| clock.clone()).await
     }
 
-    /// Waits until `here` says that the local disk has the write.
-    pub(crate) async fn reach_disk(&self, here: impl Fn() -> bool) -> Result<(), WriteError> {
-        let stored = self.inner.wait_durable(here, DISK_WAIT).await;
+    /// Waits until the local disk has this replica's ops up to `seq`.
+    pub(crate) async fn reach_disk(&self, seq: u64) -> Result<(), WriteError> {
+        self.stored_by(self.inner.wait_for_commit(seq, DISK_WAIT)).await
+    }
+
+    async fn stored_by(&self, wait: impl Future<Output = Result<(), StorageTrouble>>) -> Result<(), WriteError> {
+        let stored = wait.await;
         self.inner.supervisor.check()?;
         stored.map_err(WriteError::NotDurable)
     }
 
-    /// Waits for `durability`. `here` checks the local disk. `ops` returns a clock that covers the write.
+    /// Waits for `durability`. `here` waits for the local disk. `ops` returns a clock that covers the write.
     pub(super) async fn reach(
         &self,
         durability: Durability,
-        here: impl Fn() -> bool,
+        here: impl Future<Output = Result<(), WriteError>>,
         ops: impl FnOnce(&Replica) -> Clock,
     ) -> Result<(), WriteError> {
         let wanted = match durability {
             Durability::Memory | Durability::Quorum => return Ok(()),
-            Durability::Local => return self.reach_disk(here).await,
+            Durability::Local => return here.await,
             Durability::Replicas(wanted) => wanted,
         };
         let clock = ops(&self.inner.replica.read());

@@ -103,7 +103,7 @@ impl Node {
                     ops.join(&replica.own_ops(seq));
                     ops
                 };
-                self.reach(durability, || self.inner.is_durable(seq), with_own).await?;
+                self.reach(durability, self.reach_disk(seq), with_own).await?;
                 Some(seq)
             }
             Applied::Unchanged(clock) => {

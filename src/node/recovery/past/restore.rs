@@ -247,7 +247,11 @@ impl Step {
         if let ImportError::Write(cause) = cause
             && matches!(
                 cause,
-                WriteError::Storage(_) | WriteError::Fenced(_) | WriteError::ShuttingDown | WriteError::Broken(_)
+                WriteError::Storage(_)
+                    | WriteError::MemoryFull
+                    | WriteError::Fenced(_)
+                    | WriteError::ShuttingDown
+                    | WriteError::Broken(_)
             )
         {
             return Err(match error {

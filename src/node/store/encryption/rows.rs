@@ -5,7 +5,7 @@
 //! value   a message with: length of the real key u16 | real key | real value
 //! ```
 //!
-//! The stored keys have no useful order. So a scan reads the whole tree, and sorts it in memory.
+//! The stored keys have no useful order. So a start sorts the rows in memory.
 
 use folkmoot_core::engine::disk::persist::{StoreWrite, Tree};
 
@@ -17,7 +17,7 @@ const KEY_BYTES: usize = 24;
 /// The key of `write` must not be longer than [`KEY_BYTES_MAX`](crate::store::KEY_BYTES_MAX).
 pub(in crate::store) fn encrypt(cipher: &Cipher, write: &StoreWrite) -> StoreWrite {
     let StoreWrite { tree, key, value } = write;
-    let hidden = cipher.hide(&[&[*tree as u8], &key[..]].concat())[..KEY_BYTES].to_vec();
+    let hidden = hide(cipher, *tree, key)[..KEY_BYTES].to_vec();
     let content = value.as_ref().map(|value| [&(key.len() as u16).to_le_bytes(), &key[..], value].concat());
     let value = content.map(|content| cipher.encrypt(Place::Row(*tree, &hidden), &content));
     StoreWrite { tree: *tree, key: hidden, value }
@@ -29,4 +29,14 @@ pub(in crate::store) fn decrypt(cipher: &Cipher, tree: Tree, key: &[u8], value: 
     let (len, rest) = content.split_first_chunk()?;
     let (key, value) = rest.split_at_checked(u16::from_le_bytes(*len).into())?;
     Some((key.to_vec(), value.to_vec()))
+}
+
+/// A number that sorts like the beginning of the stored key.
+pub(in crate::store) fn rank(cipher: &Cipher, tree: Tree, key: &[u8]) -> u32 {
+    let [a, b, c, ..] = hide(cipher, tree, key);
+    u32::from_be_bytes([tree as u8, a, b, c])
+}
+
+fn hide(cipher: &Cipher, tree: Tree, key: &[u8]) -> [u8; 32] {
+    cipher.hide(&[&[tree as u8], key].concat())
 }

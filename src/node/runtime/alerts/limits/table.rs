@@ -33,6 +33,9 @@ limits! {
     Disk "disk": "bytes of the disk, or of its last 5 GiB",
         "this node refuses writes",
         "Free some space, or enlarge the disk";
+    DiskBudget "disk_budget": "bytes of the disk budget",
+        "this node refuses writes",
+        "Raise the setting `disk_budget`, or store the checkpoints off the host";
     Memory "memory": "bytes of the memory budget",
         "this node refuses writes that add data",
         "Delete documents, or give the node more memory and check the setting `memory_budget`";

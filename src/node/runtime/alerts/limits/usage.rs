@@ -20,12 +20,11 @@ use crate::data::idempotency;
 use crate::fleet::workers::SCANNED_MAX;
 use crate::net::CONNECTIONS_MAX;
 use crate::runtime::alerts::inspection::condition;
+use crate::runtime::disk_budget::DISK_BYTES_MAX;
 use crate::runtime::driver::FREE_BYTES_MIN;
 use crate::runtime::measurements::{Metric, gauge, labelled};
 use crate::runtime::process;
 
-/// Only this much of a disk counts. The last fifth of a large disk is far more than a node needs.
-const DISK_BYTES_MAX: u64 = 5 << 30;
 /// The number of VMs to visit while writers wait.
 const PAGE: usize = 64;
 
@@ -128,7 +127,13 @@ fn of_host(node: &Node) -> impl Iterator<Item = Usage> {
     });
     let memory = Some((node.inner.memory.measure() as u64, node.inner.memory.bytes as u64));
     let files = process::open_files().zip(process::open_files_max());
-    let all = [(Limit::Disk, disk), (Limit::Memory, memory), (Limit::OpenFiles, files)].into_iter();
+    let all = [
+        (Limit::Disk, disk),
+        (Limit::DiskBudget, node.inner.disk_budget.usage()),
+        (Limit::Memory, memory),
+        (Limit::OpenFiles, files),
+    ]
+    .into_iter();
     all.filter_map(|(limit, amounts)| amounts.map(|(used, max)| Usage { limit, owner: None, used, max }))
 }
 

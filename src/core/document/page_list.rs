@@ -1,0 +1,93 @@
+//! The pages of a document. Most documents have one page, and then the list is no larger than this page.
+
+use std::ops::{Deref, DerefMut};
+
+use super::page::Page;
+
+#[derive(Clone, Debug)]
+pub(super) enum PageList {
+    One(Page),
+    /// `None` is the empty list. A third variant would make the list larger.
+    Many(Option<Box<Many>>),
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Many {
+    pages: Vec<Page>,
+    next_id: u32,
+}
+
+const _: () = assert!(size_of::<PageList>() == size_of::<Page>());
+
+impl PageList {
+    /// An id that no page of the list has.
+    pub fn next_id(&self) -> u32 {
+        match self {
+            Self::One(page) => page.id.wrapping_add(1),
+            Self::Many(many) => many.as_ref().map_or(0, |many| many.next_id),
+        }
+    }
+
+    /// The page must have the id [`PageList::next_id`].
+    pub fn insert(&mut self, at: usize, page: Page) {
+        match self {
+            Self::Many(None) => *self = Self::One(page),
+            Self::Many(Some(many)) => {
+                many.next_id = page.id.wrapping_add(1);
+                many.pages.insert(at, page);
+            }
+            Self::One(first) => {
+                let mut pages = vec![first.clone()];
+                pages.insert(at, page);
+                *self = pages.into();
+            }
+        }
+    }
+
+    pub fn remove(&mut self, at: usize) {
+        match self {
+            Self::Many(Some(many)) if many.pages.len() > 1 => drop(many.pages.remove(at)),
+            _ => *self = Self::default(),
+        }
+    }
+}
+
+impl Default for PageList {
+    fn default() -> Self {
+        Self::Many(None)
+    }
+}
+
+impl From<Vec<Page>> for PageList {
+    fn from(mut pages: Vec<Page>) -> Self {
+        if pages.len() < 2 {
+            return pages.pop().map_or_else(Self::default, Self::One);
+        }
+        let next_id = pages.iter().map(|page| page.id).max().map_or(0, |id| id.wrapping_add(1));
+        Self::Many(Some(Box::new(Many { pages, next_id })))
+    }
+}
+
+impl Deref for PageList {
+    type Target = [Page];
+
+    #[inline]
+    fn deref(&self) -> &[Page] {
+        match self {
+            Self::One(page) => std::slice::from_ref(page),
+            Self::Many(Some(many)) => &many.pages,
+            Self::Many(None) => &[],
+        }
+    }
+}
+
+impl DerefMut for PageList {
+    #[inline]
+    fn deref_mut(&mut self) -> &mut [Page] {
+        match self {
+            Self::One(page) => std::slice::from_mut(page),
+            Self::Many(Some(many)) => &mut many.pages,
+            Self::Many(None) => &mut [],
+        }
+    }
+}

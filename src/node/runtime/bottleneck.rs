@@ -1,0 +1,89 @@
+//! Names the resource that limits the writes of this node now.
+
+use std::num::NonZero;
+use std::sync::{LazyLock, OnceLock};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use tokio::runtime::Handle;
+
+use super::handle::Inner;
+use super::measurements::{Metric, gauge, labelled};
+use super::watchdog::Operation;
+use super::{front_thread, process};
+
+/// Each resource, and the busy share of the time at which it is a bottleneck. The first such resource counts, because
+/// it also makes the later ones slower. The store counts as busy only while writers wait for it.
+const RESOURCES: [(&str, f64); 5] = [("store", 0.1), ("cpu", 0.8), ("lock", 0.8), ("api", 0.7), ("log", 0.7)];
+
+static PROCESSORS: LazyLock<u32> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(1, NonZero::get) as u32);
+
+#[derive(Debug, Default)]
+pub(crate) struct Bottleneck {
+    front: OnceLock<Handle>,
+    last: Mutex<Option<Sample>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    at: Instant,
+    busy: [Duration; RESOURCES.len()],
+    /// The busy shares since the sample before.
+    shares: [f64; RESOURCES.len()],
+}
+
+impl Bottleneck {
+    /// Call this for each write. The node learns from it which thread serves the API.
+    pub fn note_writer(&self) {
+        if self.front.get().is_none()
+            && let Some(front) = front_thread::runtime()
+        {
+            let _ = self.front.set(front);
+        }
+    }
+
+    pub fn sample(&self, node: &Inner) {
+        let busy = [
+            node.pressure.delayed(),
+            process::cpu_time() / *PROCESSORS,
+            node.replica.written_for(),
+            self.front.get().map_or(Duration::ZERO, |front| front.metrics().worker_total_busy_duration(0)),
+            node.watchdog.worked(Operation::Commit),
+        ];
+        let mut last = self.last.lock();
+        let share = |n: usize, last: Sample| busy[n].saturating_sub(last.busy[n]).div_duration_f64(last.at.elapsed());
+        let shares = std::array::from_fn(|n| last.map_or(0.0, |last| share(n, last).min(1.0)));
+        *last = Some(Sample { at: Instant::now(), busy, shares });
+    }
+
+    pub fn metrics(&self, is_memory_full: bool) -> Vec<Metric> {
+        let shares = self.last.lock().map(|last| last.shares).unwrap_or_default();
+        let present = if is_memory_full { "memory" } else { name(shares) };
+        let names = RESOURCES.map(|(name, _)| name);
+        let flags = ["none", "memory"].into_iter().chain(names).map(|name| {
+            let help = "1 for the resource that limits the writes of this node now";
+            labelled(gauge("folkmoot_bottleneck", help, f64::from(name == present)), [("resource", name)])
+        });
+        let shares = names.into_iter().zip(shares).map(|(name, share)| {
+            let help = "The share of the last 2 s in which a resource was busy";
+            labelled(gauge("folkmoot_busy_ratio", help, share), [("resource", name)])
+        });
+        flags.chain(shares).collect()
+    }
+}
+
+fn name(shares: [f64; RESOURCES.len()]) -> &'static str {
+    RESOURCES.into_iter().zip(shares).find(|((_, limit), share)| share >= limit).map_or("none", |((name, _), _)| name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_busy_log_is_the_bottleneck_only_if_nothing_else_is() {
+        let shares = [[0.0, 0.3, 0.1, 0.3, 0.5], [0.0, 0.3, 0.1, 0.3, 0.9], [0.3, 0.3, 0.1, 0.3, 0.9]];
+        assert_eq!(shares.map(name), ["none", "log", "store"]);
+    }
+}

@@ -1,0 +1,112 @@
+//! The memory budget. It limits the memory of the whole process, so indexes and caches count too.
+//!
+//! The node turns the unused part of the budget into a limit for the size of its state. The replica then refuses local
+//! writes that would exceed this limit.
+
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use folkmoot_core::engine::Replica;
+use parking_lot::Mutex;
+
+use super::process;
+
+/// Writers measure the memory at most this often. A measurement reads a file in `/proc`.
+const MEASURE_EVERY: Duration = Duration::from_millis(100);
+/// A catch-up may always buffer this much, so that a node with a tiny budget still replicates.
+const STAGED_BYTES_MIN: usize = 64 << 20;
+
+/// The default budget if the host or the cgroup has this much memory. The last third is for the peaks of catch-ups and
+/// checkpoints, and for the writes of peers.
+pub fn default_budget(available_bytes: u64) -> u64 {
+    available_bytes / 3 * 2
+}
+
+#[derive(Debug)]
+pub(crate) struct MemoryBudget {
+    pub bytes: usize,
+    state_bytes: AtomicUsize,
+    state_bytes_max: AtomicUsize,
+    meter: Mutex<Meter>,
+}
+
+impl MemoryBudget {
+    pub fn new(bytes: Option<u64>) -> Self {
+        let bytes = bytes.or_else(|| process::memory_bytes_max().map(default_budget));
+        Self {
+            bytes: bytes.and_then(|bytes| bytes.try_into().ok()).unwrap_or(usize::MAX),
+            state_bytes: AtomicUsize::new(0),
+            state_bytes_max: AtomicUsize::new(usize::MAX),
+            meter: Mutex::default(),
+        }
+    }
+
+    /// The limit for the buffer of a catch-up. A larger state would not fit into the budget anyway.
+    pub fn staged_bytes(&self) -> usize {
+        self.bytes.clamp(STAGED_BYTES_MIN, usize::MAX / 2)
+    }
+
+    pub fn before_step(&self, replica: &mut Replica) {
+        replica.limit_growth(self.state_bytes_max.load(Relaxed));
+    }
+
+    pub fn after_step(&self, replica: &Replica) {
+        self.state_bytes.store(replica.state().bytes(), Relaxed);
+    }
+
+    /// Returns the memory in use, and adjusts the limit of the state.
+    pub fn measure(&self) -> usize {
+        let mut meter = self.meter.lock();
+        if meter.at.is_none_or(|at| at.elapsed() >= MEASURE_EVERY) {
+            let state = self.state_bytes.load(Relaxed);
+            meter.note(state, process::memory_bytes().map_or(state, |bytes| bytes as usize));
+            self.state_bytes_max.store(state.saturating_add(self.bytes).saturating_sub(meter.used), Relaxed);
+        }
+        meter.used
+    }
+
+    /// True if less than 1 % of the budget is left. The last write that fits rarely fills it exactly.
+    pub fn is_full(&self) -> bool {
+        self.measure() >= self.bytes - self.bytes / 100
+    }
+}
+
+/// After deletions, the allocator keeps most of the freed memory for new documents. This part must not count as used.
+#[derive(Debug, Default)]
+struct Meter {
+    at: Option<Instant>,
+    used: usize,
+    /// The largest size of the state so far.
+    peak_state: usize,
+    /// The memory of the process when the state had that size.
+    process_at_peak: usize,
+}
+
+impl Meter {
+    fn note(&mut self, state: usize, process: usize) {
+        if state >= self.peak_state {
+            (self.peak_state, self.process_at_peak) = (state, process);
+        }
+        let returned = self.process_at_peak.saturating_sub(process);
+        let reusable = (self.peak_state - state).saturating_sub(returned);
+        // Memory in the swap space is not resident, but the state still needs it.
+        (self.at, self.used) = (Some(Instant::now()), process.saturating_sub(reusable).max(state));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn freed_memory_counts_once_whether_or_not_the_allocator_returns_it() {
+        let mut meter = Meter::default();
+        let used =
+            [(100, 130), (60, 130), (60, 110), (60, 90), (60, 80), (60, 150), (100, 50)].map(|(state, process)| {
+                meter.note(state, process);
+                meter.used
+            });
+        assert_eq!(used, [130, 90, 90, 90, 80, 110, 100]);
+    }
+}

@@ -1,0 +1,135 @@
+//! Keeps a node steady under load.
+//!
+//! If the store falls behind the log, commits stop. Writers are slowed down gradually before that, as in RocksDB. The
+//! last part of the log stays free for renewals and votes. Background work pauses while clients write.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::WriteError;
+
+/// Writers get the remaining room at a rate that would fill it in about this time.
+const FILL_TIME: Duration = Duration::from_secs(1);
+/// A waiting writer looks at the backlog again after this time.
+const RECHECK: Duration = Duration::from_millis(5);
+/// Timers are not more exact than this. Shorter delays add up until they reach it.
+const DELAY_MIN: Duration = Duration::from_millis(1);
+/// After this time, a waiting write is refused. The watchdog gives a disk as long.
+const WAIT_MAX: Duration = Duration::from_secs(20);
+/// Background work pauses if clients have written within this time.
+const BUSY_FOR: Duration = Duration::from_millis(10);
+/// The maximum length of such a pause. A shutdown can wait for it.
+const PAUSE_MAX: Duration = Duration::from_millis(250);
+
+#[derive(Debug)]
+pub(crate) struct Pressure {
+    /// Above this backlog, writers are slowed down.
+    slow_bytes: usize,
+    /// At this backlog, writers wait. Commits stop a little later.
+    stop_bytes: usize,
+    backlog_bytes: AtomicUsize,
+    /// Writers queue for this lock, which is fair. It holds the time until which earlier writes have used the rate.
+    used_until: tokio::sync::Mutex<Instant>,
+    last_write: Mutex<Option<Instant>>,
+    delayed_us: AtomicU64,
+}
+
+impl Pressure {
+    pub fn new(flush_bytes: usize) -> Self {
+        Self {
+            slow_bytes: flush_bytes / 2,
+            stop_bytes: 2 * flush_bytes - flush_bytes / 4,
+            backlog_bytes: AtomicUsize::new(0),
+            used_until: Instant::now().into(),
+            last_write: Mutex::default(),
+            delayed_us: AtomicU64::new(0),
+        }
+    }
+
+    pub fn note_backlog(&self, bytes: usize) {
+        self.backlog_bytes.store(bytes, Relaxed);
+    }
+
+    /// Waits until the log has room for a write of this size.
+    pub async fn admit(&self, bytes: usize) -> Result<(), WriteError> {
+        *self.last_write.lock() = Some(Instant::now());
+        if self.backlog_bytes.load(Relaxed) <= self.slow_bytes {
+            return Ok(());
+        }
+        let busy = |_| WriteError::Busy { detail: "the store is far behind the writes".to_owned() };
+        tokio::time::timeout(WAIT_MAX, self.wait(bytes)).await.map_err(busy)
+    }
+
+    async fn wait(&self, bytes: usize) {
+        let mut used_until = self.used_until.lock().await;
+        // Time without writes gives almost no credit.
+        let start = (*used_until).max(Instant::now() - DELAY_MIN);
+        loop {
+            let (end, now) = (start + self.delay(bytes), Instant::now());
+            if end < now + DELAY_MIN {
+                *used_until = end;
+                return;
+            }
+            tokio::time::sleep((end - now).min(RECHECK)).await;
+            self.delayed_us.fetch_add(now.elapsed().as_micros() as u64, Relaxed);
+        }
+    }
+
+    /// The time that a write of this size costs now. It rises from zero until no writer can wait that long.
+    fn delay(&self, bytes: usize) -> Duration {
+        let backlog = self.backlog_bytes.load(Relaxed).clamp(self.slow_bytes, self.stop_bytes);
+        let fill = (backlog - self.slow_bytes) as f64 / (self.stop_bytes - self.slow_bytes) as f64;
+        match self.stop_bytes - backlog {
+            0 => 2 * WAIT_MAX,
+            room => FILL_TIME.mul_f64(fill * bytes as f64 / room as f64),
+        }
+    }
+
+    /// The total time in which writers were held back.
+    pub fn delayed(&self) -> Duration {
+        Duration::from_micros(self.delayed_us.load(Relaxed))
+    }
+
+    /// Call this after a portion of background work, without any lock. While clients write, the thread then sleeps for
+    /// as long as it has worked.
+    pub fn pace(&self, worked: Duration) {
+        let is_busy = self.last_write.lock().is_some_and(|at| at.elapsed() < BUSY_FOR);
+        if is_busy {
+            std::thread::sleep(worked.min(PAUSE_MAX));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures::poll;
+
+    use super::*;
+
+    #[test]
+    fn the_delay_rises_with_the_backlog_and_stops_writers_before_the_log_does() {
+        let pressure = Pressure::new(8 << 20);
+        let delays = [4, 5, 8, 11, 13, 14].map(|mib| {
+            pressure.note_backlog(mib << 20);
+            pressure.delay(1_000)
+        });
+        assert!(delays.is_sorted_by(|a, b| a < b), "{delays:?}");
+        assert!(delays[0].is_zero() && delays[4] < DELAY_MIN && delays[5] > WAIT_MAX, "{delays:?}");
+    }
+
+    #[tokio::test]
+    async fn a_stopped_writer_continues_when_the_flush_ends() {
+        let pressure = Pressure::new(8 << 20);
+        pressure.note_backlog(usize::MAX);
+        let mut write = pin!(pressure.admit(100));
+        assert!(poll!(&mut write).is_pending());
+        pressure.note_backlog(0);
+        assert_eq!(write.await, Ok(()));
+        assert!(!pressure.delayed().is_zero());
+    }
+}

@@ -1,0 +1,132 @@
+//! Writes a flush of any size with little memory. A large flush goes through the [redo file](crate::store::redo).
+
+use std::io;
+use std::path::Path;
+
+use folkmoot_core::engine::disk::persist::RowRef;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::Store;
+use crate::store::encryption::rows;
+use crate::store::redo::{self, RedoReader, RedoWriter};
+use crate::store::{Changed, Durability, StoreError, durable};
+
+/// The approximate maximum size of a batch.
+const BATCH_BYTES: usize = 1 << 20;
+/// A smaller row counts as this size. sled copies a page for each row, and frees the copies only after the batch.
+const ROW_BYTES_MIN: usize = 512;
+
+/// The progress of a large flush.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FlushStep {
+    /// One more batch is in the redo file.
+    Written,
+    /// The redo file is complete. From now on, the flush survives a power cut.
+    Synced,
+    /// One more batch is in the store.
+    Applied,
+}
+
+impl Store {
+    /// Writes the rows durably. After a crash, the store opens with all of them or none. If a key comes twice, its last
+    /// row counts. After an error, the next write must be the same flush.
+    pub fn flush(&mut self, mut rows: Vec<RowRef<'_>>, on_step: &mut dyn FnMut(FlushStep)) -> Result<(), StoreError> {
+        let Some(dir) = self.dir.clone().filter(|_| batches(&rows).nth(1).is_some()) else {
+            return self.write(self.flatten(rows)?, Durability::Durable);
+        };
+        if self.redo_end.is_none() {
+            if let Some(cipher) = &self.cipher {
+                // In the order of the stored keys, each page of the backend is written only once.
+                rows.sort_by_cached_key(|row| rows::rank(cipher, row.tree(), &row.key()));
+            }
+            self.write_redo(&dir, &rows, on_step)?;
+        }
+        drop(rows);
+        on_step(FlushStep::Synced);
+        self.apply_redo(&dir, on_step)
+    }
+
+    /// Finishes the flush that a crash has interrupted. A damaged redo file changes nothing.
+    pub(in crate::store) fn finish_flush(&mut self, dir: &Path) -> Result<(), StoreError> {
+        let Some(mut reader) = RedoReader::open(dir).map_err(unchanged)? else { return Ok(()) };
+        let header = reader.header;
+        if header.end() <= self.number {
+            redo::remove(dir);
+            return Ok(());
+        }
+        if header.base > self.number || header.base == self.number && header.store != self.hash() {
+            let what = format!("its file REDO does not follow its last batch, which has the number {}", self.number);
+            return Err(StoreError::Damaged { what });
+        }
+        tracing::info!(batches = header.end() - self.number, "finishing an interrupted flush");
+        reader.try_for_each(|batch| batch.map(drop)).map_err(unchanged)?;
+        // The process may have ended before it synced the name of the file.
+        durable::sync_dir(dir).map_err(unchanged)?;
+        self.apply_redo(dir, &mut |_| {})
+    }
+
+    fn write_redo(
+        &mut self,
+        dir: &Path,
+        rows: &[RowRef<'_>],
+        on_step: &mut dyn FnMut(FlushStep),
+    ) -> Result<(), StoreError> {
+        self.prepare(rows.iter().map(|row| row.bytes()).sum())?;
+        let mut writer = RedoWriter::create(dir, self.number, self.hash()).map_err(unchanged)?;
+        for batch in batches(rows) {
+            writer.push(&self.flatten(batch.iter().copied())?).map_err(unchanged)?;
+            on_step(FlushStep::Written);
+        }
+        let end = writer.finish().map_err(unknown)?;
+        self.redo_end = Some(end);
+        // With this watermark, a start notices if the file gets lost.
+        self.watermark.iter().try_for_each(|watermark| watermark.raise(end)).map_err(unknown)
+    }
+
+    fn apply_redo(&mut self, dir: &Path, on_step: &mut dyn FnMut(FlushStep)) -> Result<(), StoreError> {
+        // After a failure, only the reopened backend knows its last batch.
+        self.prepare(0)?;
+        let lost = || StoreError::Damaged { what: "its file REDO was deleted during a flush".to_owned() };
+        for batch in RedoReader::open(dir).map_err(unknown)?.ok_or_else(lost)? {
+            let (number, batch) = batch.map_err(unknown)?;
+            if number > self.number + 1 {
+                return Err(self.condemn(format!("it lost the batches after {} during a flush", self.number)));
+            }
+            if number > self.number {
+                // Each batch needs its sync. Otherwise sled could reuse the space of a page before the disk has the new
+                // version of this page.
+                self.write(batch, Durability::Durable)?;
+                on_step(FlushStep::Applied);
+            }
+        }
+        self.redo_end = None;
+        redo::remove(dir);
+        Ok(())
+    }
+
+    /// A hash of all records. One of them has the random id of the store.
+    fn hash(&self) -> u64 {
+        let tallies = self.tallies.iter().flat_map(|(tree, tally)| tally.unwrap_or_default().to_bytes(*tree));
+        xxh3_64(&tallies.collect::<Vec<u8>>())
+    }
+}
+
+fn batches<'a, 'b>(rows: &'a [RowRef<'b>]) -> impl Iterator<Item = &'a [RowRef<'b>]> {
+    let mut bytes = 0;
+    rows.split_inclusive(move |row| {
+        bytes += row.bytes().max(ROW_BYTES_MIN);
+        let is_last = bytes >= BATCH_BYTES;
+        if is_last {
+            bytes = 0;
+        }
+        is_last
+    })
+}
+
+fn unchanged(cause: io::Error) -> StoreError {
+    StoreError::from_io(cause, Changed::Nothing)
+}
+
+fn unknown(cause: io::Error) -> StoreError {
+    StoreError::from_io(cause, Changed::Unknown)
+}
