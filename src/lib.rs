@@ -178,7 +178,7 @@ pub mod schemas {
 /// # Ok(()) }
 /// ```
 pub mod conflicts {
-    pub use folkmoot_contract::ConflictFilter;
+    pub use folkmoot_contract::{ConflictFilter, Criterion};
     pub use folkmoot_core::conflict::advice::Advised;
     pub use folkmoot_core::conflict::advisor::{Case as AdvisorCase, TooFew};
     pub use folkmoot_core::conflict::policy::{Escalate, Rule, To};
@@ -339,7 +339,9 @@ pub mod audit {
 #[cfg(feature = "node")]
 pub mod storage {
     pub use folkmoot_node::store::StoreKind;
-    pub use folkmoot_node::{Checkpoints, CheckpointsError, KeyRetention, Schedule};
+    pub use folkmoot_node::{
+        CheckpointExport, CheckpointSource, Checkpoints, CheckpointsError, KeyRetention, Schedule,
+    };
 }
 
 /// Alerts, the health score, and metrics.
@@ -525,7 +527,7 @@ pub mod messages {
 pub mod knowledge {
     pub use folkmoot_fleet::knowledge::{Class, Finding, Invalid, Item, Options, Why};
     #[cfg(feature = "node")]
-    pub use folkmoot_node::{Added, Knowledge, KnowledgeError};
+    pub use folkmoot_node::{Added, EmbedError, EmbeddingsEndpoint, EndpointError, Knowledge, KnowledgeError};
 }
 
 /// A cache for the results of tools.

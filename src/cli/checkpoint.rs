@@ -6,15 +6,17 @@ use std::path::{Path, PathBuf};
 use clap::{ArgGroup, Args, Subcommand};
 use folkmoot_contract::{CheckpointView, DocumentDiff, ForgetCheckpoints, KeepCheckpoints, NewCheckpoint};
 use folkmoot_core::clock::Millis;
-use folkmoot_core::engine::checkpoint::{Checkpoint, Contents, Snapshot};
+use folkmoot_core::engine::checkpoint::{Checkpoint, Contents};
 use folkmoot_node::cluster::access::is_internal;
 use folkmoot_node::recovery::checkpoints;
 use folkmoot_node::recovery::checkpoints::{CheckpointsError, Rescued, Source, is_id};
-use folkmoot_node::store::{CheckpointKeys, Cipher, durable};
+use folkmoot_node::store::{CheckpointKeys, Cipher, Encryptor, durable};
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, bytes, each, many};
+use futures::StreamExt;
 use jiff::Timestamp;
+use tempfile::NamedTempFile;
 
 use crate::encryption::KeyArg;
 use crate::history::print_diffs;
@@ -25,7 +27,7 @@ use crate::shared_args::RemoteArgs;
 /// A checkpoint is a copy of the whole state. After a disaster, `folkmoot run --restore` starts a new cluster from it.
 ///
 /// Name a checkpoint by its id to ask a node. Name a file, a directory or an s3:// URL to work without a node. A
-/// directory stands for its newest checkpoint. Without a node, an encrypted checkpoint needs --encryption-key-file.
+/// directory stands for its newest state. Without a node, an encrypted checkpoint needs --encryption-key-file.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -53,7 +55,7 @@ pub enum CheckpointCommand {
     },
     /// Describe a checkpoint
     Show(Named),
-    /// Restore a checkpoint into memory, to prove that it is intact. The exit code is 8 if it is not
+    /// Read a checkpoint, and check that it is intact. The exit code is 8 if it is not
     Verify(Named),
     /// Show the documents and fields that differ between two checkpoints
     Diff {
@@ -144,7 +146,7 @@ pub async fn checkpoint(
         CheckpointCommand::Verify(Named { checkpoint, key }) => {
             let view = match is_id(&checkpoint) {
                 true => api.client()?.checkpoints().verify(&checkpoint).await?,
-                false => source(&checkpoint, key.read()?.as_deref())?.load().await?.0,
+                false => source(&checkpoint, key.read()?.as_deref())?.verify().await?,
             };
             output.answer(view, |view| format!("intact: {}", summary(view)))
         }
@@ -159,16 +161,25 @@ pub async fn checkpoint(
         CheckpointCommand::Export { named, file } => export(&api, &named, &file, output).await,
         CheckpointCommand::Rescue { store, file, key } => {
             api.refuse_flags()?;
-            rescue(&store, &file, key.read()?.as_deref(), output)
+            rescue(&store, &file, key.read()?.as_deref(), output).await
         }
     }
 }
 
-/// Reads and verifies the files for `folkmoot run --restore`.
-pub async fn read_chain(location: &str, key: Option<&[u8; 32]>, output: Output) -> Result<Vec<Vec<u8>>, Error> {
-    let (view, chain) = source(location, key)?.chain().await?;
-    output.say(format!("--restore uses {}", summary(&view)));
-    Ok(chain)
+/// Chooses the state for `folkmoot run --restore`.
+pub async fn to_restore(
+    location: &str,
+    at_ms: Option<u64>,
+    key: Option<&[u8; 32]>,
+    output: Output,
+) -> Result<Source, Error> {
+    let source = source(location, key)?.at(at_ms.unwrap_or(u64::MAX));
+    let view = source.describe().await?;
+    // The start reports an unreadable file.
+    if view.unreadable.is_none() {
+        output.say(format!("--restore uses {}", summary(&view)));
+    }
+    Ok(source)
 }
 
 fn source(location: &str, key: Option<&[u8; 32]>) -> Result<Source, Error> {
@@ -179,7 +190,12 @@ async fn load(api: &ApiArg, checkpoint: &str, key: Option<&[u8; 32]>) -> Result<
     if !is_id(checkpoint) {
         return Ok(source(checkpoint, key)?.load().await?.1);
     }
-    let file = api.client()?.checkpoints().export(checkpoint).await?;
+    let mut file = Vec::new();
+    let collect = |piece: &[u8]| {
+        file.extend_from_slice(piece);
+        Ok::<_, Error>(())
+    };
+    api.client()?.checkpoints().export(checkpoint, collect).await?;
     Ok(Checkpoint::load(&[file]).map_err(CheckpointsError::from)?)
 }
 
@@ -247,16 +263,26 @@ async fn forget(api: &ApiArg, args: ForgetArgs, output: Output) -> Result<(), Er
 
 async fn export(api: &ApiArg, named: &Named, path: &Path, output: Output) -> Result<(), Error> {
     let (checkpoint, key) = (&named.checkpoint, named.key.read()?);
-    let snapshot = load(api, checkpoint, key.as_deref()).await?.fold();
+    let mut file = NewFile::create(path, key.as_deref())?;
+    if is_id(checkpoint) {
+        api.client()?.checkpoints().export(checkpoint, |piece| file.write(piece)).await?;
+    } else {
+        let mut pieces = source(checkpoint, key.as_deref())?.export().await?;
+        while let Some(piece) = pieces.next().await {
+            file.write(&piece?)?;
+        }
+    }
     if key.is_none() && is_id(checkpoint) && api.client()?.checkpoints().get(checkpoint).await?.encrypted {
         output.say("the checkpoint is encrypted, but this copy is not. To encrypt it, add --encryption-key-file");
     }
-    save(&snapshot, path, key.as_deref(), output)
+    file.finish(key.as_deref(), output).await
 }
 
-fn rescue(store: &Path, path: &Path, key: Option<&[u8; 32]>, output: Output) -> Result<(), Error> {
+async fn rescue(store: &Path, path: &Path, key: Option<&[u8; 32]>, output: Output) -> Result<(), Error> {
     let Rescued { snapshot, lost_commits, has_data, replaced } = checkpoints::rescue(store, key)?;
-    save(&snapshot, path, key, output)?;
+    let mut file = NewFile::create(path, key)?;
+    snapshot.encode(|piece| file.write(piece))?;
+    file.finish(key, output).await?;
     let advice = "A checkpoint of the node may be newer: compare them with `folkmoot checkpoint diff`";
     if !has_data {
         let other = replaced.map_or_else(|| "the store of another node".to_owned(), |dir| dir.display().to_string());
@@ -273,20 +299,39 @@ fn rescue(store: &Path, path: &Path, key: Option<&[u8; 32]>, output: Output) -> 
     Ok(())
 }
 
-fn save(snapshot: &Snapshot, path: &Path, key: Option<&[u8; 32]>, output: Output) -> Result<(), Error> {
-    let file = path.display().to_string();
-    let content = CheckpointKeys::new(key.map(Cipher::new), None).encrypt(snapshot.to_bytes());
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let save = || -> io::Result<()> {
-        let mut partial = tempfile::NamedTempFile::new_in(dir)?;
-        partial.write_all(&content)?;
-        partial.as_file().sync_all()?;
-        partial.persist_noclobber(path)?;
-        durable::sync_dir(dir)
-    };
-    save().map_err(|error| Error::Failed(format!("cannot create {file}: {error}; name another file")))?;
-    let view = CheckpointView::new(snapshot.header.clone(), file, content.len() as u64);
-    output.answer(CheckpointView { encrypted: key.is_some(), ..view }, |view| format!("wrote {}", summary(view)))
+/// A checkpoint that gets its name when it is complete and verified.
+struct NewFile<'a> {
+    path: &'a Path,
+    dir: &'a Path,
+    partial: NamedTempFile,
+    encryptor: Encryptor,
+}
+
+impl<'a> NewFile<'a> {
+    fn create(path: &'a Path, key: Option<&[u8; 32]>) -> Result<Self, Error> {
+        let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let partial = NamedTempFile::new_in(dir).map_err(not_created(path))?;
+        Ok(Self { path, dir, partial, encryptor: CheckpointKeys::new(key.map(Cipher::new), None).encryptor() })
+    }
+
+    fn write(&mut self, piece: &[u8]) -> Result<(), Error> {
+        self.partial.write_all(&self.encryptor.push(piece.to_vec())).map_err(not_created(self.path))
+    }
+
+    async fn finish(self, key: Option<&[u8; 32]>, output: Output) -> Result<(), Error> {
+        let Self { path, dir, mut partial, encryptor } = self;
+        let written = partial.write_all(&encryptor.finish(Vec::new()));
+        written.and_then(|()| partial.as_file().sync_all()).map_err(not_created(path))?;
+        let view = source(&partial.path().to_string_lossy(), key)?.verify().await?;
+        let named = partial.persist_noclobber(path).map_err(io::Error::from);
+        named.and_then(|_| durable::sync_dir(dir)).map_err(not_created(path))?;
+        let view = CheckpointView { file: path.display().to_string(), ..view };
+        output.answer(view, |view| format!("wrote {}", summary(view)))
+    }
+}
+
+fn not_created(path: &Path) -> impl Fn(io::Error) -> Error {
+    move |error| Error::Failed(format!("cannot create {}: {error}; name another file", path.display()))
 }
 
 fn summary(view: &CheckpointView) -> String {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use folkmoot_node::net::is_open;
 use folkmoot_node::runtime::supervisor::Supervisor;
 use folkmoot_node::secret::Secret;
-use folkmoot_node::{Builder, Node, Ready, RunError};
+use folkmoot_node::{Builder, CheckpointSource, Node, Ready, RunError};
 use folkmoot_server::DnsListeners;
 use folkmoot_terminal::local::socket_path;
 use rustix::process::{Resource, Rlimit, geteuid, getrlimit, setrlimit};
@@ -34,11 +34,11 @@ pub struct Orders {
 }
 
 /// Runs a node until it gets a stop command, leaves its cluster, is refused as a member, or breaks. Calls `ready` when
-/// the API accepts requests. `restore` has the files of a checkpoint, if the node starts from one.
+/// the API accepts requests. `restore` names a checkpoint, if the node starts from one.
 pub async fn run(
     Config { settings, given }: Config,
     encryption_key: Option<Secret>,
-    restore: Option<Vec<Vec<u8>>>,
+    restore: Option<CheckpointSource>,
     ready: impl FnOnce(&Ready, &Node) + Send,
     mut orders: watch::Receiver<Orders>,
 ) -> Result<(), RunError> {

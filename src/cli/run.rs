@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use folkmoot_node::cluster::keys::wait_for_open_address;
 use folkmoot_node::runtime::supervisor::{Ends, Supervisor};
-use folkmoot_node::{Node, Ready, was_restored};
+use folkmoot_node::{CheckpointSource, Node, Ready, was_restored};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::log;
 use folkmoot_terminal::log::{LogError, LogFilter};
@@ -16,7 +16,7 @@ use folkmoot_terminal::signals::{INTERRUPTED, SignalAction, Signals};
 use serde::Serialize;
 use tokio::sync::watch;
 
-use crate::checkpoint::read_chain;
+use crate::checkpoint::to_restore;
 use crate::daemon::Orders;
 use crate::settings::SettingArgs;
 use crate::{daemon, encryption, systemd};
@@ -60,6 +60,9 @@ pub struct RunArgs {
     /// A node that is already restored ignores this flag
     #[arg(long, value_name = "FILE|DIR|URL")]
     pub restore: Option<String>,
+    /// Restore the last state that was saved up to this time: 2026-03-01T14:03:00Z, 14:03 or -10m [default: the newest]
+    #[arg(long, value_name = "TIME", requires = "restore", allow_hyphen_values = true, value_parser = crate::time::wall_ms)]
+    pub at: Option<u64>,
     #[command(flatten)]
     pub settings: SettingArgs,
     /// Stop when stdin is closed. With this option, the process also ends if its parent crashes.
@@ -86,8 +89,8 @@ async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
     let key = encryption::node_key(&config.settings)?;
     let restore = match &args.restore {
         // The node ignores the files, and they may be gone.
-        Some(_) if was_restored(&config.settings.data_dir) => Some(Vec::new()),
-        Some(location) => Some(read_chain(location, key.as_deref(), output).await?),
+        Some(location) if was_restored(&config.settings.data_dir) => Some(CheckpointSource::open(location)?),
+        Some(location) => Some(to_restore(location, args.at, key.as_deref(), output).await?),
         None => None,
     };
     // Create the receiver before a thread reads stdin, because stdin may close at once. A receiver that is created

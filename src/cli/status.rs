@@ -19,6 +19,7 @@ pub async fn status(api: ApiArg, output: Output) -> Result<(), Error> {
     if let Some(checkpoints) = &view.checkpoints {
         let age = checkpoints.last.as_ref().map_or("none yet".to_owned(), |last| format!("{} ago", ago(last.at)));
         output.line(format!("last verified checkpoint: {age}, in {}", checkpoints.destination))?;
+        checkpoints.shipper.iter().try_for_each(|name| output.line(format!("{name} ships the later changes there")))?;
     }
     output.line(Block::from(members(&view.members)))?;
     for alert in &view.alerts {

@@ -230,7 +230,13 @@ mod tests {
         let answer = client.post("/a%2Fb?c=%25", json!({})).await.unwrap();
         assert_eq!(String::from_utf8(answer.body).unwrap(), format!("/a%2Fb?c=%25 Bearer {TOKEN}"));
         assert_eq!(client.api(), api);
-        assert!(client.download("/w").await.unwrap().ends_with(TOKEN.as_bytes()));
+        let mut file = Vec::new();
+        let collect = |piece: &[u8]| {
+            file.extend_from_slice(piece);
+            Ok::<_, Error>(())
+        };
+        client.download("/w", collect).await.unwrap();
+        assert!(file.ends_with(TOKEN.as_bytes()));
         assert!(!format!("{client:?}").contains("s3cret"));
     }
 

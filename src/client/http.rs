@@ -262,14 +262,17 @@ impl Client {
     }
 
     /// Reads an answer of any size. There is no total timeout, but it fails if the node is silent for too long.
-    pub(super) async fn download(&self, path: &str) -> Result<Vec<u8>, Error> {
+    pub(super) async fn download<E: From<Error>>(
+        &self,
+        path: &str,
+        mut write: impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
         let sent = timeout(STREAM_SILENCE_MAX, self.within_rate(self.request(Method::GET, path)?)).await;
-        let (mut response, mut file) = (self.accepted(sent.map_err(|_| self.silent())??).await?, Vec::new());
+        let mut response = self.accepted(sent.map_err(|_| self.silent())??).await?;
         loop {
             let chunk = timeout(STREAM_SILENCE_MAX, response.chunk()).await.map_err(|_| self.silent())?;
-            let Some(chunk) = chunk.map_err(|error| failure(self.api(), &error))? else { return Ok(file) };
-            file.try_reserve(chunk.len()).map_err(|error| self.malformed(error))?;
-            file.extend_from_slice(&chunk);
+            let Some(chunk) = chunk.map_err(|error| failure(self.api(), &error))? else { return Ok(()) };
+            write(&chunk)?;
         }
     }
 

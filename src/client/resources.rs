@@ -373,9 +373,8 @@ resources! {
         list(filter: &KnowledgeFilter) -> KnowledgeListing = GET "/v1/knowledge" filter;
         /// Finds duplicates, contradictions and overlaps. Stores nothing.
         similar(question: &KnowledgeQuestion) -> KnowledgeSimilar = POST "/v1/knowledge/similar" question;
-        /// Returns the newest findings since the node started. With `before`, returns only findings with lower numbers.
-        findings(class: Option<String>, before: Option<u64>, limit: u64) -> KnowledgeFindings
-            = GET "/v1/knowledge/findings" json!({ "class": class, "before": before, "limit": limit });
+        /// Tells which observations of a memory are superseded or disputed.
+        review[memory](question: &MemoryQuestion) -> MemoryReview = POST "/v1/memories/{memory}/review" question;
     }
 
     /// The replicas of a cluster. An id may be shortened to its first digits. `by` is recorded as the author of a
@@ -477,9 +476,9 @@ impl PolicyClient<'_> {
 }
 
 impl CheckpointClient<'_> {
-    /// Downloads a checkpoint as one full file. It can be as large as the node's state.
-    pub async fn export(self, id: &str) -> Result<Vec<u8>, Error> {
-        self.0.download(&format!("/v1/checkpoints/{}/export", segment(id)?)).await
+    /// Downloads a checkpoint as one full file, and passes it to `write` in pieces.
+    pub async fn export<E: From<Error>>(self, id: &str, write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
+        self.0.download(&format!("/v1/checkpoints/{}/export", segment(id)?), write).await
     }
 }
 

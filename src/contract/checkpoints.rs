@@ -34,7 +34,7 @@ pub struct CheckpointView {
     pub documents: u64,
     /// The number of documents in this file.
     pub changed: u64,
-    /// True if a majority of the voters confirmed the fields that they decide.
+    /// True if the node reached a majority of the voters.
     pub quorum: bool,
     /// The members that did not answer. The checkpoint may lack their latest writes.
     pub missing: Vec<String>,
@@ -44,7 +44,7 @@ impl CheckpointView {
     /// Describes a file by its header, name and size.
     pub fn new(header: Header, file: String, bytes: u64) -> Self {
         let Header { id, parent, node, at_ms: at, documents, changed, missing, .. } = header;
-        let (cluster, quorum) = (header.cluster.to_string(), header.registers.is_some());
+        let (cluster, quorum) = (header.cluster.to_string(), header.quorum);
         Self { id, file, bytes, parent, cluster, node, at, documents, changed, quorum, missing, ..Self::default() }
     }
 }
@@ -102,4 +102,6 @@ pub struct CheckpointStatus {
     pub destination: String,
     /// The last checkpoint that this node wrote and verified.
     pub last: Option<CheckpointView>,
+    /// The member that ships the changes between checkpoints to the destination. Null if this node knows of none.
+    pub shipper: Option<String>,
 }

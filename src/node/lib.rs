@@ -57,7 +57,7 @@ pub use fleet::agents::{Agents, AgentsError};
 pub use fleet::cache::Cache;
 pub use fleet::capacity::{Capacities, EscrowError, Reclaimed, Released};
 pub use fleet::instances::{CatalogPart, Instances, ListedInstance, MemberHost};
-pub use fleet::knowledge::{Added, Knowledge, KnowledgeError};
+pub use fleet::knowledge::{Added, EmbedError, EmbeddingsEndpoint, EndpointError, Knowledge, KnowledgeError};
 pub use fleet::messages::{InboxEvent, Messages, MessagesError, Sent};
 pub use fleet::services::{CheckSettings, CheckTarget, NamedCommand, Services, ServicesError};
 pub use fleet::tasks::{Claim, Depth, Queue, Renewed, Tasks, TasksError};
@@ -67,7 +67,9 @@ pub use folkmoot_core::engine::schemas::Origin as SchemaOrigin;
 pub use folkmoot_core::engine::session::{Dropped, ParseTokenError, SessionToken};
 pub use folkmoot_fleet::write::{Broken, DefinitionError, Reserved};
 pub use recovery::audit::{Audit, AuditError};
-pub use recovery::checkpoints::{Checkpoints, CheckpointsError, Schedule};
+pub use recovery::checkpoints::{
+    Checkpoints, CheckpointsError, Export as CheckpointExport, Schedule, Source as CheckpointSource,
+};
 pub use recovery::disaster::was_restored;
 pub use recovery::import::ImportError;
 pub use recovery::past::{History, Moment, ParseMomentError, PastChange, PastError, PastPage};

@@ -27,6 +27,8 @@ use crate::runtime::watchdog::{Operation, Watchdog};
 use crate::store::{DataDir, HistoryDir, LogDir};
 
 const TICK: Duration = Duration::from_secs(1);
+/// A tick deletes the history up to one base. While space is short, the next one follows sooner.
+const SHRINKING_TICK: Duration = Duration::from_millis(50);
 /// The time limit for a reply of a peer, and for missing ops to arrive.
 const PATIENCE_MS: u64 = 10_000;
 /// The maximum time that a read waits for the disk, and then for missing ops.
@@ -69,6 +71,7 @@ struct Health {
 pub(crate) struct HistoryThread {
     requests: mpsc::Receiver<Request>,
     upkeep: Option<Upkeep>,
+    files: Option<Arc<HistoryDir>>,
 }
 
 impl Archiver {
@@ -77,9 +80,10 @@ impl Archiver {
         data_dir: Option<&DataDir>,
         mut retention: Option<Retention>,
     ) -> Result<(Self, HistoryThread), RunError> {
-        let archive = match (&mut retention, data_dir) {
+        let files = data_dir.map(|dir| Arc::new(HistoryDir::of(dir.path(), dir.cipher())));
+        let archive = match (&mut retention, files.clone()) {
             (None, _) => Ok(Archive::default()),
-            (Some(_), Some(dir)) => Archive::open(Arc::new(HistoryDir::of(dir.path(), dir.cipher()))),
+            (Some(_), Some(files)) => Archive::open(files),
             (Some(retention), None) => {
                 retention.bytes = retention.bytes.min(MEMORY_BYTES_MAX);
                 Archive::open(Arc::new(MemoryFiles::default()))
@@ -89,7 +93,7 @@ impl Archiver {
         let (sender, requests) = mpsc::sync_channel(REQUESTS_MAX);
         let upkeep = retention.map(|retention| Upkeep::new(retention, PATIENCE_MS));
         let history = Self { archive, requests: sender, bytes: AtomicUsize::new(0), health: Mutex::default() };
-        Ok((history, HistoryThread { requests, upkeep }))
+        Ok((history, HistoryThread { requests, upkeep, files }))
     }
 
     /// Saves the ops that are only in memory. After a failure, the history thread tries again.
@@ -151,7 +155,8 @@ impl Archiver {
 
 impl HistoryThread {
     /// Runs until [`Request::Stop`], or until the node breaks.
-    pub fn run(mut self, node: &Inner) {
+    pub fn run(mut self, node: &Arc<Inner>) {
+        self.files.iter().for_each(|files| _ = files.limiter.set(Box::new(Arc::downgrade(node))));
         let Archiver { archive, bytes, .. } = &node.effects.history;
         let mut exchange = Exchange::new(PATIENCE_MS, rand::random());
         let (mut queries, mut readers, mut due) = (VecDeque::new(), Vec::new(), Instant::now() + TICK);
@@ -180,7 +185,9 @@ impl HistoryThread {
             if Instant::now() < due {
                 continue;
             }
+            let space = node.watchdog.watch(Operation::History, 0, || node.disk_budget.space());
             if let Some(upkeep) = &mut self.upkeep {
+                upkeep.space = space.filter(|_| self.files.is_some());
                 // The state of a broken node must not become a base. Unwinding ends this thread.
                 let state = || node.replica.read_intact().unwrap_or_else(|broken| resume_unwind(Box::new(broken)));
                 let tick = || upkeep.tick(archive, &now, || state().base_snapshot());
@@ -189,7 +196,14 @@ impl HistoryThread {
                 }
                 bytes.store(upkeep.bytes, Ordering::Relaxed);
                 node.effects.history.check_health(node, upkeep);
+                node.disk_budget.expect_base(upkeep.base_bytes);
+                // After a failure of the store, a base would wait for its commit for ever.
+                if upkeep.is_shrinking && node.trouble.lock().is_none() {
+                    due = Instant::now() + SHRINKING_TICK;
+                    continue;
+                }
             }
+            node.disk_budget.shortage.send_replace(space.is_some_and(|space| space.spare_bytes < 0));
             due = Instant::now() + TICK;
         }
     }

@@ -6,17 +6,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use folkmoot_core::engine::checkpoint::{Checkpoint, CheckpointError, Header};
+use folkmoot_core::engine::checkpoint::{Checkpoint, Header};
 use folkmoot_core::engine::keys::Keys;
 use folkmoot_core::engine::{Config, Loaded, Now, Replica};
 use folkmoot_fleet::disaster;
 use futures::future::join_all;
 
-use super::checkpoints::CheckpointsError;
 use crate::runtime::handle::{Node, wall_ms};
 use crate::runtime::settings::RunError;
 use crate::runtime::shared::block_in_place;
-use crate::store::{CheckpointKeys, durable};
+use crate::store::durable;
 use crate::{JoinString, net};
 
 /// The time limit for writing the restored state to the store.
@@ -45,26 +44,18 @@ pub(crate) fn skip(store: &Loaded, joins: bool) -> Result<(), RunError> {
     Ok(())
 }
 
-/// Verifies the chain if the store is empty. Returns `None` if an earlier start has done the restore.
-pub(crate) fn load(
-    chain: Vec<Vec<u8>>,
-    checkpoint_keys: &CheckpointKeys,
-    store: &Loaded,
-) -> Result<Option<Checkpoint>, RunError> {
-    let chain =
-        block_in_place(|| chain.into_iter().map(|file| checkpoint_keys.decrypt(file)).collect::<Result<Vec<_>, _>>());
-    let chain = chain.map_err(|error| CheckpointsError::undecrypted("the checkpoint", error))?;
+/// Checks that the store is empty. Returns `None` if an earlier start has done the restore.
+pub(crate) fn check_empty(checkpoint: Checkpoint, store: &Loaded) -> Result<Option<Checkpoint>, RunError> {
     if store.cluster.is_none() && store.state.replica_table.is_empty() {
-        return block_in_place(|| Checkpoint::load(&chain)).map(Some).map_err(|error| unusable(&error));
+        return Ok(Some(checkpoint));
     }
-    let last = Header::read(chain.last().map_or(&[], Vec::as_slice)).map_err(|error| unusable(&error))?;
     match store.log.restored_from {
         // The node stopped before it wrote the marker.
         Some(_) => skip(store, false).map(|()| None),
         None => Err(RunError::Denied(format!(
             "the data directory already holds data, so checkpoint {} was not restored: use an empty --data-dir, or \
              start without --restore",
-            last.id
+            checkpoint.header().id
         ))),
     }
 }
@@ -108,10 +99,9 @@ pub(crate) async fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dy
     let now = Now { wall_ms: wall_ms(), mono_us: 0 };
     // Tokens start at a number that depends on this second. No later restore may begin in the same second.
     let next_second = tokio::time::sleep(Duration::from_millis(1_000 - now.wall_ms % 1_000));
-    let Header { id, documents, registers, missing, .. } = checkpoint.header();
+    let Header { id, documents, quorum, missing, .. } = checkpoint.header();
     tracing::info!(id, documents, "restoring a checkpoint as a new cluster");
-    if registers.is_none() || !missing.is_empty() {
-        let quorum = registers.is_some();
+    if !quorum || !missing.is_empty() {
         tracing::warn!(quorum, ?missing, "this checkpoint may lack the last changes of members that did not answer");
     }
     let restored = block_in_place(|| disaster::restore(checkpoint, config, keys, now));
@@ -130,11 +120,4 @@ pub(crate) async fn wait_restored(node: &Node) -> Result<(), RunError> {
     let cause = node.inner.storage_trouble().map_or("the disk does not answer".to_owned(), |trouble| trouble.cause);
     node.shutdown().await;
     Err(RunError::Failed(format!("the restored data cannot be stored ({cause}): check the disk, and start again")))
-}
-
-fn unusable(error: &CheckpointError) -> RunError {
-    match error {
-        CheckpointError::NewerFormat(_) | CheckpointError::OlderFormat(_) => RunError::Denied(error.to_string()),
-        _ => RunError::Integrity(error.to_string()),
-    }
 }

@@ -91,7 +91,7 @@ impl Cluster {
             }),
             serving: replica.server().len() as u64,
             storage_failed: replica.storage_failed() || self.node.inner.storage_trouble().is_some(),
-            checkpoints: self.node.checkpoints().status(),
+            checkpoints: self.node.checkpoints().status_in(&replica),
             alerts,
             uptime_ms: now.mono_ms(),
         }

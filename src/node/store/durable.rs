@@ -22,6 +22,14 @@ pub fn write_file(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     sync_dir(dir)
 }
 
+/// Adds a piece to a large file. The kernel begins to write it at once, and keeps little of the file in its cache.
+/// Otherwise the final sync would hold up the commits on the same disk.
+pub fn write_behind(mut file: &File, bytes: &[u8]) -> io::Result<()> {
+    file.write_all(bytes)?;
+    let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
+    Ok(())
+}
+
 /// Removes a path. It is no error if the path does not exist.
 pub fn remove_if_present(path: &Path) -> io::Result<()> {
     fs::remove_file(path).or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })

@@ -1,16 +1,21 @@
 //! The files of the [`archive`](folkmoot_core::history::archive) on a real disk: `<data dir>/history/<number>.seg`. They are
 //! outside the store's directory, so the history survives when a damaged store is rebuilt.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::FileExt;
+use std::io::{self, Write};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use folkmoot_core::history::archive::{ArchiveError, Files};
+use parking_lot::Mutex;
 
 use super::checked::{RESERVE_BYTES, check_free};
 use super::durable;
-use super::encryption::{Cipher, chunks};
+use super::encryption::{Cipher, Encryptor, chunks};
 
 /// The history leaves this much space free, so that it does not stop writes.
 const FREE_BYTES_MIN: u64 = 4 * RESERVE_BYTES;
@@ -21,25 +26,82 @@ const DAMAGED_FILES_MAX: usize = 8;
 
 /// The files of the history.
 #[derive(Debug)]
-pub struct HistoryDir(PathBuf, Option<Cipher>);
+pub struct HistoryDir {
+    dir: PathBuf,
+    cipher: Option<Cipher>,
+    unfinished: Mutex<BTreeMap<u64, Unfinished>>,
+    /// The estimated size of a base that did not fit. The next one does not begin with less space.
+    failed_bytes: AtomicU64,
+    pub(crate) limiter: OnceLock<Box<dyn Limiter>>,
+}
+
+/// Limits the speed and the size of the files that are written in pieces.
+pub(crate) trait Limiter: std::fmt::Debug + Send + Sync {
+    /// May sleep after this much work.
+    fn pace(&self, worked: Duration);
+    /// The bytes that new files may take.
+    fn room_bytes(&self) -> u64;
+}
+
+#[derive(Debug)]
+struct Unfinished {
+    file: File,
+    encryptor: Encryptor,
+    bytes: u64,
+    bytes_max: u64,
+    resumed: Instant,
+}
 
 impl HistoryDir {
     /// The history in this data directory.
     pub fn of(data_dir: &Path, cipher: Option<&Cipher>) -> Self {
-        Self(data_dir.join("history"), cipher.cloned())
+        let (unfinished, failed_bytes, limiter) = Default::default();
+        Self { dir: data_dir.join("history"), cipher: cipher.cloned(), unfinished, failed_bytes, limiter }
+    }
+
+    fn temporary(&self, name: u64) -> PathBuf {
+        self.path(name).with_added_extension("tmp")
+    }
+
+    /// Takes an unfinished file out of the list, or begins it.
+    fn resume(&self, name: u64) -> io::Result<Unfinished> {
+        if let Some(unfinished) = self.unfinished.lock().remove(&name) {
+            return Ok(unfinished);
+        }
+        durable::create_dir(&self.dir, 0o700)?;
+        Ok(Unfinished {
+            file: File::options().write(true).create_new(true).mode(0o600).open(self.temporary(name))?,
+            encryptor: Encryptor::new(self.cipher.clone(), name, Vec::new()),
+            bytes: 0,
+            bytes_max: self.limiter.get().map_or(u64::MAX, |limiter| limiter.room_bytes()),
+            resumed: Instant::now(),
+        })
+    }
+
+    fn check_room(&self, to: &Unfinished, len: u64) -> Result<(), ArchiveError> {
+        let len = len.max(self.failed_bytes.load(Ordering::Relaxed).saturating_sub(to.bytes));
+        let cause = match check_free(&self.dir, FREE_BYTES_MIN + len) {
+            Err(error) => error.cause(),
+            Ok(()) if to.bytes + len > to.bytes_max => "the setting `disk_budget` leaves no room for them".to_owned(),
+            Ok(()) => return Ok(()),
+        };
+        // The estimate falls with each refusal, because the state may have shrunk.
+        let estimate = if to.bytes == 0 { len - len / 64 } else { to.bytes + to.bytes / 2 };
+        self.failed_bytes.store(estimate, Ordering::Relaxed);
+        Err(ArchiveError::Disk(cause))
     }
 
     fn path(&self, name: u64) -> PathBuf {
-        self.0.join(format!("{name:010}.seg"))
+        self.dir.join(format!("{name:010}.seg"))
     }
 
     fn failed(&self, error: io::Error) -> ArchiveError {
-        ArchiveError::Disk(format!("{}: {error}", self.0.display()))
+        ArchiveError::Disk(format!("{}: {error}", self.dir.display()))
     }
 
     fn keep_damaged(&self, name: u64) -> io::Result<()> {
         fs::rename(self.path(name), self.path(name).with_added_extension("damaged"))?;
-        let mut kept = fs::read_dir(&self.0)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
+        let mut kept = fs::read_dir(&self.dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
         kept.retain(|path| path.extension().is_some_and(|extension| extension == "damaged"));
         kept.sort_unstable();
         kept.iter().rev().skip(DAMAGED_FILES_MAX).try_for_each(fs::remove_file)
@@ -48,7 +110,7 @@ impl HistoryDir {
     /// Also deletes the temporary files that a crash left.
     fn scan(&self) -> io::Result<Vec<(u64, usize)>> {
         let mut files = Vec::new();
-        for entry in fs::read_dir(&self.0)? {
+        for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
             match path.file_stem().and_then(|stem| stem.to_str()?.parse().ok()) {
                 Some(name) if self.path(name) == path => files.push((name, path.metadata()?.len() as usize)),
@@ -56,7 +118,7 @@ impl HistoryDir {
                 _ => {}
             }
         }
-        if self.1.is_some() {
+        if self.cipher.is_some() {
             files.iter_mut().for_each(|(_, bytes)| *bytes = chunks::content_bytes(*bytes));
         }
         files.sort_unstable();
@@ -69,7 +131,7 @@ impl HistoryDir {
             let mut bytes = vec![0; len];
             file.read_exact_at(&mut bytes, offset as u64).map(|()| bytes)
         };
-        let Some(cipher) = &self.1 else { return read(offset, len) };
+        let Some(cipher) = &self.cipher else { return read(offset, len) };
         let file_bytes = file.metadata()?.len() as usize;
         let range = chunks::stored_range(offset, len, file_bytes);
         let content = chunks::decrypt(cipher, name, file_bytes, offset, &read(range.start, range.len())?);
@@ -82,7 +144,7 @@ impl HistoryDir {
 
 impl Files for HistoryDir {
     fn list(&self) -> Result<Vec<(u64, usize)>, ArchiveError> {
-        if self.0.exists() { self.scan().map_err(|error| self.failed(error)) } else { Ok(Vec::new()) }
+        if self.dir.exists() { self.scan().map_err(|error| self.failed(error)) } else { Ok(Vec::new()) }
     }
 
     fn read(&self, name: u64, offset: usize, len: usize) -> Result<Vec<u8>, ArchiveError> {
@@ -94,22 +156,32 @@ impl Files for HistoryDir {
         })
     }
 
+    fn append(&self, name: u64, bytes: &[u8]) -> Result<(), ArchiveError> {
+        let mut to = self.resume(name).map_err(|error| self.failed(error))?;
+        self.check_room(&to, bytes.len() as u64)?;
+        durable::write_behind(&to.file, &to.encryptor.push(bytes.to_vec())).map_err(|error| self.failed(error))?;
+        self.limiter.get().into_iter().for_each(|limiter| limiter.pace(to.resumed.elapsed()));
+        (to.bytes, to.resumed) = (to.bytes + bytes.len() as u64, Instant::now());
+        self.unfinished.lock().insert(name, to);
+        Ok(())
+    }
+
     fn write(&self, name: u64, bytes: &[u8]) -> Result<(), ArchiveError> {
-        let mut encrypted = Vec::new();
-        self.1.iter().for_each(|cipher| chunks::encrypt(cipher, name, bytes, &mut encrypted));
-        let bytes = if self.1.is_some() { &encrypted } else { bytes };
-        durable::create_dir(&self.0, 0o700).map_err(|error| self.failed(error))?;
+        let mut to = self.resume(name).map_err(|error| self.failed(error))?;
         let reserve = if bytes.len() < SMALL_FILE_BYTES { RESERVE_BYTES } else { FREE_BYTES_MIN };
-        check_free(&self.0, reserve + bytes.len() as u64).map_err(|error| ArchiveError::Disk(error.cause()))?;
-        durable::write_file(&self.path(name), bytes, 0o600).map_err(|error| {
-            let _ = fs::remove_file(self.path(name).with_added_extension("tmp"));
-            self.failed(error)
-        })
+        check_free(&self.dir, reserve + bytes.len() as u64).map_err(|error| ArchiveError::Disk(error.cause()))?;
+        let finish = || {
+            to.file.write_all(&to.encryptor.finish(bytes.to_vec()))?;
+            to.file.sync_all()?;
+            fs::rename(self.temporary(name), self.path(name))?;
+            durable::sync_dir(&self.dir)
+        };
+        finish().map_err(|error| self.failed(error))
     }
 
     fn check_space(&self) -> Result<(), ArchiveError> {
         // The directory does not exist before the first file.
-        let dir = self.0.parent().filter(|_| !self.0.exists()).unwrap_or(&self.0);
+        let dir = self.dir.parent().filter(|_| !self.dir.exists()).unwrap_or(&self.dir);
         check_free(dir, FREE_BYTES_MIN).map_err(|error| ArchiveError::Disk(error.cause()))
     }
 
@@ -120,6 +192,8 @@ impl Files for HistoryDir {
     }
 
     fn delete(&self, name: u64) {
+        self.unfinished.lock().remove(&name);
+        let _ = fs::remove_file(self.temporary(name));
         if let Err(error) = durable::remove_if_present(&self.path(name)) {
             tracing::warn!(%error, file = name, "cannot delete a file of the history");
         }
@@ -135,7 +209,8 @@ mod tests {
     fn encrypted(dir: &Path, len: usize) -> (HistoryDir, Vec<u8>) {
         let files = HistoryDir::of(dir, Some(&Cipher::new(&[1; 32])));
         let content: Vec<u8> = (0..len).map(|n| (n % 251) as u8).collect();
-        files.write(1, &content).unwrap();
+        files.append(1, &content[..len / 2]).unwrap();
+        files.write(1, &content[len / 2..]).unwrap();
         (files, content)
     }
 

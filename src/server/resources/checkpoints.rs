@@ -1,8 +1,6 @@
 //! `/v1/checkpoints`: the checkpoints in this node's destination. Clients name ids, never paths.
 
-use std::convert::Infallible;
-
-use axum::body::{Body, Bytes};
+use axum::body::Body;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use folkmoot_contract::{CheckpointPage, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints, NewCheckpoint, Role};
@@ -20,7 +18,7 @@ const OF_CHAINS: &[Kind] = &[Kind::NotFound, Kind::CheckpointUnusable];
 const BINARY: &str = "application/octet-stream";
 const WAIT_MS_DEFAULT: u64 = 5_000;
 
-/// Each download keeps its file in memory until the client has read it.
+/// Each download keeps a thread and some buffers until the client has read it.
 static DOWNLOADS: Semaphore = Semaphore::const_new(2);
 
 pub(crate) fn operations(api: &mut Operations) {
@@ -48,7 +46,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/checkpoints/{id}/verify", "verifyCheckpoint", verify)
         .for_admins()
         .needs_no_key()
-        .says("Reads a checkpoint again, and restores it into memory.")
+        .says("Reads a checkpoint again, and makes all checks of a restore.")
         .problems_of(&[OF_DESTINATIONS, OF_CHAINS]);
     api.on("GET /v1/checkpoints/{id}/export", "exportCheckpoint", export)
         .for_admins()
@@ -90,8 +88,8 @@ async fn export(req: ApiRequest) -> HandlerResult {
     let file = req.node.checkpoints().export(req.name()).await?;
     let mut response = Response::new(Body::from_stream(async_stream::stream! {
         let _permit = permit;
-        for chunk in file.chunks(64 << 10) {
-            yield Ok::<_, Infallible>(Bytes::copy_from_slice(chunk));
+        for await piece in file {
+            yield piece;
         }
     }));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(BINARY));

@@ -6,7 +6,8 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, LIMIT, Launch, Node, eventually, files, run, until};
+use super::s3::S3;
+use crate::harness::{Cluster, LIMIT, Launch, Node, eventually, files, run, run_with_input, until};
 
 /// The id and the file of a new checkpoint.
 async fn create(node: &Node, full: bool) -> [String; 2] {
@@ -33,7 +34,13 @@ fn restoring(cluster: &Cluster, name: &str, from: &str) -> Launch {
 async fn nodes_and_successive_clusters_share_a_destination() {
     let mut cluster = Cluster::empty().await;
     let shared = format!("{}/shared", cluster.dir().display());
-    let flags = [&format!("--checkpoint-to={shared}"), "--keep-last=1", "--keep-hourly=0", "--keep-daily=0"];
+    let flags = [
+        &format!("--checkpoint-to={shared}"),
+        "--checkpoint-every=off",
+        "--keep-last=1",
+        "--keep-hourly=0",
+        "--keep-daily=0",
+    ];
     let sharing = |launch| flags.into_iter().fold(launch, Launch::with);
     for _ in 0..3 {
         cluster.launch(sharing(cluster.next("sled"))).await;
@@ -90,9 +97,10 @@ async fn the_schedule_reports_failures_and_a_restarted_node_knows_its_last_check
     assert!(node.http.metric("folkmoot_checkpoint_failures_total").await >= 1.0);
     fs::remove_file(place).unwrap();
     node.http.shows("/v1/cluster", |view| view["checkpoints"]["last"]["parent"].is_string()).await;
-    assert_eq!(node.http.cluster().await["alerts"], json!([]));
+    node.http.shows("/v1/cluster", |view| view["alerts"] == json!([])).await;
     node.kill();
     node.launch.more.pop();
+    node.launch.more.push("--checkpoint-every=off".to_owned());
     node.restart().await;
     let newest = ids(node).await.remove(0);
     node.http.shows("/v1/cluster", |view| view["checkpoints"]["last"]["id"] == newest).await;
@@ -210,25 +218,15 @@ async fn a_build_without_s3_says_so() {
 #[tokio::test]
 #[ignore = "needs the feature s3, and `moto_server`"]
 async fn a_lost_cluster_is_restored_from_s3() {
-    use std::process::{Command, Stdio};
-
-    use crate::harness::{Http, Reaped, free_port, run_with_input, until};
-
-    let (cluster, port) = (Cluster::empty().await, free_port().to_string());
-    let moto = Command::new("moto_server").args(["-p", &port]).stderr(Stdio::null()).spawn();
-    let _moto = Reaped(moto.expect("this test needs `moto_server`"));
-    let s3 = Http::new(&format!("http://127.0.0.1:{port}"));
-    let create_bucket = async || s3.send("PUT", "/backups", &[], "").await.map_err(|error| error.to_string());
-    assert_eq!(until("the start of moto", 3 * LIMIT, create_bucket).await.status, 200);
-    let variables = [
-        ("AWS_ENDPOINT_URL", s3.base.as_str()),
-        ("AWS_ALLOW_HTTP", "true"),
-        ("AWS_ACCESS_KEY_ID", "test"),
-        ("AWS_SECRET_ACCESS_KEY", "test"),
-        ("NO_PROXY", "127.0.0.1"),
+    let (cluster, server) = (Cluster::empty().await, S3::start().await);
+    let (s3, variables, with_s3) = (&server.http, server.variables(), |launch| server.give_to(launch));
+    let flags = [
+        "--checkpoint-to=s3://backups/a/b",
+        "--checkpoint-every=off",
+        "--keep-last=1",
+        "--keep-hourly=0",
+        "--keep-daily=0",
     ];
-    let with_s3 = |launch| Launch { variables: variables.map(|(name, value)| (name, value.into())).into(), ..launch };
-    let flags = ["--checkpoint-to=s3://backups/a/b", "--keep-last=1", "--keep-hourly=0", "--keep-daily=0"];
     let mut node = flags.into_iter().fold(with_s3(cluster.next("sled")), Launch::with).start().await;
     create(&node, true).await;
     let [full, full_url] = create(&node, true).await;
@@ -259,4 +257,13 @@ async fn a_node_stops_while_its_destination_hangs() {
     let open = async || rustix::fs::open(&file, OFlags::WRONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
     let _pipe = until("the node reads the pipe", LIMIT, async || open().await.map_err(|error| error.to_string())).await;
     cluster[0].stop().await;
+}
+
+#[tokio::test]
+async fn a_chain_with_a_torn_file_is_not_continued() {
+    let cluster = Cluster::start(1).await;
+    let [_, full] = create(&cluster[0], false).await;
+    create(&cluster[0], false).await;
+    fs::write(&full, &fs::read(&full).unwrap()[..300]).unwrap();
+    assert_eq!(cluster[0].http.post("/v1/checkpoints", json!({})).await.ok()["parent"], Value::Null);
 }

@@ -12,7 +12,7 @@ use crate::harness::{Cluster, Http, Launch};
 
 const RESTORE_LIMIT: Duration = Duration::from_secs(30);
 
-fn setting(variable: &str, default: usize) -> usize {
+pub fn setting(variable: &str, default: usize) -> usize {
     std::env::var(variable).map_or(default, |text| text.parse().unwrap())
 }
 
@@ -81,7 +81,11 @@ async fn a_lost_cluster_is_restored_from_its_last_checkpoint() {
     let (documents, rounds) = (setting("FOLKMOOT_DISASTER_DOCUMENTS", 500), setting("FOLKMOOT_DISASTER_ROUNDS", 2));
     let mut cluster = Cluster::empty().await;
     let backups = cluster.dir().join("backups");
-    cluster.launch(cluster.next("sled").with(format!("--checkpoint-to={}", backups.display()))).await;
+    cluster
+        .launch(
+            cluster.next("sled").with(format!("--checkpoint-to={}", backups.display())).with("--checkpoint-every=off"),
+        )
+        .await;
     cluster.add("sled").await;
     cluster.add("sled").await;
     cluster.voters(3).await;

@@ -15,14 +15,30 @@ use crate::runtime::shared::block_in_place;
 /// takes a snapshot of the changes since a mark. Without a valid mark, the snapshot is a full one. Without a
 /// majority, it has no registers.
 pub async fn capture(node: &Node, since: Option<&Mark>, wait: Duration) -> Result<Snapshot, CheckpointsError> {
+    prepare(node, wait).await?.take(node, since)
+}
+
+/// What the other members have answered.
+pub(super) struct Answers {
+    pub registers: Option<Arc<Registers>>,
+    pub missing: Vec<String>,
+}
+
+pub(super) async fn prepare(node: &Node, wait: Duration) -> Result<Answers, CheckpointsError> {
     // The order matters: if a register says that a task is done, the snapshot needs the writes of its worker.
     let registers = read_registers(node).await;
     let at = node.inner.with_replica(Replica::checkpoint_stamp)?;
     let missing = node.history().catch_up_with_members(at, wait).await;
-    let take = || node.inner.with_replica(|replica, now| replica.checkpoint(since, registers, now));
-    let mut snapshot = block_in_place(take)??;
-    snapshot.header.missing = missing;
-    Ok(snapshot)
+    Ok(Answers { registers, missing })
+}
+
+impl Answers {
+    pub fn take(self, node: &Node, since: Option<&Mark>) -> Result<Snapshot, CheckpointsError> {
+        let take = || node.inner.with_replica(|replica, now| replica.checkpoint(since, self.registers, now));
+        let mut snapshot = block_in_place(take)??;
+        snapshot.header.missing = self.missing;
+        Ok(snapshot)
+    }
 }
 
 async fn read_registers(node: &Node) -> Option<Arc<Registers>> {

@@ -5,22 +5,24 @@
 
 use folkmoot_contract::CheckpointView;
 use folkmoot_core::clock::{ClusterId, NodeId};
-use folkmoot_core::engine::checkpoint::{Checkpoint, HEADER_BYTES_MAX, Header};
-use futures::future::join_all;
+use folkmoot_core::engine::checkpoint::{HEADER_BYTES_MAX, Header};
+use futures::future::{join_all, try_join_all};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::destination::Destination;
+use super::destination::{Destination, Listing};
 use super::error::{CheckpointsError, Result};
-use crate::runtime::shared::block_in_place;
+use super::reading::Reading;
 use crate::store::{CheckpointKeys, EnvelopeError};
 
 /// The end of the name of a verified file.
 pub(super) const VERIFIED: &str = ".checkpoint";
 /// The end of the name of a file that is being written or verified.
 pub(super) const PARTIAL: &str = ".partial";
-/// The maximum number of files in a chain: four hours of the default schedule.
+/// The end of the name of a file of shipped changes.
+pub(super) const CHANGES: &str = ".changes";
+/// The maximum number of checkpoints in a chain: four hours of the default schedule.
 pub(super) const CHAIN_FILES_MAX: usize = 48;
-const READS_AT_ONCE: usize = 16;
+pub(super) const REQUESTS_AT_ONCE: usize = 16;
 
 /// True if the text has the form of a checkpoint's id. Such a text is safe as the name of a file.
 pub fn is_id(text: &str) -> bool {
@@ -57,49 +59,51 @@ pub(super) fn unknown(id: &str) -> CheckpointsError {
 }
 
 /// The ids of the files whose names end in `suffix`, the newest first.
-pub(super) fn ids_in(names: &[String], suffix: &str) -> Vec<String> {
-    let ids = names.iter().filter_map(|name| name.strip_suffix(suffix)).filter(|id| is_id(id));
-    let mut ids: Vec<String> = ids.map(str::to_owned).collect();
-    ids.sort_by(|a, b| b.cmp(a));
-    ids
-}
-
-/// A checkpoint that was restored into memory.
-pub(super) struct Verified {
-    pub view: CheckpointView,
-    /// The decrypted contents of the files, the full checkpoint first.
-    pub chain: Vec<Vec<u8>>,
-    pub checkpoint: Checkpoint,
+pub(super) fn ids_in(files: &Listing, suffix: &str) -> Vec<String> {
+    let ids = files.keys().rev().filter_map(|name| name.strip_suffix(suffix)).filter(|id| is_id(id));
+    ids.map(str::to_owned).collect()
 }
 
 impl Destination {
     /// The ids of all checkpoints, the newest first.
     pub async fn ids(&self) -> Result<Vec<String>> {
-        Ok(ids_in(&self.names().await?, VERIFIED))
+        Ok(ids_in(&self.list("").await?, VERIFIED))
     }
 
     /// Reads the header of a file. A damaged header or a missing key is not an error: the result describes it.
     pub async fn describe(&self, name: &str) -> Result<CheckpointView> {
-        let (start, bytes) = self.read(name, Some(CheckpointKeys::start_bytes(HEADER_BYTES_MAX) as u64)).await?;
-        let (id, file) = (name.trim_end_matches(VERIFIED).to_owned(), self.place(name));
+        Ok(self.header(name).await?.0)
+    }
+
+    /// Like [`Destination::describe`], and also returns the header. For merged changes, this is the first header.
+    pub async fn header(&self, name: &str) -> Result<(CheckpointView, Option<Header>)> {
+        let (start, bytes) = self.read(name, 0..CheckpointKeys::start_bytes(HEADER_BYTES_MAX) as u64).await?;
+        let (id, file) = (name.trim_end_matches(VERIFIED).trim_end_matches(CHANGES).to_owned(), self.place(name));
         let encrypted = CheckpointKeys::is_encrypted(&start);
         let header = self.keys.decrypt_start(start, bytes as usize).map(|start| Header::read(&start));
         let needs_key = matches!(header, Err(EnvelopeError::NoKey | EnvelopeError::WrongKey));
         let reason = match header {
-            Ok(Ok(header)) if is_id(&id) && header.id != id => format!("the file contains {}", header.id),
-            Ok(Ok(header)) => return Ok(CheckpointView { encrypted, ..CheckpointView::new(header, file, bytes) }),
+            Ok(Ok(header)) if is_id(&id) && header.id != id && !name.ends_with(CHANGES) => {
+                format!("the file contains {}", header.id)
+            }
+            Ok(Ok(header)) => {
+                return Ok((
+                    CheckpointView { encrypted, ..CheckpointView::new(header.clone(), file, bytes) },
+                    Some(header),
+                ));
+            }
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
         };
         let unreadable = Some(reason);
-        Ok(CheckpointView { id, file, bytes, encrypted, needs_key, unreadable, ..CheckpointView::default() })
+        Ok((CheckpointView { id, file, bytes, encrypted, needs_key, unreadable, ..CheckpointView::default() }, None))
     }
 
     /// Reads several headers. Skips the files that their node has deleted in the meantime. A file that cannot
     /// be read does not hide the others.
     pub async fn describe_all(&self, ids: &[String]) -> Result<Vec<CheckpointView>> {
         let mut views = Vec::new();
-        for ids in ids.chunks(READS_AT_ONCE) {
+        for ids in ids.chunks(REQUESTS_AT_ONCE) {
             for (id, view) in ids.iter().zip(join_all(ids.iter().map(|id| self.describe_id(id))).await) {
                 match view {
                     Err(CheckpointsError::NotFound(_)) => {}
@@ -122,43 +126,28 @@ impl Destination {
         self.describe(&file_name(id)?).await
     }
 
-    /// Reads a file and the files that it builds on, and restores them into memory.
-    pub async fn verify(&self, name: &str) -> Result<Verified> {
-        let view = self.describe(name).await?;
-        let unusable = |reason| CheckpointsError::Unusable(format!("{} cannot be restored: {reason}", view.file));
-        if let Some(reason) = view.unreadable.clone() {
-            // A missing key or an older cipher is no damage. The decryption reports them with their own errors.
-            if view.encrypted {
-                self.content(name).await?;
-            }
-            return Err(unusable(reason));
+    /// Deletes files of shipped changes.
+    pub async fn delete_changes(&self, ids: &[String]) -> Result<()> {
+        for ids in ids.chunks(REQUESTS_AT_ONCE) {
+            let names = Vec::from_iter(ids.iter().map(|id| format!("{id}{CHANGES}")));
+            try_join_all(names.iter().map(|name| self.delete(name))).await?;
         }
-        let (mut chain, mut parent) = (vec![self.content(name).await?], view.parent.clone());
-        // With more files, the chain has no full checkpoint, and `load` refuses it.
-        while let Some(id) = parent.filter(|_| chain.len() < CHAIN_FILES_MAX) {
-            let bytes = self.content(&file_name(&id)?).await.map_err(|error| match error {
-                CheckpointsError::NotFound(_) => unusable(format!("it builds on {id}, which is not in {self}")),
-                error => error,
-            })?;
-            parent = Header::read(&bytes).map_err(|error| unusable(format!("it builds on {id}: {error}")))?.parent;
-            chain.insert(0, bytes);
-        }
-        let checkpoint = block_in_place(|| Checkpoint::load(&chain)).map_err(|error| unusable(error.to_string()))?;
-        Ok(Verified { view, chain, checkpoint })
+        Ok(())
     }
 
-    async fn content(&self, name: &str) -> Result<Vec<u8>> {
-        let (file, _) = self.read(name, None).await?;
-        let content = block_in_place(|| self.keys.decrypt(file));
-        content.map_err(|error| CheckpointsError::undecrypted(&self.place(name), error))
+    /// Prepares to read the chain that ends with a described checkpoint.
+    pub async fn reading(&self, view: &CheckpointView) -> Result<Reading> {
+        let reading = Reading::new(self, name_in(view), &view.id);
+        let Some(reason) = &view.unreadable else { return Ok(reading) };
+        // A missing key or an older cipher is no damage. The decryption reports them with their own errors.
+        reading.check_alone(u64::MAX).await?;
+        Err(CheckpointsError::Unusable(format!("{} cannot be restored: {reason}", view.file)))
     }
+}
 
-    /// Like [`Destination::verify`], and frees the restored state.
-    pub async fn check(&self, name: &str) -> Result<CheckpointView> {
-        let Verified { view, checkpoint, .. } = self.verify(name).await?;
-        block_in_place(|| drop(checkpoint));
-        Ok(view)
-    }
+/// The name of the file in its destination.
+pub(super) fn name_in(view: &CheckpointView) -> &str {
+    view.file.rsplit('/').next().unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -1,27 +1,49 @@
 //! Files in a directory or in an S3 bucket. This module does not know what the files contain.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::ops::Range;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use futures::StreamExt;
+use futures::stream::BoxStream;
 
 use super::error::{CheckpointsError, Result};
 use super::threads::{LONG, SHORT, Threads};
 use crate::runtime::driver::FREE_BYTES_MIN;
 use crate::store::{CheckpointKeys, durable};
 
-/// A checkpoint leaves this much of its disk free, because the store may be on the same disk.
-const RESERVE_BYTES: u64 = 4 * FREE_BYTES_MIN;
+/// A checkpoint leaves a quarter of its disk free, within these limits, because the store may be on the same disk.
+const RESERVE_BYTES: Range<u64> = 2 * FREE_BYTES_MIN..4 * FREE_BYTES_MIN;
+/// The size of one write to a file.
+const WRITE_BYTES: usize = 2 << 20;
+/// [`Destination::replace`] adds this to the name of an unfinished file.
+pub(super) const TEMPORARY: &str = ".tmp";
 
-#[derive(Debug)]
+/// The bytes of a new file.
+pub(super) type Pieces<'a> = BoxStream<'a, io::Result<Vec<u8>>>;
+/// Files by their names.
+pub(super) type Listing = BTreeMap<String, Listed>;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Listed {
+    pub bytes: u64,
+    pub modified: Option<SystemTime>,
+}
+
+#[derive(Clone, Debug)]
 pub(super) struct Destination {
     storage: Storage,
     /// The keys of the files. [`Destination::read`] and [`Destination::write`] do not use them.
     pub keys: CheckpointKeys,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 enum Storage {
     Directory(PathBuf, Threads),
     #[cfg(feature = "s3")]
@@ -54,28 +76,34 @@ impl Destination {
         format!("{}/{name}", self.to_string().trim_end_matches('/'))
     }
 
-    /// The names of all files. A directory that does not exist has none.
-    pub async fn names(&self) -> Result<Vec<String>> {
+    /// True if the destination is `dir`, or a directory below it.
+    pub fn is_within(&self, dir: &Path) -> bool {
+        let [own, dir] = [Path::new(&self.to_string()), dir].map(|path| std::path::absolute(path).ok());
+        matches!(self.storage, Storage::Directory(..)) && own.zip(dir).is_some_and(|(own, dir)| own.starts_with(dir))
+    }
+
+    /// The files whose names sort after `after`. A directory that does not exist has none.
+    pub async fn list(&self, after: &str) -> Result<Listing> {
         let names = match &self.storage {
             Storage::Directory(dir, threads) => {
-                let dir = dir.clone();
-                threads.run(SHORT, move || names_in(&dir)).await
+                let (dir, after) = (dir.clone(), after.to_owned());
+                threads.run(SHORT, move || files_in(&dir, &after)).await
             }
             #[cfg(feature = "s3")]
-            Storage::S3(bucket) => bucket.names().await,
+            Storage::S3(bucket) => bucket.list(after).await,
         };
         names.map_err(self.failed("list", ""))
     }
 
-    /// Reads a file, or only its first `limit` bytes. Also returns the size of the whole file.
-    pub async fn read(&self, name: &str, limit: Option<u64>) -> Result<(Vec<u8>, u64)> {
+    /// Reads a part of a file. Also returns the size of the whole file.
+    pub async fn read(&self, name: &str, range: Range<u64>) -> Result<(Vec<u8>, u64)> {
         let read = match &self.storage {
             Storage::Directory(dir, threads) => {
                 let path = dir.join(name);
-                threads.run(if limit.is_some() { SHORT } else { LONG }, move || read_file(&path, limit)).await
+                threads.run(SHORT, move || read_file(&path, range)).await
             }
             #[cfg(feature = "s3")]
-            Storage::S3(bucket) => bucket.read(name, limit).await,
+            Storage::S3(bucket) => bucket.read(name, range).await,
         };
         read.map_err(|error| match error.kind() {
             ErrorKind::NotFound => CheckpointsError::NotFound(format!(
@@ -86,17 +114,33 @@ impl Destination {
         })
     }
 
-    /// Creates a file, and makes its content durable.
-    pub async fn write(&self, name: &str, bytes: Vec<u8>) -> Result<()> {
+    /// Creates a file, and makes its content durable. Returns its size.
+    pub async fn write(&self, name: &str, pieces: Pieces<'_>) -> Result<u64> {
+        let mut bytes = 0;
+        let pieces = pieces.inspect(|piece| bytes += piece.as_ref().map_or(0, Vec::len) as u64).fuse().boxed();
         let written = match &self.storage {
-            Storage::Directory(dir, threads) => {
-                let (dir, name) = (dir.clone(), name.to_owned());
-                threads.run(LONG, move || write_file(&dir, &name, &bytes, RESERVE_BYTES)).await
-            }
+            Storage::Directory(dir, threads) => write_file(threads, dir, name, pieces).await,
             #[cfg(feature = "s3")]
-            Storage::S3(bucket) => bucket.write(name, bytes).await,
+            Storage::S3(bucket) => bucket.write(name, pieces).await,
         };
-        written.map_err(self.failed("write to", ""))
+        written.map(|()| bytes).map_err(self.failed("write to", ""))
+    }
+
+    /// Like [`Destination::write`], but the file appears at once, and takes the place of a file with the same name.
+    pub async fn replace(&self, name: &str, pieces: Pieces<'_>) -> Result<u64> {
+        #[cfg(feature = "s3")]
+        if let Storage::S3(_) = self.storage {
+            return self.write(name, pieces).await;
+        }
+        let temporary = format!("{name}{TEMPORARY}");
+        let written = match self.write(&temporary, pieces).await {
+            Ok(bytes) => self.rename(&temporary, name).await.map(|()| bytes),
+            failed => failed,
+        };
+        if written.is_err() {
+            let _ = self.delete(&temporary).await;
+        }
+        written
     }
 
     pub async fn rename(&self, from: &str, to: &str) -> Result<()> {
@@ -144,34 +188,81 @@ impl fmt::Display for Destination {
     }
 }
 
-fn names_in(dir: &Path) -> io::Result<Vec<String>> {
-    match fs::read_dir(dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
-        entries => entries?.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect(),
+/// Joins pieces until they have at least `len` bytes. The result is shorter only at the end.
+pub(super) async fn gather(pieces: &mut Pieces<'_>, len: usize) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    while bytes.len() < len
+        && let Some(piece) = pieces.next().await
+    {
+        bytes.extend(piece?);
     }
+    Ok(bytes)
 }
 
-fn read_file(path: &Path, limit: Option<u64>) -> io::Result<(Vec<u8>, u64)> {
-    let (file, mut bytes) = (File::open(path)?, Vec::new());
-    let size = file.metadata()?.len();
-    let wanted = limit.unwrap_or(size);
-    bytes.try_reserve_exact(wanted as usize)?;
-    file.take(wanted).read_to_end(&mut bytes)?;
+fn files_in(dir: &Path, after: &str) -> io::Result<Listing> {
+    let mut files = Listing::new();
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(files),
+        entries => entries?,
+    };
+    for entry in entries {
+        let entry = entry?;
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if name.as_str() > after {
+            // A read of the file reports the error.
+            let listed = entry.metadata().map(|file| Listed { bytes: file.len(), modified: file.modified().ok() });
+            files.insert(name, listed.unwrap_or_default());
+        }
+    }
+    Ok(files)
+}
+
+fn read_file(path: &Path, range: Range<u64>) -> io::Result<(Vec<u8>, u64)> {
+    let mut file = File::open(path)?;
+    let (size, len) = (file.metadata()?.len(), range.end - range.start);
+    if range.start > 0 {
+        file.seek(SeekFrom::Start(range.start))?;
+    }
+    let mut bytes = Vec::with_capacity(len.min(size) as usize);
+    file.take(len).read_to_end(&mut bytes)?;
     Ok((bytes, size))
 }
 
-fn write_file(dir: &Path, name: &str, bytes: &[u8], reserve: u64) -> io::Result<()> {
-    durable::create_dir(dir, 0o700)?;
-    if durable::free_bytes(dir)?.saturating_sub(bytes.len() as u64) < reserve {
-        let cause = format!("a checkpoint of {} bytes would leave less than {} MiB free", bytes.len(), reserve >> 20);
-        return Err(io::Error::new(ErrorKind::StorageFull, cause));
+async fn write_file(threads: &Threads, dir: &Path, name: &str, mut pieces: Pieces<'_>) -> io::Result<()> {
+    let (place, mut file) = (Arc::new((dir.to_owned(), dir.join(name))), None);
+    loop {
+        let (bytes, place) = (gather(&mut pieces, WRITE_BYTES).await?, place.clone());
+        file = threads.run(LONG, move || write_piece(&place.0, &place.1, file, &bytes)).await?;
+        if file.is_none() {
+            return Ok(());
+        }
     }
-    let mut file = File::options().write(true).create_new(true).mode(0o600).open(dir.join(name))?;
-    file.write_all(bytes)?;
+}
+
+/// Creates the file for the first piece. Returns it, unless this is the last piece.
+fn write_piece(dir: &Path, path: &Path, file: Option<File>, bytes: &[u8]) -> io::Result<Option<File>> {
+    durable::create_dir(dir, 0o700)?;
+    check_reserve(durable::space(dir)?, bytes.len() as u64)?;
+    let file = file.map_or_else(|| File::options().write(true).create_new(true).mode(0o600).open(path), Ok)?;
+    durable::write_behind(&file, bytes)?;
+    if bytes.len() >= WRITE_BYTES {
+        return Ok(Some(file));
+    }
     file.sync_all()?;
     // The verification should read the disk, not the cache of the operating system.
     let _ = rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed);
-    Ok(())
+    Ok(None)
+}
+
+fn check_reserve((free, size): (u64, u64), len: u64) -> io::Result<()> {
+    let reserve = (size / 4).clamp(RESERVE_BYTES.start, RESERVE_BYTES.end);
+    if free.saturating_sub(len) >= reserve {
+        return Ok(());
+    }
+    Err(io::Error::new(
+        ErrorKind::StorageFull,
+        format!("a checkpoint would leave less than {} MiB free", reserve >> 20),
+    ))
 }
 
 #[cfg(test)]
@@ -179,10 +270,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_not_started_if_it_would_use_the_reserve() {
-        let dir = tempfile::tempdir().unwrap();
-        assert_eq!(write_file(dir.path(), "a", b"x", u64::MAX).unwrap_err().kind(), ErrorKind::StorageFull);
-        write_file(dir.path(), "b", b"x", 1).unwrap();
-        assert_eq!(names_in(dir.path()).unwrap(), ["b"]);
+    fn a_file_does_not_use_the_reserve() {
+        assert_eq!(check_reserve((193 << 20, 1 << 30), 2 << 20).unwrap_err().kind(), ErrorKind::StorageFull);
+        check_reserve((194 << 20, 1 << 30), 2 << 20).unwrap();
+        check_reserve((100 << 20, 256 << 20), 2 << 20).unwrap();
     }
 }

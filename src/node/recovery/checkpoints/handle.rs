@@ -5,16 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_contract::{CheckpointPage, CheckpointStatus, CheckpointView, ForgetCheckpoints, ForgottenCheckpoints};
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::checkpoint::{Chain, Header};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::{CheckpointAge, Condition};
 
-use super::catalog::{file_name, series_of, unknown};
+use super::catalog::{series_of, unknown};
 use super::error::{CheckpointsError, Result};
+use super::reading::{Export, Reading};
 use super::retention::expired;
-use super::writer::{Writer, may_checkpoint};
+use super::writer::{Series, Writer, may_checkpoint};
+use crate::cluster::membership::name_of;
 use crate::data::read::page;
 use crate::runtime::measurements::{counter, gauge};
-use crate::runtime::shared::block_in_place;
 use crate::{Metric, Node};
 
 /// The checkpoints in a node's destination, including those of other nodes.
@@ -58,19 +61,31 @@ impl Checkpoints {
         self.writer()?.destination.describe_id(id).await
     }
 
-    /// Reads a checkpoint again, and restores it into memory.
+    /// Reads a checkpoint and its parents again, and makes all checks of a restore.
     pub async fn verify(&self, id: &str) -> Result<CheckpointView> {
-        let writer = self.writer()?;
-        let _series = writer.series.lock().await;
-        writer.destination.check(&file_name(id)?).await
+        Ok(self.check(id, &mut *self.writer()?.series.lock().await).await?.0)
     }
 
-    /// Returns a checkpoint as one full file. The file is never encrypted.
-    pub async fn export(&self, id: &str) -> Result<Vec<u8>> {
+    /// Verifies a checkpoint, and returns it as one full file. The file is never encrypted.
+    pub async fn export(&self, id: &str) -> Result<Export> {
+        let (_, reading, header) = self.check(id, &mut *self.writer()?.series.lock().await).await?;
+        Ok(reading.export(header))
+    }
+
+    async fn check(&self, id: &str, series: &mut Series) -> Result<(CheckpointView, Reading, Header)> {
         let writer = self.writer()?;
-        let _series = writer.series.lock().await;
-        let checkpoint = writer.destination.verify(&file_name(id)?).await?.checkpoint;
-        Ok(block_in_place(move || checkpoint.fold().to_bytes()))
+        let view = writer.destination.describe_id(id).await?;
+        let check = async {
+            let reading = writer.destination.reading(&view).await?.yielding_to(&self.node);
+            Ok((reading.chain(Chain::verify).await?, reading))
+        };
+        let checked = check.await;
+        if matches!(checked, Err(CheckpointsError::Unusable(_))) && series.files.iter().any(|own| own.id == id) {
+            // Later files must not build on the damage.
+            series.chain = None;
+            writer.shipping.on_lost_checkpoint();
+        }
+        checked.map(|(header, reading)| (view, reading, header))
     }
 
     /// Deletes checkpoints. Refuses to break a chain, or to leave the cluster without an intact checkpoint.
@@ -82,11 +97,12 @@ impl Checkpoints {
         let chosen = choose(&all, &cluster, request)?;
         let (gone, kept): (Vec<_>, Vec<_>) = all.into_iter().partition(|view| chosen.contains(&view.id));
         if !gone.is_empty() {
-            self.check_rest(&kept, &cluster, &chosen).await?;
+            self.check_rest(&kept, &cluster, &chosen, &mut series).await?;
         }
         let bytes = gone.iter().map(|view| view.bytes).sum();
         let ids: Vec<String> = gone.into_iter().map(|view| view.id).collect();
         if !request.dry_run {
+            writer.delete_changes_of(&ids).await?;
             writer.delete(&ids).await?;
             writer.survey(&self.node, &mut series).await?;
         }
@@ -94,7 +110,13 @@ impl Checkpoints {
     }
 
     /// Checks that the `kept` checkpoints are enough to restore the cluster.
-    async fn check_rest(&self, kept: &[CheckpointView], cluster: &str, gone: &BTreeSet<String>) -> Result<()> {
+    async fn check_rest(
+        &self,
+        kept: &[CheckpointView],
+        cluster: &str,
+        gone: &BTreeSet<String>,
+        series: &mut Series,
+    ) -> Result<()> {
         let refused = |reason: &str| CheckpointsError::Refused(format!("nothing was deleted: {reason}"));
         for view in kept {
             if let Some(parent) = view.parent.as_ref().filter(|parent| gone.contains(*parent)) {
@@ -104,14 +126,24 @@ impl Checkpoints {
         let advice = "Run `folkmoot checkpoint create --full` first";
         let newest = kept.iter().find(|view| view.unreadable.is_none() && view.cluster == cluster);
         let newest = newest.ok_or_else(|| refused(&format!("this cluster would have no checkpoint. {advice}")))?;
-        let checked = self.writer()?.destination.check(&file_name(&newest.id)?).await;
+        let checked = self.check(&newest.id, series).await;
         checked.map(drop).map_err(|error| refused(&format!("{error}. {advice}")))
     }
 
     /// `None` if the node has no destination.
     pub fn status(&self) -> Option<CheckpointStatus> {
+        self.status_in(&self.node.inner.replica.read())
+    }
+
+    pub(crate) fn status_in(&self, replica: &Replica) -> Option<CheckpointStatus> {
         let writer = self.writer().ok()?;
-        Some(CheckpointStatus { destination: writer.destination.to_string(), last: writer.health.lock().last.clone() })
+        let shipper =
+            writer.shipping.shipper(self.node.id()).filter(|_| writer.ships()).map(|id| name_of(replica, &id));
+        Some(CheckpointStatus {
+            destination: writer.destination.to_string(),
+            last: writer.health.lock().last.clone(),
+            shipper,
+        })
     }
 
     /// The time that this node needed for its last checkpoint, until the file was durable. It does not include the
@@ -121,8 +153,18 @@ impl Checkpoints {
     }
 
     pub(crate) fn condition(&self) -> Option<Condition> {
-        let error = self.writer().ok()?.health.lock().failure.clone()?;
-        Some(Condition::new("checkpoint_failed", format!("checkpoints fail: {error}")))
+        let writer = self.writer().ok()?;
+        let failure = writer.health.lock().failure.as_ref().map(|error| format!("checkpoints fail: {error}"));
+        let text =
+            failure.or_else(|| Some(format!("this node cannot ship changes: {}", writer.shipping.failure()?)))?;
+        Some(Condition::new("checkpoint_failed", text))
+    }
+
+    /// Returns when a stopping node has shipped its last changes, or has given up.
+    pub(crate) async fn shipped(&self) {
+        if let Ok(writer) = self.writer() {
+            drop(writer.shipping.running.lock().await);
+        }
     }
 
     /// `None` if the node has no schedule.
@@ -136,9 +178,15 @@ impl Checkpoints {
         let Ok(writer) = self.writer() else { return Vec::new() };
         let health = writer.health.lock();
         let help = "Failed attempts to write, verify, list or delete this node's checkpoints";
-        let failures = counter("folkmoot_checkpoint_failures", help, health.failures);
-        let Some(age) = health.age().map(|age| age.as_secs_f64()) else { return vec![failures] };
-        vec![failures, gauge("folkmoot_checkpoint_age_seconds", "Age of this node's last verified checkpoint", age)]
+        let mut all = vec![counter("folkmoot_checkpoint_failures", help, health.failures)];
+        let help = "Age of this node's last verified checkpoint";
+        all.extend(health.age().map(|age| gauge("folkmoot_checkpoint_age_seconds", help, age.as_secs_f64())));
+        if writer.ships() {
+            let ((waited, bytes), help) = (writer.shipping.progress(), "Age of the changes that this node must ship");
+            all.push(gauge("folkmoot_shipping_lag_seconds", help, waited.as_secs_f64()));
+            all.push(counter("folkmoot_shipped_bytes", "Bytes of changes that this node has shipped", bytes));
+        }
+        all
     }
 
     fn writer(&self) -> Result<&Arc<Writer>> {

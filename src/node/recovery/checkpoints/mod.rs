@@ -4,17 +4,21 @@
 //! writer       the schedule; writes a checkpoint and verifies it. Start reading here
 //! capture      takes the snapshot
 //! encode       compresses the snapshot on several threads
+//! shipper      ships the changes between checkpoints, and chooses the member that does so
+//! merging      chooses the small files of changes to merge
 //! handle       the operations for programs and the API; status and metrics
 //! retention    chooses the checkpoints to delete
-//! catalog      names, lists and reads the checkpoints of a destination. Needs no node
+//! pruning      deletes them, also for the disk budget
+//! reading      reads a chain piece by piece. Needs no node
+//! catalog      names and lists the checkpoints of a destination. Needs no node
 //! source       chooses the checkpoint for a path that a person gives. Needs no node
 //! rescue       makes a checkpoint from a store with a damaged log. Needs no node
 //! destination  files in a directory or in a bucket
 //! threads      gives each operation on a directory a time limit
 //! ```
 //!
-//! No file gets its final name before it was read back and restored into memory. No file changes afterwards. A node
-//! never deletes the checkpoint of another node or cluster, unless an operator asks for it.
+//! No checkpoint gets its final name before it was read back and verified, and none changes afterwards. No file is in
+//! memory as a whole. A node never deletes the files of another node or cluster, unless an operator asks for it.
 
 mod capture;
 mod catalog;
@@ -22,10 +26,14 @@ mod destination;
 mod encode;
 mod error;
 mod handle;
+mod merging;
+mod pruning;
+mod reading;
 mod rescue;
 mod retention;
 #[cfg(feature = "s3")]
 mod s3;
+mod shipper;
 mod source;
 mod threads;
 mod writer;
@@ -34,6 +42,7 @@ pub use capture::capture;
 pub use catalog::is_id;
 pub use error::CheckpointsError;
 pub use handle::Checkpoints;
+pub use reading::Export;
 pub use rescue::{Rescued, rescue};
 pub use source::Source;
 pub use writer::Schedule;

@@ -1,15 +1,22 @@
 //! Files below one prefix of an S3 bucket. The `AWS_*` variables give the credentials, the region and the endpoint.
 
+use std::ops::Range;
 use std::time::Duration;
 use std::{fmt, io};
 
+use futures::TryStreamExt;
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::{ClientConfigKey, GetOptions, ObjectStore, ObjectStoreExt, RetryConfig};
 
-/// The time limit of one request. A request carries a whole file.
-const TIMEOUT: &str = "10m";
+use super::destination::{Listed, Listing, Pieces, gather};
 
+/// The time limit of one request.
+const TIMEOUT: &str = "10m";
+/// A larger file is sent in parts of this size. S3 needs at least 5 MiB, and some services need equal parts.
+const PART_BYTES: usize = 8 << 20;
+
+#[derive(Clone)]
 pub(super) struct Bucket {
     pub url: String,
     store: AmazonS3,
@@ -36,14 +43,21 @@ impl Bucket {
         })
     }
 
-    pub async fn names(&self) -> io::Result<Vec<String>> {
-        let listed = self.store.list_with_delimiter(Some(&self.prefix)).await?;
-        Ok(listed.objects.iter().filter_map(|object| object.location.filename().map(str::to_owned)).collect())
+    pub async fn list(&self, after: &str) -> io::Result<Listing> {
+        let objects = match after {
+            "" => self.store.list_with_delimiter(Some(&self.prefix)).await?.objects,
+            _ => self.store.list_with_offset(Some(&self.prefix), &self.path(after)).try_collect().await?,
+        };
+        let files = objects.into_iter().filter_map(|object| {
+            let name = object.location.filename().filter(|name| self.path(name) == object.location)?;
+            Some((name.to_owned(), Listed { bytes: object.size, modified: Some(object.last_modified.into()) }))
+        });
+        Ok(files.collect())
     }
 
-    pub async fn read(&self, name: &str, limit: Option<u64>) -> io::Result<(Vec<u8>, u64)> {
+    pub async fn read(&self, name: &str, range: Range<u64>) -> io::Result<(Vec<u8>, u64)> {
         let path = self.path(name);
-        let options = GetOptions { range: limit.map(|limit| (0..limit).into()), ..GetOptions::default() };
+        let options = GetOptions { range: Some(range.into()), ..GetOptions::default() };
         let object = self.store.get_opts(&path, options).await;
         // S3 refuses to read a range of an empty file.
         if object.is_err() && self.store.head(&path).await.is_ok_and(|meta| meta.size == 0) {
@@ -54,9 +68,30 @@ impl Bucket {
         Ok((object.bytes().await?.into(), size))
     }
 
-    pub async fn write(&self, name: &str, bytes: Vec<u8>) -> io::Result<()> {
-        self.store.put(&self.path(name), bytes.into()).await?;
-        Ok(())
+    /// The file appears completely or not at all.
+    pub async fn write(&self, name: &str, mut pieces: Pieces<'_>) -> io::Result<()> {
+        let mut part = gather(&mut pieces, PART_BYTES).await?;
+        if part.len() < PART_BYTES {
+            self.store.put(&self.path(name), part.into()).await?;
+            return Ok(());
+        }
+        let mut upload = self.store.put_multipart(&self.path(name)).await?;
+        let send = async {
+            while !part.is_empty() {
+                let rest = part.split_off(part.len().min(PART_BYTES));
+                let sent = upload.put_part(std::mem::replace(&mut part, rest).into());
+                let (sent, more) = tokio::join!(sent, gather(&mut pieces, PART_BYTES.saturating_sub(part.len())));
+                sent?;
+                part.extend(more?);
+            }
+            upload.complete().await?;
+            io::Result::Ok(())
+        };
+        let sent = send.await;
+        if sent.is_err() {
+            let _ = upload.abort().await;
+        }
+        sent
     }
 
     /// Copies the file inside the bucket, and deletes the original. The copy appears completely or not at all.

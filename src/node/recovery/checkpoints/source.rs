@@ -1,33 +1,51 @@
 //! Reads checkpoints without a node, because no node is left after a disaster.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use folkmoot_contract::CheckpointView;
-use folkmoot_core::engine::checkpoint::Checkpoint;
+use folkmoot_core::engine::checkpoint::{Chain, Checkpoint, CheckpointError, Header};
 
-use super::catalog::{CHAIN_FILES_MAX, VERIFIED, Verified, file_name, series_of};
+use super::catalog::{CHAIN_FILES_MAX, CHANGES, VERIFIED, ids_in, name_in, parse_id, series_of};
 use super::destination::Destination;
 use super::error::{CheckpointsError, Result};
+use super::reading::{Export, Input, Reading};
 use crate::store::{CheckpointKeys, Cipher};
 
-/// A checkpoint file, or a directory or S3 prefix that stands for its newest checkpoint.
-#[derive(Debug)]
+/// A member that wrote its last file within this time after another one lost it has failed. It was not cut off.
+const FAILED_WITHIN_MS: u64 = 3_000;
+/// Among files within this time, the number of ops decides, because a member behind a slow link ships old data.
+const CONCURRENT_MS: u64 = 60_000;
+/// A running cluster can merge or delete a file while it is read.
+const ATTEMPTS: usize = 3;
+
+/// A checkpoint file, or a directory or S3 prefix that stands for its newest state. This includes shipped changes.
+#[derive(Clone, Debug)]
 pub struct Source {
     destination: Destination,
     file: Option<String>,
+    until_ms: u64,
 }
 
+type Work<T> = fn(Chain<Input>) -> std::result::Result<T, CheckpointError>;
+
 impl Source {
-    /// Takes a path or an `s3://` URL. A URL names a file if it ends in `.checkpoint`.
+    /// Takes a path or an `s3://` URL. A URL names a file if it ends in `.checkpoint` or `.changes`.
     pub fn open(location: &str) -> Result<Self> {
-        let is_file =
-            if location.contains("://") { location.ends_with(VERIFIED) } else { !Path::new(location).is_dir() };
+        let is_file = if location.contains("://") {
+            location.ends_with(VERIFIED) || location.ends_with(CHANGES)
+        } else {
+            !Path::new(location).is_dir()
+        };
         if !is_file {
-            return Ok(Self { destination: Destination::parse(location)?, file: None });
+            return Ok(Self { destination: Destination::parse(location)?, file: None, until_ms: u64::MAX });
         }
         let (dir, file) = location.rsplit_once('/').unwrap_or((".", location));
-        Ok(Self { destination: Destination::parse(&format!("{dir}/"))?, file: Some(file.to_owned()) })
+        Ok(Self {
+            destination: Destination::parse(&format!("{dir}/"))?,
+            file: Some(file.to_owned()),
+            until_ms: u64::MAX,
+        })
     }
 
     /// Sets the key for encrypted checkpoints. Unencrypted ones can still be read.
@@ -36,17 +54,33 @@ impl Source {
         self
     }
 
+    /// Takes the last state that was saved up to this time, in milliseconds since 1970.
+    pub fn at(self, until_ms: u64) -> Self {
+        Self { until_ms, ..self }
+    }
+
     /// All checkpoints of the source, the newest first.
     pub async fn list(&self) -> Result<Vec<CheckpointView>> {
         match &self.file {
-            Some(file) => Ok(vec![self.destination.describe(file).await?]),
+            Some(file) => Ok(vec![self.describe_file(file).await?]),
             None => self.destination.describe_all(&self.destination.ids().await?).await,
         }
     }
 
     /// Describes the checkpoint that the source stands for. Fails if a person must choose between several.
     pub async fn describe(&self) -> Result<CheckpointView> {
-        let all = self.list().await?;
+        let mut all = self.list().await?;
+        if self.file.is_none() {
+            all.extend(self.newest_changes().await?);
+            all.sort_by(|a, b| b.id.cmp(&a.id));
+        }
+        let oldest = all.last().map(choice);
+        all.retain(|view| self.is_in_time(view));
+        if let Some(oldest) = oldest.filter(|_| all.is_empty()) {
+            let text = format!("nothing was saved up to that time: give a later --at. The oldest state is {oldest}");
+            return Err(CheckpointsError::NotFound(text));
+        }
+        self.drop_covered(&mut all).await;
         match candidates(&all)[..] {
             [] => Err(CheckpointsError::NotFound(format!(
                 "{} has no checkpoints: name a checkpoint file, or the directory with the files cp-…{VERIFIED}",
@@ -62,30 +96,117 @@ impl Source {
         }
     }
 
-    /// Verifies the checkpoint by restoring it into memory.
+    /// Restores the checkpoint into memory.
     pub async fn load(&self) -> Result<(CheckpointView, Checkpoint)> {
-        self.verify().await.map(|verified| (verified.view, verified.checkpoint))
+        self.read(Chain::load).await
     }
 
-    /// Verifies the checkpoint, and returns its files for [`Builder::restore`](crate::Builder::restore).
-    pub async fn chain(&self) -> Result<(CheckpointView, Vec<Vec<u8>>)> {
-        self.verify().await.map(|verified| (verified.view, verified.chain))
+    /// Makes all checks of a restore. It needs little memory.
+    pub async fn verify(&self) -> Result<CheckpointView> {
+        Ok(self.read(Chain::verify).await?.0)
+    }
+
+    /// Verifies the checkpoint, and returns it as one full file. The file is not encrypted.
+    pub async fn export(&self) -> Result<Export> {
+        let (view, header) = self.read(Chain::verify).await?;
+        Ok(self.destination.reading(&view).await?.export(header))
+    }
+
+    fn is_in_time(&self, view: &CheckpointView) -> bool {
+        let named_ms = parse_id(&view.id).filter(|_| view.unreadable.is_some()).map(|(ms, _)| ms);
+        named_ms.unwrap_or(view.at) <= self.until_ms
+    }
+
+    async fn last_header(&self, name: &str) -> Result<Header> {
+        Reading::new(&self.destination, name, "").check_alone(self.until_ms).await
+    }
+
+    /// Of merged changes, this describes the last part that is in time.
+    async fn describe_file(&self, name: &str) -> Result<CheckpointView> {
+        let first = self.destination.describe(name).await?;
+        let is_pending = first.unreadable.is_none() && self.is_in_time(&first);
+        let Some(id) = name.strip_suffix(CHANGES).filter(|id| is_pending && *id != first.id) else { return Ok(first) };
+        let reason = match self.last_header(name).await {
+            Ok(last) if last.id != id && self.until_ms == u64::MAX => format!("it ends before {id}"),
+            Err(CheckpointsError::Unusable(reason)) => reason,
+            last => {
+                return Ok(CheckpointView {
+                    encrypted: first.encrypted,
+                    ..CheckpointView::new(last?, first.file, first.bytes)
+                });
+            }
+        };
+        Ok(CheckpointView { unreadable: Some(reason), ..first })
+    }
+
+    /// For each series, the newest shipped changes that are in time.
+    async fn newest_changes(&self) -> Result<Vec<CheckpointView>> {
+        let mut newest = BTreeMap::new();
+        for id in ids_in(&self.destination.list("").await?, CHANGES) {
+            if newest.contains_key(series_of(&id)) {
+                continue;
+            }
+            match self.describe_file(&format!("{id}{CHANGES}")).await {
+                Ok(view) if self.is_in_time(&view) => _ = newest.insert(series_of(&id).to_owned(), view),
+                Ok(_) | Err(CheckpointsError::NotFound(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(newest.into_values().collect())
+    }
+
+    /// If shipped changes have the best state of the newest cluster, this drops the files that are no better.
+    async fn drop_covered(&self, all: &mut Vec<CheckpointView>) {
+        if let Some(best) = self.best_changes(all).await {
+            retain_rivals(all, &CheckpointView::new(best.clone(), String::new(), 0), &best.last_seen_ms);
+        }
+    }
+
+    /// `None` if the newest file is a checkpoint, and no changes are ahead of it. The restore reports any damage.
+    async fn best_changes(&self, all: &[CheckpointView]) -> Option<Header> {
+        let is_shipped = |view: &CheckpointView| view.file.ends_with(CHANGES);
+        let (first, others) = all.split_first().filter(|(first, _)| first.unreadable.is_none())?;
+        let mut best = match is_shipped(first) {
+            true => self.last_header(name_in(first)).await.ok()?,
+            false => self.destination.header(name_in(first)).await.ok()?.1?,
+        };
+        for other in others {
+            let is_concurrent = other.cluster == first.cluster && other.at.saturating_add(CONCURRENT_MS) > first.at;
+            if is_concurrent && is_shipped(other) && other.quorum {
+                best = self.last_header(name_in(other)).await.ok().filter(|other| other.ops > best.ops).unwrap_or(best);
+            }
+        }
+        (is_shipped(first) || best.id != first.id).then_some(best)
+    }
+
+    async fn read<T: Send + 'static>(&self, work: Work<T>) -> Result<(CheckpointView, T)> {
+        let mut view = self.describe().await?;
+        let mut read = self.read_chain(&view, work).await;
+        for _ in 1..ATTEMPTS {
+            if read.is_ok() || std::mem::replace(&mut view, self.describe().await?) == view {
+                break;
+            }
+            read = self.read_chain(&view, work).await;
+        }
+        Ok((view.clone(), self.advise(&view, read).await?))
+    }
+
+    async fn read_chain<T: Send + 'static>(&self, view: &CheckpointView, work: Work<T>) -> Result<T> {
+        self.destination.reading(view).await?.chain(work).await
     }
 
     /// Never falls back to an older checkpoint, because only a person can accept the loss of more data.
-    async fn verify(&self) -> Result<Verified> {
-        let view = self.describe().await?;
-        let name = self.file.clone().map_or_else(|| file_name(&view.id), Ok)?;
-        let reason = match self.destination.verify(&name).await {
+    async fn advise<T>(&self, view: &CheckpointView, read: Result<T>) -> Result<T> {
+        let reason = match read {
             Err(CheckpointsError::Unusable(reason)) => reason,
             Err(CheckpointsError::NeedsKey(reason)) => {
-                let older = self.intact_before(&view).await;
+                let older = self.intact_before(view).await;
                 let hint = older.map(|older| format!(". To use an older checkpoint, name {}", choice(&older)));
                 return Err(CheckpointsError::NeedsKey(reason + &hint.unwrap_or_default()));
             }
             verified => return verified,
         };
-        Err(CheckpointsError::Unusable(match self.intact_before(&view).await {
+        Err(CheckpointsError::Unusable(match self.intact_before(view).await {
             Some(older) => format!("{reason}. To use an older checkpoint that is intact, name {}", choice(&older)),
             None => format!("{reason}. `folkmoot checkpoint ls {}` lists the other checkpoints", self.destination),
         }))
@@ -93,17 +214,34 @@ impl Source {
 
     /// The newest intact checkpoint of the same cluster before a damaged one. Gives up after two chains.
     async fn intact_before(&self, damaged: &CheckpointView) -> Option<CheckpointView> {
-        let mut older = self.destination.ids().await.ok()?;
-        older.retain(|id| *id < damaged.id);
-        for id in older.into_iter().take(2 * CHAIN_FILES_MAX) {
-            if let Ok(view) = self.destination.check(&file_name(&id).ok()?).await
+        let listing = self.destination.list("").await.ok()?;
+        let mut names = BTreeSet::new();
+        for suffix in [VERIFIED, CHANGES] {
+            let older = ids_in(&listing, suffix).into_iter().filter(|id| *id < damaged.id);
+            names.extend(older.take(2 * CHAIN_FILES_MAX).map(|id| id + suffix));
+        }
+        while let Some(name) = names.pop_last() {
+            if let Ok(view) = self.describe_file(&name).await
                 && (view.cluster == damaged.cluster || damaged.unreadable.is_some())
+                && self.read_chain(&view, Chain::verify).await.is_ok()
             {
                 return Some(view);
             }
         }
         None
     }
+}
+
+/// Hosts rarely fail in the same instant. So the last one ships without a quorum, but lacks nothing. Only a member that
+/// went on without it can have a better file.
+fn retain_rivals(all: &mut Vec<CheckpointView>, best: &CheckpointView, last_seen_ms: &BTreeMap<String, u64>) {
+    let own = all.iter().filter(|view| view.quorum && series_of(&view.id) == series_of(&best.id));
+    let quorum_ms = own.map(|view| view.at).max().unwrap_or_default();
+    let went_on = |other: &CheckpointView| {
+        let lost_ms = last_seen_ms.get(&other.node).map_or(0, |ms| ms.saturating_add(FAILED_WITHIN_MS));
+        !best.quorum && best.missing.contains(&other.node) && other.at > lost_ms.max(quorum_ms)
+    };
+    all.retain(|other| other.id == best.id || other.cluster != best.cluster || went_on(other));
 }
 
 /// The newest checkpoint, followed by the checkpoints that may be a better choice. The newest may belong to an empty
@@ -145,6 +283,25 @@ mod tests {
         let older = CheckpointView { id: "cp-1-b".into(), node: "oak".into(), ..CheckpointView::default() };
         let newer = CheckpointView { id: "cp-2-a".into(), missing: vec!["oak".into()], ..CheckpointView::default() };
         assert_eq!(candidates(&[newer, older]).len(), 2);
+    }
+
+    #[test]
+    fn the_last_host_is_trusted_unless_another_went_on_without_it() {
+        let view = |at: u64, node: &str| CheckpointView {
+            id: format!("cp-{at}-{node}"),
+            at,
+            node: node.into(),
+            quorum: true,
+            ..Default::default()
+        };
+        let last = CheckpointView { quorum: false, missing: vec!["b".into(), "c".into()], ..view(90_000, "a") };
+        let choices = |at_of_b| {
+            // The member c has been off since before the start of a.
+            let mut all = vec![last.clone(), view(at_of_b, "b"), view(20_000, "a"), view(10_000, "c")];
+            retain_rivals(&mut all, &last, &[("b".to_owned(), 50_000)].into());
+            candidates(&all).len()
+        };
+        assert_eq!([50_200, 60_000].map(choices), [1, 2]);
     }
 
     #[test]

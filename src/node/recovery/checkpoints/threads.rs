@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, oneshot};
 
-/// The time limit for an operation on names or headers.
+/// The time limit for an operation on names, or for reading a piece of a file.
 pub(super) const SHORT: Duration = Duration::from_secs(60);
-/// The time limit for reading or writing a whole file, as for S3.
+/// The time limit for a write or a sync, as for S3.
 pub(super) const LONG: Duration = Duration::from_secs(600);
 /// This many threads are enough to list the checkpoints twice at once. A blocked thread counts until it returns.
 const THREADS_MAX: usize = 32;
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Threads(Arc<Semaphore>);
 
 impl Default for Threads {

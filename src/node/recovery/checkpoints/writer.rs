@@ -1,19 +1,25 @@
 //! Writes a node's checkpoints: on a schedule, and on demand.
 
+use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use folkmoot_contract::{CheckpointView, KeepCheckpoints};
-use folkmoot_core::engine::checkpoint::Mark;
+use folkmoot_core::engine::checkpoint::{self, Mark, Snapshot};
+use futures::StreamExt;
 use parking_lot::Mutex;
 
-use super::capture::capture;
-use super::catalog::{CHAIN_FILES_MAX, PARTIAL, VERIFIED, file_name, ids_in, new_id, new_series, parse_id, series_of};
-use super::destination::Destination;
-use super::encode::encode;
+use super::capture::{Answers, prepare};
+use super::catalog::{
+    CHAIN_FILES_MAX, CHANGES, PARTIAL, VERIFIED, file_name, ids_in, new_id, new_series, parse_id, series_of,
+};
+use super::destination::{Destination, Listed, Listing, TEMPORARY};
+use super::encode::{encode, encrypt};
 use super::error::{CheckpointsError, Result};
-use super::retention::{DAY_MS, expired};
+use super::reading::Reading;
+use super::retention::DAY_MS;
+use super::shipper::{Shipping, ship};
 use crate::Node;
 use crate::runtime::shared::block_in_place;
 use crate::runtime::supervisor::Ends;
@@ -21,7 +27,9 @@ use crate::store::CheckpointKeys;
 
 /// A chain ends when its incremental files are larger than its full file, and larger than this.
 const CHAIN_BYTES_MIN: u64 = 1 << 20;
-/// The maximum pause after a scheduled checkpoint failed.
+/// A chain also ends at this age, so that the damage of one file cannot affect all checkpoints.
+const CHAIN_AGE_MAX: Duration = Duration::from_millis(DAY_MS);
+/// After a scheduled checkpoint failed, the pause doubles from a second up to this time.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// A scheduled checkpoint waits this long for the writes of the members that it can reach.
 const MEMBERS_WAIT: Duration = Duration::from_secs(5);
@@ -34,8 +42,8 @@ pub struct Schedule {
     /// A directory, or `s3://BUCKET/PREFIX`. Choose a place that survives the loss of this host. The default,
     /// `checkpoints` in the data directory, does not.
     pub destination: Option<String>,
-    /// The time between two checkpoints. A disaster loses the writes since the last one. With `None`, the node writes
-    /// checkpoints only on demand.
+    /// The time between two checkpoints. If the destination is outside the data directory, the changes between them
+    /// are shipped there within a second. With `None`, the node writes checkpoints only on demand, and ships nothing.
     pub every: Option<Duration>,
     /// The checkpoints that stay when the node deletes old ones.
     pub keep: KeepCheckpoints,
@@ -52,9 +60,13 @@ impl Default for Schedule {
 pub(crate) struct Writer {
     pub(super) destination: Destination,
     pub(super) every: Option<Duration>,
-    keep: KeepCheckpoints,
-    /// Locked by every operation that changes the destination or restores a checkpoint. So the node has at most one
-    /// extra copy of its state in memory.
+    pub(super) keep: KeepCheckpoints,
+    /// True if the files are in the data directory, and so count towards the disk budget.
+    pub(super) is_local: bool,
+    pub(super) shipping: Shipping,
+    /// The lowest time for the next id. It is above the ids of all nodes in the destination.
+    next_ms: Mutex<u64>,
+    /// Locked by every operation that writes, verifies or deletes a checkpoint.
     pub(super) series: Arc<tokio::sync::Mutex<Series>>,
     pub(super) health: Mutex<Health>,
 }
@@ -67,9 +79,9 @@ pub(crate) struct WriterSlot(pub(super) std::sync::OnceLock<Arc<Writer>>);
 #[derive(Debug, Default)]
 pub(super) struct Series {
     /// The newest first.
-    files: Vec<CheckpointView>,
-    /// The lowest time for the next id. It is above the ids of all nodes in the destination.
-    next_ms: u64,
+    pub files: Vec<CheckpointView>,
+    /// The ids of the files of shipped changes, the newest first.
+    pub changes: Vec<String>,
     /// `None` if the next checkpoint must be full.
     pub chain: Option<Chain>,
 }
@@ -77,9 +89,40 @@ pub(super) struct Series {
 /// The chain that the next checkpoint continues.
 #[derive(Debug)]
 pub(super) struct Chain {
-    mark: Mark,
-    files: usize,
+    full: Mark,
+    last: Mark,
+    /// The names of the files, the full checkpoint first.
+    files: Vec<(String, Listed)>,
     bytes_left: u64,
+    began: Instant,
+}
+
+impl Chain {
+    fn new(full: Mark, bytes: u64) -> Self {
+        let (last, bytes_left) = (full.clone(), bytes + bytes.max(CHAIN_BYTES_MIN));
+        Self { full, last, files: Vec::new(), bytes_left, began: Instant::now() }
+    }
+
+    /// Returns `None` if the chain ends with this file.
+    fn add(mut self, mark: Mark, bytes: u64) -> Option<Self> {
+        self.files.push((format!("{}{VERIFIED}", mark.id), Listed { bytes, modified: None }));
+        self.last = mark;
+        if self.files.len() == CHAIN_FILES_MAX {
+            // The next file has all changes since the full one. A new full file would cost as much as the whole state.
+            self.files.truncate(1);
+            self.last = self.full.clone();
+        }
+        self.bytes_left = self.bytes_left.checked_sub(bytes)?;
+        (self.began.elapsed() < CHAIN_AGE_MAX).then_some(self)
+    }
+
+    /// False if a file was deleted or changed.
+    fn is_in(&mut self, listing: &Listing) -> bool {
+        self.files.iter_mut().all(|(name, known)| {
+            known.modified = known.modified.or(listing.get(name).and_then(|listed| listed.modified));
+            listing.get(name) == Some(known)
+        })
+    }
 }
 
 #[derive(Debug, Default)]
@@ -112,19 +155,28 @@ impl Writer {
             }
             (None, None) => return Ok(None),
         };
-        Ok(Some(Self { destination, every, keep: schedule.keep, series: Arc::default(), health: Mutex::default() }))
+        let is_local = data_dir.is_some_and(|dir| destination.is_within(dir));
+        let (shipping, next_ms, series, health) = Default::default();
+        Ok(Some(Self { destination, every, keep: schedule.keep, is_local, shipping, next_ms, series, health }))
     }
 
     /// Gives the writer to the node, and follows the schedule until the node stops.
     pub fn start(mut self, node: Node, keys: CheckpointKeys) {
         self.destination.keys = keys;
         let writer = node.inner.apps.checkpoints.0.get_or_init(|| Arc::new(self)).clone();
+        if writer.ships() {
+            node.supervisor().spawn("shipping", Ends::WhenDone, ship(writer.clone(), node.clone()));
+        }
         node.supervisor().clone().spawn("checkpoints", Ends::WhenDone, async move {
             tokio::select! {
-                () = writer.follow_schedule(&node) => {}
+                _ = futures::future::join(writer.follow_schedule(&node), writer.follow_budget(&node)) => {}
                 () = node.stopping() => {}
             }
         });
+    }
+
+    pub(super) fn ships(&self) -> bool {
+        !self.is_local && self.every.is_some()
     }
 
     async fn follow_schedule(&self, node: &Node) {
@@ -137,27 +189,31 @@ impl Writer {
         // The first pause counts from the last checkpoint, so that frequent restarts do not prevent checkpoints.
         let mut pause = every.saturating_sub(self.health.lock().age().unwrap_or_default());
         loop {
-            tokio::time::sleep(pause).await;
+            let _ = tokio::time::timeout(pause, self.shipping.needs_checkpoint()).await;
             node.inner.wait_until(RETRY_AFTER, || may_checkpoint(node).is_ok()).await;
-            let mut series = self.series.lock().await;
-            let created = self.create(node, &mut series, MEMBERS_WAIT).await;
-            pause = if created.is_ok() { every } else { every.min(RETRY_AFTER) };
+            // After a start, the links to the voters can take a moment.
+            node.inner.wait_until(every.min(MEMBERS_WAIT), || node.inner.replica.read().has_quorum()).await;
+            let mut retry = Duration::from_secs(1);
+            while self.create(node, &mut *self.series.lock().await, MEMBERS_WAIT).await.is_err() {
+                tokio::time::sleep(retry.min(every)).await;
+                retry = RETRY_AFTER.min(2 * retry);
+            }
+            pause = every;
         }
     }
 
     /// Writes and verifies a checkpoint, and then applies the retention rule.
     pub(super) async fn create(&self, node: &Node, series: &mut Series, wait: Duration) -> Result<CheckpointView> {
-        let (started, is_incremental) = (Instant::now(), series.chain.is_some());
+        let started = Instant::now();
         let mut written = self.write(node, series, wait).await;
-        if is_incremental && let Err(CheckpointsError::Unusable(reason)) = &written {
-            tracing::warn!(reason, "the chain of checkpoints is broken; this node writes a full checkpoint");
+        if matches!(written, Err(CheckpointsError::Full(_))) && self.make_room(node, series).await {
             written = self.write(node, series, wait).await;
         }
         let view = written.inspect_err(|error| self.on_failure(error))?;
         self.on_verified(&view, started);
         let position = series.files.partition_point(|newer| newer.id > view.id);
         series.files.insert(position, view.clone());
-        if let Err(error) = self.delete(&expired(&series.files, &view.id, self.keep)).await {
+        if let Err(error) = self.apply_retention(series, &view.id).await {
             self.on_failure(&error);
         }
         Ok(view)
@@ -167,31 +223,61 @@ impl Writer {
         let started = Instant::now();
         may_checkpoint(node)?;
         self.survey(node, series).await?;
-        // If this attempt fails, the next checkpoint is full.
-        let chain = series.chain.take();
-        let mut snapshot = capture(node, chain.as_ref().map(|chain| &chain.mark), wait).await?;
+        let snapshot = self.take(node, prepare(node, wait).await?, series.chain.as_ref().map(|chain| &chain.last))?;
         may_checkpoint(node)?;
-        // Restore and retention take the highest id as the newest, even if an earlier writer's clock was ahead.
-        let id = new_id(snapshot.header.at_ms.max(series.next_ms), &checkpoint_series(node)?);
-        snapshot.header.id.clone_from(&id);
-        let (mark, bytes) = block_in_place(move || (snapshot.mark(), self.destination.keys.encrypt(encode(snapshot))));
-        let view = self.store(&id, bytes, started).await?;
-        let (files, bytes_left) = match chain.filter(|_| view.parent.is_some()) {
-            Some(chain) => (chain.files + 1, chain.bytes_left.saturating_sub(view.bytes)),
-            None => (1, view.bytes.max(CHAIN_BYTES_MIN)),
-        };
-        series.chain = (files < CHAIN_FILES_MAX && bytes_left > 0).then_some(Chain { mark, files, bytes_left });
+        let (mark, raw_bytes) = block_in_place(|| (snapshot.mark(), snapshot.raw_bytes() as u64));
+        let stored = self.store(node, snapshot, started).await;
+        match &stored {
+            Ok(view) if self.is_local && view.parent.is_none() => node.inner.disk_budget.expect_checkpoint(view.bytes),
+            Err(CheckpointsError::Full(_)) if self.is_local => node.inner.disk_budget.expect_checkpoint(raw_bytes),
+            _ => {}
+        }
+        let view = stored?;
+        let chain = series.chain.take().filter(|_| view.parent.is_some());
+        series.chain = chain.unwrap_or_else(|| Chain::new(mark.clone(), view.bytes)).add(mark.clone(), view.bytes);
+        self.shipping.on_checkpoint(mark);
         Ok(view)
     }
 
-    async fn store(&self, id: &str, bytes: Vec<u8>, started: Instant) -> Result<CheckpointView> {
-        let (partial, name) = (format!("{id}{PARTIAL}"), file_name(id)?);
+    /// Takes a snapshot, and gives it an id. A restore takes the highest id as the newest. So ids have the order of the
+    /// snapshots, even if an earlier writer's clock was ahead.
+    pub(super) fn take(&self, node: &Node, answers: Answers, since: Option<&Mark>) -> Result<Snapshot> {
+        let (series, mut next_ms) = (checkpoint_series(node)?, self.next_ms.lock());
+        let mut snapshot = answers.take(node, since)?;
+        let ms = snapshot.header.at_ms.max(*next_ms);
+        (snapshot.header.id, *next_ms) = (new_id(ms, &series), ms.saturating_add(1));
+        Ok(snapshot)
+    }
+
+    /// Makes new ids sort after those of these files.
+    pub(super) fn note_ids(&self, own: &str, files: &Listing) {
+        let ids = files.keys().filter_map(|name| parse_id(name.strip_suffix(VERIFIED).or(name.strip_suffix(CHANGES))?));
+        let earlier = ids.filter(|(ms, of)| *of == own || *ms < FOREIGN_MS_MAX);
+        let mut next_ms = self.next_ms.lock();
+        *next_ms = earlier.map(|(ms, _)| ms.saturating_add(1)).fold(*next_ms, Ord::max);
+    }
+
+    async fn store(&self, node: &Node, snapshot: Snapshot, started: Instant) -> Result<CheckpointView> {
+        let (id, is_full) = (snapshot.header.id.clone(), snapshot.header.parent.is_none());
+        let (partial, name) = (format!("{id}{PARTIAL}"), file_name(&id)?);
+        let mut room = if self.is_local { node.inner.disk_budget.room_bytes() } else { u64::MAX };
+        let pieces = encrypt(&self.destination.keys, encode(snapshot, Some(node.clone()))).map(move |piece| {
+            let full =
+                || io::Error::new(ErrorKind::QuotaExceeded, "a checkpoint would exceed the setting `disk_budget`");
+            room = room.checked_sub(piece.as_ref().map_or(0, Vec::len) as u64).ok_or_else(full)?;
+            piece
+        });
         let steps = async {
-            self.destination.write(&partial, bytes).await?;
+            self.destination.write(&partial, pieces.boxed()).await?;
             self.health.lock().write_time = Some(started.elapsed());
-            let view = self.destination.check(&partial).await?;
+            let reading = Reading::new(&self.destination, &partial, &id).yielding_to(node);
+            // The parents were verified when they were written.
+            match is_full {
+                true => reading.chain(checkpoint::Chain::verify).await?,
+                false => reading.check_alone(u64::MAX).await?,
+            };
             self.destination.rename(&partial, &name).await?;
-            Ok(CheckpointView { file: self.destination.place(&name), ..view })
+            self.destination.describe(&name).await
         };
         let stored = steps.await;
         if stored.is_err() {
@@ -203,17 +289,24 @@ impl Writer {
 
     /// Finds this node's checkpoints in the destination, and deletes the files that crashes left behind.
     pub(super) async fn survey(&self, node: &Node, series: &mut Series) -> Result<()> {
-        let (own, names) = (checkpoint_series(node)?, self.destination.names().await?);
-        for id in ids_in(&names, PARTIAL) {
-            // Another node may still be writing its file.
-            let is_left = parse_id(&id).is_some_and(|(ms, of)| of == own || node.wall_ms().saturating_sub(ms) > DAY_MS);
-            if is_left && let Err(error) = self.destination.delete(&format!("{id}{PARTIAL}")).await {
-                tracing::warn!(%error, "an unfinished checkpoint was not deleted");
+        let (own, listing) = (checkpoint_series(node)?, self.destination.list("").await?);
+        for suffix in [PARTIAL.to_owned(), format!("{CHANGES}{TEMPORARY}")] {
+            for id in ids_in(&listing, &suffix) {
+                // The shipper or another node may still be writing its file.
+                let is_old = parse_id(&id).is_some_and(|(ms, _)| node.wall_ms().saturating_sub(ms) > DAY_MS);
+                let is_left = is_old || suffix == PARTIAL && series_of(&id) == own;
+                if is_left && let Err(error) = self.destination.delete(&format!("{id}{suffix}")).await {
+                    tracing::warn!(%error, "an unfinished checkpoint was not deleted");
+                }
             }
         }
-        let mut ids = ids_in(&names, VERIFIED);
-        let earlier = ids.iter().filter_map(|id| parse_id(id)).filter(|(ms, of)| *of == own || *ms < FOREIGN_MS_MAX);
-        series.next_ms = earlier.map(|(ms, _)| ms.saturating_add(1)).max().unwrap_or_default();
+        self.note_ids(&own, &listing);
+        if series.chain.take_if(|chain| !chain.is_in(&listing)).is_some() {
+            tracing::warn!("a file in the chain of checkpoints is missing or has changed; the next checkpoint is full");
+        }
+        series.changes = ids_in(&listing, CHANGES);
+        series.changes.retain(|id| series_of(id) == own);
+        let mut ids = ids_in(&listing, VERIFIED);
         ids.retain(|id| series_of(id) == own);
         // An unreadable file is read again, because the error may have passed.
         series.files.retain(|view| view.unreadable.is_none() && ids.binary_search_by(|id| view.id.cmp(id)).is_ok());
@@ -245,7 +338,7 @@ impl Writer {
         health.measured = Some((Duration::ZERO, started));
     }
 
-    fn on_failure(&self, error: &CheckpointsError) {
+    pub(super) fn on_failure(&self, error: &CheckpointsError) {
         tracing::error!(%error, "checkpoints fail");
         let mut health = self.health.lock();
         health.failure = Some(error.to_string());
@@ -264,16 +357,20 @@ pub(super) fn checkpoint_series(node: &Node) -> Result<String> {
     series.ok_or(CheckpointsError::NotReady("this node has no cluster yet; `folkmoot status` says why"))
 }
 
-/// A restore takes the newest checkpoint. So a node must not write one with old or rejected data.
 pub(super) fn may_checkpoint(node: &Node) -> Result<()> {
+    check_state(node)?;
+    let stopping = CheckpointsError::NotReady("this node is shutting down; ask another node");
+    if node.inner.is_stopping() { Err(stopping) } else { Ok(()) }
+}
+
+/// A restore takes the newest file. So a node must not write one with old or rejected data.
+pub(super) fn check_state(node: &Node) -> Result<()> {
     let replica = node.inner.replica.read();
     let reason = if !replica.has_caught_up() {
         "this node has not caught up with its cluster since it started. Ask another node, or save this node's \
          documents with `folkmoot export`"
     } else if replica.check_fence(1).is_err() {
         "this node is fenced; ask another node"
-    } else if node.inner.is_stopping() {
-        "this node is shutting down; ask another node"
     } else {
         return Ok(());
     };
@@ -308,7 +405,8 @@ mod tests {
     #[tokio::test]
     async fn an_old_file_that_cannot_be_read_does_not_stop_checkpoints() {
         let dir = tempfile::tempdir().unwrap();
-        let schedule = Schedule { destination: Some(dir.path().display().to_string()), ..Schedule::default() };
+        let schedule =
+            Schedule { destination: Some(dir.path().display().to_string()), every: None, ..Schedule::default() };
         let node = Node::builder().checkpoints(schedule).start().await.unwrap();
         let old = new_id(1, &checkpoint_series(&node).unwrap());
         std::fs::create_dir(dir.path().join(file_name(&old).unwrap())).unwrap();
@@ -318,12 +416,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_chain_ends_at_its_maximum_length_and_stays_until_then() {
+    async fn a_chain_of_the_maximum_length_continues_from_its_full_checkpoint() {
         let dir = tempfile::tempdir().unwrap();
         let destination = Some(dir.path().display().to_string());
         let schedule = Schedule { destination, every: None, keep: KeepCheckpoints::default() };
         let node = Node::builder().checkpoints(schedule).start().await.unwrap();
-        for files in (1..=CHAIN_FILES_MAX).chain([1]) {
+        for files in (1..=CHAIN_FILES_MAX).chain([2]) {
             let view = node.checkpoints().create(false, Duration::ZERO).await.unwrap();
             assert_eq!((view.parent.is_none(), dir.path().read_dir().unwrap().count()), (files == 1, files));
         }

@@ -53,6 +53,7 @@ impl History {
     ) -> Result<Diff, PastError> {
         let (from, to) = (self.state_at(selection, from).await?, self.state_at(selection, to).await?);
         let mut page = Diff { items: Vec::new(), next: None, from: from.coverage.clone(), to: to.coverage.clone() };
+        let parts = block_in_place(|| from.differing_from(&to, selection))?;
         let (from, to) = (from.reader(), to.reader());
         let fields = |name: &str, document: &Document| {
             let collection = collection_of(name);
@@ -62,7 +63,7 @@ impl History {
         };
         block_in_place(|| {
             let mut bytes = 0;
-            for pair in differing(from.documents(selection), to.documents(selection)) {
+            for pair in parts.iter().flat_map(|part| differing(from.documents(part), to.documents(part))) {
                 let (name, [a, b]) = pair?;
                 let (before, after) = (fields(&name, &a), fields(&name, &b));
                 let Some(diff) = DocumentDiff::between(&name, before.as_ref(), after.as_ref()) else { continue };

@@ -18,6 +18,8 @@ use crate::{Node, Shown};
 pub(super) const MEMBERS_WAIT: Duration = Duration::from_secs(1);
 /// A reader of the live state releases the replica's lock after this many documents.
 const COPIED_AT_ONCE: usize = 256;
+/// Up to this many changed documents are read one by one. For more, a scan is faster.
+const CHANGED_MAX: usize = 1_000;
 
 /// Documents in the order of their names, including deleted ones.
 pub(crate) type Documents<'a> = Box<dyn Iterator<Item = Result<(String, Document), ArchiveError>> + 'a>;
@@ -61,6 +63,18 @@ impl State {
     pub fn has_writes_ahead(&self, name: &str) -> Result<bool, PastError> {
         let Some(view) = self.view.as_ref().filter(|_| self.coverage.clock_ahead) else { return Ok(false) };
         self.node.history().has_writes_ahead(view, &Selection::document(name), self.coverage.at.0)
+    }
+
+    /// Narrows a selection to the documents that can differ between the two states, in the order of their names.
+    pub fn differing_from(&self, other: &Self, selection: &Selection) -> Result<Vec<Selection>, PastError> {
+        let [a, b] = [self, other].map(|state| state.view.as_ref().map_or(HybridTime::MAX, |_| state.coverage.at.0));
+        let is_exact = self.coverage.complete && other.coverage.complete && !selection.exact;
+        let changed = match other.view.as_ref().or(self.view.as_ref()).filter(|_| is_exact) {
+            Some(view) => view.changed_documents(selection, a.min(b)..=a.max(b), CHANGED_MAX)?,
+            None => None,
+        };
+        Ok(changed
+            .map_or_else(|| vec![selection.clone()], |names| names.iter().map(|it| Selection::document(it)).collect()))
     }
 
     pub fn reader(&self) -> Reader<'_> {

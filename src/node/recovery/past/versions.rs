@@ -1,6 +1,6 @@
 //! Follows changes through time: backwards for the history of a document, and forwards for a watch.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 
 use folkmoot_contract::{Coverage, DocumentDiff, DocumentVersion, Time};
 use folkmoot_core::clock::HybridTime;
@@ -67,14 +67,18 @@ impl History {
         limit: usize,
     ) -> Result<(), PastError> {
         let fields_at = |at| self.version(view, name, at).map(|shown| shown.map(|shown| shown.view.fields));
-        let changes = view.changes(&Selection::document(name), HybridTime(0)..=until, limit, true)?;
+        let changes = view.newest_changes(&Selection::document(name), HybridTime(0)..=until, |_, _| true, limit)?;
         // If only a later base has the newest write, the state at the time of this write lacks it.
         let newest = changes.first().map(|newest| newest.at).filter(|at| view.at(*at).is_complete());
         let (mut fields, mut bytes) = (fields_at(newest.unwrap_or(until))?, 0);
-        for writes in changes.chunk_by(|a, b| a.at == b.at) {
+        let (versions, mut read) = (Vec::from_iter(changes.chunk_by(|a, b| a.at == b.at)), VecDeque::new());
+        for (number, writes) in versions.iter().enumerate() {
             let at = writes[0].at;
             until = previous(at);
-            let older = fields_at(until)?;
+            if read.is_empty() {
+                read = read_versions(view, name, versions[number..].iter().rev().map(|it| previous(it[0].at)), until)?;
+            }
+            let older = read.pop_back().and_then(|it| show_past(&self.node, name, &it)).map(|shown| shown.view.fields);
             let diff = DocumentDiff::between(name, older.as_ref(), fields.as_ref());
             let written = if diff.is_none() { self.written(view, name, at)? } else { None };
             bytes += fields.iter().chain(&written).flat_map(|fields| fields.values()).map(text_bytes).sum::<usize>();
@@ -153,6 +157,29 @@ pub async fn replay_of(
         }
     };
     Ok((changes.boxed(), coverage))
+}
+
+/// Reads a document at rising times, in one pass over its ops. Of a large document, only the last versions are kept.
+fn read_versions(
+    view: &View,
+    name: &str,
+    times: impl Iterator<Item = HybridTime>,
+    until: HybridTime,
+) -> Result<VecDeque<Document>, PastError> {
+    let (mut versions, mut bytes, mut kept) = (VecDeque::<Document>::new(), 0, None::<Timeline>);
+    for at in times {
+        let timeline = kept.take().filter(|timeline| timeline.reaches(view, at));
+        let timeline = timeline.map_or_else(|| view.timeline(name, at, until, TIMELINE_BYTES_MAX), Ok)?;
+        while bytes > TIMELINE_BYTES_MAX
+            && let Some(oldest) = versions.pop_front()
+        {
+            bytes -= oldest.bytes();
+        }
+        let document = kept.insert(timeline).advance(at);
+        bytes += document.bytes();
+        versions.push_back(document.clone());
+    }
+    Ok(versions)
 }
 
 /// The busy documents among the changes that a replay has read at once.

@@ -1,22 +1,24 @@
 //! Encrypts a checkpoint, so that the user's key alone opens it after the data directory is lost.
 //!
 //! ```text
-//! file   "fkcp" | 129 | message for the user's key | message for the data key | xxh3-64 of all before | chunk…
+//! file   "fkcp" | 130 | message for the user's key | message for the data key | xxh3-64 of all before | chunk…
 //! ```
 //!
 //! Both messages contain the random key of this file. With the second one, a node can still read and expire its own
 //! checkpoints after the user's key has changed. The checksum distinguishes damage from a wrong key.
 
+use std::ops::Range;
+
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::chunks;
+use super::chunks::{self, Encryptor};
 use super::cipher::{Cipher, OVERHEAD_BYTES, Place};
 use crate::secret::Secret;
 
 /// Starts like a plain checkpoint, with a format number that no plain checkpoint has.
-const MAGIC: &[u8] = b"fkcp\x81";
-/// Such a file was encrypted with another cipher. Its checksum is in the same place.
-const OLDER_MAGIC: &[u8] = b"fkcp\x80";
+const MAGIC: &[u8] = b"fkcp\x82";
+/// Such a file has older chunks. Its checksum is in the same place.
+const OLDER_MAGIC: &[u8] = b"fkcp\x81";
 const SLOT_BYTES: usize = 32 + OVERHEAD_BYTES;
 const HEAD_BYTES: usize = MAGIC.len() + 2 * SLOT_BYTES + 8;
 
@@ -65,14 +67,18 @@ impl CheckpointKeys {
 
     /// Encrypts a file. Without a key, the file stays as it is.
     pub fn encrypt(&self, content: Vec<u8>) -> Vec<u8> {
-        let Some(user) = &self.user else { return content };
+        self.encryptor().finish(content)
+    }
+
+    /// Like [`CheckpointKeys::encrypt`], for a file that comes in pieces.
+    pub fn encryptor(&self) -> Encryptor {
+        let Some(user) = &self.user else { return Encryptor::default() };
         let (key, mut file) = (Secret::random(), MAGIC.to_vec());
         for cipher in [user, self.data.as_ref().unwrap_or(user)] {
             file.extend(cipher.encrypt(Place::FileKey, key.as_slice()));
         }
         file.extend(xxh3_64(&file).to_le_bytes());
-        chunks::encrypt(&Cipher::new(&key), 0, &content, &mut file);
-        file
+        Encryptor::new(Some(Cipher::new(&key)), 0, file)
     }
 
     /// Returns the content of a file. An unencrypted file stays as it is.
@@ -83,8 +89,15 @@ impl CheckpointKeys {
 
     /// Like [`CheckpointKeys::decrypt`], for the first [`CheckpointKeys::start_bytes`] of a file.
     pub fn decrypt_start(&self, start: Vec<u8>, file_bytes: usize) -> Result<Vec<u8>, EnvelopeError> {
-        if !Self::is_encrypted(&start) {
-            return Ok(start);
+        self.decryptor(&start, file_bytes)?.push(start)
+    }
+
+    /// Decrypts a file in pieces. Its first piece is `start`, which must have a length from
+    /// [`CheckpointKeys::start_bytes`], or be the whole file.
+    pub fn decryptor(&self, start: &[u8], file_bytes: usize) -> Result<Decryptor, EnvelopeError> {
+        let plain = Decryptor { cipher: None, file_bytes, stored: 0, content: 0 };
+        if !Self::is_encrypted(start) {
+            return Ok(plain);
         }
         let (head, stored) = start.split_at_checked(HEAD_BYTES).ok_or(EnvelopeError::Damaged)?;
         let (head, checksum) = head.split_at(HEAD_BYTES - 8);
@@ -97,8 +110,33 @@ impl CheckpointKeys {
         let mut slots = head[MAGIC.len()..].chunks(SLOT_BYTES).zip([&self.user, &self.data]);
         let key = slots.find_map(|(slot, cipher)| cipher.as_ref()?.decrypt_key(Place::FileKey, slot));
         let key = key.ok_or(if self.user.is_some() { EnvelopeError::WrongKey } else { EnvelopeError::NoKey })?;
-        let stored_bytes = file_bytes.saturating_sub(HEAD_BYTES);
-        chunks::decrypt(&Cipher::new(&key), 0, stored_bytes, 0, stored).ok_or(EnvelopeError::Damaged)
+        Ok(Decryptor { cipher: Some(Cipher::new(&key)), ..plain })
+    }
+}
+
+/// The progress in reading a checkpoint.
+#[derive(Debug)]
+pub struct Decryptor {
+    cipher: Option<Cipher>,
+    file_bytes: usize,
+    stored: usize,
+    content: usize,
+}
+
+impl Decryptor {
+    /// The place of the next piece, with about `len` bytes. It is empty at the end of the file.
+    pub fn next_range(&self, len: usize) -> Range<usize> {
+        self.stored..self.file_bytes.min(self.stored + chunks::stored_range(0, len, usize::MAX).end)
+    }
+
+    /// Returns the content of the next piece.
+    pub fn push(&mut self, piece: Vec<u8>) -> Result<Vec<u8>, EnvelopeError> {
+        let head_bytes = HEAD_BYTES.saturating_sub(self.stored);
+        self.stored += piece.len();
+        let Some(cipher) = &self.cipher else { return Ok(piece) };
+        let (stored, stored_bytes) = (piece.get(head_bytes..), self.file_bytes.saturating_sub(HEAD_BYTES));
+        let content = stored.and_then(|stored| chunks::decrypt(cipher, 0, stored_bytes, self.content, stored));
+        content.inspect(|content| self.content += content.len()).ok_or(EnvelopeError::Damaged)
     }
 }
 
@@ -126,7 +164,7 @@ mod tests {
     #[test]
     fn only_an_intact_head_shows_an_older_format() {
         let mut file = checkpoint_keys(1, None).encrypt(vec![5; 100]);
-        file[4] = 128;
+        file[4] = 129;
         assert_eq!(checkpoint_keys(1, None).decrypt(file.clone()), Err(EnvelopeError::Damaged));
         let checksum = xxh3_64(&file[..HEAD_BYTES - 8]).to_le_bytes();
         file[HEAD_BYTES - 8..HEAD_BYTES].copy_from_slice(&checksum);

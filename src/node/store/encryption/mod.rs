@@ -19,7 +19,8 @@ pub(super) mod data_key;
 mod envelope;
 pub(super) mod rows;
 
+pub use chunks::Encryptor;
 pub use cipher::Cipher;
 pub(super) use cipher::Place;
 pub use data_key::KeyError;
-pub use envelope::{CheckpointKeys, EnvelopeError};
+pub use envelope::{CheckpointKeys, Decryptor, EnvelopeError};

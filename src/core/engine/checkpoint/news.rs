@@ -1,0 +1,48 @@
+//! Tells whether a replica has changes that are worth shipping.
+//!
+//! Hosts, agents and health checks report every few seconds, also in an idle cluster. A restored cluster has no use for
+//! these reports. So they cause no file, and travel with the next other change. So do collected removal records.
+
+use crate::clock::Clock;
+use crate::document::address::collection_of;
+use crate::document::view::EXISTENCE_KEY;
+use crate::document::{CellKey, Document};
+use crate::engine::Replica;
+
+/// In these collections, the fields without history are reports.
+const REPORTING: [&str; 3] = ["agents", "services", "workers"];
+/// Any change of a larger document counts, because a search for its new entries would delay writers.
+const SEARCHED_PAGES_MAX: usize = 16;
+
+/// The state of a replica at the last call of [`Replica::has_news`].
+#[derive(Debug, Default)]
+pub struct Seen {
+    /// See [`Header::ops`](super::Header::ops).
+    pub ops: u64,
+    position: Option<u64>,
+    clock: Clock,
+    documents: usize,
+}
+
+impl Replica {
+    /// True if more than reports have changed since `seen`. Then moves `seen` to the present.
+    pub fn has_news(&mut self, seen: &mut Seen) -> bool {
+        let documents = self.state.counts().documents;
+        let is_news = |name: &str| self.state.document(name).is_some_and(|it| self.is_news(name, it, &seen.clock));
+        let changed = seen.position.and_then(|position| self.state.change_log.since(position));
+        let has_news = changed.is_none_or(|mut names| documents != seen.documents || names.any(|name| is_news(name)));
+        let (log, clock) = (&mut self.state.change_log, self.state.clock.clone());
+        *seen = Seen { ops: log.count_ops(&clock), position: Some(log.cut()), clock, documents };
+        has_news
+    }
+
+    fn is_news(&self, name: &str, document: &Document, seen: &Clock) -> bool {
+        let collection = collection_of(name);
+        let is_report = |key: &[u8]| {
+            let field = CellKey::decode(key).and_then(|key| self.schema(collection).0.field(key.field));
+            REPORTING.contains(&collection) && (key == EXISTENCE_KEY || field.is_some_and(|field| !field.has_history))
+        };
+        let mut written = document.cells().filter(|cell| cell.entries().any(|entry| !seen.covers(entry.dot)));
+        document.pages().len() > SEARCHED_PAGES_MAX || written.any(|cell| !is_report(cell.key))
+    }
+}

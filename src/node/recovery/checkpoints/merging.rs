@@ -1,0 +1,106 @@
+//! Chooses the files of shipped changes to merge.
+//!
+//! A merged file is its parts, one after the other, under the name of the last part. So a restore can still stop at
+//! each of them, and the next file keeps its parent.
+
+use std::sync::Arc;
+
+use super::catalog::CHANGES;
+use super::destination::Listing;
+
+/// Files up to this size are merged. Their content stays in memory until then.
+pub(super) const SMALL_BYTES: usize = 512 << 10;
+/// This many files of one level become a file of the next level.
+const FAN_IN: usize = 8;
+/// If merges fall behind by this much, new files stay unmerged.
+const CONTENT_BYTES_MAX: usize = 16 << 20;
+/// A longer run makes the next checkpoint due, so that a restore stays fast.
+const RUN_FILES_MAX: usize = 256;
+const RUN_BYTES_MAX: u64 = 512 << 20;
+
+/// The files that this node has shipped on top of one checkpoint, the oldest first.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Run {
+    /// The id of the checkpoint.
+    pub base: String,
+    files: Vec<Shipped>,
+}
+
+#[derive(Clone, Debug)]
+struct Shipped {
+    id: String,
+    bytes: u64,
+    level: u32,
+    content: Option<Arc<[u8]>>,
+}
+
+/// The parts of a merged file, and its content.
+pub(super) struct Merge {
+    pub replaced: String,
+    pub deleted: Vec<String>,
+    pub content: Vec<u8>,
+}
+
+impl Run {
+    pub fn new(base: &str) -> Self {
+        Self { base: base.to_owned(), files: Vec::new() }
+    }
+
+    /// Of a large file, `content` can be any start that is larger than [`SMALL_BYTES`].
+    pub fn push(&mut self, id: &str, bytes: u64, content: &[u8]) {
+        let kept: usize = self.files.iter().flat_map(|file| &file.content).map(|content| content.len()).sum();
+        let content = (content.len() <= SMALL_BYTES && kept < CONTENT_BYTES_MAX).then(|| content.into());
+        self.files.push(Shipped { id: id.to_owned(), bytes, level: 0, content });
+    }
+
+    pub fn is_long(&self) -> bool {
+        self.files.len() > RUN_FILES_MAX || self.files.iter().map(|file| file.bytes).sum::<u64>() > RUN_BYTES_MAX
+    }
+
+    /// The first file that is missing, or has another size.
+    pub fn lost_file(&self, listing: &Listing) -> Option<String> {
+        let mut files = self.files.iter().map(|file| (format!("{}{CHANGES}", file.id), file.bytes));
+        files.find(|(name, bytes)| listing.get(name).is_none_or(|listed| listed.bytes != *bytes)).map(|(name, _)| name)
+    }
+
+    /// The newest file stays alone, so that its first header shows the progress of this node.
+    pub fn next_merge(&mut self) -> Option<Merge> {
+        let (_, older) = self.files.split_last_mut()?;
+        let fits = |parts: &&[Shipped]| parts.iter().all(|part| part.content.is_some() && part.level == parts[0].level);
+        let Some(parts) = older.windows(FAN_IN).find(fits) else {
+            // No merge reaches across a large file.
+            let large = older.iter().rposition(|file| file.content.is_none())?;
+            older[..large].iter_mut().for_each(|file| file.content = None);
+            return None;
+        };
+        let mut deleted = Vec::from_iter(parts.iter().map(|part| part.id.clone()));
+        let content = Vec::from_iter(parts.iter().filter_map(|part| part.content.as_deref())).concat();
+        Some(Merge { replaced: deleted.pop()?, deleted, content })
+    }
+
+    pub fn on_merged(&mut self, merge: &Merge, bytes: u64) {
+        self.files.retain(|file| !merge.deleted.contains(&file.id));
+        if let Some(file) = self.files.iter_mut().find(|file| file.id == merge.replaced) {
+            let content = (merge.content.len() <= SMALL_BYTES).then(|| merge.content[..].into());
+            (file.bytes, file.level, file.content) = (bytes, file.level + 1, content);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn five_minutes_of_small_changes_end_in_few_files_in_their_order() {
+        let (mut run, all) = (Run::default(), Vec::from_iter((0..1_200u16).flat_map(u16::to_le_bytes)));
+        for (number, content) in all.chunks(2).enumerate() {
+            run.push(&number.to_string(), 2, content);
+            while let Some(merge) = run.next_merge() {
+                run.on_merged(&merge, merge.content.len() as u64);
+            }
+            assert!(run.files.len() < 3 * FAN_IN);
+        }
+        assert_eq!(Vec::from_iter(run.files.iter().filter_map(|file| file.content.as_deref())).concat(), all);
+    }
+}

@@ -1,0 +1,363 @@
+//! Ships the changes between two checkpoints, as small incremental checkpoints.
+//!
+//! The members need no vote to choose their shipper, because two shippers do no harm: each builds on its own
+//! checkpoints. A member ships unless it sees in the destination that another member keeps up. If two ship, the one
+//! with the higher node id stops. This also works without a quorum, and if one path names different disks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::checkpoint::{Mark, Seen};
+use folkmoot_core::engine::members::detector::Liveness;
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::capture::Answers;
+use super::catalog::{CHANGES, file_name, ids_in, new_id, new_series, parse_id, series_of};
+use super::destination::Listing;
+use super::encode::{encode, encrypt};
+use super::error::{CheckpointsError, Result};
+use super::merging::{Run, SMALL_BYTES};
+use super::writer::{Writer, check_state, checkpoint_series};
+use crate::Node;
+use crate::runtime::shared::block_in_place;
+
+/// A disaster loses the writes of this time, and those of an upload that has not finished.
+const SHIP_EVERY: Duration = Duration::from_millis(250);
+/// This long after a change, a member checks that the destination has it.
+const CHECK_AFTER: Duration = Duration::from_secs(2);
+/// Changes that wait for longer raise the alert. A request to the destination is then repeated.
+const PATIENCE: Duration = Duration::from_secs(10);
+/// A large file gets the time that it needs at 128 kbit/s.
+const BYTES_PER_S_MIN: u64 = 16_000;
+/// A check lists the files from this long before the node's last checkpoint.
+const LISTED_MS: u64 = 60_000;
+/// A stopping node ships its last changes within this time.
+const LAST_WAIT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Default)]
+pub(super) struct Shipping {
+    state: Mutex<State>,
+    checkpoint_due: Notify,
+    check_due: Notify,
+    /// Locked until the last changes are shipped.
+    pub running: tokio::sync::Mutex<()>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The last checkpoint of this process.
+    checkpoint: Option<Mark>,
+    run: Run,
+    /// The last file of the run.
+    last: Option<Mark>,
+    /// The checkpoint on which this node's newest shipped file builds. It must not be deleted.
+    needed: Option<String>,
+    /// The member that ships instead of this one.
+    follows: Option<NodeId>,
+    /// True if this node's own files lack changes.
+    has_news: bool,
+    /// Since when this node should have shipped them.
+    waiting_since: Option<Instant>,
+    /// The number of ops before the latest change. A file with more ops is newer.
+    ops_before_news: u64,
+    ship_failure: Option<String>,
+    check_failure: Option<String>,
+    shipped_bytes: u64,
+}
+
+impl State {
+    fn needs_checkpoint(&self) -> bool {
+        self.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.id == self.run.base && self.run.is_long())
+    }
+
+    /// The next file has all changes since the checkpoint.
+    fn restart_run(&mut self) {
+        let base = self.checkpoint.as_ref().map_or("", |checkpoint| &checkpoint.id);
+        // A restore begins at the newest file. So that file must not stay in a run that will be deleted.
+        self.has_news |= self.last.take().is_some_and(|last| last.id.as_str() > base);
+        self.run = Run::new(base);
+    }
+
+    /// The parent of the next file, if this node must write one now.
+    fn next_parent(&mut self) -> Option<Mark> {
+        if self.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.id != self.run.base) {
+            self.restart_run();
+        }
+        if !self.has_news || self.follows.is_some() {
+            (self.waiting_since, self.ship_failure) = (None, None);
+            self.needed.take_if(|_| self.last.is_none());
+            return None;
+        }
+        self.waiting_since.get_or_insert_with(Instant::now);
+        let parent = self.last.clone().or_else(|| self.checkpoint.clone())?;
+        self.needed.get_or_insert_with(|| self.run.base.clone());
+        Some(parent)
+    }
+}
+
+impl Shipping {
+    pub fn on_checkpoint(&self, mark: Mark) {
+        self.state.lock().checkpoint = Some(mark);
+    }
+
+    /// Call this when the last checkpoint is lost or damaged.
+    pub fn on_lost_checkpoint(&self) {
+        self.state.lock().checkpoint = None;
+    }
+
+    /// Returns when the shipper needs a checkpoint before the schedule writes one.
+    pub async fn needs_checkpoint(&self) {
+        loop {
+            self.checkpoint_due.notified().await;
+            if self.state.lock().needs_checkpoint() {
+                return;
+            }
+        }
+    }
+
+    pub fn oldest_needed(&self) -> Option<String> {
+        self.state.lock().needed.clone()
+    }
+
+    pub fn shipper(&self, own: NodeId) -> Option<NodeId> {
+        let state = self.state.lock();
+        state.follows.or(state.checkpoint.as_ref().map(|_| own))
+    }
+
+    /// The time for which changes have waited, and the size of all files so far.
+    pub fn progress(&self) -> (Duration, u64) {
+        let state = self.state.lock();
+        (state.waiting_since.map_or(Duration::ZERO, |since| since.elapsed()), state.shipped_bytes)
+    }
+
+    pub fn failure(&self) -> Option<String> {
+        let state = self.state.lock();
+        let waited = state.waiting_since.map(|since| since.elapsed()).filter(|waited| *waited > PATIENCE);
+        // After a start, changes also wait for the first checkpoint. Its failure has its own report.
+        let late = waited
+            .filter(|_| state.checkpoint.is_some())
+            .map(|_| format!("the destination has taken no changes for {PATIENCE:?}"));
+        state.ship_failure.clone().or(state.check_failure.clone()).or(late)
+    }
+}
+
+pub(super) async fn ship(writer: Arc<Writer>, node: Node) {
+    let _running = writer.shipping.running.lock().await;
+    let shipper = Shipper { writer: &writer, state: &writer.shipping.state, node: &node };
+    let stopped = async {
+        node.stopping().await;
+        tokio::time::sleep(LAST_WAIT).await;
+    };
+    tokio::select! {
+        () = shipper.ship_regularly() => {}
+        () = shipper.check_after_changes() => {}
+        () = stopped => tracing::warn!("the node stops before it has shipped its last changes"),
+    }
+}
+
+struct Shipper<'a> {
+    writer: &'a Writer,
+    state: &'a Mutex<State>,
+    node: &'a Node,
+}
+
+/// What the shipper saw at its last look at the replica.
+#[derive(Default)]
+struct Observed {
+    seen: Seen,
+    quorum: bool,
+    missing: Vec<String>,
+    last_seen_ms: BTreeMap<String, u64>,
+}
+
+impl Shipper<'_> {
+    async fn ship_regularly(&self) {
+        let (mut due, mut observed, mut runs) = (tokio::time::interval(SHIP_EVERY), Observed::default(), true);
+        while runs {
+            runs = self.node.tick(&mut due).await;
+            if check_state(self.node).and_then(|()| self.observe(&mut observed)).is_err() {
+                continue;
+            }
+            let Some(parent) = self.state.lock().next_parent() else { continue };
+            let started = Instant::now();
+            let shipped = self.ship_once(&parent, &observed).await;
+            if shipped.is_err() {
+                // Each attempt takes all changes since the last success. That must not keep writers waiting.
+                due.reset_after((4 * started.elapsed()).clamp(SHIP_EVERY, CHECK_AFTER));
+            }
+            note_failure(&mut self.state.lock().ship_failure, shipped);
+        }
+    }
+
+    fn observe(&self, observed: &mut Observed) -> Result<()> {
+        let (ops, had_quorum, follows) = (observed.seen.ops, observed.quorum, self.state.lock().follows);
+        let (has_news, is_lost) = self.node.inner.with_replica(|replica, now| {
+            let earlier = std::mem::take(&mut observed.last_seen_ms);
+            observed.missing.clear();
+            for (id, member) in replica.members().current() {
+                let is_alive = replica.liveness(id) == Liveness::Alive;
+                let seen_ms = if is_alive { Some(now.wall_ms) } else { earlier.get(&member.name).copied() };
+                observed.last_seen_ms.extend(seen_ms.map(|ms| (member.name.clone(), ms)));
+                observed.missing.extend((!is_alive).then(|| member.name.clone()));
+            }
+            observed.quorum = replica.has_quorum();
+            let is_lost = follows.is_some_and(|other| replica.liveness(&other) != Liveness::Alive);
+            (replica.has_news(&mut observed.seen), is_lost)
+        })?;
+        let mut state = self.state.lock();
+        if is_lost {
+            follow(&mut state, None);
+        }
+        // A restore hesitates if the newest file has no quorum.
+        state.has_news |= has_news || observed.quorum && !had_quorum;
+        if has_news {
+            state.ops_before_news = ops.min(observed.seen.ops.saturating_sub(1));
+            self.writer.shipping.check_due.notify_one();
+        }
+        if state.needs_checkpoint() {
+            self.writer.shipping.checkpoint_due.notify_one();
+        }
+        Ok(())
+    }
+
+    async fn ship_once(&self, parent: &Mark, observed: &Observed) -> Result<()> {
+        // A survey of the voters would take too long. The documents have the decided fields a moment later.
+        let answers = Answers { registers: None, missing: observed.missing.clone() };
+        let mut snapshot = self.writer.take(self.node, answers, Some(parent))?;
+        if snapshot.header.parent.is_none() {
+            self.writer.shipping.on_lost_checkpoint();
+            return Ok(());
+        }
+        (snapshot.header.quorum, snapshot.header.last_seen_ms) = (observed.quorum, observed.last_seen_ms.clone());
+        snapshot.header.last_seen_ms.retain(|name, _| observed.missing.contains(name));
+        let ((mark, raw_bytes), mut start) = (block_in_place(|| (snapshot.mark(), snapshot.raw_bytes())), Vec::new());
+        let content = encode(snapshot, None).inspect(|piece| {
+            if start.len() <= SMALL_BYTES {
+                start.extend_from_slice(piece);
+            }
+        });
+        let bytes = self.upload(&mark.id, content.boxed(), raw_bytes).await?;
+        let mut state = self.state.lock();
+        // A check may have restarted the run meanwhile.
+        if state.last.as_ref().map_or(&state.run.base, |last| &last.id) == &parent.id {
+            state.run.push(&mark.id, bytes, &start);
+            (state.last, state.needed) = (Some(mark), Some(state.run.base.clone()));
+            (state.has_news, state.waiting_since) = (false, None);
+        }
+        self.writer.shipping.check_due.notify_one();
+        Ok(())
+    }
+
+    async fn upload(&self, id: &str, content: BoxStream<'_, Vec<u8>>, len: usize) -> Result<u64> {
+        let (destination, name) = (&self.writer.destination, format!("{id}{CHANGES}"));
+        let bytes = self.in_time(len, destination.replace(&name, encrypt(&destination.keys, content))).await?;
+        self.state.lock().shipped_bytes += bytes;
+        Ok(bytes)
+    }
+
+    async fn in_time<T>(&self, len: usize, work: impl Future<Output = Result<T>>) -> Result<T> {
+        let limit = PATIENCE + Duration::from_secs(len as u64 / BYTES_PER_S_MIN);
+        let late =
+            |_| CheckpointsError::NoAnswer(format!("{} did not answer within {limit:?}", self.writer.destination));
+        tokio::time::timeout(limit, work).await.map_err(late)?
+    }
+
+    async fn check_after_changes(&self) {
+        loop {
+            self.writer.shipping.check_due.notified().await;
+            let ops = self.state.lock().ops_before_news;
+            tokio::time::sleep(CHECK_AFTER).await;
+            let checked = match self.in_time(0, self.check(ops)).await {
+                Ok(()) => self.merge().await,
+                failed => failed,
+            };
+            if checked.is_err() {
+                self.writer.shipping.check_due.notify_one();
+            }
+            note_failure(&mut self.state.lock().check_failure, checked);
+        }
+    }
+
+    /// Checks that this node's files are still there, and whether another member has shipped more than `ops`.
+    async fn check(&self, ops: u64) -> Result<()> {
+        let run = self.state.lock().run.clone();
+        let since_ms = parse_id(&run.base).map_or(self.node.wall_ms(), |(ms, _)| ms);
+        let listing = self.writer.destination.list(&new_id(since_ms.saturating_sub(LISTED_MS), "")).await?;
+        self.writer.note_ids(&checkpoint_series(self.node)?, &listing);
+        let other = self.other_shipper(&listing, ops).await?;
+        let mut state = self.state.lock();
+        let has_no_run = state.follows.is_some() || state.checkpoint.is_none();
+        follow(&mut state, other.filter(|other| has_no_run || *other < self.node.id()));
+        if state.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.id != run.base) {
+            return Ok(());
+        }
+        if !listing.contains_key(&file_name(&run.base)?) {
+            tracing::warn!(id = run.base, "the last checkpoint is gone; this node writes a new one");
+            state.checkpoint = None;
+        } else if let Some(file) = run.lost_file(&listing) {
+            tracing::warn!(file, "a file of shipped changes is missing or torn; this node ships its changes again");
+            state.restart_run();
+        }
+        Ok(())
+    }
+
+    /// The first other member that is alive, and whose newest file has more than `ops`.
+    async fn other_shipper(&self, listing: &Listing, ops: u64) -> Result<Option<NodeId>> {
+        for (member, id) in self.newest_of_others(&ids_in(listing, CHANGES)) {
+            let keeps_up = match self.writer.destination.header(&format!("{id}{CHANGES}")).await {
+                // The member has merged the file, so it has written newer ones.
+                Err(CheckpointsError::NotFound(_)) => true,
+                read => read?.1.is_some_and(|header| header.ops > ops || header.id != id),
+            };
+            if keeps_up {
+                return Ok(Some(member));
+            }
+        }
+        Ok(None)
+    }
+
+    fn newest_of_others(&self, ids: &[String]) -> Vec<(NodeId, String)> {
+        let replica = self.node.inner.replica.read();
+        let others = replica.members().present().filter(|id| *id != self.node.id());
+        let alive = Vec::from_iter(others.filter(|id| replica.liveness(id) == Liveness::Alive));
+        let cluster = replica.cluster();
+        drop(replica);
+        let newest = |member| {
+            let series = new_series(cluster?, member);
+            Some((member, ids.iter().find(|id| series_of(id) == series)?.clone()))
+        };
+        alive.into_iter().filter_map(newest).collect()
+    }
+
+    async fn merge(&self) -> Result<()> {
+        loop {
+            let Some(merge) = self.state.lock().run.next_merge() else { return Ok(()) };
+            let content = futures::stream::iter([merge.content.clone()]).boxed();
+            let bytes = self.upload(&merge.replaced, content, merge.content.len()).await?;
+            self.state.lock().run.on_merged(&merge, bytes);
+            self.in_time(0, self.writer.destination.delete_changes(&merge.deleted)).await?;
+        }
+    }
+}
+
+fn follow(state: &mut State, other: Option<NodeId>) {
+    match (std::mem::replace(&mut state.follows, other), other) {
+        (Some(_), None) => tracing::info!("this node takes over the shipping of changes"),
+        (None, Some(other)) => tracing::info!(member = %other.short(), "another member ships the changes"),
+        _ => {}
+    }
+}
+
+fn note_failure(last: &mut Option<String>, result: Result<()>) {
+    match (&result, &*last) {
+        (Err(error), None) => tracing::error!(%error, "the shipping of changes fails"),
+        (Ok(()), Some(_)) => tracing::info!("the shipping of changes works again"),
+        _ => {}
+    }
+    *last = result.err().map(|error| error.to_string());
+}

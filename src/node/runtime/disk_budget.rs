@@ -1,0 +1,130 @@
+//! One budget for the store, the log, the history and the checkpoints in the data directory.
+//!
+//! The store and the log take what they need. The others keep a quarter of the budget and of the disk free for them,
+//! and room for the next full checkpoint. Old history yields first, and then old checkpoints. The newest good
+//! checkpoint stays, even if the node must refuse writes.
+
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Weak;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use folkmoot_core::history::archive::Space;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::driver::FREE_BYTES_MIN;
+use super::handle::Inner;
+use crate::RunError;
+use crate::store::{Limiter, durable};
+
+/// Only this much of a disk counts. The last fifth of a large disk is far more than a node needs.
+pub(crate) const DISK_BYTES_MAX: u64 = 5 << 30;
+/// The log alone can take half of this.
+const BUDGET_BYTES_MIN: u64 = 64 << 20;
+/// The newest history keeps this fraction of the space, even if old checkpoints must go.
+const KEPT_FRACTION: u64 = 20;
+/// While the free space hardly changes, the measurements take this fraction of the time.
+const MEASURING_FRACTION: u32 = 1_000;
+
+#[derive(Debug)]
+pub(crate) struct DiskBudget {
+    dir: Option<PathBuf>,
+    /// `None` if only the disk is the limit.
+    bytes: Option<u64>,
+    used_bytes: AtomicU64,
+    /// The free bytes at the last measurement, and the time of the next one.
+    measured: Mutex<(u64, Instant)>,
+    checkpoint_bytes: AtomicU64,
+    base_bytes: AtomicU64,
+    /// Is sent each time that the history has nothing more to delete. True if space is still short.
+    pub shortage: watch::Sender<bool>,
+}
+
+impl DiskBudget {
+    pub fn new(dir: Option<PathBuf>, bytes: Option<u64>) -> Result<Self, RunError> {
+        if bytes.is_some_and(|bytes| bytes < BUDGET_BYTES_MIN) {
+            return Err(RunError::Settings(format!(
+                "`disk_budget` is too small: give at least {}MiB",
+                BUDGET_BYTES_MIN >> 20
+            )));
+        }
+        let (used_bytes, checkpoint_bytes, base_bytes, shortage) = Default::default();
+        let measured = Mutex::new((0, Instant::now()));
+        Ok(Self { dir, bytes, used_bytes, measured, checkpoint_bytes, base_bytes, shortage })
+    }
+
+    /// The size of the data directory at the last measurement, and the setting.
+    pub fn usage(&self) -> Option<(u64, u64)> {
+        Some((self.used_bytes.load(Relaxed), self.bytes?))
+    }
+
+    /// The size that the setting allows for a new base or checkpoint. The last eighth is only for writes.
+    pub fn room_bytes(&self) -> u64 {
+        self.usage().map_or(u64::MAX, |(used, max)| (max - max / 8).saturating_sub(used))
+    }
+
+    /// Keeps room for a checkpoint of this size.
+    pub fn expect_checkpoint(&self, bytes: u64) {
+        self.checkpoint_bytes.store(bytes, Relaxed);
+    }
+
+    /// Keeps room for a base of this size.
+    pub fn expect_base(&self, bytes: u64) {
+        self.base_bytes.store(bytes, Relaxed);
+    }
+
+    /// The space that history and checkpoints may still take. This call waits for the disk.
+    pub fn space(&self) -> Option<Space> {
+        let (free, size) = durable::space(self.dir.as_ref()?).ok()?;
+        self.measure_if_due(free);
+        // Nothing is deleted because of an old measurement.
+        if self.space_with(free, size).spare_bytes < 0 {
+            self.measure(free);
+        }
+        Some(self.space_with(free, size))
+    }
+
+    pub fn measure_if_due(&self, free: u64) {
+        let (was_free, due) = *self.measured.lock();
+        if self.bytes.is_some_and(|bytes| due <= Instant::now() || free.abs_diff(was_free) > bytes / 100) {
+            self.measure(free);
+        }
+    }
+
+    fn measure(&self, free: u64) {
+        let (Some(dir), Some(_), started) = (&self.dir, self.bytes, Instant::now()) else { return };
+        self.used_bytes.store(bytes_in(dir), Relaxed);
+        *self.measured.lock() = (free, started + (started.elapsed() * MEASURING_FRACTION).min(Duration::from_secs(10)));
+    }
+
+    fn space_with(&self, free: u64, size: u64) -> Space {
+        let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+        let size = size.min(DISK_BYTES_MAX);
+        let of_disk = signed(free) - signed(FREE_BYTES_MIN + (size / 4).max(2 * FREE_BYTES_MIN));
+        let of_setting = self.usage().map_or(i64::MAX, |(used, max)| signed(max - max / 4) - signed(used));
+        let next = self.checkpoint_bytes.load(Relaxed).max(self.base_bytes.load(Relaxed));
+        let kept_bytes = size.min(self.bytes.unwrap_or(u64::MAX)) / KEPT_FRACTION;
+        Space { spare_bytes: of_disk.min(of_setting).saturating_sub(signed(next)), kept_bytes }
+    }
+}
+
+impl Limiter for Weak<Inner> {
+    fn pace(&self, worked: Duration) {
+        self.upgrade().iter().for_each(|node| node.pressure.pace(worked));
+    }
+
+    fn room_bytes(&self) -> u64 {
+        self.upgrade().map_or(u64::MAX, |node| node.disk_budget.room_bytes())
+    }
+}
+
+/// Like `du`. Skips files that disappear meanwhile.
+fn bytes_in(dir: &Path) -> u64 {
+    let bytes = |entry: std::fs::DirEntry| {
+        entry.metadata().map_or(0, |file| if file.is_dir() { bytes_in(&entry.path()) } else { 512 * file.blocks() })
+    };
+    dir.read_dir().into_iter().flatten().flatten().map(bytes).sum()
+}
