@@ -11,21 +11,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use folkmoot_contract::Durability;
-use folkmoot_fleet::knowledge::Finding;
 use folkmoot_fleet::messages::{KEPT_MAX, OutgoingMessage, TTL_MS_DEFAULT, may_have_dropped};
 use futures::StreamExt;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::quoting::{of_conflict, of_contradiction};
+use super::quoting::of_conflict;
 use crate::data::watch::{conflict_notes, watch_conflicts};
 use crate::runtime::sweep::turn;
 use crate::{Node, WatchEvent};
 
-/// The first member waits this long. So a conflict that the next write ends at once is not reported.
-const FIRST_WAIT: Duration = Duration::from_secs(1);
-/// Each further member waits this much longer.
+/// The pause before a new watch, and before a conflict from before the watch is reported. Its report may be on its way.
+const PAUSE: Duration = Duration::from_secs(1);
+/// The first member reports at once. Each further member waits this much longer.
 const TURN_WAIT: Duration = Duration::from_secs(3);
 /// The number of members that take a turn.
 const TURNS_MAX: u64 = 3;
@@ -33,14 +32,9 @@ const TURNS_MAX: u64 = 3;
 const WAITING_MAX: usize = 100_000;
 
 #[derive(Debug)]
-enum Subject {
-    Conflict { id: String },
-    Contradiction { item: String, finding: Finding },
-}
-
-#[derive(Debug)]
 struct Report {
-    subject: Subject,
+    /// The id of the conflict.
+    conflict: String,
     /// False if this node or another one may have sent the report before.
     is_first: bool,
 }
@@ -76,18 +70,18 @@ async fn follow_conflicts(node: &Node) {
             while let notes @ [.., (last, _)] = &conflict_notes(node, &after, 256)[..] {
                 after.clone_from(&last.id);
                 for (note, _) in notes {
-                    queue_report(node, Subject::Conflict { id: note.id.clone() }, false);
+                    queue_report(node, note.id.clone(), false);
                 }
                 tokio::task::yield_now().await;
             }
             while let Some(event) = events.next().await {
                 if let WatchEvent::Conflict { note, ended: false, .. } = event {
-                    queue_report(node, Subject::Conflict { id: note.id }, true);
+                    queue_report(node, note.id, true);
                 }
                 tokio::task::coop::consume_budget().await;
             }
         }
-        tokio::time::sleep(FIRST_WAIT).await;
+        tokio::time::sleep(PAUSE).await;
     }
 }
 
@@ -100,7 +94,7 @@ async fn send_when_due(node: &Node) {
             Some(due) if due > Instant::now() => _ = tokio::time::timeout_at(due, reports.added.notified()).await,
             Some(_) => {
                 let Some((_, report)) = reports.waiting.lock().reports.pop_first() else { continue };
-                let (at_ms, mut messages) = messages_about(node, &report.subject).unwrap_or_default();
+                let (at_ms, mut messages) = messages_about(node, &report.conflict).unwrap_or_default();
                 if !report.is_first || at_ms < started_ms {
                     messages
                         .retain(|outgoing| !may_have_dropped(&node.inner.replica.read(), outgoing, KEPT_MAX, at_ms));
@@ -116,52 +110,50 @@ async fn send_when_due(node: &Node) {
     }
 }
 
-/// Reports that the item of knowledge `item` contradicts the item of `finding`.
-pub(crate) fn report_contradiction(node: &Node, item: &str, finding: &Finding) {
-    queue_report(node, Subject::Contradiction { item: item.to_owned(), finding: finding.clone() }, true);
+fn delay(turn: u64, is_new: bool) -> Duration {
+    TURN_WAIT * turn as u32 + if is_new { Duration::ZERO } else { PAUSE }
 }
 
-fn queue_report(node: &Node, subject: Subject, is_new: bool) {
+fn queue_report(node: &Node, conflict: String, is_new: bool) {
     let turn = turn(&node.inner.replica.read());
     if turn >= TURNS_MAX {
         return;
     }
     let Waiting { reports: waiting, serial } = &mut *node.inner.apps.reports.waiting.lock();
     if waiting.len() >= WAITING_MAX {
-        return tracing::debug!(?subject, "too many reports wait, so this node leaves one out");
+        return tracing::debug!(conflict, "too many reports wait, so this node leaves one out");
     }
     *serial += 1;
-    let report = Report { subject, is_first: is_new && turn == 0 };
-    waiting.insert((Instant::now() + FIRST_WAIT + TURN_WAIT * turn as u32, *serial), report);
+    let report = Report { conflict, is_first: is_new && turn == 0 };
+    waiting.insert((Instant::now() + delay(turn, is_new), *serial), report);
     if waiting.len() == WAITING_MAX {
         tracing::warn!("{WAITING_MAX} conflicts and contradictions wait to be sent; this node sends no further ones");
     }
     node.inner.apps.reports.added.notify_one();
 }
 
-/// Returns the time of the subject's last write, and the messages. Returns `None` if the subject has ended or is too
-/// old. A new or restarted node finds old subjects again, and their reports may have expired.
-fn messages_about(node: &Node, subject: &Subject) -> Option<(u64, Vec<OutgoingMessage>)> {
+/// Returns the time of the conflict's last write, and the messages. Returns `None` if the conflict has ended or is too
+/// old. A new or restarted node finds old conflicts again, and their reports may have expired.
+fn messages_about(node: &Node, id: &str) -> Option<(u64, Vec<OutgoingMessage>)> {
     let now = node.now();
     let is_recent = |at_ms: u64| now.wall_ms.saturating_sub(at_ms) < TTL_MS_DEFAULT;
-    match subject {
-        Subject::Conflict { id } => {
-            let replica = node.inner.replica.read();
-            let conflict = replica.conflicts().get(id)?;
-            let cells = replica.state().document(&conflict.document).into_iter().flat_map(|it| it.cells());
-            let written_ms = || cells.flat_map(|cell| cell.valued()).map(|entry| entry.at.ms()).max();
-            let at_ms = conflict.siblings.iter().map(|sibling| sibling.at).max().or_else(written_ms);
-            let at_ms = at_ms.filter(|at_ms| is_recent(*at_ms))?;
-            let sources = node.inner.apps.conflicts.sources(&replica, conflict);
-            Some((at_ms, of_conflict(conflict, &sources, &replica.view(&conflict.document)?)))
-        }
-        Subject::Contradiction { item, finding } => match [item, &finding.id].map(|id| node.knowledge().get(id)) {
-            [Ok(one), Ok(other)]
-                if is_recent(one.at_ms.max(other.at_ms)) && node.knowledge().contradict(&one.id, &other.id) =>
-            {
-                Some((one.at_ms.max(other.at_ms), of_contradiction([one, other], finding)))
-            }
-            _ => None,
-        },
+    let replica = node.inner.replica.read();
+    let conflict = replica.conflicts().get(id)?;
+    let cells = replica.state().document(&conflict.document).into_iter().flat_map(|it| it.cells());
+    let written_ms = || cells.flat_map(|cell| cell.valued()).map(|entry| entry.at.ms()).max();
+    let at_ms = conflict.siblings.iter().map(|sibling| sibling.at).max().or_else(written_ms);
+    let at_ms = at_ms.filter(|at_ms| is_recent(*at_ms))?;
+    let sources = node.inner.apps.conflicts.sources(&replica, conflict);
+    Some((at_ms, of_conflict(conflict, &sources, &replica.view(&conflict.document)?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_member_reports_a_new_conflict_at_once_and_the_others_leave_it_time() {
+        assert_eq!([0, 1, 2].map(|turn| delay(turn, true)), [0, 3, 6].map(Duration::from_secs));
+        assert!(!delay(0, false).is_zero());
     }
 }
