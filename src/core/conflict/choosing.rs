@@ -5,18 +5,9 @@ use std::cmp::Ordering;
 use serde_json::Value as Json;
 
 use super::case::{Case, Verdict};
-use crate::crdt::{NoBase, Value};
+use crate::crdt::NoBase;
 use crate::document::Sibling;
 use crate::document::settings::{Criterion, Settings};
-
-/// The largest value, or the smallest if `order` is `Less`. Values are compared with [`Value::compare`].
-pub fn largest(case: &Case<'_>, order: Ordering) -> Verdict {
-    let compare = |a: &&Json, b: &&Json| {
-        let ordered = Value::compare(&Value::from_json(a), &Value::from_json(b));
-        if order == Ordering::Greater { ordered } else { ordered.reverse() }
-    };
-    settled(case.values().max_by(compare))
-}
 
 /// Chooses the value that comes first in `settings.order`. Unlisted values come last. In a tie, the newest wins.
 pub fn priority(case: &Case<'_>, settings: &Settings) -> Verdict {
@@ -27,12 +18,19 @@ pub fn priority(case: &Case<'_>, settings: &Settings) -> Verdict {
 /// Compares the siblings by each criterion in turn, and returns the best. In a tie, the newest wins.
 pub fn prioritize(case: &Case<'_>, settings: &Settings) -> Verdict {
     let by: &[Criterion] = if settings.by.is_empty() { &[Criterion::Recency] } else { &settings.by };
+    for (criterion, key) in [(Criterion::Confidence, "confidence"), (Criterion::Urgency, "urgency")] {
+        if by.contains(&criterion) && case.values().any(|value| !value[key].is_number() && !value[key].is_null()) {
+            return Verdict::Unable(format!("the `{key}` of one of these values is not a number"));
+        }
+    }
     let mut best = case.siblings.first();
     for sibling in case.siblings.iter().skip(1) {
         let compare = |criterion: &Criterion, best: &Sibling| match criterion {
             // Siblings come newest first, so `sibling` is never newer than `best`.
             Criterion::Recency => Ordering::Less,
-            Criterion::Confidence => confidence(sibling).total_cmp(&confidence(best)),
+            Criterion::Confidence => number(sibling, "confidence").total_cmp(&number(best, "confidence")),
+            Criterion::Urgency => number(sibling, "urgency").total_cmp(&number(best, "urgency")),
+            Criterion::Source => source_rank(best, settings).cmp(&source_rank(sibling, settings)),
             Criterion::Sources => sources(sibling, case).cmp(&sources(best, case)),
         };
         let ordered = best.and_then(|best| by.iter().map(|c| compare(c, best)).find(|o| o.is_ne()));
@@ -43,8 +41,15 @@ pub fn prioritize(case: &Case<'_>, settings: &Settings) -> Verdict {
     settled(best.map(|sibling| &sibling.value))
 }
 
-fn confidence(sibling: &Sibling) -> f64 {
-    sibling.value.get("confidence").and_then(Json::as_f64).unwrap_or(0.0)
+fn number(sibling: &Sibling, key: &str) -> f64 {
+    sibling.value[key].as_f64().unwrap_or(0.0)
+}
+
+/// The place of the value's best source in `order`. Unlisted sources come last.
+fn source_rank(Sibling { value, .. }: &Sibling, settings: &Settings) -> usize {
+    let has =
+        |source: &Json| value["source"] == *source || value["sources"].as_array().is_some_and(|it| it.contains(source));
+    settings.order.iter().position(has).unwrap_or(usize::MAX)
 }
 
 fn sources(sibling: &Sibling, case: &Case<'_>) -> usize {

@@ -8,12 +8,14 @@ use super::merge::{Change, Rules, Side, merge};
 use super::text;
 use crate::crdt::Value;
 
-/// Returns the sorted union of all arrays. A value that is not an array counts as one element.
+/// Returns the sorted union of all arrays. A number, a string or a boolean counts as one element.
 pub fn union(case: &Case<'_>) -> Verdict {
     let mut elements: Vec<Value> = Vec::new();
     for value in case.values() {
         match value {
             Json::Array(items) => elements.extend(items.iter().map(Value::from_json)),
+            Json::Null => {}
+            Json::Object(_) => return Verdict::Unable("`union` merges arrays: for objects, use `deep_merge`".into()),
             other => elements.push(Value::from_json(other)),
         }
     }

@@ -13,7 +13,7 @@ pub enum End {
 }
 
 impl End {
-    fn beats(self, a: &Value, b: &Value) -> bool {
+    pub(crate) fn beats(self, a: &Value, b: &Value) -> bool {
         Value::compare(a, b) == if self == End::Largest { Ordering::Greater } else { Ordering::Less }
     }
 }

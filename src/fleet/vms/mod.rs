@@ -5,7 +5,7 @@
 //! | `host`, `migration` | decided by a quorum, under the lock of the VM's document | one owner, one token |
 //! | `keep_stopped` | decided by a quorum | while it is set, no worker gets the VM |
 //! | `power_state` | `contested`, `running` over `paused` over `stopped` | another node's write does not stop a running VM |
-//! | `size` | `contested`, last writer wins | cores and memory change together |
+//! | `size` | `contested`, resolved by `max` | concurrent resizes keep the most cores and the most memory |
 //! | `disks` | `map` of `max`, MiB by id | a disk only grows |
 //! | `network` | `map`, by interface | each interface merges separately |
 //! | `snapshots`, `hidden_snapshots` | `gset` | added and hidden, never removed |

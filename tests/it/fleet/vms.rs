@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
-use crate::harness::conflict::listed;
+use crate::harness::conflict::{listed, merge};
 use crate::harness::{Cluster, Http, LIMIT, Reply, until};
 
 async fn run(http: &Http, worker: &str, lease_ms: u64, wait_ms: u64) -> Reply {
@@ -229,6 +229,32 @@ async fn a_side_without_a_quorum_does_not_delete_a_vm_that_may_run() {
     let cut_off = &cluster[2].http;
     cut_off.shows("/v1/vms/7", |vm| vm["lease"] == "unknown").await;
     cut_off.ask("DELETE", "/v1/docs/vms/7", &[], Value::Null).await.refused(423, "held");
+}
+
+#[tokio::test]
+async fn concurrent_resizes_keep_the_larger_values_within_the_capacity_and_a_later_one_shrinks() {
+    let cluster = cluster(3).await;
+    let [a, b] = [0, 2].map(|node| cluster[node].http.clone());
+    let size = |cpus: u32, memory_mb: u64| json!({ "cpus": cpus, "memory_mb": memory_mb });
+    let resize = async |http: &Http, size| merge(http, "vms/7", json!({ "size": size })).await;
+    a.ask("PUT", "/v1/capacity/ash", &[], size(8, 8192)).await.ok();
+    cluster.partition(&[&[0, 1], &[2]]).await;
+    resize(&a, size(16, 1024)).await;
+    resize(&b, size(4, 8192)).await;
+    cluster.heal().await;
+    cluster.agree().await;
+    for http in [&a, &b] {
+        assert_eq!(http.get("/v1/vms/7").await.ok()["size"], size(16, 8192));
+    }
+    let refused = run(&a, "ash", 20_000, 0).await;
+    assert!(refused.json()["detail"].as_str().is_some_and(|detail| detail.contains("cpus")), "{refused:?}");
+    // This patch builds on the merged size, which neither side has written.
+    resize(&b, json!({ "memory_mb": 256 })).await;
+    assert_eq!(b.get("/v1/vms/7").await.ok()["size"], size(16, 256));
+    resize(&b, size(2, 256)).await;
+    cluster.agree().await;
+    assert_eq!(a.get("/v1/vms/7").await.ok()["size"], size(2, 256));
+    run(&a, "ash", 20_000, 0).await.ok();
 }
 
 #[tokio::test]

@@ -1,9 +1,10 @@
+use serde_json::json;
+
 use super::*;
 use crate::conflict::detect::{Conflict, within};
 use crate::conflict::sample::siblings;
 use crate::crdt::NoBase;
 use crate::document::rule::Severity;
-use serde_json::json;
 
 /// A document in which `field` has these siblings, the newest first.
 fn contested(field: &str, base: Option<Json>, values: &[Json]) -> DocumentView {
@@ -50,6 +51,32 @@ fn the_plain_resolvers_choose_by_time_and_by_value() {
     assert_eq!(settled("\"max\"", None, &values), json!(9));
     assert_eq!(settled("\"min\"", None, &values), json!(3));
     assert_eq!(settled("\"keep_all\"", None, &values), json!([3, 9, 5]));
+}
+
+#[test]
+fn max_and_min_combine_objects_key_by_key() {
+    let sizes = [json!({"cpus": 4, "memory": {"mb": 8192}, "os": "a"}), json!({"cpus": 16, "memory": {"mb": 512}})];
+    assert_eq!(settled("\"max\"", None, &sizes), json!({"cpus": 16, "memory": {"mb": 8192}, "os": "a"}));
+    assert_eq!(settled("\"min\"", None, &sizes), json!({"cpus": 4, "memory": {"mb": 512}, "os": "a"}));
+    assert_eq!(settled("\"min\"", None, &[Json::Null, json!(2.5), json!(10)]), json!(2.5));
+    assert_eq!(settled("\"max\"", None, &[json!("2026-09-30"), json!("2026-10-01")]), json!("2026-10-01"));
+}
+
+#[test]
+fn a_resolver_refuses_a_shape_that_it_would_have_to_guess_about() {
+    let bounded = "\"max\"\n[[rules]]\nname = \"r\"\nclass = \"invariant\"\ncheck = \"doc.f.a + doc.f.b < 10\"";
+    for (resolver, values, reason) in [
+        ("\"max\"", [json!([4]), json!([16])], "no order"),
+        ("\"max\"", [json!("4"), json!(16)], "no order"),
+        ("\"max\"", [json!("4Gi"), json!("16Gi")], "different formats"),
+        ("\"min\"", [json!({"n": 2, "unit": "GiB"}), json!({"n": 512, "unit": "MiB"})], "`unit`"),
+        (bounded, [json!({"a": 8, "b": 1}), json!({"a": 1, "b": 8})], "< 10"),
+        ("\"union\"", [json!({"a": 1}), json!({"b": 2})], "`deep_merge`"),
+        ("\"prioritize\"\nby = [\"confidence\"]", [json!({"confidence": 0.1}), json!({"confidence": "0.9"})], "number"),
+    ] {
+        let verdict = verdict(resolver, &values);
+        assert!(matches!(&verdict, Verdict::Unable(cause) if cause.contains(reason)), "{values:?}: {verdict:?}");
+    }
 }
 
 #[test]

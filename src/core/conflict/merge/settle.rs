@@ -7,6 +7,7 @@ use serde_json::{Number, Value as Json};
 use super::account::Why;
 use super::rules::Strategy;
 use super::walk::{Group, Groups};
+use crate::conflict::extreme::are_ordered_strings;
 use crate::crdt::Value;
 
 /// Returns the index of the winning group, and the reason. If the strategy does not pick one, the newest wins.
@@ -15,6 +16,7 @@ pub(super) fn pick(strategy: Strategy, groups: &Groups<'_>) -> (usize, Why) {
     let found = match strategy {
         Strategy::Newest => Some(0),
         Strategy::Oldest => places().max_by_key(|(_, group)| group.sides.last().copied()).map(|(at, _)| at),
+        Strategy::Max | Strategy::Min if lack_order(groups) => None,
         Strategy::Max => places().max_by(|(_, a), (_, b)| compare(a, b)).map(|(at, _)| at),
         Strategy::Min => places().min_by(|(_, a), (_, b)| compare(a, b)).map(|(at, _)| at),
         Strategy::Union | Strategy::SumOfChanges | Strategy::KeepBase | Strategy::Fail => None,
@@ -22,7 +24,14 @@ pub(super) fn pick(strategy: Strategy, groups: &Groups<'_>) -> (usize, Why) {
     found.map_or((0, Why::Misfit(strategy)), |at| (at, Why::Strategy(strategy)))
 }
 
-/// Uses the same order of values as the resolvers of registers.
+/// True if only the text of these values could order them. It would put `[4]` above `[16]`.
+fn lack_order(groups: &Groups<'_>) -> bool {
+    let values: Vec<&Json> = groups.iter().filter_map(|group| group.value).collect();
+    let all = |test: fn(&Json) -> bool| values.iter().all(|value| test(value));
+    all(Json::is_array) || all(Json::is_object) || all(Json::is_string) && !are_ordered_strings(&values)
+}
+
+/// Uses the order of [`Value::compare`].
 fn compare(a: &Group<'_>, b: &Group<'_>) -> Ordering {
     let value = |group: &Group<'_>| group.value.map(Value::from_json);
     match (value(a), value(b)) {
