@@ -2,6 +2,10 @@
 //!
 //! Training reads all stored decisions. It runs for up to a few seconds on its own thread, and writes the model to the
 //! document `advisor/model`. All nodes use this model; the engine reads it (`engine/schemas.rs`).
+//! Once there is a model, the cluster retrains it as decisions arrive.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use folkmoot_contract::{AdvisorExplanation, AdvisorModel, AdvisorRating};
 use folkmoot_core::conflict::advice::{of_conflict, with_habit};
@@ -15,18 +19,27 @@ use folkmoot_core::conflict::decisions::{Recorded, told};
 use folkmoot_core::conflict::resolver::Prepared;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, AddressError};
+use folkmoot_core::engine::consensus::OUTCOME;
 use folkmoot_core::engine::schemas::{ADVISOR, ADVISOR_MODEL, DEFINITION};
+use futures::StreamExt;
 use serde_json::{Map, Value as Json, json};
 
 use super::conflicts::{COLLECTION, contested};
 use super::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
 use crate::runtime::handle::Node;
+use crate::runtime::sweep::turn;
 
 /// The maximum number of decision documents to read. Each takes about 20 µs, so all of them take two seconds.
 const DOCUMENTS_MAX: usize = 100_000;
 /// The fraction of the decisions that is used to test a model. The latest decisions are the test data, and the earlier
 /// ones are the training data.
 const LATER: f64 = 0.3;
+/// After a decision, the first member waits this long for further ones. Each further member waits this much longer, and
+/// trains only if the model is still out of date.
+const RETRAIN_AFTER: Duration = Duration::from_secs(5);
+const TURNS_MAX: u64 = 3;
+/// A node rests this many times as long as it has trained. So retraining takes at most 5 % of a core.
+const REST_FACTOR: u32 = 19;
 
 /// The reason why the advisor was not trained, or gave no answer.
 #[derive(Debug, thiserror::Error)]
@@ -90,10 +103,39 @@ impl Advisor {
     /// Trains a model on all stored decisions, and activates it on all nodes.
     pub async fn train(&self, by: &str, durability: Durability) -> Result<(AdvisorModel, Receipt), AdvisorError> {
         let _alone = self.node.inner.apps.training.0.try_lock().map_err(|_| AdvisorError::Busy)?;
-        let (node, by) = (self.node.clone(), by.to_owned());
-        let trained =
-            tokio::task::spawn_blocking(move || node.advisor().trained(&by)).await.map_err(|_| AdvisorError::Lost)?;
-        let trained_model = trained?;
+        let (advisor, by) = (self.clone(), by.to_owned());
+        let trained = tokio::task::spawn_blocking(move || advisor.trained(&by, advisor.decisions().1))
+            .await
+            .map_err(|_| AdvisorError::Lost)?;
+        self.activate(trained?, durability).await
+    }
+
+    /// Trains again if there is a model, and the decisions have changed since its training.
+    async fn retrain(&self) -> Result<(), AdvisorError> {
+        let Some(old) = self.model() else { return Ok(()) };
+        let (advisor, learned) = (self.clone(), (old.model.origin().decisions, old.model.origin().until_ms));
+        let train_if_due = move || {
+            let (_, recorded) = advisor.decisions();
+            let present = (recorded.len(), recorded.first().map_or(0, |latest| latest.at_ms));
+            (present != learned).then(|| advisor.trained(advisor.node.name(), recorded)).transpose()
+        };
+        let trained = tokio::task::spawn_blocking(train_if_due).await.map_err(|_| AdvisorError::Lost)??;
+        // Meanwhile, somebody may have trained the advisor, or switched it off.
+        if let Some(trained) = trained.filter(|_| self.model().is_some_and(|model| model.version == old.version)) {
+            self.activate(trained, Durability::Memory).await?;
+        }
+        Ok(())
+    }
+
+    fn model(&self) -> Option<Arc<TrainedModel>> {
+        self.node.inner.replica.read().advisor().cloned()
+    }
+
+    async fn activate(
+        &self,
+        trained_model: TrainedModel,
+        durability: Durability,
+    ) -> Result<(AdvisorModel, Receipt), AdvisorError> {
         let fields = Map::from_iter([(DEFINITION.to_owned(), json!(trained_model))]);
         let write = DocumentWrite::new(Address::new(ADVISOR, ADVISOR_MODEL)?, WriteBody::Put(fields));
         let receipt = self.node.write(vec![write], durability).await?;
@@ -119,7 +161,7 @@ impl Advisor {
     }
 
     fn read_status(&self) -> folkmoot_contract::Advisor {
-        let trained_model = self.node.inner.replica.read().advisor().cloned();
+        let trained_model = self.model();
         let (decisions, mut recorded) = self.decisions();
         let (since, why) = match &trained_model {
             Some(trained_model) => {
@@ -147,9 +189,8 @@ impl Advisor {
         }
     }
 
-    fn trained(&self, by: &str) -> Result<TrainedModel, AdvisorError> {
+    fn trained(&self, by: &str, mut recorded: Vec<Recorded>) -> Result<TrainedModel, AdvisorError> {
         let version = self.node.inner.replica.read().advisor().map_or(0, |trained_model| trained_model.version) + 1;
-        let (_, mut recorded) = self.decisions();
         let (decisions, habits) = told(&mut recorded, usize::MAX);
         let model = train(&decisions)?;
         let evaluation = evaluation(&mut recorded);
@@ -180,11 +221,44 @@ impl Advisor {
     }
 
     fn recorded(&self, fields: &Map<String, Json>) -> Option<Recorded> {
+        // The outcome of a vote says nothing about the habits of people.
+        if fields.get("how").is_some_and(|how| how == OUTCOME) {
+            return None;
+        }
         let (document, field) = (fields.get("document")?.as_str()?, fields.get("field")?.as_str()?);
         let collection = collection_of(document);
         let detector = self.node.inner.replica.read().detector(collection);
         let unprepared = Prepared::default();
         Recorded::read(fields, detector.prepared(field).unwrap_or(&unprepared))
+    }
+}
+
+/// Retrains the model as decisions arrive. Runs until the node stops.
+pub(crate) async fn retrain_on_decisions(node: Node) {
+    let retrain = async {
+        loop {
+            let turn = turn(&node.inner.replica.read()).min(TURNS_MAX);
+            tokio::time::sleep(RETRAIN_AFTER * (1 + turn as u32)).await;
+            // A node that is behind may lack decisions, or the removal of the model.
+            if node.inner.replica.read().synced(node.now()).is_none() {
+                continue;
+            }
+            let Ok(mut decisions) = node.watch(&format!("{COLLECTION}/"), Some(node.newest_position())) else {
+                continue;
+            };
+            let started = Instant::now();
+            if turn < TURNS_MAX
+                && let Err(error) = node.advisor().retrain().await
+            {
+                tracing::warn!(%error, "the advisor keeps its old model");
+            }
+            tokio::time::sleep(started.elapsed() * REST_FACTOR).await;
+            decisions.next().await;
+        }
+    };
+    tokio::select! {
+        () = node.stopping() => {}
+        _ = retrain => {}
     }
 }
 
