@@ -18,9 +18,16 @@ pub async fn connections(client: &Client, output: Output) -> Result<(), Error> {
     for (reason, count) in &summary.closed {
         output.line(format!("closed ({reason}): {count}"))?;
     }
-    let mut table = Table::new(["TOKEN", "CONNECTIONS", "SUBSCRIPTIONS"]);
-    for token in &summary.tokens {
-        table.add_row([token.id.clone(), token.connections.to_string(), token.subscriptions.to_string()]);
+    let mut table = Table::new(["WORKER", "TOKEN", "ADDRESS", "SUBSCRIPTIONS", "BACKLOG", "STALLED"]);
+    for client in &summary.clients {
+        table.add_row([
+            if client.workers.is_empty() { "-".to_owned() } else { client.workers.join(", ") },
+            client.token.as_deref().unwrap_or("-").to_owned(),
+            client.address.as_deref().unwrap_or("unix").to_owned(),
+            client.subscriptions.to_string(),
+            client.backlog.to_string(),
+            format!("{} s", client.stalled_ms / 1_000),
+        ]);
     }
-    if summary.tokens.is_empty() { Ok(()) } else { output.table(table) }
+    if summary.clients.is_empty() { Ok(()) } else { output.table(table) }
 }

@@ -33,7 +33,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .takes(&[&TIMEOUT_MS]);
     api.on("GET /v1/ws/connections", "summarizeSockets", summary)
         .for_admins()
-        .says("Counts the WebSocket connections and subscriptions of this node, in total and for each token.");
+        .says("Lists the WebSocket connections of this node with their backlogs, and counts them for each token.");
 }
 
 async fn open(req: ApiRequest) -> HandlerResult {
@@ -63,7 +63,7 @@ async fn open(req: ApiRequest) -> HandlerResult {
 }
 
 async fn summary(req: ApiRequest) -> HandlerResult<SocketSummary> {
-    Ok(req.api.sockets.summary())
+    Ok(req.api.sockets.summary().await)
 }
 
 #[cfg(test)]

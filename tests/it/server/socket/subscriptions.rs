@@ -222,3 +222,33 @@ async fn a_changes_subscription_hides_the_documents_of_others() {
     http.put("things/a", json!({})).await.ok();
     peer.expect(&["changed"]).await;
 }
+
+#[tokio::test]
+async fn the_summary_names_each_worker_and_its_backlog() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    let mut peers = Vec::new();
+    for name in ["oak", "ash"] {
+        let mut peer = Peer::open(http).await;
+        peer.subscribe(json!({ "kind": "messages", "name": name })).await;
+        peer.expect(&["synced"]).await;
+        peers.push(peer);
+    }
+    for n in 0..150 {
+        http.post("/v1/messages?durability=memory", json!({ "to": "ash", "body": n })).await.ok();
+    }
+    let shows = async |rows: serde_json::Value| {
+        summary_shows(http, |summary| {
+            let clients = summary["clients"].as_array().unwrap().iter();
+            json!(Vec::from_iter(clients.map(|client| [&client["workers"][0], &client["backlog"]]))) == rows
+        })
+        .await;
+    };
+    shows(json!([["ash", 150], ["oak", 0]])).await;
+    peers[1].event().await;
+    shows(json!([["ash", 149], ["oak", 0]])).await;
+    let shown = cluster[0].cli(&["members", "connections"]).await;
+    assert!(shown.ok().lines().any(|line| line.starts_with("ash") && line.contains(" 149 ")), "{shown:?}");
+    peers.pop();
+    shows(json!([["oak", 0]])).await;
+}
