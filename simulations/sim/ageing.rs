@@ -96,6 +96,7 @@ impl World {
         now.wall_ms -= 2 * WHOLE_MS;
         let mut replica = Replica::new(config, Arc::new(SimKeys(node)), Loaded::default(), now);
         if is_replaced {
+            self.evictions.history.leaves(node);
             let fields = json!({ "name": name, "status": "left", "software": "simulated", "api": "gone" });
             self.write_earlier(&mut replica, &format!("members/{node}"), put(fields), now);
         } else {

@@ -378,7 +378,8 @@ fn a_scenario_error_gives_the_cause_and_the_line() {
 #[test]
 #[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
 fn planted_bugs_of_an_old_cluster_are_found() {
-    for mutant in [Mutant::EndedReplicaForgotten, Mutant::EndedReplicaSealed, Mutant::DifferenceOnlyRaises] {
+    for mutant in [Mutant::BaseUnchecked, Mutant::DifferenceOnlyRaises, Mutant::DifferenceFromPresent] {
         check_found("cluster-grows-old", mutant, "state");
     }
+    check_found("shares-are-inherited", Mutant::CrashedShareInherited, "counter");
 }
