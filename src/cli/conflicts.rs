@@ -2,22 +2,25 @@
 
 use clap::Subcommand;
 use folkmoot_client::{Client, Document, Pages};
-use folkmoot_contract::{By, Conflict, ConflictFilter, Page, Resolution, Resolved, Undo};
+use folkmoot_contract::{By, Conflict, ConflictFilter, Criterion, Page, Resolution, Resolved, Undo};
 use folkmoot_core::clock::Millis;
 use folkmoot_core::conflict::Status;
+use folkmoot_core::conflict::dispute::{is_dispute, statements};
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::Address;
 use folkmoot_core::document::rule::Severity;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, brief, each, word, word_of};
+use serde_json::Value;
 
 use crate::input;
 use crate::shared_args::RemoteArgs;
 
 /// List and resolve conflicts: by hand, by policy, or with advice.
 ///
-/// A conflict means that values were written concurrently, or that a rule of a schema is violated. The list also
-/// includes automatically resolved conflicts, because you can restore their overruled values.
+/// A conflict means that values were written concurrently, that a rule of a schema is violated, or that two statements
+/// of knowledge contradict or repeat each other. The list also includes automatically resolved conflicts, because
+/// you can restore their overruled values.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -61,7 +64,7 @@ pub enum ConflictsCommand {
     Resolve {
         /// The conflict's id, or its first digits
         id: String,
-        /// Choose the sibling that has this write id (dot)
+        /// Choose the sibling that has this write id (dot), or the statement that has this id
         #[arg(long, value_name = "DOT", conflicts_with_all = ["value", "resolver"])]
         choose: Option<String>,
         /// Write this value. If it is not valid JSON, it is written as text
@@ -70,6 +73,12 @@ pub enum ConflictsCommand {
         /// Write the result of this resolver
         #[arg(long, value_name = "NAME", value_parser = Resolver::ALL.map(Resolver::name))]
         resolver: Option<String>,
+        /// For the resolver prioritize, the most important first: confidence, urgency, source, sources, recency
+        #[arg(long, value_name = "LIST", value_delimiter = ',', value_parser = criterion, requires = "resolver")]
+        criteria: Vec<Criterion>,
+        /// For the criterion source: the sources, the most trusted first
+        #[arg(long, value_name = "LIST", value_delimiter = ',', requires = "criteria")]
+        order: Vec<String>,
         /// Show what would be written, and write nothing
         #[arg(long)]
         dry_run: bool,
@@ -123,14 +132,14 @@ pub async fn conflicts(RemoteArgs { api, command }: RemoteArgs<ConflictsCommand>
             let id = whole(&client, &id, &[IdSource::Listed, IdSource::Decided]).await?;
             output.pretty(&conflicts.get(&id).await?)
         }
-        ConflictsCommand::Resolve { id, choose, value, resolver, dry_run, by } => {
+        ConflictsCommand::Resolve { id, choose, value, resolver, criteria, order, dry_run, by } => {
             let value = value.as_deref().map(input::value).transpose()?;
             if choose.is_none() && value.is_none() && resolver.is_none() {
                 return Err(Error::Usage(
                     "choose how to resolve the conflict: --choose DOT, --value VALUE or --resolver NAME".to_owned(),
                 ));
             }
-            let request = Resolution { choose, value, resolver, by: Some(actor_name(by)) };
+            let request = Resolution { choose, value, resolver, criteria, order, by: Some(actor_name(by)) };
             let id = whole(&client, &id, &[IdSource::Listed, IdSource::Decided]).await?;
             output.answer(conflicts.resolve(&id, &request, dry_run).await?, wrote)
         }
@@ -173,6 +182,8 @@ async fn list(client: &Client, mut filter: ConflictFilter, check: bool, output: 
         let resolver = item.resolver.as_deref().unwrap_or_default();
         let by = item.policy.as_ref().map_or_else(|| resolver.to_owned(), |policy| format!("{resolver} ({policy})"));
         let value = item.value.as_ref().filter(|value| !value.is_null()).map(brief);
+        let pair = statements(&item.siblings).filter(|_| is_dispute(&item.document));
+        let value = pair.map(|pair| pair.map(|it| brief(it.sentence())).join(" / ")).or(value);
         let value = match (value, &item.cause) {
             (Some(value), Some(cause)) => format!("{value} ({cause})"),
             (value, cause) => value.or_else(|| cause.clone()).unwrap_or_default(),
@@ -189,6 +200,10 @@ async fn list(client: &Client, mut filter: ConflictFilter, check: bool, output: 
     }
 }
 
+fn criterion(text: &str) -> Result<Criterion, serde_json::Error> {
+    serde_json::from_value(text.into())
+}
+
 /// Returns the name of the conflicting field or of the violated rule.
 fn place(conflict: &Conflict) -> &str {
     conflict.field.as_deref().or(conflict.rule.as_deref()).unwrap_or_default()
@@ -196,6 +211,15 @@ fn place(conflict: &Conflict) -> &str {
 
 /// Names the value that was written, or that would be written.
 fn wrote(done: &Resolved) -> String {
+    if is_dispute(&done.conflict.document) {
+        let readers = if done.written { "readers now see" } else { "readers would see" };
+        return match (&done.value, done.value.get("content")) {
+            (Value::String(_), _) => format!("{readers} one new statement: {}", done.value),
+            (_, Some(content)) => format!("{readers} only {content}"),
+            (Value::Array(_), _) => format!("{readers} both statements"),
+            _ => format!("{readers} both statements, with a new conflict: find it with `folkmoot conflicts ls`"),
+        };
+    }
     let verb = if done.written { "wrote" } else { "would write" };
     let field = done.conflict.field.as_deref().unwrap_or_default();
     format!("{verb} {} to {} of {}", done.value, word(field), word(&done.conflict.document))

@@ -1,7 +1,7 @@
 //! `knowledge`: facts that agents share, and the duplicates and contradictions among them.
 
 use clap::Subcommand;
-use folkmoot_contract::{KnowledgeFilter, KnowledgeFound, KnowledgeItem, KnowledgeQuestion, Page};
+use folkmoot_contract::{KnowledgeFilter, KnowledgeItem, KnowledgeQuestion, Page};
 use folkmoot_fleet::knowledge::Finding;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, word, word_of};
@@ -13,7 +13,7 @@ use crate::shared_args::{KeyArg, RemoteArgs};
 /// Share facts among agents, and find duplicates and contradictions.
 ///
 /// An item is a text with a type and a source. Items of the same type are compared. Duplicates, contradictions and
-/// overlaps are reported, but never refused.
+/// overlaps are never refused. They become conflicts, which `folkmoot conflicts` resolves.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:
@@ -22,7 +22,7 @@ Examples:
   folkmoot agent knowledge ls --text gateway
   folkmoot agent knowledge similar 'The gateway of rack A is 10.0.0.2'
   folkmoot agent knowledge similar --id 0198c…
-  folkmoot agent knowledge findings --class contradiction")]
+  folkmoot conflicts ls --collection knowledge")]
 pub enum KnowledgeCommand {
     /// Add an item, and show what it repeats or contradicts
     Add {
@@ -54,7 +54,7 @@ pub enum KnowledgeCommand {
         #[command(flatten)]
         key: KeyArg,
     },
-    /// List items
+    /// List items, and the observations in the memory of agents
     Ls {
         /// Only items of this type
         #[arg(long = "type", value_name = "TYPE")]
@@ -62,9 +62,12 @@ pub enum KnowledgeCommand {
         /// Only items of this source
         #[arg(long)]
         source: Option<String>,
-        /// Only items with all of these words. Upper and lower case do not matter
+        /// Only items with all of these words. With an embeddings endpoint, items of a similar meaning follow
         #[arg(long)]
         text: Option<String>,
+        /// Also list the items that a decision has superseded
+        #[arg(long)]
+        superseded: bool,
     },
     /// Compare a text or an item with the stored items, and list duplicates and contradictions
     Similar {
@@ -77,15 +80,6 @@ pub enum KnowledgeCommand {
         /// The type of the text
         #[arg(long = "type", value_name = "TYPE", default_value = "fact", conflicts_with = "id")]
         kind: String,
-    },
-    /// List the duplicates and contradictions that this node has found since its start
-    Findings {
-        /// Only findings of this class
-        #[arg(long, value_parser = ["contradiction", "duplicate", "overlap"])]
-        class: Option<String>,
-        /// The maximum number of findings to list
-        #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=1_000))]
-        limit: u64,
     },
 }
 
@@ -101,32 +95,32 @@ pub async fn knowledge(RemoteArgs { api, command }: RemoteArgs<KnowledgeCommand>
             item.broadcast.iter().for_each(|to| say_if_mistyped(to, output));
             say_if_dropped(&added.dropped, output);
             // Only the id goes to stdout. The findings go to stderr.
-            added.findings.iter().for_each(|finding| output.say(cells(finding).join("\t")));
+            for finding in &added.findings {
+                let conflict = finding.conflict.as_ref().map(|id| format!("\tconflict {id}")).unwrap_or_default();
+                output.say(cells(finding).join("\t") + &conflict);
+            }
             Ok(())
         }
-        KnowledgeCommand::Ls { kind, source, text } => {
-            let mut filter = KnowledgeFilter { kind, source, text, after: None };
+        KnowledgeCommand::Ls { kind, source, text, superseded } => {
+            let mut filter = KnowledgeFilter { kind, source, text, superseded, memory: None, after: None };
             let page = async |after| {
                 filter.after = after;
                 knowledge.list(&filter).await.map(|page| Page { items: page.items, next: page.next })
             };
             let cells = |item: &Map<String, Value>| {
                 let field = |name: &str| item.get(name).map(word_of).unwrap_or_default();
-                ["id", "type", "source", "content"].map(field)
+                [field("id"), field("type"), field("source"), status(item), field("content")]
             };
-            let table = Table::new(["ID", "TYPE", "SOURCE", "CONTENT"]).wrap(&[3]).if_empty("no items");
+            let table = Table::new(["ID", "TYPE", "SOURCE", "STATUS", "CONTENT"]).wrap(&[4]).if_empty("no items");
             output.list(table, page, |_| false, cells).await
         }
         KnowledgeCommand::Similar { content, id, kind } => {
             let kind = content.is_some().then_some(kind);
             let question = KnowledgeQuestion { id, kind, content, ..KnowledgeQuestion::default() };
             let table = Table::new(["CLASS", "SCORE", "ITEM", "REASON"]).wrap(&[3]).if_empty("no similar items");
-            output.rows(table, &knowledge.similar(&question).await?.findings, cells)
-        }
-        KnowledgeCommand::Findings { class, limit } => {
-            let found = knowledge.findings(class, None, limit).await?;
-            let table = Table::new(["ITEM", "CLASS", "SCORE", "OTHER ITEM", "REASON"]).wrap(&[4]);
-            output.rows(table.if_empty("no findings"), &found.items, cells_with_item)
+            let similar = knowledge.similar(&question).await?;
+            similar.index.warning.into_iter().for_each(|warning| output.say(warning));
+            output.rows(table, &similar.findings, cells)
         }
     }
 }
@@ -141,14 +135,17 @@ fn confidence(text: &str) -> Result<f64, String> {
     text.parse().ok().filter(|share| (0.0..=1.0).contains(share)).ok_or_else(refuse)
 }
 
-/// Formats a finding as a row that starts with the id of its item.
-fn cells_with_item(found: &KnowledgeFound) -> Vec<String> {
-    [found.id.clone()].into_iter().chain(cells(&found.finding)).collect()
+fn status(item: &Map<String, Value>) -> String {
+    match item.get("superseded_by") {
+        Some(id) => format!("superseded by {}", word_of(id)),
+        None if item.contains_key("disputed") => "disputed".to_owned(),
+        None => "current".to_owned(),
+    }
 }
 
 /// Formats a finding as four columns: the class, the score, the other item and the reason.
 fn cells(finding: &Finding) -> [String; 4] {
-    let Finding { id, class, score, why } = finding;
+    let Finding { id, class, score, why, .. } = finding;
     let why = if why.opposed.is_empty() { &why.shared } else { &why.opposed };
     [class.to_string(), format!("{score:.2}"), word(id).into_owned(), word(&why.join(", ")).into_owned()]
 }
@@ -168,10 +165,19 @@ mod tests {
     #[test]
     fn a_finding_is_one_line_that_says_why() {
         let why = Why { shared: vec!["port".into()], opposed: vec!["`1` / `2`".into()], cosine: None };
-        let mut finding = Finding { id: "k1".into(), class: Class::Contradiction, score: 0.8333, why };
+        let (document, content, source, conflict) = Default::default();
+        let mut finding = Finding {
+            id: "k1".into(),
+            document,
+            content,
+            source,
+            conflict,
+            class: Class::Contradiction,
+            score: 0.8333,
+            why,
+        };
         assert_eq!(cells(&finding).join("\t"), "contradiction\t0.83\tk1\t`1` / `2`");
         finding.why.opposed.clear();
-        let found = KnowledgeFound { number: 1, id: "k2".into(), finding, seen_ms: 0 };
-        assert_eq!(cells_with_item(&found).join("\t"), "k2\tcontradiction\t0.83\tk1\tport");
+        assert_eq!(cells(&finding).join("\t"), "contradiction\t0.83\tk1\tport");
     }
 }

@@ -1,7 +1,7 @@
 //! `nearest`: finds documents by their embeddings.
 
 use clap::Args;
-use folkmoot_contract::{Embedding, LACKS_DATA, NearestQuery};
+use folkmoot_contract::{LACKS_DATA, NearestQuery};
 use folkmoot_core::document::json;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
@@ -10,7 +10,7 @@ use folkmoot_terminal::output::Output;
 use crate::input;
 use crate::read::line;
 
-/// Find the documents whose embeddings are most similar to a vector.
+/// Find the documents whose embeddings are most similar to a text or a vector.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -21,13 +21,15 @@ Examples:
 Prints one document per line, the most similar first: its score, its id and its fields, separated by
 tabs. The score is the cosine similarity, from -1 to 1. With --json, prints one object per line.
 
-Folkmoot does not compute embeddings. Use the same model for the documents and for the vector.")]
+To search for a plain text, start the node with --embeddings. If you give a vector, it must come from
+the same model as those of the documents.")]
 pub struct NearestArgs {
     /// The collection
     #[arg(value_parser = input::collection)]
     collection: String,
-    /// A JSON array of numbers, or little-endian 32-bit floats in Base64. `-` reads stdin
-    vector: String,
+    /// A text, or a vector as JSON: an array of numbers, or Base64 in double quotes. `-` reads stdin
+    #[arg(value_name = "TEXT|VECTOR")]
+    query: String,
     /// The field that has the embedding of each document, or a list of embeddings
     #[arg(long, default_value = "embedding")]
     field: String,
@@ -48,9 +50,9 @@ pub struct NearestArgs {
 }
 
 pub async fn nearest(args: NearestArgs, output: Output) -> Result<(), Error> {
-    let NearestArgs { collection, vector, field, limit, prefix, filter, select, api } = args;
-    let vector = embedding(if vector == "-" { input::stdin()? } else { vector }.trim())?;
-    let query = NearestQuery { vector, field, limit, prefix: prefix.unwrap_or_default(), filter, select };
+    let NearestArgs { collection, query, field, limit, prefix, filter, select, api } = args;
+    let query = parse(if query == "-" { input::stdin()? } else { query }.trim())?;
+    let query = NearestQuery { field, limit, prefix: prefix.unwrap_or_default(), filter, select, ..query };
     let found = api.client()?.documents().nearest(&collection, &query).await?;
     for item in &found.items {
         match output.json {
@@ -63,9 +65,9 @@ pub async fn nearest(args: NearestArgs, output: Output) -> Result<(), Error> {
     Ok(())
 }
 
-fn embedding(text: &str) -> Result<Embedding, Error> {
+fn parse(text: &str) -> Result<NearestQuery, Error> {
     if !text.starts_with(['[', '"']) {
-        return Ok(Embedding::Packed(text.to_owned()));
+        return Ok(NearestQuery::of_text(text));
     }
-    json::parse(text).map_err(|error| Error::Usage(format!("cannot read the vector: {error}")))
+    json::parse(text).map(NearestQuery::of).map_err(|error| Error::Usage(format!("cannot read the vector: {error}")))
 }

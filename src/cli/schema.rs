@@ -178,6 +178,7 @@ fn summary(definition: &Value) -> String {
         parts.extend(indexed.iter().filter_map(Value::as_str).map(|field| format!("index on {}", word(field))));
     }
     parts.extend((definition["ttl_delete"] == true).then(|| "ttl_delete".to_owned()));
+    parts.extend(definition["embed"].as_str().map(|field| format!("vectors of {}", word(field))));
     // "0 fields" would sound as if the built-in fields were gone.
     parts[usize::from(fields == 0 && parts.len() > 1)..].join(", ")
 }

@@ -6,6 +6,7 @@ use folkmoot_core::conflict::policy::{Escalate, To};
 use folkmoot_core::conflict::{Class, Status};
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::rule::Severity;
+pub use folkmoot_core::document::settings::Criterion;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -105,6 +106,12 @@ pub struct Resolution {
     pub value: Option<Value>,
     /// Resolves the conflict with the result of this resolver.
     pub resolver: Option<String>,
+    /// For the resolver `prioritize`: the criteria, the most important first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub criteria: Vec<Criterion>,
+    /// For the criterion `source`: the sources, the most trusted first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub order: Vec<String>,
     /// The person or program that resolves the conflict. This name is recorded.
     pub by: Option<String>,
 }
@@ -243,9 +250,11 @@ impl ConflictFilter {
     /// True if the conflict passes all conditions except `after`.
     pub fn takes(&self, conflict: &folkmoot_core::conflict::Conflict, now_ms: u64) -> bool {
         let age_ms = || conflict.siblings.first().map_or(0, |newest| now_ms.saturating_sub(newest.at));
+        let statements = conflict.others.iter().filter(|_| conflict::dispute::is_dispute(&conflict.document));
+        let mut documents = statements.chain([&conflict.document]);
         self.status.is_none_or(|status| conflict.status == status)
             && self.severity.is_none_or(|severity| conflict.severity == severity)
-            && self.collection.as_deref().is_none_or(|collection| collection_of(&conflict.document) == collection)
+            && self.collection.as_deref().is_none_or(|collection| documents.any(|it| collection_of(it) == collection))
             && self.older_than_ms.is_none_or(|ms| age_ms() >= ms)
     }
 }

@@ -1,5 +1,7 @@
 //! `/v1/knowledge`: statements shared by agents.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use folkmoot_fleet::knowledge::Finding;
 use folkmoot_fleet::vector::Embedding;
 use schemars::JsonSchema;
@@ -57,8 +59,13 @@ pub struct KnowledgeFilter {
     pub kind: Option<String>,
     /// Selects the items from this source.
     pub source: Option<String>,
-    /// The content must contain all these words, ignoring case.
+    /// The content must contain all these words, ignoring case. With an embeddings endpoint, up to five statements with
+    /// a similar meaning follow.
     pub text: Option<String>,
+    /// Also lists the observations of this memory. Over HTTP, the default is `memory`.
+    pub memory: Option<String>,
+    /// Also lists the statements that a decision has superseded.
+    pub superseded: bool,
     /// The list starts after this id.
     pub after: Option<String>,
 }
@@ -66,7 +73,8 @@ pub struct KnowledgeFilter {
 /// A page of items, in the order of their ids.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct KnowledgeListing {
-    /// The fields of each document, and its `id`.
+    /// The fields of each item without its vector, and its `id`. An observation has its `entity`. Where they apply:
+    /// `disputed` (the ids of open conflicts), `superseded_by`, and the `score` of a match by meaning.
     pub items: Vec<Map<String, Value>>,
     /// To get the next page, send this id as `after`. Null on the last page.
     pub next: Option<String>,
@@ -109,38 +117,37 @@ pub struct KnowledgeSimilar {
     pub index: KnowledgeIndex,
 }
 
-/// A page of a node's findings, the newest first.
-#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
-pub struct KnowledgeFindings {
-    /// The entries of this page.
-    pub items: Vec<KnowledgeFound>,
-    /// To get the next page, send this number as `before`. Null on the last page.
-    pub next: Option<u64>,
-    /// The state of the index that answered.
-    pub index: KnowledgeIndex,
+/// A question about the memory of agents. The id of an observation is `MEMORY/entities/NAME#KEY`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct MemoryQuestion {
+    /// Finds the entities with an observation of a similar meaning. This needs an embeddings endpoint.
+    pub text: Option<String>,
+    /// Limits the answer to the observations with these ids. The node compares the first 16 before it answers.
+    #[serde(default)]
+    pub check: Vec<String>,
 }
 
-/// Two items that repeat or contradict each other.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-pub struct KnowledgeFound {
-    /// The number of the finding on this node.
-    pub number: u64,
-    /// The item that was added or changed.
-    pub id: String,
-    /// The related item, and the kind of relation.
-    #[serde(flatten)]
-    pub finding: Finding,
-    /// The time when this node made the finding, in milliseconds since the Unix epoch.
-    pub seen_ms: u64,
+/// What the documents of a memory do not show.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct MemoryReview {
+    /// The ids of the superseded observations. Each has the id of its successor, if that is an observation.
+    pub superseded: BTreeMap<String, Option<String>>,
+    /// The ids of the disputed observations, each with the ids of its open conflicts.
+    pub disputed: BTreeMap<String, Vec<String>>,
+    /// The names of the entities that fit the text.
+    pub similar: BTreeSet<String>,
 }
 
 /// The state of the index that a node uses to compare items.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct KnowledgeIndex {
     /// The number of indexed items.
     pub items: usize,
     /// The number of items that are not compared, because the index was full.
     pub left_out: usize,
-    /// True once the node has read all items after its start.
-    pub whole: bool,
+    /// The model of this node's embeddings endpoint, if it has one.
+    pub model: Option<String>,
+    /// The reason why the last request to that endpoint failed.
+    pub warning: Option<String>,
 }

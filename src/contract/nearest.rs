@@ -13,8 +13,12 @@ pub const NEAREST_MAX: usize = 1_000;
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NearestQuery {
-    /// The embedding to compare the documents with.
-    pub vector: Embedding,
+    /// The embedding to compare the documents with. Give either this or `text`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub vector: Option<Embedding>,
+    /// A text whose vector the node gets from its embeddings endpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub text: Option<String>,
     /// The field that has the embedding of each document, or a list of embeddings.
     #[serde(default = "embedding")]
     pub field: String,
@@ -36,7 +40,13 @@ pub struct NearestQuery {
 impl NearestQuery {
     /// Finds the 10 documents whose field `embedding` is most similar to `vector`.
     pub fn of(vector: Embedding) -> Self {
-        Self { vector, field: embedding(), limit: ten(), prefix: String::new(), filter: None, select: None }
+        Self { vector: Some(vector), text: None, ..Self::of_text("") }
+    }
+
+    /// Like [`NearestQuery::of`], for a text. The node needs an embeddings endpoint.
+    pub fn of_text(text: impl Into<String>) -> Self {
+        let (vector, text) = (None, Some(text.into()));
+        Self { vector, text, field: embedding(), limit: ten(), prefix: String::new(), filter: None, select: None }
     }
 }
 

@@ -114,6 +114,19 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await see('Resolved.');
   await until('node-3 has the decision', async () => (await field(third, 'image')) === 'web:2.1');
 
+  // A person's text replaces two statements that contradict each other.
+  const state = (port) => ask(first, 'POST', 'knowledge', { type: 'fact', content: `The port is ${port}` });
+  await state(8080);
+  await state(9090);
+  await open('conflicts');
+  await page.getByRole('link', { name: /· contradiction/ }).click();
+  await see('The port is 8080');
+  await page.getByLabel('Your own text').fill('The port is 7070');
+  await checkAccess(page);
+  await click('Replace both with this text');
+  await click('Resolve');
+  await see('Resolved. Readers see one new statement: The port is 7070');
+
   // The slider restores the first version.
   await page.emulateMedia({ colorScheme: 'dark' });
   await open('document?name=apps/web');

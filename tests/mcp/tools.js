@@ -120,8 +120,10 @@ async function knowledge({ call, fails, own }) {
     [['contradiction', content, 'ada']],
   );
   assert.equal((await call('search_knowledge', { type: own, text: 'gateway' })).items.length, 2);
-  // One node has no conflicts. tests/it/server/mcp/memory.rs resolves a real one.
-  assert.deepEqual(await call('list_conflicts', {}), { items: [], next: null });
+  const { items } = await call('list_conflicts', { collection: 'knowledge' });
+  assert.deepEqual(items.map((it) => it.id), [findings[0].conflict]);
+  await call('resolve_conflict', { id: items[0].id, value: items[0].values.find((it) => it.content === content) });
+  assert.deepEqual((await call('search_knowledge', { type: own })).items.map((it) => it.content), [content]);
   await fails('resolve_conflict', { id: '0123456789abcdef', value: 1 }, /conflict/);
 }
 

@@ -50,7 +50,8 @@ fn effect(change: Option<(&str, &str)>) -> Option<String> {
 #[test]
 fn every_setting_reaches_the_node_or_its_server() {
     let node = NodeId([1; 32]).to_string();
-    let samples = ["on", "off", "17", "17s", "17MiB", "10.0.0.5:17", "redb", "public", "a for b=true", &node];
+    let samples =
+        ["on", "off", "17", "17s", "17MiB", "10.0.0.5:17", "redb", "public", "a for b=true", "http://h#m", &node];
     let usual = effect(None).expect("each default is valid");
     let has_effect = |key| samples.iter().filter_map(|text| effect(Some((key, text)))).any(|it| it != usual);
     assert_eq!(

@@ -5,6 +5,7 @@
 //! | concurrent update | a contested register has siblings |
 //! | semantic, invariant | a rule of the schema does not hold |
 //! | contention | several documents have the same value in an exclusive field |
+//! | contradiction, duplicate, overlap | a [`dispute`] between two statements has no decision |
 //!
 //! The list depends only on replicated state, so nodes with equal clocks list the same conflicts under the same ids.
 //! Problems that only one node can see are not listed here: a fork, a rollback or a wrong clock raises an alert on that
@@ -21,6 +22,7 @@ use smallvec::SmallVec;
 use super::advice::Advised;
 use super::case::{Case, Lost, Verdict, WaitsFor};
 use super::detector::{ConflictDetector, Settlement, of_document};
+use super::dispute;
 use super::policy::{Escalate, To};
 use super::variables::Spent;
 use crate::crdt::named::named;
@@ -43,6 +45,12 @@ named! {
         Invariant => "invariant",
         /// Several documents have the same value in a field that must be unique.
         Contention => "contention",
+        /// Two statements of knowledge cannot both be true.
+        Contradiction => "contradiction",
+        /// Two statements of knowledge say the same thing.
+        Duplicate => "duplicate",
+        /// One statement of knowledge repeats a part of another one.
+        Overlap => "overlap",
     }
 }
 
@@ -199,7 +207,7 @@ pub fn within(
         if let Some(siblings) = view.siblings.get(&settlement.field)
             && is_conflict(settlement, siblings)
         {
-            found.push(of_register(document, view, settlement, siblings));
+            found.push(dispute::describe(of_register(document, view, settlement, siblings), view));
         }
     }
     let variables = of_document(document, &view.fields, spent);
@@ -271,7 +279,7 @@ fn of_rule(rule: &rule::Rule, document: &str, cause: String) -> Conflict {
 }
 
 /// The id of a conflict: a hash of its location and the dots of its siblings. It is the same on all nodes.
-fn conflict_id(place: &[&str], siblings: &[Sibling]) -> String {
+pub(super) fn conflict_id(place: &[&str], siblings: &[Sibling]) -> String {
     let mut dots: Vec<&str> = siblings.iter().map(|sibling| sibling.dot.as_str()).collect();
     dots.sort_unstable();
     let mut hasher = blake3::Hasher::new();

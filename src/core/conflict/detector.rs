@@ -8,6 +8,7 @@ use serde_json::{Map, Value as Json};
 use super::advisor::TrainedModel;
 use super::case::{Case, CustomResolvers, ResolverInputs, Verdict};
 use super::detect::{read, score};
+use super::dispute;
 use super::expression::Expression;
 use super::merge::{Rules, Strategy};
 use super::policies::{Choice, Policies};
@@ -184,8 +185,11 @@ impl ConflictDetector {
             };
         }
         self.ask(document, field, view, in_force, |case, choice, mut failed, told| {
+            let is_reopened = dispute::is_reopened(document, view);
+            let choice = choice.filter(|_| !is_reopened);
             let (resolver, told) = match choice {
                 Some(choice) => (choice.resolver, choice.prepared),
+                None if is_reopened => (Resolver::Manual, told),
                 None => (self.declared(field).0, told),
             };
             let adds_up = resolver == Resolver::ThreeWay && told.merge.mentions(Strategy::SumOfChanges);

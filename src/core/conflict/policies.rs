@@ -154,7 +154,9 @@ fn is_about(rule: &Rule, collection: &str, field: &str) -> bool {
         Some(start) => field.starts_with(start),
         None => field == pattern,
     };
-    let here = rule.collections.is_empty() || rule.collections.iter().any(|name| name == collection);
+    // A rule for all collections must not discard knowledge by accident.
+    let is_general = rule.collections.is_empty() && collection != super::dispute::COLLECTION;
+    let here = is_general || rule.collections.iter().any(|name| name == collection);
     here && (rule.fields.is_empty() || rule.fields.iter().any(named))
 }
 

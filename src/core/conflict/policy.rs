@@ -52,7 +52,8 @@ pub struct Policy {
     pub rules: Vec<Rule>,
 }
 
-/// A rule of a policy. An empty `collections` matches all collections, and an empty `fields` matches all fields.
+/// A rule of a policy. An empty `collections` matches all collections except `disputes`. An empty `fields` matches
+/// all fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RuleText", into = "RuleText")]
 pub struct Rule {
@@ -344,7 +345,7 @@ resolver = \"first_writer\"
             let escalate = "escalate = { to = \"manual\", after_ms = 1 }";
             Policy::parse(&format!("[[rules]]\nname = \"r\"\nresolver = {resolver}\n{escalate}"))
         };
-        for settles in ["\"last_writer\"", "\"max\"", "\"discard\"\nfallback = [\"last_writer\", \"manual\"]"] {
+        for settles in ["\"last_writer\"", "\"keep_all\"", "\"discard\"\nfallback = [\"last_writer\", \"manual\"]"] {
             let error = rule(settles).unwrap_err();
             assert!(error.cause.contains("never waits") && error.line >= 4, "{error}");
         }

@@ -4,8 +4,6 @@
 //! of the document. It does not write the result back, because two nodes that wrote their results would create new
 //! siblings. A coordinated resolver waits for a decision.
 
-use std::cmp::Ordering;
-
 use serde_json::Value as Json;
 
 use super::advice::advise;
@@ -14,8 +12,9 @@ use super::case::{Case, Verdict, WaitsFor};
 use super::expression::Expression;
 use super::merge::Rules;
 use super::variables::{Spent, Variables};
-use super::{choosing, merging};
+use super::{choosing, dispute, extreme, merging};
 use crate::crdt::Resolver;
+use crate::crdt::extreme::End;
 use crate::document::settings::Settings;
 
 /// The variables that an `expr` can use.
@@ -77,21 +76,19 @@ pub fn resolve(case: &Case<'_>, resolver: Resolver, prepared: &Prepared) -> Reso
 pub fn may_wait(resolver: Resolver, settings: &Settings) -> bool {
     for resolver in std::iter::once(resolver).chain(settings.fallback.iter().copied()) {
         match resolver {
-            Resolver::LastWriter
-            | Resolver::FirstWriter
-            | Resolver::KeepAll
-            | Resolver::Max
-            | Resolver::Min
-            | Resolver::Union
-            | Resolver::Priority
-            | Resolver::Prioritize => return false,
+            Resolver::LastWriter | Resolver::FirstWriter | Resolver::KeepAll | Resolver::Priority => return false,
             Resolver::Vote | Resolver::Advisor | Resolver::Manual => return true,
             // These resolvers can fail, for example if the base is unknown. After a failure, the next one is tried.
-            Resolver::DeepMerge
+            Resolver::Max
+            | Resolver::Min
+            | Resolver::Union
+            | Resolver::Prioritize
+            | Resolver::DeepMerge
             | Resolver::Discard
             | Resolver::ThreeWay
             | Resolver::Text
             | Resolver::Rollback
+            | Resolver::Merge
             | Resolver::Expr
             | Resolver::Custom => {}
         }
@@ -101,13 +98,21 @@ pub fn may_wait(resolver: Resolver, settings: &Settings) -> bool {
 
 /// Tries one resolver, without its fallbacks.
 pub fn resolve_with(case: &Case<'_>, resolver: Resolver, prepared: &Prepared) -> Verdict {
+    let as_values = || resolve_values(case, resolver, prepared);
+    match dispute::is_dispute(case.document) {
+        true => dispute::resolve(case, resolver, &prepared.settings, as_values),
+        false => as_values(),
+    }
+}
+
+fn resolve_values(case: &Case<'_>, resolver: Resolver, prepared: &Prepared) -> Verdict {
     let settings = &prepared.settings;
     match resolver {
         Resolver::LastWriter => choosing::settled(case.newest()),
         Resolver::FirstWriter => choosing::settled(case.values().last()),
         Resolver::KeepAll => Verdict::Settled(case.values().cloned().collect()),
-        Resolver::Max => choosing::largest(case, Ordering::Greater),
-        Resolver::Min => choosing::largest(case, Ordering::Less),
+        Resolver::Max => extreme::resolve(case, End::Largest),
+        Resolver::Min => extreme::resolve(case, End::Smallest),
         Resolver::Union => merging::union(case),
         Resolver::DeepMerge => merging::deep_merge(case, &prepared.merge),
         Resolver::Priority => choosing::priority(case, settings),
@@ -121,6 +126,9 @@ pub fn resolve_with(case: &Case<'_>, resolver: Resolver, prepared: &Prepared) ->
             None => Verdict::Unable("this version of the program cannot read the field's expression".into()),
         },
         Resolver::Custom => by_custom(case, settings.custom.as_deref().unwrap_or_default()),
+        Resolver::Merge => {
+            Verdict::Unable("it merges only statements of knowledge: use deep_merge, three_way or text".into())
+        }
         Resolver::Vote => Verdict::Waits(WaitsFor::Voters),
         Resolver::Advisor => by_advice(case, prepared),
         Resolver::Manual => Verdict::Waits(WaitsFor::Person),

@@ -55,6 +55,8 @@ named! {
         Advisor => "advisor",
         /// A person decides.
         Manual => "manual",
+        /// Two statements of knowledge become one statement that names both sources.
+        Merge => "merge",
     }
 }
 
@@ -111,8 +113,6 @@ pub fn settle(live: &[Live<'_>], resolver: Resolver) -> Option<Reading> {
     let readable = || live.iter().filter(|entry| decoded(entry).is_some());
     match resolver {
         Resolver::FirstWriter => one(readable().min_by_key(|entry| entry.rank())),
-        Resolver::Max => live.iter().filter_map(decoded).max_by(Value::compare).map(Reading::One),
-        Resolver::Min => live.iter().filter_map(decoded).min_by(Value::compare).map(Reading::One),
         Resolver::KeepAll => {
             let mut values: Vec<_> = siblings(live).iter().filter_map(decoded).collect();
             match values.len() {
@@ -168,8 +168,6 @@ mod tests {
         assert_eq!(settle(&live, Resolver::LastWriter), one(1));
         assert_eq!(settle(&live, Resolver::Manual), one(1));
         assert_eq!(settle(&live, Resolver::FirstWriter), one(7));
-        assert_eq!(settle(&live, Resolver::Max), one(7));
-        assert_eq!(settle(&live, Resolver::Min), one(1));
         assert_eq!(settle(&live, Resolver::KeepAll), Some(Reading::Many(vec![Value::Int(1), Value::Int(7)])));
         assert_eq!(settle(&live[..1], Resolver::KeepAll), one(7));
         assert_eq!(settle(&[], Resolver::Max), None);

@@ -17,8 +17,8 @@
 //! | `ttl_ms` | any | the field expires when its newest entry is older than this. It keeps its value |
 //! | `history` | any | if false, the field is absent from past states, and a restore leaves it alone |
 //!
-//! A schema can also have [`Rule`]s for whole documents, see [`rule`](super::rule). Two more keys apply to the whole
-//! collection: `index` and `ttl_delete`, see [`Schema`]. In TOML they come before the first table.
+//! A schema can also have [`Rule`]s for whole documents, see [`rule`](super::rule). Three more keys apply to the whole
+//! collection: `index`, `ttl_delete` and `embed`, see [`Schema`]. In TOML they come before the first table.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -40,6 +40,8 @@ use crate::crdt::{FieldKind, Overflow, Resolver};
 pub const FIELDS_MAX: usize = 1024;
 /// The maximum number of indexes of a collection. Each write updates all of them.
 pub const INDEXES_MAX: usize = 8;
+/// The fields that [`Schema::embed`] adds: the vector, the name of its model, and a hash that ties it to its text.
+pub const EMBEDDING_FIELDS: [&str; 3] = ["embedding", "embedding_model", "embedding_hash"];
 
 /// The declared fields of a collection, by name. The types of all other fields are inferred.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -55,6 +57,8 @@ pub struct Schema {
     pub index: Vec<String>,
     /// If true, a document is deleted after its time to live.
     pub ttl_delete: bool,
+    /// The field with a text. A node with an embeddings endpoint stores the vector of this text in `embedding`.
+    pub embed: Option<String>,
 }
 
 /// A schema as it appears in TOML or JSON.
@@ -69,17 +73,22 @@ struct Written {
     index: Vec<String>,
     #[serde(default)]
     ttl_delete: bool,
+    embed: Option<FieldName>,
 }
 
 impl From<Written> for Schema {
     fn from(written: Written) -> Self {
-        let Written { fields, rules, index, ttl_delete } = written;
-        let mut schema = Self { rules, index, ttl_delete, ..Self::default() };
+        let Written { fields, rules, index, ttl_delete, embed } = written;
+        let mut schema = Self { rules, index, ttl_delete, embed: embed.map(|name| name.0), ..Self::default() };
         for (name, declared) in fields {
             if declared.settings != Settings::default() {
                 schema.settings.insert(name.clone(), declared.settings);
             }
             schema.fields.insert(name, declared.field);
+        }
+        // Two nodes can compute the vector of one text. That is no conflict.
+        for name in EMBEDDING_FIELDS.iter().filter(|_| schema.embed.is_some()) {
+            schema.fields.entry((*name).to_owned()).or_insert(Field::of(FieldKind::Lww));
         }
         schema
     }
@@ -182,6 +191,9 @@ impl Schema {
         if !self.index.is_empty() {
             json["index"] = json!(self.index);
         }
+        if let Some(field) = &self.embed {
+            json["embed"] = json!(field);
+        }
         if self.ttl_delete {
             json["ttl_delete"] = true.into();
         }
@@ -212,6 +224,7 @@ fn with_right_place(error: SchemaError) -> SchemaError {
     let advice = match key.unwrap_or_default() {
         "index" => "`index` belongs to the whole collection: write index = [\"NAME\"] before the first table",
         "ttl_delete" => "`ttl_delete` belongs to the whole collection: move this line before the first table",
+        "embed" => "`embed` belongs to the whole collection: move this line before the first table",
         "ttl_ms" => "`ttl_ms` belongs to one field: move this line below [fields.NAME]",
         _ => return error,
     };

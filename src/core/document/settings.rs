@@ -3,7 +3,7 @@
 //! | key | applies to | meaning |
 //! |---|---|---|
 //! | `order` | `priority`, required; `advisor` | a list of values, best first. Unlisted values rank last |
-//! | `by` | `prioritize`, `advisor` | criteria, most important first: `recency` (default), `confidence`, `sources` |
+//! | `by` | `prioritize`, `advisor` | each a [`Criterion`], most important first. The default is `recency` |
 //! | `expr` | `expr`, required | a CEL expression over `siblings`, `base`, `doc`, `id`, `field` |
 //! | `custom` | `custom`, required | the name under which the application registered its function |
 //! | `merge` | `three_way`, `deep_merge`, `advisor` | how paths within the value merge |
@@ -24,7 +24,7 @@ const FALLBACK_MAX: usize = 8;
 /// The options of a resolver. Each resolver reads only its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// For `priority`: the values, the most preferred first.
+    /// For `priority`: the values, the most preferred first. For the criterion `source`: the sources.
     pub order: Vec<Json>,
     /// For `prioritize`: the criteria by which the siblings are ranked.
     pub by: Vec<Criterion>,
@@ -39,7 +39,7 @@ pub struct Settings {
 }
 
 /// A criterion to compare siblings.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Criterion {
     /// The later write wins.
@@ -49,6 +49,10 @@ pub enum Criterion {
     /// The value with more names in its `sources` wins. If a value has no `sources`, the nodes that wrote it are
     /// counted instead.
     Sources,
+    /// The value with the higher `urgency` wins.
+    Urgency,
+    /// The value whose `source`, or one of whose `sources`, comes first in `order` wins.
+    Source,
 }
 
 impl Settings {
@@ -60,7 +64,11 @@ impl Settings {
             true => Err(format!("the resolver {resolver} does not use `{key}`: it is only for {}", owners[0])),
             false => Ok(()),
         };
-        owned("order", !self.order.is_empty(), &[Resolver::Priority, Resolver::Advisor])?;
+        let by_source = self.by.contains(&Criterion::Source);
+        if by_source && self.order.is_empty() {
+            return Err("the criterion `source` needs `order`: list the sources, the most trusted first".to_owned());
+        }
+        owned("order", !self.order.is_empty() && !by_source, &[Resolver::Priority, Resolver::Advisor])?;
         owned("by", !self.by.is_empty(), &[Resolver::Prioritize, Resolver::Advisor])?;
         owned("expr", self.expr.is_some(), &[Resolver::Expr])?;
         owned("custom", self.custom.is_some(), &[Resolver::Custom])?;

@@ -70,9 +70,10 @@ impl Entry {
             (_, Ok(Resolver::KeepAll)) => (LedgerOutcome::Kept, "kept with the other values"),
             // A union always counts as a merge, even if the result equals one of the concurrent values.
             (_, Ok(Resolver::Union))
-            | (None, Ok(Resolver::DeepMerge | Resolver::ThreeWay | Resolver::Text | Resolver::Advisor)) => {
-                (LedgerOutcome::Merged, "merged with others")
-            }
+            | (
+                None,
+                Ok(Resolver::DeepMerge | Resolver::ThreeWay | Resolver::Text | Resolver::Merge | Resolver::Advisor),
+            ) => (LedgerOutcome::Merged, "merged with others"),
             (Some(winner), _) => return (LedgerOutcome::Overruled, format!("overruled by {winner}")),
             (None, Ok(Resolver::Discard | Resolver::Rollback)) => {
                 (LedgerOutcome::Overruled, "overruled by the value from before the conflict")

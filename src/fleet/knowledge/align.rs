@@ -78,6 +78,24 @@ impl<'a> Alignment<'a> {
         self.only_one.is_empty() != self.only_other.is_empty()
     }
 
+    /// The number of terms by which one text is longer.
+    pub fn surplus(&self) -> usize {
+        self.only_one.len().abs_diff(self.only_other.len())
+    }
+
+    /// True if the terms without a partner may say the same in other words. A number or a negation cannot. Nor does a
+    /// single changed word count: a model gives `buys` and `sells` almost the same vector.
+    pub fn may_be_reworded(&self) -> bool {
+        let rest = || self.only_one.iter().chain(&self.only_other);
+        let fits = match (&self.only_one[..], &self.only_other[..]) {
+            ([], []) => true,
+            ([added], []) | ([], [added]) => added.opposite.is_empty() && !added.is_name,
+            ([_], [_]) | ([], _) | (_, []) => false,
+            _ => true,
+        };
+        fits && rest().all(|term| term.quantity.is_none()) && rest().filter(|term| term.negated).count() % 2 == 0
+    }
+
     /// True if the clauses are about different things.
     pub fn is_apart(&self) -> bool {
         let subject = |terms: &[&Term]| terms.iter().any(|term| term.part == Part::Subject);

@@ -58,7 +58,7 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { duplicate: 0.85, overlap: 0.65, cosine: 0.9, window_ms: u64::MAX, candidates: 32 }
+        Self { duplicate: 0.85, overlap: 0.65, cosine: 0.78, window_ms: u64::MAX, candidates: 32 }
     }
 }
 
@@ -91,6 +91,11 @@ pub struct Verdict {
 /// enough if one of the clauses has no other words.
 const OVERLAPPING: usize = 3;
 
+/// Similar vectors alone never make a duplicate. The texts must also share this part of their terms.
+const LIKENESS_MIN: f64 = 0.3;
+/// A longer text usually says more. So each additional term raises the threshold of the cosine by this value.
+const COSINE_PER_TERM: f64 = 0.03;
+
 /// The maximum number of words in [`Why::shared`].
 const SHOWN_MAX: usize = 16;
 
@@ -120,9 +125,12 @@ pub(super) fn read_and_compare(
     if let Some(found) = opposed.max_by(|a, b| a.aligned().total_cmp(&b.aligned())) {
         return verdict(Class::Contradiction, found.aligned(), &found);
     }
-    let near = cosine.filter(|cosine| *cosine >= options.cosine);
+    let adds_a_fact = whole.extends() && one.conjunctions != other.conjunctions;
+    let cosine_min = options.cosine + COSINE_PER_TERM * whole.surplus() as f64;
+    let near = cosine.filter(|cosine| *cosine >= cosine_min && whole.likeness() >= LIKENESS_MIN && !adds_a_fact);
+    let agree = whole.differ.is_empty() && !whole.is_apart() && whole.may_be_reworded();
     let alike = whole.likeness() >= options.duplicate && !whole.extends();
-    if (alike || near.is_some()) && whole.differ.is_empty() && !whole.is_apart() && !one.clipped && !other.clipped {
+    if (alike || near.is_some()) && agree && !one.clipped && !other.clipped {
         return verdict(Class::Duplicate, whole.likeness().max(near.unwrap_or_default()), &whole);
     }
     let overlaps = |part: &Alignment<'_>| {
@@ -174,6 +182,7 @@ mod tests {
             ("Zone B has 4 hosts", "Host B runs version 6"),
             ("Aisle 7 is closed", "Aisle 8 is closed"),
             ("Version 5 of the agent needs a key", "Version 6 of the agent needs no key"),
+            ("Eve closed ticket 41", "Eve closed ticket 42"),
             ("Build 412 failed", "Build 413 failed"),
             ("The leader of rack A is Maria", "The leader of rack B is Tom"),
             ("The leader of the queue service is web-01", "The leader of the cache service is web-02"),
@@ -188,6 +197,8 @@ mod tests {
     fn different_values_after_the_verb_are_a_contradiction() {
         for (one, other) in [
             ("Host A runs version 5", "Host A runs version 6"),
+            ("The proxy uses port 80", "The proxy uses port 81"),
+            ("The image uses Debian 12", "The image uses Debian 13"),
             ("Rack A is in zone B", "Rack A is in zone C"),
             ("The grade of the wheat is A", "The grade of the wheat is B"),
             ("Cell A7 is locked", "A7 is unlocked"),
@@ -199,10 +210,21 @@ mod tests {
     }
 
     #[test]
-    fn similar_embeddings_mean_a_duplicate_unless_the_texts_contradict() {
+    fn similar_embeddings_mean_a_duplicate_only_if_the_words_agree() {
         let near =
             |one: &str, other: &str| compare(one, other, Some(0.97), &Options::default()).map(|verdict| verdict.class);
         assert_eq!(near("The box died", "Our machine has passed away"), Some(Class::Duplicate));
+        for (one, other) in [
+            ("It is the fifth highest peak", "It is the second highest peak"),
+            ("It is the 5th highest peak", "It is the 2nd highest peak"),
+            ("The fund buys gold", "The fund sells gold"),
+            ("Swap is on", "Swap is off"),
+            ("The pump is efficient", "The pump is efficient and quiet"),
+            ("The tool reads the files", "The tool does not really understand the files"),
+            ("It rains cats", "It snows dogs"),
+        ] {
+            assert_ne!(near(one, other), Some(Class::Duplicate), "{one} / {other}");
+        }
         assert_eq!(near("The cache is enabled", "The cache is not enabled"), Some(Class::Contradiction));
     }
 

@@ -6,7 +6,8 @@
 //! would miss many contradictions and overlaps, because such texts often share only half of their words. The
 //! [embeddings](crate::vector) find items that share no word.
 
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
 
 use rustc_hash::FxHashMap;
 use serde::{Deserialize, Serialize};
@@ -15,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::compare::{Class, Options, Verdict, Why, read_and_compare};
 use super::item::{Invalid, Item};
 use super::text::Reading;
-use crate::vector::{Compressed, Probe};
+use crate::vector::{Compressed, Embedding, Probe, Unit};
 
 /// The maximum number of items in an index. Without embeddings, an item takes about a kilobyte. At that size, a full
 /// index takes 1 GB.
@@ -46,6 +47,15 @@ pub struct Finding {
     /// The id of the other item.
     #[serde(rename = "other")]
     pub id: String,
+    /// The document that contains the other item.
+    pub document: String,
+    /// The text of the other item.
+    pub content: String,
+    /// The author of the other item.
+    pub source: String,
+    /// The id of the conflict between the two items, if one is listed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub conflict: Option<String>,
     /// How the two items are related.
     pub class: Class,
     /// How similar the items are. Higher is more similar.
@@ -147,13 +157,47 @@ impl Index {
     /// Compares `item` with other items of its kind. Items outside the time window are skipped. `item` does not have to
     /// be in the index. The findings are sorted by score, highest first. Equal scores are sorted by id.
     pub fn similar(&self, item: &Item, options: &Options) -> Vec<Finding> {
+        self.similar_among(item, options, &|_| true)
+    }
+
+    /// Compares two indexed items with the default options.
+    pub fn compare(&self, id: &str, other: &str) -> Option<Finding> {
+        let item = self.get(id)?;
+        let probe = item.unit().map(Probe::of);
+        evaluate(item, &Reading::of(&item.content), probe.as_ref(), self.get(other)?, &Options::default())
+    }
+
+    /// The items of all kinds that reach a cosine, each with its cosine. Apart from rounding, the best comes first.
+    pub fn nearest<'a>(
+        &'a self,
+        to: &Embedding,
+        model: Option<&str>,
+        cosine_min: f64,
+    ) -> impl Iterator<Item = (f64, &'a Item)> + use<'a> {
+        let probe = Unit::of(to).ok().map(Probe::of);
+        let entries = self.by_kind.values().flat_map(|it| it.slots.iter().flatten());
+        let entries = entries.filter(|entry| entry.item.model.as_deref() == model);
+        let bounds =
+            entries.filter_map(|entry| Some((probe.as_ref()?.bound(entry.compressed.as_ref()?)?, &entry.item)));
+        let mut near: Vec<_> = bounds.filter(|(bound, _)| *bound >= cosine_min).collect();
+        near.sort_unstable_by(|a, b| b.0.total_cmp(&a.0).then_with(|| a.1.id.cmp(&b.1.id)));
+        let exact =
+            near.into_iter().filter_map(move |(_, item)| Some((probe.as_ref()?.unit.cosine(&item.unit()?)?, item)));
+        exact.filter(move |(cosine, _)| *cosine >= cosine_min)
+    }
+
+    /// Like [`Index::similar`], among the ids that `is_wanted` accepts. Other items take no place of a candidate.
+    pub fn similar_among(&self, item: &Item, options: &Options, is_wanted: &dyn Fn(&str) -> bool) -> Vec<Finding> {
         let Some(kind_index) = self.by_kind.get(&item.kind) else { return Vec::new() };
         let reading = Reading::of(&item.content);
         let long = (TERMS_COMPARED / reading.terms().count().max(1)).max(COMPARED_MIN);
         let options = &Options { candidates: options.candidates.min(long), ..*options };
-        let mut slots = kind_index.by_words(item, &reading, options);
+        let is_wanted = |slot: &u32| kind_index.entry(*slot).is_some_and(|entry| is_wanted(&entry.item.id));
+        let by_words = kind_index.by_words(item, &reading, options);
+        let mut slots: Vec<u32> = by_words.filter(is_wanted).take(options.candidates).collect();
         let probe = item.unit().map(Probe::of);
-        slots.extend(probe.iter().flat_map(|probe| kind_index.by_embedding(item, probe, options)));
+        let near = probe.iter().flat_map(|probe| kind_index.by_embedding(item, probe, options));
+        slots.extend(near.filter(is_wanted).take(NEAR_MAX.min(options.candidates)));
         slots.sort_unstable();
         slots.dedup();
         let entries = slots.into_iter().filter_map(|slot| kind_index.entry(slot));
@@ -165,11 +209,12 @@ impl Index {
 }
 
 fn evaluate(item: &Item, reading: &Reading, probe: Option<&Probe>, other: &Item, options: &Options) -> Option<Finding> {
-    let cosine = probe.and_then(|probe| probe.unit.cosine(&other.unit()?));
+    let cosine = probe.filter(|_| item.model == other.model).and_then(|probe| probe.unit.cosine(&other.unit()?));
     let equal = item.content == other.content;
     let verdict = read_and_compare(reading, &Reading::of(&other.content), equal, cosine, options)?;
     let Verdict { class, score, why } = verdict;
-    Some(Finding { id: other.id.clone(), class, score, why })
+    let (id, content, source) = (other.id.clone(), other.content.clone(), other.source.clone());
+    Some(Finding { document: format!("knowledge/{id}"), id, content, source, conflict: None, class, score, why })
 }
 
 impl KindIndex {
@@ -220,9 +265,9 @@ impl KindIndex {
         mark.id != item.id && mark.at_ms.abs_diff(item.at_ms) <= options.window_ms
     }
 
-    /// Ranks the items by the total weight of the words that they share with `item`, and returns the best ones. A word
+    /// Ranks the items by the total weight of the words that they share with `item`, the best first. A word
     /// that occurs in one of every 2ⁿ items has the weight n + 1.
-    fn by_words(&self, item: &Item, reading: &Reading, options: &Options) -> Vec<u32> {
+    fn by_words(&self, item: &Item, reading: &Reading, options: &Options) -> impl Iterator<Item = u32> {
         let mut found: Vec<(u64, &Vec<u32>)> =
             keys(reading).into_iter().filter_map(|key| Some((key, self.lists.get(&key)?))).collect();
         found.sort_by_key(|(key, list)| (list.len(), *key));
@@ -245,10 +290,12 @@ impl KindIndex {
         }
         let mark = Mark::of(item);
         touched.retain(|slot| self.is_compared(&mark, *slot, options));
-        self.first(touched, options.candidates, |slot| std::cmp::Reverse(sums[slot as usize]))
+        let rank = |slot: u32| (sums[slot as usize], Reverse(self.marks[slot as usize].id), slot);
+        let mut ranked: BinaryHeap<_> = touched.into_iter().map(rank).collect();
+        std::iter::from_fn(move || ranked.pop().map(|(_, _, slot)| slot))
     }
 
-    /// The best of the items whose embeddings may reach the threshold.
+    /// The items whose embeddings may reach the threshold, the best first.
     fn by_embedding(&self, item: &Item, probe: &Probe, options: &Options) -> Vec<u32> {
         let mark = Mark::of(item);
         let compared = (0..self.slots.len() as u32).filter(|slot| self.is_compared(&mark, *slot, options));
@@ -256,16 +303,7 @@ impl KindIndex {
         let mut near: Vec<_> = bounds.filter(|(bound, _)| *bound >= options.cosine).collect();
         let id = |slot: u32| self.marks[slot as usize].id;
         near.sort_unstable_by(|a, b| b.0.total_cmp(&a.0).then_with(|| id(a.1).cmp(&id(b.1))));
-        near.into_iter().take(NEAR_MAX.min(options.candidates)).map(|(_, slot)| slot).collect()
-    }
-
-    /// The first `count` slots by rank.
-    fn first<R: Ord>(&self, mut slots: Vec<u32>, count: usize, rank: impl Fn(u32) -> R) -> Vec<u32> {
-        if count > 0 && slots.len() > count {
-            slots.select_nth_unstable_by_key(count - 1, |slot| (rank(*slot), self.marks[*slot as usize].id));
-        }
-        slots.truncate(count);
-        slots
+        near.into_iter().map(|(_, slot)| slot).collect()
     }
 }
 
@@ -288,7 +326,6 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::vector::Embedding;
 
     fn item(id: &str, content: &str) -> Item {
         Item {
@@ -300,6 +337,7 @@ mod tests {
             urgency: 0,
             priority: 0,
             embedding: None,
+            model: None,
             at_ms: 1_000,
         }
     }

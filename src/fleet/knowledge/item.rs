@@ -1,12 +1,10 @@
 //! An item is a piece of knowledge. It is stored in the document `knowledge/<id>`.
 
+pub use folkmoot_core::conflict::dispute::CONTENT_BYTES_MAX;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use crate::vector::{Embedding, Unit, VectorError};
-
-/// The maximum size of an item's content. Store longer texts as files, not in the item.
-pub const CONTENT_BYTES_MAX: usize = 64 << 10;
 
 /// The maximum length of a type, a source or an id.
 pub const NAME_BYTES_MAX: usize = 256;
@@ -29,8 +27,11 @@ pub struct Item {
     pub urgency: i64,
     /// How important the item is. A higher number means more important.
     pub priority: i64,
-    /// A vector for the meaning of the text, from the caller's own model.
+    /// A vector for the meaning of the text.
     pub embedding: Option<Embedding>,
+    /// The model with which a node computed the vector. `None` for the caller's own model. Vectors of different models
+    /// are not compared.
+    pub model: Option<String>,
     /// The time of the statement, in milliseconds since 1970. It comes from the caller, not from the document.
     pub at_ms: u64,
 }
@@ -91,8 +92,10 @@ impl Item {
             urgency: level(fields, "urgency")?,
             priority: level(fields, "priority")?,
             embedding: embedding(fields)?,
+            model: None,
             at_ms,
         };
+        within("id", id, NAME_BYTES_MAX)?;
         item.check()?;
         Ok(item)
     }
@@ -115,7 +118,7 @@ impl Item {
 
     /// Checks the limits of an item. [`Item::from_json`] also calls this function.
     pub fn check(&self) -> Result<(), Invalid> {
-        let names = [("id", &self.id), ("type", &self.kind), ("source", &self.source)];
+        let names = [("type", &self.kind), ("source", &self.source)];
         for (field, text) in names {
             within(field, text, NAME_BYTES_MAX)?;
         }

@@ -18,6 +18,7 @@ static LEXICON: LazyLock<Lexicon> = LazyLock::new(|| {
 struct File {
     stop: String,
     negators: String,
+    properties: String,
     states: String,
     verbs: String,
     phrases: Vec<(String, String)>,
@@ -31,6 +32,7 @@ struct File {
 pub struct Lexicon {
     stop: FxHashSet<String>,
     negators: FxHashSet<String>,
+    properties: FxHashSet<String>,
     unit_sizes: FxHashMap<String, (String, f64)>,
     /// Phrases of several words, and their replacements.
     phrases: Vec<(Vec<String>, Vec<String>)>,
@@ -62,6 +64,7 @@ impl Lexicon {
         let mut lexicon = Self {
             stop: words(&file.stop),
             negators: words(&file.negators),
+            properties: words(&file.properties),
             phrases: file.phrases.iter().map(|(phrase, stands)| (words(phrase), words(stands))).collect(),
             ..Self::default()
         };
@@ -93,6 +96,10 @@ impl Lexicon {
 
     pub fn is_stop(&self, word: &str) -> bool {
         self.stop.contains(word)
+    }
+
+    pub fn is_property(&self, word: &str) -> bool {
+        self.properties.contains(word)
     }
 
     pub fn is_negator(&self, word: &str) -> bool {

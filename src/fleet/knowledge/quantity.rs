@@ -107,8 +107,9 @@ fn shape(word: &str, proper: bool) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn of(text: &str) -> Quantity {
         let mut words = text.split(' ');

@@ -52,6 +52,8 @@ pub struct Reading {
     pub clauses: Vec<Vec<Term>>,
     /// True if the text was too long to be read completely.
     pub clipped: bool,
+    /// The number of the words `and` and `or`. One more of them usually adds a fact.
+    pub conjunctions: usize,
 }
 
 impl Reading {
@@ -65,6 +67,7 @@ impl Reading {
                 reading.clipped = true;
                 break;
             }
+            reading.conjunctions += words.iter().filter(|word| ["and", "or"].contains(word)).count();
             let mut terms = Reader::default().read(&words, shouted);
             reading.clipped |= terms.len() > CLAUSE_TERMS_MAX;
             terms.truncate(CLAUSE_TERMS_MAX);
@@ -126,10 +129,13 @@ struct Reader {
 impl Reader {
     fn read(mut self, words: &[&str], shouted: bool) -> Vec<Term> {
         let words = lexicon().replace_phrases(words);
-        let mut at = 0;
+        let (mut at, mut labels) = (0, Vec::new());
         while let Some((word, shown)) = words.get(at) {
             let proper = at > 0 && !shouted && is_proper(shown);
             let next = words.get(at + 1).map(|(next, _)| next.as_str());
+            if at > 0 && !is_proper(words[at - 1].1) && is_label(&words[at - 1].0, word, next) {
+                labels.push(self.terms.len());
+            }
             at += 1 + self.take(word, shown, proper, next);
         }
         // A negator at the end of a clause applies to the term before it.
@@ -140,6 +146,9 @@ impl Reader {
             // Without a known verb, the subject is the first word and the names after it.
             let names = self.terms.iter().skip(1).take_while(|term| term.is_name || term.quantity.is_some()).count();
             self.terms.iter_mut().skip(1 + names).for_each(|term| term.part = Part::Action);
+        }
+        for (_, term) in self.terms.iter_mut().enumerate().filter(|(at, _)| labels.contains(at)) {
+            term.is_name |= term.part == Part::Action;
         }
         self.terms
     }
@@ -183,6 +192,16 @@ impl Reader {
     }
 }
 
+/// True for the number in `closed ticket 41`: it names a thing. False for `port 80`, `costs 41` and `41 tickets`.
+fn is_label(before: &str, word: &str, next: Option<&str>) -> bool {
+    let known = lexicon();
+    let is_verb = || known.verb(before).is_some() || before.ends_with('s') || before.ends_with("ed");
+    word.bytes().all(|byte| byte.is_ascii_digit())
+        && next.is_none_or(|next| known.is_stop(next))
+        && !(known.is_stop(before) || known.is_negator(before) || Bound::of(before).is_some())
+        && !(is_verb() || known.is_property(before))
+}
+
 /// True for `Maria`, or the B of `rack B`. `I` and `DNS` are not names.
 fn is_proper(word: &str) -> bool {
     let mut letters = word.strip_suffix("'s").unwrap_or(word).chars();
@@ -191,8 +210,9 @@ fn is_proper(word: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     /// Compares the terms of `content` with `expected`, in their original spelling. `!` marks a negated term. `|` ends
     /// the subject, and `;` ends a clause.

@@ -181,6 +181,7 @@ fn item(n: usize, content: String) -> Item {
         urgency: 1,
         priority: 1,
         embedding: None,
+        model: None,
         at_ms: n as u64,
     }
 }

@@ -8,7 +8,7 @@ use folkmoot_core::conflict::variables::Spent;
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::infer::{expected, fits};
-use folkmoot_core::document::schema::line_of;
+use folkmoot_core::document::schema::{EMBEDDING_FIELDS, line_of};
 use folkmoot_core::document::{Address, DocumentView, Field, Schema, SchemaError, builtin, collections};
 use folkmoot_core::engine::schemas::{COLLECTION as SCHEMAS, DEFINITION, Origin};
 use folkmoot_core::query::Path;
@@ -66,6 +66,14 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
              a field has this name, write doc[\"NAME\"]"
         );
         return Err(error(line_of(text, "index"), cause));
+    }
+    if schema
+        .embed
+        .as_deref()
+        .is_some_and(|it| EMBEDDING_FIELDS.contains(&it) || collections::find(collection).is_some())
+    {
+        let cause = "`embed` must name a field with a text, in a collection of your own";
+        return Err(error(line_of(text, "embed"), cause.to_owned()));
     }
     if schema.ttl_delete {
         check_ttl_delete(collection, schema).map_err(|cause| error(line_of(text, "ttl_delete"), cause))?;

@@ -237,6 +237,29 @@ impl Ring {
         find(&self.entries.lock(), count, prefix, Wants::Documents).map(document_of)
     }
 
+    /// Returns the newest position, and the wanted documents that changed after `since`. Returns no set if `since` is
+    /// `None`, or if the ring has dropped changes after it.
+    pub fn documents_since(
+        &self,
+        since: Option<u64>,
+        is_wanted: impl Fn(&str) -> bool,
+    ) -> (u64, Option<BTreeSet<Arc<str>>>) {
+        let entries = self.entries.lock();
+        let (count, mut names) = (entries.0, Vec::new());
+        let Some(start) = since.and_then(|since| entries.1.len().checked_sub((count - since) as usize)) else {
+            return (count, None);
+        };
+        for entry in entries.1.range(start..) {
+            if let Entry::Document(name) = entry
+                && is_wanted(name)
+            {
+                names.push(name.clone());
+            }
+        }
+        drop(entries);
+        (count, Some(names.into_iter().collect()))
+    }
+
     /// The number of changes so far.
     pub fn count(&self) -> u64 {
         self.bounds().1

@@ -46,6 +46,7 @@ static FILES: &[File] = embed![
     "parts/chart.js",
     "parts/counts.js",
     "parts/diff.js",
+    "parts/dispute.js",
     "parts/fleet.js",
     "parts/listing.js",
     "parts/text.js",

@@ -92,23 +92,34 @@ pub(super) struct Find {
     sort: Option<String>,
     /// Return only these fields, such as owner,size
     select: Option<String>,
-    /// A vector. Ranks by the similarity of the field `embedding`
-    near: Option<Vec<f64>>,
+    /// A text or a vector. Ranks by the similarity of the field `embedding`
+    near: Option<Near>,
     /// The `next` of the last page
     after: Option<String>,
     limit: Option<usize>,
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "`near` must be a text, or an array of numbers")]
+enum Near {
+    Text(String),
+    Vector(Vec<f64>),
 }
 
 pub(super) async fn find(call: Call, find: Find) -> ToolResult {
     let Find { collection, filter, prefix, sort, select, near, after, limit } = find;
     check_collection(&collection)?;
     let limit = page_len(limit);
-    if let Some(vector) = near {
+    if let Some(near) = near {
         if sort.is_some() || after.is_some() {
             return Err(Failure::new("`near` gives one page, the most similar first: leave out `sort` and `after`"));
         }
         let prefix = prefix.unwrap_or_default();
-        let search = NearestQuery { limit, prefix, filter, select, ..NearestQuery::of(Embedding::Numbers(vector)) };
+        let query = match near {
+            Near::Text(text) => NearestQuery::of_text(text),
+            Near::Vector(vector) => NearestQuery::of(Embedding::Numbers(vector)),
+        };
+        let search = NearestQuery { limit, prefix, filter, select, ..query };
         return nearest(&call, &collection, search).await;
     }
     let parameters =

@@ -5,7 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use folkmoot_contract::{BatchWrite, Document, Indexed, Listing, Op, PATCH_OPS_MAX, Verb, WRITES_MAX};
+use folkmoot_contract::{
+    BatchWrite, Document, Indexed, Listing, MemoryQuestion, MemoryReview, Op, PATCH_OPS_MAX, Verb, WRITES_MAX,
+};
 use folkmoot_core::document::Address;
 use schemars::JsonSchema;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -13,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::call::{Call, Failure, document_path};
-use super::layout::{ENTITIES, Ends, RELATIONS, StoredEntity, StoredRelation, entity_id, relation_id};
-use super::tool::{ToolResult, check_writable, shown, too_large};
+use super::layout::{ENTITIES, Ends, OBSERVATIONS, RELATIONS, StoredEntity, StoredRelation, entity_id, relation_id};
+use super::tool::{PAGE_LEN_DEFAULT, PAGE_LEN_MAX, ToolResult, check_writable, shown, too_large};
 
 /// The maximum number of entities or relations in one change. They must fit into one batch.
 pub const ITEMS_MAX: usize = WRITES_MAX;
@@ -45,6 +47,16 @@ pub struct Relation {
     pub relation_type: String,
 }
 
+/// An observation with a conflict that waits for a decision.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub(super) struct Disputed {
+    pub entity_name: String,
+    /// The start of the text.
+    pub observation: String,
+    pub conflict: String,
+}
+
 /// Entities and relations, in the order of their creation.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Graph {
@@ -54,10 +66,19 @@ pub struct Graph {
     pub relations: Vec<Relation>,
 }
 
+/// A graph without its superseded observations.
+#[derive(Debug, Serialize)]
+pub(super) struct Reviewed {
+    #[serde(flatten)]
+    pub graph: Graph,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    disputed: Vec<Disputed>,
+}
+
 impl Graph {
     /// Reads the whole graph, however large it is.
     pub async fn export(call: &Call) -> ToolResult<Self> {
-        Self::read(call, None, usize::MAX).await
+        Ok(Self::read(call, None, usize::MAX).await?.graph)
     }
 
     /// Adds everything that the stored graph lacks. Unlike the tool `create_entities`, it also adds observations to
@@ -73,14 +94,16 @@ impl Graph {
         call: &Call,
         filter: Option<&(dyn Fn(&Entity) -> bool + Sync)>,
         bytes_max: usize,
-    ) -> ToolResult<Self> {
+    ) -> ToolResult<Reviewed> {
+        let (review, mut disputed) = (review(call, MemoryQuestion::default()).await?, Vec::new());
         let mut bytes_left = bytes_max;
         let mut count = |len: usize| -> ToolResult<()> {
             bytes_left = bytes_left.checked_sub(len).ok_or_else(too_large)?;
             Ok(())
         };
         let (mut entities, mut creations) = (Vec::new(), BTreeMap::new());
-        scan(call, ENTITIES, |_, stored: StoredEntity| {
+        scan(call, ENTITIES, |_, mut stored: StoredEntity| {
+            stored.hide_superseded(&call.memory, &review);
             let entity = stored.shown();
             if filter.is_none_or(|accepts| accepts(&entity)) {
                 let len = json!(entity).to_string().len();
@@ -94,6 +117,7 @@ impl Graph {
                     )));
                 }
                 count(len)?;
+                disputed.extend(stored.disputed(&call.memory, &review));
                 entities.push((stored.creations(), entity));
             }
             creations.insert(stored.name.clone(), stored.creations());
@@ -114,7 +138,11 @@ impl Graph {
             Ok(())
         })
         .await?;
-        Ok(Self { entities: in_order(entities), relations: in_order(relations) })
+        if disputed.len() > PAGE_LEN_MAX && bytes_max < usize::MAX {
+            call.warn(format!("{} observations are disputed; list_conflicts has all of them", disputed.len()));
+        }
+        disputed.truncate(PAGE_LEN_MAX);
+        Ok(Reviewed { graph: Self { entities: in_order(entities), relations: in_order(relations) }, disputed })
     }
 }
 
@@ -159,6 +187,9 @@ impl<'c> Change<'c> {
             self.patch(entity_id(name), &ops, is_new);
         }
         self.commit().await?;
+        if existing == Existing::Skip {
+            self.warn_of_disputes().await;
+        }
         Ok(created.into_iter().filter_map(|name| Some(self.entities.get(name)?.as_ref()?.shown())).collect())
     }
 
@@ -188,16 +219,30 @@ impl<'c> Change<'c> {
             // Prompts may rely on these words of the reference server.
             let missing = || Failure::new(format!("Entity with name {name} not found"));
             let mut ops = Vec::new();
-            added.push(self.entity(name).await?.as_mut().ok_or_else(missing)?.observe(texts, &mut ops));
+            let call = self.call;
+            let entity = self.entity(name).await?.as_mut().ok_or_else(missing)?;
+            // An agent that repeats a superseded observation makes a new statement.
+            let check = entity.ids_of(texts, &call.memory);
+            if !check.is_empty() {
+                entity.hide_superseded(&call.memory, &review(call, MemoryQuestion { check, text: None }).await?);
+            }
+            added.push(entity.observe(texts, &mut ops));
             self.patch(entity_id(name), &ops, false);
         }
         self.commit().await?;
+        self.warn_of_disputes().await;
         Ok(added)
     }
 
     pub async fn delete_observations(mut self, deletions: &[(String, Vec<String>)]) -> ToolResult<()> {
+        let (memory, review) = (&self.call.memory, review(self.call, MemoryQuestion::default()).await?);
         for (name, texts) in deletions {
-            let ops = self.entity(name).await?.as_ref().map(|entity| entity.forget(texts)).unwrap_or_default();
+            let ops = self
+                .entity(name)
+                .await?
+                .as_ref()
+                .map(|entity| entity.forget(texts, memory, &review))
+                .unwrap_or_default();
             self.patch(entity_id(name), &ops, false);
         }
         self.commit().await
@@ -224,6 +269,26 @@ impl<'c> Change<'c> {
             write(call, writes).await?;
         }
         Ok(())
+    }
+
+    async fn warn_of_disputes(&self) {
+        let (memory, mut check) = (&self.call.memory, Vec::new());
+        for BatchWrite { id, ops, .. } in &self.writes {
+            let added = ops.iter().flat_map(|ops| &ops.0).filter(|op| op.field == OBSERVATIONS);
+            check.extend(added.filter_map(|op| Some(format!("{memory}/{id}#{}", op.key.as_ref()?))));
+        }
+        check.truncate(PAGE_LEN_DEFAULT);
+        // The observations are saved, so a failed review must not fail the call.
+        if !check.is_empty()
+            && let Ok(review) = review(self.call, MemoryQuestion { check, text: None }).await
+        {
+            let disputed: Vec<_> =
+                self.entities.values().flatten().flat_map(|it| it.disputed(memory, &review)).collect();
+            if !disputed.is_empty() {
+                self.call
+                    .warn(format!("saved, but other statements disagree; see list_conflicts: {}", json!(disputed)));
+            }
+        }
     }
 
     async fn entity(&mut self, name: &str) -> ToolResult<&mut Option<StoredEntity>> {
@@ -263,6 +328,10 @@ impl<'c> Change<'c> {
     async fn commit(&self) -> ToolResult<()> {
         if self.writes.is_empty() { Ok(()) } else { write(self.call, &self.writes).await }
     }
+}
+
+pub(super) async fn review(call: &Call, question: MemoryQuestion) -> ToolResult<MemoryReview> {
+    call.post(&format!("/v1/memories/{}/review", call.memory), question).await
 }
 
 async fn write(call: &Call, writes: &[BatchWrite]) -> ToolResult<()> {

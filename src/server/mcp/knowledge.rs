@@ -1,13 +1,13 @@
 //! The tools for statements that may contradict each other, and for values that conflict.
 
-use folkmoot_contract::{Conflict, Conflicts, Document, KnowledgeAdded, KnowledgeItem, KnowledgeListing, Resolved};
-use folkmoot_core::document::Address;
-use folkmoot_node::fleet::knowledge::COLLECTION;
+use folkmoot_contract::{Conflict, Conflicts, KnowledgeAdded, KnowledgeItem, KnowledgeListing, Resolution, Resolved};
+use folkmoot_core::conflict::dispute::is_dispute;
+use folkmoot_core::document::view::present;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::call::{Call, document_path, segment};
+use super::call::{Call, segment};
 use super::tool::{PAGE_LEN_DEFAULT, ToolResult, check_writable};
 
 /// Shares a statement. Returns at once the earlier statements that it contradicts or repeats.
@@ -25,27 +25,13 @@ pub(super) struct Add {
 
 pub(super) async fn add(call: Call, Add { kind, content, source, confidence }: Add) -> ToolResult {
     let item = KnowledgeItem { kind, content, source, confidence, ..KnowledgeItem::default() };
-    let added: KnowledgeAdded = call.post("/v1/knowledge", item).await?;
-    let mut findings = Vec::new();
-    for finding in &added.findings {
-        let mut shown = json!(finding);
-        // The statement is saved, so a failed read must not fail the call. The finding still names the other one.
-        if findings.len() < PAGE_LEN_DEFAULT
-            && let Ok(mut other) = statement(&call, &finding.id).await
-        {
-            shown["content"] = other.fields.remove("content").unwrap_or_default();
-            shown["source"] = other.fields.remove("source").unwrap_or_default();
-        }
-        findings.push(shown);
-    }
-    Ok(json!({ "id": added.id, "findings": findings }).into())
+    let KnowledgeAdded { id, mut findings, .. } = call.post("/v1/knowledge", item).await?;
+    // Each text takes space in the agent's context. A finding without it still names the other statement.
+    findings.iter_mut().skip(PAGE_LEN_DEFAULT).for_each(|finding| finding.content.clear());
+    Ok(json!({ "id": id, "findings": findings }).into())
 }
 
-async fn statement(call: &Call, id: &str) -> ToolResult<Document> {
-    call.get(&document_path("/v1/docs", &Address::new(COLLECTION, id)?), Value::Null).await
-}
-
-/// Finds statements from add_knowledge.
+/// Finds statements and the facts of entities.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Search {
@@ -58,15 +44,13 @@ pub(super) struct Search {
 }
 
 pub(super) async fn search(call: Call, Search { text, kind, after }: Search) -> ToolResult {
-    let parameters = json!({ "text": text, "type": kind, "after": after, "limit": PAGE_LEN_DEFAULT });
-    let mut page: KnowledgeListing = call.get("/v1/knowledge", parameters).await?;
-    for item in &mut page.items {
-        item.remove("embedding");
-    }
+    let parameters =
+        json!({ "text": text, "type": kind, "memory": call.memory, "after": after, "limit": PAGE_LEN_DEFAULT });
+    let page: KnowledgeListing = call.get("/v1/knowledge", parameters).await?;
     Ok(json!(page).into())
 }
 
-/// Lists fields that got different values at the same time, and the value that readers see.
+/// Lists fields that got different values at the same time, and statements that contradict or repeat each other.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct ListConflicts {
@@ -86,6 +70,10 @@ pub(super) async fn list_conflicts(call: Call, ListConflicts { collection, after
         let mut shown = json!({ "id": id, "document": document, "status": status });
         match rule {
             Some(rule) => shown["broken_rule"] = json!(rule),
+            None if is_dispute(&document) => {
+                (shown["class"], shown["values"]) = (json!(field), json!(values));
+                shown["shown"] = json!(value.filter(|value| !value.is_array()).unwrap_or_else(|| "both".into()));
+            }
             None => (shown["field"], shown["shown"], shown["values"]) = (json!(field), json!(value), json!(values)),
         }
         shown
@@ -98,13 +86,23 @@ pub(super) async fn list_conflicts(call: Call, ListConflicts { collection, after
 #[serde(deny_unknown_fields)]
 pub(super) struct ResolveConflict {
     id: String,
-    /// One of its values, or a new one
-    value: Value,
+    /// One of its values, or a new one. For statements, a new one is a text
+    #[serde(default, deserialize_with = "present")]
+    value: Option<Value>,
+    /// Instead of value, for statements: merge, prioritize, discard (the newer) or keep_all
+    resolver: Option<String>,
 }
 
-pub(super) async fn resolve_conflict(call: Call, ResolveConflict { id, value }: ResolveConflict) -> ToolResult {
+pub(super) async fn resolve_conflict(
+    call: Call,
+    ResolveConflict { id, value, resolver }: ResolveConflict,
+) -> ToolResult {
     let path = format!("/v1/conflicts/{}", segment(&id)?);
-    check_writable(&call.get::<Conflict>(&path, Value::Null).await?.document)?;
-    let resolved: Resolved = call.post(&format!("{path}/resolve"), json!({ "value": value, "by": "mcp" })).await?;
+    let Conflict { document, .. } = call.get(&path, Value::Null).await?;
+    if !is_dispute(&document) {
+        check_writable(&document)?;
+    }
+    let resolution = Resolution { value, resolver, by: Some("mcp".to_owned()), ..Resolution::default() };
+    let resolved: Resolved = call.post(&format!("{path}/resolve"), resolution).await?;
     Ok(json!({ "document": resolved.conflict.document, "value": resolved.value }).into())
 }

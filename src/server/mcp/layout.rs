@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use folkmoot_contract::Op;
+use folkmoot_contract::{MemoryReview, Op};
 use folkmoot_core::document::Address;
+pub(super) use folkmoot_node::fleet::knowledge::{ENTITIES, OBSERVATIONS};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::graph::{Entity, Relation};
+use super::graph::{Disputed, Entity, Relation};
+use super::tool::shown;
 
-pub(super) const ENTITIES: &str = "entities/";
 pub(super) const RELATIONS: &str = "relations/";
-pub(super) const OBSERVATIONS: &str = "observations";
 const CREATED: &str = "created";
 /// An id that starts with this character is a hash.
 const HASHED: char = '~';
@@ -72,11 +72,44 @@ impl StoredEntity {
     }
 
     /// The ops that remove these texts. A text has several keys if several writers added it concurrently.
-    pub fn forget(&self, texts: &[String]) -> Vec<Op> {
-        let texts: BTreeSet<&String> = texts.iter().collect();
-        let keys = self.observations.iter().filter(|(_, text)| texts.contains(text)).map(|(key, _)| key.clone());
+    /// It also removes what they have superseded, which would otherwise return.
+    pub fn forget(&self, texts: &[String], memory: &str, review: &MemoryReview) -> Vec<Op> {
+        let (texts, prefix) = (texts.iter().collect::<BTreeSet<&String>>(), self.id_prefix(memory));
+        let is_named = |id: &String| {
+            id.strip_prefix(&prefix).and_then(|key| self.observations.get(key)).is_some_and(|it| texts.contains(it))
+        };
+        let is_forgotten = |key: &&Stamp| {
+            let chain = std::iter::successors(Some(format!("{prefix}{key}")), |id| review.superseded.get(id)?.clone());
+            chain.take(self.observations.len()).any(|id| is_named(&id))
+        };
+        let keys = self.observations.keys().filter(is_forgotten).cloned();
         keys.map(|key| Op { field: OBSERVATIONS.to_owned(), key: Some(key), unset: Some(true), ..Op::default() })
             .collect()
+    }
+
+    /// The id of an observation is this text and its key.
+    pub fn id_prefix(&self, memory: &str) -> String {
+        format!("{memory}/{}#", entity_id(&self.name))
+    }
+
+    /// The ids of the observations with these texts.
+    pub fn ids_of(&self, texts: &[String], memory: &str) -> Vec<String> {
+        let (texts, prefix) = (texts.iter().collect::<BTreeSet<&String>>(), self.id_prefix(memory));
+        self.observations.iter().filter(|(_, it)| texts.contains(it)).map(|(key, _)| format!("{prefix}{key}")).collect()
+    }
+
+    pub fn hide_superseded(&mut self, memory: &str, review: &MemoryReview) {
+        let prefix = self.id_prefix(memory);
+        self.observations.retain(|key, _| !review.superseded.contains_key(&format!("{prefix}{key}")));
+    }
+
+    pub fn disputed(&self, memory: &str, review: &MemoryReview) -> Vec<Disputed> {
+        let prefix = self.id_prefix(memory);
+        let disputed = |(key, text): (&Stamp, &String)| {
+            let conflict = review.disputed.get(&format!("{prefix}{key}"))?.first()?.clone();
+            Some(Disputed { entity_name: self.name.clone(), observation: shown(text).to_owned(), conflict })
+        };
+        self.observations.iter().filter_map(disputed).collect()
     }
 
     /// The stamps of the creations, the oldest first.

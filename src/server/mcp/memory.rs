@@ -3,12 +3,13 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_contract::MemoryQuestion;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use super::call::{Call, Failure};
-use super::graph::{Change, Entity, Existing, Graph, ITEMS_MAX, Relation};
+use super::graph::{Change, Entity, Existing, Graph, ITEMS_MAX, Relation, Reviewed, review};
 use super::tool::{Answer, RESULT_BYTES_MAX, ToolResult};
 
 /// The maximum number of attempts for a change whose documents other agents delete meanwhile.
@@ -115,19 +116,32 @@ pub(super) async fn read_graph(call: Call, _: ReadGraph) -> ToolResult {
     Ok(Graph::read(&call, None, RESULT_BYTES_MAX).await?.into())
 }
 
-/// Returns the entities whose name, type or facts contain the query, and their relations.
+/// Returns the entities whose name, type or facts match the query, and their relations.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct SearchNodes {
-    /// One word or an exact phrase. Case is ignored
+    /// Words that must all occur, in any order
     query: String,
 }
 
 pub(super) async fn search_nodes(call: Call, SearchNodes { query }: SearchNodes) -> ToolResult {
-    let query = query.to_lowercase();
+    let lower = query.to_lowercase();
+    // As in the reference server, a query of only spaces finds these spaces.
+    let words: BTreeSet<&str> =
+        if lower.trim().is_empty() { [lower.as_str()].into() } else { lower.split_whitespace().collect() };
     let matches = |Entity { name, entity_type, observations }: &Entity| {
-        [name, entity_type].into_iter().chain(observations).any(|text| text.to_lowercase().contains(&query))
+        let texts: Vec<String> =
+            [name, entity_type].into_iter().chain(observations).map(|it| it.to_lowercase()).collect();
+        words.iter().all(|word| texts.iter().any(|text| text.contains(word)))
     };
-    Ok(Graph::read(&call, Some(&matches), RESULT_BYTES_MAX).await?.into())
+    let found = Graph::read(&call, Some(&matches), RESULT_BYTES_MAX).await?;
+    // The result has no scores. So guesses by meaning must not mix with exact matches.
+    if found.graph.entities.is_empty() {
+        let similar = review(&call, MemoryQuestion { text: Some(query), check: Vec::new() }).await?.similar;
+        if !similar.is_empty() {
+            return open_nodes(call, OpenNodes { names: similar.into_iter().collect() }).await;
+        }
+    }
+    Ok(found.into())
 }
 
 /// Returns the entities with these names, and their relations.
@@ -157,8 +171,8 @@ async fn change<I, T, F: Future<Output = ToolResult<T>>>(items: &[I], attempt: i
     attempt().await
 }
 
-impl From<Graph> for Answer {
-    fn from(graph: Graph) -> Self {
+impl From<Reviewed> for Answer {
+    fn from(graph: Reviewed) -> Self {
         Self { text: pretty(&graph), json: json!(graph) }
     }
 }

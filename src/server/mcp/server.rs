@@ -19,7 +19,7 @@ use crate::http::body::JSON;
 use crate::http::query::decoded;
 
 /// The collection of the knowledge graph, unless the user names another one.
-pub const MEMORY_DEFAULT: &str = "memory";
+pub const MEMORY_DEFAULT: &str = folkmoot_node::fleet::knowledge::MEMORY_DEFAULT;
 /// The key of the session's clock in the `_meta` of requests and results.
 const CLOCK_KEY: &str = "folkmoot/clock";
 /// The reference memory server uses the same address.

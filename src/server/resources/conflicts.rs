@@ -113,7 +113,13 @@ fn named(req: &ApiRequest) -> HandlerResult<Conflict> {
 
 fn chosen(resolution: folkmoot_contract::Resolution) -> Result<Resolution, Problem> {
     let refuse = |detail: String| Problem::new(Kind::NotSettled, detail);
-    match (resolution.choose, resolution.value, resolution.resolver) {
+    let folkmoot_contract::Resolution { choose, value, resolver, criteria, order, .. } = resolution;
+    let has_settings = !criteria.is_empty() || !order.is_empty();
+    match (choose, value, resolver) {
+        (None, None, Some(name)) if has_settings && name == Resolver::Prioritize.name() => {
+            Ok(Resolution::Prioritize { by: criteria, order })
+        }
+        _ if has_settings => Err(refuse("`criteria` and `order` need the resolver `prioritize`".to_owned())),
         (Some(dot), None, None) => Ok(Resolution::Choose(dot)),
         (None, Some(value), None) => Ok(Resolution::Value(value)),
         (None, None, Some(name)) => {

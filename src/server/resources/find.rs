@@ -2,6 +2,7 @@
 
 use folkmoot_contract::Findings;
 use folkmoot_core::query::FILTER_BYTES_MAX;
+use folkmoot_node::EmbedError;
 use folkmoot_node::data::find::{FindError, Found, Paging, Query};
 
 use super::docs::{PREFIX, Page};
@@ -89,6 +90,8 @@ impl From<FindError> for Problem {
             FindError::Broken(broken) => broken.into(),
             FindError::Combination(_) | FindError::OutOfRange { .. } => Self::new(Kind::BadParameter, said),
             FindError::Vector(_) | FindError::Dimensions { .. } => Self::new(Kind::BadVector, said),
+            FindError::Embed(EmbedError::NoEndpoint) => Self::new(Kind::BadVector, said),
+            FindError::Embed(_) => Self::new(Kind::NoEmbeddings, said),
             FindError::CursorExpired => Self::new(Kind::CursorExpired, said),
             FindError::TooManyToSort
             | FindError::TooManyGroups

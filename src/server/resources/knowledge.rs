@@ -2,9 +2,10 @@
 //! answer lists the repeated or contradicted items.
 
 use folkmoot_contract::{
-    KnowledgeAdded, KnowledgeFilter, KnowledgeFindings, KnowledgeItem, KnowledgeListing, KnowledgeQuestion,
-    KnowledgeSimilar, Role,
+    KnowledgeAdded, KnowledgeFilter, KnowledgeItem, KnowledgeListing, KnowledgeQuestion, KnowledgeSimilar,
+    MemoryQuestion, MemoryReview, Role,
 };
+use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, check_collection};
 use folkmoot_fleet::knowledge::item::NAME_BYTES_MAX;
 use folkmoot_fleet::knowledge::{Item, Options};
 use folkmoot_fleet::messages::Recipient;
@@ -19,13 +20,16 @@ use super::messages::{check_sender, token_name};
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
-use crate::http::query::{AFTER, BEFORE, LIMIT, Parameter};
+use crate::http::query::{AFTER, LIMIT, Parameter};
 
 static TYPE: Parameter = Parameter::text("type", NAME_BYTES_MAX, "Only items of this type.");
 static SOURCE: Parameter = Parameter::text("source", NAME_BYTES_MAX, "Only items of this source.");
-static TEXT: Parameter = Parameter::text("text", 1_024, "Only items that contain all of these words, ignoring case.");
-static CLASS: Parameter =
-    Parameter::one_of("class", &["contradiction", "duplicate", "overlap"], "Only findings of this class.");
+static TEXT: Parameter =
+    Parameter::text("text", 1_024, "Only items with all of these words, or with a similar meaning.");
+static MEMORY: Parameter =
+    Parameter::text("memory", COLLECTION_BYTES_MAX, "The memory whose observations follow (default `memory`).");
+static SUPERSEDED: Parameter =
+    Parameter::flag("superseded", "Also list the statements that a decision has superseded.");
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/knowledge", "addKnowledge", add)
@@ -38,8 +42,8 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::BadItem, Kind::BadMessage, Kind::DoesNotFit]);
     api.on("GET /v1/knowledge", "listKnowledge", list)
         .needs(Role::Read, Subject::Collection(knowledge::COLLECTION))
-        .says("Lists items, in the order of their ids.")
-        .takes(&[&TYPE, &SOURCE, &TEXT, &AFTER, &LIMIT])
+        .says("Lists items in the order of their ids, and then the observations that the caller may read.")
+        .takes(&[&TYPE, &SOURCE, &TEXT, &MEMORY, &SUPERSEDED, &AFTER, &LIMIT])
         .gives::<KnowledgeListing>();
     api.on("POST /v1/knowledge/similar", "similarKnowledge", similar)
         .needs(Role::Read, Subject::Collection(knowledge::COLLECTION))
@@ -49,15 +53,11 @@ pub(crate) fn operations(api: &mut Operations) {
              and overlaps.",
         )
         .problems(&[Kind::NotFound, Kind::BadItem]);
-    api.on("GET /v1/knowledge/findings", "listFindings", findings)
-        .needs(Role::Read, Subject::Collection(knowledge::COLLECTION))
-        .says(
-            "Lists the duplicates, contradictions and overlaps that this node has found since its start, the newest \
-             first.",
-        )
-        .takes(&[&CLASS, &BEFORE, &LIMIT])
-        .gives::<KnowledgeFindings>()
-        .without_session();
+    api.on("POST /v1/memories/{collection}/review", "reviewMemory", review)
+        .needs(Role::Read, Subject::Handler)
+        .needs_no_key()
+        .says("Tells which observations of a memory are superseded or disputed, and finds entities by meaning.")
+        .body::<MemoryQuestion>();
 }
 
 /// Reads the body as untyped JSON, because `Item::from_json` gives better error messages than serde.
@@ -90,7 +90,8 @@ async fn add_again(req: ApiRequest, first: Replay) -> HandlerResult {
     Ok(shown(&req, added_knowledge(&req.node, first.into()).await?))
 }
 
-fn shown(req: &ApiRequest, Added { id, receipt: written, findings, dropped }: Added) -> Raw {
+fn shown(req: &ApiRequest, Added { id, receipt: written, mut findings, dropped }: Added) -> Raw {
+    findings.retain(|finding| req.caller.has_document(&finding.document));
     req.written_with(written, |receipt| KnowledgeAdded { id, findings, dropped, receipt })
 }
 
@@ -98,7 +99,17 @@ const FIELDS: [&str; 7] = ["type", "content", "source", "confidence", "urgency",
 
 async fn list(req: ApiRequest) -> HandlerResult<KnowledgeListing> {
     let text = |parameter| req.params.text(parameter).map(str::to_owned);
-    let filter = KnowledgeFilter { kind: text(&TYPE), source: text(&SOURCE), text: text(&TEXT), after: text(&AFTER) };
+    let memory = req.params.text(&MEMORY).unwrap_or(knowledge::MEMORY_DEFAULT);
+    check_collection(memory)?;
+    let memory = req.caller.has_collection(memory).then(|| memory.to_owned());
+    let filter = KnowledgeFilter {
+        memory,
+        superseded: req.params.flag(&SUPERSEDED),
+        kind: text(&TYPE),
+        source: text(&SOURCE),
+        text: text(&TEXT),
+        after: text(&AFTER),
+    };
     let limit = req.params.limit();
     Ok(req.node.knowledge().list(filter, limit).await?)
 }
@@ -132,18 +143,15 @@ async fn similar(req: ApiRequest, question: KnowledgeQuestion) -> HandlerResult<
         }
         _ => return Err(Problem::new(Kind::BadJson, "give `id`, or `type` and `content`")),
     };
-    let findings = node.knowledge().similar(item, options).await?;
-    Ok(KnowledgeSimilar { findings, index: node.knowledge().index_status() })
+    let mut findings = node.knowledge().similar(item, options).await?;
+    findings.retain(|finding| req.caller.has_document(&finding.document));
+    Ok(KnowledgeSimilar { findings, index: node.knowledge().index_status().await })
 }
 
-async fn findings(req: ApiRequest) -> HandlerResult<KnowledgeFindings> {
-    let limit = req.params.limit();
-    let (class, before) = (req.params.text(&CLASS), req.params.integer(&BEFORE));
-    let mut items = req.node.knowledge().findings(class, before, limit + 1);
-    let more = items.len() > limit;
-    items.truncate(limit);
-    let next = items.last().filter(|_| more).map(|last| last.number);
-    Ok(KnowledgeFindings { items, next, index: req.node.knowledge().index_status() })
+async fn review(req: ApiRequest) -> HandlerResult<MemoryReview> {
+    check_collection(req.name())?;
+    req.caller.check_all(&format!("{}/{}", req.name(), knowledge::ENTITIES))?;
+    Ok(req.node.knowledge().review(req.name(), req.json()?).await?)
 }
 
 impl From<KnowledgeError> for Problem {
@@ -154,7 +162,6 @@ impl From<KnowledgeError> for Problem {
             KnowledgeError::Address(error) => return error.into(),
             KnowledgeError::NotFound(_) => Kind::NotFound,
             KnowledgeError::Invalid(_) => Kind::BadItem,
-            KnowledgeError::Lost => Kind::Internal,
             _ => Kind::Internal,
         };
         Problem::new(kind, error.to_string())

@@ -25,7 +25,7 @@ pub(crate) fn operations(api: &mut Operations) {
         )
         .body::<NearestQuery>()
         .gives::<Neighbours>()
-        .problems(&[Kind::BadVector, Kind::BadQuery, Kind::QueryTooLarge]);
+        .problems(&[Kind::BadVector, Kind::BadQuery, Kind::QueryTooLarge, Kind::NoEmbeddings]);
 }
 
 async fn nearest(req: ApiRequest) -> HandlerResult {

@@ -8,14 +8,13 @@ use crate::harness::conflict::{ConflictCluster, EAST, WEST, merge};
 use crate::harness::{Cluster, LIMIT, eventually, run};
 
 /// The lists that are not called `ls`.
-const OTHER_LISTS: [&str; 8] = [
+const OTHER_LISTS: [&str; 7] = [
     "members peers",
     "alerts --rules",
     "conflicts ledger",
     "worker assign",
     "lock runs NAME",
     "service events NAME",
-    "agent knowledge findings",
     "history audit rollback-points",
 ];
 

@@ -106,11 +106,16 @@ async fn a_model_trained_at_one_node_advises_and_resolves_at_every_node() {
     assert_eq!((&status["on"], &status["model"]["by"]), (&json!(true), &json!("ann")), "{status}");
     let again = there.http.ask("POST", "/v1/advisor/train", &[], json!({})).await.ok();
     assert_eq!(again["model"]["version"], 2, "training at another node also increments the version");
+    cluster.agree().await;
+    decide(there, &left[0]).await;
+    for node in [here, there] {
+        node.http.shows("/v1/advisor", |status| status["model"]["decisions"] == DECIDED + 1).await;
+    }
     // Without a model, the conflicts wait again, and show the reason.
     there.http.delete("advisor/model").await.ok();
     cluster.agree().await;
     let unresolved = waiting(here).await;
-    assert_eq!(unresolved.len(), BOXES - DECIDED);
+    assert_eq!(unresolved.len(), BOXES - DECIDED - 1);
     assert!(unresolved[0]["cause"].as_str().unwrap().contains("the advisor is off"), "{}", unresolved[0]);
 }
 
@@ -129,36 +134,29 @@ async fn knowledge_items_are_compared_at_every_node_and_after_a_restart() {
     ];
     let id = cluster[0].cli(&add).await.ok().trim().to_owned();
     cluster.agree().await;
-    let indexed = async |node: &Node| node.http.get("/v1/knowledge/findings").await.ok()["index"]["items"].clone();
-    until("the other node compares it", LIMIT, async || is(indexed(&cluster[1]).await == 1)).await;
 
     let other = cluster[1]
         .cli(&["agent", "knowledge", "add", "The gateway of rack A is 10.0.0.2", "--id", "k2", "--json"])
         .await;
     let other = other.json();
     assert_eq!((&other["findings"][0]["class"], &other["findings"][0]["other"]), (&json!("contradiction"), &json!(id)));
-    let told = async || cluster[0].cli(&["agent", "knowledge", "findings", "--class", "contradiction"]).await.rows();
-    until("the first node finds it too", LIMIT, async || is(told().await.starts_with("k2\tcontradiction\t"))).await;
+    let told = async || cluster[0].cli(&["conflicts", "ls", "--collection", "knowledge"]).await.rows();
+    until("the first node finds it too", LIMIT, async || is(told().await.contains("\tcontradiction\t"))).await;
 
     let text = json!({ "type": "fact", "content": "The gateway of rack A is 10.0.0.1" });
     let similar = cluster[0].http.post("/v1/knowledge/similar", text).await.ok();
     assert_eq!(similar["findings"].as_array().unwrap().len(), 2, "a duplicate and a contradiction: {similar}");
 
     let listed = cluster[1].cli(&["agent", "knowledge", "ls", "--text", "GATEWAY", "--source", "agent-3"]).await;
-    assert_eq!(listed.rows(), format!("{id}\tfact\tagent-3\tThe gateway of rack A is 10.0.0.1\n"));
+    assert_eq!(listed.rows(), format!("{id}\tfact\tagent-3\tdisputed\tThe gateway of rack A is 10.0.0.1\n"));
     let paged = cluster[0].http.get("/v1/knowledge?limit=1").await.ok();
     assert_eq!((&paged["items"][0]["confidence"], &paged["next"]), (&json!(0.9), &json!(id)));
 
     cluster[0].stop().await;
     cluster.restart(0).await;
-    until("all is read again", LIMIT, async || is(indexed(&cluster[0]).await == 2)).await;
     let similar = cluster[0].cli(&["agent", "knowledge", "similar", "--id", "k2", "--json"]).await.json();
     assert_eq!((&similar["class"], &similar["other"]), (&json!("contradiction"), &json!(id)));
     cluster[1].http.delete("knowledge/k2").await.ok();
-    until("the findings about the deleted item are gone", LIMIT, async || {
-        let found = cluster[1].http.get("/v1/knowledge/findings").await.ok();
-        is(found["items"] == json!([]) && found["index"]["items"] == 1)
-    })
-    .await;
+    cluster[1].http.shows("/v1/conflicts", |page| page["items"] == json!([])).await;
     cluster[1].cli(&["agent", "knowledge", "similar", "--id", "k2"]).await.failed(4);
 }

@@ -1,6 +1,8 @@
 //! Conflicts, and the ways to resolve them.
 
 pub mod advisor_knowledge;
+pub mod embeddings;
+pub mod knowledge;
 pub mod overruled;
 pub mod partition_reports;
 pub mod policies;

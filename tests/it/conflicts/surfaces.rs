@@ -196,8 +196,6 @@ async fn usage_errors_have_exit_code_2_even_if_the_node_finds_them() {
         &["agent", "knowledge", "ls", "--source", &"s".repeat(2_000)],
         &["agent", "knowledge", "similar", ""],
         &["agent", "knowledge", "similar"],
-        &["agent", "knowledge", "findings", "--class", "nonsense"],
-        &["agent", "knowledge", "findings", "--limit", "0"],
         &["conflicts", "advisor", "train", "--by", &long],
         &["conflicts", "advisor", "explain", ""],
         &["put", "schemas/vms", "{\"definition\":{\"fields\":{\"a\":{\"type\":\"nonsense\"}}}}"],

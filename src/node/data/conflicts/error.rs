@@ -47,6 +47,9 @@ pub enum ResolveError {
         /// The names of the documents that violate the rule.
         documents: String,
     },
+    /// The value cannot resolve a conflict between statements.
+    #[error("this is a conflict between two statements: {0}")]
+    NoStatement(String),
     /// No person has resolved this conflict.
     #[error("there is no recorded decision on {0}: only decisions of people can be undone")]
     NotDecided(String),

@@ -3,12 +3,16 @@
 
 use std::sync::Arc;
 
+use folkmoot_core::conflict::case::ResolverInputs;
 use folkmoot_core::conflict::detector::{InForce, place};
+use folkmoot_core::conflict::dispute::{self, is_dispute};
 use folkmoot_core::conflict::merge::SIDES_MAX;
-use folkmoot_core::conflict::{Conflict, ConflictDetector, Verdict};
+use folkmoot_core::conflict::resolver::{Prepared, resolve_with};
+use folkmoot_core::conflict::{Case, Conflict, ConflictDetector, Verdict};
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::settings::{Criterion, Settings};
 use folkmoot_core::document::{Address, Edit, Sibling};
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json, json};
@@ -19,6 +23,7 @@ use super::list::missing_conflict;
 use super::note::{Decision, decided, object, shortened};
 use super::{COLLECTION, ResolveError};
 use crate::Conflicts;
+use crate::fleet::knowledge::replacement_writes;
 
 /// The way in which a person resolves a conflict.
 #[derive(Debug, Clone, PartialEq)]
@@ -29,6 +34,13 @@ pub enum Resolution {
     Value(Json),
     /// The result of this resolver.
     With(Resolver),
+    /// The result of the resolver `prioritize` with these settings.
+    Prioritize {
+        /// The most important criterion comes first.
+        by: Vec<Criterion>,
+        /// For the criterion `source`: the sources, the most trusted first.
+        order: Vec<String>,
+    },
 }
 
 /// The result of resolving a conflict, or of a dry run.
@@ -51,7 +63,7 @@ enum Change {
 /// A value to restore.
 struct Overruled {
     conflict: Conflict,
-    dot: String,
+    dot: Option<String>,
     value: Json,
     /// The fields to store in the document `conflicts/<id>`.
     note: Map<String, Json>,
@@ -77,6 +89,9 @@ impl Conflicts {
             })
         };
         let (conflict, value, etag, contested) = found.ok_or_else(|| missing_conflict(&self.node, id))??;
+        if is_dispute(&conflict.document) {
+            dispute::Decision::of(&value, &conflict.siblings).map_err(ResolveError::NoStatement)?;
+        }
         if dry_run {
             return Ok(Resolved { conflict, value, receipt: None });
         }
@@ -88,7 +103,9 @@ impl Conflicts {
             "score": conflict.score,
         });
         let settle = self.edit(&conflict.document, &field, Change::Set(value.clone()), etag)?;
-        let receipt = self.node.write(vec![settle, decided(id, object(decision))?], durability).await?;
+        let mut writes = vec![settle, decided(id, object(decision))?];
+        writes.extend(replacement_writes(&conflict, &value));
+        let receipt = self.node.write(writes, durability).await?;
         Ok(Resolved { conflict, value, receipt: Some(receipt) })
     }
 
@@ -121,7 +138,8 @@ impl Conflicts {
         };
         let values = decision.siblings.iter().map(|sibling| sibling.value.clone()).collect();
         let (document, field) = (decision.document.clone(), decision.field.clone());
-        let open = self.edit(&document, &field, Change::Siblings(values), etag)?;
+        let change = if is_dispute(&document) { Change::Set(dispute::reopening(id)) } else { Change::Siblings(values) };
+        let open = self.edit(&document, &field, change, etag)?;
         let mut reopened = decision.fields;
         reopened.insert("status".into(), "reopened".into());
         reopened.insert("reopened_by".into(), by.into());
@@ -134,7 +152,7 @@ impl Conflicts {
 
     /// Restores an overruled value by a new write. `id` is the id of a current or resolved conflict, or the dot of a
     /// value in the ledger. The argument `dot` selects a value of the conflict. You can omit it if only one value was
-    /// overruled.
+    /// overruled. If you omit it for two statements, both return and wait for a person.
     pub async fn undo(
         &self,
         id: &str,
@@ -158,12 +176,12 @@ impl Conflicts {
     fn overruled(&self, id: &str, dot: Option<&str>) -> Result<Overruled, ResolveError> {
         if let Some(conflict) = self.get(id)? {
             of_values(&conflict)?;
-            let Sibling { dot, value, .. } = lost(&conflict.siblings, conflict.value.as_ref(), dot)?.clone();
+            let (dot, value) = restored(id, &conflict.document, &conflict.siblings, conflict.value.as_ref(), dot)?;
             let note = json!({ "class": conflict.class, "siblings": conflict.siblings, "shown": conflict.value });
             return Ok(Overruled { conflict, dot, value, note: object(note) });
         }
         if let Ok(Decision { document, field, siblings, value: decided, fields: mut note, .. }) = self.decision(id) {
-            let Sibling { dot, value, .. } = lost(&siblings, Some(&decided), dot)?.clone();
+            let (dot, value) = restored(id, &document, &siblings, Some(&decided), dot)?;
             // The undo replaces `value` in the note. So keep the decided value as `undid`.
             note.insert("undid".to_owned(), decided);
             return Ok(Overruled { conflict: Conflict::past(id, &document, &field), dot, value, note });
@@ -176,7 +194,7 @@ impl Conflicts {
         let name = blake3::hash(format!("{} {} {dot}", entry.document, entry.field).as_bytes());
         let conflict = Conflict::past(&name.to_hex()[..32], &entry.document, &entry.field);
         let value = serde_json::from_str(&entry.value).unwrap_or(Json::Null);
-        Ok(Overruled { conflict, dot: dot.to_owned(), value, note: Map::new() })
+        Ok(Overruled { conflict, dot: Some(dot.to_owned()), value, note: Map::new() })
     }
 
     fn decision(&self, id: &str) -> Result<Decision, ResolveError> {
@@ -224,18 +242,34 @@ pub(crate) fn contested(replica: &Replica, document: &str) -> usize {
 /// The value that a resolution selects.
 fn chosen(replica: &Replica, conflict: &Conflict, resolution: &Resolution) -> Result<Json, ResolveError> {
     of_values(conflict)?;
-    match resolution {
-        Resolution::Value(value) => Ok(value.clone()),
-        Resolution::Choose(dot) => Ok(sibling(&conflict.siblings, dot)?.value.clone()),
-        Resolution::With(resolver) => {
-            let unable = |cause: String| ResolveError::Unable { resolver: *resolver, cause };
-            match tried(replica, conflict, *resolver) {
-                Verdict::Settled(value) | Verdict::Merged(value, _) => Ok(value),
-                Verdict::Unable(cause) => Err(unable(cause)),
-                Verdict::Waits(_) => Err(unable("it leaves the decision to a person or to the voters".to_owned())),
-            }
-        }
+    let (resolver, verdict) = match resolution {
+        Resolution::Value(value) => return Ok(value.clone()),
+        Resolution::Choose(dot) => return Ok(sibling(&conflict.siblings, dot)?.value.clone()),
+        Resolution::With(resolver) => (*resolver, tried(replica, conflict, *resolver)),
+        Resolution::Prioritize { by, order } => (Resolver::Prioritize, prioritized(replica, conflict, by, order)),
+    };
+    let unable = |cause: String| ResolveError::Unable { resolver, cause };
+    match verdict {
+        Verdict::Settled(value) | Verdict::Merged(value, _) => Ok(value),
+        Verdict::Unable(cause) => Err(unable(cause)),
+        Verdict::Waits(_) => Err(unable("it leaves the decision to a person or to the voters".to_owned())),
     }
+}
+
+fn prioritized(replica: &Replica, conflict: &Conflict, by: &[Criterion], order: &[String]) -> Verdict {
+    let settings =
+        Settings { by: by.to_vec(), order: order.iter().map(|it| json!(it)).collect(), ..Settings::default() };
+    let case = Case {
+        document: &conflict.document,
+        field: conflict.field.as_deref().unwrap_or_default(),
+        siblings: &conflict.siblings,
+        fields: &Map::new(),
+        holds: &|_| Ok(()),
+        custom_resolvers: &replica.config().custom_resolvers,
+        inputs: ResolverInputs::default(),
+    };
+    let resolve = |()| resolve_with(&case, Resolver::Prioritize, &Prepared::of(&settings));
+    settings.check(Resolver::Prioritize).map_or_else(Verdict::Unable, resolve)
 }
 
 /// The result of a resolver under the current schema and policies.
@@ -272,12 +306,27 @@ fn described(resolution: &Resolution) -> Json {
         Resolution::Choose(dot) => json!({ "choose": dot }),
         Resolution::Value(_) => json!("value"),
         Resolution::With(resolver) => json!({ "resolver": resolver.name() }),
+        Resolution::Prioritize { by, order } => json!({ "resolver": "prioritize", "by": by, "order": order }),
     }
 }
 
 fn sibling<'s>(siblings: &'s [Sibling], dot: &str) -> Result<&'s Sibling, ResolveError> {
     let none = || ResolveError::NoSuchSibling { dot: dot.to_owned(), known: listed(siblings) };
     siblings.iter().find(|sibling| sibling.dot == dot).ok_or_else(none)
+}
+
+/// The dot and the value that an undo writes.
+fn restored(
+    id: &str,
+    document: &str,
+    siblings: &[Sibling],
+    shown: Option<&Json>,
+    dot: Option<&str>,
+) -> Result<(Option<String>, Json), ResolveError> {
+    if is_dispute(document) && dot.is_none() {
+        return Ok((None, dispute::reopening(id)));
+    }
+    lost(siblings, shown, dot).map(|it| (Some(it.dot.clone()), it.value.clone()))
 }
 
 /// Returns the sibling with this dot. If `dot` is `None`, exactly one sibling must be overruled, and that sibling is

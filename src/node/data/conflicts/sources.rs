@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use folkmoot_core::conflict::Conflict;
+use folkmoot_core::conflict::dispute::is_dispute;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::engine::Replica;
 use parking_lot::Mutex;
@@ -13,7 +14,7 @@ use parking_lot::Mutex;
 pub struct DataSources {
     /// The data can also come from other documents of this document's collection.
     pub document: String,
-    /// The other collection that a rule reads, if the rule has `over`.
+    /// The other collection that a rule reads, if the rule has `over`. Or the collection of the other statement.
     pub over: Option<String>,
 }
 
@@ -49,6 +50,10 @@ pub(crate) struct OverConflicts(Mutex<BTreeMap<String, String>>);
 
 impl OverConflicts {
     pub fn sources(&self, replica: &Replica, conflict: &Conflict) -> DataSources {
+        if let Some((first, rest)) = conflict.others.split_first().filter(|_| is_dispute(&conflict.document)) {
+            let over = rest.first().map(|other| collection_of(other)).filter(|other| *other != collection_of(first));
+            return DataSources { document: first.clone(), over: over.map(str::to_owned) };
+        }
         let over = conflict.rule.as_ref().and_then(|name| {
             let (schema, _) = replica.schema(collection_of(&conflict.document));
             let declared = schema.rules.iter().find(|rule| rule.name == *name).and_then(|rule| rule.over.as_ref());

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use folkmoot_contract::{NEAREST_MAX, NearestQuery};
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_core::document::cell::FIELD_BYTES_MAX;
+use folkmoot_core::document::schema::EMBEDDING_FIELDS;
 use folkmoot_core::query::{Column, FILTER_BYTES_MAX, Fields, Reader};
 use folkmoot_fleet::vector::{Probe, Unit};
 
@@ -36,16 +37,43 @@ pub struct Nearest {
 }
 
 impl Node {
-    /// Finds the documents with the highest cosine similarity to a vector. The search stops if you drop the future.
+    /// Finds the documents with the highest cosine similarity to a vector, or to the vector of a text. The search
+    /// stops if you drop the future.
     ///
     /// The result is the same as that of a comparison with every document. It includes all writes that this node had
     /// before the call. Each score belongs to the returned state of its document.
     pub async fn nearest(&self, collection: &str, query: NearestQuery) -> Result<Nearest, FindError> {
         check(&query)?;
-        let probe = Probe::of(Unit::of(&query.vector).map_err(FindError::Vector)?);
+        let (vector, model) = match (&query.vector, &query.text) {
+            (Some(vector), None) => (vector.clone(), None),
+            (None, Some(text)) if !text.trim().is_empty() => {
+                let (vector, model) = self.knowledge().embed(text).await.map_err(FindError::Embed)?;
+                (vector, Some(model))
+            }
+            _ => return Err(FindError::Combination("give either `vector`, or a `text` that is not empty")),
+        };
+        let probe = Probe::of(Unit::of(&vector).map_err(FindError::Vector)?);
+        let scope = Scope { model, superseded: self.knowledge().superseded_in(collection).await };
         let collection = collection.to_owned();
-        self.on_thread(move |node, turn| search(Walk::new(node, &collection, &query.prefix, None, turn), query, probe))
-            .await
+        self.on_thread(move |node, turn| {
+            search(Walk::new(node, &collection, &query.prefix, None, turn), query, probe, scope)
+        })
+        .await
+    }
+}
+
+/// Excludes documents, in addition to the filter.
+struct Scope {
+    /// The model that computed the vector of the query. The vectors of other models are not comparable.
+    model: Option<String>,
+    superseded: BTreeSet<String>,
+}
+
+impl Scope {
+    fn excludes(&self, name: &str, field: &str, reader: &Reader<'_>) -> bool {
+        let [embedding, model, _] = EMBEDDING_FIELDS;
+        let differs = |own: &str| reader.field(model).is_some_and(|it| it.as_str().is_some_and(|it| it != own));
+        self.superseded.contains(name) || field == embedding && self.model.as_deref().is_some_and(differs)
     }
 }
 
@@ -65,7 +93,7 @@ fn check(NearestQuery { field, limit, prefix, filter, select, .. }: &NearestQuer
     Ok(())
 }
 
-fn search(mut walk: Walk<'_>, query: NearestQuery, probe: Probe) -> Result<Nearest, FindError> {
+fn search(mut walk: Walk<'_>, query: NearestQuery, probe: Probe, scope: Scope) -> Result<Nearest, FindError> {
     let NearestQuery { field, limit, filter, select, .. } = query;
     let texts = Query { filter, select, ..Query::default() };
     let columns = walk.parse(&texts)?;
@@ -74,7 +102,7 @@ fn search(mut walk: Walk<'_>, query: NearestQuery, probe: Probe) -> Result<Neare
     matrix.update(&walk)?;
     let ranking = matrix.rank(&walk.scope, &probe, 4 * limit + SPARE_CANDIDATES_MAX);
     let warning = explain(&ranking, &field, &probe)?;
-    let best = Best { field: &field, probe: &probe, limit, items: RefCell::default() };
+    let best = Best { field: &field, probe: &probe, scope, limit, items: RefCell::default() };
     best.fill(&walk, &matrix, &ranking)?;
     let items = show(&walk, best.items.into_inner(), &field, &columns.select)?;
     if items.is_empty() {
@@ -102,6 +130,7 @@ fn explain(Ranking { ranked, misfit, .. }: &Ranking, field: &str, probe: &Probe)
 struct Best<'a> {
     field: &'a str,
     probe: &'a Probe,
+    scope: Scope,
     limit: usize,
     /// Sorted by descending score, and then by name.
     items: RefCell<Vec<(f64, Copied)>>,
@@ -133,6 +162,9 @@ impl Best<'_> {
 
     /// Reads the embeddings from the copy, because the document may have changed after the update of the matrix.
     fn offer(&self, copy: &Copied, reader: &Reader<'_>) {
+        if self.scope.excludes(&copy.0, self.field, reader) {
+            return;
+        }
         let units = reader.field(self.field).and_then(|value| Unit::all_of(&value).ok()).unwrap_or_default();
         let Some(score) = units.iter().filter_map(|unit| unit.cosine(&self.probe.unit)).reduce(f64::max) else {
             return;
@@ -155,7 +187,7 @@ fn show(
         walk.turn.check()?;
         let Some((id, mut shown)) = walk.show(&copy) else { continue };
         if columns.is_empty() {
-            shown.view.fields.remove(field);
+            shown.view.fields.retain(|name, _| name != field && name != EMBEDDING_FIELDS[2]);
             shown.view.siblings.retain(|name, _| name != field);
             shown.view.inferred.retain(|name| name != field);
         } else {

@@ -142,6 +142,9 @@ pub enum FindError {
     /// The vector of the query is not valid.
     #[error("the vector {0}")]
     Vector(VectorError),
+    /// The text of the query got no vector.
+    #[error(transparent)]
+    Embed(crate::EmbedError),
     /// The vector and the stored embeddings differ in length.
     #[error("the vector has {asked} dimensions, but the embedding of {document} has {stored}: use one model for both")]
     Dimensions {

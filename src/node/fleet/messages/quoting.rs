@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
-use folkmoot_core::conflict::Conflict;
+use folkmoot_core::conflict::dispute::{Pair, Statement, statements};
+use folkmoot_core::conflict::{Class, Conflict};
 use folkmoot_core::document::DocumentView;
 use folkmoot_core::document::rule::Severity;
-use folkmoot_fleet::knowledge::{Finding, Item};
+use folkmoot_fleet::knowledge::Item;
 use folkmoot_fleet::messages::{BODY_BYTES_MAX, OutgoingMessage, Priority, Recipient};
 use folkmoot_fleet::{agents, tasks, vms, workers};
 use serde_json::{Value as Json, json};
@@ -38,30 +39,35 @@ pub(crate) fn of_knowledge(item: &Item, to: Recipient) -> OutgoingMessage {
 }
 
 /// The messages to the sources of two items that contradict each other.
-pub(super) fn of_contradiction(mut items: [Item; 2], finding: &Finding) -> Vec<OutgoingMessage> {
-    // Nodes get the items in different orders.
+fn of_contradiction(conflict: &Conflict, about: &DataSources, view: &DocumentView) -> Option<Vec<OutgoingMessage>> {
+    let (pair, mut items) = (Pair::of(&view.fields)?, statements(&conflict.siblings)?);
     items.sort_by(|a, b| a.id.cmp(&b.id));
-    let [first, second] = &items;
-    let statements = json!([first.id, first.content, second.id, second.content]).to_string();
-    let opposed: Json = finding.why.opposed.iter().take(OPPOSED_MAX).map(|pair| shortened(&json!(pair), 128)).collect();
+    let opposed: Json = pair.opposed.iter().take(OPPOSED_MAX).map(|pair| shortened(&json!(pair), 128)).collect();
+    let quote = |it: &Statement| {
+        json!({
+            "id": it.id, "type": it.kind, "content": shortened(&json!(it.sentence()), QUOTED_BYTES_MAX / 2),
+            "source": shortened(&json!(it.sources.join(", ")), 512), "confidence": it.confidence, "urgency": it.urgency,
+        })
+    };
     let outgoing = OutgoingMessage {
         from: NODES.to_owned(),
-        priority: Priority::of_urgency(first.urgency.max(second.urgency).max(0)),
-        body: json!({ "items": items.each_ref().map(|item| quote(item, QUOTED_BYTES_MAX / 2)), "opposed": opposed }),
-        id: Some(format!("contradiction-{}", &blake3::hash(statements.as_bytes()).to_hex()[..32])),
+        priority: Priority::of_urgency(items.iter().fold(0, |most, it| it.urgency.max(most))),
+        body: json!({ "conflict": conflict.id, "items": items.each_ref().map(quote), "opposed": opposed }),
+        id: Some(format!("contradiction-{}", conflict.id)),
         kind: Some("contradiction".to_owned()),
-        about: Some(format!("{}/{}", knowledge::COLLECTION, first.id)),
+        about: Some(about.to_string()),
         ..OutgoingMessage::default()
     };
-    let sources: BTreeSet<&str> = items.iter().map(|item| item.source.as_str()).filter(|it| is_name(it)).collect();
-    sources
-        .into_iter()
-        .map(|source| OutgoingMessage { to: Recipient::One(source.to_owned()), ..outgoing.clone() })
-        .collect()
+    let sources: BTreeSet<&String> = items.iter().flat_map(|item| &item.sources).filter(|it| is_name(it)).collect();
+    let to = |source: &String| OutgoingMessage { to: Recipient::One(source.clone()), ..outgoing.clone() };
+    Some(sources.into_iter().take(RECIPIENTS_MAX).map(to).collect())
 }
 
 /// The reports of a conflict, one for each affected mailbox. `view` shows the conflict's document.
 pub(super) fn of_conflict(conflict: &Conflict, sources: &DataSources, view: &DocumentView) -> Vec<OutgoingMessage> {
+    if conflict.class == Class::Contradiction {
+        return of_contradiction(conflict, sources, view).unwrap_or_default();
+    }
     let recipients = concerned(&conflict.document, view);
     if recipients.is_empty() {
         return Vec::new();

@@ -6,6 +6,7 @@ import { conflicts, nameOf } from '../live.js';
 import { link } from '../route.js';
 import { Action, editHint } from '../parts/action.js';
 import { marked } from '../parts/diff.js';
+import { Dispute, isDispute, readers } from '../parts/dispute.js';
 import { exactTime, json } from '../parts/text.js';
 import { badge, code, documentLink, html, prose, shown } from '../parts/view.js';
 
@@ -25,11 +26,14 @@ export function Conflict({ id = '' }) {
   if (resolved) {
     const { conflict: { document, field }, value } = resolved;
     return html`<p class="note good" role="status">
-      Resolved. The field ${code(field)} of ${documentLink(document)} is now ${code(json(value))}.
+      Resolved. ${isDispute(document)
+        ? `Readers see ${readers(value)}`
+        : html`The field ${code(field)} of ${documentLink(document)} is now ${code(json(value))}.`}
       ${' '}<a href=${link('conflicts')}>Show the other conflicts</a>
     </p>`;
   }
-  return shown(answer, (conflict) => html`
+  return shown(answer, (conflict) => isDispute(conflict.document) ? html`
+    <${Dispute} ...${{ conflict, path }} onDone=${setResolved} />` : html`
     <div class="card">
       <h2>${documentLink(conflict.document)} · ${conflict.field ?? conflict.rule} ${badge(conflict.status)}</h2>
       <p>

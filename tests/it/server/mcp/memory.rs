@@ -6,6 +6,7 @@ use futures::future::join_all;
 use serde_json::{Value, json};
 
 use super::agent::{call, entity, failed, post, relation, request, succeeded};
+use crate::harness::conflict::listed;
 use crate::harness::{Cluster, Http, eventually};
 
 const WRITERS: usize = 20;
@@ -74,7 +75,10 @@ async fn concurrent_writers_lose_nothing_in_a_partition() {
     assert_eq!(stored.len(), acknowledged.len(), "each fact is shown once");
     for node in &cluster.nodes {
         assert_eq!(call(&node.http, "read_graph", json!({})).await, graph);
-        assert_eq!(call(&node.http, "list_conflicts", json!({})).await["items"], json!([]));
+        // Some of the texts repeat each other's words. No write conflicts with another one.
+        for conflict in listed(&node.http, "").await {
+            assert!(conflict["class"] == "overlap" || conflict["class"] == "duplicate", "{conflict}");
+        }
     }
 }
 

@@ -1,8 +1,9 @@
 //! The MCP server: `/mcp` and `folkmoot mcp`. `sdk` runs the scripts that need packages from npm.
 
 mod access;
-mod agent;
+pub mod agent;
 mod coordination;
 mod launch;
 mod memory;
+mod observations;
 mod sdk;

@@ -1,0 +1,185 @@
+//! Adds and compares statements. A finding never prevents a statement from being stored.
+
+use folkmoot_contract::{Embedding, KnowledgeIndex};
+use folkmoot_core::document::{Address, AddressError};
+use folkmoot_fleet::Host;
+use folkmoot_fleet::knowledge::{Finding, Invalid, Item, Options};
+use folkmoot_fleet::messages::{OutgoingMessage, Recipient};
+use serde_json::Value as Json;
+
+use super::disputes::Dispute;
+use super::embedder::{EmbedError, Embedder};
+use super::state::{State, with_state};
+use super::statement::{COLLECTION, origins, read};
+use super::upkeep::check;
+use super::vectors::{Vector, try_embed};
+use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
+use crate::fleet::messages::{MessagesError, Sent, of_knowledge};
+use crate::runtime::handle::Node;
+
+/// The result of adding an item.
+#[derive(Debug, Clone)]
+pub struct Added {
+    /// The id of the item.
+    pub id: String,
+    /// The receipt of the write.
+    pub receipt: Receipt,
+    /// The items that it repeats, contradicts or overlaps.
+    pub findings: Vec<Finding>,
+    /// The messages that a broadcast has dropped from its full mailbox.
+    pub dropped: Vec<String>,
+}
+
+/// The reason why an item was not added, read or compared.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum KnowledgeError {
+    /// The item is not valid.
+    #[error("{0}; nothing was written")]
+    Invalid(#[from] Invalid),
+    /// No item has this id.
+    #[error("there is no item {0}")]
+    NotFound(String),
+    /// A name is not valid.
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    /// The write failed. The cause says whether it was applied.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// The message with the item was not sent.
+    #[error(transparent)]
+    Broadcast(#[from] MessagesError),
+}
+
+/// The shared knowledge of agents. The node finds duplicates and contradictions among the items.
+#[derive(Clone, Debug)]
+pub struct Knowledge {
+    pub(super) node: Node,
+}
+
+impl Node {
+    /// The shared knowledge of agents.
+    pub fn knowledge(&self) -> Knowledge {
+        Knowledge { node: self.clone() }
+    }
+}
+
+impl Knowledge {
+    /// Adds an item and returns the findings. Duplicates and contradictions are also accepted. If `id` is `None`, the
+    /// node generates an id. Generated ids sort by creation time.
+    pub async fn add(
+        &self,
+        id: Option<String>,
+        fields: &Json,
+        durability: Durability,
+    ) -> Result<Added, KnowledgeError> {
+        let (item, write) = self.new_knowledge(id, fields).await?;
+        self.node.remember_id(&item.id);
+        let receipt = self.node.write(vec![write], durability).await?;
+        added_knowledge(&self.node, Sent { id: item.id, dropped: Vec::new(), receipt }).await
+    }
+
+    /// Like [`Knowledge::add`]. The same transaction sends the item as a message, with a priority that follows
+    /// from its urgency. `token` is the name of the sender's access token.
+    pub async fn broadcast(
+        &self,
+        id: Option<String>,
+        fields: &Json,
+        to: Recipient,
+        token: Option<String>,
+        durability: Durability,
+    ) -> Result<Added, KnowledgeError> {
+        let (item, write) = self.new_knowledge(id, fields).await?;
+        let outgoing = OutgoingMessage { token, ..of_knowledge(&item, to) };
+        let sent = self.node.messages().send_with(&outgoing, vec![write], Some(&item.id), durability).await?;
+        added_knowledge(&self.node, sent).await
+    }
+
+    async fn new_knowledge(&self, id: Option<String>, fields: &Json) -> Result<(Item, DocumentWrite), KnowledgeError> {
+        let now_ms = self.node.now().wall_ms;
+        let id = id.unwrap_or_else(|| format!("{now_ms:012x}-{:08x}", rand::random::<u32>()));
+        let item = Item::from_json(&id, now_ms, fields)?;
+        let Json::Object(mut fields) = item.to_json() else { return Err(Invalid::NotAnObject.into()) };
+        if item.embedding.is_none()
+            && let Some(vector) = try_embed(&self.node, &item.content).await
+        {
+            fields.extend(vector.fields(&item.content));
+        }
+        let write = DocumentWrite::new(Address::new(COLLECTION, &id)?, WriteBody::Put(fields));
+        Ok((item, DocumentWrite { create_only: true, ..write }))
+    }
+
+    /// Compares an item with the current statements of its type. The closest match comes first. You can also pass an
+    /// item that is not stored.
+    pub async fn similar(&self, mut item: Item, options: Options) -> Result<Vec<Finding>, KnowledgeError> {
+        item.check()?;
+        if item.embedding.is_none()
+            && let Some(vector) = try_embed(&self.node, &item.content).await
+        {
+            (item.embedding, item.model) = (Some(vector.embedding), vector.model);
+        }
+        item.id = format!("{COLLECTION}/{}", item.id);
+        self.read(move |node, state| describe(node, state, &item.id, state.similar(&item, &options))).await
+    }
+
+    /// Reads a stored item in the form that [`Knowledge::similar`] accepts.
+    pub fn get(&self, id: &str) -> Result<Item, KnowledgeError> {
+        let name = format!("{COLLECTION}/{id}");
+        let shown = self.node.if_intact(|| read(&self.node, &name))?;
+        let fields = shown.ok_or_else(|| KnowledgeError::NotFound(id.to_owned()))?.view.fields;
+        let at_ms = origins(&self.node, &name, "content").get(&name).map_or(0, |(at_ms, _)| *at_ms);
+        let item = Item::from_json(id, at_ms, &Json::Object(fields.clone()))?;
+        let (embedding, model) = Vector::of(&fields, &item.content).map(|it| (it.embedding, it.model)).unzip();
+        Ok(Item { embedding, model: model.flatten(), ..item })
+    }
+
+    /// The number of statements that this node compares, and the state of its embeddings endpoint.
+    pub async fn index_status(&self) -> KnowledgeIndex {
+        let (items, all) = with_state(&self.node, |_, state| (state.index.len(), state.statements.len())).await;
+        let embedder = self.node.inner.apps.known.embedder.get();
+        let warning = embedder.and_then(Embedder::failure).map(|error| error.to_string());
+        KnowledgeIndex { items, left_out: all - items, model: embedder.map(|it| it.model().to_owned()), warning }
+    }
+
+    /// The vector of a text, and the name of its model.
+    pub(crate) async fn embed(&self, text: &str) -> Result<(Embedding, String), EmbedError> {
+        let embedder = self.node.inner.apps.known.embedder.get().ok_or(EmbedError::NoEndpoint)?;
+        Ok((embedder.embed(&[text]).await?.remove(0), embedder.model().to_owned()))
+    }
+
+    pub(super) async fn read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Node, &State) -> T + Send + 'static,
+    ) -> Result<T, KnowledgeError> {
+        Ok(with_state(&self.node, |node, state| node.if_intact(|| work(node, state))).await?)
+    }
+}
+
+/// Completes the answer for an item that was written.
+pub async fn added_knowledge(node: &Node, Sent { id, dropped, receipt }: Sent) -> Result<Added, KnowledgeError> {
+    let name = format!("{COLLECTION}/{id}");
+    let findings = check(node, &name).await;
+    let findings = node
+        .knowledge()
+        .read(move |node, state| {
+            // A policy may have superseded the other statement before this check.
+            let others = state.disputes.of(&name).flat_map(|(_, dispute)| &dispute.pair);
+            let missed = others.filter(|it| it.name() != name && findings.iter().all(|found| found.id != it.name()));
+            let missed: Vec<Finding> = missed.filter_map(|it| state.index.compare(&name, it.name())).collect();
+            describe(node, state, &name, [findings, missed].concat())
+        })
+        .await?;
+    Ok(Added { id, receipt, findings, dropped })
+}
+
+/// Adds the other statement and the conflict to each finding about the statement `name`.
+fn describe(node: &Node, state: &State, name: &str, findings: Vec<Finding>) -> Vec<Finding> {
+    let describe = |finding: Finding| {
+        let other = state.statement(&finding.id)?;
+        let dispute = state.statement(name).map(|own| Dispute::name_of([own, other]));
+        let conflict = dispute.and_then(|it| Some(node.inner.replica.read().conflicts().of(&it).first()?.id.clone()));
+        let (id, document, source) = (other.id.clone(), other.document.clone(), other.sources.join(", "));
+        Some(Finding { id, document, source, conflict, ..finding })
+    };
+    findings.into_iter().filter_map(describe).collect()
+}

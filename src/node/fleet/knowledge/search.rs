@@ -1,0 +1,151 @@
+//! Lists statements by words and by meaning. It leaves out superseded statements, and marks disputed ones.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+
+use folkmoot_contract::{KnowledgeFilter, KnowledgeListing, MemoryQuestion, MemoryReview};
+use folkmoot_core::conflict::dispute::Statement;
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::schema::EMBEDDING_FIELDS;
+use serde_json::{Map, Value as Json, json};
+
+use super::handle::{Knowledge, KnowledgeError};
+use super::state::{State, with_state};
+use super::statement::{COLLECTION, ENTITIES, read};
+use super::upkeep::check;
+use super::vectors::{Vector, try_embed};
+
+/// The search for one page ends when it has read this many bytes of texts. That takes about 100 ms.
+const SEARCHED_BYTES_MAX: usize = 32 << 20;
+/// A search adds at most this many statements because of their meaning.
+const NEAR_MAX: usize = 5;
+/// These statements need at least this cosine. With all-MiniLM-L6-v2, most unrelated texts stay far below it.
+const NEAR_COSINE_MIN: f64 = 0.35;
+/// The number of observations that one review compares at once. The others are compared in the background.
+const CHECKED_MAX: usize = 16;
+
+impl Knowledge {
+    /// Returns a page of statements: first the items, then the observations. A page can have fewer than `limit`
+    /// statements even if it is not the last page. Statements with a similar meaning fill up the last page.
+    pub async fn list(&self, filter: KnowledgeFilter, limit: usize) -> Result<KnowledgeListing, KnowledgeError> {
+        let vector = try_embed(&self.node, filter.text.as_deref().unwrap_or_default()).await;
+        self.read(move |node, state| {
+            let text = filter.text.as_deref().unwrap_or_default().to_lowercase();
+            let has_words = |it: &Statement| {
+                let sentence = it.sentence().to_lowercase();
+                text.split_whitespace().all(|word| sentence.contains(word))
+            };
+            let (mut items, mut last, mut bytes) = (Vec::new(), None::<&Statement>, 0);
+            for statement in after_cursor(state, &filter) {
+                let is_match = has_words(statement) && is_selected(state, &filter, statement);
+                if bytes > SEARCHED_BYTES_MAX || is_match && items.len() == limit {
+                    return KnowledgeListing { items, next: last.map(|it| it.id.clone()) };
+                }
+                items.extend(is_match.then(|| shown(node, state, &filter, statement)));
+                (last, bytes) = (Some(statement), bytes + statement.content.len());
+            }
+            let near = near(state, vector, |it| is_selected(state, &filter, it) && !has_words(it));
+            for (score, statement) in near.into_iter().take(limit - items.len()) {
+                let mut item = shown(node, state, &filter, statement);
+                item.insert("score".to_owned(), json!(score));
+                items.push(item);
+            }
+            KnowledgeListing { items, next: None }
+        })
+        .await
+    }
+
+    /// Tells which observations of a memory are superseded or disputed, and which entities fit the meaning of a text.
+    pub async fn review(&self, memory: &str, question: MemoryQuestion) -> Result<MemoryReview, KnowledgeError> {
+        let prefix = format!("{memory}/{ENTITIES}");
+        for name in question.check.iter().take(CHECKED_MAX) {
+            if name.starts_with(&prefix) {
+                check(&self.node, name).await;
+            }
+        }
+        let vector = try_embed(&self.node, question.text.as_deref().unwrap_or_default()).await;
+        self.read(move |node, state| {
+            let is_wanted = |it: &Statement| it.document.starts_with(&prefix) && state.is_current(it.name());
+            let similar = near(state, vector, is_wanted).into_iter().filter_map(|(_, it)| it.entity.clone()).collect();
+            let mut review = MemoryReview { similar, ..MemoryReview::default() };
+            let names: Vec<&String> = match question.check.is_empty() {
+                true => state.disputes.by_statement.keys().collect(),
+                false => question.check.iter().collect(),
+            };
+            for name in names.into_iter().filter(|name| name.starts_with(&prefix)) {
+                if let Some(next) = state.successor(name) {
+                    review.superseded.insert(name.clone(), next.entity.as_ref().map(|_| next.id.clone()));
+                } else if let conflicts @ [_, ..] = &state.open_conflicts(node, name)[..] {
+                    review.disputed.insert(name.clone(), conflicts.to_vec());
+                }
+            }
+            review
+        })
+        .await
+    }
+
+    /// The documents of a collection that a search by meaning leaves out.
+    pub(crate) async fn superseded_in(&self, collection: &str) -> BTreeSet<String> {
+        if collection != COLLECTION {
+            return BTreeSet::new();
+        }
+        with_state(&self.node, |_, state| {
+            state.disputes.by_statement.keys().filter(|name| state.successor(name).is_some()).cloned().collect()
+        })
+        .await
+    }
+}
+
+fn after_cursor<'a>(state: &'a State, filter: &KnowledgeFilter) -> impl Iterator<Item = &'a Statement> + use<'a> {
+    let after = filter.after.clone().unwrap_or_default();
+    let (item, memory) = (format!("{COLLECTION}/{after}"), filter.memory.as_ref().filter(|it| *it != COLLECTION));
+    let mut parts = vec![(format!("{COLLECTION}/"), item.clone())];
+    match memory.map(|memory| format!("{memory}/{ENTITIES}")) {
+        Some(prefix) if after.starts_with(&prefix) && state.statement(&item).is_none() => parts = vec![(prefix, after)],
+        prefix => parts.extend(prefix.map(|prefix| (prefix.clone(), prefix))),
+    }
+    parts.into_iter().flat_map(move |(prefix, after)| {
+        let later = state.statements.range((Bound::Excluded(after), Bound::Unbounded));
+        later.take_while(move |(name, _)| name.starts_with(&prefix)).map(|(_, (statement, _))| statement)
+    })
+}
+
+fn is_in_scope(filter: &KnowledgeFilter, statement: &Statement) -> bool {
+    statement.entity.is_none() || filter.memory.as_deref() == Some(collection_of(&statement.document))
+}
+
+fn is_selected(state: &State, filter: &KnowledgeFilter, statement: &Statement) -> bool {
+    is_in_scope(filter, statement)
+        && filter.kind.as_ref().is_none_or(|kind| *kind == statement.kind)
+        && filter.source.as_ref().is_none_or(|source| statement.sources.contains(source))
+        && (filter.superseded || state.is_current(statement.name()))
+}
+
+fn near(state: &State, vector: Option<Vector>, is_wanted: impl Fn(&Statement) -> bool) -> Vec<(f64, &Statement)> {
+    let Some(Vector { embedding, model }) = vector else { return Vec::new() };
+    let all = state.index.nearest(&embedding, model.as_deref(), NEAR_COSINE_MIN);
+    let all = all.filter_map(|(score, item)| Some((score, state.statement(&item.id).filter(|it| is_wanted(it))?)));
+    let mut best: Vec<_> = all.take(NEAR_MAX).collect();
+    best.sort_by(|a, b| b.0.total_cmp(&a.0));
+    best
+}
+
+fn shown(node: &crate::Node, state: &State, filter: &KnowledgeFilter, statement: &Statement) -> Map<String, Json> {
+    let stored = statement.entity.is_none().then(|| read(node, &statement.document)).flatten();
+    let mut fields = stored.map(|shown| shown.view.fields).unwrap_or_default();
+    fields.retain(|name, _| !EMBEDDING_FIELDS.contains(&name.as_str()));
+    // The caller may have no right to read the name of the successor's entity.
+    let successor =
+        state.successor(statement.name()).map(|it| if is_in_scope(filter, it) { it.id.as_str() } else { "memory" });
+    let conflicts = Some(state.open_conflicts(node, statement.name())).filter(|all| !all.is_empty());
+    let more = [
+        ("id", json!(statement.id)),
+        ("type", json!(statement.kind)),
+        ("content", json!(statement.content)),
+        ("entity", json!(statement.entity)),
+        ("superseded_by", json!(successor)),
+        ("disputed", json!(conflicts)),
+    ];
+    fields.extend(more.into_iter().filter(|(_, it)| !it.is_null()).map(|(name, it)| (name.to_owned(), it)));
+    fields
+}

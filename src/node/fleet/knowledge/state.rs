@@ -1,0 +1,302 @@
+//! A copy of the statements and disputes, with the index. Each use first takes in the changed documents. So a read
+//! sees all earlier writes, and no plain write waits for the index.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use folkmoot_core::conflict::dispute::{self, Statement};
+use folkmoot_core::document::address::collection_of;
+use folkmoot_fleet::knowledge::{Finding, Index, Item, Options};
+use folkmoot_fleet::vector::Embedding;
+use parking_lot::Mutex;
+
+use super::disputes::{Dispute, Disputes};
+use super::embedder::{Embedder, EmbeddingsEndpoint};
+use super::schedule::{RETRY, Schedule, turn_delay};
+use super::statement::{COLLECTION, ENTITIES, OBSERVATIONS, Origin, indexed, is_entity, origins, read, statements_in};
+use super::vectors::{self, EMBEDDINGS, Vector};
+use crate::Node;
+use crate::runtime::alerts::limits::{Limit, Usage};
+use crate::runtime::supervisor::run_blocking;
+
+/// The maximum number of statements in the index. Comparing one with a full index takes about 3 ms.
+const ITEMS_MAX: usize = 100_000;
+/// The maximum total size of the texts and embeddings in the index.
+const BYTES_MAX: usize = 512 << 20;
+/// A disputed statement names at most this many conflicts. The list of conflicts has all of them.
+const SHOWN_MAX: usize = 16;
+/// A crash can come between a write and its comparison. So after a start, the node compares all statements again, the
+/// newest first. At this interval, a full index takes a tenth of a core for 50 minutes.
+const RECHECK_EVERY: Duration = Duration::from_millis(30);
+
+/// What a node keeps in memory about knowledge.
+#[derive(Debug, Default)]
+pub(crate) struct Known {
+    state: Arc<tokio::sync::Mutex<State>>,
+    /// The number and the size of the indexed statements. Alerts read them without waiting for `state`.
+    size: Mutex<(usize, usize)>,
+    pub(super) embedder: OnceLock<Embedder>,
+    /// The statements to compare, and the disputes and vectors to inspect.
+    pub(super) checks: Schedule,
+    /// The texts that lack a vector.
+    pub(super) vectors: Schedule,
+    /// Held from the plan of a check until its write.
+    pub(super) checking: tokio::sync::Mutex<()>,
+}
+
+impl Known {
+    pub fn set_endpoint(&self, endpoint: EmbeddingsEndpoint) {
+        self.embedder.get_or_init(|| Embedder::new(endpoint));
+    }
+
+    pub fn usage(&self) -> [Usage; 2] {
+        let (items, bytes) = *self.size.lock();
+        [Limit::KnowledgeItems.at(items, ITEMS_MAX), Limit::KnowledgeBytes.at(bytes, BYTES_MAX)]
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct State {
+    /// All statements by name, also those that do not fit into the index.
+    pub statements: BTreeMap<String, (Statement, Origin)>,
+    pub disputes: Disputes,
+    pub index: Index,
+    bytes: usize,
+    /// The position in the ring of changes. `None` until all documents were read.
+    position: Option<u64>,
+}
+
+/// Runs `work` on the current state, on a thread that may block.
+pub(super) async fn with_state<T: Send + 'static>(
+    node: &Node,
+    work: impl FnOnce(&Node, &State) -> T + Send + 'static,
+) -> T {
+    let (node, mut state) = (node.clone(), node.inner.apps.known.state.clone().lock_owned().await);
+    run_blocking(move || {
+        // The first pass can read a dispute that names a statement from after its position.
+        state.refresh(&node);
+        state.refresh(&node);
+        work(&node, &state)
+    })
+    .await
+}
+
+/// Takes in the changed documents. This needs no thread if none of them concerns knowledge.
+pub(super) async fn catch_up(node: &Node) {
+    let mut state = node.inner.apps.known.state.lock().await;
+    match node.inner.ring.documents_since(state.position, is_followed) {
+        (position, Some(changed)) if changed.is_empty() => state.position = Some(position),
+        _ => {
+            drop(state);
+            with_state(node, |_, _| ()).await;
+        }
+    }
+}
+
+fn is_followed(name: &str) -> bool {
+    matches!(collection_of(name), COLLECTION | EMBEDDINGS | dispute::COLLECTION) || is_entity(name)
+}
+
+impl State {
+    pub fn statement(&self, name: &str) -> Option<&Statement> {
+        self.statements.get(name).map(|(statement, _)| statement)
+    }
+
+    /// The statements whose names start with `prefix`.
+    pub fn under<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Statement> {
+        let all = self.statements.range(prefix.to_owned()..);
+        all.take_while(move |(name, _)| name.starts_with(prefix)).map(|(_, (statement, _))| statement)
+    }
+
+    /// True if the statement still exists with this text.
+    pub fn has(&self, then: &Statement) -> bool {
+        self.statement(then.name()).is_some_and(|now| (&now.kind, &now.content) == (&then.kind, &then.content))
+    }
+
+    /// The statement that supersedes this one. It always exists, so a deletion of the winner brings the loser back.
+    pub fn successor(&self, name: &str) -> Option<&Statement> {
+        self.disputes.against(name).find_map(|dispute| {
+            if self.withdrawn(dispute).any(|it| it == name) {
+                return self.statement(dispute.pair[0].name());
+            }
+            let next = dispute.successor_of(name).filter(|next| !self.disputes.is_in_cycle(name, next))?;
+            let mut involved = dispute.pair.iter().filter(|it| [name, next].contains(&it.name()));
+            self.statement(next).filter(|_| involved.all(|it| self.has(it)))
+        })
+    }
+
+    pub fn is_current(&self, name: &str) -> bool {
+        self.statements.contains_key(name) && self.successor(name).is_none()
+    }
+
+    /// The replacements whose decision no longer holds. If one of the pair is gone, they stay: they have its text.
+    pub fn withdrawn<'a>(&'a self, dispute: &'a Dispute) -> impl Iterator<Item = &'a String> {
+        let is_needless = move |name: &&String| {
+            Some(*name) != dispute.successor.as_ref()
+                // The pair may have lost against this very replacement, in another dispute.
+                && dispute.pair.iter().all(|it| self.has(it) && !self.disputes.leads_to(it.name(), name))
+        };
+        dispute.replacements.iter().filter(is_needless)
+    }
+
+    /// The ids of the statement's conflicts that wait for a decision.
+    pub fn open_conflicts(&self, node: &Node, name: &str) -> Vec<String> {
+        let matters = |dispute: &Dispute| dispute.pair.iter().all(|it| self.has(it) && self.is_current(it.name()));
+        let open = |(name, _): (&String, _)| {
+            node.inner.replica.read().conflicts().of(name).iter().find(|it| it.status.waits()).map(|it| it.id.clone())
+        };
+        self.disputes.of(name).filter(|(_, it)| matters(it)).filter_map(open).take(SHOWN_MAX).collect()
+    }
+
+    /// Compares an item with the current statements. The ids of the item and of the findings are names.
+    pub fn similar(&self, item: &Item, options: &Options) -> Vec<Finding> {
+        let mut findings = self.index.similar_among(item, options, &|name| self.is_current(name));
+        if let Some(own) = self.statement(&item.id).filter(|own| own.entity.is_some()) {
+            // Other entities are other subjects. Equal observations are shown as one.
+            let counts =
+                |it: &Statement| it.entity.is_none() || it.document == own.document && it.content != own.content;
+            findings.retain(|finding| self.statement(&finding.id).is_some_and(counts));
+        }
+        findings
+    }
+
+    fn refresh(&mut self, node: &Node) {
+        let (position, changed) = node.inner.ring.documents_since(self.position, is_followed);
+        let (known, mut due) = (&node.inner.apps.known, BTreeSet::new());
+        for name in changed.unwrap_or_else(|| self.all_documents(node)) {
+            match collection_of(&name) {
+                dispute::COLLECTION => self.load_dispute(node, &name, &mut due),
+                EMBEDDINGS => self.load_vector(node, &name, &mut due),
+                _ => self.load_statements(node, &name, &mut due),
+            }
+        }
+        *known.size.lock() = (self.index.len(), self.bytes);
+        let is_start = self.position.replace(position).is_none();
+        let (mut due, mut delay) = (Vec::from_iter(due), turn_delay(node));
+        due.sort_by_cached_key(|name| self.statements.get(name).map(|(_, (at_ms, _))| Reverse(*at_ms)));
+        for name in due {
+            known.checks.add(&name, delay);
+            self.disputes.of(&name).for_each(|(dispute, _)| known.checks.add(dispute, delay));
+            if is_start && self.statements.contains_key(&name) {
+                delay += RECHECK_EVERY;
+            }
+        }
+    }
+
+    /// Includes the documents that were deleted unnoticed.
+    fn all_documents(&self, node: &Node) -> BTreeSet<Arc<str>> {
+        let known = self.statements.values().map(|(it, _)| &it.document).chain(self.disputes.by_name.keys());
+        let mut names: Vec<Arc<str>> = known.map(|name| name.as_str().into()).collect();
+        let replica = node.inner.replica.read();
+        for (collection, _) in replica.state().collections() {
+            let prefix =
+                [format!("{collection}/"), format!("{collection}/{ENTITIES}")].into_iter().find(|it| is_followed(it));
+            names.extend(prefix.iter().flat_map(|it| replica.state().visible(it, None)).map(|(name, _)| name.clone()));
+        }
+        drop(replica);
+        names.into_iter().collect()
+    }
+
+    fn load_dispute(&mut self, node: &Node, name: &str, due: &mut BTreeSet<String>) {
+        let new = read(node, name).and_then(|shown| Dispute::of(name, shown));
+        if new.as_ref() == self.disputes.by_name.get(name) {
+            return;
+        }
+        let old = self.disputes.remove(name);
+        if old.iter().chain(&new).any(|it| it.successor.is_some()) {
+            due.extend(old.iter().chain(&new).flat_map(Dispute::names).map(str::to_owned));
+        } else if let Some(old) = &old {
+            // The pair may have room for more disputes now. Its other disputes are not affected.
+            old.names().for_each(|it| node.inner.apps.known.checks.add(it, turn_delay(node) + RETRY));
+        }
+        due.insert(name.to_owned());
+        if let Some(new) = new {
+            self.disputes.insert(name, new);
+        }
+    }
+
+    fn load_vector(&mut self, node: &Node, name: &str, due: &mut BTreeSet<String>) {
+        match vectors::owner(node, name).and_then(|owner| self.statements.get(&owner).cloned()) {
+            Some((statement, origin)) => {
+                let vector = vectors::of_observation(node, &statement);
+                self.put(statement, origin, vector, due);
+            }
+            None => _ = due.insert(name.to_owned()),
+        }
+    }
+
+    fn load_statements(&mut self, node: &Node, document: &str, due: &mut BTreeSet<String>) {
+        let fields = read(node, document).map(|shown| shown.view.fields).unwrap_or_default();
+        let origins = origins(node, document, if is_entity(document) { OBSERVATIONS } else { "content" });
+        let keys = format!("{document}#");
+        let before = self.under(&keys).chain(self.statement(document)).filter(|it| it.document == document);
+        let mut gone: BTreeSet<String> = before.map(|it| it.name().to_owned()).collect();
+        for statement in statements_in(document, &fields) {
+            let Some(&origin) = origins.get(statement.name()) else { continue };
+            gone.remove(statement.name());
+            if statement.entity.is_none() {
+                let vector = Vector::of(&fields, &statement.content);
+                self.put(statement, origin, vector, due);
+            } else if self.statement(statement.name()) != Some(&statement) {
+                let vector = vectors::of_observation(node, &statement);
+                if vector.is_none() || self.position.is_none() && vectors::is_lacking(node, vector.as_ref()) {
+                    vectors::request(node, statement.name(), Some(origin));
+                }
+                self.put(statement, origin, vector, due);
+            }
+        }
+        for name in gone {
+            self.remove(&name);
+            due.extend(is_entity(document).then(|| vectors::document_of(&name)));
+            due.insert(name);
+        }
+    }
+
+    fn put(&mut self, statement: Statement, origin: Origin, vector: Option<Vector>, due: &mut BTreeSet<String>) {
+        let item = indexed(&statement, origin.0, vector);
+        if self.index.get(&item.id) == Some(&item) && self.statement(&item.id) == Some(&statement) {
+            return;
+        }
+        self.remove(&item.id);
+        due.insert(item.id.clone());
+        self.statements.insert(item.id.clone(), (statement, origin));
+        let bytes = bytes_of(&item);
+        if self.index.len() < ITEMS_MAX && self.bytes + bytes <= BYTES_MAX && self.index.insert(item).is_ok() {
+            self.bytes += bytes;
+        }
+    }
+
+    fn remove(&mut self, name: &str) {
+        self.statements.remove(name);
+        self.bytes -= self.index.remove(name).as_ref().map_or(0, bytes_of);
+    }
+}
+
+fn bytes_of(item: &Item) -> usize {
+    item.content.len() + item.embedding.as_ref().map_or(0, Embedding::size)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::Durability;
+
+    #[tokio::test]
+    async fn a_statement_that_does_not_fit_the_index_is_listed_and_counted() {
+        let node = Node::builder().name("k").store(crate::store::StoreKind::Memory).start().await.unwrap();
+        node.inner.apps.known.state.lock().await.bytes = BYTES_MAX - 10;
+        for content in ["short", "too long to fit"] {
+            let fields = json!({ "type": "fact", "content": content });
+            node.knowledge().add(None, &fields, Durability::Local).await.unwrap();
+            crate::data::watch::overflow_ring(&node);
+        }
+        let status = node.knowledge().index_status().await;
+        let listed = node.knowledge().list(Default::default(), 9).await.unwrap();
+        assert_eq!((status.items, status.left_out, listed.items.len()), (1, 1, 2));
+        node.shutdown().await;
+    }
+}

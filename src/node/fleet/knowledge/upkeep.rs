@@ -1,0 +1,215 @@
+//! Makes the disputes follow the statements, and the replacements follow the decisions.
+//!
+//! Each check compares the state with what it should be, and writes the difference. So any member can repeat it.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use folkmoot_core::conflict::Conflict;
+use folkmoot_core::conflict::dispute::{self, PAIR, Pair, Statement, is_dispute, statements};
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::{Address, Edit, Sibling};
+use folkmoot_fleet::knowledge::{Class, Finding, Options};
+use serde_json::{Value as Json, json};
+
+use super::disputes::{Dispute, REPLACEMENTS};
+use super::schedule::{COLLECT_EVERY, RETRY, is_up_to_date, until_ready};
+use super::state::{State, catch_up, with_state};
+use super::statement::{remove, replacement_name, write_replacement};
+use super::vectors::{self, EMBEDDINGS};
+use crate::Node;
+use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing, WriteBody};
+use crate::runtime::sweep::held_ms;
+
+/// A check records no further contradiction of a statement that has this many undecided ones. The others follow as
+/// these are decided. Without a limit, 1,000 statements about one thing would make 500,000 conflicts.
+const CONTRADICTIONS_MAX: usize = 4;
+/// The same limit for duplicates, and for overlaps.
+const REPEATS_MAX: usize = 2;
+/// A decision without its statements stays this long after its dispute arrived. An import writes the disputes first.
+const GRACE: Duration = Duration::from_secs(600);
+
+/// Runs until the node stops.
+pub(crate) async fn follow(node: Node) {
+    tokio::select! {
+        () = node.stopping() => {}
+        () = follow_documents(&node) => {}
+        () = check_when_due(&node) => {}
+        () = vectors::keep_up(&node) => {}
+    }
+}
+
+/// Any collection can be a memory, so a watch of one prefix is not enough.
+async fn follow_documents(node: &Node) {
+    let mut moved = node.inner.ring.moved();
+    loop {
+        catch_up(node).await;
+        tokio::time::sleep(COLLECT_EVERY).await;
+        let _ = moved.changed().await;
+    }
+}
+
+async fn check_when_due(node: &Node) {
+    loop {
+        for name in node.inner.apps.known.checks.next(1).await {
+            until_ready(node).await;
+            check(node, &name).await;
+        }
+    }
+}
+
+/// Checks a statement, a dispute or a vector. For a statement, it returns the findings.
+pub(super) async fn check(node: &Node, name: &str) -> Vec<Finding> {
+    let (known, owned) = (&node.inner.apps.known, name.to_owned());
+    let _checking = known.checking.lock().await;
+    let (findings, writes) = with_state(node, move |node, state| plan(node, state, &owned)).await;
+    if writes.is_empty() {
+        return findings;
+    }
+    // These writes are no part of a client's request, so they must not use its idempotency key.
+    let mut node = node.clone();
+    node.keyed = None;
+    if !is_up_to_date(&node) {
+        known.checks.add(name, RETRY);
+    } else if let Err(error) = node.write(writes, Durability::Memory).await {
+        tracing::debug!(%error, name, "cannot update the conflicts in knowledge yet");
+        known.checks.add(name, 30 * RETRY);
+    }
+    findings
+}
+
+/// The writes that go with a decision, if it replaces two statements by a text.
+pub(crate) fn replacement_writes(conflict: &Conflict, value: &Json) -> Vec<DocumentWrite> {
+    let pair = statements(&conflict.siblings).filter(|_| is_dispute(&conflict.document));
+    pair.and_then(|pair| replace(&conflict.document, &pair, value.as_str()?)).unwrap_or_default()
+}
+
+fn plan(node: &Node, state: &State, name: &str) -> (Vec<Finding>, Vec<DocumentWrite>) {
+    let mut findings = Vec::new();
+    let writes = match collection_of(name) {
+        dispute::COLLECTION => state.disputes.by_name.get(name).and_then(|dispute| {
+            let mut writes = plan_dispute(node, state, name, dispute)?;
+            // The first write is that of the dispute. A person may decide it meanwhile.
+            writes.first_mut()?.if_match = Some(IfMatch::Tags(vec![dispute.etag.clone()]));
+            Some(writes)
+        }),
+        EMBEDDINGS => {
+            let orphan = vectors::owner(node, name).filter(|owner| state.statement(owner).is_none());
+            orphan.map(|_| Vec::from_iter(remove(name)))
+        }
+        _ => state.index.get(name).map(|item| {
+            findings = state.similar(item, &Options::default());
+            if state.is_current(name) { plan_pairs(state, name, &findings) } else { Vec::new() }
+        }),
+    };
+    (findings, writes.unwrap_or_default())
+}
+
+fn plan_pairs(state: &State, name: &str, findings: &[Finding]) -> Vec<DocumentWrite> {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for (_, dispute) in state.disputes.of(name).filter(|(_, it)| !it.is_decided && are_current(state, it)) {
+        *counts.entry(&dispute.class).or_default() += 1;
+    }
+    let plan = |finding: &Finding| {
+        let (one, other) = (state.statement(name)?, state.statement(&finding.id)?);
+        let (dispute, class) = (Dispute::name_of([one, other]), finding.class.name());
+        if let Some(old) = state.disputes.by_name.get(&dispute) {
+            // A late vector can show that an overlap is a duplicate.
+            if old.is_decided
+                || old.is_reopened
+                || old.class != Class::Overlap.name()
+                || finding.class != Class::Duplicate
+            {
+                return None;
+            }
+        }
+        let count = counts.entry(class).or_default();
+        *count += 1;
+        if *count > if finding.class == Class::Contradiction { CONTRADICTIONS_MAX } else { REPEATS_MAX } {
+            return None;
+        }
+        let mut siblings = [sibling(state, one)?, sibling(state, other)?];
+        siblings.sort_by_key(|it| Reverse((it.at, it.dot.clone())));
+        let pair = Pair { class: class.to_owned(), opposed: finding.why.opposed.clone(), siblings };
+        Some(DocumentWrite { missing: Missing::Create, ..write_pair(&dispute, &pair)? })
+    };
+    findings.iter().filter_map(plan).collect()
+}
+
+fn plan_dispute(node: &Node, state: &State, name: &str, dispute: &Dispute) -> Option<Vec<DocumentWrite>> {
+    let (checks, address) = (&node.inner.apps.known.checks, Address::parse(name).ok()?);
+    if let Some(old) = state.withdrawn(dispute).next() {
+        // A replacement of this replacement must go first. It would stay if one of its pair were gone.
+        if state.disputes.of(old).any(|(other, it)| other != name && state.withdrawn(it).next().is_some()) {
+            checks.add(name, RETRY);
+            return None;
+        }
+        let forget = Edit::Remove { field: REPLACEMENTS.to_owned(), value: json!(old) };
+        let removal = state.statement(old).and_then(|_| remove(old));
+        return Some([DocumentWrite::edit(address, vec![forget])].into_iter().chain(removal).collect());
+    }
+    let deletion = Some(vec![DocumentWrite::new(address, WriteBody::Delete)]);
+    let left = dispute.pair.iter().filter(|it| state.has(it)).count();
+    if left == 0 || left == 1 && !dispute.is_replaced() {
+        if dispute.is_decided && held(node, name)? < GRACE {
+            checks.add(name, GRACE);
+            return None;
+        }
+        return deletion;
+    }
+    if dispute.is_replaced() {
+        return None;
+    }
+    if let Some(text) = dispute.text.as_ref().filter(|_| are_current(state, dispute)) {
+        return replace(name, &dispute.pair, text);
+    }
+    let has_effect = dispute.successor.is_some() && dispute.text.is_none();
+    if dispute.is_decided {
+        None
+    } else if has_effect || are_current(state, dispute) {
+        renew_pair(node, state, name, dispute).map(|write| vec![write])
+    } else {
+        // Another decision has superseded one of the pair. If that is undone, the pair is found again.
+        deletion
+    }
+}
+
+/// Resolvers read the copies in the dispute. So these must follow a change of the confidence, for example.
+fn renew_pair(node: &Node, state: &State, name: &str, dispute: &Dispute) -> Option<DocumentWrite> {
+    if dispute.pair.iter().all(|it| state.statement(it.name()) == Some(it)) {
+        return None;
+    }
+    let mut pair = Pair::of(&super::statement::read(node, name)?.view.fields)?;
+    for (sibling, old) in pair.siblings.iter_mut().zip(&dispute.pair) {
+        sibling.value = json!(state.statement(old.name())?);
+    }
+    write_pair(name, &pair)
+}
+
+fn are_current(state: &State, dispute: &Dispute) -> bool {
+    dispute.pair.iter().all(|it| state.has(it) && state.is_current(it.name()))
+}
+
+fn held(node: &Node, name: &str) -> Option<Duration> {
+    let (now, replica) = (node.now(), node.inner.replica.read());
+    held_ms(&replica, replica.state().document(name)?, PAIR, now).map(Duration::from_millis)
+}
+
+fn sibling(state: &State, statement: &Statement) -> Option<Sibling> {
+    let (at, replica) = state.statements.get(statement.name())?.1;
+    let (value, dot) = (json!(statement), statement.id.clone());
+    Some(Sibling { value, dot, replica: replica.to_string(), at, base: None, no_base: None })
+}
+
+fn write_pair(dispute: &str, pair: &Pair) -> Option<DocumentWrite> {
+    let edit = Edit::Set { field: PAIR.to_owned(), value: json!(pair) };
+    Some(DocumentWrite::edit(Address::parse(dispute).ok()?, vec![edit]))
+}
+
+/// The dispute records its replacement. So nobody writes it again after a person has deleted it.
+fn replace(dispute: &str, pair: &[Statement; 2], text: &str) -> Option<Vec<DocumentWrite>> {
+    let name = replacement_name(dispute, pair, text);
+    let record = Edit::Add { field: REPLACEMENTS.to_owned(), value: json!(name) };
+    Some(vec![DocumentWrite::edit(Address::parse(dispute).ok()?, vec![record]), write_replacement(&name, pair, text)?])
+}

@@ -1,0 +1,234 @@
+//! Stores vectors beside their texts: for items, for observations, and in collections whose schema has `embed`.
+//!
+//! The node that accepted a text computes its vector. If it cannot, other members take turns. A vector of another
+//! model is replaced only after a start. So two members with different models do not overwrite each other for ever.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use folkmoot_core::conflict::dispute::Statement;
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::schema::EMBEDDING_FIELDS;
+use folkmoot_core::document::{Address, Edit, collections};
+use folkmoot_core::engine::schemas::COLLECTION as SCHEMAS;
+use folkmoot_fleet::vector::{Embedding, Unit};
+use serde::Deserialize;
+use serde_json::{Map, Value as Json, json};
+
+use super::embedder::{BATCH_LEN, Embedder};
+use super::schedule::{COLLECT_EVERY, RETRY, TURN_WAIT, turn_delay, until_ready};
+use super::state::with_state;
+use super::statement::{COLLECTION, Origin, hash, origins, read};
+use crate::Node;
+use crate::data::write::{DocumentWrite, Durability, Missing};
+use crate::runtime::supervisor::run_blocking;
+
+/// The collection with the vectors of observations.
+pub(super) const EMBEDDINGS: &str = "embeddings";
+/// The field there that names the observation.
+const OWNER: &str = "statement";
+/// The longest pause between two requests to an endpoint that is down.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// A text that a working endpoint has refused is sent again after this time.
+const REFUSED_RETRY: Duration = Duration::from_secs(600);
+
+#[derive(Debug)]
+pub(super) struct Vector {
+    pub embedding: Embedding,
+    /// `None` if a client has computed the vector.
+    pub model: Option<String>,
+}
+
+impl Vector {
+    /// `None` if the document has no valid vector, or if a node computed it for an earlier text.
+    pub fn of(fields: &Map<String, Json>, text: &str) -> Option<Self> {
+        let [embedding, model, hashes] = EMBEDDING_FIELDS.map(|name| fields.get(name).unwrap_or(&Json::Null));
+        let model = match hashes.as_str().and_then(|both| both.strip_prefix(&short_hash(embedding))) {
+            Some(of_text) if of_text != short_hash(&json!(text)) => return None,
+            Some(_) => model.as_str().map(str::to_owned),
+            None => None,
+        };
+        // A client can store a list of vectors. The first one stands for the list.
+        let embedding = Embedding::deserialize(embedding).or_else(|_| Embedding::deserialize(&embedding[0])).ok()?;
+        Unit::of(&embedding).is_ok().then_some(Self { embedding, model })
+    }
+
+    pub fn fields(&self, text: &str) -> Vec<(String, Json)> {
+        let hashes = short_hash(&json!(self.embedding)) + &short_hash(&json!(text));
+        let values = [json!(self.embedding), json!(self.model), json!(hashes)];
+        EMBEDDING_FIELDS.map(str::to_owned).into_iter().zip(values).collect()
+    }
+}
+
+/// The vector of a text, if the node has an endpoint that answers soon.
+pub(super) async fn try_embed(node: &Node, text: &str) -> Option<Vector> {
+    let embedder = node.inner.apps.known.embedder.get()?;
+    Some(Vector { embedding: embedder.try_embed(text).await?, model: Some(embedder.model().to_owned()) })
+}
+
+pub(super) fn document_of(observation: &str) -> String {
+    format!("{EMBEDDINGS}/{}", hash(&json!(observation)))
+}
+
+/// The inverse of [`document_of`].
+pub(super) fn owner(node: &Node, document: &str) -> Option<String> {
+    Some(read(node, document)?.view.fields.get(OWNER)?.as_str()?.to_owned())
+}
+
+pub(super) fn of_observation(node: &Node, statement: &Statement) -> Option<Vector> {
+    Vector::of(&read(node, &document_of(statement.name()))?.view.fields, &statement.sentence())
+}
+
+/// True if the vector is missing, or if a node computed it with another model.
+pub(super) fn is_lacking(node: &Node, vector: Option<&Vector>) -> bool {
+    let own = node.inner.apps.known.embedder.get().map(Embedder::model);
+    vector.is_none_or(|vector| vector.model.is_some() && vector.model.as_deref() != own)
+}
+
+pub(super) fn request(node: &Node, name: &str, origin: Option<Origin>) {
+    let known = &node.inner.apps.known;
+    if known.embedder.get().is_some() {
+        let is_own = origin.is_some_and(|(_, writer)| writer.node == node.inner.id.node);
+        known.vectors.add(name, if is_own { Duration::ZERO } else { TURN_WAIT + turn_delay(node) });
+    }
+}
+
+/// Never returns.
+pub(super) async fn keep_up(node: &Node) {
+    let Some(embedder) = node.inner.apps.known.embedder.get() else { return std::future::pending().await };
+    tokio::join!(follow_documents(node), embed_when_due(node, embedder));
+}
+
+/// The field with the text, for each collection whose documents get vectors.
+fn text_fields(node: &Node) -> BTreeMap<String, String> {
+    let replica = node.inner.replica.read();
+    let declared = replica.state().visible_in(SCHEMAS).filter_map(|(name, _)| {
+        let (_, collection) = name.split_once('/').filter(|(_, it)| collections::find(it).is_none())?;
+        Some((collection.to_owned(), replica.schema(collection).0.embed.clone()?))
+    });
+    declared.chain([(COLLECTION.to_owned(), "content".to_owned())]).collect()
+}
+
+async fn follow_documents(node: &Node) {
+    let (mut moved, mut position, mut followed) = (node.inner.ring.moved(), None, BTreeMap::new());
+    loop {
+        let fields = text_fields(node);
+        let (next, changed) =
+            node.inner.ring.documents_since(position, |name| fields.contains_key(collection_of(name)));
+        let (changed, is_start) = (changed.filter(|_| fields == followed), position.replace(next).is_none());
+        followed.clone_from(&fields);
+        if changed.as_ref().is_none_or(|changed| !changed.is_empty()) {
+            let node = node.clone();
+            run_blocking(move || match changed {
+                Some(changed) => changed.iter().for_each(|name| inspect(&node, name, &fields, false)),
+                None => fields.keys().for_each(|collection| {
+                    let all = node.documents(collection, None).take_while(|_| !node.inner.is_stopping());
+                    all.for_each(|(id, _)| inspect(&node, &format!("{collection}/{id}"), &fields, is_start));
+                }),
+            })
+            .await;
+        }
+        tokio::time::sleep(COLLECT_EVERY).await;
+        let _ = moved.changed().await;
+    }
+}
+
+fn inspect(node: &Node, name: &str, fields: &BTreeMap<String, String>, is_start: bool) {
+    if let Some(field) = fields.get(collection_of(name))
+        && let Some((_, vector)) = text_and_vector(node, name, field)
+        && (vector.is_none() || is_start && is_lacking(node, vector.as_ref()))
+    {
+        request(node, name, origins(node, name, field).into_values().max());
+    }
+}
+
+fn text_and_vector(node: &Node, name: &str, field: &str) -> Option<(String, Option<Vector>)> {
+    let fields = read(node, name)?.view.fields;
+    let text = fields.get(field)?.as_str().filter(|text| !text.trim().is_empty())?;
+    Some((text.to_owned(), Vector::of(&fields, text)))
+}
+
+/// A text that lacks its vector.
+#[derive(Debug, PartialEq)]
+struct Job {
+    name: String,
+    text: String,
+    is_observation: bool,
+}
+
+async fn jobs_of(node: &Node, names: Vec<String>) -> Vec<Job> {
+    with_state(node, move |node, state| {
+        let fields = text_fields(node);
+        let job = |name: String| {
+            let observation = state.statement(&name).filter(|it| it.entity.is_some());
+            let (text, vector) = match observation {
+                Some(statement) => (statement.sentence(), of_observation(node, statement)),
+                None => text_and_vector(node, &name, fields.get(collection_of(&name))?)?,
+            };
+            is_lacking(node, vector.as_ref()).then_some(Job { name, text, is_observation: observation.is_some() })
+        };
+        names.into_iter().filter_map(job).collect()
+    })
+    .await
+}
+
+async fn embed_when_due(node: &Node, embedder: &Embedder) {
+    let (schedule, mut pause) = (&node.inner.apps.known.vectors, RETRY);
+    loop {
+        let names = schedule.next(BATCH_LEN).await;
+        until_ready(node).await;
+        let jobs = jobs_of(node, names).await;
+        if jobs.is_empty() || embed(node, embedder, &jobs).await {
+            pause = RETRY;
+            continue;
+        }
+        // One text that the endpoint refuses must not hold up the others. A trivial text tells whether it is down.
+        let mut works = embedder.embed(&["test"]).await.is_ok();
+        for job in &jobs {
+            if works && embed(node, embedder, std::slice::from_ref(job)).await {
+                continue;
+            }
+            works = works && embedder.embed(&["test"]).await.is_ok();
+            if works {
+                tracing::warn!(name = job.name, "the embeddings endpoint refuses this text, so it has no vector");
+            }
+            schedule.add(&job.name, if works { REFUSED_RETRY } else { Duration::ZERO });
+        }
+        if !works {
+            tokio::time::sleep(pause).await;
+            pause = PAUSE_MAX.min(2 * pause);
+        }
+    }
+}
+
+/// Returns false if the endpoint failed.
+async fn embed(node: &Node, embedder: &Embedder, jobs: &[Job]) -> bool {
+    let texts: Vec<&str> = jobs.iter().map(|job| job.text.as_str()).collect();
+    let Ok(embeddings) = embedder.embed(&texts).await else { return false };
+    // During the request, somebody may have changed a text, or stored a vector.
+    let names = jobs.iter().map(|job| job.name.clone()).collect();
+    let remaining = jobs_of(node, names).await;
+    for (job, embedding) in jobs.iter().zip(embeddings) {
+        let vector = Vector { embedding, model: Some(embedder.model().to_owned()) };
+        if remaining.contains(job)
+            && let Some(write) = write_vector(job, &vector)
+            && let Err(error) = node.write(vec![write], Durability::Memory).await
+        {
+            tracing::warn!(%error, name = job.name, "cannot store a vector; the node will try again");
+            node.inner.apps.known.vectors.add(&job.name, REFUSED_RETRY);
+        }
+    }
+    true
+}
+
+fn write_vector(Job { name, text, is_observation }: &Job, vector: &Vector) -> Option<DocumentWrite> {
+    let fields = vector.fields(text).into_iter().chain(is_observation.then(|| (OWNER.to_owned(), json!(name))));
+    let edits = fields.map(|(field, value)| Edit::Set { field, value }).collect();
+    let (document, missing) =
+        if *is_observation { (document_of(name), Missing::Create) } else { (name.clone(), Missing::Refuse) };
+    Some(DocumentWrite { missing, ..DocumentWrite::edit(Address::parse(&document).ok()?, edits) })
+}
+
+fn short_hash(value: &Json) -> String {
+    hash(value)[..12].to_owned()
+}
