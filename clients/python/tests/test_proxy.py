@@ -11,6 +11,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+from conftest import until
 
 import folkmoot
 
@@ -22,16 +23,18 @@ def proxy(nodes: list[str], tmp_path_factory: pytest.TempPathFactory) -> Iterato
     folder, page = tmp_path_factory.mktemp("nginx"), (Path(__file__).parents[3] / "docs/cluster/tls.md").read_text()
     [advised] = re.findall(r"^```nginx\n(.*?)^```", page.replace("http://127.0.0.1:7117", nodes[0]), re.M | re.S)
     paths = "".join(f"{kind}_temp_path {kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        address = f"127.0.0.1:{listener.getsockname()[1]}"
+    # This socket reserves the port, but does not listen.
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{holder.getsockname()[1]}"
         (folder / "conf").write_text(
             f"daemon off; master_process off; pid pid; events {{}} http {{ access_log off; {paths} gzip on; "
             f"gzip_types *; server {{ listen {address}; location /plain/ {{ proxy_pass {nodes[0]}/; }} {advised} }} }}"
         )
-        # With this variable, nginx takes over the listener.
-        variables, command = os.environ | {"NGINX": f"{listener.fileno()};"}, ["nginx", "-e", "log", "-c", "conf"]
-        with subprocess.Popen([*command, "-p", folder], env=variables, pass_fds=[listener.fileno()]) as nginx:
-            listener.close()
+        with subprocess.Popen(["nginx", "-e", "stderr", "-c", "conf", "-p", folder]) as nginx:
+            until(lambda: (folder / "pid").exists() or nginx.poll() is not None)
+            assert nginx.poll() is None
             yield f"http://{address}"
             nginx.kill()
 
@@ -68,7 +71,7 @@ def test_the_node_compresses_large_answers_on_request(http: httpx.Client, nodes:
 
 def test_an_import_and_gathered_writes_stay_below_the_limit_of_a_body(proxy: str) -> None:
     async def main() -> None:
-        async with folkmoot.connect(f"{proxy}/plain") as client:
+        async with folkmoot.connect(f"{proxy}/plain") as client, asyncio.timeout(60):
             await asyncio.gather(*(client.put(f"bulk/{n}", LARGE) for n in range(30)))
 
     asyncio.run(main())
