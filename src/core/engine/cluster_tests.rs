@@ -192,7 +192,7 @@ fn a_document_that_was_overwritten_many_times_is_sent_once() {
     let before = world.sent_bytes;
     world.settle();
     assert!(world.agree());
-    let heartbeats = 2 * 25 * 64;
+    let heartbeats = 2 * 25 * 65;
     assert!(world.sent_bytes - before < 2_500 + heartbeats, "{} bytes", world.sent_bytes - before);
 }
 
@@ -274,8 +274,8 @@ fn nodes_with_equal_states_send_only_heartbeats() {
     assert_eq!(world.replica(0).tally().pulls + world.replica(1).tally().pulls, pulls, "nothing differs");
     // Each node sends one hello message. The message includes the id of the acceptor's store and the other node's last
     // report. These two fields take 57 bytes together.
-    // A heartbeat has two timestamps of 3 bytes each.
-    let bound = 600 + 2 * 57 + 2 * 25 * (48 + 6);
+    // A heartbeat has two timestamps of 3 bytes each, and a byte for the standing. The empty base takes 21 bytes.
+    let bound = 600 + 2 * (57 + 21) + 2 * 25 * (48 + 6 + 1);
     assert!(world.sent_bytes - before < bound, "{}", world.sent_bytes - before);
 }
 

@@ -6,7 +6,7 @@
 //!
 //! A node has one request at a time, and gets the reply in parts.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -42,9 +42,8 @@ const QUERIES_MAX: usize = 64;
 /// When the pause between rounds has reached its maximum, a round asks only this many peers, in turn. A gap can stay
 /// open for days: for example, a new node never gets the ops that have already expired on its peers.
 const RETRY_PEERS_MAX: usize = 4;
-/// After each series of this many rounds for the same ops, the pause doubles again, up to [`DOUBLINGS_MAX`] times.
-const SERIES_ROUNDS: u32 = 16;
-/// With a patience of 10 s, the longest pause is 43 minutes.
+/// While the same peers lack the beginning of an old cluster, the pause doubles this many more times. With a patience
+/// of 10 s, the longest pause is 43 minutes.
 const DOUBLINGS_MAX: u32 = 8;
 /// The ops before the oldest base help only if none of them has expired. So a round asks only for those of the first
 /// few replicas. If a peer has them, the node asks it for larger portions, of about 250 KB.
@@ -146,8 +145,10 @@ pub struct Exchange {
     round: Vec<NodeId>,
     /// The ops that were missing at the start of the last round.
     asked_for: Ranges,
-    /// The number of rounds since further ops went missing.
-    rounds: u32,
+    /// See [`DOUBLINGS_MAX`].
+    doublings: u32,
+    /// The peers at the start of the last round. A peer that has lost its link or has not answered is removed.
+    known_peers: Vec<NodeId>,
     pause_ms: u64,
     next_round_ms: u64,
     queries: VecDeque<(Selection, HybridTime)>,
@@ -195,7 +196,10 @@ impl Exchange {
                 let (deadline_ms, repeats) = (now.mono_ms + self.patience_ms, download.repeats + 1);
                 self.download = Some(Download { deadline_ms, repeats, ..download });
             }
-            Some(_) => self.ask_next_peer(now),
+            Some(download) => {
+                self.known_peers.retain(|peer| *peer != download.peer);
+                self.ask_next_peer(now);
+            }
             None => {}
         }
         if self.download.is_none() && (!self.queries.is_empty() || self.is_round_due(archive, now)) {
@@ -215,13 +219,22 @@ impl Exchange {
         let view = archive.outline(now.live.clone());
         let missing = view.to_ask(PROBED_REPLICAS);
         if !self.asked_for.covers(&missing) {
-            (self.pause_ms, self.next_round_ms, self.rounds) = (self.patience_ms / 32, 0, 0);
+            (self.pause_ms, self.next_round_ms, self.doublings) = (self.patience_ms / 32, 0, 0);
+        }
+        let linked = BTreeSet::from_iter(&now.peers);
+        self.known_peers.retain(|peer| linked.contains(peer));
+        if self.known_peers.len() < now.peers.len() {
+            (self.next_round_ms, self.doublings) = (self.next_round_ms.min(now.mono_ms + self.pause_ms), 0);
         }
         let is_due = !missing.is_empty() && now.mono_ms >= self.next_round_ms;
         if is_due {
             self.pause_ms = self.patience_ms.min(2 * self.pause_ms);
-            self.rounds = self.rounds.saturating_add(1);
-            let pause_ms = self.pause_ms << (self.rounds / SERIES_ROUNDS).min(DOUBLINGS_MAX);
+            let lacks_only_beginning = !view.bases.is_empty() && view.gaps_of_bases().is_empty();
+            if lacks_only_beginning && missing.spans().len() >= PROBED_REPLICAS && self.pause_ms == self.patience_ms {
+                self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
+            }
+            self.known_peers.clone_from(&now.peers);
+            let pause_ms = self.pause_ms << self.doublings;
             (self.asked_for, self.next_round_ms) = (missing, now.mono_ms + pause_ms);
         }
         is_due
