@@ -90,7 +90,9 @@ class AsyncQueue:
         request = Request.of("POST", self._path, {"payload": payload, **options})
         return self._writes.add(request, lambda body: str(body["id"]))
 
-    async def claim(self, *, worker: str | None = None, lease: float = 30, wait: float = CLAIM_WAIT_MAX) -> AsyncTask | None:
+    async def claim(
+        self, *, worker: str | None = None, lease: float = 30, wait: float = CLAIM_WAIT_MAX
+    ) -> AsyncTask | None:
         """Waits for a node with a quorum, and then up to `wait` seconds for a task. You must renew its lease.
 
         A drained worker gets no task. The default name is `HOST-PID`. A drain of the host also drains its workers.

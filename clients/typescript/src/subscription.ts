@@ -6,6 +6,8 @@ import { parse, stringify } from "./json.js";
 import { CONNECT_TIMEOUT_MS, type Nodes, request } from "./nodes.js";
 import { type Session, scope } from "./retry.js";
 
+const FEWER_BYTES = { deltas: true, gzip: true };
+
 /** `synced` says that you now have all documents. It comes again if a node could not resume the subscription. */
 export type Change<F = Fields> =
   | { event: "enter" | "update"; id: string; document: Document<F> }
@@ -44,7 +46,7 @@ export async function* events(nodes: Nodes, session: Session, options: Frame, si
   try {
     while (!life.signal.aborted) {
       let isSubscribed = false;
-      const subscribe = { deltas: true, gzip: true, ...options, type: "subscribe", sub: "s", since, clock: session.clock };
+      const subscribe = { ...FEWER_BYTES, ...options, type: "subscribe", sub: "s", since, clock: session.clock };
       try {
         for await (const frame of frames(nodes, node, subscribe, life.signal)) {
           // The socket can still hold frames that arrived before the abort.
