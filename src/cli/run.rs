@@ -60,7 +60,7 @@ pub struct RunArgs {
     /// A node that is already restored ignores this flag
     #[arg(long, value_name = "FILE|DIR|URL")]
     pub restore: Option<String>,
-    /// Restore the last state that was saved up to this time: 2026-03-01T14:03:00Z, 14:03 or -10m [default: the newest]
+    /// Restore the last state that was saved up to this time: 14:03, -10m or an ISO time [default: the newest]
     #[arg(long, value_name = "TIME", requires = "restore", allow_hyphen_values = true, value_parser = crate::time::wall_ms)]
     pub at: Option<u64>,
     #[command(flatten)]

@@ -136,7 +136,10 @@ async fn merged_changes_restore_each_time_and_a_torn_or_missing_file_is_named() 
     for n in 0..10 {
         states.push(put_and_ship(&node, &dir, &format!("notes/{n}")).await);
     }
-    eventually("the merge", async || changes(&dir), |files| files.len() < 6).await;
+    // Soon after its start, a node publishes the anchor of its audit.
+    node.http.shows(&format!("/v1/docs/members/{}", node.id()), |it| it["fields"]["audit"].is_string()).await;
+    put_and_ship(&node, &dir, "other/a").await;
+    eventually("the merge", async || changes(&dir), |files| files.len() <= 8).await;
     let idle = changes(&dir).pop();
     // The host reports every 2 s.
     stays(Duration::from_millis(2_500), async || assert_eq!(changes(&dir).pop(), idle)).await;

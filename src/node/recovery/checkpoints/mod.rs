@@ -4,7 +4,8 @@
 //! writer       the schedule; writes a checkpoint and verifies it. Start reading here
 //! capture      takes the snapshot
 //! encode       compresses the snapshot on several threads
-//! shipper      ships the changes between checkpoints, and chooses the member that does so
+//! shipper      ships the changes between checkpoints
+//! standby      chooses the member that ships
 //! merging      chooses the small files of changes to merge
 //! handle       the operations for programs and the API; status and metrics
 //! retention    chooses the checkpoints to delete
@@ -35,6 +36,7 @@ mod retention;
 mod s3;
 mod shipper;
 mod source;
+mod standby;
 mod threads;
 mod writer;
 

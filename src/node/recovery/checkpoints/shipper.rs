@@ -1,10 +1,6 @@
 //! Ships the changes between two checkpoints, as small incremental checkpoints.
-//!
-//! The members need no vote to choose their shipper, because two shippers do no harm: each builds on its own
-//! checkpoints. A member ships unless it sees in the destination that another member keeps up. If two ship, the one
-//! with the higher node id stops. This also works without a quorum, and if one path names different disks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -22,6 +18,7 @@ use super::destination::Listing;
 use super::encode::{encode, encrypt};
 use super::error::{CheckpointsError, Result};
 use super::merging::{Run, SMALL_BYTES};
+use super::standby::{Findings, Standby};
 use super::writer::{Writer, check_state, checkpoint_series};
 use crate::Node;
 use crate::runtime::shared::block_in_place;
@@ -44,6 +41,8 @@ pub(super) struct Shipping {
     state: Mutex<State>,
     checkpoint_due: Notify,
     check_due: Notify,
+    /// The series that have had files in the destination.
+    pub series: Mutex<BTreeSet<String>>,
     /// Locked until the last changes are shipped.
     pub running: tokio::sync::Mutex<()>,
 }
@@ -57,8 +56,7 @@ struct State {
     last: Option<Mark>,
     /// The checkpoint on which this node's newest shipped file builds. It must not be deleted.
     needed: Option<String>,
-    /// The member that ships instead of this one.
-    follows: Option<NodeId>,
+    standby: Standby,
     /// True if this node's own files lack changes.
     has_news: bool,
     /// Since when this node should have shipped them.
@@ -88,7 +86,7 @@ impl State {
         if self.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.id != self.run.base) {
             self.restart_run();
         }
-        if !self.has_news || self.follows.is_some() {
+        if !self.has_news || self.standby.follows.is_some() {
             (self.waiting_since, self.ship_failure) = (None, None);
             self.needed.take_if(|_| self.last.is_none());
             return None;
@@ -126,7 +124,7 @@ impl Shipping {
 
     pub fn shipper(&self, own: NodeId) -> Option<NodeId> {
         let state = self.state.lock();
-        state.follows.or(state.checkpoint.as_ref().map(|_| own))
+        state.standby.follows.or(state.checkpoint.as_ref().map(|_| own))
     }
 
     /// The time for which changes have waited, and the size of all files so far.
@@ -195,24 +193,22 @@ impl Shipper<'_> {
     }
 
     fn observe(&self, observed: &mut Observed) -> Result<()> {
-        let (ops, had_quorum, follows) = (observed.seen.ops, observed.quorum, self.state.lock().follows);
-        let (has_news, is_lost) = self.node.inner.with_replica(|replica, now| {
+        let (ops, had_quorum, mut alive) = (observed.seen.ops, observed.quorum, Vec::new());
+        let has_news = self.node.inner.with_replica(|replica, now| {
             let earlier = std::mem::take(&mut observed.last_seen_ms);
             observed.missing.clear();
             for (id, member) in replica.members().current() {
                 let is_alive = replica.liveness(id) == Liveness::Alive;
+                alive.extend(is_alive.then_some(*id));
                 let seen_ms = if is_alive { Some(now.wall_ms) } else { earlier.get(&member.name).copied() };
                 observed.last_seen_ms.extend(seen_ms.map(|ms| (member.name.clone(), ms)));
                 observed.missing.extend((!is_alive).then(|| member.name.clone()));
             }
             observed.quorum = replica.has_quorum();
-            let is_lost = follows.is_some_and(|other| replica.liveness(&other) != Liveness::Alive);
-            (replica.has_news(&mut observed.seen), is_lost)
+            replica.has_news(&mut observed.seen)
         })?;
         let mut state = self.state.lock();
-        if is_lost {
-            follow(&mut state, None);
-        }
+        state.standby.on_members(&alive);
         // A restore hesitates if the newest file has no quorum.
         state.has_news |= has_news || observed.quorum && !had_quorum;
         if has_news {
@@ -276,7 +272,7 @@ impl Shipper<'_> {
                 Ok(()) => self.merge().await,
                 failed => failed,
             };
-            if checked.is_err() {
+            if checked.is_err() || self.state.lock().standby.misses > 0 {
                 self.writer.shipping.check_due.notify_one();
             }
             note_failure(&mut self.state.lock().check_failure, checked);
@@ -289,10 +285,10 @@ impl Shipper<'_> {
         let since_ms = parse_id(&run.base).map_or(self.node.wall_ms(), |(ms, _)| ms);
         let listing = self.writer.destination.list(&new_id(since_ms.saturating_sub(LISTED_MS), "")).await?;
         self.writer.note_ids(&checkpoint_series(self.node)?, &listing);
-        let other = self.other_shipper(&listing, ops).await?;
+        let found = self.look_at_others(&listing, ops).await?;
         let mut state = self.state.lock();
-        let has_no_run = state.follows.is_some() || state.checkpoint.is_none();
-        follow(&mut state, other.filter(|other| has_no_run || *other < self.node.id()));
+        let can_ship = state.checkpoint.is_some();
+        state.standby.on_check(found, can_ship);
         if state.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.id != run.base) {
             return Ok(());
         }
@@ -306,32 +302,36 @@ impl Shipper<'_> {
         Ok(())
     }
 
-    /// The first other member that is alive, and whose newest file has more than `ops`.
-    async fn other_shipper(&self, listing: &Listing, ops: u64) -> Result<Option<NodeId>> {
-        for (member, id) in self.newest_of_others(&ids_in(listing, CHANGES)) {
-            let keeps_up = match self.writer.destination.header(&format!("{id}{CHANGES}")).await {
-                // The member has merged the file, so it has written newer ones.
-                Err(CheckpointsError::NotFound(_)) => true,
-                read => read?.1.is_some_and(|header| header.ops > ops || header.id != id),
-            };
-            if keeps_up {
-                return Ok(Some(member));
+    async fn look_at_others(&self, listing: &Listing, ops: u64) -> Result<Findings> {
+        let (ids, mut found) = (ids_in(listing, CHANGES), Findings::default());
+        for (member, series) in self.others() {
+            found.earlier.extend((member < self.node.id()).then_some(member));
+            let Some(id) = ids.iter().find(|id| series_of(id) == series) else { continue };
+            found.newest = found.newest.max(Some(id.clone()));
+            if found.keeps_up.is_none() && self.has_more_ops(id, ops).await? {
+                found.keeps_up = Some(member);
             }
         }
-        Ok(None)
+        Ok(found)
     }
 
-    fn newest_of_others(&self, ids: &[String]) -> Vec<(NodeId, String)> {
+    /// If the file has just been merged, its writer has shipped newer ones.
+    async fn has_more_ops(&self, id: &str, ops: u64) -> Result<bool> {
+        match self.writer.destination.header(&format!("{id}{CHANGES}")).await {
+            Err(CheckpointsError::NotFound(_)) => Ok(true),
+            read => Ok(read?.1.is_some_and(|header| header.ops > ops || header.id != id)),
+        }
+    }
+
+    /// The other members that are alive and use the destination, with their series.
+    fn others(&self) -> Vec<(NodeId, String)> {
         let replica = self.node.inner.replica.read();
         let others = replica.members().present().filter(|id| *id != self.node.id());
         let alive = Vec::from_iter(others.filter(|id| replica.liveness(id) == Liveness::Alive));
         let cluster = replica.cluster();
         drop(replica);
-        let newest = |member| {
-            let series = new_series(cluster?, member);
-            Some((member, ids.iter().find(|id| series_of(id) == series)?.clone()))
-        };
-        alive.into_iter().filter_map(newest).collect()
+        let known = self.writer.shipping.series.lock();
+        alive.into_iter().filter_map(|id| Some((id, known.get(&new_series(cluster?, id))?.clone()))).collect()
     }
 
     async fn merge(&self) -> Result<()> {
@@ -342,14 +342,6 @@ impl Shipper<'_> {
             self.state.lock().run.on_merged(&merge, bytes);
             self.in_time(0, self.writer.destination.delete_changes(&merge.deleted)).await?;
         }
-    }
-}
-
-fn follow(state: &mut State, other: Option<NodeId>) {
-    match (std::mem::replace(&mut state.follows, other), other) {
-        (Some(_), None) => tracing::info!("this node takes over the shipping of changes"),
-        (None, Some(other)) => tracing::info!(member = %other.short(), "another member ships the changes"),
-        _ => {}
     }
 }
 

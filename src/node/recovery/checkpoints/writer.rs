@@ -249,9 +249,10 @@ impl Writer {
         Ok(snapshot)
     }
 
-    /// Makes new ids sort after those of these files.
+    /// Makes new ids sort after those of these files, and notes their writers.
     pub(super) fn note_ids(&self, own: &str, files: &Listing) {
         let ids = files.keys().filter_map(|name| parse_id(name.strip_suffix(VERIFIED).or(name.strip_suffix(CHANGES))?));
+        self.shipping.series.lock().extend(ids.clone().map(|(_, series)| series.to_owned()));
         let earlier = ids.filter(|(ms, of)| *of == own || *ms < FOREIGN_MS_MAX);
         let mut next_ms = self.next_ms.lock();
         *next_ms = earlier.map(|(ms, _)| ms.saturating_add(1)).fold(*next_ms, Ord::max);

@@ -1,0 +1,96 @@
+//! Decides whether this node ships, or leaves that to another member.
+//!
+//! The members need no vote for this, because two shippers do no harm: each builds on its own checkpoints. A member
+//! ships unless it sees in the destination that another one keeps up. This also works without a quorum, and if one path
+//! names different disks. Members take over in the order of their ids. Otherwise all of them would flood a slow
+//! destination.
+
+use folkmoot_core::clock::NodeId;
+
+/// So many members take over as soon as the shipper is lost. The second one helps if the first is lost too.
+const SUCCESSORS: usize = 2;
+/// Each member gives the one before it this many checks.
+const CHECKS_PER_RANK: usize = 2;
+
+#[derive(Debug, Default)]
+pub(super) struct Standby {
+    /// The member that ships instead of this one.
+    pub follows: Option<NodeId>,
+    /// The number of checks since anybody has shipped a file, if changes are missing.
+    pub misses: usize,
+    last: Findings,
+}
+
+/// What a check has found out about the other members that are alive.
+#[derive(Debug, Default)]
+pub(super) struct Findings {
+    /// The first member that has shipped the expected change.
+    pub keeps_up: Option<NodeId>,
+    /// The id of their newest file.
+    pub newest: Option<String>,
+    /// Those that use the destination, and have a lower id than this node.
+    pub earlier: Vec<NodeId>,
+}
+
+impl Standby {
+    pub fn on_check(&mut self, found: Findings, can_ship: bool) {
+        let has_progress = found.newest > self.last.newest;
+        self.last = found;
+        if let Some(other) = self.last.keeps_up {
+            let yields = self.follows.is_some() || !can_ship || self.last.earlier.contains(&other);
+            self.follow(yields.then_some(other));
+        } else if self.follows.is_some() {
+            self.misses = if has_progress { 1 } else { self.misses + 1 };
+            let rank = self.last.earlier.iter().filter(|other| self.follows != Some(**other)).count();
+            if self.misses > CHECKS_PER_RANK * rank {
+                self.follow(None);
+            }
+        }
+    }
+
+    /// `alive` is sorted.
+    pub fn on_members(&mut self, alive: &[NodeId]) {
+        let is_alive = |id: &&NodeId| alive.binary_search(id).is_ok();
+        if !self.follows.iter().all(|id| is_alive(&id))
+            && self.last.earlier.iter().filter(is_alive).count() < SUCCESSORS
+        {
+            self.follow(None);
+        }
+    }
+
+    fn follow(&mut self, other: Option<NodeId>) {
+        self.misses = 0;
+        match (std::mem::replace(&mut self.follows, other), other) {
+            (Some(_), None) => tracing::info!("this node takes over the shipping of changes"),
+            (None, Some(other)) => tracing::info!(member = %other.short(), "another member ships the changes"),
+            _ => {}
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The members 1 to 39 follow member 0. Returns how many of them ship after `event`.
+    fn shippers(event: impl Fn(&mut Standby, &dyn Fn(u8) -> Findings)) -> usize {
+        let ships = |own: &u8| {
+            let earlier = Vec::from_iter((0..*own).map(|n| NodeId([n; 32])));
+            let late = |file: u8| Findings { keeps_up: None, newest: Some(file.to_string()), earlier: earlier.clone() };
+            let mut standby = Standby::default();
+            standby.on_check(Findings { keeps_up: Some(earlier[0]), ..late(0) }, true);
+            event(&mut standby, &late);
+            standby.follows.is_none()
+        };
+        (1..40).filter(ships).count()
+    }
+
+    #[test]
+    fn few_of_forty_members_take_over_from_a_lost_slow_or_silent_shipper() {
+        let alive_from = |first| Vec::from_iter((first..40).map(|n| NodeId([n; 32])));
+        assert_eq!(shippers(|standby, _| standby.on_members(&alive_from(0))), 0);
+        assert_eq!(shippers(|standby, _| standby.on_members(&alive_from(1))), 2);
+        assert_eq!(shippers(|standby, late| (1..=9).for_each(|file| standby.on_check(late(file), true))), 1);
+        assert_eq!(shippers(|standby, late| (1..=5).for_each(|_| standby.on_check(late(0), true))), 3);
+    }
+}
