@@ -3,7 +3,7 @@
 
 use std::io;
 use std::sync::{Arc, mpsc};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use folkmoot_core::engine::disk::log::Append;
 use folkmoot_core::engine::disk::persist::{DiskWrite, Flush};
@@ -19,6 +19,9 @@ use super::supervisor::Ends;
 use super::watchdog::{self, Operation};
 use crate::recovery::archive::{HistoryThread, Request};
 use crate::store::{DataDir, FlushStep, Log, LogDir, Store, StoreError};
+
+/// While the store thread has no work, it returns free memory at this interval.
+const RELEASE_EVERY: Duration = Duration::from_secs(2);
 
 /// A queue has at most one job, because the replica waits for its result.
 struct Job<T> {
@@ -132,7 +135,7 @@ impl DiskThreads {
         })?;
         let node = inner.clone();
         supervisor.spawn_thread("store", Ends::WithNode, move || {
-            for job in self.flushes {
+            while let Some(job) = next_flush(&self.flushes) {
                 let ticket = job.ticket;
                 job.run(&node, |flush| {
                     node.save_history(flush);
@@ -149,17 +152,32 @@ impl DiskThreads {
     }
 }
 
+fn next_flush(flushes: &mpsc::Receiver<Job<Flush>>) -> Option<Job<Flush>> {
+    loop {
+        match flushes.recv_timeout(RELEASE_EVERY) {
+            Err(mpsc::RecvTimeoutError::Timeout) => super::memory::release(),
+            job => return job.ok(),
+        }
+    }
+}
+
 fn run_flush(node: &Inner, store: &mut Store, log: &LogDir, ticket: Ticket, flush: &Flush) -> Result<(), StoreError> {
     let rows = flush.borrowed_rows();
     let bytes = rows.iter().map(|row| row.bytes()).sum();
+    let (started, mut since) = (Instant::now(), Instant::now());
     let mut on_step = |step| {
+        node.pressure.note_flush_running(started.elapsed());
         if step == FlushStep::Synced && flush.is_commit {
             node.input(Input::RedoSynced { ticket });
             node.wake_writers();
             node.moved();
+        } else if step == FlushStep::Applied && !flush.is_commit && node.pressure.is_low() {
+            node.pressure.pace(since.elapsed());
         }
+        since = Instant::now();
     };
     node.watchdog.watch(Operation::Flush, bytes, || store.flush(rows, &mut on_step))?;
+    node.pressure.note_flush_ended(started.elapsed());
     if let Err(error) = node.watchdog.watch(Operation::Flush, bytes, || log.delete_below(flush.keep_from)) {
         tracing::warn!(%error, "cannot delete old files of the write-ahead log; the next flush tries again");
     }

@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 
 use crate::WriteError;
 
-/// Writers get the remaining room at a rate that would fill it in about this time.
-const FILL_TIME: Duration = Duration::from_secs(1);
+/// Writers get the remaining room at a rate that would fill it in the time of one flush, but at least in this time.
+const FILL_TIME_MIN: Duration = Duration::from_millis(250);
 /// A waiting writer looks at the backlog again after this time.
 const RECHECK: Duration = Duration::from_millis(5);
 /// Timers are not more exact than this. Shorter delays add up until they reach it.
@@ -34,6 +34,8 @@ pub(crate) struct Pressure {
     /// Writers queue for this lock, which is fair. It holds the time until which earlier writes have used the rate.
     used_until: tokio::sync::Mutex<Instant>,
     last_write: Mutex<Option<Instant>>,
+    /// The time of the last flush, or of the running one if that is longer.
+    flush_ms: AtomicU64,
     delayed_us: AtomicU64,
 }
 
@@ -45,12 +47,26 @@ impl Pressure {
             backlog_bytes: AtomicUsize::new(0),
             used_until: Instant::now().into(),
             last_write: Mutex::default(),
+            flush_ms: AtomicU64::new(0),
             delayed_us: AtomicU64::new(0),
         }
     }
 
     pub fn note_backlog(&self, bytes: usize) {
         self.backlog_bytes.store(bytes, Relaxed);
+    }
+
+    pub fn note_flush_running(&self, so_far: Duration) {
+        self.flush_ms.fetch_max(so_far.as_millis() as u64, Relaxed);
+    }
+
+    pub fn note_flush_ended(&self, took: Duration) {
+        self.flush_ms.store(took.as_millis() as u64, Relaxed);
+    }
+
+    /// True if the store can pause without delaying a writer.
+    pub fn is_low(&self) -> bool {
+        self.backlog_bytes.load(Relaxed) < self.slow_bytes / 2
     }
 
     /// Waits until the log has room for a write of this size.
@@ -82,9 +98,10 @@ impl Pressure {
     fn delay(&self, bytes: usize) -> Duration {
         let backlog = self.backlog_bytes.load(Relaxed).clamp(self.slow_bytes, self.stop_bytes);
         let fill = (backlog - self.slow_bytes) as f64 / (self.stop_bytes - self.slow_bytes) as f64;
+        let fill_time = Duration::from_millis(self.flush_ms.load(Relaxed)).max(FILL_TIME_MIN);
         match self.stop_bytes - backlog {
             0 => 2 * WAIT_MAX,
-            room => FILL_TIME.mul_f64(fill * bytes as f64 / room as f64),
+            room => fill_time.mul_f64(fill * bytes as f64 / room as f64),
         }
     }
 
@@ -120,6 +137,9 @@ mod tests {
         });
         assert!(delays.is_sorted_by(|a, b| a < b), "{delays:?}");
         assert!(delays[0].is_zero() && delays[4] < DELAY_MIN && delays[5] > WAIT_MAX, "{delays:?}");
+        pressure.note_backlog(8 << 20);
+        pressure.note_flush_running(10 * FILL_TIME_MIN);
+        assert!(pressure.delay(1_000) > 9 * delays[2], "a slow store gets fewer writes");
     }
 
     #[tokio::test]

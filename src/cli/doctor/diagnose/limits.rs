@@ -6,10 +6,8 @@ use crate::doctor::gather::{Presence, Probe, Process};
 
 /// A node accepts 2,048 connections of clients and 512 of peers. It also needs files for its store.
 const OPEN_FILES_MIN: u64 = 4_096;
-/// The caches and buffers of a node can take this much, besides its state.
-const BASE_BYTES: u64 = 256 << 20;
-/// A full checkpoint and a catch-up need memory for a second copy of the state.
-const STATE_COPIES: u64 = 2;
+/// The program, its caches and its buffers take this much. The manual has the measurements, in `Plan the memory`.
+const BASE_BYTES: u64 = 128 << 20;
 
 /// True at 90 % of the limit or more.
 fn is_near(used: u64, limit: u64) -> bool {
@@ -47,7 +45,9 @@ pub fn memory(process: &Probe<Process>, presence: &Presence, state_bytes: Option
     };
     let uses = process.pid.map(|_| format!(", and the node uses {}", size(process.resident_bytes)));
     let text = format!("{holder} {}{}", size(limit), uses.unwrap_or_default());
-    let needed = state_bytes.unwrap_or(0).saturating_mul(STATE_COPIES).saturating_add(BASE_BYTES);
+    let expected = (state_bytes.unwrap_or(0) / 4).saturating_mul(5).saturating_add(BASE_BYTES);
+    // Indexes and the cache show only in the measured use. The default memory budget leaves a third free for peaks.
+    let needed = (expected.max(process.resident_bytes) / 2).saturating_mul(3);
     match state_bytes.map(size) {
         _ if process.pid.is_some() && is_near(process.resident_bytes, limit) => check.failure(text, fix),
         _ if needed > limit => check.warning(format!("{text}. Under load, it can need {}", size(needed)), fix),
@@ -91,7 +91,8 @@ mod tests {
         };
         let runs = Presence::Runs { pid: Some(7) };
         memory(&process(9_000, 700), &runs, Some(600 << 20)).assert(Level::Ok, &["the host has 4096 MiB"]);
-        memory(&process(1_000, 700), &runs, Some(600 << 20)).assert(Level::Warning, &["1456 MiB", "MemoryMax"]);
+        memory(&process(1_000, 700), &runs, Some(600 << 20)).assert(Level::Warning, &["1317 MiB", "MemoryMax"]);
+        memory(&process(1_000, 700), &runs, Some(100 << 20)).assert(Level::Warning, &["1050 MiB"]);
         memory(&process(1_000, 950), &runs, Some(0)).assert(Level::Failure, &["the cgroup allows 1000 MiB"]);
         memory(&process(1_000, 100), &runs, None).assert(Level::Unknown, &["not known"]);
     }

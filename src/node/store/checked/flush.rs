@@ -6,7 +6,7 @@ use std::path::Path;
 use folkmoot_core::engine::disk::persist::RowRef;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Store;
+use super::{RESERVE_BYTES, Store, check_free};
 use crate::store::encryption::rows;
 use crate::store::redo::{self, RedoReader, RedoWriter};
 use crate::store::{Changed, Durability, StoreError, durable};
@@ -15,6 +15,8 @@ use crate::store::{Changed, Durability, StoreError, durable};
 const BATCH_BYTES: usize = 1 << 20;
 /// A smaller row counts as this size. sled copies a page for each row, and frees the copies only after the batch.
 const ROW_BYTES_MIN: usize = 512;
+/// A large flush needs this many times its size on the disk: once for the redo file, and about twice for the backend.
+const DISK_COPIES: u64 = 3;
 
 /// The progress of a large flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,7 +73,8 @@ impl Store {
         rows: &[RowRef<'_>],
         on_step: &mut dyn FnMut(FlushStep),
     ) -> Result<(), StoreError> {
-        self.prepare(rows.iter().map(|row| row.bytes()).sum())?;
+        self.prepare(0)?;
+        check_free(dir, RESERVE_BYTES + DISK_COPIES * rows.iter().map(|row| row.bytes() as u64).sum::<u64>())?;
         let mut writer = RedoWriter::create(dir, self.number, self.hash()).map_err(unchanged)?;
         for batch in batches(rows) {
             writer.push(&self.flatten(batch.iter().copied())?).map_err(unchanged)?;
