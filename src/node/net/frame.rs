@@ -4,6 +4,8 @@
 //! frame   = length: u32 le | flags: u8 | body[length]
 //! body    = payload                                            flags 0
 //!         | raw length: u32 le | xxh3 of payload: u64 le | lz4  flags 1
+//!         | the next bytes of a frame with flags 0 or 1         flags 2: a piece
+//!         | nothing                                             flags 3: probe, 4: echo, 5: backlog
 //! payload = (length: u32 le | message[length])+
 //! ```
 //!
@@ -21,7 +23,27 @@ pub(super) const FRAME_BYTES: usize = 16 << 10;
 pub(super) const HEADER_BYTES: usize = 5;
 const PREFIX_BYTES: usize = 4;
 const COMPRESSED_HEADER_BYTES: usize = 12;
-const COMPRESSED: u8 = 1;
+const COMPRESSED: u8 = Kind::Compressed as u8;
+
+/// The meaning of a frame's flags.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    Plain,
+    Compressed,
+    /// A part of a frame. Other frames can pass between two pieces.
+    Piece,
+    /// Asks for an echo, see [`window`](super::window).
+    Probe,
+    Echo,
+    /// More data waits at the sender.
+    Backlog,
+}
+
+pub(super) fn write_frame(wire: &mut Vec<u8>, kind: Kind, body: &[u8]) {
+    wire.extend_from_slice(&(body.len() as u32).to_le_bytes());
+    wire.push(kind as u8);
+    wire.extend_from_slice(body);
+}
 
 /// The reason why a frame is invalid. The peer is disconnected, and nothing of the frame is delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -42,6 +64,10 @@ pub(super) enum Malformed {
     Compression,
     #[error("a compressed frame whose checksum does not match")]
     Checksum,
+    #[error("pieces that do not form one frame")]
+    Pieces,
+    #[error("more probes or echoes than a window can have")]
+    Probes,
 }
 
 /// Collects messages for one frame at a time.
@@ -87,9 +113,7 @@ impl Encoder {
             self.wire.extend_from_slice(block);
             true
         } else {
-            self.wire.extend_from_slice(&(self.payload.len() as u32).to_le_bytes());
-            self.wire.push(0);
-            self.wire.extend_from_slice(&self.payload);
+            write_frame(&mut self.wire, Kind::Plain, &self.payload);
             false
         };
         let payload_bytes = self.payload.len();
@@ -114,7 +138,7 @@ impl Encoder {
 pub(super) struct Header {
     /// The number of bytes after the header.
     pub body_bytes: usize,
-    compressed: bool,
+    pub kind: Kind,
 }
 
 impl Header {
@@ -122,18 +146,32 @@ impl Header {
         let [a, b, c, d, flags] = bytes;
         let body_bytes = u32::from_le_bytes([a, b, c, d]) as usize;
         let max = payload_bytes_max(message_bytes_max);
-        let compressed = match flags {
-            0 => false,
-            COMPRESSED => true,
+        let (kind, min, max) = match flags {
+            0 => (Kind::Plain, PREFIX_BYTES, max),
+            1 => (Kind::Compressed, COMPRESSED_HEADER_BYTES, max),
+            2 => (Kind::Piece, 1, HEADER_BYTES + max),
+            3 => (Kind::Probe, 0, 0),
+            4 => (Kind::Echo, 0, 0),
+            5 => (Kind::Backlog, 0, 0),
             _ => return Err(Malformed::Flags { flags }),
         };
         if body_bytes > max {
             return Err(Malformed::FrameTooLarge { bytes: body_bytes, max });
         }
-        if body_bytes < if compressed { COMPRESSED_HEADER_BYTES } else { PREFIX_BYTES } {
+        if body_bytes < min {
             return Err(Malformed::Empty);
         }
-        Ok(Self { body_bytes, compressed })
+        Ok(Self { body_bytes, kind })
+    }
+
+    /// The header of the frame in `pieces`, once that frame is complete.
+    pub fn of_pieces(pieces: &[u8], message_bytes_max: usize) -> Result<Option<Self>, Malformed> {
+        let Some((head, body)) = pieces.split_first_chunk() else { return Ok(None) };
+        let header = Self::parse(*head, message_bytes_max)?;
+        if body.len() > header.body_bytes || !matches!(header.kind, Kind::Plain | Kind::Compressed) {
+            return Err(Malformed::Pieces);
+        }
+        Ok((body.len() == header.body_bytes).then_some(header))
     }
 }
 
@@ -149,7 +187,7 @@ pub(super) fn open<'a>(
     scratch: &'a mut Vec<u8>,
     message_bytes_max: usize,
 ) -> Result<&'a [u8], Malformed> {
-    let payload = if header.compressed { decompress(body, scratch, message_bytes_max)? } else { body };
+    let payload = if header.kind == Kind::Compressed { decompress(body, scratch, message_bytes_max)? } else { body };
     let mut rest = payload;
     while !rest.is_empty() {
         (_, rest) = split(rest, message_bytes_max)?;
@@ -234,7 +272,8 @@ mod tests {
         damaged[HEADER_BYTES + 5] ^= 1;
         let cases = [
             (frame(u32::MAX, 0, &[]), Malformed::FrameTooLarge { bytes: u32::MAX as usize, max: MAX + 4 }),
-            (frame(4, 2, &[0; 4]), Malformed::Flags { flags: 2 }),
+            (frame(4, 6, &[0; 4]), Malformed::Flags { flags: 6 }),
+            (frame(4, 3, &[0; 4]), Malformed::FrameTooLarge { bytes: 4, max: 0 }),
             (frame(0, 0, &[]), Malformed::Empty),
             (frame(4, 0, &u32::MAX.to_le_bytes()), Malformed::MessageTooLarge { bytes: u32::MAX as usize, max: MAX }),
             (frame(4, 0, &9u32.to_le_bytes()), Malformed::Truncated { beyond: 9 }),
@@ -245,6 +284,16 @@ mod tests {
         for (wire, expected) in cases {
             assert_eq!(decode(&wire), Err(expected));
         }
+    }
+
+    #[test]
+    fn pieces_must_form_exactly_one_frame_of_messages() {
+        let mut wire = encode(&[vec![1, 2, 3]]);
+        assert!((0..wire.len()).all(|end| Header::of_pieces(&wire[..end], MAX) == Ok(None)));
+        assert_eq!(Header::of_pieces(&wire, MAX), Ok(Some(Header { body_bytes: 7, kind: Kind::Plain })));
+        assert_eq!(Header::of_pieces(&[&wire[..], &[0]].concat(), MAX), Err(Malformed::Pieces));
+        wire[4] = Kind::Piece as u8;
+        assert_eq!(Header::of_pieces(&wire, MAX), Err(Malformed::Pieces));
     }
 
     #[test]

@@ -7,27 +7,32 @@
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::limits::BACKLOG_MS;
 use futures::FutureExt;
 use futures::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, ReadHalf, WriteHalf};
 use libp2p::Stream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep_until, timeout};
 
 use super::event::{Event, LinkId};
-use super::frame::{self, Encoded, Encoder, HEADER_BYTES, Header};
+use super::frame::{self, HEADER_BYTES, Header, Kind, write_frame};
 use super::hello::{GREETING_MAX, Hello};
 use super::inbox::Inbox;
 use super::link_sender::{Closing, LinkSender, Queued};
+use super::outbox::Outbox;
 use super::shared::Shared;
+use super::window::Turn;
 
 /// The reader takes at most this many bytes from the stream at once.
 const READ_BYTES: usize = 64 << 10;
 /// After a connection is lost, the reader gets this much time to read the remaining bytes.
 const LOST_GRACE: Duration = Duration::from_millis(500);
+/// The maximum number of probes without an echo. The largest window has 256 pieces.
+const PROBES_MAX: usize = 4_096;
 const CLOSED: &str = "the peer closed the link";
 
 /// The shared context of all links. Each restart of the transport creates a new `Run`.
@@ -181,7 +186,8 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
     let counters = &run.shared.counters;
     let max = run.shared.config.limits.message_bytes_max;
     let mut reader = BufReader::with_capacity(READ_BYTES, reader);
-    let (mut body, mut scratch) = (Vec::new(), Vec::new());
+    let (mut whole, mut pieces, mut scratch) = (Vec::new(), Vec::new(), Vec::new());
+    let on_backlog = || _ = run.inbox.try_push(Event::Backlog { peer, link: sender.link });
     let lie = |error: frame::Malformed| {
         run.shared.counters.malformed.add(1);
         End { reason: format!("the peer sent {error}"), hostile: true }
@@ -197,10 +203,33 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
             Ok(header) => header,
             Err(error) => return lie(error),
         };
-        if let Err(error) = read_body(&mut reader, &mut body, header.body_bytes, &sender).await {
+        sender.has_heard.store(true, Ordering::Relaxed);
+        let buffer = match header.kind {
+            Kind::Plain | Kind::Compressed => &mut whole,
+            Kind::Piece => &mut pieces,
+            Kind::Backlog => {
+                on_backlog();
+                continue;
+            }
+            Kind::Probe | Kind::Echo => {
+                let count = if header.kind == Kind::Probe { &sender.signals.probes } else { &sender.signals.echoes };
+                if count.fetch_add(1, Ordering::Relaxed) >= PROBES_MAX {
+                    return lie(frame::Malformed::Probes);
+                }
+                sender.signals.arrived.notify_one();
+                continue;
+            }
+        };
+        if let Err(error) = read_body(&mut reader, buffer, header.body_bytes, &sender, on_backlog).await {
             return broke(&error);
         }
-        let payload = match frame::open(header, &body, &mut scratch, max) {
+        let (header, body) = match (header.kind == Kind::Piece).then(|| Header::of_pieces(buffer, max)) {
+            None => (header, &buffer[..]),
+            Some(Ok(Some(header))) => (header, &buffer[HEADER_BYTES..]),
+            Some(Ok(None)) => continue,
+            Some(Err(error)) => return lie(error),
+        };
+        let payload = match frame::open(header, body, &mut scratch, max) {
             Ok(payload) => payload,
             Err(error) => return lie(error),
         };
@@ -215,11 +244,16 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
                 return End::plain("the node no longer listens");
             }
         }
-        for buffer in [&mut body, &mut scratch] {
-            if buffer.capacity() > 4 * READ_BYTES {
-                *buffer = Vec::new();
-            }
-        }
+        reset(buffer);
+        reset(&mut scratch);
+    }
+}
+
+/// Empties a buffer, and frees it if a huge message has enlarged it.
+fn reset(buffer: &mut Vec<u8>) {
+    buffer.clear();
+    if buffer.capacity() > 4 * READ_BYTES {
+        *buffer = Vec::new();
     }
 }
 
@@ -239,14 +273,15 @@ async fn read_head(reader: &mut BufReader<ReadHalf<Stream>>, head: &mut [u8; HEA
     Ok(true)
 }
 
-/// Allocates memory only for the bytes that arrive, not for the length that the peer claims.
+/// Appends to `body`. Allocates memory only for the bytes that arrive, not for the length that the peer claims.
 async fn read_body(
     reader: &mut BufReader<ReadHalf<Stream>>,
     body: &mut Vec<u8>,
     bytes: usize,
     sender: &LinkSender,
+    on_backlog: impl Fn(),
 ) -> std::io::Result<()> {
-    body.clear();
+    let (bytes, mut since) = (body.len() + bytes, None);
     while body.len() < bytes {
         let arrived = reader.fill_buf().await?;
         let count = arrived.len().min(bytes - body.len());
@@ -256,52 +291,78 @@ async fn read_body(
         body.extend_from_slice(&arrived[..count]);
         reader.consume_unpin(count);
         sender.has_heard.store(true, Ordering::Relaxed);
+        // A large control message holds up the heartbeats.
+        if body.len() < bytes && since.get_or_insert_with(Instant::now).elapsed().as_millis() >= BACKLOG_MS.into() {
+            since = Some(Instant::now());
+            on_backlog();
+        }
     }
     Ok(())
 }
 
-/// Writes frames until the link closes. The writer builds each frame from the messages that are already queued, and
-/// never waits for more. New messages queue up while a frame is written. The writer flushes the stream as soon as the
-/// queue is empty.
-async fn write(mut writer: WriteHalf<Stream>, mut queue: Queue, sender: Arc<LinkSender>, run: Run) -> End {
+/// Writes frames until the link closes.
+async fn write(mut writer: WriteHalf<Stream>, queue: Queue, sender: Arc<LinkSender>, run: Run) -> End {
     let stall_max = run.shared.config.limits.write_stall_max;
-    let mut encoder = Encoder::default();
-    let mut held: Option<Queued> = None;
-    let mut run_closing = run.closing.clone();
-    loop {
-        let first = match held.take() {
-            Some(held) => Some(held),
-            None => next(&mut queue, &mut run_closing).await,
-        };
-        let Some((first, mut taken)) = first else {
+    match write_queue(&mut writer, queue, &sender, &run).await {
+        Ok(()) => {
             let _ = timeout(stall_max, writer.close()).await;
-            return End::plain("this node shuts down");
-        };
-        let mut messages = 1;
-        encoder.push(&first);
-        while let Ok((message, more)) = queue.try_recv() {
-            if !encoder.has_room(&message) {
-                held = Some((message, more));
-                break;
-            }
-            taken.merge(more);
-            messages += 1;
-            encoder.push(&message);
+            End::plain("this node shuts down")
         }
-        let encoded = encoder.finish();
-        let written = write_all(&mut writer, encoded.wire, stall_max).await;
-        drop(taken);
-        count(&run.shared, &sender, &encoded, messages);
-        let flushed = match written {
-            Ok(()) if held.is_none() && queue.is_empty() => within(stall_max, writer.flush()).await,
-            other => other,
-        };
-        if let Err(error) = flushed {
-            if error.kind() == std::io::ErrorKind::TimedOut {
-                run.shared.counters.write_stalls.add(1);
-                return End::plain(format!("the peer read nothing for {} s", stall_max.as_secs_f32()));
+        Err(error) if error.kind() == std::io::ErrorKind::TimedOut => {
+            run.shared.counters.write_stalls.add(1);
+            End::plain(format!("the peer read nothing for {} s", stall_max.as_secs_f32()))
+        }
+        Err(error) => broke(&error),
+    }
+}
+
+/// Builds each frame from the messages that are already queued, and never waits for more. New messages queue up while
+/// a frame is written. Returns when the transport shuts down and all messages are written.
+async fn write_queue(
+    writer: &mut WriteHalf<Stream>,
+    mut queue: Queue,
+    sender: &LinkSender,
+    run: &Run,
+) -> std::io::Result<()> {
+    let (stall_max, signals) = (run.shared.config.limits.write_stall_max, &sender.signals);
+    let (started, started_us) =
+        (Instant::now(), SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_micros() as u64);
+    let now_us = || started_us + started.elapsed().as_micros() as u64;
+    let instant = |at_us: u64| started + Duration::from_micros(at_us.saturating_sub(started_us));
+    let mut outbox = Outbox::new(run.shared.clone(), sender.traffic.clone());
+    let (mut run_closing, mut is_open, mut first) = (run.closing.clone(), true, None);
+    loop {
+        let now_us = now_us();
+        (0..signals.echoes.swap(0, Ordering::Relaxed)).for_each(|_| outbox.window.on_echo(now_us));
+        (0..signals.probes.swap(0, Ordering::Relaxed)).for_each(|_| write_frame(&mut outbox.wire, Kind::Echo, &[]));
+        // Echoes alone never fill the outbox, so `first` is always taken.
+        while !outbox.is_full()
+            && let Some(queued) = first.take().or_else(|| queue.try_recv().ok())
+        {
+            outbox.push(queued, now_us);
+        }
+        let turn = outbox.fill(now_us);
+        if !outbox.wire.is_empty() {
+            write_all(writer, &outbox.wire, stall_max).await?;
+            within(stall_max, writer.flush()).await?;
+            reset(&mut outbox.wire);
+        }
+        let wake = match turn {
+            Some(Turn::Send(_) | Turn::Probe) => continue,
+            Some(Turn::Pause { until_us }) => Some(instant(until_us)),
+            Some(Turn::Full { since_us }) if instant(now_us) >= instant(since_us) + stall_max => {
+                return Err(std::io::ErrorKind::TimedOut.into());
             }
-            return broke(&error);
+            Some(Turn::Full { since_us }) => Some(instant(since_us) + stall_max),
+            // An echo to a closed socket would reset the connection, and the peer could lose the last messages.
+            None if !is_open && !outbox.window.awaits_echo() => return Ok(()),
+            None => None,
+        };
+        tokio::select! {
+            biased;
+            queued = next(&mut queue, &mut run_closing), if is_open => (is_open, first) = (queued.is_some(), queued),
+            () = signals.arrived.notified() => {}
+            () = sleep_until(wake.unwrap_or(started)), if wake.is_some() => {}
         }
     }
 }
@@ -339,19 +400,4 @@ async fn write_all(writer: &mut WriteHalf<Stream>, mut bytes: &[u8], stall_max: 
 /// Fails with `TimedOut` if the action takes longer than `max`.
 async fn within<T>(max: Duration, action: impl Future<Output = std::io::Result<T>>) -> std::io::Result<T> {
     timeout(max, action).await.unwrap_or_else(|_| Err(std::io::ErrorKind::TimedOut.into()))
-}
-
-fn count(shared: &Shared, sender: &LinkSender, encoded: &Encoded<'_>, messages: usize) {
-    let counters = &shared.counters;
-    counters.frames_out.add(1);
-    counters.messages_out.add(messages);
-    counters.bytes_out.add(encoded.wire.len());
-    counters.payload_bytes_out.add(encoded.payload_bytes);
-    counters.compression_tried.add(usize::from(encoded.compression_tried));
-    if encoded.compression_paid {
-        counters.compression_paid.add(1);
-        counters.compression_raw_bytes.add(encoded.payload_bytes);
-        counters.compression_wire_bytes.add(encoded.wire.len());
-    }
-    sender.traffic.bytes_out.add(encoded.payload_bytes - 4 * messages);
 }

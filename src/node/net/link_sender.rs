@@ -1,10 +1,11 @@
 //! The sending end of a link. It has a queue with a limit in bytes, and a signal that closes the link.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use folkmoot_core::clock::NodeId;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use folkmoot_core::engine::message::Lane;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
 use super::event::LinkId;
 use super::handle::SendError;
@@ -51,30 +52,44 @@ pub(super) struct LinkSender {
     pub traffic: Arc<Traffic>,
     /// The reader sets this flag when bytes arrive. The check for dead connections clears it.
     pub has_heard: AtomicBool,
+    pub signals: Signals,
     queue: mpsc::UnboundedSender<Queued>,
     free_bytes: Arc<Semaphore>,
     queue_bytes_max: usize,
 }
 
-/// A message and a permit. The permit reserves space in the queue until the message is written.
-pub(super) type Queued = (Arc<[u8]>, OwnedSemaphorePermit);
+/// The probes and echoes that the reader has got, and the writer has not handled yet.
+#[derive(Debug, Default)]
+pub(super) struct Signals {
+    pub probes: AtomicUsize,
+    pub echoes: AtomicUsize,
+    pub arrived: Notify,
+}
+
+#[derive(Debug)]
+pub(super) struct Queued {
+    pub lane: Lane,
+    pub message: Arc<[u8]>,
+    /// Reserves space in the queue until the message is written.
+    pub permit: OwnedSemaphorePermit,
+}
 
 impl LinkSender {
     pub fn new(link: LinkId, traffic: Arc<Traffic>, queue_bytes_max: usize) -> (Self, mpsc::UnboundedReceiver<Queued>) {
         let (queue, receiver) = mpsc::unbounded_channel();
         let queue_bytes_max = queue_bytes_max.min(u32::MAX as usize);
         let free_bytes = Arc::new(Semaphore::new(queue_bytes_max));
-        let (closing, has_heard) = Default::default();
-        (Self { link, closing, traffic, has_heard, queue, free_bytes, queue_bytes_max }, receiver)
+        let (closing, has_heard, signals) = Default::default();
+        (Self { link, closing, traffic, has_heard, signals, queue, free_bytes, queue_bytes_max }, receiver)
     }
 
     /// Queues a message if it fits into the free bytes. An empty queue accepts a message of any size. Because the bytes
     /// are limited, the channel itself can be unbounded.
-    pub fn push(&self, peer: NodeId, message: Arc<[u8]>) -> Result<(), SendError> {
+    pub fn push(&self, peer: NodeId, lane: Lane, message: Arc<[u8]>) -> Result<(), SendError> {
         let cost = (message.len() + MESSAGE_BYTES).min(self.queue_bytes_max) as u32;
         let taken = self.free_bytes.clone().try_acquire_many_owned(cost);
-        let taken = taken.map_err(|_| SendError::QueueFull { peer, queued: self.queued_bytes() })?;
-        self.queue.send((message, taken)).map_err(|_| SendError::UnknownLink { peer })
+        let permit = taken.map_err(|_| SendError::QueueFull { peer, queued: self.queued_bytes() })?;
+        self.queue.send(Queued { lane, message, permit }).map_err(|_| SendError::UnknownLink { peer })
     }
 
     pub fn queued_bytes(&self) -> usize {
@@ -90,7 +105,7 @@ mod tests {
     fn the_queue_is_bounded_in_bytes_and_takes_one_message_of_any_size() {
         let (sender, mut queue) = LinkSender::new(LinkId(1), Arc::default(), 1_000);
         let peer = NodeId([1; 32]);
-        let push = |bytes: usize| sender.push(peer, vec![0; bytes].into());
+        let push = |bytes: usize| sender.push(peer, Lane::Data, vec![0; bytes].into());
         assert_eq!(push(5_000), Ok(()));
         assert!(matches!(push(1), Err(SendError::QueueFull { .. })));
         drop(queue.try_recv().unwrap());

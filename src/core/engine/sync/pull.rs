@@ -245,6 +245,7 @@ impl Replica {
         if bytes + self.puller.kept.cells.bytes() > staged_bytes_max {
             self.puller.kept.cells = Staged::default();
         }
+        self.puller.kept.symbols = 0;
         if self.puller.gives_way(now) {
             self.abandon_pull(now);
             self.start_pull(now);

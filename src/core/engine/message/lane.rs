@@ -1,0 +1,28 @@
+//! Which messages may overtake which.
+
+use super::*;
+
+/// The messages of one lane arrive in order. Control overtakes data that waits for the link, but data never overtakes
+/// control. So hellos and announcements arrive before the messages that need them. Messages with
+/// [related clocks](crate::engine::wire::references) must share a lane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lane {
+    /// Votes, heartbeats, reports, requests and acknowledgements.
+    Control,
+    /// Large messages, and those that must stay behind them.
+    Data,
+}
+
+impl Message<'_> {
+    /// The lane of an encoded message.
+    pub fn lane(bytes: &[u8]) -> Lane {
+        let [FORMAT_VERSION, kind, ..] = *bytes else { return Lane::Control };
+        match kind {
+            BATCH | BATCH_PROMPT | ARCHIVE | SHARD_DIGESTS => Lane::Data,
+            SYNC_START | PART | SYNC_CHUNK | SYNC_SYMBOLS | SYNC_FOUND => Lane::Data,
+            // The receiver keeps only the latest clock report. Ahead of the batches, that one might never be covered.
+            CLOCK_REPORT => Lane::Data,
+            _ => Lane::Control,
+        }
+    }
+}

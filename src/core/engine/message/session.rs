@@ -1,0 +1,82 @@
+//! The choices in the messages of a catch-up.
+
+use crate::document::batch::{read_cell_name, write_cell_name};
+use crate::document::codec::{DecodeError, Reader, Writer};
+use crate::engine::fingerprint::Shards;
+use crate::engine::sync::chunk::CellName;
+
+/// What a receiver asks for.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Goal {
+    /// All that it lacks. `kept_until`: the last cell that it has kept from an earlier session.
+    CatchUp { kept_until: Option<CellName> },
+    /// The rest of a session whose link broke, from this chunk on.
+    Resume { chunk: u32 },
+    /// The entries that it lacks in these shards.
+    Repair(Shards),
+}
+
+impl Goal {
+    pub(super) fn write(&self, w: &mut Writer) {
+        match self {
+            Self::CatchUp { kept_until: None } => w.u8(0),
+            Self::CatchUp { kept_until: Some(cell) } => {
+                w.u8(1);
+                write_cell_name(w, &mut String::new(), &cell.document, &cell.key);
+            }
+            Self::Resume { chunk } => {
+                w.u8(2);
+                w.raw(&chunk.to_le_bytes());
+            }
+            Self::Repair(shards) => {
+                w.u8(3);
+                w.raw(&shards.to_bytes());
+            }
+        }
+    }
+
+    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        match r.u8()? {
+            0 => Ok(Self::CatchUp { kept_until: None }),
+            1 => {
+                let mut document = "";
+                let key = read_cell_name(r, &mut document)?.to_vec();
+                Ok(Self::CatchUp { kept_until: Some(CellName { document: document.to_owned(), key }) })
+            }
+            2 => Ok(Self::Resume { chunk: u32::from_le_bytes(r.array()?) }),
+            3 => Ok(Self::Repair(Shards::from_bytes(&r.array()?))),
+            _ => Err(DecodeError::Bounds("a session's goal")),
+        }
+    }
+}
+
+/// How a session finds the entries that the receiver lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    /// Sends the cells with new entries. This mode requires that the sender still has all removal records that the
+    /// receiver needs.
+    Incremental,
+    /// Sends every cell.
+    Complete,
+    /// First compares the entries that both clocks cover. Sends cells only after that.
+    Compare,
+}
+
+/// The two comparisons that a session can have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Compared {
+    /// The entries of both states.
+    States,
+    /// The cells that the receiver has kept, and the cells of the snapshot.
+    Kept,
+}
+
+impl Compared {
+    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        match r.u8()? {
+            0 => Ok(Self::States),
+            1 => Ok(Self::Kept),
+            _ => Err(DecodeError::Bounds("a comparison")),
+        }
+    }
+}

@@ -1,0 +1,242 @@
+//! Decides when this node catches up, and from which peer.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::compare::Repair;
+use super::pace::Progress;
+use super::pull::{Aim, Phase, Pull};
+use super::reuse::Kept;
+use crate::clock::{Incarnation, NodeId};
+use crate::engine::fingerprint::Shards;
+use crate::engine::message::Message;
+use crate::engine::{Limits, Mutant, Now, Replica};
+
+/// The delay before a retry, if a peer refused a session or stopped answering.
+const RETRY_MS: u64 = 500;
+/// Each stall multiplies the time limit of a peer by this factor. On a slow link, an answer waits behind earlier data.
+/// With a fixed limit, each new session would only add more such data, and none would ever end.
+const STALL_FACTOR: u64 = 4;
+/// By default, the longest time limit is 192 s.
+const STALLS_MAX: u32 = 3;
+/// A slow session runs this long before a waiting peer gets a turn, in ms. The time doubles with each slow peer,
+/// because the slow link is then more likely this node's own.
+const TRIAL_MS: u64 = 5_000;
+/// Above this speed, another peer would hardly be faster.
+const FAST_BYTES_PER_S: u64 = 4 << 20;
+
+/// Schedules the catch-ups and repairs of this node. Only one session runs at a time, and the others wait.
+#[derive(Debug)]
+pub struct Puller {
+    wanted: BTreeSet<NodeId>,
+    /// The time of the next attempt for each peer that refused a session or stopped answering.
+    retries_ms: BTreeMap<NodeId, u64>,
+    /// The number of stalled sessions of each peer, since its link came up or a session with it was fast.
+    stalls: BTreeMap<NodeId, u32>,
+    /// The next repair.
+    repair: Option<(NodeId, Shards, Repair)>,
+    pub(in crate::engine) current: Option<Pull>,
+    pub(super) kept: Kept,
+    /// The bytes per second of each peer that had to give way, until the long catch-up has ended.
+    slow: BTreeMap<NodeId, u64>,
+    pub(super) next_session: u64,
+}
+
+impl Puller {
+    pub fn new(incarnation: &Incarnation) -> Self {
+        let (seed, _) = incarnation.0.split_first_chunk().unwrap_or((&[0; 8], &[]));
+        Self {
+            wanted: BTreeSet::new(),
+            retries_ms: BTreeMap::new(),
+            stalls: BTreeMap::new(),
+            repair: None,
+            current: None,
+            kept: Kept::default(),
+            slow: BTreeMap::new(),
+            next_session: u64::from_le_bytes(*seed),
+        }
+    }
+
+    /// Returns the peer of the current session, and the number of bytes staged so far.
+    pub fn current(&self) -> Option<(NodeId, usize)> {
+        self.current.as_ref().map(|pull| (pull.peer, pull.bytes()))
+    }
+
+    /// `None` if no catch-up is running, and none has broken off.
+    pub fn progress(&self, now: Now) -> Option<Progress> {
+        let kept = self.kept.cells.bytes() as u64;
+        let waiting = Progress { peer: None, received_bytes: kept, left_bytes: None, left_ms: None };
+        let Some(pull) = &self.current else { return (kept > 0).then_some(waiting) };
+        let peer = pull.link.map(|_| pull.peer);
+        let Phase::Receiving(arrived) = pull.phase else { return Some(Progress { peer, ..waiting }) };
+        let ms = |bytes: u64| bytes.saturating_mul(1_000).checked_div(arrived.bytes_per_s(now.mono_ms()));
+        let left_ms = peer.and(pull.left_bytes).and_then(ms);
+        Some(Progress { peer, received_bytes: pull.bytes() as u64, left_bytes: pull.left_bytes, left_ms })
+    }
+
+    /// A peer counts as fast until it was slow.
+    fn bytes_per_s(&self, peer: &NodeId) -> u64 {
+        self.slow.get(peer).copied().unwrap_or(u64::MAX)
+    }
+
+    /// Call this when a chunk has arrived. Returns true if the session must give way to a peer that may be faster.
+    pub(super) fn gives_way(&mut self, now: Now) -> bool {
+        let Some(Pull { peer, aim: Aim::CatchUp, phase: Phase::Receiving(arrived), .. }) = self.current else {
+            return false;
+        };
+        let (trial_ms, rate) = (TRIAL_MS << self.slow.len().min(16), arrived.bytes_per_s(now.mono_ms()));
+        let gives_way = now.mono_ms() >= arrived.since_ms + trial_ms
+            && rate < FAST_BYTES_PER_S
+            && self.progress(now).is_some_and(|progress| progress.left_ms > Some(2 * trial_ms))
+            && self.wanted.iter().any(|other| *other != peer && self.bytes_per_s(other) / 2 > rate);
+        if gives_way {
+            self.slow.insert(peer, rate);
+            self.wanted.insert(peer);
+        }
+        gives_way
+    }
+
+    /// The link of `peer` is busy. The answer may wait behind other data, or a large cell may be on its way.
+    pub(in crate::engine) fn on_backlog(&mut self, peer: NodeId, has_data: bool, now: Now) {
+        let Some(pull) = self.current.as_mut().filter(|pull| pull.peer == peer) else { return };
+        // A member does not queue behind the batches of one peer while it needs something from another.
+        if pull.start.is_some() || !has_data || self.wanted.iter().all(|other| *other == peer) {
+            pull.touched_ms = now.mono_ms();
+        }
+    }
+
+    pub(super) fn on_finished(&mut self, peer: NodeId, was_fast: bool) {
+        if was_fast {
+            self.stalls.remove(&peer);
+        }
+        if self.kept.cells.len() == 0 {
+            self.slow.clear();
+        }
+    }
+
+    /// False if there is no session, or if the session waits for its link.
+    pub(in crate::engine) fn is_running(&self) -> bool {
+        self.current.as_ref().is_some_and(|pull| pull.link.is_some())
+    }
+
+    pub fn waiting(&self) -> usize {
+        self.wanted.len()
+    }
+
+    /// The factor for the time limit of a session with `peer`. A slow peer must not hold up a faster one.
+    fn stall_factor(&self, peer: &NodeId) -> u64 {
+        let peers = self.wanted.iter().chain(self.repair.iter().map(|(peer, ..)| peer)).chain([peer]);
+        STALL_FACTOR.pow(peers.map(|peer| self.stalls.get(peer).copied().unwrap_or(0)).min().unwrap_or(0))
+    }
+
+    /// The next session to start. A repair comes first, because there is at most one, and it is small.
+    pub(super) fn next(&mut self) -> Option<(NodeId, Aim)> {
+        if let Some((peer, shards, how)) = self.repair.take() {
+            return Some((peer, Aim::Repair(shards, how)));
+        }
+        let fastest = self.wanted.iter().copied().min_by_key(|peer| Reverse(self.bytes_per_s(peer)))?;
+        self.wanted.take(&fastest).map(|peer| (peer, Aim::CatchUp))
+    }
+
+    /// True if a repair is waiting or running.
+    pub(in crate::engine) fn is_repairing(&self) -> bool {
+        self.repair.is_some()
+            || self.current.as_ref().is_some_and(|pull| pull.aim != Aim::CatchUp && pull.link.is_some())
+    }
+}
+
+impl Replica {
+    /// The state of this node's catch-ups.
+    pub fn puller(&self) -> &Puller {
+        &self.puller
+    }
+
+    /// Catches up with `peer` as soon as no other session runs.
+    pub(in crate::engine) fn want_pull(&mut self, peer: NodeId, now: Now) {
+        // If the link of an earlier request went down, that request gets no answer. So it does not count here.
+        let asked = |pull: &Pull| pull.peer == peer && pull.start.is_none() && pull.link.is_some();
+        let asked_already = self.puller.current.as_ref().is_some_and(asked);
+        if !asked_already {
+            self.puller.wanted.insert(peer);
+            self.start_pull(now);
+        }
+    }
+
+    /// Repairs some shards from the state of `peer`, as soon as no other session runs.
+    pub(in crate::engine) fn want_repair(&mut self, peer: NodeId, shards: Shards, how: Repair, now: Now) {
+        self.puller.repair = Some((peer, shards, how));
+        self.start_pull(now);
+    }
+
+    /// Ends the current session before its last chunk, and keeps its cells for the next one.
+    pub(super) fn abandon_pull(&mut self, now: Now) {
+        let Some(pull) = self.puller.current.take() else { return };
+        if pull.link.is_some() {
+            self.tally.pulls_broken += 1;
+            self.send(pull.peer, &Message::SyncCancel { session: pull.session });
+        }
+        if pull.aim == Aim::CatchUp && !self.config.hooks.planted(Mutant::ProgressDropped) {
+            self.puller.kept.offer(pull.staged.merge(pull.reused), now);
+        }
+    }
+
+    /// Called when the peer ends a session. If the catch-up had started, this node asks again at once. If it had not
+    /// started, the peer is busy, so this node asks again later.
+    pub(in crate::engine) fn on_sync_gone(&mut self, peer: NodeId, session: u64, now: Now) {
+        if let Some(started) = self.pull_mut(peer, session).map(|pull| pull.start.is_some()) {
+            let is_repair = self.puller.current.as_ref().is_some_and(|pull| pull.aim != Aim::CatchUp);
+            self.abandon_pull(now);
+            if is_repair {
+                // The next self-check finds the remaining differences.
+            } else if started {
+                self.puller.wanted.insert(peer);
+            } else if !self.is_fenced(&peer) {
+                self.puller.retries_ms.insert(peer, now.mono_ms() + RETRY_MS);
+            }
+            self.start_pull(now);
+        }
+    }
+
+    /// The link broke. The sessions in both directions wait until the peer comes back.
+    pub(in crate::engine) fn suspend_pull(&mut self, peer: NodeId, now: Now) {
+        self.server.on_unlinked(&peer, now);
+        self.puller.wanted.remove(&peer);
+        self.puller.retries_ms.remove(&peer);
+        self.puller.stalls.remove(&peer);
+        if let Some(pull) = self.puller.current.as_mut().filter(|pull| pull.peer == peer) {
+            pull.link = None;
+            self.tally.pulls_broken += 1;
+            self.start_pull(now);
+        }
+    }
+
+    /// Ends a session that stalled or waited too long for its link. Also starts the retries that are due.
+    pub(in crate::engine) fn check_pulls(&mut self, now: Now) {
+        if let Some(pull) = &self.puller.current {
+            let Limits { session_stall_ms, session_resume_ms, .. } = self.config.limits;
+            let stall_ms = session_stall_ms * self.puller.stall_factor(&pull.peer);
+            let patience_ms = if pull.link.is_some() { stall_ms } else { session_resume_ms };
+            if now.mono_ms() >= pull.touched_ms + patience_ms {
+                if pull.link.is_some() {
+                    let stalls = self.puller.stalls.entry(pull.peer).or_insert(0);
+                    *stalls = (*stalls + 1).min(STALLS_MAX);
+                }
+                if pull.aim == Aim::CatchUp {
+                    // Ask the other peers first. Otherwise a peer that never answers could block all catch-ups.
+                    self.puller.wanted.remove(&pull.peer);
+                    self.puller.retries_ms.insert(pull.peer, now.mono_ms() + RETRY_MS);
+                }
+                self.abandon_pull(now);
+            }
+        } else {
+            self.puller.kept.expire(now);
+        }
+        let due: Vec<NodeId> =
+            self.puller.retries_ms.iter().filter(|(_, at)| **at <= now.mono_ms()).map(|(peer, _)| *peer).collect();
+        for peer in due {
+            self.puller.retries_ms.remove(&peer);
+            self.puller.wanted.insert(peer);
+        }
+        self.start_pull(now);
+    }
+}

@@ -1,0 +1,148 @@
+//! The cells that a catch-up has received, but not joined yet.
+
+use std::collections::VecDeque;
+
+use super::chunk::{CellName, for_each_document, read_cells, write_cell};
+use crate::document::batch::OwnSlots;
+use crate::document::codec::Writer;
+use crate::engine::state::StagedCell;
+
+/// A block ends with the first document that reaches this size.
+const BLOCK_BYTES: usize = 64 << 10;
+
+/// Cells in the order of their documents and keys, with this node's slots. So they outlive the link that brought them.
+///
+/// They can be as large as the whole state. Each method that consumes them frees one block after the other.
+#[derive(Debug, Default)]
+pub struct Staged {
+    /// Each block is a [`chunk`](super::chunk). No document continues in the next block.
+    blocks: VecDeque<Vec<u8>>,
+    last: CellName,
+    len: usize,
+    bytes: usize,
+}
+
+impl Staged {
+    /// The number of cells.
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub fn last(&self) -> Option<&CellName> {
+        (self.len > 0).then_some(&self.last)
+    }
+
+    /// Appends a cell. Returns false, and changes nothing, unless the cell comes after the last one.
+    pub fn push(&mut self, document: &str, cell: &StagedCell<'_>) -> bool {
+        if self.last.reaches(document, cell.key) {
+            return false;
+        }
+        let mut w = Writer { bytes: self.blocks.pop_back().unwrap_or_default() };
+        if w.bytes.len() >= BLOCK_BYTES && self.last.document != document {
+            // The copy has no spare capacity.
+            self.blocks.push_back(w.bytes.clone());
+            w.bytes.clear();
+        }
+        let before = w.bytes.len();
+        write_cell(&mut w, &mut self.last.document, document, cell.key, || cell.entries.iter().copied());
+        cell.key.clone_into(&mut self.last.key);
+        self.len += 1;
+        self.bytes += w.bytes.len() - before;
+        self.blocks.push_back(w.bytes);
+        true
+    }
+
+    pub fn cells(&self) -> impl Iterator<Item = (&str, StagedCell<'_>)> {
+        self.blocks.iter().flat_map(|block| cells_of(block))
+    }
+
+    /// Calls `each` once for every document, with all its cells.
+    pub fn consume(self, mut each: impl FnMut(&str, &[StagedCell<'_>])) {
+        for block in self.blocks {
+            for_each_document(cells_of(&block), &mut each);
+        }
+    }
+
+    /// The cells of both. If both have a cell, the one of `self` wins.
+    pub fn merge(mut self, mut other: Self) -> Self {
+        if self.len == 0 || other.len == 0 {
+            return if self.len == 0 { other } else { self };
+        }
+        let mut merged = Self::default();
+        // Each round finishes one block. The next round reads the other block again, and `push` skips its old cells.
+        while let (Some(ours), Some(theirs)) = (self.blocks.front(), other.blocks.front()) {
+            let finished = if merged.push_both(ours, theirs) { &mut self } else { &mut other };
+            finished.blocks.pop_front();
+        }
+        for block in self.blocks.into_iter().chain(other.blocks) {
+            cells_of(&block).for_each(|(document, cell)| _ = merged.push(document, &cell));
+        }
+        merged
+    }
+
+    /// Appends the cells of two blocks in order, until one block ends. Returns true if that is `ours`.
+    fn push_both(&mut self, ours: &[u8], theirs: &[u8]) -> bool {
+        let mut theirs = cells_of(theirs).peekable();
+        for (document, cell) in cells_of(ours) {
+            while let Some((of, earlier)) = theirs.next_if(|(of, other)| (*of, other.key) < (document, cell.key)) {
+                self.push(of, &earlier);
+            }
+            if theirs.peek().is_none() {
+                return false;
+            }
+            self.push(document, &cell);
+        }
+        true
+    }
+}
+
+/// This node has encoded the block, so it has no errors.
+fn cells_of(block: &[u8]) -> impl Iterator<Item = (&str, StagedCell<'_>)> {
+    read_cells(block, OwnSlots).flatten()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::clock::{Dot, HybridTime, Slot};
+    use crate::document::EntryRef;
+    use crate::engine::state::StagedEntry;
+
+    /// The length of the value for each document and field.
+    type Model = BTreeMap<(u8, u8), usize>;
+
+    fn staged(model: &Model) -> Staged {
+        let mut staged = Staged::default();
+        for ((document, field), length) in model {
+            let value = vec![0; *length];
+            let entry = EntryRef { dot: Dot::new(Slot(0), 1), at: HybridTime(9), value: Some(&value) };
+            let cell = StagedCell { key: &[1, *field, 2], entries: vec![StagedEntry { entry, is_known: false }] };
+            assert!(staged.push(&format!("vms/{document:02}"), &cell));
+        }
+        staged
+    }
+
+    fn any_model() -> impl Strategy<Value = Model> {
+        prop::collection::btree_map((0..12u8, b'a'..b'e'), 0..BLOCK_BYTES / 2, 0..30)
+    }
+
+    proptest! {
+        #[test]
+        fn a_merge_equals_the_union_of_two_maps(ours in any_model(), theirs in any_model()) {
+            let merged = staged(&ours).merge(staged(&theirs));
+            let union = staged(&theirs.into_iter().chain(ours).collect());
+            prop_assert!(merged.blocks == union.blocks);
+            let mut documents = Vec::new();
+            merged.consume(|document, _| documents.push(document.to_owned()));
+            prop_assert!(documents.is_sorted_by(|a, b| a < b));
+        }
+    }
+}

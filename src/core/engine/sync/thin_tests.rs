@@ -1,0 +1,122 @@
+//! Tests catch-ups on links that are slow, or that break.
+
+use serde_json::json;
+
+use crate::document::Write;
+use crate::engine::Input;
+use crate::engine::message::{Lane, Message};
+use crate::engine::test_cluster::TestCluster;
+
+const DOCUMENTS: usize = 300;
+const BYTES: u64 = DOCUMENTS as u64 * 1_000;
+
+/// The nodes in `informed` get many documents that the `others` miss. Then node 2 gets half of them from node 0.
+fn half_way(informed: &[usize], others: &[usize]) -> TestCluster {
+    let mut world = TestCluster::new(3);
+    world.put(0, "things/old", json!({"text": ""}));
+    world.settle();
+    world.partition(informed, others);
+    for n in 0..DOCUMENTS {
+        world.put(0, &format!("things/{n:03}"), json!({"text": "x".repeat(1_000)}));
+    }
+    world.settle();
+    world.heal_but(&[(0, 1), (1, 2)]);
+    while received(&world) < BYTES / 2 {
+        assert!(world.deliver(0, 2) | world.deliver(2, 0));
+    }
+    world
+}
+
+fn received(world: &TestCluster) -> u64 {
+    world.replica(2).puller().progress(world.now).map_or(0, |progress| progress.received_bytes)
+}
+
+#[test]
+fn another_peer_continues_a_catch_up_although_staged_documents_have_changed() {
+    for is_below_floor in [false, true] {
+        let mut world = half_way(&[0, 1], &[2]);
+        world.partition(&[0], &[1, 2]);
+        world.set(1, "things/001", "text", "changed");
+        world.put(1, "things/001a", json!({"text": "new"}));
+        ["things/002", "things/old"].into_iter().for_each(|name| world.write(1, name, Write::Delete));
+        world.run(40_000);
+        if is_below_floor {
+            let clock = world.replica(1).state().clock.clone();
+            world.nodes[1].replica.state.raise_floor(&clock);
+        }
+        assert_eq!(world.get(2, "things/000"), json!(null));
+        let (before, kept) = (world.sent_bytes, received(&world));
+        world.heal_but(&[(0, 1), (0, 2)]);
+        world.drain_wires();
+        assert_eq!(world.replica(2).digests(), world.replica(1).digests());
+        assert_eq!(world.get(2, "things/002"), json!(null));
+        let sent = (world.sent_bytes - before) as u64;
+        assert!(kept >= BYTES / 2 && kept + sent < BYTES * 12 / 10, "{kept} bytes were kept, and {sent} were sent");
+    }
+}
+
+#[test]
+fn a_session_with_a_peer_that_lacks_the_staged_cells_keeps_them() {
+    let mut world = half_way(&[0], &[1, 2]);
+    world.partition(&[0], &[1, 2]);
+    let (peer, now) = (world.id(1), world.now);
+    world.nodes[2].replica.want_pull(peer, now);
+    world.settle();
+    assert!(world.replica(2).puller().current().is_none());
+    assert_eq!(world.get(2, "things/000"), json!(null));
+    world.heal();
+    world.settle();
+    assert!(world.agree() && world.replica(2).tally().bytes_reused > BYTES * 4 / 10);
+}
+
+#[test]
+fn the_estimate_of_the_rest_is_close() {
+    let mut world = half_way(&[0, 1], &[2]);
+    let (progress, before) = (world.replica(2).puller().progress(world.now).unwrap(), world.replica(2).tally());
+    world.drain_wires();
+    let left = world.replica(2).tally().bytes_pulled - before.bytes_pulled - progress.received_bytes;
+    assert!(progress.left_bytes.unwrap().abs_diff(left) < left / 10, "{progress:?}, but {left} bytes were left");
+}
+
+/// Lets time pass in which the data from node 0 to node 2 waits, and all other messages arrive.
+fn congest(world: &mut TestCluster, ms: u64) {
+    let peer = world.id(0);
+    for _ in 0..ms / 200 {
+        let wire = world.wires.remove(&(0, 2)).unwrap_or_default();
+        let (mut data, control): (std::collections::VecDeque<_>, _) =
+            wire.into_iter().partition(|(_, bytes)| Message::lane(bytes) == Lane::Data);
+        control.into_iter().for_each(|(link, bytes)| world.input(2, Input::Message { peer, link, bytes }));
+        world.input(2, Input::Backlog { peer, link: data[0].0 });
+        while [(0, 1), (1, 0), (1, 2), (2, 1), (2, 0)].into_iter().any(|(from, to)| world.deliver(from, to)) {}
+        (0..3).for_each(|node| world.sync(node));
+        world.pass(200);
+        data.extend(world.wires.remove(&(0, 2)).unwrap_or_default());
+        world.wires.insert((0, 2), data);
+    }
+}
+
+#[test]
+fn a_slow_session_does_not_stall_but_gives_way_to_another_peer() {
+    let mut world = half_way(&[0, 1], &[2]);
+    world.heal();
+    congest(&mut world, 60_000);
+    assert_eq!(world.replica(2).puller().current().map(|(peer, _)| peer), Some(world.id(0)));
+    world.deliver(0, 2);
+    while world.deliver(2, 1) | world.deliver(1, 2) {}
+    assert_ne!(world.get(2, "things/299"), json!(null));
+}
+
+#[test]
+fn ops_that_wait_for_a_busy_link_are_not_pulled() {
+    let mut world = TestCluster::new(3);
+    world.settle();
+    let pulls = world.replica(2).tally().pulls;
+    world.put(0, "things/late", json!({"text": ""}));
+    world.pass(10);
+    congest(&mut world, 10_000);
+    assert_eq!(world.replica(2).tally().pulls, pulls);
+    // The batch never comes, and the link is not busy any more.
+    world.wires.entry((0, 2)).or_default().retain(|(_, bytes)| Message::kind(bytes) != "batch");
+    world.settle();
+    assert!(world.agree());
+}

@@ -1,0 +1,166 @@
+//! Decides which bytes a link writes next. Control leaves at once. Data leaves as the [`Window`] allows, in pieces if
+//! necessary, so that control can pass between them.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use folkmoot_core::engine::limits::BACKLOG_MS;
+use folkmoot_core::engine::message::Lane;
+use tokio::sync::OwnedSemaphorePermit;
+
+use super::frame::{Encoder, Kind, write_frame};
+use super::link_sender::{Queued, Traffic};
+use super::shared::Shared;
+use super::window::{Turn, Window};
+
+#[derive(Debug)]
+pub(super) struct Outbox {
+    pub window: Window,
+    /// The bytes to write next.
+    pub wire: Vec<u8>,
+    encoder: Encoder,
+    /// The number of messages in the encoder.
+    messages: usize,
+    /// Data that waits for the window.
+    waiting: VecDeque<Queued>,
+    /// The frame of data that is being sent in pieces.
+    begun: Option<Begun>,
+    /// The time at which the peer must learn that data still waits.
+    backlog_due_us: u64,
+    shared: Arc<Shared>,
+    traffic: Arc<Traffic>,
+}
+
+#[derive(Debug)]
+struct Begun {
+    frame: Vec<u8>,
+    sent: usize,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Outbox {
+    pub fn new(shared: Arc<Shared>, traffic: Arc<Traffic>) -> Self {
+        let (wire, encoder, waiting) = Default::default();
+        let window = Window::new();
+        Self { window, wire, encoder, messages: 0, waiting, begun: None, backlog_due_us: 0, shared, traffic }
+    }
+
+    pub fn push(&mut self, queued: Queued, now_us: u64) {
+        if queued.lane == Lane::Data {
+            if !self.has_data() {
+                self.backlog_due_us = now_us + BACKLOG_MS * 1_000;
+            }
+            return self.waiting.push_back(queued);
+        }
+        // Control overtakes only the data that must wait.
+        self.send_data(now_us);
+        if !self.encoder.has_room(&queued.message) {
+            self.seal_control();
+        }
+        self.encode(&queued.message);
+    }
+
+    /// Completes `wire`. Returns the window's last answer, or `None` if no data waits.
+    pub fn fill(&mut self, now_us: u64) -> Option<Turn> {
+        self.seal_control();
+        self.send_data(now_us)
+    }
+
+    /// True if `wire` should be written before more is added.
+    pub fn is_full(&self) -> bool {
+        self.wire.len() >= 64 << 10
+    }
+
+    fn has_data(&self) -> bool {
+        self.begun.is_some() || !self.waiting.is_empty()
+    }
+
+    fn send_data(&mut self, now_us: u64) -> Option<Turn> {
+        while self.has_data() {
+            let has_probe = match self.window.turn(now_us) {
+                Turn::Probe => true,
+                Turn::Send(room) if !self.is_full() => {
+                    // Data must not overtake control.
+                    self.seal_control();
+                    if now_us >= self.backlog_due_us {
+                        self.backlog_due_us = now_us + BACKLOG_MS * 1_000;
+                        write_frame(&mut self.wire, Kind::Backlog, &[]);
+                    }
+                    let mut sent = 0;
+                    while sent < room
+                        && let Some(bytes) = self.send_piece(room - sent)
+                    {
+                        sent += bytes;
+                    }
+                    self.window.on_sent(sent, now_us)
+                }
+                turn => return Some(turn),
+            };
+            if has_probe {
+                write_frame(&mut self.wire, Kind::Probe, &[]);
+            }
+        }
+        None
+    }
+
+    /// Returns the size of the piece, or `None` if no data is left.
+    fn send_piece(&mut self, room: usize) -> Option<usize> {
+        let mut begun = self.begun.take().or_else(|| self.begin_frame(room))?;
+        let piece = &begun.frame[begun.sent..begun.frame.len().min(begun.sent + room)];
+        let bytes = piece.len();
+        match bytes == begun.frame.len() {
+            true => self.wire.extend_from_slice(piece),
+            false => write_frame(&mut self.wire, Kind::Piece, piece),
+        }
+        begun.sent += bytes;
+        self.begun = (begun.sent < begun.frame.len()).then_some(begun);
+        Some(bytes)
+    }
+
+    /// A large frame compresses better, but the peer gets no message before the whole frame. So it takes a few pieces.
+    fn begin_frame(&mut self, room: usize) -> Option<Begun> {
+        let Queued { message, mut permit, .. } = self.waiting.pop_front()?;
+        self.encode(&message);
+        let mut bytes = message.len();
+        while let Some(next) = self.waiting.pop_front_if(|next| {
+            bytes + next.message.len() <= room.max(4 << 10) && self.encoder.has_room(&next.message)
+        }) {
+            bytes += next.message.len();
+            self.encode(&next.message);
+            permit.merge(next.permit);
+        }
+        let mut frame = Vec::new();
+        self.seal(&mut frame);
+        Some(Begun { frame, sent: 0, _permit: permit })
+    }
+
+    fn encode(&mut self, message: &[u8]) {
+        self.encoder.push(message);
+        self.messages += 1;
+        self.traffic.bytes_out.add(message.len());
+    }
+
+    fn seal_control(&mut self) {
+        if self.messages > 0 {
+            let mut wire = std::mem::take(&mut self.wire);
+            self.seal(&mut wire);
+            self.wire = wire;
+        }
+    }
+
+    /// Appends a frame with the messages of the encoder.
+    fn seal(&mut self, to: &mut Vec<u8>) {
+        let (encoded, counters) = (self.encoder.finish(), &self.shared.counters);
+        to.extend_from_slice(encoded.wire);
+        counters.frames_out.add(1);
+        counters.messages_out.add(std::mem::take(&mut self.messages));
+        counters.bytes_out.add(encoded.wire.len());
+        counters.payload_bytes_out.add(encoded.payload_bytes);
+        counters.compression_tried.add(usize::from(encoded.compression_tried));
+        if encoded.compression_paid {
+            counters.compression_paid.add(1);
+            counters.compression_raw_bytes.add(encoded.payload_bytes);
+            counters.compression_wire_bytes.add(encoded.wire.len());
+        }
+    }
+}

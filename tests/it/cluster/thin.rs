@@ -1,0 +1,94 @@
+//! Two hosts with a link of 128 kbit/s. This needs root. `just thin` runs the test with 5 MB.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+use folkmoot_lab::chaos::{Hosts, obstacle};
+use folkmoot_sim::scenario::Network;
+use serde_json::{Value, json};
+
+use crate::harness::{Cluster, Http, JOIN_TIMEOUT, LIMIT, Reaped, program, run, until};
+
+/// Starts a node. Host 1 joins host 0.
+async fn start(hosts: &Hosts, host: usize, dir: &Path) -> (Reaped, Http) {
+    let (seats, name) = (hosts.seats(), ["oak", "ash"][host]);
+    let (program, mut command) = (program(), Command::new("ip"));
+    command.args(["netns", "exec", &seats[host].namespace]).arg(program.get_program()).args(["run", "--name", name]);
+    program.get_envs().for_each(|(variable, _)| _ = command.env_remove(variable));
+    command.args(["--exit-with-parent", "--insecure", "--mdns=off", "--listen=0.0.0.0:7118", "--api=0.0.0.0:7117"]);
+    command
+        .arg("--data-dir")
+        .arg(dir.join(name))
+        .args((host == 1).then(|| format!("--join={}:7118", seats[0].address)));
+    let node = Reaped(command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap());
+    let api = format!("{}:7117", seats[host].address);
+    until("the API", JOIN_TIMEOUT, async || tokio::net::TcpStream::connect(&api).await.map_err(|it| it.to_string()))
+        .await;
+    (node, Http::new(&format!("http://{api}")))
+}
+
+/// A document of 1 KB that LZ4 cannot shrink.
+fn noise() -> Value {
+    json!({ "data": BASE64_STANDARD.encode(rand::random::<[u8; 750]>()) })
+}
+
+async fn load(http: &Http, collection: &str, kilobytes: u64) {
+    let put = |n| json!({ "op": "put", "collection": collection, "id": format!("d{n}"), "fields": noise() });
+    for writes in Vec::from_iter((0..kilobytes).map(put)).chunks(1_000) {
+        http.post("/v1/batch", json!({ "writes": writes })).await.ok();
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root, `ip` and /dev/net/tun"]
+async fn a_join_over_a_thin_link_keeps_its_progress_and_its_locks() {
+    assert_eq!(obstacle(), None);
+    let kilobytes = std::env::var("FOLKMOOT_THIN_KB").map_or(120, |text| text.parse().unwrap());
+    // The names of the namespaces contain the id of this process. So no other test may use them now.
+    let room = Cluster::start_alone(0).await;
+    let hosts = Hosts::new(2, Network { kilobytes_per_s: 16, ..Network::default() }, 1).unwrap();
+    let (sender, oak) = start(&hosts, 0, room.dir()).await;
+    load(&oak, "bulk", kilobytes).await;
+    let (_receiver, ash) = start(&hosts, 1, room.dir()).await;
+    let began = Instant::now();
+
+    ash.shows("/v1/cluster", |view| view["catch_up"]["received_bytes"].as_u64() > Some(30_000)).await;
+    let status = run(&["status", "--api", &format!("http://{}:7117", hosts.seats()[1].address)], LIMIT).await;
+    assert!(status.ok().contains("catching up from oak: ") && status.ok().contains(" left\n"), "{}", status.ok());
+    // The sender loses its snapshot, and a document that has already arrived changes.
+    oak.put("bulk/d0", json!({ "data": "changed" })).await.ok();
+    drop(sender);
+    let (_sender, oak) = start(&hosts, 0, room.dir()).await;
+
+    let mut seconds = tokio::time::interval(Duration::from_secs(1));
+    for second in 0.. {
+        seconds.tick().await;
+        let view = ash.cluster().await;
+        if view["lacks_data"] == false && second % 60 < 50 && second % 60 > 0 {
+            break;
+        }
+        assert!(began.elapsed() < Duration::from_secs(60 + kilobytes / 6), "{view}");
+        oak.put(&format!("bulk/d{}", rand::random_range(1..kilobytes)), noise()).await.ok();
+        for (from, to) in [(0, 1), (1, 0)] {
+            match second % 60 {
+                50 => hosts.switch().network.faults.cut(from, to),
+                0 => hosts.switch().network.faults.heal(from, to),
+                _ => {}
+            }
+        }
+    }
+    println!("joined {kilobytes} KB in {} s", began.elapsed().as_secs());
+    assert_eq!(ash.cluster().await["collections"]["bulk"], kilobytes);
+    assert_eq!(ash.fields("bulk/d0").await, json!({ "data": "changed" }));
+    assert!(ash.metric("folkmoot_reused_bytes_total").await > 20_000.0);
+
+    // The only voter is at the other end, and this batch needs a minute to get there.
+    ash.shows("/v1/voters", |voters| voters["quorum"] == true).await;
+    load(&ash, "import", 1_000).await;
+    for n in 0..5 {
+        ash.post(&format!("/v1/locks/l{n}"), json!({ "holder": "h", "lease_ms": 5_000 })).await.ok();
+    }
+    assert_eq!(oak.cluster().await["collections"]["import"], Value::Null);
+}
