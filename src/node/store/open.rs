@@ -312,9 +312,9 @@ mod tests {
 
     #[test]
     fn a_newer_format_is_refused_by_its_number() {
-        let error = parsed("folkmoot-store 6 granite key-1 extra\n").unwrap_err();
-        assert!(matches!(error, OpenError::NewerFormat { found: 6, .. }), "{error}");
-        assert!(error.to_string().contains("has the format 6"));
+        let error = parsed("folkmoot-store 99 granite key-1 extra\n").unwrap_err();
+        assert!(matches!(error, OpenError::NewerFormat { found: 99, .. }), "{error}");
+        assert!(error.to_string().contains("has the format 99"));
     }
 
     #[test]
@@ -347,13 +347,13 @@ mod tests {
     fn an_invalid_format_file_counts_as_damage() {
         let long = "x".repeat(300);
         for text in
-            ["", "folkmoot-store", "folkmoot-store one sled", "folkmoot-store 0 sled", "folkmoot-store 5 tape", &long]
+            ["", "folkmoot-store", "folkmoot-store one sled", "folkmoot-store 0 sled", "folkmoot-store 6 tape", &long]
         {
             assert!(matches!(parsed(text), Err(OpenError::Damaged { .. })), "{text:?}");
         }
         assert!(matches!(
-            parsed("folkmoot-store 5 sled\n"),
-            Ok(Some(StoreFormat { version: 5, kind: StoreKind::Sled, key: None }))
+            parsed("folkmoot-store 6 sled\n"),
+            Ok(Some(StoreFormat { version: 6, kind: StoreKind::Sled, key: None }))
         ));
     }
 
