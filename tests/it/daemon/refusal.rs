@@ -50,7 +50,7 @@ async fn a_store_of_another_format_or_kind_is_refused_and_left_alone() {
     cluster[0].stop().await;
     let format = cluster[0].launch.data_dir.join("store").join("FORMAT");
     let written = std::fs::read_to_string(&format).unwrap();
-    assert_eq!(written, "folkmoot-store 5 sled\n");
+    assert_eq!(written, "folkmoot-store 6 sled\n");
     // A start writes this file before all others.
     let lock = cluster[0].launch.data_dir.join("lock");
     std::fs::remove_file(&lock).unwrap();
