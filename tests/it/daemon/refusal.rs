@@ -56,7 +56,7 @@ async fn a_store_of_another_format_or_kind_is_refused_and_left_alone() {
     std::fs::remove_file(&lock).unwrap();
     // The node refuses the store even if it could rebuild it from peers, because the store is not damaged.
     let joining = cluster[0].launch.clone().joining("/ip4/127.0.0.1/tcp/9");
-    for (version, words) in [(6, ["has the format 6", "formats up to 5"]), (4, ["folkmoot export", "folkmoot import"])]
+    for (version, words) in [(7, ["has the format 7", "formats up to 6"]), (5, ["folkmoot export", "folkmoot import"])]
     {
         std::fs::write(&format, format!("folkmoot-store {version} sled\n")).unwrap();
         for launch in [&cluster[0].launch, &joining] {
