@@ -13,7 +13,7 @@ use crate::shared_args::{KeyArg, RemoteArgs};
 /// Share facts among agents, and find duplicates and contradictions.
 ///
 /// An item is a text with a type and a source. Items of the same type are compared. Duplicates, contradictions and
-/// overlaps are never refused. They become conflicts, which `folkmoot conflicts` resolves.
+/// overlaps are never refused. They become conflicts: see `folkmoot conflicts ls`.
 #[derive(Debug, Subcommand)]
 #[command(after_long_help = "\
 Examples:

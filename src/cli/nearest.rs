@@ -21,13 +21,13 @@ Examples:
 Prints one document per line, the most similar first: its score, its id and its fields, separated by
 tabs. The score is the cosine similarity, from -1 to 1. With --json, prints one object per line.
 
-To search for a plain text, start the node with --embeddings. If you give a vector, it must come from
+To search for a plain text, start the node with --embeddings. A vector must come from
 the same model as those of the documents.")]
 pub struct NearestArgs {
     /// The collection
     #[arg(value_parser = input::collection)]
     collection: String,
-    /// A text, or a vector as JSON: an array of numbers, or Base64 in double quotes. `-` reads stdin
+    /// A text, or a vector as JSON: an array, or Base64 in quotes. `-` reads stdin
     #[arg(value_name = "TEXT|VECTOR")]
     query: String,
     /// The field that has the embedding of each document, or a list of embeddings
