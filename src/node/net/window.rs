@@ -12,8 +12,8 @@ use std::collections::VecDeque;
 /// A small piece of data. With its headers, it is one packet.
 const PIECE_BYTES_MIN: usize = 1 << 10;
 const PIECE_BYTES_MAX: usize = 64 << 10;
-/// The window of a new or quiet link. It takes half a second at 128 kbit/s.
-const FIRST_BYTES: usize = 8 << 10;
+/// The window of a new or quiet link. It takes 250 ms at 128 kbit/s. Twice as much would make a heartbeat overdue.
+const FIRST_BYTES: usize = 4 << 10;
 /// Enough for 1 Gbit/s with a round trip of 130 ms.
 const BYTES_MAX: usize = 16 << 20;
 /// The target delay is 1.5 times that of the empty link, plus this time. A decision needs two round trips.
