@@ -59,7 +59,7 @@ class FolkmootStore(Connected, BaseStore):
         self.embeddings = ensure_embeddings(index.get("embed")) if index else None
         self._connect(nodes, options)
         self._items = PerProcess(lambda: Items(self._client._inner(), collection))
-        self._waiting: dict[asyncio.AbstractEventLoop, dict[_Batch, asyncio.Future[list[Result]]]] = {}
+        self._waiting: dict[asyncio.AbstractEventLoop, dict[_Batch, asyncio.Future[Sequence[Result]]]] = {}
         self._senders: set[asyncio.Task[Any]] = set()
         minutes, self._pid = (ttl or {}).get("sweep_interval_minutes"), os.getpid()
         self._sweeper = submit(lambda: self._sweep_every(minutes * 60)) if minutes else None
@@ -68,13 +68,13 @@ class FolkmootStore(Connected, BaseStore):
         """All reads see the state before the writes. If an item has several writes, the last one counts."""
         batch = _Batch(ops, self.index_config)
         if self.embeddings:
-            documents = self.embeddings.embed_documents(batch.texts) if batch.texts else []
+            documents = self.embeddings.embed_documents(list(batch.texts)) if batch.texts else []
             queries = {query: self.embeddings.embed_query(query) for query in batch.queries}
             batch.set_vectors(dict(zip(batch.texts, documents, strict=True)), queries)
         run(lambda: self._run_all([batch]))
         if batch.error:
             raise batch.error
-        return batch.results
+        return list(batch.results)
 
     async def abatch(self, ops: Iterable[Op]) -> list[Result]:
         batch, loop = _Batch(ops, self.index_config), asyncio.get_running_loop()
@@ -132,7 +132,7 @@ class FolkmootStore(Connected, BaseStore):
         got = {namespace: asyncio.create_task(items.get(namespace, ops)) for namespace, ops in gets.items()}
         others = asyncio.gather(*got.values(), *(batch.run(items, got) for batch in batches), return_exceptions=True)
         for batch, error in zip(puts, await items.write_each([batch.writes()[0] for batch in puts])):
-            batch.results, batch.error = [None], error
+            batch.error = error
         await others
 
     async def _sweep_every(self, seconds: float) -> None:
@@ -147,6 +147,15 @@ class FolkmootStore(Connected, BaseStore):
 class _Batch:
     """The operations of one call, their embeddings, and their outcome."""
 
+    # Thousands of calls can wait at once. They share these defaults, because the garbage collector visits each list.
+    texts: Sequence[str] = ()
+    queries: Sequence[str] = ()
+    _of_text: Mapping[str, str] = {}
+    _of_query: Mapping[str, str] = {}
+    # The result of one put.
+    results: Sequence[Result] = (None,)
+    error: Exception | None = None
+
     def __init__(self, ops: Iterable[Op], index: IndexConfig | None) -> None:
         self.ops, self._index = list(ops), index
         for op in self.ops:
@@ -158,15 +167,11 @@ class _Batch:
             if isinstance(op, PutOp) and not (op.value is None or isinstance(op.value, Mapping)):
                 raise TypeError(f"the value of an item must be a dict, and not {type(op.value).__name__}")
             validate_op_namespace(op)
-        last_puts = {(op.namespace, op.key): op for op in self.ops if isinstance(op, PutOp)}
-        self._puts = [(op, self._texts_of(op)) for op in last_puts.values()]
+        self._puts = list({(op.namespace, op.key): op for op in self.ops if isinstance(op, PutOp)}.values())
         self.is_one_put = len(self.ops) == len(self._puts) == 1
-        self.texts = list(dict.fromkeys(text for _, texts in self._puts for text in texts)) if index else []
-        self.queries = list({op.query for op in self.ops if isinstance(op, SearchOp) and op.query}) if index else []
-        self._of_text: dict[str, str] = {}
-        self._of_query: dict[str, str] = {}
-        self.results: list[Result] = []
-        self.error: Exception | None = None
+        if index:
+            self.texts = list(dict.fromkeys(text for op in self._puts for text in self._texts_of(op)))
+            self.queries = list({op.query for op in self.ops if isinstance(op, SearchOp) and op.query})
 
     def set_vectors(self, of_texts: Vectors, of_queries: Vectors) -> None:
         try:
@@ -175,22 +180,23 @@ class _Batch:
             self.error = error
 
     async def run(self, items: Items, got: Mapping[tuple[str, ...], Awaitable[dict[str, Found]]]) -> None:
+        self.results = results = list[Result]()
         try:
             for op in self.ops:
                 if isinstance(op, GetOp):
                     # Several callers can get the same document, and each may change its value.
                     found = copy.deepcopy((await got[tuple(op.namespace)]).get(op.key))
-                    self.results.append(Item(**layout.arguments_of(found)) if found else None)
+                    results.append(Item(**layout.arguments_of(found)) if found else None)
                 elif isinstance(op, SearchOp):
-                    self.results.append(await items.search(op, self._of_query.get(op.query or "")))
+                    results.append(await items.search(op, self._of_query.get(op.query or "")))
                 else:
-                    self.results.append(await items.namespaces(op) if isinstance(op, ListNamespacesOp) else None)
+                    results.append(await items.namespaces(op) if isinstance(op, ListNamespacesOp) else None)
             await items.write(self.writes())
         except Exception as error:
             self.error = error
 
     def writes(self) -> list[tuple[PutOp, list[str]]]:
-        return [(op, [self._of_text[text] for text in texts if text in self._of_text]) for op, texts in self._puts]
+        return [(op, [self._of_text[it] for it in self._texts_of(op) if it in self._of_text]) for op in self._puts]
 
     def _pack(self, texts: Sequence[str], vectors: Vectors) -> dict[str, str]:
         dimensions = (self._index or {}).get("dims")
