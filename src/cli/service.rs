@@ -341,23 +341,28 @@ async fn show(client: &Client, name: &str, output: Output) -> Result<bool, Error
 }
 
 async fn events(client: &Client, choice: &InstanceChoice, output: Output) -> Result<(), Error> {
-    let mut table = Table::new(["TIME", "NODE", "EVENT", "DETAIL"]).wrap(&[3]);
-    let events = match client.services().events(&choice.name).await {
-        Ok(events) if !choice.names_instance() => events.items,
-        Err(error) if !is_absent(&error) => return Err(error.into()),
-        outside => {
-            let (instances, mut events) = (instance::of_service(client, &choice.name).await?, Vec::new());
-            if instances.is_empty() {
-                outside?;
-            }
-            for it in instances.iter().map(|it| &it.instance).filter(|it| choice.matches(it)) {
-                events.extend(client.instances().events(&it.service, &it.id, Some(&it.node)).await?.items);
-            }
-            events
+    let missing = match client.services().events(&choice.name).await {
+        Ok(events) if !choice.names_instance() => {
+            let mut table = Table::new(["TIME", "NODE", "EVENT", "DETAIL"]).wrap(&[3]);
+            events.items.iter().try_for_each(|event| output.row(&mut table, event, event_cells(event)))?;
+            return output.table(table);
         }
+        Err(error) if !is_absent(&error) => return Err(error.into()),
+        outside => outside.err(),
     };
-    events.iter().try_for_each(|event| output.row(&mut table, event, event_cells(event)))?;
-    output.table(table)
+    let instances = instance::of_service(client, &choice.name).await?;
+    if let Some(missing) = missing.filter(|_| instances.is_empty()) {
+        return Err(missing.into());
+    }
+    let mut table = Table::new(["TIME", "NODE", "ID", "EVENT", "DETAIL"]).wrap(&[4]);
+    for it in instances.iter().map(|it| &it.instance).filter(|it| choice.matches(it)) {
+        for event in client.instances().events(&it.service, &it.id, Some(&it.node)).await?.items {
+            let ([time, node, kind, detail], mut line) = (event_cells(&event), serde_json::json!(event));
+            line["id"] = it.id.as_str().into();
+            output.row(&mut table, &line, [time, node, it.id.clone(), kind, detail])?;
+        }
+    }
+    output.table(table.if_empty("no such instance has changed"))
 }
 
 async fn remove(client: &Client, choice: &InstanceChoice, output: Output) -> Result<(), Error> {

@@ -9,7 +9,7 @@ from pathlib import Path
 from rig import Backend, Consul, Node, equal, run, until, write
 
 MANUAL = (Path(__file__).parent / "../../docs/fleet/consul.md").read_text()
-MISSING = ["CreateIndex", "ModifyIndex", "ContentHash", "Definition", "Proxy", "Connect", "ServiceProxy", "ServiceConnect"]
+MISSING = "CreateIndex ModifyIndex ContentHash Definition Proxy Connect ServiceProxy ServiceConnect".split()
 DIFFERENT = ["Output", "TaggedAddresses", "ServiceTaggedAddresses", "consul-network-segment", "consul"]
 REGISTER = "agent/service/register"
 assert all(f"`{name}`" in MANUAL for name in MISSING + DIFFERENT)
@@ -22,7 +22,7 @@ def plain(value):
         return sorted(map(plain, value), key=lambda item: json.dumps(item, sort_keys=True))
     if isinstance(value, dict):
         dropped = MISSING + DIFFERENT + ["ID"] * ("Datacenter" in value)
-        return {key: plain(item) for key, item in value.items() if key not in dropped}
+        return {key: plain(item or {} if key == "Meta" else item) for key, item in value.items() if key not in dropped}
     return value
 
 
@@ -68,7 +68,8 @@ def all_reads():
 until(lambda: theirs.passing("consul"), ["consul"])
 for body in [
     {"Name": "web", "ID": "a", "Address": "10.0.0.1", "Port": 80, "Tags": ["eu", "v1"], "Check": {"TTL": "10m"}},
-    {"name": "web", "id": "b", "tags": None, "meta": {"k": "v"}, "checks": [{"tcp": backend.endpoint, "interval": "1s"}]},
+    {"name": "web", "id": "b", "tags": None, "meta": {"k": "v"},
+     "checks": [{"tcp": backend.endpoint, "interval": "1s"}]},
     {"Name": "web", "Address": "fd00::2", "Check": {"HTTP": f"http://{backend.endpoint}/", "Interval": "1s"}},
     {"Name": "db", "Check": {"CheckID": "mine", "TTL": "10m", "Status": "passing"}},
     {}, b"{", {"Name": "x", "Port": "80"}, {"Name": "x", "Address": "0.0.0.0"}, {"Name": "x", "Unknown": 1},
@@ -87,8 +88,9 @@ until(lambda: ours.passing("web") + theirs.passing("web"), [])
 all_reads()
 
 write("mail.json", json.dumps({"service": {"name": "mail", "port": 25, "check": {"ttl": "10m"}}}))
-for line in ["services register -name=cli -port=1 -tag=t -meta=k=v", "services register mail.json", "catalog datacenters"]:
+for line in ["services register -name=cli -port=1 -tag=t -meta=k=v", "services register mail.json"]:
     same(command(line))
+same(command("catalog datacenters"))
 request("GET", "health/service/cli")
 request("GET", "health/service/mail")
 for line in ["catalog services -tags", "catalog services -node=ash"]:

@@ -51,7 +51,7 @@ class Host:
     def serve(self, *flags):
         with self.inside():
             backend = Backend(self.address)
-            self.node.cli("service", "add", "web", "--port", backend.port, "--http", f"http://{backend.endpoint}/", *flags)
+            self.node.cli(*f"service add web --port {backend.port} --http http://{backend.endpoint}/".split(), *flags)
         return backend
 
     def settings(self, name, port):
@@ -66,7 +66,8 @@ class Host:
 
 def haproxy(host, port):
     stats = free_port()
-    page = write(f"{host.name}-stats.cfg", f"global\n maxconn 100\nlisten stats\n bind :{stats}\n stats uri /\n stats show-legends\n")
+    text = f"global\n maxconn 100\nlisten stats\n bind :{stats}\n stats uri /\n stats show-legends\n"
+    page = write(f"{host.name}-stats.cfg", text)
     spawn(f"{host.name}-haproxy", "haproxy", "-db", "-f", host.settings("haproxy.cfg", port), "-f", page)
 
     def read():

@@ -53,8 +53,9 @@ def delay_ms(writer, reader, turn):
     time.sleep(0.05)
     began = time.monotonic()
     writing = send(writer.http, "PUT", "/v1/agent/service/register", {"Name": f"s{turn % SERVICES}", "ID": f"t{turn}"})
-    while f"t{turn}" not in [entry["Service"]["ID"] for entry in (answer := receive(waiting))[1]]:
-        waiting = send(reader.http, "GET", f"/v1/{path}&index={answer[2]['X-Consul-Index']}")
+    _, entries, headers = receive(waiting)
+    while f"t{turn}" not in [entry["Service"]["ID"] for entry in entries]:
+        _, entries, headers = reader.ask("GET", f"{path}&index={headers['X-Consul-Index']}")
     took = time.monotonic() - began
     equal(receive(writing)[0], 200)
     return took * 1000

@@ -61,7 +61,8 @@ impl Reader {
         let view = |InstanceStatus { instance, address, endpoint, .. }| {
             json!({
                 "service": instance.service, "node": instance.node, "id": instance.id, "address": address,
-                "port": instance.spec.port, "endpoint": endpoint, "tags": instance.spec.tags, "meta": instance.spec.meta,
+                "port": instance.spec.port, "endpoint": endpoint, "tags": instance.spec.tags,
+                "meta": instance.spec.meta,
             })
         };
         let instances = self.instances(InstanceQuery { service, tag, available: Some(true), ..Default::default() })?;
@@ -115,9 +116,18 @@ fn environment<'a>() -> Result<Environment<'a>, Error> {
     environment.set_syntax(syntax.map_err(failed)?);
     // A misspelled field must not become an empty setting.
     environment.set_undefined_behavior(UndefinedBehavior::Strict);
+    environment.add_filter("tojson", to_json);
     environment.set_auto_escape_callback(|_| AutoEscape::None);
     environment.set_fuel(Some(FUEL));
     Ok(environment)
+}
+
+/// The library's filter turns an undefined value into `null`, even in strict mode.
+fn to_json(value: &Value, indent: Option<Value>, options: Kwargs) -> Called {
+    if value.is_undefined() {
+        return Err(ErrorKind::UndefinedError.into());
+    }
+    minijinja::filters::tojson(value, indent, options)
 }
 
 fn failed(error: impl std::fmt::Display) -> Error {

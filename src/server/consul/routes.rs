@@ -33,7 +33,7 @@ use crate::resources::instances::{changed, check_instance, check_reader, registe
 const INDEX: &str = "x-consul-index";
 const BODY: &[Accepted] = &[(JSON, OBJECT)];
 const NO_KV: &str = "Folkmoot's documents merge, so they lack the guarantees of Consul's KV store: use `folkmoot put`";
-const NO_SESSIONS: &str = "Folkmoot does not have Consul's sessions: use `folkmoot lock`";
+const NO_SESSIONS: &str = "Folkmoot does not have Consul's sessions: use `folkmoot lock run`";
 const NO_WARNING: &str = "a check of Folkmoot is passing or critical: send one of these";
 const ONLY_DISCOVERY: &str = "Folkmoot serves only a part of Consul's API: docs/fleet/consul.md lists it";
 

@@ -74,11 +74,11 @@ async fn each_instance_recovers_by_itself_and_an_unchanged_result_writes_nothing
     eventually("a recovery", async || events("a").await, |it| it.starts_with("failing opened half_opened recovery"))
         .await;
     eventually("an open breaker", async || events("b").await, |it| it == "failing opened").await;
-    let before = cluster[0].http.document("instances/web/node-0/b").await;
+    let etag = async || cluster[0].http.get("/v1/docs/instances/web/node-0/b").await.header("etag").to_owned();
+    let before = etag().await;
+    assert!(!before.is_empty());
     cli(&cluster[0], "service add web --port 2 --id b --ttl 100ms").await.ok();
-    let is_same = async || assert_eq!(cluster[0].http.document("instances/web/node-0/b").await["etag"], before["etag"]);
-    assert!(before["etag"].is_string());
-    stays(Duration::from_secs(1), is_same).await;
+    stays(Duration::from_secs(1), async || assert_eq!(etag().await, before)).await;
 
     let brief = json!({ "port": 3, "ttl_ms": 100, "remove_after_ms": 200 });
     cluster[0].http.ask("PUT", "/v1/instances/brief/c", &[], brief).await.ok();
@@ -96,9 +96,10 @@ async fn a_template_reloads_only_after_a_change_and_a_failure_keeps_the_file() {
     let dir = cluster.dir().to_owned();
     let read = |name: &str| fs::read_to_string(dir.join(name)).unwrap_or_default();
     let shows = async |name: &str, text: &str| eventually(text, async || read(name), |it| it.contains(text)).await;
-    let source = "{{ doc('config/web').mode }} {{ docs('zones', where='on == true') | join }}\
+    let source = "{{ doc('config/web').mode | tojson }} {{ docs('zones', where='on == true') | join }}\
                   {{ doc('config/none', default='') }}\
-                  {% for name in services() %}{{ service(name, tag='eu') | map(attribute='endpoint') | join }}{% endfor %};";
+                  {% for name in services() %}\
+                  {{ service(name, tag='eu') | map(attribute='endpoint') | join }}{% endfor %};";
     fs::write(dir.join("in"), source).unwrap();
     fs::write(dir.join("out"), "old").unwrap();
     fs::set_permissions(dir.join("out"), fs::Permissions::from_mode(0o640)).unwrap();
@@ -111,7 +112,7 @@ async fn a_template_reloads_only_after_a_change_and_a_failure_keeps_the_file() {
     shows("log", "undefined").await;
     assert_eq!(read("out"), "old");
 
-    cluster[0].http.put("config/web", json!({ "mode": "a" })).await.ok();
+    cluster[0].http.put("config/web", json!({ "mode": 1 })).await.ok();
     shows("log", "the reload command `sh` failed").await;
     fs::write(dir.join("gate"), "").unwrap();
     shows("log", "up to date again").await;
@@ -122,12 +123,12 @@ async fn a_template_reloads_only_after_a_change_and_a_failure_keeps_the_file() {
     cluster[0].http.put("zones/y", json!({ "on": false })).await.ok();
     cluster[0].kill();
     shows("log", "cannot reach").await;
-    assert_eq!(read("out"), "a [fd00::1]:80;");
+    assert_eq!(read("out"), "1 [fd00::1]:80;");
     cluster.restart(0).await;
     eventually("a render", async || read("log"), |log| log.ends_with("up to date again\n")).await;
     cluster[0].http.put("zones/z", json!({ "on": true })).await.ok();
     shows("loaded", "z").await;
-    assert_eq!(read("loaded"), "a [fd00::1]:80;a z[fd00::1]:80;");
+    assert_eq!(read("loaded"), "1 [fd00::1]:80;1 z[fd00::1]:80;");
     assert_eq!(fs::metadata(dir.join("out")).unwrap().permissions().mode() & 0o777, 0o640);
 }
 
