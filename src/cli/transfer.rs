@@ -132,7 +132,8 @@ fn schemas_first(mut collections: Vec<String>) -> Vec<String> {
 }
 
 /// Small chunks keep each request short, even if a quorum has to decide every document.
-const CHUNK_BYTES_MAX: usize = 1 << 20;
+/// With its line breaks, a request stays below 1 MiB, which is the default limit of nginx.
+const CHUNK_BYTES_MAX: usize = 1_000_000;
 const CHUNK_LEN_MAX: usize = 250;
 /// The maximum number of bytes that a node accepts in one import request.
 const LINE_BYTES_MAX: usize = 48 << 20;

@@ -25,11 +25,11 @@ use crate::document::Sibling;
 const TRIED: [Resolver; 11] = [
     Resolver::LastWriter,
     Resolver::FirstWriter,
-    Resolver::Max,
-    Resolver::Min,
     Resolver::Union,
     Resolver::ThreeWay,
     Resolver::DeepMerge,
+    Resolver::Max,
+    Resolver::Min,
     Resolver::Priority,
     Resolver::Prioritize,
     Resolver::Discard,
@@ -175,7 +175,8 @@ mod tests {
         assert_eq!(of(&[json!(3), json!(9)], json!(9)), [Resolver::FirstWriter, Resolver::Max]);
         assert_eq!(of(&[json!(["a"]), json!(["b"])], json!(["a", "b"])), [Resolver::Union]);
         assert_eq!(of(&[json!("x"), json!("y")], json!(["x", "y"])), [Resolver::Union, Resolver::KeepAll]);
-        assert_eq!(of(&[json!({"a": 1}), json!({"b": 2})], json!({"a": 1, "b": 2})), [Resolver::DeepMerge]);
+        let of_objects = of(&[json!({"a": 1}), json!({"b": 2})], json!({"a": 1, "b": 2}));
+        assert_eq!(of_objects, [Resolver::DeepMerge, Resolver::Max, Resolver::Min]);
         assert_eq!(of(&[json!(3), json!(9)], json!(4)), [Resolver::Manual], "no strategy gives this value");
     }
 
