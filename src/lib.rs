@@ -573,8 +573,8 @@ pub mod server {
 /// The pages with Rust examples. `cargo test --doc` compiles these examples.
 #[cfg(doctest)]
 mod pages {
-    #[doc = include_str!("../README.md")]
-    mod readme {}
+    #[doc = include_str!("../docs/first-steps.md")]
+    mod first_steps {}
     #[doc = include_str!("../docs/fleet/cache.md")]
     mod cache {}
     #[doc = include_str!("../docs/fleet/capacity.md")]

@@ -55,7 +55,7 @@ macro_rules! resources {
 }
 
 resources! {
-    /// The documents of a cluster. See the README for what each kind of write means.
+    /// The documents of a cluster. See docs/data/documents.md for what each kind of write means.
     DocumentClient = documents {
         /// Writes several documents atomically.
         batch(batch: &Batch) -> Receipt = POST "/v1/batch" batch;

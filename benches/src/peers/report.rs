@@ -12,8 +12,8 @@ const CAVEATS: [&str; 3] = [
     "**etcd gets its requests through gRPC,** on one connection, as from its usual clients. Only the comparison of \
      watches uses its JSON gateway, which puts etcd at a disadvantage there.",
     "**The rates are those of short bursts.** A system can postpone work, such as a flush or a compaction, until the \
-     turn of another system. Folkmoot does so: it flushes its log to the store later. `folkmoot-bench load` measures \
-     a sustained rate.",
+     turn of another system. Folkmoot does so: it flushes its log to the store later. `folkmoot-bench sustained` \
+     compares [sustained rates](performance.md#sustained-writes).",
     "**A p99 is rough.** With one client, it can depend on a few requests of a turn.",
 ];
 
