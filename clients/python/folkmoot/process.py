@@ -134,7 +134,14 @@ class Process:
         """After `kill -9` of a program, its node needs a moment to stop. A running program locks the directory."""
         self._claim, deadline = os.open(self.directory, os.O_RDONLY), time.monotonic() + STOP_TIME_MAX
         if not _try_lock(self._claim):
-            raise ValueError("a Python program already runs a node there: close that node, or choose another directory")
+            for other in list(_running):
+                # A notebook runs its cells again, and may have lost the first result.
+                if other._child and other.directory.resolve() == self.directory.resolve():
+                    raise ValueError(
+                        "this program already runs a node there: keep using it, or call its `close` first. If you "
+                        f"have lost the object, stop the node with `kill {other._child.pid}`"
+                    )
+            raise ValueError("another program already runs a node there: close that node, or choose another directory")
         if (self.directory / KEPT_FILE).exists():
             with suppress(FileNotFoundError), open(self.directory / "lock") as lock:
                 while not _try_lock(lock.fileno()) and time.monotonic() < deadline:

@@ -73,7 +73,7 @@ def test_a_failed_start_has_the_advice_of_the_node(tmp_path: Path) -> None:
         folkmoot.start(tmp_path, "fm1" + "a" * 200)
     with pytest.raises(folkmoot.StartError, match="not ready.*127.0.0.1"):
         folkmoot.start(tmp_path / "lonely", "127.0.0.1:1", wait=0.1)
-    with folkmoot.start(tmp_path), pytest.raises(folkmoot.StartError, match="already runs a node"):
+    with folkmoot.start(tmp_path) as node, pytest.raises(folkmoot.StartError, match=f"already runs.*kill {node.pid}"):
         folkmoot.start(tmp_path)
 
 
