@@ -3,12 +3,22 @@
 import asyncio
 import json
 from functools import partial
+from typing import Any
 
 import pytest
 
 from folkmoot import AsyncClient, Refused
-from folkmoot.cache import LEASE, AsyncCache
+from folkmoot.cache import WAITING_MAX, AsyncCache
 from folkmoot.nodes import Answer, Nodes, Request
+
+# A test that takes this many seconds hangs.
+HANG = 120
+
+
+@pytest.fixture(autouse=True)
+def long_lease(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No test may pass because a lease has run out."""
+    monkeypatch.setattr("folkmoot.cache.LEASE", 2 * HANG)
 
 
 async def own() -> str:
@@ -26,7 +36,7 @@ def test_one_caller_computes_and_another_takes_over_after_a_failure(nodes: list[
         return runs
 
     async def main() -> None:
-        async with AsyncClient(nodes) as client, asyncio.timeout(LEASE - 1):
+        async with AsyncClient(nodes[0]) as client, asyncio.timeout(HANG):
             cache = client.cache("search")
             calls = [cache.get_or_compute("k", compute, tags=["web"], ttl=60) for _ in range(8)]
             results = await asyncio.gather(*calls, return_exceptions=True)
@@ -43,11 +53,23 @@ def test_one_caller_computes_and_another_takes_over_after_a_failure(nodes: list[
 
 
 @pytest.mark.parametrize("keys", [["same"] * 120, [str(n) for n in range(120)]])
-def test_waiting_lookups_leave_connections_for_other_requests(nodes: list[str], keys: list[str]) -> None:
-    computed: list[str] = []
+def test_waiting_lookups_leave_connections_for_other_requests(
+    nodes: list[str], keys: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    computed, waiting, look_up = list[str](), set[str](), AsyncCache._look_up
+
+    async def checked(cache: AsyncCache, key: str, wait: float) -> Any:
+        if not wait:
+            return await look_up(cache, key, wait)
+        assert key not in waiting and len(waiting) < WAITING_MAX
+        waiting.add(key)
+        try:
+            return await look_up(cache, key, wait)
+        finally:
+            waiting.remove(key)
 
     async def main() -> None:
-        async with AsyncClient(nodes) as client, asyncio.timeout(LEASE - 1):
+        async with AsyncClient(nodes[0]) as client, asyncio.timeout(HANG):
             cache, may_finish = client.cache("crowded"), asyncio.Event()
 
             async def compute(key: str) -> str:
@@ -62,13 +84,14 @@ def test_waiting_lookups_leave_connections_for_other_requests(nodes: list[str], 
             may_finish.set()
             assert await asyncio.gather(*calls) == keys * 2
 
+    monkeypatch.setattr(AsyncCache, "_look_up", checked)
     asyncio.run(main())
     assert sorted(computed) == sorted(set(keys))
 
 
 def test_a_missing_key_does_not_invalidate_the_whole_tool(nodes: list[str]) -> None:
     async def main() -> None:
-        async with AsyncClient(nodes) as client:
+        async with AsyncClient(nodes[0]) as client:
             cache = client.cache("invalidated")
             for key in "abc":
                 await cache.put(key, 1)
@@ -81,7 +104,7 @@ def test_a_missing_key_does_not_invalidate_the_whole_tool(nodes: list[str]) -> N
 
 def test_a_computation_that_needs_its_own_key_does_not_wait_forever(nodes: list[str]) -> None:
     async def main() -> None:
-        async with AsyncClient(nodes) as client, asyncio.timeout(LEASE - 1):
+        async with AsyncClient(nodes[0]) as client, asyncio.timeout(HANG):
             cache = client.cache("nested")
             inner = partial(cache.get_or_compute, "k", own, wait=0.05)
             assert await cache.get_or_compute("k", inner) == "own"
@@ -110,7 +133,7 @@ def test_a_caller_pauses_and_asks_again_if_the_node_has_no_room(monkeypatch: pyt
 
 def test_the_wait_ends_behind_a_caller_that_waits_longer(nodes: list[str]) -> None:
     async def main() -> None:
-        async with AsyncClient(nodes) as client, asyncio.timeout(LEASE - 1):
+        async with AsyncClient(nodes[0]) as client, asyncio.timeout(HANG):
             cache = client.cache("queued")
 
             async def compute() -> str:
@@ -153,7 +176,7 @@ def test_all_callers_compute_at_once_if_the_node_has_no_lease_left(monkeypatch: 
         return Answer({"state": next(states, "full")}, {})
 
     async def main() -> None:
-        async with AsyncClient("http://127.0.0.1:1") as client, asyncio.timeout(LEASE - 1):
+        async with AsyncClient("http://127.0.0.1:1") as client, asyncio.timeout(HANG):
             together = asyncio.Barrier(3)
             calls = [client.cache("full").get_or_compute("k", together.wait) for _ in range(3)]
             assert sorted(await asyncio.gather(*calls)) == [0, 1, 2]
