@@ -210,3 +210,33 @@ async fn a_lost_destination_raises_an_alert_and_is_filled_again() {
     node.stop().await;
     assert_eq!(restoring(&cluster, "new", &dir).start().await.http.list("notes").await.len(), 2);
 }
+
+#[tokio::test]
+async fn a_deleted_full_checkpoint_is_replaced_after_the_next_change() {
+    let cluster = Cluster::empty().await;
+    let dir = cluster.dir().join("backups");
+    let node = shipping(cluster.next("sled"), &dir).start().await;
+    node.http.shows("/v1/cluster", |view| view["checkpoints"]["last"].is_object()).await;
+    let full = node.http.post("/v1/checkpoints", json!({ "full": true })).await.ok();
+    node.http.post("/v1/checkpoints", json!({})).await.ok();
+    fs::remove_file(full["file"].as_str().unwrap()).unwrap();
+    node.http.put("notes/a", json!({})).await.ok();
+    let verify = async || run(&["checkpoint", "verify", dir.to_str().unwrap()], LIMIT).await.stdout;
+    eventually("a new checkpoint", verify, |said| said.starts_with("intact")).await;
+}
+
+#[tokio::test]
+async fn a_node_that_restarts_while_the_other_member_is_off_ships_without_a_quorum() {
+    let mut cluster = Cluster::empty().await;
+    let dir = cluster.dir().join("backups");
+    cluster.launch(shipping(cluster.next("sled"), &dir)).await;
+    cluster.add("sled").await;
+    cluster.agree().await;
+    cluster[1].kill();
+    cluster[0].stop().await;
+    cluster[0].restart().await;
+    cluster[0].http.shows("/v1/cluster", |view| view["checkpoints"]["shipper"].is_string()).await;
+    assert_eq!(put_and_ship(&cluster[0], &dir, "notes/alone").await["quorum"], false);
+    cluster[0].kill();
+    assert_eq!(restoring(&cluster, "new", &dir).start().await.http.list("notes").await.len(), 1);
+}

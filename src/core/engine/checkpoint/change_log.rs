@@ -26,6 +26,8 @@ pub struct ChangeLog {
     forgotten: u64,
     /// A clock, and the number of its ops.
     counted: (Clock, u64),
+    /// How often a cell has lost a value without getting a new one.
+    pub removals: u64,
 }
 
 impl ChangeLog {

@@ -22,17 +22,20 @@ pub struct Seen {
     position: Option<u64>,
     clock: Clock,
     documents: usize,
+    removals: u64,
 }
 
 impl Replica {
     /// True if more than reports have changed since `seen`. Then moves `seen` to the present.
     pub fn has_news(&mut self, seen: &mut Seen) -> bool {
-        let documents = self.state.counts().documents;
+        // The document may show no trace of a removal, because its removal record is collected already.
+        let (documents, removals) = (self.state.counts().documents, self.state.change_log.removals);
+        let counts_differ = (documents, removals) != (seen.documents, seen.removals);
         let is_news = |name: &str| self.state.document(name).is_some_and(|it| self.is_news(name, it, &seen.clock));
         let changed = seen.position.and_then(|position| self.state.change_log.since(position));
-        let has_news = changed.is_none_or(|mut names| documents != seen.documents || names.any(|name| is_news(name)));
+        let has_news = changed.is_none_or(|mut names| counts_differ || names.any(|name| is_news(name)));
         let (log, clock) = (&mut self.state.change_log, self.state.clock.clone());
-        *seen = Seen { ops: log.count_ops(&clock), position: Some(log.cut()), clock, documents };
+        *seen = Seen { ops: log.count_ops(&clock), position: Some(log.cut()), clock, documents, removals };
         has_news
     }
 

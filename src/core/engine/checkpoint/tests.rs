@@ -5,9 +5,9 @@ use std::sync::Arc;
 use serde_json::{Value as Json, json};
 
 use super::change_log::NAMES_MAX;
-use super::{Chain, Checkpoint, CheckpointError, Header, Mark, Snapshot, check_file};
+use super::{Chain, Checkpoint, CheckpointError, Header, Mark, Seen, Snapshot, check_file};
 use crate::crdt::Value;
-use crate::document::Write;
+use crate::document::{Edit, Write};
 use crate::engine::Event;
 use crate::engine::consensus::lock::RequestId;
 use crate::engine::consensus::message::LISTED_MAX;
@@ -75,6 +75,21 @@ fn an_incremental_checkpoint_has_catch_ups_and_collected_deletions_but_not_the_r
     assert!(matches!(Checkpoint::load(&[next.to_bytes()]), Err(CheckpointError::BrokenChain(_))));
     net.restart(0, None);
     assert_eq!(take(&mut net, Some(&next.mark()), None).header.parent, None, "a mark ends with its process");
+}
+
+#[test]
+fn a_removed_field_is_news_once_whenever_its_removal_record_is_collected() {
+    for is_seen_early in [false, true] {
+        let (mut net, mut seen) = (settled(1), Seen::default());
+        net.put(0, "notes/a", json!({ "kept": 1, "removed": 1 }));
+        net.run(12_000);
+        net.nodes[0].replica.has_news(&mut seen);
+        net.write(0, "notes/a", Write::Edits(vec![Edit::Unset { field: "removed".into() }]));
+        assert!(!is_seen_early || net.nodes[0].replica.has_news(&mut seen));
+        net.run(12_000);
+        assert_eq!(net.replica(0).state().counts().removal_records, 0);
+        assert_eq!(net.nodes[0].replica.has_news(&mut seen), !is_seen_early);
+    }
 }
 
 #[test]

@@ -364,16 +364,21 @@ impl State {
         let (old, new) = (CellRef { key, packed: old }, CellRef { key, packed: new });
         // The number of entries with a value, before and after the change.
         let (mut had, mut has) = (0u32, 0u32);
+        let mut has_new_value = false;
         for pair in paired(old.entries().map(|entry| (entry.dot, entry)), new.entries().map(|entry| (entry.dot, entry)))
         {
             had += u32::from(pair.0.is_some_and(|entry| entry.value.is_some()));
             has += u32::from(pair.1.is_some_and(|entry| entry.value.is_some()));
             match pair {
                 (Some(gone), None) => self.account_entry(at, cell_hash, &gone, false),
-                (None, Some(new)) => self.account_entry(at, cell_hash, &new, true),
+                (None, Some(new)) => {
+                    has_new_value |= new.value.is_some();
+                    self.account_entry(at, cell_hash, &new, true);
+                }
                 _ => {}
             }
         }
+        self.change_log.removals += u64::from(has < had && !has_new_value);
         self.counts.cells = self.counts.cells + usize::from(old.packed.is_empty()) - usize::from(new.packed.is_empty());
         let bytes = |cell: CellRef<'_>| if cell.packed.is_empty() { 0 } else { packed_len(&cell) };
         self.content_bytes = self.content_bytes + bytes(new) - bytes(old);

@@ -14,7 +14,7 @@ use super::catalog::{series_of, unknown};
 use super::error::{CheckpointsError, Result};
 use super::reading::{Export, Reading};
 use super::retention::expired;
-use super::writer::{Series, Writer, may_checkpoint};
+use super::writer::{Series, Writer};
 use crate::cluster::membership::name_of;
 use crate::data::read::page;
 use crate::runtime::measurements::{counter, gauge};
@@ -38,8 +38,8 @@ impl Checkpoints {
     /// `wait`. The result names the members that did not answer.
     pub async fn create(&self, full: bool, wait: Duration) -> Result<CheckpointView> {
         let (node, writer) = (self.node.clone(), self.writer()?.clone());
-        node.inner.wait_until(wait, || may_checkpoint(&node).is_ok()).await;
-        may_checkpoint(&node)?;
+        node.inner.wait_until(wait, || writer.may_checkpoint(&node).is_ok()).await;
+        writer.may_checkpoint(&node)?;
         let mut series = writer.series.clone().lock_owned().await;
         if full {
             series.chain = None;

@@ -53,6 +53,10 @@ impl Run {
         self.files.push(Shipped { id: id.to_owned(), bytes, level: 0, content });
     }
 
+    pub fn has_files(&self) -> bool {
+        !self.files.is_empty()
+    }
+
     pub fn is_long(&self) -> bool {
         self.files.len() > RUN_FILES_MAX || self.files.iter().map(|file| file.bytes).sum::<u64>() > RUN_BYTES_MAX
     }

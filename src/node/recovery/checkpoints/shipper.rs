@@ -19,7 +19,7 @@ use super::encode::{encode, encrypt};
 use super::error::{CheckpointsError, Result};
 use super::merging::{Run, SMALL_BYTES};
 use super::standby::{Findings, Standby};
-use super::writer::{Writer, check_state, checkpoint_series};
+use super::writer::{Writer, checkpoint_series};
 use crate::Node;
 use crate::runtime::shared::block_in_place;
 
@@ -51,6 +51,8 @@ pub(super) struct Shipping {
 struct State {
     /// The last checkpoint of this process.
     checkpoint: Option<Mark>,
+    /// The id of the full checkpoint on which it builds.
+    full: Option<String>,
     run: Run,
     /// The last file of the run.
     last: Option<Mark>,
@@ -99,8 +101,12 @@ impl State {
 }
 
 impl Shipping {
-    pub fn on_checkpoint(&self, mark: Mark) {
-        self.state.lock().checkpoint = Some(mark);
+    pub fn on_checkpoint(&self, mark: Mark, is_full: bool) {
+        let mut state = self.state.lock();
+        if is_full {
+            state.full = Some(mark.id.clone());
+        }
+        state.checkpoint = Some(mark);
     }
 
     /// Call this when the last checkpoint is lost or damaged.
@@ -178,7 +184,7 @@ impl Shipper<'_> {
         let (mut due, mut observed, mut runs) = (tokio::time::interval(SHIP_EVERY), Observed::default(), true);
         while runs {
             runs = self.node.tick(&mut due).await;
-            if check_state(self.node).and_then(|()| self.observe(&mut observed)).is_err() {
+            if self.writer.check_state(self.node).and_then(|()| self.observe(&mut observed)).is_err() {
                 continue;
             }
             let Some(parent) = self.state.lock().next_parent() else { continue };
@@ -204,7 +210,7 @@ impl Shipper<'_> {
                 observed.last_seen_ms.extend(seen_ms.map(|ms| (member.name.clone(), ms)));
                 observed.missing.extend((!is_alive).then(|| member.name.clone()));
             }
-            observed.quorum = replica.has_quorum();
+            observed.quorum = replica.has_quorum() && replica.has_caught_up();
             replica.has_news(&mut observed.seen)
         })?;
         let mut state = self.state.lock();
@@ -286,20 +292,30 @@ impl Shipper<'_> {
         let listing = self.writer.destination.list(&new_id(since_ms.saturating_sub(LISTED_MS), "")).await?;
         self.writer.note_ids(&checkpoint_series(self.node)?, &listing);
         let found = self.look_at_others(&listing, ops).await?;
+        let lacks_full = run.has_files() && self.lacks_full_checkpoint().await?;
         let mut state = self.state.lock();
         let can_ship = state.checkpoint.is_some();
         state.standby.on_check(found, can_ship);
         if state.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.id != run.base) {
             return Ok(());
         }
-        if !listing.contains_key(&file_name(&run.base)?) {
-            tracing::warn!(id = run.base, "the last checkpoint is gone; this node writes a new one");
+        if lacks_full || !listing.contains_key(&file_name(&run.base)?) {
+            tracing::warn!(id = run.base, "the last checkpoint has lost a file; this node writes a new one");
             state.checkpoint = None;
         } else if let Some(file) = run.lost_file(&listing) {
             tracing::warn!(file, "a file of shipped changes is missing or torn; this node ships its changes again");
             state.restart_run();
         }
         Ok(())
+    }
+
+    /// A lifecycle rule or a person deletes the oldest files first. They are not in the listing of a check.
+    async fn lacks_full_checkpoint(&self) -> Result<bool> {
+        let Some(id) = self.state.lock().full.clone() else { return Ok(false) };
+        match self.writer.destination.read(&file_name(&id)?, 0..1).await {
+            Err(CheckpointsError::NotFound(_)) => Ok(true),
+            read => read.map(|_| false),
+        }
     }
 
     async fn look_at_others(&self, listing: &Listing, ops: u64) -> Result<Findings> {

@@ -179,6 +179,32 @@ impl Writer {
         !self.is_local && self.every.is_some()
     }
 
+    pub(super) fn may_checkpoint(&self, node: &Node) -> Result<()> {
+        self.check_state(node)?;
+        let stopping = CheckpointsError::NotReady("this node is shutting down; ask another node");
+        if node.inner.is_stopping() { Err(stopping) } else { Ok(()) }
+    }
+
+    /// A restore takes the newest file. So a node must not write one with old or rejected data. But a node that finds
+    /// no member after its start still takes writes, and nobody else can ship them. Its files claim no quorum.
+    pub(super) fn check_state(&self, node: &Node) -> Result<()> {
+        let replica = node.inner.replica.read();
+        let ships_alone = || {
+            let has_waited = Duration::from_micros(node.inner.now().mono_us) > MEMBERS_WAIT;
+            let is_alone = replica.peers().all(|(_, peer)| peer.established().is_none());
+            self.ships() && replica.has_data() && !replica.is_written_off() && has_waited && is_alone
+        };
+        let reason = if !replica.has_caught_up() && !ships_alone() {
+            "this node has not caught up with its cluster since it started. Ask another node, or save this node's \
+             documents with `folkmoot export`"
+        } else if replica.check_fence(1).is_err() {
+            "this node is fenced; ask another node"
+        } else {
+            return Ok(());
+        };
+        Err(CheckpointsError::NotReady(reason))
+    }
+
     async fn follow_schedule(&self, node: &Node) {
         if checkpoint_series(node).is_ok()
             && let Err(error) = self.survey(node, &mut *self.series.lock().await).await
@@ -190,7 +216,7 @@ impl Writer {
         let mut pause = every.saturating_sub(self.health.lock().age().unwrap_or_default());
         loop {
             let _ = tokio::time::timeout(pause, self.shipping.needs_checkpoint()).await;
-            node.inner.wait_until(RETRY_AFTER, || may_checkpoint(node).is_ok()).await;
+            node.inner.wait_until(RETRY_AFTER, || self.may_checkpoint(node).is_ok()).await;
             // After a start, the links to the voters can take a moment.
             node.inner.wait_until(every.min(MEMBERS_WAIT), || node.inner.replica.read().has_quorum()).await;
             let mut retry = Duration::from_secs(1);
@@ -221,10 +247,10 @@ impl Writer {
 
     async fn write(&self, node: &Node, series: &mut Series, wait: Duration) -> Result<CheckpointView> {
         let started = Instant::now();
-        may_checkpoint(node)?;
+        self.may_checkpoint(node)?;
         self.survey(node, series).await?;
         let snapshot = self.take(node, prepare(node, wait).await?, series.chain.as_ref().map(|chain| &chain.last))?;
-        may_checkpoint(node)?;
+        self.may_checkpoint(node)?;
         let (mark, raw_bytes) = block_in_place(|| (snapshot.mark(), snapshot.raw_bytes() as u64));
         let stored = self.store(node, snapshot, started).await;
         match &stored {
@@ -235,7 +261,7 @@ impl Writer {
         let view = stored?;
         let chain = series.chain.take().filter(|_| view.parent.is_some());
         series.chain = chain.unwrap_or_else(|| Chain::new(mark.clone(), view.bytes)).add(mark.clone(), view.bytes);
-        self.shipping.on_checkpoint(mark);
+        self.shipping.on_checkpoint(mark, view.parent.is_none());
         Ok(view)
     }
 
@@ -356,26 +382,6 @@ impl Series {
 pub(super) fn checkpoint_series(node: &Node) -> Result<String> {
     let series = node.inner.replica.read().cluster().map(|cluster| new_series(cluster, node.id()));
     series.ok_or(CheckpointsError::NotReady("this node has no cluster yet; `folkmoot status` says why"))
-}
-
-pub(super) fn may_checkpoint(node: &Node) -> Result<()> {
-    check_state(node)?;
-    let stopping = CheckpointsError::NotReady("this node is shutting down; ask another node");
-    if node.inner.is_stopping() { Err(stopping) } else { Ok(()) }
-}
-
-/// A restore takes the newest file. So a node must not write one with old or rejected data.
-pub(super) fn check_state(node: &Node) -> Result<()> {
-    let replica = node.inner.replica.read();
-    let reason = if !replica.has_caught_up() {
-        "this node has not caught up with its cluster since it started. Ask another node, or save this node's \
-         documents with `folkmoot export`"
-    } else if replica.check_fence(1).is_err() {
-        "this node is fenced; ask another node"
-    } else {
-        return Ok(());
-    };
-    Err(CheckpointsError::NotReady(reason))
 }
 
 #[cfg(test)]
