@@ -188,6 +188,7 @@ impl HistoryThread {
             let space = node.watchdog.watch(Operation::History, 0, || node.disk_budget.space());
             if let Some(upkeep) = &mut self.upkeep {
                 upkeep.space = space.filter(|_| self.files.is_some());
+                upkeep.is_disk_full = node.disk_is_full.load(Ordering::Relaxed);
                 // The state of a broken node must not become a base. Unwinding ends this thread.
                 let state = || node.replica.read_intact().unwrap_or_else(|broken| resume_unwind(Box::new(broken)));
                 let tick = || upkeep.tick(archive, &now, || state().base_snapshot());

@@ -57,11 +57,15 @@ impl Bottleneck {
         *last = Some(Sample { at: Instant::now(), busy, shares });
     }
 
-    pub fn metrics(&self, is_memory_full: bool) -> Vec<Metric> {
+    pub fn metrics(&self, node: &Inner) -> Vec<Metric> {
         let shares = self.last.lock().map(|last| last.shares).unwrap_or_default();
-        let present = if is_memory_full { "memory" } else { name(shares) };
+        let present = match node.storage_trouble() {
+            Some(_) => "disk",
+            None if node.memory.is_full() => "memory",
+            None => name(shares),
+        };
         let names = RESOURCES.map(|(name, _)| name);
-        let flags = ["none", "memory"].into_iter().chain(names).map(|name| {
+        let flags = ["none", "disk", "memory"].into_iter().chain(names).map(|name| {
             let help = "1 for the resource that limits the writes of this node now";
             labelled(gauge("folkmoot_bottleneck", help, f64::from(name == present)), [("resource", name)])
         });

@@ -30,7 +30,7 @@ impl Node {
         metrics.push(gauge("folkmoot_replica_lock_longest_seconds", help, longest));
         let memory = &self.inner.memory;
         metrics.push(gauge("folkmoot_memory_budget_bytes", "The memory budget", memory.bytes as f64));
-        metrics.extend(self.inner.bottleneck.metrics(memory.is_full()));
+        metrics.extend(self.inner.bottleneck.metrics(&self.inner));
         metrics.extend(queue_metrics(self));
         metrics.extend(self.workers().counts().unwrap_or_default().into_iter().map(|(state, count)| {
             let help = "Workers by their state, as this node knows them";

@@ -348,7 +348,7 @@ impl From<WriteError> for Problem {
                  deletions still work",
             ),
             WriteError::Storage(trouble) => match trouble.is_full {
-                true => advised(Kind::StorageFull, "free some disk space; reads still work"),
+                true => advised(Kind::StorageFull, "free some disk space, or raise `disk_budget`; reads still work"),
                 false => advised(Kind::Storage, "see this node's log"),
             },
             WriteError::NotDurable(trouble) => match trouble.is_full {
@@ -425,6 +425,7 @@ fn field_of(error: &PlanError) -> Option<&str> {
         | PlanError::AlreadyWritten { field }
         | PlanError::ByBallot { field }
         | PlanError::GrowOnly { field }
+        | PlanError::TwoNames { field }
         | PlanError::Misfit { field, .. }
         | PlanError::TooLong { field, .. }
         | PlanError::TooDeep { field, .. }

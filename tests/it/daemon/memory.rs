@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Http, until};
+use crate::harness::{Cluster, Http, stays, until};
 
 /// A document of 64 KiB that does not compress.
 fn document(n: usize) -> Value {
@@ -63,6 +63,18 @@ async fn deletions_make_room_in_the_budget() {
         http.delete(&format!("large/{n}")).await.ok();
     }
     load(http, 0..written / 4).await;
+}
+
+#[tokio::test]
+async fn a_new_node_whose_budget_is_too_small_says_so_and_pauses() {
+    let mut cluster = Cluster::empty().await;
+    cluster.launch(cluster.next("memory").with("--history=off")).await;
+    load(&cluster[0].http, 0..66 * 16).await;
+    let small = cluster.next("memory").with("--memory-budget=64MiB").start().await;
+    small.http.shows("/v1/alerts", |alerts| alerts.to_string().contains("this node cannot catch up")).await;
+    let pulls = async || small.http.metric("folkmoot_pulls_total").await;
+    let so_far = pulls().await;
+    stays(Duration::from_secs(1), async || assert_eq!(pulls().await, so_far)).await;
 }
 
 /// `just large-join` runs this with 3 GiB.

@@ -1,10 +1,20 @@
 //! The order in which a node gives up its files when the disk budget runs out.
 
 use std::fs;
+use std::path::Path;
 
 use serde_json::json;
 
-use crate::harness::{Cluster, eventually, files};
+use crate::harness::{Cluster, Launch, eventually, files};
+
+/// Adds a file, so that the directory takes this share of 64 MiB.
+fn fill_to(dir: &Path, percent: f64, name: &str) {
+    let du = std::process::Command::new("du").arg("-sk").arg(dir).output().unwrap().stdout;
+    let used_kib: usize = String::from_utf8(du).unwrap().split('\t').next().unwrap().parse().unwrap();
+    let mut noise = vec![0; (percent / 100.0 * f64::from(64 << 20)) as usize - (used_kib << 10)];
+    blake3::Hasher::new().finalize_xof().fill(&mut noise);
+    fs::write(dir.join(name), noise).unwrap();
+}
 
 #[tokio::test]
 async fn old_history_yields_first_then_old_checkpoints_and_never_the_newest() {
@@ -24,26 +34,41 @@ async fn old_history_yields_first_then_old_checkpoints_and_never_the_newest() {
     node.stop().await;
     node.restart().await;
     assert!(bytes("history") > 8 << 20);
-    let fill_to = |percent: f64, name: &str| {
-        let du = std::process::Command::new("du").arg("-sk").arg(&dir).output().unwrap().stdout;
-        let used_kib: usize = String::from_utf8(du).unwrap().split('\t').next().unwrap().parse().unwrap();
-        let len = (percent / 100.0 * f64::from(64 << 20)) as usize - (used_kib << 10);
-        fs::write(dir.join(name), &noise.repeat(len / noise.len() + 1)[..len]).unwrap();
-    };
     let checkpoints = async || node.http.get("/v1/checkpoints").await.ok()["items"].as_array().unwrap().len();
 
-    fill_to(78.0, "first");
+    fill_to(&dir, 78.0, "first");
     eventually("less history", async || bytes("history"), |bytes| *bytes < 4 << 20).await;
     assert_eq!(checkpoints().await, 3);
-    fill_to(90.0, "second");
+    fill_to(&dir, 90.0, "second");
     eventually("fewer checkpoints", &checkpoints, |count| *count == 1).await;
     node.http.put("notes/b", json!({})).await.ok();
 
-    fill_to(105.0, "third");
+    fill_to(&dir, 105.0, "third");
     let put = async || node.http.put("notes/b", json!({})).await;
     eventually("a refused write", async || put().await.status, |status| *status == 507).await;
-    assert!(put().await.refused(507, "storage-full").contains("disk_budget"));
+    assert!(put().await.refused(507, "storage-full").contains("has reached the setting `disk_budget`"));
+    assert_eq!(node.http.metric_where("folkmoot_bottleneck", "disk").await, 1.0);
     node.cli(&["checkpoint", "verify", ids[2].as_str().unwrap()]).await.ok();
     fs::remove_file(dir.join("third")).unwrap();
     eventually("an accepted write", async || put().await.status, |status| *status < 300).await;
+}
+
+#[tokio::test]
+async fn the_only_base_of_the_history_yields_to_writes() {
+    let cluster = Cluster::start(1).await;
+    crate::daemon::memory::load(&cluster[0].http, 0..128).await;
+    let saved = cluster[0].http.post("/v1/checkpoints", json!({})).await.ok();
+    // The history of a restored node is one base.
+    let launch = Launch::new(cluster.dir(), "new", "redb").with("--disk-budget=64MiB");
+    let mut node = launch.with(format!("--restore={}", saved["file"].as_str().unwrap())).start().await;
+    node.stop().await;
+    node.restart().await;
+    let dir = &node.launch.data_dir;
+    let bytes =
+        async || files::below(&dir.join("history")).iter().flat_map(fs::metadata).map(|it| it.len()).sum::<u64>();
+    assert!(bytes().await > 6 << 20);
+    fill_to(dir, 103.0, "other");
+    eventually("less history", &bytes, |bytes| *bytes < 1 << 20).await;
+    let put = async || node.http.put("notes/a", json!({})).await.status;
+    eventually("an accepted write", put, |status| *status < 300).await;
 }

@@ -115,7 +115,7 @@ impl Pull {
 impl Replica {
     pub(in crate::engine) fn start_pull(&mut self, now: Now) {
         // A session that waits for its link does not hold up others.
-        if self.puller.is_running() {
+        if self.puller.is_running() || now.mono_ms() < self.puller.paused_until_ms {
             return;
         }
         while let Some((peer, aim)) = self.puller.next() {
@@ -237,10 +237,14 @@ impl Replica {
         });
         (pull.chunks, pull.left_bytes, pull.touched_ms) = (index + 1, Some(left_bytes), now.mono_ms());
         let bytes = pull.bytes();
-        if staged.is_err() || bytes > staged_bytes_max {
+        if staged.is_err() {
             self.puller.current = None;
             self.tally.pulls_broken += 1;
-            return staged.and(Err(DecodeError::Bounds("the size of a catch-up, which must fit the memory budget")));
+            return staged;
+        }
+        if bytes > staged_bytes_max {
+            self.on_pull_too_large(peer, left_bytes.saturating_add(bytes as u64), now);
+            return Ok(());
         }
         if bytes + self.puller.kept.cells.bytes() > staged_bytes_max {
             self.puller.kept.cells = Staged::default();

@@ -24,6 +24,8 @@ const STALLS_MAX: u32 = 3;
 const TRIAL_MS: u64 = 5_000;
 /// Above this speed, another peer would hardly be faster.
 const FAST_BYTES_PER_S: u64 = 4 << 20;
+/// The pause after a catch-up that was too large. Each attempt transfers as much as the memory holds.
+const TOO_LARGE_PAUSE_MS: u64 = 600_000;
 
 /// Schedules the catch-ups and repairs of this node. Only one session runs at a time, and the others wait.
 #[derive(Debug)]
@@ -40,6 +42,9 @@ pub struct Puller {
     /// The bytes per second of each peer that had to give way, until the long catch-up has ended.
     slow: BTreeMap<NodeId, u64>,
     pub(super) next_session: u64,
+    too_large_bytes: Option<u64>,
+    /// No session starts before this time.
+    pub(super) paused_until_ms: u64,
 }
 
 impl Puller {
@@ -54,6 +59,8 @@ impl Puller {
             kept: Kept::default(),
             slow: BTreeMap::new(),
             next_session: u64::from_le_bytes(*seed),
+            too_large_bytes: None,
+            paused_until_ms: 0,
         }
     }
 
@@ -72,6 +79,11 @@ impl Puller {
         let ms = |bytes: u64| bytes.saturating_mul(1_000).checked_div(arrived.bytes_per_s(now.mono_ms()));
         let left_ms = peer.and(pull.left_bytes).and_then(ms);
         Some(Progress { peer, received_bytes: pull.bytes() as u64, left_bytes: pull.left_bytes, left_ms })
+    }
+
+    /// The estimated size of a catch-up that has exceeded [`Limits::staged_bytes`], until a later one succeeds.
+    pub fn too_large_bytes(&self) -> Option<u64> {
+        self.too_large_bytes
     }
 
     /// A peer counts as fast until it was slow.
@@ -106,6 +118,7 @@ impl Puller {
     }
 
     pub(super) fn on_finished(&mut self, peer: NodeId, was_fast: bool) {
+        self.too_large_bytes = None;
         if was_fast {
             self.stalls.remove(&peer);
         }
@@ -178,6 +191,14 @@ impl Replica {
         if pull.aim == Aim::CatchUp && !self.config.hooks.planted(Mutant::ProgressDropped) {
             self.puller.kept.offer(pull.staged.merge(pull.reused), now);
         }
+    }
+
+    /// Ends the current session, and frees its cells. The link stays, because the peer has done nothing wrong.
+    pub(super) fn on_pull_too_large(&mut self, peer: NodeId, bytes: u64, now: Now) {
+        self.abandon_pull(now);
+        self.puller.kept = Kept::default();
+        self.puller.wanted.insert(peer);
+        (self.puller.too_large_bytes, self.puller.paused_until_ms) = (Some(bytes), now.mono_ms() + TOO_LARGE_PAUSE_MS);
     }
 
     /// Called when the peer ends a session. If the catch-up had started, this node asks again at once. If it had not

@@ -87,6 +87,8 @@ pub struct Upkeep {
     pub base_bytes: u64,
     /// Set this before each tick, if the disk has a limit.
     pub space: Option<Space>,
+    /// Set this before each tick. True if the node refuses writes for lack of space.
+    pub is_disk_full: bool,
     /// True if the last tick has deleted history for its size, or has prepared that.
     pub is_shrinking: bool,
     /// The last error. It stays until all due work is done.
@@ -111,6 +113,7 @@ impl Upkeep {
             bytes,
             base_bytes,
             space,
+            is_disk_full: false,
             is_shrinking,
             failure,
         }
@@ -127,7 +130,7 @@ impl Upkeep {
         self.base_bytes = view.bases.last().map_or(0, |base| base.source.bytes() as u64);
         let first_seen_ms = |at| (at, self.first_seen_ms.get(&at).copied().unwrap_or(now.mono_ms));
         self.first_seen_ms = view.bases.iter().map(|base| first_seen_ms(base.summary.at)).collect();
-        if self.snapshot.is_none() && self.is_base_due(&view, now) {
+        if self.snapshot.is_none() && (self.is_base_due(&view, now) || self.blocks_writes(&view, now)) {
             self.snapshot = Some(snapshot());
         }
         self.work(archive, &view, now).inspect_err(|error| {
@@ -142,6 +145,11 @@ impl Upkeep {
 
     fn bytes_max(&self) -> u64 {
         self.retention.bytes.min(self.disk_bytes_max())
+    }
+
+    /// True if even the newest base must yield. While writes are refused, no new ops make the next base due.
+    fn blocks_writes(&self, view: &View, now: &Surroundings) -> bool {
+        self.is_disk_full && self.bytes as u64 > self.disk_bytes_max() && self.new_horizon(view, now).is_none()
     }
 
     /// History can be deleted only up to a base. If it leaves no room for that base, all of it must go.

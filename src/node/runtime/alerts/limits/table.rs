@@ -39,6 +39,9 @@ limits! {
     Memory "memory": "bytes of the memory budget",
         "this node refuses writes that add data",
         "Delete documents, or give the node more memory and check the setting `memory_budget`";
+    CatchUp "catch_up": "bytes of memory for a catch-up",
+        "this node cannot catch up, and tries again every 10 minutes",
+        "Restart the node with more memory or a higher `memory_budget`, or delete documents at another member";
     OpenFiles "open_files": "open files",
         "connections and writes fail",
         "Raise the limit of open files, for example with LimitNOFILE, and restart the node";

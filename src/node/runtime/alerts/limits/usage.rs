@@ -143,6 +143,7 @@ fn of_replica(replica: &Replica, counts: &Counts) -> Vec<Usage> {
     let size = |collection: &str| sizes.get(collection).copied().unwrap_or_default();
     let links = replica.peers().filter(|(_, peer)| peer.established().is_some()).count();
     let mut all = vec![
+        Limit::CatchUp.at(replica.puller().too_large_bytes().unwrap_or(0) as usize, limits.staged_bytes),
         Limit::Registers.at(replica.ballots().acceptor().len(), limits.registers_max),
         Limit::Replicas.at(state.replica_table.len(), folkmoot_core::engine::limits::JOIN_REPLICAS_MAX),
         Limit::Peers.at(replica.peers().count(), limits.peers),
