@@ -243,7 +243,7 @@ async fn open_watches_fill_a_limit_of_the_api_and_one_of_the_process() {
 
 #[tokio::test]
 async fn each_limit_is_measured_and_in_the_runbook() {
-    let (cluster, manual) = (start("", &[]).await, read("docs/cluster/alerts.md"));
+    let (cluster, manual) = (start("", &["--disk-budget=1GiB"]).await, read("docs/cluster/alerts.md"));
     let node = &cluster[0];
     node.http.ask("PUT", "/v1/schemas/a", &[], json!({ "rules": [{ "name": "r", "exclusive": "ip" }] })).await.ok();
     node.http.put("a/1", json!({ "ip": "1" })).await.ok();
@@ -266,7 +266,7 @@ async fn each_limit_is_measured_and_in_the_runbook() {
         ("tokens", 10_000.0),
         ("knowledge_items", 100_000.0),
         ("services", 1_000.0),
-        ("replicas", 65_536.0),
+        ("replicas", 1_048_576.0),
     ];
     for (limit, max) in once {
         let share = async || node.http.metric_where("folkmoot_limit_ratio", limit).await;
