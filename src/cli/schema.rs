@@ -35,6 +35,8 @@ A schema:
 
   [fields.attempts]
   type = \"pncounter\"
+  default = 0  # for documents that lack the field
+  renamed_from = [\"tries\"]  # its former names, which still work
 
   [fields.heartbeat]
   type = \"lww\"
@@ -44,7 +46,7 @@ pub enum SchemaCommand {
     Ls,
     /// Print a schema as TOML, in the form that `put` accepts
     Show(CollectionArg),
-    /// Create or replace a schema, on all nodes. Existing values stay
+    /// Create or replace a schema, on all nodes. Existing values stay. An incompatible change is refused
     Put(SchemaFile),
     /// Remove a schema, on all nodes. The documents stay
     Rm(CollectionArg),
@@ -141,9 +143,27 @@ fn show(
     }
 }
 
+async fn check_change(client: &Client, collection: &str, schema: &Schema, output: Output) -> Result<(), Error> {
+    let active = match client.schemas().get(collection).await {
+        Err(error) if error.status() == Some(403) => {
+            output.say("not compared with the active schema: only an admin can read it".to_owned());
+            return Ok(());
+        }
+        active => Schema::from_json(&active?.definition.to_string()),
+    };
+    let active = active.map_err(|error| {
+        Error::Failed(format!("cannot read the active schema ({}): use the version of the node", error.cause))
+    })?;
+    builtin::check_change(collection, &active, schema).map_err(|error| Error::Failed(error.to_string()))
+}
+
 /// Reads the collection page by page, so that the node does no more work at once than for `ls`.
 async fn check_documents(client: &Client, collection: &str, schema: Schema, output: Output) -> Result<(), Error> {
+    check_change(client, collection, &schema, output).await?;
     let mut unused: Vec<_> = schema.index.iter().map(|name| query::Path::dotted(name)).collect();
+    // The documents do not show a new name or a new default yet.
+    let is_new = |name: &str| schema.default_of(name).is_some() || schema.names(name).nth(1).is_some();
+    unused.retain(|path| !path.field().is_some_and(is_new));
     let (trial, mut all, mut unfit) = (Trial::new(collection, schema), 0_u64, 0_u64);
     let mut check = |document: Document| {
         let name = format!("{collection}/{}", document.id);

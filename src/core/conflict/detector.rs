@@ -130,6 +130,19 @@ impl ConflictDetector {
         Ok(())
     }
 
+    /// Finds a rule that uses a former name of a field, and returns both names. Rules see only the current names.
+    pub fn rule_with_former_name(&self) -> Option<(&str, &str)> {
+        let schema = &*self.schema;
+        let mut former =
+            schema.fields.keys().flat_map(|field| schema.names(field).filter(move |name| *name != field.as_str()));
+        former.find_map(|name| {
+            // No field has an empty name. So a check that looks at this name uses the document as a whole.
+            let uses =
+                |it: &&Ready| it.rule.exclusive.as_deref() == Some(name) || it.looks_at(name) && !it.looks_at("");
+            Some((self.rules.iter().find(uses)?.rule.name.as_str(), name))
+        })
+    }
+
     /// The rules of the schema, with their parsed expressions.
     pub fn rules(&self) -> &[Ready] {
         &self.rules
@@ -235,7 +248,8 @@ impl ConflictDetector {
         let contested = view.siblings.len();
         let score = score(&case, contested, self.has_invariants());
         case.inputs = ResolverInputs { trained_model: in_force.advisor, contested, score, spent: in_force.spent };
-        let (choice, failed) = in_force.policies.choose(&case, score);
+        let other_names = if self.schema.has_renames() { self.schema.register_names(field) } else { Vec::new() };
+        let (choice, failed) = in_force.policies.choose(&case, &other_names, score);
         let unprepared = Prepared::default();
         answer(&case, choice, failed, self.prepared(field).unwrap_or(&unprepared))
     }

@@ -96,8 +96,8 @@ impl Policies {
     }
 
     /// Returns the first rule that matches a contested register. Also returns the errors from the conditions of earlier
-    /// rules.
-    pub fn choose(&self, case: &Case<'_>, score: u32) -> (Option<Choice<'_>>, Vec<String>) {
+    /// rules. A rule may use one of the `other_names` of a renamed register.
+    pub fn choose(&self, case: &Case<'_>, other_names: &[String], score: u32) -> (Option<Choice<'_>>, Vec<String>) {
         let mut failed = Vec::new();
         if self.is_empty() {
             return (None, failed);
@@ -115,7 +115,8 @@ impl Policies {
             .with("members", self.members as u64);
         for (policy, ready) in self.enforced() {
             for (rule, (when, prepared)) in ready.policy.rules.iter().zip(&ready.rules) {
-                if !is_about(rule, collection, case.field) {
+                let mut names = std::iter::once(case.field).chain(other_names.iter().map(String::as_str));
+                if !names.any(|name| is_about(rule, collection, name)) {
                     continue;
                 }
                 let fits = match (&rule.when, when) {
@@ -187,7 +188,7 @@ resolver = \"first_writer\"
         let (document, holds, inputs) = ("vms/1", &|_: &Json| Ok(()), ResolverInputs::default());
         let case =
             Case { document, field, siblings: &siblings, fields, holds, custom_resolvers: &custom_resolvers, inputs };
-        let (choice, failed) = policies.choose(&case, 4);
+        let (choice, failed) = policies.choose(&case, &[], 4);
         (choice.map(|choice| choice.rule.to_owned()), failed)
     }
 

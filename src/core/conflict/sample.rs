@@ -118,7 +118,7 @@ impl Policy {
         };
         let mut policies = Policies::default();
         policies.put("tried", self.clone());
-        let (choice, mut failed) = policies.choose(&case, score(&case, 1, false));
+        let (choice, mut failed) = policies.choose(&case, &[], score(&case, 1, false));
         let done = choice.map(|choice| (choice.rule.to_owned(), resolve(&case, choice.resolver, choice.prepared)));
         let (value, cause) = match done.as_ref().map(|(_, resolved)| &resolved.verdict) {
             Some(Verdict::Settled(value) | Verdict::Merged(value, _)) => (Some(value.clone()), None),

@@ -19,12 +19,12 @@ pub fn has(state: &State<'_>) -> bool {
 
 /// Returns true if the element was removed from `list`.
 pub fn is_hidden(state: &State<'_>, list: &Live<'_>) -> bool {
-    let hash = hash(list);
+    let hash = hash(list.value);
     state.live.iter().any(|entry| entry.value.chunks(hash.len()).any(|hidden| hidden == hash))
 }
 
-fn hash(list: &Live<'_>) -> [u8; 8] {
-    xxh3_64(list.value).to_le_bytes()
+fn hash(list: &[u8]) -> [u8; 8] {
+    xxh3_64(list).to_le_bytes()
 }
 
 /// Adds the element, even if it is already in the set. Only a new entry survives a concurrent remove.
@@ -43,7 +43,7 @@ pub fn remove(state: &State<'_>) -> Option<Change> {
     state.remove()
 }
 
-/// Removes the element from the set, and hides it in `lists`.
-pub fn remove_from<'l>(state: &State<'_>, lists: impl Iterator<Item = &'l Live<'l>>) -> Change {
+/// Removes the element from the set, and hides it in the encoded `lists`.
+pub fn remove_from<'l>(state: &State<'_>, lists: impl Iterator<Item = &'l [u8]>) -> Change {
     state.replace(lists.flat_map(hash).collect())
 }

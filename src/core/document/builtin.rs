@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
+use super::evolution::Incompatible;
 use super::schema::{Schema, parse_file};
 
 static SCHEMAS: LazyLock<BTreeMap<String, Schema>> =
@@ -44,14 +45,22 @@ pub fn builtins() -> &'static BTreeMap<String, Schema> {
 
 /// Checks that the built-in workflows still work with a user's schema.
 pub fn check(collection: &str, schema: &Schema) -> Result<(), Unusable> {
-    let built_in = builtin(collection).into_iter().flat_map(|built_in| &built_in.fields);
-    for (name, needed) in built_in.filter(|(name, _)| is_relied_on(collection, name)) {
-        if schema.field(name).is_some_and(|own| !own.serves_as(needed)) {
-            let (collection, field) = (collection.to_owned(), name.clone());
-            return Err(Unusable { collection, field, needed: needed.described() });
-        }
+    for (name, needed) in builtin(collection).into_iter().flat_map(|built_in| &built_in.fields) {
+        let needed = if schema.default_of(name).is_some() || schema.names(name).nth(1).is_some() {
+            format!("{}, without a default or another name", needed.described())
+        } else if is_relied_on(collection, name) && schema.field(name).is_some_and(|own| !own.serves_as(needed)) {
+            needed.described()
+        } else {
+            continue;
+        };
+        return Err(Unusable { collection: collection.to_owned(), field: name.clone(), needed });
     }
     Ok(())
+}
+
+/// Checks that `new` can replace the `active` schema of a collection. For built-in fields, [`check`] decides instead.
+pub fn check_change(collection: &str, active: &Schema, new: &Schema) -> Result<(), Incompatible> {
+    active.check_change(new, |name| builtin(collection).is_some_and(|built_in| built_in.field(name).is_some()))
 }
 
 /// Returns the effective schema of a collection. It combines the user's `schema` with the built-in schema.

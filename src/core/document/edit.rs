@@ -225,6 +225,12 @@ pub enum PlanError {
         /// The name of the field.
         field: String,
     },
+    /// The write has two names of one renamed field, with different values.
+    #[error("field `{field}` was renamed, and the write has different values under two of its names: send only one")]
+    TwoNames {
+        /// The current name of the field.
+        field: String,
+    },
     /// A size limit is exceeded.
     #[error(
         "field `{field}`: {what} has {len} bytes, but at most {max} are allowed: split it, or keep it elsewhere and \
@@ -302,6 +308,22 @@ impl Edit {
             Edit::Set { value: Json::String(text), .. } => Some(TextEdit::Set(text)),
             _ => None,
         }
+    }
+
+    pub(super) fn with_field(mut self, name: &str) -> Self {
+        match &mut self {
+            Edit::Set { field, .. }
+            | Edit::Unset { field }
+            | Edit::Incr { field, .. }
+            | Edit::Add { field, .. }
+            | Edit::Remove { field, .. }
+            | Edit::SetKey { field, .. }
+            | Edit::UnsetKey { field, .. }
+            | Edit::IncrKey { field, .. }
+            | Edit::Siblings { field, .. }
+            | Edit::Splice { field, .. } => name.clone_into(field),
+        }
+        self
     }
 
     /// The name of the field that the edit changes.

@@ -39,7 +39,8 @@ pub fn is_expired(document: &Document) -> bool {
 
 /// Plans the mark that hides the document as it is now.
 pub fn plan_mark(document: &Document, schema: &Schema) -> PlannedOp {
-    let timed = schema.fields.iter().filter(|(_, field)| field.ttl_ms.is_some()).map(|(name, _)| name.as_str());
+    let timed =
+        schema.fields.iter().filter(|(_, field)| field.ttl_ms.is_some()).flat_map(|(name, _)| schema.names(name));
     let value = encode(std::iter::once("").chain(timed).map(|field| (field, digest(document, field))));
     let supersedes = document.cell(MARK_KEY).iter().flat_map(CellRef::entries).map(|entry| entry.dot).collect();
     PlannedOp { key: MARK_KEY.to_vec(), value: Some(value), supersedes }

@@ -64,7 +64,7 @@ impl Intent {
     }
 }
 
-impl FieldPlan<'_> {
+impl<'p> FieldPlan<'p> {
     /// Plans a write of this field. A field with a time to live counts as written even if its value stays the same.
     pub fn write(
         &mut self,
@@ -223,7 +223,7 @@ impl FieldPlan<'_> {
             return Err(self.misfit(field.kind, &reading::read(seen, &used).unwrap_or_default()));
         }
         self.remove_cells(seen.iter().filter(|cell| !continues_from(field.kind, cell.kind, register)));
-        self.count(seen, &field, i128::from(by))
+        self.count(seen, &field, self.default_count(seen), i128::from(by))
     }
 
     /// Returns the error for a partial edit of an old value that does not fit the current type of the field.
@@ -243,12 +243,15 @@ impl FieldPlan<'_> {
             return Err(self.wrong_edit(kind, "splice", "a text"));
         }
         self.remove_cells(seen.iter().filter(|cell| cell.kind != kind));
-        self.collaborate(seen, kind, NewValue::Text(steps))
+        // All writers make the same change for the default, so it appears only once after a merge.
+        let default = self.shown_default(seen.is_empty()).and_then(Json::as_str).map(TextEdit::Set);
+        let steps: Vec<_> = default.into_iter().chain(steps.iter().copied()).collect();
+        self.collaborate(seen, kind, NewValue::Text(&steps))
     }
 
     fn collaborate(&mut self, seen: &[Seen<'_>], kind: FieldKind, new_value: NewValue<'_>) -> Result<(), PlanError> {
         let changes =
-            self.planner.drafts.edit(self.name, &collaborative_cells(seen, kind), self.planner.id(), new_value)?;
+            self.planner.drafts.edit(&self.path(), &collaborative_cells(seen, kind), self.planner.id(), new_value)?;
         for (sub, change) in changes {
             self.check_change(&change)?;
             self.push_at(CellKey { field: self.name, tag: kind.tag(), sub }.encode(), Some(change));
@@ -290,8 +293,26 @@ impl FieldPlan<'_> {
         self.map.map_or_else(|| Field::of(kind), |map| map.with_kind(kind))
     }
 
+    /// The default of this field, if readers see it.
+    fn shown_default(&self, is_missing: bool) -> Option<&'p Json> {
+        self.planner.schema.default_of(self.name).filter(|_| is_missing && self.key.is_none())
+    }
+
+    fn default_count(&self, seen: &[Seen<'_>]) -> i64 {
+        self.shown_default(seen.is_empty()).and_then(Json::as_i64).unwrap_or(0)
+    }
+
+    /// Stores a default as the value that a counter or a set [continues from](reading). So it counts once, even if
+    /// several nodes store it.
+    fn continue_from(&mut self, default: Vec<u8>) {
+        self.push(FieldKind::Contested, Some(State::default().replace(default)));
+    }
+
     fn set_count(&mut self, seen: &[Seen<'_>], field: &Field, value: &Json) -> Result<(), PlanError> {
-        let (wanted, sum) = (integer_of(value), sum_with_base(seen));
+        let (wanted, default) = (integer_of(value), self.default_count(seen));
+        // The first value of a gcounter may be below its default.
+        let default = if field.kind == FieldKind::GCounter && wanted < i128::from(default) { 0 } else { default };
+        let sum = i128::from(default) + sum_with_base(seen);
         let counter = counter_of(field, sum);
         let shown = counter.read(sum);
         // Write nothing if the counter exists and has this value. A missing counter reads as 0, but must be created.
@@ -304,13 +325,16 @@ impl FieldPlan<'_> {
         }
         // With the policy `reset`, a sum past the bound reads as 0. So count from 0, not from the stored sum.
         let restarts = counter.overflow == Overflow::Reset && sum != shown;
-        self.count(seen, field, if restarts { wanted } else { wanted - sum })
+        self.count(seen, field, default, if restarts { wanted } else { wanted - sum })
     }
 
-    fn count(&mut self, seen: &[Seen<'_>], field: &Field, by: i128) -> Result<(), PlanError> {
-        let (state, sum) = (state_of(seen, field.kind, b""), sum_with_base(seen));
+    fn count(&mut self, seen: &[Seen<'_>], field: &Field, default: i64, by: i128) -> Result<(), PlanError> {
+        let (state, sum) = (state_of(seen, field.kind, b""), i128::from(default) + sum_with_base(seen));
         let base = sum - counter::sum(&state.live);
         let step = counter_of(field, sum).increment(&state, self.planner.id(), base, by);
+        if default != 0 && !matches!(step, Ok(Step::Restart(_))) {
+            self.continue_from(Value::Int(default).encode());
+        }
         match step.map_err(|cause| PlanError::Count { field: self.path(), cause })? {
             Step::Share(change) => self.push(field.kind, Some(change)),
             // Create the counter, even if its value is 0.
@@ -469,7 +493,8 @@ impl FieldPlan<'_> {
 
     /// `field` or `field.key`, for error messages.
     fn path(&self) -> String {
-        self.key.map_or_else(|| self.name.to_owned(), |key| format!("{}.{key}", self.name))
+        let name = self.planner.schema.current_name(self.name);
+        self.key.map_or_else(|| name.to_owned(), |key| format!("{name}.{key}"))
     }
 }
 

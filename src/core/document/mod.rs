@@ -7,7 +7,7 @@
 //! [`plan`](plan::plan) turns a write into ops, with the help of `field`. [`decided`] turns the decisions of a quorum
 //! into ops. A [`view`] reads a document by the rules in `reading`. The tests in `story_tests` show all this by example.
 //! [`expiry`] deletes a document after its time to live. [`collections`] lists the built-in collections, and
-//! [`json`] reads JSON from outside.
+//! [`json`] reads JSON from outside. [`evolution`] checks and merges changes of a schema, and `names` applies renames.
 //!
 //! This layer does not know the node's clock, or which peers are connected.
 
@@ -25,12 +25,14 @@ pub mod decided;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod draft;
 pub(crate) mod edit;
+pub mod evolution;
 pub mod expiry;
 mod field;
 pub mod infer;
 pub mod json;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod kinds;
+mod names;
 mod number;
 pub(crate) mod packed;
 pub(crate) mod page;

@@ -48,7 +48,7 @@ pub fn plan(
 ) -> Result<(), PlanError> {
     let start = out.len();
     let empty = Document::default();
-    let planned = planner.plan(document.unwrap_or(&empty), write, out);
+    let planned = planner.plan_renamed(document.unwrap_or(&empty), write, out);
     if planned.is_err() {
         out.truncate(start);
     }
@@ -68,6 +68,17 @@ fn replace_removal_records(document: &Document, op: &mut PlannedOp) {
 }
 
 impl<'a> Planner<'a> {
+    /// All other functions of the planner see only [stored names](super::names).
+    fn plan_renamed(self, document: &Document, write: &Write, out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
+        if !self.schema.has_renames() {
+            return self.plan(document, write, out);
+        }
+        let mut ops = Vec::new();
+        self.plan(&self.schema.gather(document), &self.schema.with_stored_names(write)?, &mut ops)?;
+        ops.into_iter().for_each(|op| self.schema.scatter(document, op, out));
+        Ok(())
+    }
+
     fn plan(self, document: &Document, write: &Write, out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
         let exists = exists(document);
         match write {
@@ -156,7 +167,9 @@ impl<'a> Planner<'a> {
         for (name, value) in fields {
             check_field_name(name)?;
             let seen = present.remove(name.as_str()).unwrap_or_default();
-            if intent.only_differences() && self.reads_as(name, &seen, value) {
+            // A stored default could overrule the late write of a real value.
+            let is_default = || seen.is_empty() && self.schema.default_of(name) == Some(value) && exists(document);
+            if intent.only_differences() && (self.reads_as(name, &seen, value) || is_default()) {
                 continue;
             }
             let before = out.len();

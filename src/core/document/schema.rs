@@ -16,6 +16,8 @@
 //! | `keeps_base` | `contested` | if true, each write stores the value that it replaces, for any resolver |
 //! | `ttl_ms` | any | the field expires when its newest entry is older than this. It keeps its value |
 //! | `history` | any | if false, the field is absent from past states, and a restore leaves it alone |
+//! | `default` | all but `quorum` | the value that readers see while a document lacks the field |
+//! | `renamed_from` | all but `quorum` | the former names of the field, the oldest first |
 //!
 //! A schema can also have [`Rule`]s for whole documents, see [`rule`](super::rule). Three more keys apply to the whole
 //! collection: `index`, `ttl_delete` and `embed`, see [`Schema`]. In TOML they come before the first table.
@@ -31,9 +33,11 @@ use serde_json::{Map, Value as Json, json};
 
 use super::address::check_collection;
 use super::cell::FIELD_BYTES_MAX;
+use super::evolution::FORMER_NAMES_MAX;
 use super::json::{JsonError, is_object, parse};
 use super::rule::{Rule, bounded_rules};
 use super::settings::{Criterion, Settings};
+use super::view::present;
 use crate::crdt::{FieldKind, Overflow, Resolver};
 
 /// The maximum number of fields in a schema or in a write.
@@ -45,7 +49,7 @@ pub const EMBEDDING_FIELDS: [&str; 3] = ["embedding", "embedding_model", "embedd
 
 /// The declared fields of a collection, by name. The types of all other fields are inferred.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(from = "Written")]
+#[serde(try_from = "Written")]
 pub struct Schema {
     /// The declared fields, by name.
     pub fields: BTreeMap<String, Field>,
@@ -59,6 +63,11 @@ pub struct Schema {
     pub ttl_delete: bool,
     /// The field with a text. A node with an embeddings endpoint stores the vector of this text in `embedding`.
     pub embed: Option<String>,
+    pub(super) defaults: BTreeMap<String, Json>,
+    /// The former names of each renamed field, the oldest first. They include its name, if it got an old name back.
+    pub(super) renamed_from: BTreeMap<String, Vec<String>>,
+    /// The current name for each former name.
+    pub(super) renamed_to: BTreeMap<String, String>,
 }
 
 /// A schema as it appears in TOML or JSON.
@@ -76,30 +85,39 @@ struct Written {
     embed: Option<FieldName>,
 }
 
-impl From<Written> for Schema {
-    fn from(written: Written) -> Self {
+impl TryFrom<Written> for Schema {
+    type Error = String;
+
+    fn try_from(written: Written) -> Result<Self, String> {
         let Written { fields, rules, index, ttl_delete, embed } = written;
         let mut schema = Self { rules, index, ttl_delete, embed: embed.map(|name| name.0), ..Self::default() };
         for (name, declared) in fields {
             if declared.settings != Settings::default() {
                 schema.settings.insert(name.clone(), declared.settings);
             }
+            if !declared.renamed_from.is_empty() {
+                schema.renamed_from.insert(name.clone(), declared.renamed_from);
+            }
+            schema.defaults.extend(declared.default.map(|default| (name.clone(), default)));
             schema.fields.insert(name, declared.field);
         }
         // Two nodes can compute the vector of one text. That is no conflict.
         for name in EMBEDDING_FIELDS.iter().filter(|_| schema.embed.is_some()) {
             schema.fields.entry((*name).to_owned()).or_insert(Field::of(FieldKind::Lww));
         }
-        schema
+        schema.index_names()?;
+        Ok(schema)
     }
 }
 
-/// A field, and the settings of its resolver.
+/// Everything that a schema says about one field.
 #[derive(Deserialize)]
 #[serde(try_from = "Declaration")]
 struct Declared {
     field: Field,
     settings: Settings,
+    default: Option<Json>,
+    renamed_from: Vec<String>,
 }
 
 /// The merge rules of one field.
@@ -141,6 +159,7 @@ impl Schema {
     /// its type is not compatible, the declaration in `base` wins.
     pub fn over(mut self, base: &Self, relied_on: impl Fn(&str) -> bool) -> Self {
         for (name, field) in &base.fields {
+            self.drop_shape(name);
             match self.fields.get_mut(name) {
                 Some(_) if !relied_on(name) => {}
                 Some(own) if own.serves_as(field) => {
@@ -181,6 +200,12 @@ impl Schema {
             if let Some(settings) = self.settings.get(name) {
                 settings.write_into(&mut json);
             }
+            if let Some(default) = self.defaults.get(name) {
+                json["default"] = default.clone();
+            }
+            if let Some(names) = self.renamed_from.get(name) {
+                json["renamed_from"] = json!(names);
+            }
             (name.clone(), json)
         };
         let fields: Map<_, _> = self.fields.iter().map(written).collect();
@@ -200,9 +225,9 @@ impl Schema {
         json
     }
 
-    /// The declaration of a field, if the schema has one.
+    /// The declaration of the field that has or had this name, if the schema has one.
     pub fn field(&self, name: &str) -> Option<&Field> {
-        self.fields.get(name)
+        self.fields.get(self.current_name(name))
     }
 }
 
@@ -389,6 +414,10 @@ struct Declaration {
     fallback: Vec<Named<Resolver>>,
     keeps_base: Option<bool>,
     history: Option<bool>,
+    #[serde(default, deserialize_with = "present")]
+    default: Option<Json>,
+    #[serde(default, deserialize_with = "former_names")]
+    renamed_from: Vec<String>,
 }
 
 impl TryFrom<Declaration> for Declared {
@@ -440,7 +469,14 @@ impl TryFrom<Declaration> for Declared {
             has_history: declared.history != Some(false),
             keeps_base: (contested || is_map) && (needs_base || declared.keeps_base == Some(true)),
         };
-        Ok(Declared { field, settings })
+        let (default, renamed_from) = (declared.default, declared.renamed_from);
+        if kind == FieldKind::Quorum && (default.is_some() || !renamed_from.is_empty()) {
+            return Err("a field of type quorum cannot have `default` or `renamed_from`, because the voters use no \
+                        schema: add a new field, and write it with `folkmoot patch --durability quorum`"
+                .to_owned());
+        }
+        default.as_ref().map_or(Ok(()), |default| field.check_default(default))?;
+        Ok(Declared { field, settings, default, renamed_from })
     }
 }
 
@@ -492,6 +528,16 @@ impl TryFrom<String> for FieldName {
     fn try_from(name: String) -> Result<Self, Self::Error> {
         check_field_name(&name).map(|()| Self(name))
     }
+}
+
+fn former_names<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    let names = serde_json::from_value::<Vec<FieldName>>(Json::deserialize(deserializer)?)
+        .map_err(|error| de::Error::custom(format!("write renamed_from = [\"OLD_NAME\"] ({error})")))?;
+    if names.len() > FORMER_NAMES_MAX {
+        let cause = format!("`renamed_from` has more than {FORMER_NAMES_MAX} names: copy the values to a new field");
+        return Err(de::Error::custom(cause));
+    }
+    Ok(names.into_iter().map(|name| name.0).collect())
 }
 
 fn bounded_index<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {

@@ -27,6 +27,9 @@ pub struct DocumentView {
     pub siblings: BTreeMap<String, Vec<Sibling>>,
     /// The names of the undeclared fields, sorted.
     pub inferred: Vec<String>,
+    /// Fields that the document lacks, and that show the default of the schema.
+    #[serde(skip)]
+    pub defaulted: Vec<String>,
     /// Fields that a quorum decides.
     #[serde(skip)]
     pub decided: Vec<String>,
@@ -72,6 +75,7 @@ impl DocumentView {
         if !exists(document) {
             return None;
         }
+        let document = &*schema.gather(document);
         let (mut view, mut fields, mut seen) = (Self::default(), Vec::with_capacity(FIELDS_EXPECTED), Vec::new());
         let mut cells = document.live_cells().peekable();
         while let Some(cell) = cells.next() {
@@ -84,11 +88,11 @@ impl DocumentView {
                     let known = of_field.filter_map(|cell| Some(see(cell, replica_table)?.1));
                     seen.clear();
                     seen.extend(known.filter(|cell| cell.kind != FieldKind::Existence));
-                    view.read(name, &seen, schema, replica_table)
+                    view.read(schema.current_name(name), &seen, schema, replica_table)
                 }
             };
             if let Some(value) = value {
-                fields.push((name.to_owned(), value));
+                fields.push((schema.current_name(name).to_owned(), value));
             }
         }
         Some(view.with_fields(fields, schema))
@@ -102,6 +106,12 @@ impl DocumentView {
             match schema.field(name) {
                 Some(declared) => self.ttl_ms.extend(declared.ttl_ms.map(|ttl_ms| (name.clone(), ttl_ms))),
                 None => self.inferred.push(name.clone()),
+            }
+        }
+        for (name, default) in &schema.defaults {
+            if let Err(at) = fields.binary_search_by(|(other, _)| other.cmp(name)) {
+                fields.insert(at, (name.clone(), default.clone()));
+                self.defaulted.push(name.clone());
             }
         }
         // A map is built faster from all its entries at once.
@@ -175,6 +185,17 @@ pub enum FieldValue {
 impl FieldValue {
     /// Reads only the cells of this field. It does not check that the document exists.
     pub fn of(document: &Document, name: &str, schema: &Schema, replica_table: &ReplicaTable) -> Self {
+        let value = match schema.has_renames() {
+            true => Self::stored(&schema.gather(document), schema.stored_name(name), schema, replica_table),
+            false => Self::stored(document, name, schema, replica_table),
+        };
+        match value {
+            Self::Missing => schema.default_of(name).cloned().map_or(Self::Missing, Self::Plain),
+            value => value,
+        }
+    }
+
+    fn stored(document: &Document, name: &str, schema: &Schema, replica_table: &ReplicaTable) -> Self {
         if name.is_empty() || name.len() > FIELD_BYTES_MAX {
             return Self::Missing;
         }

@@ -64,7 +64,7 @@ impl Replica {
         let mut omitted = Omitted::default();
         for (collection, schema) in self.schemas.active() {
             let fields = schema.fields.iter().filter(|(_, field)| !field.has_history);
-            fields.for_each(|(field, _)| omitted.insert(collection, field));
+            fields.flat_map(|(field, _)| schema.names(field)).for_each(|field| omitted.insert(collection, field));
         }
         omitted
     }

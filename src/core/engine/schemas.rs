@@ -70,6 +70,10 @@ pub struct Schemas {
     pub(super) policies: Policies,
     /// The collections that have rules, and the collections that these rules read.
     pub(super) with_rules: BTreeSet<Box<str>>,
+    /// The collections that have renamed fields.
+    pub(super) with_renames: BTreeSet<Box<str>>,
+    /// The collections with new names or defaults, until watchers have been told about all their documents.
+    pub(super) reshaped: BTreeSet<Box<str>>,
     /// The hash of each declared schema.
     hashes: BTreeMap<Box<str>, u64>,
     /// `None`: no model was trained, and the advisor is off.
@@ -93,6 +97,8 @@ impl Default for Schemas {
             default_detector: Arc::default(),
             policies: Policies::default(),
             with_rules,
+            with_renames: BTreeSet::new(),
+            reshaped: BTreeSet::new(),
             hashes: BTreeMap::new(),
             advisor: None,
             changes: 0,
@@ -138,6 +144,7 @@ impl Schemas {
     }
 
     fn declare(&mut self, collection: &str, schema: Option<(Schema, u64)>) {
+        let before = self.of(collection).0.clone();
         match schema {
             Some((schema, hash)) => {
                 self.hashes.insert(collection.into(), hash);
@@ -149,6 +156,9 @@ impl Schemas {
             }
         }
         let schema = self.of(collection).0.clone();
+        self.reshaped.extend((!schema.has_shape_of(&before)).then(|| Box::from(collection)));
+        self.with_renames.remove(collection);
+        self.with_renames.extend(schema.has_renames().then(|| Box::from(collection)));
         if *schema == Schema::default() {
             self.detectors.remove(collection);
         } else {
@@ -156,6 +166,17 @@ impl Schemas {
         }
         self.with_rules = collections_with_rules(&self.detectors);
     }
+}
+
+/// The schema in a document, and its hash. A definition from a newer version may not parse here. Then the fields are
+/// still replicated, and their types are inferred.
+fn declared(view: &DocumentView) -> Option<(Schema, u64)> {
+    let text = view.fields.get(DEFINITION)?.to_string();
+    let winner = Schema::from_json(&text).ok()?;
+    let (mut schema, siblings) = (winner.clone(), view.siblings.get(DEFINITION).into_iter().flatten());
+    siblings.filter_map(|it| Schema::from_json(&it.value.to_string()).ok()).for_each(|it| schema.absorb(&it));
+    let text = if schema == winner { text } else { schema.to_json().to_string() };
+    Some((schema, xxh3_64(text.as_bytes())))
 }
 
 fn collections_with_rules(detectors: &BTreeMap<Box<str>, Arc<ConflictDetector>>) -> BTreeSet<Box<str>> {
@@ -214,12 +235,8 @@ impl Replica {
     }
 
     fn reread_schema(&mut self, collection: &str, name: &str) {
-        // A definition from a newer version may not parse here. Then the fields are still replicated, and their types
-        // are inferred.
-        let declared = |text: String| Some((Schema::from_json(&text).ok()?, xxh3_64(text.as_bytes())));
         // The types of the system's own collections are fixed, even if somebody wrote a schema for them.
-        let definition = self.definition(name).filter(|_| !Property::System.holds_for(collection));
-        let schema = definition.and_then(declared);
+        let schema = self.view(name).filter(|_| !Property::System.holds_for(collection)).and_then(|it| declared(&it));
         self.schemas.declare(collection, schema);
         self.declare_indexes(collection);
     }

@@ -10,7 +10,7 @@ use crate::clock::ReplicaTable;
 use crate::conflict::detector::id_of;
 use crate::crdt::collaborative::WHOLE_BYTES_MAX;
 use crate::document::address::collection_of;
-use crate::document::{Document, DocumentView, FieldValue, Schema};
+use crate::document::{CellRef, Document, DocumentView, FieldValue, Schema};
 
 /// A string of up to this many bytes is as fast to read as a number.
 const SHORT_MAX: usize = 64;
@@ -44,6 +44,11 @@ impl<'a> Reader<'a> {
         Self { source, name, document, resolved: OnceCell::new(), decoded: Cell::new(0) }
     }
 
+    /// The cells of a field that have a value.
+    pub fn cells_of<'s>(&'s self, field: &'s str) -> impl Iterator<Item = CellRef<'s>> {
+        self.source.schema.cells_of(self.document, field)
+    }
+
     /// True if a read needed the whole document.
     pub fn was_resolved(&self) -> bool {
         self.resolved.get().is_some()
@@ -65,7 +70,7 @@ impl<'a> Reader<'a> {
 
     fn is_large(&self, field: &str) -> bool {
         let mut bytes = 0;
-        self.document.cells_of(field).any(|cell| {
+        self.cells_of(field).any(|cell| {
             bytes += cell.key.len() + cell.packed.len();
             bytes > WHOLE_BYTES_MAX
         })
@@ -86,14 +91,14 @@ impl Fields for Reader<'_> {
             FieldValue::Missing => None,
             FieldValue::Plain(value) => {
                 if value.is_array() || value.is_object() || value.as_str().is_some_and(|text| text.len() > SHORT_MAX) {
-                    let cells = self.document.cells_of(name).map(|cell| cell.key.len() + cell.packed.len());
+                    let cells = self.cells_of(name).map(|cell| cell.key.len() + cell.packed.len());
                     self.decoded.set(self.decoded.get() + cells.sum::<usize>());
                 }
                 Some(Cow::Owned(value))
             }
             FieldValue::Contested => {
                 let view = self.resolved.get_or_init(|| (self.source.resolve)(self.name, self.document));
-                view.as_ref()?.fields.get(name).map(Cow::Borrowed)
+                view.as_ref()?.fields.get(self.source.schema.current_name(name)).map(Cow::Borrowed)
             }
         }
     }

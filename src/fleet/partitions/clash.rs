@@ -33,6 +33,11 @@ impl Register {
         Some((register, of_map.map_or(kind, |(kind, _)| kind)))
     }
 
+    /// The same register, with the name that its field has in `schema`.
+    pub fn current(self, schema: &Schema) -> Self {
+        Self { field: schema.current_name(&self.field).to_owned(), key: self.key }
+    }
+
     /// `field` or `field.key`.
     pub fn name(&self) -> String {
         self.key.as_ref().map_or_else(|| self.field.clone(), |key| format!("{}.{key}", self.field))
@@ -138,6 +143,7 @@ impl<'a> Split<'a> {
         let mut registers: BTreeMap<Register, Vec<SideWrite>> = BTreeMap::new();
         for cell in document.cells() {
             let Some((register, kind)) = Register::of(&cell) else { continue };
+            let register = register.current(schema);
             let siblings = view.siblings.get(&register.name());
             let write = |entry: EntryRef<'_>| match (kind, entry.value) {
                 (Contested | Flag | Fww | Lww | Mv, value) => {

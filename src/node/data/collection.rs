@@ -128,7 +128,8 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
             let mut value = decode(id, shown)?;
             // Keep only the fields that `T` does not have. So `change` can also remove a field.
             let known = encode(id, &value)?;
-            fields.retain(|field, _| !known.contains_key(field));
+            let schema = self.node.schema_of(&self.name);
+            fields.retain(|field, _| schema.names(field).all(|name| !known.contains_key(name)));
             change(&mut value);
             fields.extend(encode(id, &value)?);
             Ok(WriteBody::Replace(fields))

@@ -2,9 +2,11 @@
 
 use std::cell::LazyCell;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use folkmoot_core::conflict::detector::place;
-use folkmoot_core::document::{DocumentView, Edit, Write};
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::{Address, DocumentView, Edit, Schema, Write};
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::vms;
 use json_patch::PatchOperation;
@@ -14,10 +16,13 @@ use super::conflicts::COLLECTION;
 use super::patch::apply_patch;
 use super::read::{Copied, Shown, show};
 use super::write::{DocumentWrite, IfMatch, Missing, WriteBody, WriteError};
-use crate::runtime::handle::Inner;
+use crate::Node;
 
 /// The maximum size of a document's JSON text after a JSON Patch. A request has the same limit.
 const PATCHED_BYTES_MAX: usize = 8 << 20;
+
+/// Fields, each with an optional key inside it.
+type Named = BTreeSet<(String, Option<String>)>;
 
 /// Refuses writes of a frozen field, unless they come with the decision that resolves its conflict.
 pub(crate) fn refuse_frozen(
@@ -31,8 +36,10 @@ pub(crate) fn refuse_frozen(
     let shown = LazyCell::new(|| replica.view(write.address.as_str()).map(|view| view.fields).unwrap_or_default());
     for conflict in replica.conflicts().of(write.address.as_str()).iter().filter(|conflict| conflict.is_frozen()) {
         let register = conflict.field.as_deref().unwrap_or_default();
-        let names =
-            |field: &str| register == field || register.starts_with(field) && register[field.len()..].starts_with('.');
+        let schema = replica.schema(write.address.collection()).0;
+        let names = |field: &str| {
+            register.strip_prefix(schema.current_name(field)).is_some_and(|key| key.is_empty() || key.starts_with('.'))
+        };
         let touches = match &write.body {
             WriteBody::Edits(edits) => edits.iter().any(|edit| names(edit.field())),
             WriteBody::MergePatch(Json::Object(patch)) => patch.keys().any(|field| names(field)),
@@ -43,7 +50,8 @@ pub(crate) fn refuse_frozen(
                 places.any(|place| place.tokens().next().is_none_or(|field| names(&field.decoded())))
             }),
             WriteBody::Put(fields) | WriteBody::Replace(fields) | WriteBody::Restore(fields) => {
-                shown.iter().any(|(field, value)| names(field) && fields.get(field) != Some(value))
+                let given = |field: &str| schema.names(field).find_map(|name| fields.get(name));
+                shown.iter().any(|(field, value)| names(field) && given(field) != Some(value))
             }
             WriteBody::MergePatch(_) | WriteBody::Delete => true,
         };
@@ -58,6 +66,7 @@ pub(crate) fn refuse_frozen(
 /// Gives access to a document as it was before a write.
 pub(crate) struct Before<'a> {
     pub exists: bool,
+    pub schema: Arc<Schema>,
     /// The document as readers see it.
     pub shown: Box<dyn Fn() -> Option<Shown> + 'a>,
     /// Its fields before their conflicts are resolved.
@@ -69,16 +78,18 @@ impl<'a> Before<'a> {
         let document = replica.state().document(name);
         Self {
             exists: replica.state().is_visible(name),
+            schema: replica.schema(collection_of(name)).0.clone(),
             shown: Box::new(move || show(replica, name, document?, now)),
             merged: Box::new(move || replica.merged(name, document?)),
         }
     }
 
     /// Reads a copy, without the replica's lock. `copied` is `None` if the write does not read the document.
-    pub fn copied(node: &'a Inner, exists: bool, copied: Option<&'a Copied>) -> Self {
+    pub fn copied(node: &'a Node, address: &Address, exists: bool, copied: Option<&'a Copied>) -> Self {
         Self {
             exists,
-            shown: Box::new(move || node.show_copied(copied?, node.now())),
+            schema: node.schema_of(address.collection()),
+            shown: Box::new(move || node.inner.show_copied(copied?, node.now())),
             merged: Box::new(move || copied?.merged()),
         }
     }
@@ -125,15 +136,16 @@ pub(crate) fn resolve(
         WriteBody::Edits(edits) => Ok(Write::Edits(edits)),
         WriteBody::Delete => Ok(Write::Delete),
         body => {
-            let (patch, shown) = (&write.body, shown());
+            let body = body.with_current_names(&before.schema).map_err(|error| WriteError::Plan { index, error })?;
+            let (named, shown) = (named(&body), shown());
             let mut fields = patched(body, &shown).map_err(refused)?;
-            let mut repeated = repeated(patch, &fields, &shown);
+            let mut repeated = repeated(named, &fields, &shown);
             if !shown.siblings.is_empty() {
                 let merged = (before.merged)().map(|merged| merged.fields).unwrap_or_default();
                 repeated.extend(hidden_changes(&fields, &shown, &merged));
                 keep_merged(&mut fields, &shown, &merged);
             }
-            Ok(match patch {
+            Ok(match write.body {
                 WriteBody::Restore(_) => Write::Restore(fields),
                 _ if exists => Write::Replace(fields, repeated),
                 _ => Write::Put(fields),
@@ -158,10 +170,10 @@ fn patched(patch: WriteBody, shown: &DocumentView) -> Result<Map<String, Json>, 
 }
 
 /// Returns edits for the values that a patch sets but does not change. Normally, a patch writes only differences. But
-/// an unchanged value must be written if this resolves a conflict or renews the field's time to live.
-fn repeated(patch: &WriteBody, patched: &Map<String, Json>, shown: &DocumentView) -> Vec<Edit> {
+/// an unchanged value must be written if this resolves a conflict, renews a time to live, or replaces a default.
+fn repeated(named: Named, patched: &Map<String, Json>, shown: &DocumentView) -> Vec<Edit> {
     let mut edits = Vec::new();
-    for (field, key) in named(patch) {
+    for (field, key) in named {
         let is_settled = |path: &str| !shown.siblings.contains_key(path);
         let path = key.as_ref().map(|key| format!("{field}.{key}")).filter(|path| !is_settled(path));
         let (value, before) = (patched.get(&field), shown.fields.get(&field));
@@ -173,7 +185,9 @@ fn repeated(patch: &WriteBody, patched: &Map<String, Json>, shown: &DocumentView
                 let same = value.get(&key).filter(|value| before.and_then(|before| before.get(&key)) == Some(*value));
                 same.cloned().map(|value| Edit::SetKey { field, key, value })
             }
-            (None, Some(value)) if !is_settled(&field) || shown.ttl_ms.contains_key(&field) => {
+            (None, Some(value))
+                if !is_settled(&field) || shown.ttl_ms.contains_key(&field) || shown.defaulted.contains(&field) =>
+            {
                 (before == Some(value)).then(|| Edit::Set { field, value: value.clone() })
             }
             _ => None,
@@ -200,7 +214,7 @@ fn hidden_changes(patched: &Map<String, Json>, shown: &DocumentView, merged: &Ma
 }
 
 /// The fields that a patch sets. If the patch sets a key inside a field, the result also names that key.
-fn named(patch: &WriteBody) -> BTreeSet<(String, Option<String>)> {
+fn named(patch: &WriteBody) -> Named {
     match patch {
         WriteBody::MergePatch(Json::Object(patch)) => {
             let named = patch.iter().flat_map(|(field, value)| match value {

@@ -310,7 +310,10 @@ pub(crate) fn show(replica: &Replica, name: &str, document: &Document, now: Now)
 fn show_merged(replica: &Replica, name: &str, document: &Document, merged: DocumentView, held: u64, now: Now) -> Shown {
     let view = replica.settled(name, document, merged);
     let stale = if view.decided.is_empty() || replica.has_quorum() { Vec::new() } else { view.decided.clone() };
-    let expired = view.expired(|field| replica.age_ms(document, field, now));
+    let expired = view.expired(|field| {
+        let names = replica.schema(collection_of(name)).0.names(field);
+        names.filter_map(|field| replica.age_ms(document, field, now)).min()
+    });
     Shown { expired, etag: tag(held, &view), view, stale }
 }
 

@@ -6,7 +6,7 @@ use folkmoot_core::conflict::advisor::TrainedModel;
 use folkmoot_core::conflict::policies::ENFORCED_MAX;
 use folkmoot_core::document::address::check_collection;
 use folkmoot_core::document::collections::{Property, Writes};
-use folkmoot_core::document::{Address, Schema, collections};
+use folkmoot_core::document::{Address, Schema, builtin, collections};
 use folkmoot_core::engine::schemas::{ADVISOR, ADVISOR_MODEL, COLLECTION as SCHEMAS, DEFINITION, POLICIES};
 use folkmoot_fleet::write::DefinitionError::{Form, Invalid, Unusable};
 use folkmoot_fleet::write::{DefinitionError, Reserved};
@@ -14,7 +14,7 @@ use folkmoot_fleet::{cache, messages};
 use serde_json::{Map, Value as Json};
 
 use super::schemas;
-use crate::{Node, WriteBody, WriteError};
+use crate::{DocumentWrite, Node, WriteBody, WriteError};
 
 /// The effect of a plain write on its document.
 #[derive(Clone, Copy)]
@@ -45,6 +45,21 @@ pub(crate) fn check_plain(node: &Node, index: usize, address: &Address, write: P
         }
         _ => Err(WriteError::Reserved { index, error: Reserved { address: address.clone(), owner } }),
     }
+}
+
+/// Refuses a schema that cannot replace the active one. Imports and restores skip this check, because they go back to
+/// an older schema on purpose.
+pub(crate) fn check_schema_change(node: &Node, index: usize, write: &DocumentWrite) -> Result<(), WriteError> {
+    let address = &write.address;
+    let (SCHEMAS, Plain::Whole(fields)) = (address.collection(), Plain::from(&write.body)) else { return Ok(()) };
+    let Some(new) = fields.get(DEFINITION).and_then(|it| Schema::from_json(&it.to_string()).ok()) else {
+        return Ok(());
+    };
+    builtin::check_change(address.id(), &node.schema_of(address.id()), &new).map_err(|cause| WriteError::Definition {
+        index,
+        address: address.clone(),
+        error: Unusable(format!("is unchanged: {cause}")),
+    })
 }
 
 fn check_definition(node: &Node, address: &Address, write: Plain<'_>, owner: &str) -> Result<(), DefinitionError> {
@@ -124,7 +139,7 @@ mod tests {
 
     use super::*;
     use crate::recovery::past::tests::{now, put};
-    use crate::{Decision, DocumentWrite, Missing};
+    use crate::{Decision, Missing};
 
     fn write(name: &str, body: WriteBody) -> DocumentWrite {
         DocumentWrite { missing: Missing::Create, ..DocumentWrite::new(name.parse().unwrap(), body) }

@@ -27,6 +27,11 @@ impl Node {
     pub fn schemas(&self) -> Schemas {
         Schemas { node: self.clone() }
     }
+
+    /// The active schema of a collection. Do not call this under the replica's lock.
+    pub(crate) fn schema_of(&self, collection: &str) -> Arc<Schema> {
+        self.inner.replica.read().schema(collection).0.clone()
+    }
 }
 
 impl Schemas {
@@ -38,6 +43,7 @@ impl Schemas {
     }
 
     /// Declares the schema of a collection for the whole cluster, or replaces it. Waits for the local disk.
+    /// Refuses a change that would hide or misread the writes of a node that still has the old schema.
     pub async fn set(&self, collection: &str, schema: &Schema) -> Result<Receipt, CollectionError> {
         let fields = Map::from_iter([(DEFINITION.to_owned(), schema.to_json())]);
         let write = DocumentWrite::new(Address::new(SCHEMAS, collection)?, WriteBody::Put(fields));
@@ -74,6 +80,12 @@ pub fn check(collection: &str, schema: &Schema, text: &str) -> Result<(), Schema
     {
         let cause = "`embed` must name a field with a text, in a collection of your own";
         return Err(error(line_of(text, "embed"), cause.to_owned()));
+    }
+    let detector = ConflictDetector::of(&Arc::new(schema.clone()));
+    let embedded = schema.embed.as_deref().filter(|name| schema.current_name(name) != *name);
+    if let Some((place, name)) = detector.rule_with_former_name().or(embedded.map(|name| ("embed", name))) {
+        let cause = format!("`{place}` uses the former name `{name}`: write `{}` there", schema.current_name(name));
+        return Err(error(line_of(text, place), cause));
     }
     if schema.ttl_delete {
         check_ttl_delete(collection, schema).map_err(|cause| error(line_of(text, "ttl_delete"), cause))?;
@@ -121,6 +133,14 @@ impl Trial {
     /// Describes each value that does not fit its type, and each broken rule. Skips rules over several documents.
     pub fn misfits(&self, name: &str, fields: Map<String, Json>) -> Vec<String> {
         let mut found = Vec::new();
+        let Ok(mut fields) = self.schema.with_current_names(fields) else {
+            return vec!["it has values under two names of a renamed field, which would merge".to_owned()];
+        };
+        for name in self.schema.fields.keys() {
+            if let Some(default) = self.schema.default_of(name) {
+                fields.entry(name).or_insert_with(|| default.clone());
+            }
+        }
         for (field, value) in &fields {
             let Some(declared) = self.schema.field(field) else { continue };
             found.extend(misfit(field, declared, value));

@@ -89,6 +89,8 @@ impl Node {
         if address.collection() == cache::INVALIDATIONS {
             return Ok(differing(&exported, &fields_here(self, address)));
         }
+        let schema = self.schema_of(address.collection());
+        let exported = schema.with_current_names(exported).map_err(|error| WriteError::Plan { index: 0, error })?;
         let wanted = match address.collection() {
             vms::COLLECTION => vms::restored(exported),
             tasks::COLLECTION if tasks::is_task(address.id()) => tasks::restored(exported, self.wall_ms()),
@@ -113,7 +115,9 @@ impl Node {
         // Repeat the decision now that the document exists. This writes the decided fields into the document, even if
         // the voters have already deleted the first decision.
         decide().await.map_err(|error| ImportError::from(error).after_write(address))?;
-        let mut kept = differing(&wanted, &self.if_intact(|| fields_here(self, address))?);
+        let mut here = self.if_intact(|| fields_here(self, address))?;
+        here.retain(|field, value| wanted.contains_key(field) || schema.default_of(field) != Some(&*value));
+        let mut kept = differing(&wanted, &here);
         kept.retain(|field| address.collection() != workers::COLLECTION || !workers::is_own(field));
         Ok(kept)
     }

@@ -161,7 +161,7 @@ fn container(schema: &Schema, field: &str, value: &Json) -> Option<FieldKind> {
 fn slow_fields(schema: &Schema, document: &Document, wanted: &Fields) -> BTreeSet<String> {
     let is_slow = |field: &str, kind: FieldKind| {
         let is_other = |cell: &CellRef<'_>| CellKey::decode(cell.key).is_none_or(|key| key.tag != kind.tag());
-        let others = document.cells_of(field).filter(is_other).map(|cell| cell.packed.len());
+        let others = schema.cells_of(document, field).filter(is_other).map(|cell| cell.packed.len());
         schema.field(field).is_some_and(|field| field.ttl_ms.is_some()) || others.sum::<usize>() > OTHER_TYPES_BYTES_MAX
     };
     let slow =

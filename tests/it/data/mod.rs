@@ -5,6 +5,7 @@ pub mod find;
 pub mod idempotency;
 pub mod json;
 pub mod nearest;
+pub mod schema_changes;
 pub mod schemas;
 pub mod session;
 pub mod texts;

@@ -4,7 +4,11 @@ use super::*;
 
 impl FieldPlan<'_> {
     pub fn add(&mut self, document: &Document, value: &Json) -> Result<(), PlanError> {
-        let (kind, cell_key) = self.element(document, &kinds_of(document, self.name), value, "add")?;
+        let live = kinds_of(document, self.name);
+        let (kind, cell_key) = self.element(document, &live, value, "add")?;
+        if let Some(default) = self.shown_default(live.is_empty()).filter(|default| default.get(0).is_some()) {
+            self.continue_from(Value::encode_json(default));
+        }
         let state = self.state_at(document, &cell_key);
         let change = if kind == FieldKind::GSet { set::ensure(&state) } else { Some(set::add(&state)) };
         self.mark(document, kind);
@@ -19,6 +23,13 @@ impl FieldPlan<'_> {
             return Err(PlanError::GrowOnly { field: self.path() });
         }
         let state = self.state_at(document, &cell_key);
+        let has_value = |default: &&Json| default.as_array().is_some_and(|items| items.contains(value));
+        if let Some(default) = self.shown_default(live.is_empty()).filter(has_value).map(Value::encode_json) {
+            self.mark(document, kind);
+            self.push_at(cell_key, Some(set::remove_from(&state, std::iter::once(&default[..]))));
+            self.continue_from(default);
+            return Ok(());
+        }
         let register = self.register(document, &live);
         let lists = register.as_ref().and_then(reading::lists).unwrap_or_default();
         let listed: Vec<_> = lists.iter().filter(|(_, items)| items.contains(value)).map(|(list, _)| list).collect();
@@ -32,7 +43,7 @@ impl FieldPlan<'_> {
             self.push_at(grown_key, set::remove(&grown));
             let change = match listed.is_empty() {
                 true => set::remove(&state),
-                false => Some(set::remove_from(&state, listed.into_iter())),
+                false => Some(set::remove_from(&state, listed.iter().map(|list| list.value))),
             };
             self.push_at(cell_key, change);
         }

@@ -34,7 +34,7 @@ impl Replica {
         }
         for name in changed {
             let collection = collection_of(name);
-            if collection == dispute::COLLECTION {
+            if collection == dispute::COLLECTION || self.has_strays(name) {
                 due.insert(name.clone());
             }
             if !self.schemas.with_rules.contains(collection) {
@@ -49,6 +49,14 @@ impl Replica {
             self.detect_in_due(due, now);
         }
         self.record_siblings(now);
+    }
+
+    /// The state counts the siblings within each cell. It does not see those between two names of a renamed field.
+    fn has_strays(&self, name: &str) -> bool {
+        let has = |document: &Document| self.schemas.of(collection_of(name)).0.strays(document).next().is_some();
+        !self.schemas.with_renames.is_empty()
+            && self.schemas.with_renames.contains(collection_of(name))
+            && self.state.document(name).is_some_and(has)
     }
 
     /// Checks one portion of these documents. The others wait.
@@ -72,12 +80,25 @@ impl Replica {
         self.conflicts.waiting.extend(affected);
         let with_rules = documents_with_rules(&self.schemas, &self.state, collection);
         self.conflicts.waiting.extend(with_rules);
+        for reshaped in self.schemas.reshaped.iter().filter(|it| collection.is_none_or(|own| own == &***it)) {
+            self.conflicts.waiting.extend(self.state.collection(reshaped).map(|(name, _)| name.clone()));
+        }
+        self.forget_reshaped_if_told();
         self.note_rules(collection);
+    }
+
+    fn forget_reshaped_if_told(&mut self) {
+        if self.conflicts.waiting.is_empty() {
+            self.schemas.reshaped.clear();
+        }
     }
 
     /// Checks all documents after a start.
     pub(in crate::engine) fn detect_in_all(&mut self, now: Now) {
-        let contested: Vec<Arc<str>> = self.state.contested(None).cloned().collect();
+        self.schemas.reshaped.clear();
+        let renamed = self.schemas.with_renames.iter().flat_map(|collection| self.state.collection(collection));
+        let with_strays = renamed.map(|(name, _)| name).filter(|name| self.has_strays(name));
+        let contested: Vec<Arc<str>> = self.state.contested(None).chain(with_strays).cloned().collect();
         self.conflicts.waiting.extend(contested);
         let with_rules = documents_with_rules(&self.schemas, &self.state, None);
         self.conflicts.waiting.extend(with_rules);
@@ -96,10 +117,12 @@ impl Replica {
         {
             let before = self.shown_for(&name);
             portion.add(self.detect_in_document(&name, now));
-            if before != self.shown_for(&name) {
+            let is_reshaped = self.schemas.reshaped.contains(collection_of(&name)) && self.state.is_visible(&name);
+            if is_reshaped || before != self.shown_for(&name) {
                 read_anew.push(name);
             }
         }
+        self.forget_reshaped_if_told();
         // The new policy or schema changed the values that clients read.
         if !read_anew.is_empty() {
             self.emit(Event::Changed(read_anew));
@@ -139,6 +162,9 @@ impl Replica {
         let difference = self.conflicts.put_within(name, detection);
         self.record_within(&difference, now);
         self.tell_difference(difference);
+        if self.has_strays(name) {
+            self.record_strays(name, now);
+        }
         steps
     }
 

@@ -1,5 +1,7 @@
 //! Records concurrent values in the ledger.
 
+use std::sync::Arc;
+
 use serde_json::Value as Json;
 use smallvec::smallvec;
 
@@ -42,20 +44,49 @@ impl Replica {
         self.persistence.touch();
     }
 
+    /// Records the concurrent values that were written under different names of a renamed field.
+    pub(super) fn record_strays(&mut self, name: &Arc<str>, now: Now) {
+        let schema = self.schemas.of(collection_of(name)).0.clone();
+        let Some(document) = self.state.document(name).cloned() else { return };
+        let (gathered, rows) = (schema.gather(&document), self.conflicts.rows.put.len());
+        let cells = schema.strays(&document).filter_map(|(key, _)| gathered.cell(&key));
+        for sibling in cells.flat_map(|cell| NewSibling::all_of(name, cell)) {
+            if let Some(entry) = self.entry_of(&sibling, now) {
+                self.conflicts.ledger.enter(entry, &mut self.conflicts.rows);
+            }
+        }
+        let listed = self.conflicts.of(name).iter().filter_map(|conflict| conflict.field.as_deref());
+        let registers: Vec<Box<str>> = listed.map(Box::from).collect();
+        self.enter_mixed(name, &registers, now);
+        if self.conflicts.rows.put.len() > rows {
+            self.persistence.touch();
+        }
+    }
+
+    /// True if the ledger has this write, under any name of its register.
+    fn is_recorded(&self, document: &str, dot: &str, register: &str) -> bool {
+        let names = self.schemas.of(collection_of(document)).0.register_names(register);
+        names.iter().any(|name| self.conflicts.ledger.knows(dot, name))
+    }
+
     /// Records the values of registers that have several types. Each type contributes one value. This value has the dot
     /// of the newest entry of that type.
     fn enter_mixed(&mut self, name: &str, registers: &[Box<str>], now: Now) {
         let Some(view) = self.state.document(name).and_then(|document| self.show(name, document)) else { return };
         for register in registers {
+            let register = &self.schemas.of(collection_of(name)).0.current_register(register);
             let siblings = view.siblings.get(&**register).map_or(&[][..], Vec::as_slice);
             let conflict =
                 self.conflicts.of(name).iter().find(|conflict| conflict.field.as_deref() == Some(&**register)).cloned();
             let shown = conflict.as_ref().and_then(|conflict| conflict.value.as_ref());
             let winner = siblings.iter().find(|sibling| Some(&sibling.value) == shown).or(siblings.first());
             for sibling in siblings {
+                if self.is_recorded(name, &sibling.dot, register) {
+                    continue;
+                }
                 let entry = Entry {
                     document: name.to_owned(),
-                    field: register.to_string(),
+                    field: register.clone(),
                     dot: sibling.dot.clone(),
                     at_ms: sibling.at,
                     value: sibling.value.to_string(),
@@ -72,15 +103,16 @@ impl Replica {
     fn entry_of(&self, sibling: &NewSibling, now: Now) -> Option<Entry> {
         let replica_table = &self.state.replica_table;
         let key = CellKey::decode(&sibling.key)?;
+        let name = self.schemas.of(collection_of(&sibling.document)).0.current_name(key.field);
         let (kind, field) = match FieldKind::from_tag(key.tag)? {
             FieldKind::Map => {
                 let (kind, sub) = map::decode_key(key.sub)?;
-                (kind, format!("{}.{sub}", key.field))
+                (kind, format!("{name}.{sub}"))
             }
-            kind => (kind, key.field.to_owned()),
+            kind => (kind, name.to_owned()),
         };
         let dot = print_dot(sibling.dot, replica_table);
-        if self.conflicts.ledger.knows(&dot, &field) {
+        if self.is_recorded(&sibling.document, &dot, &field) {
             return None;
         }
         let value = match kind {
@@ -122,12 +154,14 @@ impl Replica {
 
     /// The entry that a register of this kind shows now.
     fn winner(&self, sibling: &NewSibling, kind: FieldKind) -> Option<Dot> {
-        let cell = self.state.document(&sibling.document)?.cell(&sibling.key)?;
+        let (document, key) = (self.state.document(&sibling.document)?, CellKey::decode(&sibling.key)?);
+        let names = self.schemas.of(collection_of(&sibling.document)).0.names(key.field);
+        let cells = names.filter_map(|field| document.cell(&CellKey { field, ..key }.encode()));
         let rank = |entry: &EntryRef<'_>| (entry.at, *self.state.replica_table.id(entry.dot.slot()), entry.dot.seq());
         let value =
             |entry: &EntryRef<'_>| entry.value.and_then(|bytes| Value::decode(bytes).ok()).unwrap_or(Value::Null);
         let by_value = |a: &EntryRef<'_>, b: &EntryRef<'_>| Value::compare(&value(a), &value(b));
-        let entries = cell.valued();
+        let entries = cells.flat_map(|cell| cell.valued());
         let shown = match kind {
             FieldKind::Fww => entries.min_by_key(rank),
             FieldKind::Max => entries.max_by(by_value),

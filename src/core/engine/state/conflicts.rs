@@ -22,6 +22,20 @@ pub(in crate::engine) struct NewSibling {
     pub value: Vec<u8>,
 }
 
+impl NewSibling {
+    /// All values of a cell, if they compete.
+    pub fn all_of(document: &Arc<str>, cell: CellRef<'_>) -> Vec<Self> {
+        if cell.valued().nth(1).is_none() || CellKey::decode(cell.key).and_then(|key| register_kind(&key)).is_none() {
+            return Vec::new();
+        }
+        let siblings = cell.entries().filter_map(|entry| {
+            let (document, key) = (document.clone(), cell.key.into());
+            Some(Self { document, key, dot: entry.dot, at: entry.at, value: entry.value?.to_vec() })
+        });
+        siblings.collect()
+    }
+}
+
 /// The state of one document's conflicts.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ConflictState {

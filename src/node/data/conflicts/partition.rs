@@ -1,11 +1,14 @@
 //! Resolves all [clashes](folkmoot_fleet::partitions::clash) of a partition by one rule.
 
+use std::sync::Arc;
+
 use folkmoot_contract::{ClashOutcome, Page, PartitionResolution, ResolvedClash};
 use folkmoot_core::clock::{Dot, HybridTime};
 use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::view::print_dot;
-use folkmoot_core::document::{Address, Document, Edit};
+use folkmoot_core::document::{Address, Document, Edit, Schema};
 use folkmoot_core::history::archive::{ArchiveError, Past, Selection, View};
 use folkmoot_fleet::partitions::clash::{Clash, Register, Split};
 use folkmoot_fleet::partitions::{Partition, PartitionConflict};
@@ -52,6 +55,7 @@ pub enum PartitionError {
 struct Found {
     address: Address,
     document: Document,
+    schema: Arc<Schema>,
     /// The fields without history.
     omitted: Vec<String>,
     clash: Clash,
@@ -116,10 +120,12 @@ impl Partitions {
                 Ok::<_, PartitionError>(earlier)
             })?;
             bytes += if clashes.is_empty() { 0 } else { document.bytes() };
+            let is_omitted = |name: &str| past.omits(address.collection(), name);
             for clash in clashes {
-                let omitted = schema.fields.keys().filter(|field| past.omits(address.collection(), field));
+                let omitted = schema.fields.keys().filter(|field| schema.names(field).any(is_omitted));
                 let omitted = omitted.map(ToString::to_string).collect();
-                items.push(Found { address: address.clone(), document: document.clone(), omitted, clash });
+                let (address, schema) = (address.clone(), schema.clone());
+                items.push(Found { address, document: document.clone(), schema, omitted, clash });
             }
             if items.len() >= PAGE_LEN || bytes >= PAGE_BYTES {
                 return Ok(Page { items, next: Some(name) });
@@ -136,7 +142,9 @@ impl Partitions {
             // The id depends on the values. So if the conflict is still listed, nobody has written the field since.
             let conflict = replica.conflicts().get(&reported.id).filter(|conflict| conflict.field.is_some())?;
             let cells = replica.state().document(&reported.document)?.cells();
-            let cells = cells.filter(|cell| Register::of(cell).map(|(of, _)| of.name()) == reported.field);
+            let schema = replica.schema(collection_of(&reported.document)).0;
+            let cells =
+                cells.filter(|cell| Register::of(cell).map(|(of, _)| of.current(schema).name()) == reported.field);
             cells.flat_map(|cell| cell.valued()).any(|entry| entry.at > end).then(|| ResolvedClash {
                 document: reported.document.clone(),
                 field: reported.field.clone(),
@@ -265,7 +273,8 @@ impl Found {
             Some(register) => of.field == register.field && (register.key.is_none() || of.key == register.key),
             None => !self.omitted.contains(&of.field),
         };
-        let cells = document.cells().filter(|cell| Register::of(cell).is_some_and(|(of, _)| counts(of)));
+        let cells =
+            document.cells().filter(|cell| Register::of(cell).is_some_and(|(of, _)| counts(of.current(&self.schema))));
         cells.flat_map(|cell| cell.valued()).map(|entry| entry.dot).collect()
     }
 }

@@ -204,7 +204,8 @@ impl Conflicts {
         // Parsing fails if the document records no decision. For example, the undo of a ledger value leaves a document
         // without siblings.
         let decision: Decision = serde_json::from_value(Json::Object(fields.clone())).map_err(|_| none())?;
-        Ok(Decision { fields, ..decision })
+        let field = self.node.schema_of(collection_of(&decision.document)).current_register(&decision.field);
+        Ok(Decision { field, fields, ..decision })
     }
 
     /// Returns the write that changes one register of a document.
@@ -220,9 +221,10 @@ impl Conflicts {
             return Err(ResolveError::System(document.to_owned()));
         }
         let fields = self.node.read(&address)?.document.map(|shown| shown.view.fields).unwrap_or_default();
-        let (field, key) = place(&fields, register);
+        let schema = self.node.schema_of(address.collection());
+        let (field, key) = place(&fields, &schema.current_register(register));
         let edits = match change {
-            Change::Set(value) => Edit::overrule(&self.node.schemas().get(address.collection()).0, field, key, value),
+            Change::Set(value) => Edit::overrule(&schema, field, key, value),
             Change::Siblings(values) => vec![Edit::Siblings { field, key, values }],
         };
         let if_match = etag.map(|tag| IfMatch::Tags(vec![tag]));

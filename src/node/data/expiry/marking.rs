@@ -123,8 +123,8 @@ pub(super) fn next_expired(replica: &Replica, ages: &Ages, collection: &str, aft
         return Step::default();
     };
     let delay_ms = delay_ms(replica, pause(schema));
-    let limits: Vec<_> =
-        schema.fields.iter().filter_map(|(name, field)| Some((name.as_str(), field.ttl_ms?))).collect();
+    let names = schema.fields.keys().flat_map(|field| schema.names(field));
+    let limits: Vec<_> = names.filter_map(|name| Some((name, schema.field(name)?.ttl_ms?))).collect();
     Step::in_collection(replica, collection, after, |name, document| {
         let is_over = |(field, ttl_ms): &(&str, u64)| {
             let age_ms = held_ms(replica, document, field, now)?.max(ages.of(replica, document, field, now));

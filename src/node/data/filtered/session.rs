@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::mirror::{Mirror, Weight};
 use super::stream::FilterEvent;
-use crate::data::find::WithDefaults;
+use crate::data::find::{WithDefaults, WithFormerNames};
 use crate::data::watch::Open;
 use crate::{Node, Shown, WatchError};
 
@@ -159,7 +159,9 @@ impl Session {
         let (id, document) = (address.id().to_owned(), node.read(&address)?.document);
         let (deleted, spent) = (document.is_none(), Spent::default());
         let test = |shown: &Shown| {
-            filter.test_within(&WithDefaults(&(address.collection(), &*id, &shown.view.fields)), &spent)
+            let (fields, schema) =
+                ((address.collection(), &*id, &shown.view.fields), node.schema_of(address.collection()));
+            filter.test_within(&WithDefaults(&WithFormerNames(&fields, &schema)), &spent)
         };
         let document = document.filter(|shown| test(shown) == Ok(true));
         self.steps = spent.steps().max(self.steps * 7 / 8);

@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 
+use folkmoot_core::document::Schema;
 use folkmoot_core::query::{Fields, Path};
 use folkmoot_fleet::tasks;
 use folkmoot_fleet::tasks::{TaskState, is_task};
@@ -25,6 +26,24 @@ impl Fields for WithDefaults<'_> {
     fn field(&self, name: &str) -> Option<Cow<'_, Json>> {
         let default = || default_of(self.collection(), name).filter(|_| is_task(self.id()));
         self.0.field(name).or_else(|| default().map(Cow::Owned))
+    }
+}
+
+/// A document whose fields a query can also name by their former names.
+pub(crate) struct WithFormerNames<'a>(pub &'a dyn Fields, pub &'a Schema);
+
+impl Fields for WithFormerNames<'_> {
+    fn collection(&self) -> &str {
+        self.0.collection()
+    }
+
+    fn id(&self) -> &str {
+        self.0.id()
+    }
+
+    fn field(&self, name: &str) -> Option<Cow<'_, Json>> {
+        // The document may have been read just before the schema changed.
+        self.1.names(name).find_map(|name| self.0.field(name))
     }
 }
 

@@ -24,7 +24,7 @@ mod turns;
 mod walk;
 
 pub(crate) use cursors::forget_idle_cursors;
-pub(crate) use defaults::WithDefaults;
+pub(crate) use defaults::{WithDefaults, WithFormerNames};
 pub use folkmoot_fleet::vector::VectorError;
 pub use nearest::Nearest;
 pub use request::{FindError, Found, Paging, Query, check_filter};

@@ -58,8 +58,8 @@ impl Walk<'_> {
         ] {
             unknown.extend(columns.iter().filter_map(|column| Some((part, text, column.mention.as_ref()?))));
         }
-        let declared = self.declared();
-        unknown.retain(|(_, _, mention)| !declared.contains(&mention.field));
+        let (declared, schema) = (self.declared(), self.node.schema_of(self.collection));
+        unknown.retain(|(_, _, mention)| !declared.contains(schema.current_name(&mention.field)));
         let (selection, mut has_documents) = (self.selection(None), false);
         let mut slices = self.slices(&selection, &[]);
         while let Some(&(part, text, mention)) = unknown.first() {
@@ -108,8 +108,9 @@ impl Walk<'_> {
     /// Adds the fields that exist to an error.
     fn refuse(&self, part: &'static str, error: QueryError) -> FindError {
         let (selection, mut fields) = (self.selection(None), BTreeSet::new());
+        let schema = self.node.schema_of(self.collection);
         for (_, document) in self.slices(&selection, &[]).map_while(Result::ok).flatten().take(SAMPLE_DOCUMENTS) {
-            for name in field_names(&document) {
+            for name in field_names(&document).map(|name| schema.current_name(name)) {
                 if fields.len() < SAMPLE_FIELDS_MAX && !fields.contains(name) {
                     fields.insert(name.to_owned());
                 }

@@ -191,7 +191,7 @@ fn show(
             shown.view.siblings.retain(|name, _| name != field);
             shown.view.inferred.retain(|name| name != field);
         } else {
-            select(walk.collection, &id, &mut shown, columns);
+            select(walk, &id, &mut shown, columns);
         }
         bytes += serde_json::to_vec(&shown.view).map_or(0, |json| json.len());
         if bytes > RESULT_BYTES_MAX {

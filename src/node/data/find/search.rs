@@ -8,7 +8,7 @@ use folkmoot_contract::Group;
 use folkmoot_core::conflict::detector::id_of;
 use folkmoot_core::query::{Column, Index, Key, Path};
 
-use super::defaults::WithDefaults;
+use super::defaults::{WithDefaults, WithFormerNames};
 use super::turns::Turn;
 use super::walk::{Copied, Walk};
 use super::{FindError, Found, Paging, Query};
@@ -66,7 +66,7 @@ pub(super) fn search(
         walk.check_types()?;
     }
     if !columns.select.is_empty() {
-        found.items.iter_mut().for_each(|(id, shown)| select(collection, id, shown, &columns.select));
+        found.items.iter_mut().for_each(|(id, shown)| select(&walk, id, shown, &columns.select));
     }
     found.explanation = walk.explanation.take();
     found.explanation.reason = found.explanation.indexes.is_empty().then(|| walk.why_no_index());
@@ -133,9 +133,11 @@ fn counts_of(index: &Index) -> Option<Vec<(Key, u64)>> {
 }
 
 /// Keeps only the selected values, and the marks of their fields.
-pub(super) fn select(collection: &str, id: &str, shown: &mut Shown, columns: &[Column]) {
+pub(super) fn select(walk: &Walk<'_>, id: &str, shown: &mut Shown, columns: &[Column]) {
     let Shown { view, expired, stale, .. } = shown;
-    let document = (collection, id, &view.fields);
+    let (collection, schema) = (walk.collection, walk.node.schema_of(walk.collection));
+    let fields = (collection, id, &view.fields);
+    let document = WithFormerNames(&fields, &schema);
     let value = |column: &Column| (column.name.clone(), column.path.read(&WithDefaults(&document)).into_owned());
     view.fields = columns.iter().map(value).collect();
     let is_selected = |name: &str| {
@@ -144,11 +146,12 @@ pub(super) fn select(collection: &str, id: &str, shown: &mut Shown, columns: &[C
             .iter()
             .flat_map(|column| [column.path.field(), column.path.container(collection)])
             .flatten()
+            .map(|field| schema.current_name(field))
             .any(is_within)
     };
     view.siblings.retain(|name, _| is_selected(name));
     view.ttl_ms.retain(|name, _| is_selected(name));
-    for names in [&mut view.inferred, &mut view.decided, expired, stale] {
+    for names in [&mut view.inferred, &mut view.defaulted, &mut view.decided, expired, stale] {
         names.retain(|name| is_selected(name));
     }
 }

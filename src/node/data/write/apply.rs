@@ -96,7 +96,7 @@ impl Node {
         };
         // If a VM starts after this check, its document changes, and the plan is not current anymore.
         self.refuse_running(writes)?;
-        let before = |n: usize| Before::copied(&self.inner, copies[n].0, copies[n].1.as_ref());
+        let before = |n: usize| Before::copied(self, &writes[n].address, copies[n].0, copies[n].1.as_ref());
         let plain = resolve_all(writes, copies_of(writes), before)?;
         let planned = snapshot.plan(&plain).map_err(|error| WriteError::of(&plain, error))?;
         let mut planned = Some(planned);
@@ -270,7 +270,9 @@ impl Node {
         self.inner.with_replica(|replica, now| {
             self.refuse_if_stopping()?;
             let document = |write: &DocumentWrite| replica.state().document(write.address.as_str());
-            let concerned = writes.iter().map(|write| document(write).map_or(0, |document| write.concerns(document)));
+            let concerned = writes.iter().filter_map(|write| {
+                Some(write.concerns(document(write)?, replica.schema(write.address.collection()).0))
+            });
             if bytes + concerned.sum::<usize>() >= bytes_max / growth {
                 return undrafted();
             }

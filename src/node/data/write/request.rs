@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use folkmoot_core::document::{Address, Document, Edit};
+use folkmoot_core::document::{Address, Document, Edit, PlanError, Schema};
 use folkmoot_fleet::vms;
 use json_patch::PatchOperation;
+use json_patch::jsonptr::PointerBuf;
 use serde_json::{Map, Value as Json};
 
 use crate::data::patch::text_bytes;
@@ -56,14 +57,14 @@ impl DocumentWrite {
     }
 
     /// The size of everything in the document that the write reads or replaces.
-    pub(super) fn concerns(&self, document: &Document) -> usize {
+    pub(super) fn concerns(&self, document: &Document, schema: &Schema) -> usize {
         let WriteBody::Edits(edits) = &self.body else { return document.live_bytes() };
         if self.reads_the_document() {
             return document.live_bytes();
         }
         let whole = edits.iter().filter(|edit| matches!(edit, Edit::Set { .. } | Edit::Unset { .. }));
         let fields: BTreeSet<&str> = whole.map(Edit::field).collect();
-        fields.into_iter().flat_map(|field| document.cells_of(field)).map(|cell| cell.packed.len()).sum()
+        fields.into_iter().flat_map(|field| schema.cells_of(document, field)).map(|cell| cell.packed.len()).sum()
     }
 }
 
@@ -106,6 +107,23 @@ pub enum IfMatch {
 }
 
 impl WriteBody {
+    /// Replaces the former names in a body that is applied to the fields that readers see.
+    pub(crate) fn with_current_names(mut self, schema: &Schema) -> Result<Self, PlanError> {
+        match &mut self {
+            Self::Replace(fields) | Self::Restore(fields) | Self::MergePatch(Json::Object(fields)) => {
+                *fields = schema.with_current_names(std::mem::take(fields))?;
+            }
+            Self::JsonPatch(patch) => {
+                for pointer in patch.0.iter_mut().flat_map(pointers) {
+                    let Some(name) = pointer.pop_front() else { continue };
+                    pointer.push_front(schema.current_name(&name.decoded()));
+                }
+            }
+            Self::Put(_) | Self::Edits(_) | Self::MergePatch(_) | Self::Delete => {}
+        }
+        Ok(self)
+    }
+
     /// The factor by which this body can multiply the size of a document. Each `copy` of a JSON Patch can double it.
     pub(super) fn growth_max(&self) -> usize {
         let Self::JsonPatch(patch) = self else { return 1 };
@@ -122,6 +140,17 @@ impl WriteBody {
             Self::JsonPatch(patch) => patch.0.iter().map(step_bytes).sum(),
             Self::Delete => 0,
         }
+    }
+}
+
+fn pointers(step: &mut PatchOperation) -> Vec<&mut PointerBuf> {
+    match step {
+        PatchOperation::Add(step) => vec![&mut step.path],
+        PatchOperation::Remove(step) => vec![&mut step.path],
+        PatchOperation::Replace(step) => vec![&mut step.path],
+        PatchOperation::Test(step) => vec![&mut step.path],
+        PatchOperation::Move(step) => vec![&mut step.from, &mut step.path],
+        PatchOperation::Copy(step) => vec![&mut step.from, &mut step.path],
     }
 }
 

@@ -7,7 +7,7 @@ use serde_json::{Map, Value as Json};
 
 use super::apply::Applied;
 use super::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
-use crate::data::reserved::check_plain;
+use crate::data::reserved::{check_plain, check_schema_change};
 use crate::{DecideError, Decided, Node, SessionToken, Shown};
 
 /// The maximum number of attempts to change a document that other writers on this node keep changing.
@@ -35,6 +35,7 @@ impl Node {
     pub async fn write(&self, writes: Vec<DocumentWrite>, durability: Durability) -> Result<Receipt, WriteError> {
         for (index, write) in writes.iter().enumerate() {
             check_plain(self, index, &write.address, (&write.body).into())?;
+            check_schema_change(self, index, write)?;
         }
         if durability == Durability::Quorum {
             let [write] = &writes[..] else {

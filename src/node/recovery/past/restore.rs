@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use folkmoot_contract::{DiffKind, DocumentDiff, Durability, LeftAlone, RestoreReport, Time};
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::collections::Writes;
-use folkmoot_core::document::{Address, CellKey, CellRef, Document, Edit};
+use folkmoot_core::document::{Address, CellKey, CellRef, Document, Edit, Schema};
 use folkmoot_core::history::archive::Selection;
 use folkmoot_fleet::partitions::clash::Register;
 use serde_json::{Map, Value as Json};
@@ -112,7 +112,8 @@ impl Restore<'_> {
         let [past, live] = shown.each_ref().map(|shown| shown.as_ref().map(|shown| &shown.view));
         let schema = self.node.inner.replica.read().schema(address.collection()).0.clone();
         let names = schema.fields.keys().chain(live.into_iter().flat_map(|live| live.fields.keys()));
-        let omitted = names.filter(|field| self.past.omits(address.collection(), field)).cloned().collect();
+        let omitted = names.filter(|field| schema.names(field).any(|it| self.past.omits(address.collection(), it)));
+        let omitted = omitted.flat_map(|field| schema.names(field)).map(str::to_owned).collect();
         let is_named = !self.selection.prefix.is_empty();
         let comparison = Comparison { address: &address, schema: &schema, past, live, omitted: &omitted, is_named };
         let (Target { fields: target, kept }, refusal) = (comparison.target(), comparison.refusal());
@@ -121,7 +122,7 @@ impl Restore<'_> {
             return Ok(None);
         }
         let is_ahead = diff.is_some() && self.is_ahead(name, &both[1], &omitted)?;
-        let may_double = self.unreached.are_many && diff.as_ref().is_some_and(|diff| adds_up(diff, both));
+        let may_double = self.unreached.are_many && diff.as_ref().is_some_and(|diff| adds_up(diff, both, &schema));
         let doubt = is_ahead.then_some(AHEAD).or(may_double.then_some(TWICE));
         let refusal = self.reservation(&address, target.as_ref()).or(refusal.map(str::to_owned));
         let refusal = refusal.or(doubt.filter(|_| !self.force).map(str::to_owned));
@@ -322,11 +323,12 @@ fn take(steps: &mut impl Iterator<Item = Result<Step, PastError>>, limit: usize)
 }
 
 /// True if a changed field has a type in which two equal changes add up when they merge.
-fn adds_up(diff: &DocumentDiff, both: &[Document; 2]) -> bool {
+fn adds_up(diff: &DocumentDiff, both: &[Document; 2], schema: &Schema) -> bool {
     let registers = both.iter().flat_map(Document::cells).filter_map(|cell| Register::of(&cell));
     let mut adding =
         registers.filter(|(_, kind)| kind.is_counter() || matches!(kind, FieldKind::Text | FieldKind::Json));
-    diff.change != DiffKind::Deleted && adding.any(|(of, _)| diff.fields.iter().any(|it| it.field == of.field))
+    diff.change != DiffKind::Deleted
+        && adding.any(|(of, _)| diff.fields.iter().any(|it| it.field == schema.current_name(&of.field)))
 }
 
 /// The edit that gives a register its value in `fields`. The register is a field, or `field.key` of a map.

@@ -124,7 +124,11 @@ impl History {
     fn written(&self, view: &View, name: &str, at: HybridTime) -> Result<Option<Map<String, Value>>, PastError> {
         let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
         let shown = found.and_then(|(_, document)| show_past(&self.node, name, &only_written_at(&document, at)));
-        Ok(shown.map(|shown| shown.view.fields).filter(|fields| !fields.is_empty()))
+        let stored = |Shown { mut view, .. }| {
+            view.fields.retain(|name, _| !view.defaulted.contains(name));
+            view.fields
+        };
+        Ok(shown.map(stored).filter(|fields| !fields.is_empty()))
     }
 }
 
