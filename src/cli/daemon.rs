@@ -74,8 +74,8 @@ pub async fn run(
         );
     }
     let options = options.with_names_of(&node, address);
-    let api = options.url(address);
-    node.cluster().announce(&api);
+    let (api, announced) = (options.url(address), options.clone());
+    node.cluster().announce(move || announced.url(address));
     if let Some(error) = node.cluster().admission(REFUSAL_WAIT).await {
         node.shutdown().await;
         return Err(error);

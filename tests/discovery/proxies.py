@@ -37,7 +37,8 @@ class Host:
         with self.inside():
             ip(f"link add eth0 type veth peer name {self.name} netns /proc/{os.getpid()}/fd/{SWITCH}")
             ip(f"addr add {self.address}/24 dev eth0", "link set eth0 up")
-            self.node = Node(self.name, listen="0.0.0.0:7118", join=JOIN)
+            ip("link add name containers up type bridge", f"addr add 10.244.{number}.1/24 dev containers")
+            self.node = Node(self.name, listen="0.0.0.0:7118", join=JOIN, exposes=["--api"])
         ip(f"link set {self.name} up master lan")
 
     @contextlib.contextmanager
@@ -160,3 +161,9 @@ d = alone.serve("--id", "new")
 expect("an instance registers without a quorum", [[a], [a], [d]])
 ip(f"link set {alone.name} master lan")
 expect("the network heals", [[a, d]] * 3)
+
+with alone.inside():
+    ip("addr add 10.9.0.33/16 dev eth0", f"addr del {alone.address}/24 dev eth0")
+    # Clients must get neither the old address, nor that of the bridge.
+    until(lambda: alone.node.dig(f"{alone.name}.node.folkmoot"), ("NOERROR", ["10.9.0.33"]))
+    equal(ok(alone.node.api, "GET", "/v1/prometheus/members")[2]["targets"], [f"10.9.0.33:{alone.node.api}"])

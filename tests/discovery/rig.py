@@ -139,13 +139,15 @@ class Agent:
 
 
 class Node(Agent):
-    def __init__(self, name, *flags, listen=None, join=None):
+    def __init__(self, name, *flags, listen=None, join=None, exposes=()):
+        """`exposes` has the flags of the ports that listen on all addresses."""
         super().__init__(name)
+        at = lambda flag, port: (flag, f"0.0.0.0:{port}" if flag in exposes else port)
         self.api, self.listen = free_port(), listen or f"127.0.0.1:{self.peer}"
         self.url = f"http://127.0.0.1:{self.api}"
         self.process = spawn(
             name, PROGRAM, "run", "--name", name, "--data-dir", name, "--mdns", "off", "--listen", self.listen,
-            "--api", self.api, "--consul-api", self.http, "--dns", self.dns, *flags,
+            *at("--api", self.api), *at("--consul-api", self.http), *at("--dns", self.dns), *flags,
             **({"FOLKMOOT_JOIN": join} if join else {}),
         )
         until(lambda: ok(self.api, "GET", "/healthz"), {"status": "ok"})

@@ -87,9 +87,18 @@ pub(crate) struct Membership {
     members_changed: Notify,
     refused: watch::Sender<Option<Refusal>>,
     /// The address of the API in this node's member document. It is `None` before the first announcement.
-    pub(super) announced_api: Mutex<Option<String>>,
+    pub(super) announced_api: Mutex<Option<ApiUrl>>,
     /// The number of calls of [`Cluster::leave`] that are in their last step.
     pub(super) leave_calls: AtomicUsize,
+}
+
+/// Returns the current URL of the API.
+pub(super) struct ApiUrl(Box<dyn Fn() -> String + Send>);
+
+impl std::fmt::Debug for ApiUrl {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.0())
+    }
 }
 
 impl Membership {
@@ -241,7 +250,11 @@ impl Cluster {
     pub async fn admission(&self, wait: Duration) -> Option<RunError> {
         let known = || self.node.inner.replica.read().cluster().is_some();
         let is_refused = || self.node.inner.apps.membership.refused.borrow().is_some();
-        if !self.node.inner.wait_until(wait, || known() || is_refused()).await || known() {
+        let has_answer = tokio::select! {
+            error = self.cannot_join() => return Some(error),
+            has_answer = self.node.inner.wait_until(wait, || known() || is_refused()) => has_answer,
+        };
+        if !has_answer || known() {
             return None;
         }
         tokio::select! {
@@ -272,8 +285,24 @@ impl Cluster {
     pub async fn refused(&self) -> RunError {
         tokio::select! {
             error = self.refused_by_peer() => error,
+            error = self.cannot_join() => error,
             error = self.node.inner.apps.second_cluster.stopped() => error,
         }
+    }
+
+    /// Returns if this node is new, and shares no protocol version with any node that it should join. A member runs on
+    /// in this case, as in a partition.
+    async fn cannot_join(&self) -> RunError {
+        const CHECK_EVERY: Duration = Duration::from_millis(250);
+        let is_new = || self.node.inner.replica.read().cluster().is_none();
+        while is_new() {
+            let seeds = self.node.inner.effects.net.as_ref().and_then(|net| net.incompatible_seeds());
+            if let Some((address, mismatch)) = seeds.unwrap_or_default().first() {
+                return RunError::Denied(format!("cannot join the node at {address}: {mismatch}"));
+            }
+            tokio::time::sleep(CHECK_EVERY).await;
+        }
+        std::future::pending().await
     }
 
     async fn refused_by_peer(&self) -> RunError {
@@ -386,9 +415,10 @@ impl Cluster {
             .collect()
     }
 
-    /// Announces the addresses of this node and of its API to the cluster.
-    pub fn announce(&self, api: &str) {
-        *self.node.inner.apps.membership.announced_api.lock() = Some(api.to_owned());
+    /// Announces the addresses of this node and of its API to the cluster. `api` returns the URL of the API. The node
+    /// calls it again when its addresses change.
+    pub fn announce(&self, api: impl Fn() -> String + Send + 'static) {
+        *self.node.inner.apps.membership.announced_api.lock() = Some(ApiUrl(Box::new(api)));
         self.announce_again();
     }
 
@@ -398,14 +428,14 @@ impl Cluster {
     pub(crate) fn announce_again(&self) {
         // Hold this lock until the write is done, so that older addresses cannot replace newer ones.
         let announced = self.node.inner.apps.membership.announced_api.lock();
-        let Some(api) = announced.as_deref().filter(|_| !self.node.inner.is_stopping()) else { return };
+        let Some(api) = announced.as_ref().filter(|_| !self.node.inner.is_stopping()) else { return };
         if let Some(by) = self.replaced_by() {
             let name = self.node.inner.name.clone();
             self.node.inner.apps.membership.refused.send_replace(Some(Refusal::NameTaken { name, by }));
             return;
         }
-        let addresses = self.node.addresses();
-        let written = self.node.inner.with_replica(|replica, now| replica.announce_self(&addresses, api, now));
+        let (addresses, api) = (self.node.addresses(), api.0());
+        let written = self.node.inner.with_replica(|replica, now| replica.announce_self(&addresses, &api, now));
         if let Ok(Err(error)) = written {
             tracing::error!(%error, "this node's member document could not be written");
         }

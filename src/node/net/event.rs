@@ -8,7 +8,7 @@ pub use folkmoot_core::engine::LinkId;
 /// peer's next link comes after the `LinkDown` of the previous one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// [`Handle::addresses`](super::Handle::addresses) has a new address.
+    /// [`Handle::addresses`](super::Handle::addresses) has changed.
     Listening,
     /// `address` is the peer's end of the connection. If the peer dialled, the address does not contain the peer's
     /// listening port.
@@ -72,6 +72,8 @@ pub struct PeerInfo {
     pub relay: Option<NodeId>,
     /// The version of the peer's program, as it was at the last connection.
     pub version: Option<String>,
+    /// The protocol version of the last link. `None` if there was none, or if the peer is incompatible.
+    pub protocol: Option<u16>,
     /// True if a test has blocked the peer.
     pub blocked: bool,
     /// The known addresses of the peer.

@@ -1,5 +1,8 @@
 //! The addresses of this node: those that it listens on, those that its operator names, and those that peers observe.
 
+use std::collections::HashMap;
+use std::net::IpAddr;
+
 use libp2p::Multiaddr;
 
 use super::address::{self, OWN_ADDRESSES_MAX, is_loopback};
@@ -11,10 +14,15 @@ const OBSERVED_MAX: usize = 4;
 pub(super) struct OwnAddresses {
     /// The port 0 stands for the port of the first listener.
     advertised: Vec<Multiaddr>,
-    listening: Vec<Multiaddr>,
+    /// Each with the index of its listener in the settings.
+    listening: Vec<(usize, Multiaddr)>,
+    /// True if the host has got or lost an address since the last call of `settle`.
+    has_changed: bool,
+    /// The addresses of the listeners in the last news.
+    told: Vec<Multiaddr>,
     /// Other addresses at which a peer has reached this node, the newest first.
     observed: Vec<Multiaddr>,
-    /// True if there is an address that the node has not been told about.
+    /// True if the node has not been told about a change.
     pub has_news: bool,
 }
 
@@ -24,12 +32,16 @@ impl OwnAddresses {
     }
 
     pub fn listening(&self) -> impl Iterator<Item = &Multiaddr> {
-        self.listening.iter().take(OWN_ADDRESSES_MAX)
+        self.listening.iter().map(|(_, address)| address).take(OWN_ADDRESSES_MAX)
+    }
+
+    pub fn listens_on(&self, address: &Multiaddr) -> bool {
+        self.listening.iter().any(|(_, own)| own == address)
     }
 
     /// The advertised addresses, or else the observed ones.
     pub fn external(&self) -> Vec<Multiaddr> {
-        let port = self.listening.first().and_then(address::port).unwrap_or(0);
+        let port = self.listening().next().and_then(address::port).unwrap_or(0);
         self.advertised.iter().chain(&self.observed).map(|address| address::with_port(address, port)).collect()
     }
 
@@ -43,27 +55,49 @@ impl OwnAddresses {
         self.external().iter().chain(self.listening()).map(Multiaddr::to_string).collect()
     }
 
-    pub fn on_listening(&mut self, address: Multiaddr) {
-        self.listening.push(address);
-        self.has_news |= self.listening.len() <= OWN_ADDRESSES_MAX;
+    pub fn on_listening(&mut self, listener: usize, address: Multiaddr) {
+        self.listening.push((listener, address));
+        self.has_changed = true;
+        self.tell();
     }
 
     pub fn on_expired(&mut self, address: &Multiaddr) {
-        self.listening.retain(|known| known != address);
+        self.listening.retain(|(_, known)| known != address);
+        self.has_changed = true;
+    }
+
+    /// Puts the addresses back into the order of the host's interfaces. Discovery and join strings prefer the first
+    /// address, so a new lease of the uplink must not stay behind the bridges of containers.
+    pub fn settle(&mut self, interfaces: impl FnOnce() -> Vec<IpAddr>) {
+        if !std::mem::take(&mut self.has_changed) {
+            return;
+        }
+        let places: HashMap<IpAddr, usize> = interfaces().into_iter().zip(0..).collect();
+        let place = |own: &Multiaddr| address::ip(own).and_then(|ip| places.get(&ip).copied()).unwrap_or(usize::MAX);
+        self.listening.sort_by_cached_key(|(listener, own)| (*listener, place(own)));
+        self.tell();
     }
 
     pub fn on_stopped(&mut self) {
         self.listening.clear();
+        self.told.clear();
     }
 
     /// A peer has reached this node at this address. A name or a loopback address may mean another host elsewhere.
     pub fn on_observed(&mut self, text: &str) {
         let Some(Ok((address, _))) = address::dialable(text).as_deref().map(address::parse) else { return };
-        let is_known = self.listening.contains(&address) || self.observed.contains(&address);
+        let is_known = self.listens_on(&address) || self.observed.contains(&address);
         if self.advertised.is_empty() && !is_known && address::ip(&address).is_some() && !is_loopback(&address) {
             tracing::info!(%address, "a peer has reached this node at another address; announcing it");
             self.observed.insert(0, address);
             self.observed.truncate(OBSERVED_MAX);
+            self.has_news = true;
+        }
+    }
+
+    fn tell(&mut self) {
+        if !self.listening().eq(&self.told) {
+            self.told = self.listening().cloned().collect();
             self.has_news = true;
         }
     }

@@ -297,7 +297,7 @@ impl Loop {
         if self.swarm.behaviour().mdns.is_enabled() && transport::is_too_large_for_mdns() {
             self.swarm.behaviour_mut().mdns = None.into();
         }
-        self.shared.addresses.lock().on_listening(address.clone());
+        self.shared.addresses.lock().on_listening(index.unwrap_or(usize::MAX), address.clone());
     }
 
     fn on_behaviour(&mut self, event: BehaviourEvent) {
@@ -361,6 +361,8 @@ impl Loop {
         if self.flushing_since.is_none() {
             // A listener that still fails is tried again at the next tick.
             let _ = self.listen();
+            let interfaces = || if_addrs::get_if_addrs().unwrap_or_default().iter().map(|it| it.ip()).collect();
+            self.shared.addresses.lock().settle(interfaces);
         }
         if self.walked.elapsed() >= WALK_EVERY && self.pairing().link_count() < WALK_LINKS_MAX {
             self.walked = Instant::now();

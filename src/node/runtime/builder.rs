@@ -463,7 +463,7 @@ impl Builder {
         node.wait_listening(self.network.listen.len().min(net::OWN_ADDRESSES_MAX)).await;
         let store_dir = self.data_dir.filter(|_| self.store != StoreKind::Memory);
         node.cluster().watch_for_second_cluster(!known && !joins, &self.network.listen, store_dir);
-        node.cluster().announce("");
+        node.cluster().announce(String::new);
         node.supervisor().check()?;
         Ok(node)
     }

@@ -91,7 +91,10 @@ impl Api {
             configured: options.names.iter().map(|name| name.host.clone()).collect(),
             own: ApiName::of_host().map(|name| name.host),
         };
-        let names = hosts.configured.iter().chain(&hosts.own).cloned();
+        // Consul's API can be open to other hosts while this one is not.
+        let advertised = node.cluster().advertised_hosts().into_iter().filter_map(|host| host.parse::<ApiName>().ok());
+        let advertised = advertised.map(|name| name.host).filter(|host| !hosts.configured.contains(host));
+        let names = hosts.configured.iter().chain(&hosts.own).cloned().chain(advertised);
         let tls = Arc::new(Tls::new(&node, names, options.certificate.clone()));
         let sockets = Arc::new(Sockets::new(pools.sockets));
         let measured = (node.clone(), tls.clone(), sockets.clone());
@@ -112,7 +115,9 @@ impl Api {
     /// Consul's API shares the certificates and the rates of tokens. It has its own permits and threads, so that its
     /// blocking queries take nothing from this API.
     fn for_consul(&self, bound: SocketAddr, pools: RequestLimits) -> Self {
-        let hosts = Hosts { is_open: !bound.ip().is_loopback(), ..self.hosts.clone() };
+        let names = self.options.clone().with_names_of(&self.node, bound).names;
+        let configured = names.into_iter().map(|name| name.host).collect();
+        let hosts = Hosts { is_open: !bound.ip().is_loopback(), configured, ..self.hosts.clone() };
         Self { bound, hosts, pools, is_consul: true, ..self.clone() }
     }
 }

@@ -85,7 +85,8 @@ fn hosts_in(addresses: &[String]) -> impl Iterator<Item = &str> {
     addresses.iter().filter(|address| !address.contains("/p2p-circuit")).filter_map(|address| address.split('/').nth(2))
 }
 
-/// An address that several members have, such as that of Docker's bridge, does not lead to this member.
+/// An address that several members have, such as that of Docker's bridge, does not lead to this member. An IP
+/// address is better than a name, which an A record cannot carry.
 fn best_address(addresses: &[String], is_shared: impl Fn(&str) -> bool) -> String {
     let rank = |host: &&str| {
         let is_local = match host.parse() {
@@ -93,7 +94,7 @@ fn best_address(addresses: &[String], is_shared: impl Fn(&str) -> bool) -> Strin
             Ok(IpAddr::V6(ip)) => ip.is_loopback() || ip.is_unicast_link_local(),
             Err(_) => false,
         };
-        (is_local, is_shared(host))
+        (is_local, is_shared(host), host.parse::<IpAddr>().is_err())
     };
     hosts_in(addresses).min_by_key(rank).map_or_else(|| Ipv4Addr::LOCALHOST.to_string(), str::to_owned)
 }

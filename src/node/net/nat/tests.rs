@@ -108,7 +108,7 @@ async fn a_knock_finds_the_observed_address_and_does_not_mistake_another_node() 
 fn advertised_addresses_replace_the_others_and_observed_ones_are_added() {
     let announced = |advertised: &[&str]| {
         let mut own = OwnAddresses::new(advertised.iter().map(|text| text.parse().unwrap()).collect());
-        own.on_listening("/ip4/10.0.0.1/tcp/7".parse().unwrap());
+        own.on_listening(0, "/ip4/10.0.0.1/tcp/7".parse().unwrap());
         for text in ["10.0.0.1:7", "127.0.0.1:8", "seeds:7", "203.0.113.7:9", "203.0.113.7:9", "?"] {
             own.on_observed(text);
         }
