@@ -460,8 +460,8 @@ pub mod capacity {
 /// ```
 pub mod services {
     pub use folkmoot_fleet::services::{
-        BreakerState, Check, EventKind, Health, Instance, InstanceHealth, InstanceSpec, LastCheck, Service,
-        ServiceError, ServiceEvent, ServiceSpec,
+        BreakerState, Check, EventKind, Health, Instance, InstanceCheck, InstanceHealth, InstanceSpec, LastCheck,
+        Service, ServiceError, ServiceEvent, ServiceSpec,
     };
     #[cfg(feature = "node")]
     pub use folkmoot_node::{

@@ -7,7 +7,7 @@ use folkmoot_client::Client;
 use folkmoot_contract::{InstanceQuery, ServiceStatus};
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::services::{
-    Check, CheckOutcome, Health, Instance, InstanceSpec, LastCheck, Service, ServiceEvent, ServiceSpec,
+    Check, CheckOutcome, Health, Instance, InstanceCheck, InstanceSpec, LastCheck, Service, ServiceEvent, ServiceSpec,
 };
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Output, Table, each, many};
@@ -164,15 +164,18 @@ fn key_and_value(text: &str) -> Result<(String, String), &'static str> {
 impl AddArgs {
     /// Returns the name of the service, and the id and the definition of the instance.
     fn instance(self, port: u16) -> (String, String, InstanceSpec) {
+        let heartbeats = self.check.ttl.map(|time| InstanceCheck::with_ttl(time.0));
+        let probe = self.check.check().map(InstanceCheck::probing).map(|plain| InstanceCheck {
+            interval_ms: self.every.map_or(plain.interval_ms, |time| time.0),
+            timeout_ms: self.timeout.map(|time| time.0),
+            ..plain
+        });
         let plain = InstanceSpec::new(port);
         let spec = InstanceSpec {
             address: self.address,
             tags: self.tag,
             meta: self.meta.into_iter().collect(),
-            ttl_ms: self.check.ttl.map(|time| time.0),
-            check: self.check.check(),
-            interval_ms: self.every.map_or(plain.interval_ms, |time| time.0),
-            timeout_ms: self.timeout.map(|time| time.0),
+            checks: Vec::from_iter(heartbeats.or(probe)),
             failures: self.failures.unwrap_or(plain.failures),
             backoff_ms_max: self.backoff_max.map_or(plain.backoff_ms_max, |time| time.0),
             recover: self.recover,
@@ -237,7 +240,7 @@ async fn register(
         loop {
             let mut all = instance::of_service(client, &name).await.ok()?.into_iter();
             let status = all.find(|it| it.instance.node == own.node && it.instance.id == id)?;
-            if spec.check.is_none() || status.instance.status.answer.is_some() {
+            if spec.checks.iter().all(|check| check.probe.is_none()) || status.instance.status.answer.is_some() {
                 return Some(status);
             }
             tokio::time::sleep(FIRST_CHECK_POLL).await;
@@ -466,8 +469,8 @@ fn advice(service: &Service) -> Option<String> {
     })
 }
 
-fn instance_advice(Instance { node, spec, status, .. }: &Instance) -> Option<String> {
-    unblock(status.answer?.outcome, spec.check.as_ref()?, node)
+fn instance_advice(Instance { node, spec, checks, .. }: &Instance) -> Option<String> {
+    spec.checks.iter().zip(checks).find_map(|(check, last)| unblock(last.answer?.outcome, check.probe.as_ref()?, node))
 }
 
 /// Says what to do about a check that did not run.

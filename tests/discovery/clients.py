@@ -9,7 +9,7 @@ import consul
 from rig import Backend, Node, equal, ok, receive, run, send, until, write
 
 ash = Node("ash")
-elm = Node("elm", "--dns-domain", "Fleet.Internal.", join=ash.listen)
+elm = Node("elm", "--dns-domain", "Fleet.Internal.", join=ash.listen, exposes=["--dns"])
 REGISTER = "agent/service/register"
 
 
@@ -39,6 +39,30 @@ def py_consul_registers_and_finds():
     equal(here.catalog.service("api")[1], [])
 
 
+def all_checks_of_an_instance_must_pass():
+    here, backend, ttl = consul.Consul(port=ash.http), Backend(), consul.Check.ttl("10m")
+    tcp = consul.Check.tcp("127.0.0.1", backend.port, "200ms")
+    register = lambda tag: here.agent.service.register("shop", tags=[tag], check=tcp, extra_checks=[ttl, ttl])
+    critical = lambda node: [it["CheckID"] for it in node.get("health/checks/shop") if it["Status"] == "critical"]
+    assert register("v1") and here.agent.check.ttl_pass("service:shop:3")
+    until(lambda: critical(elm), ["service:shop:2"])
+    assert register("v2")
+    equal((critical(ash), ash.passing("shop")), (["service:shop:2"], []))
+    equal(ash.ask("PUT", "agent/check/pass/service:shop:1")[0], 400)
+    ash.cli("service", "heartbeat", "shop")
+    until(lambda: elm.passing("shop"), ["shop"])
+    backend.die()
+    until(lambda: critical(elm), ["service:shop:1"])
+    assert here.agent.check.ttl_pass("service:shop:2")
+    equal(ash.dig("shop.service.folkmoot"), ("NXDOMAIN", []))
+
+    # The system does not know the CA of the cluster.
+    https = {"HTTP": f"https://127.0.0.1:{elm.api}/healthz", "Interval": "2s"}
+    ash.register("shop", Checks=[https | {"TLSSkipVerify": True}, https])
+    until(lambda: [it["Output"] for it in ash.get("health/checks/shop")], ["passed", "no valid response"])
+    assert here.agent.service.deregister("shop")
+
+
 def dig_finds_services_tags_and_members():
     ash.register("Web", ID="a", Address="10.0.0.1", Port=80, Tags=["v1.2", "eu"])
     ash.register("web", ID="b", Address="fd00::2", Port=81)
@@ -63,6 +87,8 @@ def dig_finds_services_tags_and_members():
         for transport in ["+notcp", "+tcp"]:
             equal((question, ash.dig(transport, *question.split())), (question, (status, records)))
     until(lambda: elm.dig("web.service.fleet.internal"), ("NOERROR", ["10.0.0.1"]))
+    # `dig` takes an answer only from the address that it has asked.
+    equal(run("dig", "@127.0.0.2", "-p", elm.dns, "+short", "web.service.fleet.internal"), "10.0.0.1\n")
     equal(elm.dig("web.service.folkmoot"), ("REFUSED", []))
     for number in range(1, 121):
         ash.register("many", ID=f"many-{number}", Address=f"10.1.0.{number}", Port=80)
@@ -114,6 +140,8 @@ def malformed_registrations_change_nothing():
         ({"Check": {"TCP": "a:1", "Interval": "1ns"}}, "interval"),
         ({"Check": {"TTL": "99999999999h"}}, "TTL"),
         ({"Check": {"TTL": "1s", "CheckID": "service:failing"}}, "check id"),
+        ({"Checks": [{"TTL": "1s", "CheckID": "twice"}] * 2}, "same id"),
+        ({"Checks": [{"TTL": "1s"}] * 33}, "number of checks"),
     ]:
         status, text, _ = ash.ask("PUT", REGISTER, {"Name": "web", "ID": "a", **fields})
         assert status == 400 and cause in text, (fields, status, text)
@@ -152,6 +180,14 @@ def tokens_tls_and_browsers_have_the_rules_of_the_api():
     equal(run("curl", "-sS", "--cacert", ca, f"https://localhost:{ash.http}/v1/catalog/datacenters"), '["dc1"]')
 
 
+def certificates_have_the_advertised_name_and_dns_has_the_advertised_address():
+    oak = Node("oak", "--advertise", "oak.example", "--advertise", "203.0.113.7", exposes=["--consul-api"])
+    token, ca = oak.cli(*"token create a --role read --bearer".split()).strip(), write("oak.pem", oak.cli("keys", "ca"))
+    curl = ["curl", "-sS", "--cacert", ca, "--connect-to", "::127.0.0.1:", "-H", f"X-Consul-Token: {token}"]
+    equal(run(*curl, f"https://oak.example:{oak.http}/v1/catalog/datacenters"), '["dc1"]')
+    equal(oak.dig("oak.node.folkmoot"), ("NOERROR", ["203.0.113.7"]))
+
+
 def a_thousand_blocking_queries_starve_nothing():
     path = "health/service/db"
     index = ash.index(path)
@@ -171,9 +207,11 @@ def a_thousand_blocking_queries_starve_nothing():
 
 until(lambda: len(elm.get("catalog/nodes")), 2)
 py_consul_registers_and_finds()
+all_checks_of_an_instance_must_pass()
 dig_finds_services_tags_and_members()
 malformed_packets_get_an_error()
 malformed_registrations_change_nothing()
 tokens_tls_and_browsers_have_the_rules_of_the_api()
+certificates_have_the_advertised_name_and_dns_has_the_advertised_address()
 a_thousand_blocking_queries_starve_nothing()
 print("all clients work")

@@ -72,6 +72,8 @@ for body in [
      "checks": [{"tcp": backend.endpoint, "interval": "1s"}]},
     {"Name": "web", "Address": "fd00::2", "Check": {"HTTP": f"http://{backend.endpoint}/", "Interval": "1s"}},
     {"Name": "db", "Check": {"CheckID": "mine", "TTL": "10m", "Status": "passing"}},
+    {"Name": "web", "ID": "c", "Check": {"TCP": backend.endpoint, "Interval": "1s"},
+     "Checks": [{"TTL": "10m", "CheckID": "named", "Status": "passing"}, {"TTL": "10m"}]},
     {}, b"{", {"Name": "x", "Port": "80"}, {"Name": "x", "Address": "0.0.0.0"}, {"Name": "x", "Unknown": 1},
     {"Name": "x", "Check": {"HTTP": "http://a/"}}, {"Name": "x", "Check": {"TTL": "soon"}},
 ]:
@@ -79,6 +81,7 @@ for body in [
 request("GET", REGISTER)
 all_reads()
 request("PUT", "agent/check/pass/service:a?note=hello")
+request("PUT", "agent/check/pass/service:c:3")
 request("PUT", "agent/check/update/mine", {"Status": "critical"})
 all_reads()
 backend.die()
@@ -120,7 +123,6 @@ DIFFERENCES = [
     ("Args", "PUT", REGISTER, checked(Args=["true"]), 500, 400),
     ("GRPC", "PUT", REGISTER, checked(GRPC="127.0.0.1:1"), 200, 400),
     ("Method", "PUT", REGISTER, checked(HTTP="http://127.0.0.1:1/", Method="POST"), 200, 400),
-    ("Checks", "PUT", REGISTER, {"Name": "x", "Checks": [{"TTL": "1m"}] * 2}, 200, 400),
     ("Weights", "PUT", REGISTER, {"Name": "x", "Weights": {"Passing": 5}}, 200, 400),
     ("Name", "PUT", REGISTER, {"Name": "a b"}, 200, 400),
 ]

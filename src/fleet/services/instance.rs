@@ -3,7 +3,7 @@
 //! Its document is `instances/<service>/<node>/<id>`. Only its own node writes it, and only after a change. Any node
 //! can delete it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use folkmoot_core::document::{Address, Edit, Write};
@@ -25,6 +25,8 @@ pub const INSTANCES: &str = "instances";
 pub const INSTANCES_MAX: usize = 16_384;
 /// The maximum size of a definition as JSON. Proxies keep their rules in tags, which takes a few KiB.
 const SPEC_BYTES_MAX: u64 = 32 << 10;
+/// The maximum number of checks of one instance. Each change of a result writes the results of all.
+const CHECKS_MAX: u64 = 32;
 /// The maximum length of a DNS name, and of one of its labels (RFC 1035, section 2.3.4).
 const HOST_BYTES_MAX: usize = 253;
 const LABEL_BYTES_MAX: usize = 63;
@@ -44,22 +46,10 @@ pub struct InstanceSpec {
     /// Further facts for clients, such as a version.
     #[serde(default)]
     pub meta: BTreeMap<String, String>,
-    /// The check that the node runs. Without a check and without `ttl_ms`, the instance is always healthy.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub check: Option<Check>,
-    /// In place of a check, the instance sends heartbeats. It fails if none arrives for this time.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ttl_ms: Option<u64>,
-    /// The id under which clients of Consul's API know the check. The default is `service:<id>`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub check_id: Option<String>,
-    /// The time from one check to the next.
-    #[serde(default = "interval_ms")]
-    pub interval_ms: u64,
-    /// A check fails after this time. The default is 5 s, or the interval if that is shorter.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub timeout_ms: Option<u64>,
-    /// The breaker opens after this number of failures in a row.
+    /// All of these must pass. Without a check, the instance is always healthy.
+    #[serde(default)]
+    pub checks: Vec<InstanceCheck>,
+    /// The breaker of a check opens after this number of failures in a row.
     #[serde(default = "spec::failures")]
     pub failures: u32,
     /// The longest time for which the breaker stays open.
@@ -69,10 +59,34 @@ pub struct InstanceSpec {
     /// still fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub recover: Option<String>,
-    /// The instance is healthy until its first result says otherwise.
+}
+
+/// One check of an instance. It has either a `probe` or a `ttl_ms`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct InstanceCheck {
+    /// The test that the node runs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub probe: Option<Check>,
+    /// The instance sends heartbeats. The check fails if none arrives for this time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_ms: Option<u64>,
+    /// The id in Consul's API. The default is `service:<instance>`, with `:1`, `:2` and so on for several checks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// The time from one probe to the next.
+    #[serde(default = "interval_ms")]
+    pub interval_ms: u64,
+    /// A probe fails after this time. The default is 5 s, or the interval if that is shorter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout_ms: Option<u64>,
+    /// A probe over HTTPS accepts any certificate. Few certificates are valid for a loopback address.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub tls_skip_verify: bool,
+    /// The check passes until its first result says otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub starts_healthy: bool,
-    /// The node removes the instance after it has failed for this time.
+    /// The node removes the instance after this check has failed for this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remove_after_ms: Option<u64>,
 }
@@ -82,7 +96,7 @@ fn interval_ms() -> u64 {
     5_000
 }
 
-/// What the checks say about an instance. It has no time and no count, so equal results give equal values.
+/// What a check says about an instance. It has no time and no count, so equal results give equal values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct InstanceHealth {
     /// The result of the latest check.
@@ -107,14 +121,21 @@ pub struct Instance {
     pub id: String,
     /// Its definition.
     pub spec: InstanceSpec,
-    /// The last result that its node has published.
+    /// The worst of `checks`.
     #[serde(flatten)]
     pub status: InstanceHealth,
+    /// The last result that its node has published for each check of the definition, in the same order.
+    #[serde(default)]
+    pub checks: Vec<InstanceHealth>,
 }
 
-/// Turns the results of the checks of one instance into its health.
+/// Turns the results of one check of an instance into a health.
 #[derive(Debug)]
-pub struct InstanceBreaker(Breaker);
+pub struct InstanceBreaker {
+    breaker: Breaker,
+    thresholds: Thresholds,
+    has_recovery: bool,
+}
 
 impl InstanceSpec {
     /// An instance on this port of its node, without a check.
@@ -124,27 +145,16 @@ impl InstanceSpec {
             address: None,
             tags: Vec::new(),
             meta: BTreeMap::new(),
-            check: None,
-            ttl_ms: None,
-            check_id: None,
-            interval_ms: interval_ms(),
-            timeout_ms: None,
+            checks: Vec::new(),
             failures: spec::failures(),
             backoff_ms_max: spec::backoff_ms_max(),
             recover: None,
-            starts_healthy: false,
-            remove_after_ms: None,
         }
-    }
-
-    /// The time limit of one check in milliseconds, with the default applied.
-    pub fn timeout_ms(&self) -> u64 {
-        self.timeout_ms.unwrap_or(spec::TIMEOUT_MS_DEFAULT.min(self.interval_ms))
     }
 
     /// True if the instance has a check, or sends heartbeats.
     pub fn is_checked(&self) -> bool {
-        self.check.is_some() || self.ttl_ms.is_some()
+        !self.checks.is_empty()
     }
 
     /// True if the instance has this tag. Like DNS, this ignores case.
@@ -162,25 +172,55 @@ impl InstanceSpec {
         if self.tags.iter().chain(self.meta.keys()).chain(self.meta.values()).any(|it| it.contains(char::is_control)) {
             return refuse("a tag or the metadata has control characters: remove them");
         }
-        if self.check.is_some() && self.ttl_ms.is_some() {
-            return refuse("an instance has a check or a TTL: remove one of them");
-        }
         if self.recover.is_some() && !self.is_checked() {
             return refuse("a recovery command runs only after failures: add a check or a TTL");
         }
-        self.check_id.iter().try_for_each(|id| check_name("a check", id))?;
         self.recover.iter().try_for_each(|name| check_name("a command", name))?;
-        self.ttl_ms.iter().try_for_each(|ms| check_range("the TTL in ms", *ms, spec::INTERVAL_MS))?;
-        self.thresholds().validate()?;
-        self.check.clone().map_or(Ok(()), |check| {
-            let (owner, interval_ms, timeout_ms) = (Some(node.to_owned()), self.interval_ms, self.timeout_ms);
-            ServiceSpec { owner, interval_ms, timeout_ms, ..ServiceSpec::new(check) }.validate()
-        })
+        check_range("the number of checks", self.checks.len() as u64, 0..=CHECKS_MAX)?;
+        self.checks.iter().try_for_each(|check| check.validate(node).and_then(|()| self.thresholds(check).validate()))
     }
 
-    fn thresholds(&self) -> Thresholds {
-        let interval_ms = self.ttl_ms.unwrap_or(self.interval_ms);
+    fn thresholds(&self, check: &InstanceCheck) -> Thresholds {
+        let interval_ms = check.ttl_ms.unwrap_or(check.interval_ms);
         Thresholds { interval_ms, failures: self.failures, backoff_ms_max: self.backoff_ms_max }
+    }
+}
+
+impl InstanceCheck {
+    /// A check that the node runs, with the default times.
+    pub fn probing(probe: Check) -> Self {
+        Self { probe: Some(probe), ttl_ms: None, ..Self::with_ttl(0) }
+    }
+
+    /// A check that expects heartbeats.
+    pub fn with_ttl(ttl_ms: u64) -> Self {
+        Self {
+            probe: None,
+            ttl_ms: Some(ttl_ms),
+            id: None,
+            interval_ms: interval_ms(),
+            timeout_ms: None,
+            tls_skip_verify: false,
+            starts_healthy: false,
+            remove_after_ms: None,
+        }
+    }
+
+    /// The time limit of one probe in milliseconds, with the default applied.
+    pub fn timeout_ms(&self) -> u64 {
+        self.timeout_ms.unwrap_or(spec::TIMEOUT_MS_DEFAULT.min(self.interval_ms))
+    }
+
+    fn validate(&self, node: &str) -> Result<(), ServiceError> {
+        self.id.iter().try_for_each(|id| check_name("a check", id))?;
+        match (&self.probe, self.ttl_ms) {
+            (Some(probe), None) => {
+                let (owner, interval_ms, timeout_ms) = (Some(node.to_owned()), self.interval_ms, self.timeout_ms);
+                ServiceSpec { owner, interval_ms, timeout_ms, ..ServiceSpec::new(probe.clone()) }.validate()
+            }
+            (None, Some(ttl_ms)) => check_range("the TTL in ms", ttl_ms, spec::INTERVAL_MS),
+            _ => Err(ServiceError::Instance("a check has a `probe` or a `ttl_ms`: set exactly one of them".to_owned())),
+        }
     }
 }
 
@@ -190,14 +230,16 @@ impl InstanceHealth {
         self.health == Health::Healthy && self.breaker == BreakerState::Closed
     }
 
-    fn edits(&self) -> [Edit; 5] {
-        [
-            set("available", self.is_passing()),
-            set("health", self.health),
-            set("breaker", self.breaker),
-            set("answer", self.answer),
-            set("lacks_recovery", self.lacks_recovery),
-        ]
+    /// The state before the first result.
+    fn initial(is_healthy: bool) -> Self {
+        let health = if is_healthy { Health::Healthy } else { Health::Unknown };
+        Self { health, breaker: BreakerState::Closed, answer: None, lacks_recovery: false }
+    }
+
+    fn worst(checks: &[Self]) -> Self {
+        let order = [Health::Healthy, Health::Unknown, Health::Unconfirmed, Health::Blocked, Health::Failing];
+        let badness = |it: &Self| (order.iter().position(|of| *of == it.health), it.breaker != BreakerState::Closed);
+        checks.iter().copied().max_by_key(badness).unwrap_or(Self::initial(true))
     }
 }
 
@@ -206,9 +248,9 @@ impl Instance {
     pub fn new(service: &str, node: &str, id: &str, spec: InstanceSpec) -> Result<Self, ServiceError> {
         let bytes = json!(spec).to_string().len() as u64;
         check_range("the size of the definition in bytes", bytes, 0..=SPEC_BYTES_MAX)?;
-        let health = if spec.starts_healthy || !spec.is_checked() { Health::Healthy } else { Health::Unknown };
-        let status = InstanceHealth { health, breaker: BreakerState::Closed, answer: None, lacks_recovery: false };
-        let instance = Self { service: service.to_owned(), node: node.to_owned(), id: id.to_owned(), spec, status };
+        let checks: Vec<_> = spec.checks.iter().map(|check| InstanceHealth::initial(check.starts_healthy)).collect();
+        let (service, node, id) = (service.to_owned(), node.to_owned(), id.to_owned());
+        let instance = Self { service, node, id, spec, status: InstanceHealth::worst(&checks), checks };
         instance.validate().map(|()| instance)
     }
 
@@ -218,7 +260,11 @@ impl Instance {
         let (service, node) = (fields.get("service")?.as_str()?, fields.get("node")?.as_str()?);
         let id = document.strip_prefix(&format!("{INSTANCES}/{service}/{node}/"))?;
         fields.insert("id".to_owned(), id.into());
-        Self::deserialize(Json::Object(fields)).ok().filter(|instance| instance.validate().is_ok())
+        let mut instance = Self::deserialize(Json::Object(fields)).ok().filter(|it| it.validate().is_ok())?;
+        // After a restore of a disk, the definition and the results can come from different writes.
+        instance.checks.resize(instance.spec.checks.len(), InstanceHealth::initial(false));
+        instance.status = InstanceHealth::worst(&instance.checks);
+        Some(instance)
     }
 
     /// The address of its document.
@@ -226,23 +272,37 @@ impl Instance {
         Ok(Address::new(INSTANCES, &self.to_string())?)
     }
 
-    /// The id under which clients of Consul's API know its check.
-    pub fn check_id(&self) -> String {
-        self.spec.check_id.clone().unwrap_or_else(|| format!("service:{}", self.id))
+    /// The ids under which clients of Consul's API know its checks, in their order.
+    pub fn check_ids(&self) -> impl Iterator<Item = String> {
+        self.spec.checks.iter().zip(1_usize..).map(|(check, number)| match &check.id {
+            Some(id) => id.clone(),
+            None if self.spec.checks.len() == 1 => format!("service:{}", self.id),
+            None => format!("service:{}:{number}", self.id),
+        })
+    }
+
+    /// The same instance with other results of its checks.
+    #[must_use]
+    pub fn with_results(self, checks: Vec<InstanceHealth>) -> Self {
+        Self { status: InstanceHealth::worst(&checks), checks, ..self }
     }
 
     /// The writes that register this instance. `old` is the instance of this node with the same id. Programs register
     /// again and again, so the same check keeps its result.
     pub fn register(mut self, old: Option<&Self>) -> Result<Vec<(Address, Write)>, ServiceError> {
-        let subject = |it: &Self| (it.spec.check.clone(), it.spec.ttl_ms.is_some(), it.spec.port);
-        if let Some(old) = old.filter(|old| subject(old) == subject(&self)) {
-            self.status = old.status;
+        if let Some(old) = old.filter(|old| old.spec.port == self.spec.port) {
+            let known: Vec<_> = old.subjects().zip(&old.checks).collect();
+            let results = self.subjects().zip(&self.checks).map(|(subject, initial)| {
+                known.iter().find(|(known, _)| *known == subject).map_or(*initial, |(_, result)| **result)
+            });
+            let results: Vec<_> = results.collect();
+            self = self.with_results(results);
         }
         if old == Some(&self) {
             return Ok(Vec::new());
         }
         let definition = [set("service", &self.service), set("node", &self.node), set("spec", &self.spec)];
-        let edits = definition.into_iter().chain(self.status.edits()).collect();
+        let edits = definition.into_iter().chain(self.health_edits()).collect();
         let mut writes = vec![(self.document()?, Write::Upsert(edits))];
         if let Some(old) = old.filter(|old| old.service != self.service) {
             writes.push((old.document()?, Write::Delete));
@@ -250,23 +310,44 @@ impl Instance {
         Ok(writes)
     }
 
-    /// The write that publishes a new status with its events, after the events `earlier`. `None` if the instance was
-    /// removed or defined anew.
+    /// The write that publishes the new result of the check with this index, and the events of this change after the
+    /// event `earlier`. `None` if the instance was removed or defined anew.
     pub fn publish(
         &self,
         replica: &Replica,
-        status: InstanceHealth,
+        result: Option<(usize, InstanceHealth)>,
         earlier: Option<ServiceEvent>,
         at_ms: u64,
     ) -> Option<(Address, Write)> {
         let address = self.document().ok()?;
-        let old = Self::read(replica, address.as_str()).filter(|stored| stored.spec == self.spec)?.status;
+        let mut stored = Self::read(replica, address.as_str()).filter(|stored| stored.spec == self.spec)?;
+        if let Some((index, result)) = result {
+            *stored.checks.get_mut(index)? = result;
+        }
+        let status = InstanceHealth::worst(&stored.checks);
+        let old = std::mem::replace(&mut stored.status, status);
         let event = |kind, answer| ServiceEvent { kind, node: self.node.clone(), at_ms, answer, backoff_ms: None };
         let health = health_event(old.health, status.health).map(|kind| event(kind, status.answer));
         let breaker = breaker_event(old.breaker, status.breaker).map(|kind| event(kind, None));
         let mut edits = append(replica, &address, &Vec::from_iter([earlier, health, breaker].into_iter().flatten()));
-        edits.extend(status.edits());
+        edits.extend(stored.health_edits());
         Some((address, Write::Edits(edits)))
+    }
+
+    /// What each check tests: its probe, or else the heartbeats with its id.
+    fn subjects(&self) -> impl Iterator<Item = Result<Check, String>> {
+        self.spec.checks.iter().zip(self.check_ids()).map(|(check, id)| check.probe.clone().ok_or(id))
+    }
+
+    fn health_edits(&self) -> [Edit; 6] {
+        [
+            set("available", self.status.is_passing()),
+            set("health", self.status.health),
+            set("breaker", self.status.breaker),
+            set("answer", self.status.answer),
+            set("lacks_recovery", self.status.lacks_recovery),
+            set("checks", &self.checks),
+        ]
     }
 
     fn validate(&self) -> Result<(), ServiceError> {
@@ -279,6 +360,9 @@ impl Instance {
         }
         check_name("an instance", &self.id)?;
         self.document()?;
+        if self.check_ids().collect::<BTreeSet<_>>().len() < self.spec.checks.len() {
+            return Err(ServiceError::Instance("two checks have the same id: change one of them".to_owned()));
+        }
         self.spec.validate(&self.node)
     }
 }
@@ -292,29 +376,29 @@ impl fmt::Display for Instance {
 
 impl InstanceBreaker {
     /// Continues from a published state. The counts start at 0.
-    pub fn new(state: BreakerState) -> Self {
+    pub fn new(spec: &InstanceSpec, check: &InstanceCheck, state: BreakerState) -> Self {
         let mut breaker = Breaker::default();
         breaker.state = state;
-        Self(breaker)
+        Self { breaker, thresholds: spec.thresholds(check), has_recovery: spec.recover.is_some() }
     }
 
     /// Applies a result. Returns the new status, and true if the recovery command must run. `is_recovering` is true if
     /// the check began before that command had ended.
-    pub fn on_answer(&mut self, spec: &InstanceSpec, answer: Answer, is_recovering: bool) -> (InstanceHealth, bool) {
-        let before = self.0.state;
+    pub fn on_answer(&mut self, answer: Answer, is_recovering: bool) -> (InstanceHealth, bool) {
+        let before = self.breaker.state;
         let health = match answer.outcome {
             CheckOutcome::Passed => Health::Healthy,
             outcome if outcome.is_blocked() => Health::Blocked,
             _ => Health::Failing,
         };
         match health {
-            Health::Healthy => self.0.on_pass(spec.thresholds()),
-            Health::Failing => self.0.on_failure(spec.thresholds(), is_recovering),
-            _ => self.0.interrupt(),
+            Health::Healthy => self.breaker.on_pass(self.thresholds),
+            Health::Failing => self.breaker.on_failure(self.thresholds, is_recovering),
+            _ => self.breaker.interrupt(),
         }
-        let breaker = match self.0.state {
+        let breaker = match self.breaker.state {
             // Without a recovery command, nothing happens in this state. A dead instance must cause no writes.
-            BreakerState::HalfOpen if spec.recover.is_none() => BreakerState::Open,
+            BreakerState::HalfOpen if !self.has_recovery => BreakerState::Open,
             state => state,
         };
         let recovers = health == Health::Failing && before == BreakerState::Open && breaker == BreakerState::HalfOpen;

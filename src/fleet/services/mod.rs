@@ -38,7 +38,7 @@ mod watcher;
 pub use answer::{Answer, CheckOutcome};
 pub use breaker::BreakerState;
 pub use events::{EVENTS_MAX, EventKind, ServiceEvent, events};
-pub use instance::{INSTANCES, INSTANCES_MAX, Instance, InstanceBreaker, InstanceHealth, InstanceSpec};
+pub use instance::{INSTANCES, INSTANCES_MAX, Instance, InstanceBreaker, InstanceCheck, InstanceHealth, InstanceSpec};
 pub use jobs::{
     CHECKS_AT_ONCE_MAX, COMMANDS_AT_ONCE_MAX, QUICK_MS, RECOVERIES_AT_ONCE_MAX, SLOW_CHECKS_AT_ONCE_MAX,
     SLOW_COMMANDS_AT_ONCE_MAX, within,

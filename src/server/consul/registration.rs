@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use folkmoot_fleet::name::shortened;
-use folkmoot_fleet::services::{Check, InstanceSpec, TIMEOUT_MS_MAX};
+use folkmoot_fleet::services::{Check, InstanceCheck, InstanceSpec, TIMEOUT_MS_MAX};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
@@ -32,28 +32,24 @@ pub(crate) fn parse(body: Map<String, Value>) -> Result<(String, String, Instanc
         ..InstanceSpec::new(fields.take("port")?.unwrap_or_default())
     };
     let mut checks: Vec<Option<Map<String, Value>>> = fields.take("checks")?.unwrap_or_default();
-    checks.push(fields.take("check")?);
-    let mut checks: Vec<_> = checks.into_iter().flatten().map(Fields::new).filter(|it| !it.0.is_empty()).collect();
+    checks.insert(0, fields.take("check")?);
+    let checks: Vec<_> = checks.into_iter().flatten().map(Fields::new).filter(|it| !it.0.is_empty()).collect();
     if checks.iter().any(|check| OF_SCRIPTS.iter().any(|name| check.0.contains_key(*name))) {
         return Err(Refusal::bad(NO_SCRIPTS));
     }
-    if checks.len() > 1 {
-        return Err(Refusal::bad("an instance can have one check: remove the others"));
-    }
-    if let Some(check) = checks.pop() {
-        add_check(&mut spec, check)?;
-    }
+    spec.checks = checks.into_iter().map(check).collect::<Result<_, _>>()?;
     fields.ignore("weights", |it| it.as_object().is_some_and(|weights| weights.values().all(|weight| weight == 1)));
     fields.ignore("enabletagoverride", Value::is_boolean);
     fields.finish().map(|()| (service, id, spec))
 }
 
-fn add_check(spec: &mut InstanceSpec, mut fields: Fields) -> Result<(), Refusal> {
+fn check(mut fields: Fields) -> Result<InstanceCheck, Refusal> {
     let (http, tcp) = (fields.take("http")?.map(Check::Http), fields.take("tcp")?.map(Check::Tcp));
     let (interval_ms, timeout_ms) = (fields.take_ms("interval")?, fields.take_ms("timeout")?);
-    (spec.ttl_ms, spec.check_id) = (fields.take_ms("ttl")?, fields.take("checkid")?);
-    spec.remove_after_ms = fields.take_ms("deregistercriticalserviceafter")?.map(|ms| ms.max(REMOVE_AFTER_MS_MIN));
-    spec.starts_healthy = match fields.take::<String>("status")?.as_deref() {
+    let (ttl_ms, id) = (fields.take_ms("ttl")?, fields.take("checkid")?);
+    let remove_after_ms = fields.take_ms("deregistercriticalserviceafter")?.map(|ms| ms.max(REMOVE_AFTER_MS_MIN));
+    let tls_skip_verify = fields.take("tlsskipverify")?.unwrap_or_default();
+    let starts_healthy = match fields.take::<String>("status")?.as_deref() {
         Some("passing") => true,
         None | Some("critical") => false,
         Some(_) => return Err(Refusal::bad("the `Status` of a check must be passing or critical")),
@@ -61,17 +57,16 @@ fn add_check(spec: &mut InstanceSpec, mut fields: Fields) -> Result<(), Refusal>
     ["name", "notes", "disableredirects"].into_iter().for_each(|name| fields.ignore(name, |_| true));
     ["successbeforepassing", "failuresbeforecritical"].into_iter().for_each(|name| fields.ignore(name, |it| it == 1));
     fields.ignore("method", |method| method == "GET");
-    fields.ignore("tlsskipverify", |_| !matches!(&http, Some(Check::Http(url)) if url.starts_with("https:")));
     fields.finish()?;
-    match (http, tcp, interval_ms, spec.ttl_ms) {
-        (None, None, None, Some(_)) => {}
+    let plain = match (http, tcp, interval_ms, ttl_ms) {
+        (None, None, None, Some(ttl_ms)) => InstanceCheck::with_ttl(ttl_ms),
         (Some(check), None, Some(interval_ms), None) | (None, Some(check), Some(interval_ms), None) => {
             let timeout_ms = timeout_ms.unwrap_or(TIMEOUT_MS_DEFAULT).min(interval_ms).min(TIMEOUT_MS_MAX);
-            (spec.check, spec.interval_ms, spec.timeout_ms) = (Some(check), interval_ms, Some(timeout_ms));
+            InstanceCheck { interval_ms, timeout_ms: Some(timeout_ms), ..InstanceCheck::probing(check) }
         }
         _ => return Err(Refusal::bad("Invalid check: set `TTL`, or set `Interval` and one of `HTTP` and `TCP`")),
-    }
-    Ok(())
+    };
+    Ok(InstanceCheck { id, tls_skip_verify, starts_healthy, remove_after_ms, ..plain })
 }
 
 /// The fields that are not read yet, each with its name as it was sent. Names ignore case and `_`.

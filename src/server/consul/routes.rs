@@ -119,7 +119,7 @@ async fn serve(api: &Api, mut request: Request) -> Result<Response, Refusal> {
         }
         Route::Heartbeat(id, passes) => {
             let passes = passes.map_or_else(|| is_passing(&body.json()?), Ok)?;
-            instances.heartbeat(&call.found(instances.own_by_check(id), "check", id)?.id, passes)?;
+            instances.heartbeat(&call.found(instances.own_by_check(id), "check", id)?.id, Some(id), passes)?;
         }
     }
     Ok(Response::new(Body::empty()))
@@ -217,7 +217,6 @@ impl Call<'_> {
         let tags: Vec<&str> = self.query.tags.iter().filter(|_| service.is_some()).map(String::as_str).collect();
         let listed = visible(node, &self.caller, service, &tags)?;
         let all = || listed.iter().map(|it| &*it.instance);
-        let checked = || all().filter(|it| it.spec.is_checked());
         let services_on = |name: &str| -> BTreeMap<_, _> {
             all().filter(|it| it.node == name).map(|it| (&it.id, views::service(it))).collect()
         };
@@ -229,8 +228,8 @@ impl Call<'_> {
                 serde_json::to_vec(&views::service(&self.found(node.instances().own(id), "service", id)?))
             }
             Read::AgentChecks => {
-                let own = checked().filter(|it| it.node == node.name());
-                serde_json::to_vec(&BTreeMap::from_iter(own.map(|it| (it.check_id(), views::check(it)))))
+                let own = all().filter(|it| it.node == node.name()).flat_map(views::checks);
+                serde_json::to_vec(&BTreeMap::from_iter(own.map(|check| (check.check_id.clone(), check))))
             }
             Read::Datacenters => array([DATACENTER]),
             Read::Nodes => array(self.hosts(&listed)?.iter().map(|host| views::node(host))),
@@ -241,12 +240,13 @@ impl Call<'_> {
             Read::Services => serde_json::to_vec(&views::tags_by_service(&listed)),
             Read::Service(_) => array(listed.iter().map(views::catalog_entry)),
             Read::Health(_) => array(listed.iter().filter(|it| it.available || !self.query.passing).map(views::health)),
-            Read::Checks(_) => array(checked().map(views::check)),
+            Read::Checks(_) => array(all().flat_map(views::checks)),
             Read::State(state) => {
                 // Traefik watches this list. It would miss an instance that has no check here.
+                let unchecked = all().filter(|it| !it.spec.is_checked()).map(views::passing_check);
                 let hosts = self.hosts(&listed)?;
-                let checks = hosts.iter().map(|host| views::node_check(host)).chain(all().map(views::check));
-                array(checks.filter(|check| state == "any" || state == check.status))
+                let checks = hosts.iter().map(|host| views::node_check(host)).chain(all().flat_map(views::checks));
+                array(checks.chain(unchecked).filter(|check| state == "any" || state == check.status))
             }
         };
         rendered.map_err(|error| Problem::new(Kind::Internal, format!("{error}: this is a bug")).into())

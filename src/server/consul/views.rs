@@ -53,7 +53,7 @@ struct Weights {
 pub(super) struct CheckView<'a> {
     node: &'a str,
     #[serde(rename = "CheckID")]
-    check_id: String,
+    pub check_id: String,
     name: String,
     pub status: &'a str,
     notes: &'a str,
@@ -99,23 +99,32 @@ pub(super) fn service(Instance { id, service, spec, .. }: &Instance) -> ServiceV
     }
 }
 
-pub(super) fn check(instance: &Instance) -> CheckView<'_> {
-    CheckView {
-        node: &instance.node,
-        check_id: instance.check_id(),
-        name: format!("Service '{}' check", instance.service),
-        status: status(instance.status.is_passing()),
-        notes: "",
-        output: instance.status.answer.map(|answer| answer.to_string()).unwrap_or_default(),
-        service_id: &instance.id,
-        service_name: &instance.service,
-        service_tags: &instance.spec.tags,
-        r#type: match instance.spec.check {
+pub(super) fn checks(instance: &Instance) -> impl Iterator<Item = CheckView<'_>> {
+    let checks = instance.spec.checks.iter().zip(&instance.checks).zip(instance.check_ids());
+    checks.map(move |((check, result), check_id)| CheckView {
+        check_id,
+        status: status(result.is_passing()),
+        output: result.answer.map(|answer| answer.to_string()).unwrap_or_default(),
+        r#type: match check.probe {
             Some(Check::Http(_)) => "http",
             Some(Check::Tcp(_)) => "tcp",
             Some(Check::Command(_)) => "script",
-            None => instance.spec.ttl_ms.map_or("", |_| "ttl"),
+            None => "ttl",
         },
+        ..passing_check(instance)
+    })
+}
+
+pub(super) fn passing_check(instance: &Instance) -> CheckView<'_> {
+    CheckView {
+        node: &instance.node,
+        check_id: format!("service:{}", instance.id),
+        name: format!("Service '{}' check", instance.service),
+        status: status(true),
+        service_id: &instance.id,
+        service_name: &instance.service,
+        service_tags: &instance.spec.tags,
+        ..CheckView::default()
     }
 }
 
@@ -133,7 +142,7 @@ pub(super) fn node_check(host: &MemberHost) -> CheckView<'_> {
 pub(super) fn health(ListedInstance { instance, host, available }: &ListedInstance) -> HealthView<'_> {
     // Clients such as Traefik look at the checks themselves. They must get the fallback too.
     let mut checks = vec![CheckView { status: status(host.reachable || *available), ..node_check(host) }];
-    checks.extend(instance.spec.is_checked().then(|| check(instance)));
+    checks.extend(self::checks(instance));
     HealthView { node: node(host), service: service(instance), checks }
 }
 

@@ -45,7 +45,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/instances/{service}/{id}/heartbeat", "heartbeatInstance", heartbeat)
         .needs(Role::Write, Subject::Handler)
         .needs_no_key()
-        .says("Reports the health of an instance of this node that has a `ttl_ms`.")
+        .says("Reports the health of an instance of this node to its checks that have a `ttl_ms`.")
         .problems_of(WRITES);
     api.on("GET /v1/instances/{service}/{id}/events", "listInstanceEvents", events)
         .needs(Role::Read, Subject::Handler)
@@ -157,7 +157,7 @@ async fn heartbeat(req: ApiRequest, InstanceHeartbeat { healthy }: InstanceHeart
     if req.node.instances().own(id).is_none_or(|own| own.service != service) {
         return Err(ServicesError::from(ServiceError::NoInstance(format!("{service}/{node}/{id}"))).into());
     }
-    Ok(req.node.instances().heartbeat(id, healthy)?)
+    Ok(req.node.instances().heartbeat(id, None, healthy)?)
 }
 
 async fn events(req: ApiRequest) -> HandlerResult<ServiceEvents> {

@@ -80,7 +80,7 @@ async fn each_instance_recovers_by_itself_and_an_unchanged_result_writes_nothing
     cli(&cluster[0], "service add web --port 2 --id b --ttl 100ms").await.ok();
     stays(Duration::from_secs(1), async || assert_eq!(etag().await, before)).await;
 
-    let brief = json!({ "port": 3, "ttl_ms": 100, "remove_after_ms": 200 });
+    let brief = json!({ "port": 3, "checks": [{ "ttl_ms": 3_600_000 }, { "ttl_ms": 100, "remove_after_ms": 200 }] });
     cluster[0].http.ask("PUT", "/v1/instances/brief/c", &[], brief).await.ok();
     cluster[0].http.shows("/v1/instances?service=brief", |page| page["items"] == json!([])).await;
 
@@ -130,6 +130,17 @@ async fn a_template_reloads_only_after_a_change_and_a_failure_keeps_the_file() {
     shows("loaded", "z").await;
     assert_eq!(read("loaded"), "1 [fd00::1]:80;1 z[fd00::1]:80;");
     assert_eq!(fs::metadata(dir.join("out")).unwrap().permissions().mode() & 0o777, 0o640);
+}
+
+#[tokio::test]
+async fn the_next_run_of_a_template_repeats_a_failed_reload() {
+    let cluster = Cluster::voting(1).await;
+    fs::write(cluster.dir().join("in"), "text").unwrap();
+    for (reload, succeeds) in [("false", false), ("false", false), ("true", true), ("false", true)] {
+        let mut command = program();
+        command.args(["template", "in", "out", "--once", "--api", &cluster[0].http.base, "--", reload]);
+        assert_eq!(command.current_dir(cluster.dir()).output().unwrap().status.success(), succeeds);
+    }
 }
 
 #[tokio::test]

@@ -10,9 +10,10 @@ use folkmoot_fleet::Host;
 use folkmoot_fleet::host::either;
 use folkmoot_fleet::services::{
     Answer, CHECKS_AT_ONCE_MAX, COMMANDS_AT_ONCE_MAX, Check, CheckOutcome, EventKind, Health, Instance,
-    InstanceBreaker, InstanceHealth, Prober, QUICK_MS, RECOVERIES_AT_ONCE_MAX, RECOVERY_MS_MAX,
+    InstanceBreaker, InstanceCheck, InstanceHealth, Prober, QUICK_MS, RECOVERIES_AT_ONCE_MAX, RECOVERY_MS_MAX,
     SLOW_CHECKS_AT_ONCE_MAX, SLOW_COMMANDS_AT_ONCE_MAX, ServiceEvent, within,
 };
+use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
@@ -32,13 +33,13 @@ pub(super) struct OwnInstances {
 /// One definition of an instance of this node.
 #[derive(Debug)]
 pub(super) struct OwnInstance {
-    /// Its `status` is outdated.
+    /// Its results are outdated.
     pub instance: Arc<Instance>,
-    /// The status in the document.
-    published: Mutex<InstanceHealth>,
+    /// The results in the document. This and the next two have one entry for each check.
+    published: Mutex<Vec<InstanceHealth>>,
     /// Locked until a result is written, so that an older result cannot replace a newer one.
-    results: Mutex<Results>,
-    heartbeat: Notify,
+    results: Mutex<Vec<Results>>,
+    heartbeats: Vec<Notify>,
     recovery: Notify,
     is_recovering: AtomicBool,
     has_ended: watch::Sender<bool>,
@@ -76,28 +77,34 @@ impl OwnInstances {
     /// Follows a change of one document.
     pub fn replace(&mut self, old: Option<&Arc<Instance>>, new: Option<&Arc<Instance>>) {
         let id = |it: &Instance| (it.id.clone(), it.service.clone());
-        let check = |it: &Instance| (it.check_id(), it.service.clone());
+        let checks = |it: &Instance| Vec::from_iter(it.check_ids().map(|id| (id, it.service.clone())));
         if let Some(own) = old.and_then(|old| self.by_id.get(&id(old))).cloned() {
             if let Some(new) = new.filter(|new| new.spec == own.instance.spec) {
-                *own.published.lock() = new.status;
+                own.published.lock().clone_from(&new.checks);
                 return;
             }
             own.has_ended.send_replace(true);
             self.by_id.remove(&id(&own.instance));
-            self.by_check.remove(&check(&own.instance));
+            for check in checks(&own.instance) {
+                self.by_check.remove(&check);
+            }
         }
         let Some(new) = new else { return };
+        let results = new.spec.checks.iter().zip(&new.checks).map(|(check, last)| Results {
+            breaker: InstanceBreaker::new(&new.spec, check, last.breaker),
+            failing_since: None,
+        });
         let own = Arc::new(OwnInstance {
             instance: new.clone(),
-            published: Mutex::new(new.status),
-            results: Mutex::new(Results { breaker: InstanceBreaker::new(new.status.breaker), failing_since: None }),
-            heartbeat: Notify::new(),
+            published: Mutex::new(new.checks.clone()),
+            results: Mutex::new(results.collect()),
+            heartbeats: new.checks.iter().map(|_| Notify::new()).collect(),
             recovery: Notify::new(),
             is_recovering: AtomicBool::new(false),
             has_ended: watch::Sender::new(false),
         });
         self.by_id.insert(id(new), own.clone());
-        self.by_check.insert(check(new), own.clone());
+        self.by_check.extend(checks(new).into_iter().map(|check| (check, own.clone())));
         self.unstarted.extend(new.spec.is_checked().then_some(own));
     }
 }
@@ -105,13 +112,13 @@ impl OwnInstances {
 impl OwnInstance {
     /// The instance with its published status.
     pub fn current(&self) -> Instance {
-        Instance { status: *self.published.lock(), ..Instance::clone(&self.instance) }
+        Instance::clone(&self.instance).with_results(self.published.lock().clone())
     }
 
-    pub fn on_heartbeat(&self, node: &Node, is_healthy: bool) -> Result<(), WriteError> {
-        self.heartbeat.notify_one();
+    pub fn on_heartbeat(&self, node: &Node, index: usize, is_healthy: bool) -> Result<(), WriteError> {
+        self.heartbeats[index].notify_one();
         let outcome = if is_healthy { CheckOutcome::Passed } else { CheckOutcome::Reported };
-        self.on_answer(node, outcome.into(), self.is_recovering())
+        self.on_answer(node, index, outcome.into(), self.is_recovering())
     }
 
     fn is_recovering(&self) -> bool {
@@ -119,42 +126,47 @@ impl OwnInstance {
     }
 
     /// If the write fails, the next result tries it again.
-    fn on_answer(&self, node: &Node, answer: Answer, was_recovering: bool) -> Result<(), WriteError> {
+    fn on_answer(&self, node: &Node, index: usize, answer: Answer, was_recovering: bool) -> Result<(), WriteError> {
         let (mut results, Instance { service, spec, .. }) = (self.results.lock(), &*self.instance);
-        let (mut status, must_recover) = results.breaker.on_answer(spec, answer, was_recovering);
+        let results = &mut results[index];
+        let (mut status, must_recover) = results.breaker.on_answer(answer, was_recovering);
         status.lacks_recovery = spec.recover.as_ref().is_some_and(|command| !has_recovery(node, service, command));
         if must_recover && !self.is_recovering.swap(true, Ordering::Relaxed) {
             self.recovery.notify_one();
         }
         let since = results.failing_since.unwrap_or_else(Instant::now);
         results.failing_since = (status.health == Health::Failing).then_some(since);
-        let patience = spec.remove_after_ms.map(Duration::from_millis);
+        let patience = spec.checks[index].remove_after_ms.map(Duration::from_millis);
         if results.failing_since.zip(patience).is_some_and(|(since, patience)| since.elapsed() >= patience) {
             return self.remove(node);
         }
-        if status == *self.published.lock() {
+        if status == self.published.lock()[index] {
             return Ok(());
         }
         let breaker = status.breaker.name();
-        tracing::info!(instance = %self.instance, %answer, breaker, "an instance changed");
-        self.publish(node, status, None)
+        tracing::info!(instance = %self.instance, check = index + 1, %answer, breaker, "an instance changed");
+        self.publish(node, Some((index, status)), None)?;
+        self.published.lock()[index] = status;
+        Ok(())
     }
 
     fn on_recovered(&self, node: &Node, answer: Answer) -> Result<(), WriteError> {
-        let _results = self.results.lock();
-        let (kind, at_ms, status) = (EventKind::Recovery, node.wall_ms(), *self.published.lock());
+        let (kind, at_ms) = (EventKind::Recovery, node.wall_ms());
         let event = ServiceEvent { kind, node: node.name().to_owned(), at_ms, answer: Some(answer), backoff_ms: None };
-        self.publish(node, status, Some(event))
+        self.publish(node, None, Some(event))
     }
 
-    fn publish(&self, node: &Node, status: InstanceHealth, event: Option<ServiceEvent>) -> Result<(), WriteError> {
+    fn publish(
+        &self,
+        node: &Node,
+        result: Option<(usize, InstanceHealth)>,
+        event: Option<ServiceEvent>,
+    ) -> Result<(), WriteError> {
         let at_ms = node.wall_ms();
         node.write_by(|replica| match *self.has_ended.borrow() {
             true => Vec::new(),
-            false => Vec::from_iter(self.instance.publish(replica, status, event, at_ms)),
-        })?;
-        *self.published.lock() = status;
-        Ok(())
+            false => Vec::from_iter(self.instance.publish(replica, result, event, at_ms)),
+        })
     }
 
     fn remove(&self, node: &Node) -> Result<(), WriteError> {
@@ -185,13 +197,7 @@ impl Checker {
 
     /// Runs until the instance is removed or defined anew.
     pub async fn tend(self: Arc<Self>, own: Arc<OwnInstance>) {
-        let checks = async {
-            match (&own.instance.spec.check, own.instance.spec.ttl_ms) {
-                (Some(check), _) => self.check_regularly(&own, check).await,
-                (None, Some(ttl_ms)) => self.expect_heartbeats(&own, Duration::from_millis(ttl_ms)).await,
-                (None, None) => {}
-            }
-        };
+        let checks = join_all((0..own.instance.spec.checks.len()).map(|index| self.run(&own, index)));
         // A running command outlives the instance: a program may deregister while the command restarts it.
         let recoveries = async {
             while either(own.ended(), own.recovery.notified()).await.is_err() {
@@ -202,9 +208,19 @@ impl Checker {
         let _ = tokio::join!(either(own.ended(), checks), recoveries);
     }
 
-    async fn check_regularly(&self, own: &OwnInstance, check: &Check) {
-        let Instance { service, id, spec, .. } = &*own.instance;
-        let (prober, timeout) = (self.prober.for_instance(id), Duration::from_millis(spec.timeout_ms()));
+    async fn run(&self, own: &OwnInstance, index: usize) {
+        let InstanceCheck { probe, ttl_ms, .. } = &own.instance.spec.checks[index];
+        match (probe, *ttl_ms) {
+            (Some(probe), _) => self.check_regularly(own, index, probe).await,
+            (None, Some(ttl_ms)) => self.expect_heartbeats(own, index, Duration::from_millis(ttl_ms)).await,
+            (None, None) => {}
+        }
+    }
+
+    async fn check_regularly(&self, own: &OwnInstance, index: usize, check: &Check) {
+        let (Instance { service, id, .. }, spec) = (&*own.instance, &own.instance.spec.checks[index]);
+        let prober = self.prober.for_instance(id).verifying(!spec.tls_skip_verify);
+        let timeout = Duration::from_millis(spec.timeout_ms());
         let [all, slow] = if matches!(check, Check::Command(_)) { &self.commands } else { &self.connections };
         // After a start, all instances are due at once. A random first pause spreads them over the interval.
         let (mut pause_ms, mut is_slow) = (rand::random_range(1..=spec.interval_ms), true);
@@ -216,18 +232,18 @@ impl Checker {
             let answer = answer.unwrap_or_else(|| prober.explain_timeout(check, timeout).into());
             drop(permits);
             is_slow = began.elapsed() > Duration::from_millis(QUICK_MS);
-            log_failure(own, own.on_answer(&self.node, answer, was_recovering));
+            log_failure(own, own.on_answer(&self.node, index, answer, was_recovering));
             tokio::time::sleep_until(began + Duration::from_millis(pause_ms)).await;
             pause_ms = spec.interval_ms;
         }
     }
 
     /// The time in which this node is frozen or off does not count, because it could not take a heartbeat.
-    async fn expect_heartbeats(&self, own: &OwnInstance, ttl: Duration) {
+    async fn expect_heartbeats(&self, own: &OwnInstance, index: usize, ttl: Duration) {
         loop {
             let was_recovering = own.is_recovering();
-            if within(&self.node, ttl, own.heartbeat.notified()).await.is_none() {
-                log_failure(own, own.on_answer(&self.node, CheckOutcome::Expired.into(), was_recovering));
+            if within(&self.node, ttl, own.heartbeats[index].notified()).await.is_none() {
+                log_failure(own, own.on_answer(&self.node, index, CheckOutcome::Expired.into(), was_recovering));
             }
         }
     }
@@ -235,7 +251,7 @@ impl Checker {
     async fn recover(&self, own: &OwnInstance) {
         let Instance { service, id, spec, .. } = &*own.instance;
         let _permit = self.recoveries.acquire().await;
-        let is_needed = own.results.lock().failing_since.is_some() && !*own.has_ended.borrow();
+        let is_needed = own.results.lock().iter().any(|it| it.failing_since.is_some()) && !*own.has_ended.borrow();
         let Some(command) = spec.recover.as_ref().filter(|_| is_needed) else { return };
         let prober = self.prober.for_instance(id);
         let answer = within(&self.node, Duration::from_millis(RECOVERY_MS_MAX), prober.recover(service, command)).await;

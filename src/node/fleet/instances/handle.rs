@@ -76,14 +76,18 @@ impl Instances {
         Ok(instance)
     }
 
-    /// Takes the heartbeat of an instance of this node that has a TTL. Writes only if the health changes.
-    pub fn heartbeat(&self, id: &str, is_healthy: bool) -> Result<Instance, ServicesError> {
+    /// Takes the heartbeat of an instance of this node, for the check with this id, or else for all its checks that
+    /// have a TTL. Writes only if the health changes.
+    pub fn heartbeat(&self, id: &str, check_id: Option<&str>, is_healthy: bool) -> Result<Instance, ServicesError> {
         let own = self.catalog().own.with_id(id).ok_or_else(|| ServiceError::NoInstance(shortened(id)))?;
-        if own.instance.spec.ttl_ms.is_none() {
-            let cause = format!("the instance `{}` takes no heartbeats: register it with a TTL", own.instance);
-            return Err(ServiceError::Instance(cause).into());
+        let checks = own.instance.spec.checks.iter().zip(own.instance.check_ids()).enumerate();
+        let meant = checks.filter(|(_, (check, id))| check.ttl_ms.is_some() && check_id.is_none_or(|it| it == id));
+        let indexes: Vec<_> = meant.map(|(index, _)| index).collect();
+        if indexes.is_empty() {
+            let name = check_id.map_or_else(|| own.instance.to_string(), shortened);
+            return Err(ServiceError::Instance(format!("`{name}` takes no heartbeats: register it with a TTL")).into());
         }
-        own.on_heartbeat(&self.node, is_healthy)?;
+        indexes.into_iter().try_for_each(|index| own.on_heartbeat(&self.node, index, is_healthy))?;
         Ok(own.current())
     }
 
@@ -166,9 +170,10 @@ impl Instances {
 
     fn write_registration(&self, instance: Instance) -> Result<(), ServicesError> {
         let _registering = self.state().registering.lock();
-        let (old, check_id) = (self.own(&instance.id), instance.check_id());
+        let old = self.own(&instance.id);
         let refuse = |cause| Err(ServiceError::Instance(cause).into());
-        if let Some(other) = self.own_by_check(&check_id).filter(|other| other.id != instance.id) {
+        let taken = |id: String| self.own_by_check(&id).filter(|other| other.id != instance.id).zip(Some(id));
+        if let Some((other, check_id)) = instance.check_ids().find_map(taken) {
             return refuse(format!("the instance `{}` has the check id `{check_id}`: choose another one", other.id));
         }
         if old.is_none() && self.catalog().own.count() >= INSTANCES_MAX {

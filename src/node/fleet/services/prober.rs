@@ -62,8 +62,17 @@ pub(crate) struct NodeProber {
     /// The id of the checked instance, if the service has instances.
     instance: Option<String>,
     lookups: Lookups,
-    /// The four HTTP clients: with or without TLS, and with or without access to loopback addresses.
-    clients: Arc<[[OnceCell<Client>; 2]; 2]>,
+    /// How to request a URL that begins with `https`.
+    https: Tls,
+    /// The six HTTP clients: for each kind of [`Tls`], with or without access to loopback addresses.
+    clients: Arc<[[OnceCell<Client>; 2]; 3]>,
+}
+
+#[derive(Clone, Copy)]
+enum Tls {
+    Off,
+    Verified,
+    Unverified,
 }
 
 /// Finds the allowed addresses of a host.
@@ -123,23 +132,34 @@ impl Prober for NodeProber {
 
 impl NodeProber {
     pub fn new(node: &Node) -> Self {
-        Self { node: node.clone(), instance: None, lookups: Lookups::default(), clients: Arc::default() }
+        Self {
+            node: node.clone(),
+            instance: None,
+            lookups: Lookups::default(),
+            https: Tls::Verified,
+            clients: Arc::default(),
+        }
     }
 
     pub fn for_instance(&self, id: &str) -> Self {
         Self { instance: Some(id.to_owned()), ..self.clone() }
     }
 
+    /// With `false`, HTTPS accepts any certificate. A check reads only the status of the response.
+    pub fn verifying(self, verifies: bool) -> Self {
+        Self { https: if verifies { Tls::Verified } else { Tls::Unverified }, ..self }
+    }
+
     /// Sends a request, and reads only the head of the response.
     async fn get(&self, url: &str, is_owner: bool) -> Result<Answer, CheckOutcome> {
         let url = Url::parse(url).map_err(|_| CheckOutcome::Forbidden)?;
         let host = url.host_str().ok_or(CheckOutcome::Forbidden)?;
-        let (resolver, has_tls) = (self.resolver(is_owner), url.scheme() == "https");
+        let (resolver, tls) = (self.resolver(is_owner), if url.scheme() == "https" { self.https } else { Tls::Off });
         // The client asks the resolver only for names. `Url` has already turned forms like `0x7f.1` into addresses.
         if let Ok(address) = host.trim_matches(['[', ']']).parse() {
             resolver.keep_allowed(vec![address])?;
         }
-        let request = self.client(resolver, has_tls).await?.get(url).header(VIA, VIA_CHECK).header(CONNECTION, "close");
+        let request = self.client(resolver, tls).await?.get(url).header(VIA, VIA_CHECK).header(CONNECTION, "close");
         let status = request.send().await.map_err(|error| outcome_of(&error))?.status();
         let outcome = if status.is_success() { CheckOutcome::Passed } else { CheckOutcome::BadStatus };
         Ok(outcome.with_code(status.as_u16().into()))
@@ -166,13 +186,13 @@ impl NodeProber {
     }
 
     /// Reading the CAs can take longer than a check. So a task builds the client, and continues after a timeout.
-    async fn client(&self, resolver: Resolver, has_tls: bool) -> Result<Client, CheckOutcome> {
-        let (clients, tls, loopback) = (self.clients.clone(), usize::from(has_tls), resolver.allows_loopback);
-        if let Some(client) = clients[tls][usize::from(loopback)].get() {
+    async fn client(&self, resolver: Resolver, tls: Tls) -> Result<Client, CheckOutcome> {
+        let (clients, loopback) = (self.clients.clone(), resolver.allows_loopback);
+        if let Some(client) = clients[tls as usize][usize::from(loopback)].get() {
             return Ok(client.clone());
         }
         let build = async move {
-            clients[tls][usize::from(loopback)].get_or_try_init(|| new_client(resolver, has_tls)).await.cloned()
+            clients[tls as usize][usize::from(loopback)].get_or_try_init(|| new_client(resolver, tls)).await.cloned()
         };
         tokio::spawn(build).await.map_err(|_| CheckOutcome::NotStarted)?
     }
@@ -217,14 +237,18 @@ fn settings(node: &Node) -> Arc<CheckSettings> {
 
 /// A redirect or a proxy would lead to an address that the resolver has not tested. Each check opens a new connection,
 /// because an old connection can still work while the service accepts no new ones.
-async fn new_client(resolver: Resolver, has_tls: bool) -> Result<Client, CheckOutcome> {
+async fn new_client(resolver: Resolver, tls: Tls) -> Result<Client, CheckOutcome> {
     let build = move || {
         // This fails if the program has already chosen a provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let builder = Client::builder().dns_resolver(resolver).no_proxy().redirect(redirect::Policy::none());
         let builder = builder.pool_max_idle_per_host(0).user_agent("folkmoot-check");
-        // Only a client with TLS reads the CAs of the system. A host may have none.
-        if has_tls { builder.build() } else { builder.tls_certs_only([]).build() }
+        // Only a client that verifies reads the CAs of the system. A host may have none.
+        match tls {
+            Tls::Off => builder.tls_certs_only([]).build(),
+            Tls::Verified => builder.build(),
+            Tls::Unverified => builder.tls_danger_accept_invalid_certs(true).build(),
+        }
     };
     let built = tokio::task::spawn_blocking(build).await.map_err(|_| CheckOutcome::NotStarted)?;
     built.map_err(|error| {
