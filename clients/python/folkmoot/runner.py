@@ -9,7 +9,7 @@ import functools
 import os
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from queue import SimpleQueue
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
@@ -37,9 +37,29 @@ class PerProcess(Generic[T]):
         return self._values[pid]
 
 
+class _Executor(ThreadPoolExecutor):
+    """Python closes all pools when the main thread ends. Other threads go on, and still need to resolve host names."""
+
+    def submit(self, work: Callable[P, T], /, *args: P.args, **options: P.kwargs) -> Future[T]:
+        try:
+            return super().submit(work, *args, **options)
+        except RuntimeError:
+            (future := Future[T]()).set_running_or_notify_cancel()
+
+        def complete() -> None:
+            try:
+                future.set_result(work(*args, **options))
+            except Exception as error:
+                future.set_exception(error)
+
+        threading.Thread(target=complete, daemon=True).start()
+        return future
+
+
 @PerProcess
 def loop() -> asyncio.AbstractEventLoop:
     new = asyncio.new_event_loop()
+    new.set_default_executor(_Executor())
     threading.Thread(target=new.run_forever, name="folkmoot", daemon=True).start()
     return new
 

@@ -1,6 +1,8 @@
 """The blocking client, and locks as blocks. The conformance script checks the rest."""
 
 import asyncio
+import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -78,3 +80,13 @@ def test_an_async_block_is_cancelled_by_a_lost_lock_and_releases_after_a_cancel(
                     await client.lock("async", wait=0).__aenter__()
 
     asyncio.run(main())
+
+
+def test_a_thread_resolves_host_names_after_the_main_thread_has_ended(nodes: list[str]) -> None:
+    script = """
+import sys, threading, folkmoot
+client = folkmoot.connect(sys.argv[1])
+threading.Thread(target=lambda: threading.main_thread().join() or print(client.get("late/a"))).start()
+"""
+    command = [sys.executable, "-c", script, nodes[0].replace("127.0.0.1", "localhost")]
+    assert subprocess.check_output(command, cwd=f"{folkmoot.__path__[0]}/..", timeout=60) == b"None\n"

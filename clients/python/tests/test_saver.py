@@ -5,13 +5,17 @@ import operator
 import os
 import random
 import signal
+import time
 import uuid
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Annotated, Any, TypedDict
 
+import pytest
 from langchain_core.runnables import RunnableConfig
 from langgraph.channels.delta import DeltaChannel
+from langgraph.checkpoint.base import id as ids
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.graph import START, StateGraph
 from langgraph.types import Command, interrupt
@@ -74,3 +78,16 @@ def test_an_unchanged_value_is_stored_once_and_a_prune_keeps_the_state(nodes: li
         assert (state.values["deltas"], state.values["file"] == file, len(state.interrupts)) == ([*range(6)], True, 1)
         saver.delete_thread("..")
         assert list(client.find("pruned")) == []
+
+
+def test_a_graph_continues_on_a_host_whose_clock_is_behind(nodes: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    with FolkmootSaver(nodes[0], collection="behind") as saver:
+        inputs: list[Any] = [{"steps": []}, Command(resume="yes"), Command(resume="no")]
+        for hours, given in enumerate(inputs):
+            # This is a new process with an earlier time.
+            monkeypatch.setattr(ids, "_last_v6_timestamp", None)
+            monkeypatch.setattr(ids, "time", SimpleNamespace(time_ns=(time.time_ns() - hours * 3600 * 10**9).__int__))
+            graph(saver).invoke(given, THREAD)
+        graph(saver).update_state(THREAD, {"steps": ["last"]})
+        saver.prune([".."])
+        assert graph(saver).get_state(THREAD).values["steps"] == ["plan", "yes", "no", "last"]

@@ -4,6 +4,7 @@ import base64
 import json
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from langchain_core.runnables import RunnableConfig
@@ -18,6 +19,7 @@ from langgraph.checkpoint.base import (
     get_checkpoint_metadata,
     writes_sort_key,
 )
+from langgraph.checkpoint.base import id as ids
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
 from ..runner import PerProcess, arun, iterate, run
@@ -188,6 +190,7 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
 
     def _decode(self, loaded: Loaded) -> CheckpointTuple:
         (record, values), writes = loaded[0], dict[tuple[str, int], Any]()
+        _advance_ids_past(record["id"])
         plain = {name: self.serde.loads_typed(value) for name, value in values.items()}
         checkpoint, metadata = plain.pop("checkpoint"), plain.pop("metadata")
         checkpoint["channel_values"] = {name.removeprefix(CHANNEL): value for name, value in plain.items()}
@@ -197,6 +200,17 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
                 writes.setdefault(key, (writes_sort_key(it["path"], *key), (it["task"], channel, value)))
         parent = _config({**record, "id": record["parent"]}) if record["parent"] else None
         return CheckpointTuple(_config(record), checkpoint, metadata, parent, [it for _, it in sorted(writes.values())])
+
+
+def _advance_ids_past(seen: str) -> None:
+    """The highest id is the newest checkpoint, and LangGraph takes ids from the clock of its host.
+
+    On a host whose clock is behind, new steps would count as older than their parent: a read would miss them, and a
+    prune would delete them. LangGraph keeps its ids above this variable, and has no public way to set it.
+    """
+    with suppress(ValueError):
+        if (id := ids.UUID(seen)).version == 6:
+            vars(ids)["_last_v6_timestamp"] = max(id.time, vars(ids).get("_last_v6_timestamp") or 0)
 
 
 def _key(config: RunnableConfig) -> Record:
