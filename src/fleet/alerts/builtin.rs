@@ -27,7 +27,7 @@ pub struct BuiltIn {
 }
 
 /// The alerts that every node has.
-pub static BUILT_INS: [BuiltIn; 36] = [
+pub static BUILT_INS: [BuiltIn; 37] = [
     state("no_quorum", Critical, Quorum, "This node reaches no majority of the voters")
         .after(5)
         .advise("Start the other voters, or repair the network. `folkmoot voters` marks the unreachable ones"),
@@ -126,6 +126,10 @@ pub static BUILT_INS: [BuiltIn; 36] = [
         .above(300.0)
         .after(10)
         .advise("Start a worker for this queue. `folkmoot worker ls` shows whether its workers are silent or draining"),
+    // A server needs some time to restart and to load its model.
+    state("embeddings_failed", Warning, Work, "The embeddings endpoint of this node does not work")
+        .after(30)
+        .advise("Start its server, or correct the setting `embeddings`. The node then adds the missing vectors"),
     state("token_expiring", Warning, Limits, "A token expires soon, and was made for this many hours")
         .above(0.0)
         .advise("Create a token with the same name, and give it to the client"),

@@ -1,7 +1,7 @@
 //! Compares two clauses term by term. The result lists common terms, differing terms, and terms that only one clause
 //! has.
 
-use super::lexicon::are_opposite;
+use super::lexicon::{are_opposite, lexicon};
 use super::text::{Part, Term};
 
 /// The minimum share of paired terms in a contradiction. Clauses with a lower share are about different things.
@@ -94,6 +94,24 @@ impl<'a> Alignment<'a> {
             _ => true,
         };
         fits && rest().all(|term| term.quantity.is_none()) && rest().filter(|term| term.negated).count() % 2 == 0
+    }
+
+    /// True if the same words say something else: `to Rome` and `from Rome`, or `Ada owes Bob` and `Bob owes Ada`.
+    pub fn changes_roles(&self) -> bool {
+        self.same.iter().any(|(a, b)| lexicon().are_contrasting(a.role, b.role)) || self.swaps().next().is_some()
+    }
+
+    /// The two terms of `A before B` and `B before A`, if nothing else differs. With a negation, both can be true.
+    pub fn reversed_order(&self) -> Option<(&'a Term, &'a Term)> {
+        let is_plain = self.likeness() >= 1.0 && self.same.iter().all(|(a, b)| !a.negated && !b.negated);
+        is_plain.then(|| self.swaps().find(|(_, second)| lexicon().is_order(second.role)))?
+    }
+
+    /// The terms of the first text that have each other's roles in the second text.
+    fn swaps(&self) -> impl Iterator<Item = (&'a Term, &'a Term)> {
+        self.same.iter().filter(|(a, b)| a.role != b.role).filter_map(move |(a, b)| {
+            self.same.iter().find(|(c, d)| (c.role, d.role) == (b.role, a.role)).map(|(c, _)| (*a, *c))
+        })
     }
 
     /// True if the clauses are about different things.

@@ -58,7 +58,7 @@ pub struct Options {
 
 impl Default for Options {
     fn default() -> Self {
-        Self { duplicate: 0.85, overlap: 0.65, cosine: 0.78, window_ms: u64::MAX, candidates: 32 }
+        Self { duplicate: 0.85, overlap: 0.65, cosine: 0.85, window_ms: u64::MAX, candidates: 32 }
     }
 }
 
@@ -94,7 +94,7 @@ const OVERLAPPING: usize = 3;
 /// Similar vectors alone never make a duplicate. The texts must also share this part of their terms.
 const LIKENESS_MIN: f64 = 0.3;
 /// A longer text usually says more. So each additional term raises the threshold of the cosine by this value.
-const COSINE_PER_TERM: f64 = 0.03;
+const COSINE_PER_TERM: f64 = 0.02;
 
 /// The maximum number of words in [`Why::shared`].
 const SHOWN_MAX: usize = 16;
@@ -116,7 +116,7 @@ pub(super) fn read_and_compare(
         let opposed = alignment.differ.iter().map(|(a, b)| format!("`{}` / `{}`", a.shown, b.shown)).collect();
         Some(Verdict { class, score, why: Why { shared, opposed, cosine } })
     };
-    let whole = Alignment::of(one.terms(), other.terms());
+    let mut whole = Alignment::of(one.terms(), other.terms());
     if equal {
         return verdict(Class::Duplicate, 1.0, &whole);
     }
@@ -125,12 +125,16 @@ pub(super) fn read_and_compare(
     if let Some(found) = opposed.max_by(|a, b| a.aligned().total_cmp(&b.aligned())) {
         return verdict(Class::Contradiction, found.aligned(), &found);
     }
+    if let Some(terms) = whole.reversed_order() {
+        whole.differ.push(terms);
+        return verdict(Class::Contradiction, 1.0, &whole);
+    }
     let adds_a_fact = whole.extends() && one.conjunctions != other.conjunctions;
     let cosine_min = options.cosine + COSINE_PER_TERM * whole.surplus() as f64;
     let near = cosine.filter(|cosine| *cosine >= cosine_min && whole.likeness() >= LIKENESS_MIN && !adds_a_fact);
-    let agree = whole.differ.is_empty() && !whole.is_apart() && whole.may_be_reworded();
+    let agree = whole.differ.is_empty() && !whole.is_apart() && whole.may_be_reworded() && one.symbols == other.symbols;
     let alike = whole.likeness() >= options.duplicate && !whole.extends();
-    if (alike || near.is_some()) && agree && !one.clipped && !other.clipped {
+    if (alike || near.is_some()) && agree && !one.clipped && !other.clipped && !whole.changes_roles() {
         return verdict(Class::Duplicate, whole.likeness().max(near.unwrap_or_default()), &whole);
     }
     let overlaps = |part: &Alignment<'_>| {

@@ -6,6 +6,7 @@ use std::sync::LazyLock;
 use rust_stemmers::{Algorithm, Stemmer};
 use rustc_hash::{FxHashMap, FxHashSet};
 use serde::Deserialize;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::text::{Part, Term};
 
@@ -17,6 +18,9 @@ static LEXICON: LazyLock<Lexicon> = LazyLock::new(|| {
 #[derive(Deserialize)]
 struct File {
     stop: String,
+    fillers: String,
+    contrasts: Vec<(String, String)>,
+    orders: String,
     negators: String,
     properties: String,
     states: String,
@@ -31,6 +35,10 @@ struct File {
 #[derive(Debug, Default)]
 pub struct Lexicon {
     stop: FxHashSet<String>,
+    fillers: FxHashSet<String>,
+    /// `contrasts` and `orders` have [roles](Lexicon::role).
+    contrasts: Vec<[Vec<u64>; 2]>,
+    orders: Vec<u64>,
     negators: FxHashSet<String>,
     properties: FxHashSet<String>,
     unit_sizes: FxHashMap<String, (String, f64)>,
@@ -63,6 +71,7 @@ impl Lexicon {
     fn of(file: File) -> Self {
         let mut lexicon = Self {
             stop: words(&file.stop),
+            fillers: words(&file.fillers),
             negators: words(&file.negators),
             properties: words(&file.properties),
             phrases: file.phrases.iter().map(|(phrase, stands)| (words(phrase), words(stands))).collect(),
@@ -85,7 +94,24 @@ impl Lexicon {
         for (kind, units) in &file.units {
             lexicon.unit_sizes.extend(units.iter().map(|(unit, size)| (unit.clone(), (kind.clone(), *size))));
         }
-        lexicon
+        let roles = |line: &str| line.split(' ').filter_map(|word| lexicon.role(word)).collect::<Vec<_>>();
+        let contrasts = file.contrasts.iter().map(|(one, other)| [roles(one), roles(other)]).collect();
+        let orders = roles(&file.orders);
+        Self { contrasts, orders, ..lexicon }
+    }
+
+    /// The role that a word gives to the next term, as a hash.
+    pub fn role(&self, word: &str) -> Option<u64> {
+        (!self.fillers.contains(word)).then(|| xxh3_64(word.as_bytes()))
+    }
+
+    pub fn are_contrasting(&self, one: u64, other: u64) -> bool {
+        let fits = |first: &[u64], second: &[u64]| first.contains(&one) && second.contains(&other);
+        self.contrasts.iter().any(|[first, second]| fits(first, second) || fits(second, first))
+    }
+
+    pub fn is_order(&self, role: u64) -> bool {
+        self.orders.contains(&role)
     }
 
     /// The form in which a word is compared: its stem, or the stem of its synonym.

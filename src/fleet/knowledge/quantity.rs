@@ -45,8 +45,9 @@ impl Quantity {
     pub fn read(word: &str, next: Option<&str>, proper: bool) -> Option<(Self, usize)> {
         let of = |kind: &str, value: f64| Self { kind: kind.to_owned(), low: value, high: value };
         let measured = |value: f64, unit: &str| lexicon().unit(unit).map(|(kind, size)| of(kind, value * size));
-        let end = word.find(|c: char| !c.is_ascii_digit() && !matches!(c, '.' | ',')).unwrap_or(word.len());
-        let (digits, unit) = word.split_at(end);
+        let unsigned = word.strip_prefix('-').unwrap_or(word);
+        let unit = unsigned.trim_start_matches(|c: char| c.is_ascii_digit() || matches!(c, '.' | ','));
+        let digits = &word[..word.len() - unit.len()];
         let spelled = SPELLED.iter().position(|spelled| *spelled == word).map(|value| value as f64);
         match spelled.or_else(|| digits.replace(',', "").parse().ok()) {
             Some(value) if spelled.is_some() || unit.is_empty() => {
@@ -76,7 +77,10 @@ impl Quantity {
         match bound {
             Some(Bound::AtLeast) => self.high = f64::INFINITY,
             Some(Bound::AtMost) => self.low = f64::NEG_INFINITY,
-            Some(Bound::About) => (self.low, self.high) = (self.low * (1.0 - ABOUT), self.high * (1.0 + ABOUT)),
+            Some(Bound::About) => {
+                self.low -= self.low.abs() * ABOUT;
+                self.high += self.high.abs() * ABOUT;
+            }
             None => {}
         }
         self

@@ -1,7 +1,7 @@
 //! Splits a text into clauses, and each clause into terms. A term is a word stem, a name or a quantity.
 //!
-//! The terms before the verb are the subject of the clause. So `web-01 is down` says nothing about `web-02`. No other
-//! grammar is used.
+//! The terms before the verb are the subject of the clause. So `web-01 is down` says nothing about `web-02`. The word
+//! before a term is its role. No other grammar is used.
 
 use unicode_normalization::UnicodeNormalization;
 use xxhash_rust::xxh3::xxh3_64;
@@ -18,6 +18,9 @@ const OPENERS: [&str; 9] = ["and", "which", "so", "because", "while", "where", "
 
 /// A pronoun is the whole subject, so a verb follows it.
 const PRONOUNS: [&str; 8] = ["it", "he", "she", "they", "we", "you", "i", "who"];
+
+/// Terms leave these out, but they change the meaning: `C++` and `C#`, or `< 5` and `> 5`.
+const SYMBOLS: &str = "<>≤≥≠+#$€£¥₹";
 
 /// The position of a term in its clause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +45,8 @@ pub struct Term {
     pub is_name: bool,
     pub negated: bool,
     pub part: Part,
+    /// A hash of the word before the term, such as the `to` of `to the host`. It is 0 at the start of a clause.
+    pub role: u64,
     /// The indexes of the lines that contain this term in the lexicon's list `opposite`.
     pub opposite: &'static [usize],
 }
@@ -54,6 +59,8 @@ pub struct Reading {
     pub clipped: bool,
     /// The number of the words `and` and `or`. One more of them usually adds a fact.
     pub conjunctions: usize,
+    /// The `SYMBOLS` of the text, in their order.
+    pub symbols: String,
 }
 
 impl Reading {
@@ -61,7 +68,7 @@ impl Reading {
         let folded: String = content.nfkc().map(plain).collect();
         // In a text written in capitals, a capital letter does not mark a name.
         let shouted = !folded.contains(char::is_lowercase);
-        let mut reading = Self::default();
+        let mut reading = Self { symbols: folded.matches(|c: char| SYMBOLS.contains(c)).collect(), ..Self::default() };
         for words in clauses(&folded) {
             if reading.clauses.len() == CLAUSES_MAX {
                 reading.clipped = true;
@@ -95,7 +102,7 @@ fn clauses(text: &str) -> impl Iterator<Item = Vec<&str>> {
     text.lines().flat_map(|line| {
         let (mut clauses, mut clause, mut before) = (Vec::new(), Vec::new(), "");
         for chunk in line.split_whitespace() {
-            let word = chunk.trim_matches(|c: char| !c.is_alphanumeric() && c != '%');
+            let word = trim(chunk);
             let opens = word == "but" || (before.ends_with(',') && OPENERS.contains(&word));
             if opens || before.ends_with(['.', '!', '?', ';']) {
                 clauses.push(std::mem::take(&mut clause));
@@ -106,6 +113,16 @@ fn clauses(text: &str) -> impl Iterator<Item = Vec<&str>> {
         clauses.push(clause);
         clauses
     })
+}
+
+/// Removes the punctuation around a word, but not the sign of a number.
+fn trim(chunk: &str) -> &str {
+    let is_punctuation = |c: char| !c.is_alphanumeric() && c != '%';
+    let chunk = chunk.trim_end_matches(is_punctuation);
+    let word = chunk.trim_start_matches(is_punctuation);
+    let start = chunk.len() - word.len();
+    let is_negative = chunk[..start].ends_with('-') && word.starts_with(|c: char| c.is_ascii_digit());
+    &chunk[start - usize::from(is_negative)..]
 }
 
 /// Splits compound words such as `hash-chained` and `32-core`. Does not split `web-03`, `host-b` or `10.0.0.1`.
@@ -124,6 +141,7 @@ struct Reader {
     verb: Option<Part>,
     negated: bool,
     bound: Option<Bound>,
+    role: u64,
 }
 
 impl Reader {
@@ -137,6 +155,7 @@ impl Reader {
                 labels.push(self.terms.len());
             }
             at += 1 + self.take(word, shown, proper, next);
+            self.role = lexicon().role(word).unwrap_or(self.role);
         }
         // A negator at the end of a clause applies to the term before it.
         if let Some(last) = self.terms.last_mut() {
@@ -187,6 +206,7 @@ impl Reader {
             quantity,
             negated: std::mem::take(&mut self.negated),
             part: self.verb.unwrap_or(Part::Subject),
+            role: self.role,
         });
         taken.unwrap_or(0)
     }

@@ -7,8 +7,8 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::fmt;
 use std::str::FromStr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 pub use folkmoot_contract::ConflictNote;
 use folkmoot_core::conflict::Conflict;
@@ -23,7 +23,7 @@ use super::conflicts::DataSources;
 use super::filtered::WATCHED_MAX;
 use super::idempotency::is_record;
 use super::read::{Read, Shown};
-use super::watchers::{Wants, Watcher, Watchers};
+use super::watchers::{Follower, Wants, Watcher, Watchers};
 use crate::Broken;
 use crate::cluster::access::is_internal;
 use crate::runtime::alerts::limits::{Limit, Usage};
@@ -211,6 +211,11 @@ impl Ring {
                     watcher.on_entry(entries.0);
                 }
             });
+            for follower in open.followers.iter().filter_map(Weak::upgrade) {
+                if entry.is_in(Wants::Documents) && (follower.is_wanted)(entry.name()) {
+                    follower.watcher.on_entry(entries.0);
+                }
+            }
             // Remove first. A push to a full buffer would double its capacity.
             if entries.1.len() == RING_MAX {
                 entries.1.pop_front();
@@ -237,15 +242,23 @@ impl Ring {
         find(&self.entries.lock(), count, prefix, Wants::Documents).map(document_of)
     }
 
-    /// Returns the newest position, and the wanted documents that changed after `since`. Returns no set if `since` is
-    /// `None`, or if the ring has dropped changes after it.
-    pub fn documents_since(
-        &self,
-        since: Option<u64>,
-        is_wanted: impl Fn(&str) -> bool,
-    ) -> (u64, Option<BTreeSet<Arc<str>>>) {
-        let entries = self.entries.lock();
+    /// Only the documents that `is_wanted` accepts wake the follower. It runs inside each write, so it must be cheap.
+    pub fn follow(&self, is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static) -> Arc<Follower> {
+        let follower =
+            Arc::new(Follower { watcher: Watcher::new("", Wants::Documents), is_wanted: Box::new(is_wanted) });
+        let mut open = self.open.lock();
+        open.followers.retain(|other| other.strong_count() > 0);
+        open.followers.push(Arc::downgrade(&follower));
+        follower
+    }
+
+    /// Returns the newest position, and the follower's documents that changed after `since`, the position from its last
+    /// call. Returns no set if `since` is `None`, or if the ring has dropped a change that the follower needs.
+    pub fn documents_since(&self, since: Option<u64>, follower: &Follower) -> (u64, Option<BTreeSet<Arc<str>>>) {
+        let (entries, Follower { watcher, is_wanted }) = (self.entries.lock(), follower);
         let (count, mut names) = (entries.0, Vec::new());
+        let since = since.map(|since| watcher.skip(since, count));
+        watcher.sleep();
         let Some(start) = since.and_then(|since| entries.1.len().checked_sub((count - since) as usize)) else {
             return (count, None);
         };
@@ -469,6 +482,24 @@ pub fn overflow_ring(node: &Node) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_follower_sleeps_through_other_changes_and_misses_none_of_its_own() {
+        let (ring, own) = (Ring::new(0), [Arc::<str>::from("own/1")]);
+        let follower = ring.follow(|name| name.starts_with("own/"));
+        let is_woken = || futures::FutureExt::now_or_never(follower.changed()).is_some();
+        let overflow = || ring.push(&vec![Arc::from("other/1"); RING_MAX + 1]);
+        let (position, _) = ring.documents_since(None, &follower);
+        overflow();
+        assert!(!is_woken());
+        ring.push(&own);
+        assert!(is_woken());
+        let (position, changed) = ring.documents_since(Some(position), &follower);
+        assert_eq!(changed, Some(BTreeSet::from(own.clone())));
+        ring.push(&own);
+        overflow();
+        assert_eq!(ring.documents_since(Some(position), &follower).1, None);
+    }
 
     #[test]
     fn a_position_round_trips_as_text_and_invalid_text_is_refused() {

@@ -1,9 +1,10 @@
 //! The open watches of a node, indexed by prefix. A change visits only the watches whose prefix matches it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::ops::Bound;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 
 use tokio::sync::Notify;
 
@@ -53,8 +54,29 @@ impl Watcher {
     }
 }
 
+/// A task of the node whose documents have no common prefix. Each change is tested against each follower, so clients
+/// cannot make one.
+pub(crate) struct Follower {
+    pub(super) watcher: Watcher,
+    pub(super) is_wanted: Box<dyn Fn(&str) -> bool + Send + Sync>,
+}
+
+impl Follower {
+    /// Returns when the ring may have news for this follower.
+    pub async fn changed(&self) {
+        self.watcher.wake.notified().await;
+    }
+}
+
+impl fmt::Debug for Follower {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.watcher, f)
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Watchers {
+    pub followers: Vec<Weak<Follower>>,
     by_prefix: BTreeMap<Vec<u8>, Vec<Arc<Watcher>>>,
     pub count: usize,
 }

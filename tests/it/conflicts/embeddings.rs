@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::knowledge::{add, items};
+use crate::daemon::alerts::with_file;
 use crate::harness::conflict::{listed, merge, put_text};
 use crate::harness::{Cluster, Http, eventually};
 use crate::server::mcp::agent::{call, entity};
@@ -69,6 +70,49 @@ async fn writes_succeed_while_the_endpoint_is_down_and_get_their_vectors_later()
     let node = launch.with(format!("--embeddings={url}#two")).start().await;
     gets_vector(&node.http, "knowledge/a", "Tea", "two").await;
     assert_eq!(node.http.fields("knowledge/own").await["embedding"], json!([1, 2]));
+}
+
+#[tokio::test]
+async fn an_endpoint_that_is_down_raises_an_alert_that_ends_without_a_request() {
+    let (mut cluster, is_up) = (Cluster::empty().await, Arc::new(AtomicBool::new(false)));
+    let (launch, _) = with_file(&cluster, "sample_every = '200ms'\n[rules]\nembeddings_failed = { for = '0s' }");
+    cluster.launch(launch.with(format!("--embeddings={}#one", endpoint(is_up.clone()).await))).await;
+    let alerts = async || cluster[0].http.get("/v1/alerts").await.ok()["alerts"].to_string();
+    // The node finds the first failure at its start, and the second one through a search.
+    for _ in 0..2 {
+        eventually("the alert", alerts, |all| all.contains("embeddings_failed") && all.contains("answered 500")).await;
+        is_up.store(true, Ordering::Relaxed);
+        eventually("its end", alerts, |all| !all.contains("embeddings_failed")).await;
+        is_up.store(false, Ordering::Relaxed);
+        items(&cluster[0].http, "?text=tea").await;
+    }
+}
+
+#[tokio::test]
+async fn equal_words_and_vectors_make_no_duplicate_if_roles_or_signs_differ() {
+    let cluster = Cluster::start(1).await;
+    for (one, other, class) in [
+        ("The store is at -5 degrees", "The store is at 5 degrees", "contradiction"),
+        ("Ada prefers tea over coffee", "Ada prefers coffee over tea", "contradiction"),
+        ("Ada owes Bob 50 dollars", "Bob owes Ada 50 dollars", "overlap"),
+        ("Move the VM from ash to oak", "Move the VM from oak to ash", "overlap"),
+        ("The min is 3 and the max is 5", "The min is 5 and the max is 3", "overlap"),
+        ("Ada flies to Rome", "Ada flies from Rome", "overlap"),
+        ("All hosts are patched", "Some hosts are patched", "overlap"),
+        ("You must restart the node", "You may restart the node", "overlap"),
+        ("Ada likes C++", "Ada likes C#", "overlap"),
+        ("The load is > 5", "The load is < 5", "overlap"),
+        ("The plan costs $50", "The plan costs €50", "overlap"),
+        ("The store is at about -20 degrees", "The store is at -21 degrees", "duplicate"),
+        ("Ada calls Bob", "Bob is called by Ada", "duplicate"),
+        ("Ada likes tea and coffee", "Ada likes coffee and tea", "duplicate"),
+        ("Ada is the leader", "The leader is Ada", "duplicate"),
+    ] {
+        let [first, second] = [one, other].map(|text| json!({ "type": one, "content": text, "embedding": [1] }));
+        cluster[0].http.post("/v1/knowledge", first).await.ok();
+        let answer = cluster[0].http.post("/v1/knowledge/similar", second).await.ok();
+        assert_eq!(answer["findings"][0]["class"], class, "{one} / {other}");
+    }
 }
 
 #[tokio::test]

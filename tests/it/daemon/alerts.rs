@@ -55,7 +55,7 @@ fn webhook(url: &str) -> String {
 }
 
 /// The flags of the next node, and its file with these settings.
-pub(super) fn with_file(cluster: &Cluster, settings: &str) -> (Launch, PathBuf) {
+pub fn with_file(cluster: &Cluster, settings: &str) -> (Launch, PathBuf) {
     let file = cluster.dir().join("alerts.toml");
     fs::write(&file, settings).unwrap();
     (cluster.next("sled").with(format!("--alerts-file={}", file.display())), file)

@@ -3,14 +3,13 @@
 use std::error::Error;
 use std::fmt;
 use std::str::FromStr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use folkmoot_fleet::vector::{Embedding, Unit};
-use parking_lot::Mutex;
 use reqwest::{Client, Url, redirect};
 use serde::Deserialize;
 use serde_json::json;
-use tokio::sync::OnceCell;
+use tokio::sync::{OnceCell, watch};
 
 /// Only the start of a text is sent. Small models read 256 to 512 tokens, and some servers refuse longer texts.
 const TEXT_BYTES_MAX: usize = 1_500;
@@ -22,8 +21,9 @@ const ANSWER_BYTES_MAX: usize = 8 << 20;
 const SHORT_WAIT: Duration = Duration::from_secs(2);
 /// Other requests wait this long. A server may first have to load its model.
 const LONG_WAIT: Duration = Duration::from_secs(20);
-/// For this time after a failure, nobody waits who can do without a vector.
-const REST: Duration = Duration::from_secs(10);
+/// The pauses between the tests of an endpoint that fails.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// The URL of an OpenAI-compatible API, `#`, and the name of a model: `http://127.0.0.1:11434/v1#all-minilm`. A
 /// password in the URL is sent as the API key, and is never printed.
@@ -88,7 +88,7 @@ pub(super) struct Embedder {
     endpoint: EmbeddingsEndpoint,
     client: OnceCell<Client>,
     /// Set if the last request failed.
-    failure: Mutex<Option<(Instant, EmbedError)>>,
+    failure: watch::Sender<Option<EmbedError>>,
 }
 
 #[derive(Deserialize)]
@@ -105,7 +105,7 @@ struct Row {
 
 impl Embedder {
     pub fn new(endpoint: EmbeddingsEndpoint) -> Self {
-        Self { endpoint, client: OnceCell::new(), failure: Mutex::default() }
+        Self { endpoint, client: OnceCell::new(), failure: watch::Sender::new(None) }
     }
 
     pub fn model(&self) -> &str {
@@ -113,7 +113,29 @@ impl Embedder {
     }
 
     pub fn failure(&self) -> Option<EmbedError> {
-        self.failure.lock().as_ref().map(|(_, error)| error.clone())
+        self.failure.borrow().clone()
+    }
+
+    /// Tests the endpoint with a trivial text.
+    pub async fn works(&self) -> bool {
+        self.embed(&["test"]).await.is_ok()
+    }
+
+    pub async fn until_working(&self) {
+        let _ = self.failure.subscribe().wait_for(Option::is_none).await;
+    }
+
+    /// Tests the endpoint at the start and after each failure, until it works. Never returns.
+    pub async fn monitor(&self) {
+        loop {
+            let mut pause = PAUSE_MIN;
+            while !self.works().await {
+                tokio::time::sleep(pause).await;
+                pause = PAUSE_MAX.min(2 * pause);
+            }
+            let _ = self.failure.subscribe().wait_for(Option::is_some).await;
+            tokio::time::sleep(PAUSE_MIN).await;
+        }
     }
 
     /// Returns exactly one vector for each text.
@@ -121,9 +143,9 @@ impl Embedder {
         self.embed_within(texts, LONG_WAIT).await
     }
 
-    /// For callers that can do without the vector.
+    /// For callers that can do without the vector. They do not wait for an endpoint that has failed.
     pub async fn try_embed(&self, text: &str) -> Option<Embedding> {
-        if text.trim().is_empty() || self.failure.lock().as_ref().is_some_and(|(at, _)| at.elapsed() < REST) {
+        if text.trim().is_empty() || self.failure().is_some() {
             return None;
         }
         self.embed_within(&[text], SHORT_WAIT).await.ok()?.pop()
@@ -131,8 +153,7 @@ impl Embedder {
 
     async fn embed_within(&self, texts: &[&str], wait: Duration) -> Result<Vec<Embedding>, EmbedError> {
         let outcome = self.request(texts, wait).await.map_err(EmbedError::Failed);
-        let failure = outcome.as_ref().err().map(|error| (Instant::now(), error.clone()));
-        match (std::mem::replace(&mut *self.failure.lock(), failure), &outcome) {
+        match (self.failure.send_replace(outcome.as_ref().err().cloned()), &outcome) {
             (None, Err(error)) => tracing::warn!(endpoint = %self.endpoint, "{error}. Vectors will be added later"),
             (Some(_), Ok(_)) => tracing::info!(endpoint = %self.endpoint, "the embeddings endpoint works again"),
             _ => {}

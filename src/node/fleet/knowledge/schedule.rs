@@ -14,7 +14,7 @@ use crate::runtime::sweep::turn;
 pub(super) const TURN_WAIT: Duration = Duration::from_secs(3);
 /// The time until work that failed, or could not start, is tried again.
 pub(super) const RETRY: Duration = Duration::from_secs(1);
-/// While documents keep changing, their names are collected at this interval.
+/// While the followed documents keep changing, their names are collected at this interval.
 pub(super) const COLLECT_EVERY: Duration = Duration::from_millis(20);
 
 /// Names of statements and documents, each with a time. No name is in it twice, so the data limits its size.

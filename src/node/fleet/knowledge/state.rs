@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use folkmoot_core::conflict::dispute::{self, Statement};
 use folkmoot_core::document::address::collection_of;
+use folkmoot_fleet::alerts::Condition;
 use folkmoot_fleet::knowledge::{Finding, Index, Item, Options};
 use folkmoot_fleet::vector::Embedding;
 use parking_lot::Mutex;
@@ -18,6 +19,7 @@ use super::schedule::{RETRY, Schedule, turn_delay};
 use super::statement::{COLLECTION, ENTITIES, OBSERVATIONS, Origin, indexed, is_entity, origins, read, statements_in};
 use super::vectors::{self, EMBEDDINGS, Vector};
 use crate::Node;
+use crate::data::watchers::Follower;
 use crate::runtime::alerts::limits::{Limit, Usage};
 use crate::runtime::supervisor::run_blocking;
 
@@ -35,6 +37,7 @@ const RECHECK_EVERY: Duration = Duration::from_millis(30);
 #[derive(Debug, Default)]
 pub(crate) struct Known {
     state: Arc<tokio::sync::Mutex<State>>,
+    follower: OnceLock<Arc<Follower>>,
     /// The number and the size of the indexed statements. Alerts read them without waiting for `state`.
     size: Mutex<(usize, usize)>,
     pub(super) embedder: OnceLock<Embedder>,
@@ -49,6 +52,11 @@ pub(crate) struct Known {
 impl Known {
     pub fn set_endpoint(&self, endpoint: EmbeddingsEndpoint) {
         self.embedder.get_or_init(|| Embedder::new(endpoint));
+    }
+
+    /// The condition of the alert for an endpoint that fails.
+    pub fn condition(&self) -> Option<Condition> {
+        Some(Condition::new("embeddings_failed", self.embedder.get()?.failure()?.to_string()))
     }
 
     pub fn usage(&self) -> [Usage; 2] {
@@ -83,16 +91,9 @@ pub(super) async fn with_state<T: Send + 'static>(
     .await
 }
 
-/// Takes in the changed documents. This needs no thread if none of them concerns knowledge.
-pub(super) async fn catch_up(node: &Node) {
-    let mut state = node.inner.apps.known.state.lock().await;
-    match node.inner.ring.documents_since(state.position, is_followed) {
-        (position, Some(changed)) if changed.is_empty() => state.position = Some(position),
-        _ => {
-            drop(state);
-            with_state(node, |_, _| ()).await;
-        }
-    }
+/// Any collection can be a memory, so a watch of one prefix is not enough.
+pub(super) fn follower(node: &Node) -> &Follower {
+    node.inner.apps.known.follower.get_or_init(|| node.inner.ring.follow(is_followed))
 }
 
 fn is_followed(name: &str) -> bool {
@@ -163,7 +164,7 @@ impl State {
     }
 
     fn refresh(&mut self, node: &Node) {
-        let (position, changed) = node.inner.ring.documents_since(self.position, is_followed);
+        let (position, changed) = node.inner.ring.documents_since(self.position, follower(node));
         let (known, mut due) = (&node.inner.apps.known, BTreeSet::new());
         for name in changed.unwrap_or_else(|| self.all_documents(node)) {
             match collection_of(&name) {

@@ -15,7 +15,7 @@ use serde_json::{Value as Json, json};
 
 use super::disputes::{Dispute, REPLACEMENTS};
 use super::schedule::{COLLECT_EVERY, RETRY, is_up_to_date, until_ready};
-use super::state::{State, catch_up, with_state};
+use super::state::{State, follower, with_state};
 use super::statement::{remove, replacement_name, write_replacement};
 use super::vectors::{self, EMBEDDINGS};
 use crate::Node;
@@ -40,13 +40,11 @@ pub(crate) async fn follow(node: Node) {
     }
 }
 
-/// Any collection can be a memory, so a watch of one prefix is not enough.
 async fn follow_documents(node: &Node) {
-    let mut moved = node.inner.ring.moved();
     loop {
-        catch_up(node).await;
+        with_state(node, |_, _| ()).await;
         tokio::time::sleep(COLLECT_EVERY).await;
-        let _ = moved.changed().await;
+        follower(node).changed().await;
     }
 }
 

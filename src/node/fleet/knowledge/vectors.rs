@@ -3,7 +3,7 @@
 //! The node that accepted a text computes its vector. If it cannot, other members take turns. A vector of another
 //! model is replaced only after a start. So two members with different models do not overwrite each other for ever.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use folkmoot_core::conflict::dispute::Statement;
@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value as Json, json};
 
 use super::embedder::{BATCH_LEN, Embedder};
-use super::schedule::{COLLECT_EVERY, RETRY, TURN_WAIT, turn_delay, until_ready};
+use super::schedule::{COLLECT_EVERY, TURN_WAIT, turn_delay, until_ready};
 use super::state::with_state;
 use super::statement::{COLLECTION, Origin, hash, origins, read};
 use crate::Node;
@@ -24,11 +24,9 @@ use crate::data::write::{DocumentWrite, Durability, Missing};
 use crate::runtime::supervisor::run_blocking;
 
 /// The collection with the vectors of observations.
-pub(super) const EMBEDDINGS: &str = "embeddings";
+pub(super) const EMBEDDINGS: &str = "observation_vectors";
 /// The field there that names the observation.
 const OWNER: &str = "statement";
-/// The longest pause between two requests to an endpoint that is down.
-const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// A text that a working endpoint has refused is sent again after this time.
 const REFUSED_RETRY: Duration = Duration::from_secs(600);
 
@@ -96,7 +94,7 @@ pub(super) fn request(node: &Node, name: &str, origin: Option<Origin>) {
 /// Never returns.
 pub(super) async fn keep_up(node: &Node) {
     let Some(embedder) = node.inner.apps.known.embedder.get() else { return std::future::pending().await };
-    tokio::join!(follow_documents(node), embed_when_due(node, embedder));
+    tokio::join!(follow_documents(node), embed_when_due(node, embedder), embedder.monitor());
 }
 
 /// The field with the text, for each collection whose documents get vectors.
@@ -110,15 +108,22 @@ fn text_fields(node: &Node) -> BTreeMap<String, String> {
 }
 
 async fn follow_documents(node: &Node) {
-    let (mut moved, mut position, mut followed) = (node.inner.ring.moved(), None, BTreeMap::new());
+    follow_fields(node, true).await;
     loop {
-        let fields = text_fields(node);
-        let (next, changed) =
-            node.inner.ring.documents_since(position, |name| fields.contains_key(collection_of(name)));
-        let (changed, is_start) = (changed.filter(|_| fields == followed), position.replace(next).is_none());
-        followed.clone_from(&fields);
+        follow_fields(node, false).await;
+    }
+}
+
+/// Returns when a schema has changed the text fields.
+async fn follow_fields(node: &Node, is_start: bool) {
+    let (followed, mut position) = (text_fields(node), None);
+    let collections: BTreeSet<String> = followed.keys().cloned().chain([SCHEMAS.to_owned()]).collect();
+    let follower = node.inner.ring.follow(move |name| collections.contains(collection_of(name)));
+    loop {
+        let (next, changed) = node.inner.ring.documents_since(position, &follower);
+        let is_start = position.replace(next).is_none() && is_start;
         if changed.as_ref().is_none_or(|changed| !changed.is_empty()) {
-            let node = node.clone();
+            let (node, fields) = (node.clone(), followed.clone());
             run_blocking(move || match changed {
                 Some(changed) => changed.iter().for_each(|name| inspect(&node, name, &fields, false)),
                 None => fields.keys().for_each(|collection| {
@@ -128,8 +133,11 @@ async fn follow_documents(node: &Node) {
             })
             .await;
         }
+        if text_fields(node) != followed {
+            return;
+        }
         tokio::time::sleep(COLLECT_EVERY).await;
-        let _ = moved.changed().await;
+        follower.changed().await;
     }
 }
 
@@ -173,30 +181,26 @@ async fn jobs_of(node: &Node, names: Vec<String>) -> Vec<Job> {
 }
 
 async fn embed_when_due(node: &Node, embedder: &Embedder) {
-    let (schedule, mut pause) = (&node.inner.apps.known.vectors, RETRY);
+    let schedule = &node.inner.apps.known.vectors;
     loop {
         let names = schedule.next(BATCH_LEN).await;
+        embedder.until_working().await;
         until_ready(node).await;
         let jobs = jobs_of(node, names).await;
         if jobs.is_empty() || embed(node, embedder, &jobs).await {
-            pause = RETRY;
             continue;
         }
-        // One text that the endpoint refuses must not hold up the others. A trivial text tells whether it is down.
-        let mut works = embedder.embed(&["test"]).await.is_ok();
+        // One text that the endpoint refuses must not hold up the others.
+        let mut works = embedder.works().await;
         for job in &jobs {
             if works && embed(node, embedder, std::slice::from_ref(job)).await {
                 continue;
             }
-            works = works && embedder.embed(&["test"]).await.is_ok();
+            works = works && embedder.works().await;
             if works {
                 tracing::warn!(name = job.name, "the embeddings endpoint refuses this text, so it has no vector");
             }
             schedule.add(&job.name, if works { REFUSED_RETRY } else { Duration::ZERO });
-        }
-        if !works {
-            tokio::time::sleep(pause).await;
-            pause = PAUSE_MAX.min(2 * pause);
         }
     }
 }

@@ -21,12 +21,13 @@ const CONFIRM_TIME_MAX: Duration = Duration::from_secs(5);
 /// Returns `None` if this node cannot tell now. The earlier conditions then stay.
 type Inspection = fn(&Node, &mut Notes) -> Option<Vec<Condition>>;
 
-const INSPECTIONS: [(&str, Inspection); 7] = [
+const INSPECTIONS: [(&str, Inspection); 8] = [
     ("conflicts", |node, _| Some(work::conflicts(node))),
     ("vms", |node, _| work::expired_vms(node)),
     ("services", |node, _| work::services(node)),
     ("queues", |node, _| work::queues(node)),
     ("jobs", |node, notes| notes.jobs.inspect(node)),
+    ("embeddings", |node, _| Some(Vec::from_iter(node.inner.apps.known.condition()))),
     ("tokens", |node, notes| work::tokens(node, &mut notes.counts.tokens)),
     ("limits", |node, notes| Some(limits::inspect(node, &mut notes.counts))),
 ];
