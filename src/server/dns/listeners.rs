@@ -12,11 +12,12 @@ use std::time::Duration;
 use folkmoot_node::Node;
 use hickory_server::net::xfer::Protocol;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::packet::answer;
+use super::udp;
 use super::zone::{DnsDomain, Zone};
 
 /// At this limit, a new connection replaces the oldest one. A resolver needs a connection for a millisecond.
@@ -38,9 +39,8 @@ impl DnsListeners {
     /// Binds both to this address.
     pub fn bind(address: SocketAddr) -> io::Result<Self> {
         let tcp = std::net::TcpListener::bind(address)?;
-        let udp = std::net::UdpSocket::bind(tcp.local_addr()?)?;
+        let udp = udp::bind(tcp.local_addr()?)?;
         tcp.set_nonblocking(true)?;
-        udp.set_nonblocking(true)?;
         Ok(Self { udp, tcp })
     }
 
@@ -60,7 +60,7 @@ pub(crate) fn run(
     let zone = Arc::new(Zone { instances: node.instances(), domain });
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         tokio::select! {
-            () = serve_udp(UdpSocket::from_std(udp)?, &zone) => {}
+            () = serve_udp(udp::Socket::new(udp)?, &zone) => {}
             () = serve_tcp(TcpListener::from_std(tcp)?, &zone) => {}
             _ = stopping.wait_for(|stopping| *stopping) => {}
         }
@@ -68,14 +68,14 @@ pub(crate) fn run(
     })
 }
 
-async fn serve_udp(socket: UdpSocket, zone: &Zone) {
+async fn serve_udp(mut socket: udp::Socket, zone: &Zone) {
     let mut query = vec![0; QUERY_BYTES_MAX];
     loop {
-        match socket.recv_from(&mut query).await {
-            Ok((len, client)) => {
-                if let Some(answer) = answer(zone, &query[..len], client, Protocol::Udp) {
+        match socket.receive(&mut query).await {
+            Ok((len, route)) => {
+                if let Some(answer) = answer(zone, &query[..len], route.client, Protocol::Udp) {
                     // The client asks again.
-                    let _ = socket.send_to(&answer, client).await;
+                    let _ = socket.reply(&answer, &route).await;
                 }
             }
             Err(error) => pause_after(error).await,
