@@ -63,7 +63,7 @@ pub async fn template(args: TemplateArgs, output: Output) -> Result<(), Error> {
     if args.input.canonicalize().ok() == args.out.canonicalize().ok() {
         return Err(Error::Usage("the result would replace the template: choose another OUT".to_owned()));
     }
-    let (mut sources, mut must_reload, mut failure, mut pause) = (Sources::new(&client), false, None, PAUSE_MIN);
+    let (mut sources, mut failure, mut pause) = (Sources::new(&client), None, PAUSE_MIN);
     loop {
         let mut used = BTreeSet::new();
         let rendered = tokio::select! {
@@ -71,8 +71,8 @@ pub async fn template(args: TemplateArgs, output: Output) -> Result<(), Error> {
             () = signals.end() => return if args.once { Err(stopped()) } else { Ok(()) },
         };
         let is_complete = rendered.is_ok();
-        // No signal interrupts this. The next start would find the file unchanged, and would not reload.
-        let applied = async { apply(&args, &rendered?, &mut must_reload, output).await }.await;
+        // No signal interrupts this, because that would kill the reload halfway.
+        let applied = async { apply(&args, &rendered?, output).await }.await;
         if args.once {
             return applied;
         }
@@ -85,7 +85,7 @@ pub async fn template(args: TemplateArgs, output: Output) -> Result<(), Error> {
         };
         match &failure {
             _ if failure == before => {}
-            Some(cause) if must_reload => output.say(format!("{cause}. Trying again")),
+            Some(cause) if file::is_reload_due(&args.out) => output.say(format!("{cause}. Trying again")),
             Some(cause) => output.say(format!("{cause}. {} is unchanged. Trying again", args.out.display())),
             None => output.say(format!("{} is up to date again", args.out.display())),
         }
@@ -104,19 +104,18 @@ async fn render_if_ready(client: &Client, args: &TemplateArgs, used: &mut BTreeS
     Ok(text)
 }
 
-/// `must_reload` stays true until a reload has succeeded.
-async fn apply(args: &TemplateArgs, text: &str, must_reload: &mut bool, output: Output) -> Result<(), Error> {
+async fn apply(args: &TemplateArgs, text: &str, output: Output) -> Result<(), Error> {
     let out = args.out.display().to_string();
-    if file::replace(&args.out, text).map_err(|error| Error::Failed(format!("cannot write {out}: {error}")))? {
-        *must_reload = true;
+    let unwritable = |error: std::io::Error| Error::Failed(format!("cannot write {out}: {error}"));
+    if file::replace(&args.out, text, !args.reload.is_empty()).map_err(unwritable)? {
         // The file matters more than this line.
         let _ = output.either(&json!({ "written": out }), || format!("wrote {out}"));
     }
-    if let (true, [program, arguments @ ..]) = (*must_reload, &args.reload[..]) {
+    if let (true, [program, arguments @ ..]) = (file::is_reload_due(&args.out), &args.reload[..]) {
         let failed = |cause| Error::Failed(format!("{out} is new, but the reload command `{program}` failed: {cause}"));
         reload(program, arguments).await.map_err(failed)?;
+        file::on_reloaded(&args.out).map_err(unwritable)?;
     }
-    *must_reload = false;
     Ok(())
 }
 
