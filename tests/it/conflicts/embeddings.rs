@@ -180,5 +180,5 @@ async fn the_real_minilm_finds_other_wordings_but_takes_no_opposite_for_a_duplic
     let search = async || call(http, "search_nodes", json!({ "query": "who can fix my bike?" })).await;
     eventually("the entity", search, |graph| graph["entities"] == json!([bob])).await;
     call(http, "delete_entities", json!({ "entityNames": ["Bob"] })).await;
-    eventually("its vector goes too", async || http.list("embeddings").await.len(), |left| *left == 1).await;
+    eventually("its vector goes too", async || http.list("observation_vectors").await.len(), |left| *left == 1).await;
 }
