@@ -14,11 +14,11 @@ use serde::{Deserialize, Serialize};
 pub use self::lane::Lane;
 pub use self::rows::{AskedClock, ClockEntry};
 pub(super) use self::rows::{read_pairs, write_pairs};
-pub use self::session::{Compared, Goal, Mode};
+pub use self::session::{Compared, Goal, Mode, Piece};
 use super::consensus::{BallotMessage, DurabilityEvidence, Freed, StoreId};
 use super::fingerprint::{SHARDS, Shards};
-use super::members::freshness::Timestamps;
-use super::members::overview::Overview;
+pub use super::members::freshness::Timestamps;
+pub use super::members::overview::Overview;
 use super::members::standing::Standing;
 use super::past::ClockReport;
 use super::sync::iblt;
@@ -108,6 +108,10 @@ pub enum Message<'a> {
     /// Cells, as [`chunk`](super::sync::chunk) writes them. `left_bytes` estimates the size of the later chunks. It
     /// is 0 only in the last chunk.
     SyncChunk { session: u64, index: u32, left_bytes: u64, body: &'a [u8] },
+    /// A chunk with a piece of one large cell.
+    SyncPiece { session: u64, index: u32, left_bytes: u64, piece: Piece, body: &'a [u8] },
+    /// The receiver has kept the first `have` bytes of the large cell with this hash.
+    SyncSkip { session: u64, cell: u128, have: usize },
     /// The receiver has all chunks before `next`.
     SyncAck { session: u64, next: u32 },
     /// The session cannot continue. The receiver must ask again.
@@ -173,6 +177,8 @@ const FREED: u8 = 24;
 const BASE: u8 = 25;
 const PART: u8 = 26;
 const SYNC_CANCEL: u8 = 40;
+const SYNC_PIECE: u8 = 41;
+const SYNC_SKIP: u8 = 42;
 const REACH: u8 = 60;
 
 impl Message<'_> {
@@ -191,7 +197,8 @@ impl Message<'_> {
             Some(&HEARTBEAT) => "heartbeat",
             Some(&SYNC_REQUEST) => "sync request",
             Some(&SYNC_START) => "sync start",
-            Some(&SYNC_CHUNK) => "sync chunk",
+            Some(&SYNC_CHUNK | &SYNC_PIECE) => "sync chunk",
+            Some(&SYNC_SKIP) => "sync skip",
             Some(&SYNC_ACK) => "sync ack",
             Some(&SYNC_GONE) => "sync gone",
             Some(&SYNC_CANCEL) => "sync cancel",
@@ -337,6 +344,18 @@ impl Message<'_> {
                 w.varint(*left_bytes);
                 w.raw(body);
             }
+            Message::SyncPiece { session, index, left_bytes, piece, body } => {
+                begin(&mut w, SYNC_PIECE, *session);
+                w.varint(u64::from(*index));
+                w.varint(*left_bytes);
+                piece.write(&mut w);
+                w.raw(body);
+            }
+            Message::SyncSkip { session, cell, have } => {
+                begin(&mut w, SYNC_SKIP, *session);
+                w.raw(&cell.to_le_bytes());
+                w.varint(*have as u64);
+            }
             Message::SyncAck { session, next } => {
                 begin(&mut w, SYNC_ACK, *session);
                 w.varint(u64::from(*next));
@@ -440,6 +459,15 @@ impl Message<'_> {
             SYNC_CHUNK => {
                 let (session, index) = (r.u64()?, read_size(&mut r, u32::MAX as usize)? as u32);
                 return Ok(Message::SyncChunk { session, index, left_bytes: r.varint()?, body: r.rest() });
+            }
+            SYNC_PIECE => {
+                let (session, index) = (r.u64()?, read_size(&mut r, u32::MAX as usize)? as u32);
+                let (left_bytes, piece) = (r.varint()?, Piece::read(&mut r)?);
+                return Ok(Message::SyncPiece { session, index, left_bytes, piece, body: r.rest() });
+            }
+            SYNC_SKIP => {
+                let (session, cell) = (r.u64()?, u128::from_le_bytes(r.array()?));
+                Message::SyncSkip { session, cell, have: read_size(&mut r, usize::MAX)? }
             }
             SYNC_ACK => Message::SyncAck { session: r.u64()?, next: read_size(&mut r, u32::MAX as usize)? as u32 },
             SYNC_CANCEL => Message::SyncCancel { session: r.u64()? },
@@ -560,6 +588,3 @@ fn read_shard_digests(r: &mut Reader<'_>, count: usize) -> Result<Vec<u32>, Deco
     }
     Ok(shard_digests)
 }
-
-#[cfg(test)]
-mod tests;

@@ -460,6 +460,10 @@ impl Replica {
             Message::SyncChunk { session, index, left_bytes, body } => {
                 return self.on_sync_chunk(peer, session, (index, left_bytes), body, table, now);
             }
+            Message::SyncPiece { session, index, left_bytes, piece, body } => {
+                return self.on_sync_piece(peer, session, (index, left_bytes), piece, body, now);
+            }
+            Message::SyncSkip { session, cell, have } => self.on_sync_skip(peer, session, cell, have, now),
             Message::SyncAck { session, next } => self.on_sync_ack(peer, session, next, now),
             Message::SyncCancel { session } => self.server.cancel(peer, session),
             Message::SyncGone { session } => self.on_sync_gone(peer, session, now),

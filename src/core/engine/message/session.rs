@@ -80,3 +80,27 @@ impl Compared {
         }
     }
 }
+
+/// The place of some bytes in a large cell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Piece {
+    /// The hash of the whole cell.
+    pub cell: u128,
+    /// The number of bytes before this piece.
+    pub offset: usize,
+    /// The cell ends with this piece.
+    pub is_last: bool,
+}
+
+impl Piece {
+    pub(super) fn write(&self, w: &mut Writer) {
+        w.raw(&self.cell.to_le_bytes());
+        w.varint(self.offset as u64);
+        w.u8(u8::from(self.is_last));
+    }
+
+    pub(super) fn read(r: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        let cell = u128::from_le_bytes(r.array()?);
+        Ok(Self { cell, offset: super::read_size(r, usize::MAX)?, is_last: r.u8()? != 0 })
+    }
+}

@@ -97,6 +97,10 @@ impl Encoder {
         self.items.len()
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+
     /// The number of symbols made so far.
     pub fn made(&self) -> usize {
         self.made

@@ -6,15 +6,18 @@
 //! | [`missing`], [`puller`], [`pace`] | when a catch-up runs, with which peer, and how fast |
 //! | [`source`], [`chunk`], [`staged`] | its cells: at the sender, on the link, and at the receiver |
 //! | [`asked`] | the clock in a request, and the search for forks |
-//! | [`reuse`] | keeps the progress of a catch-up that broke off |
+//! | [`reuse`], [`large`] | keep the progress of a catch-up that broke off, also within a large cell |
 //! | [`reconcile`], [`compare`], [`iblt`] | find the differences between two states |
 //! | [`check`] | detect and repair states that differ although their clocks are equal |
 
 pub(crate) mod asked;
 pub(crate) mod check;
-pub(crate) mod chunk;
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub mod chunk;
 pub(crate) mod compare;
-pub(crate) mod iblt;
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub mod iblt;
+pub(crate) mod large;
 pub(crate) mod missing;
 pub(crate) mod pace;
 pub(crate) mod pull;

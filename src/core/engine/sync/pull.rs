@@ -55,6 +55,8 @@ pub(in crate::engine) struct Pull {
     pub staged: Staged,
     /// The cells of earlier sessions that are also in this snapshot.
     pub reused: Staged,
+    /// The size of the pieces of the next cell.
+    begun_bytes: usize,
     /// The number of chunks that have arrived.
     chunks: u32,
     /// The sender's estimate in its latest chunk.
@@ -103,7 +105,14 @@ impl Pull {
     }
 
     pub fn bytes(&self) -> usize {
-        self.staged.bytes() + self.reused.bytes()
+        self.staged.bytes() + self.reused.bytes() + self.begun_bytes
+    }
+
+    /// Counts a chunk of this size. Returns false, and changes nothing, unless the session waits for this chunk.
+    pub fn accept_chunk(&mut self, index: u32, bytes: usize) -> bool {
+        let (Phase::Receiving(arrived), true) = (&mut self.phase, self.chunks == index) else { return false };
+        arrived.bytes += bytes as u64;
+        true
     }
 
     /// Goes on when the sender knows which cells belong to the session.
@@ -159,6 +168,7 @@ impl Replica {
             compared: None,
             staged: Staged::default(),
             reused: Staged::default(),
+            begun_bytes: 0,
             chunks: 0,
             left_bytes: None,
             started_ms: now.mono_ms(),
@@ -222,29 +232,44 @@ impl Replica {
         table: &PeerSlots,
         now: Now,
     ) -> Result<(), DecodeError> {
-        let (staged_bytes_max, is_last) = (self.config.limits.staged_bytes, left_bytes == 0);
-        let Some(pull) = self.pull_mut(peer, session).filter(|pull| pull.chunks == index) else { return Ok(()) };
-        let Phase::Receiving(arrived) = &mut pull.phase else { return Ok(()) };
-        arrived.bytes += body.len() as u64;
+        if !self.pull_mut(peer, session).is_some_and(|pull| pull.accept_chunk(index, body.len())) {
+            return Ok(());
+        }
         // A peer that sends empty chunks could keep the session open for ever. Only the last chunk may be empty.
-        if body.is_empty() && !is_last {
+        if body.is_empty() && left_bytes > 0 {
             return Err(DecodeError::Bounds("the cells of a chunk"));
         }
-        // Check the cells now, so that the join at the end cannot fail half-way.
-        let staged = read_cells(body, table).try_for_each(|cell| {
+        self.stage_cells(body, table).map_err(|error| self.on_bad_chunk(error))?;
+        self.on_chunk_staged(left_bytes, 0, now);
+        Ok(())
+    }
+
+    /// Checks the cells now, so that the join at the end cannot fail half-way.
+    pub(super) fn stage_cells(&mut self, cells: &[u8], table: &PeerSlots) -> Result<(), DecodeError> {
+        let Some(pull) = &mut self.puller.current else { return Ok(()) };
+        read_cells(cells, table).try_for_each(|cell| {
             let (document, cell) = cell?;
             if pull.staged.push(document, &cell) { Ok(()) } else { Err(DecodeError::Bounds("the order of cells")) }
-        });
-        (pull.chunks, pull.left_bytes, pull.touched_ms) = (index + 1, Some(left_bytes), now.mono_ms());
-        let bytes = pull.bytes();
-        if staged.is_err() {
-            self.puller.current = None;
-            self.tally.pulls_broken += 1;
-            return staged;
-        }
+        })
+    }
+
+    /// Ends the current session, and keeps none of its cells.
+    pub(super) fn on_bad_chunk(&mut self, error: DecodeError) -> DecodeError {
+        self.puller.current = None;
+        self.tally.pulls_broken += 1;
+        error
+    }
+
+    /// Acknowledges the latest chunk, or ends the session. `begun_bytes`: the size of a cell that is not whole yet.
+    pub(super) fn on_chunk_staged(&mut self, left_bytes: u64, begun_bytes: usize, now: Now) {
+        let Some(pull) = &mut self.puller.current else { return };
+        pull.chunks += 1;
+        (pull.left_bytes, pull.begun_bytes, pull.touched_ms) = (Some(left_bytes), begun_bytes, now.mono_ms());
+        let (peer, session, next) = (pull.peer, pull.session, pull.chunks);
+        let bytes = pull.staged.bytes() + pull.reused.bytes() + self.puller.unfinished.bytes();
+        let (staged_bytes_max, is_last) = (self.config.limits.staged_bytes, left_bytes == 0);
         if bytes > staged_bytes_max {
-            self.on_pull_too_large(peer, left_bytes.saturating_add(bytes as u64), now);
-            return Ok(());
+            return self.on_pull_too_large(peer, left_bytes.saturating_add(bytes as u64), now);
         }
         if bytes + self.puller.kept.cells.bytes() > staged_bytes_max {
             self.puller.kept.cells = Staged::default();
@@ -252,10 +277,9 @@ impl Replica {
         self.puller.kept.symbols = 0;
         if self.puller.gives_way(now) {
             self.abandon_pull(now);
-            self.start_pull(now);
-            return Ok(());
+            return self.start_pull(now);
         }
-        self.send(peer, &Message::SyncAck { session, next: index + 1 });
+        self.send(peer, &Message::SyncAck { session, next });
         if self.config.hooks.planted(Mutant::PagesBeforeClock)
             && let Some(mut pull) = self.puller.current.take()
         {
@@ -267,7 +291,6 @@ impl Replica {
         if is_last && let Some(pull) = self.puller.current.take() {
             self.finish_pull(pull, now);
         }
-        Ok(())
     }
 
     /// True if the sender's state contains batches that are quarantined here. A state cannot be joined in part.
@@ -292,6 +315,9 @@ impl Replica {
         self.flush_group(now);
         let staged = pull.staged.merge(pull.reused);
         let (mut cells, bytes, compared) = (staged.len(), staged.bytes(), pull.compared.is_some());
+        if start.complete || compared {
+            self.puller.lost_symbols = 0;
+        }
         self.look_for_twins(&staged, start, now);
         let sent = staged.cells().take_while(|_| compared).flat_map(|(_, cell)| cell.entries);
         let sent = sent.map(|staged| staged.entry.dot).collect();

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::compare::Repair;
+use super::large::Unfinished;
 use super::pace::Progress;
 use super::pull::{Aim, Phase, Pull};
 use super::reuse::Kept;
@@ -39,6 +40,9 @@ pub struct Puller {
     repair: Option<(NodeId, Shards, Repair)>,
     pub(in crate::engine) current: Option<Pull>,
     pub(super) kept: Kept,
+    pub(super) unfinished: Unfinished,
+    /// The symbols of the comparisons of states that broke off, until a catch-up below the floor has ended.
+    pub(super) lost_symbols: usize,
     /// The bytes per second of each peer that had to give way, until the long catch-up has ended.
     slow: BTreeMap<NodeId, u64>,
     pub(super) next_session: u64,
@@ -57,6 +61,8 @@ impl Puller {
             repair: None,
             current: None,
             kept: Kept::default(),
+            unfinished: Unfinished::default(),
+            lost_symbols: 0,
             slow: BTreeMap::new(),
             next_session: u64::from_le_bytes(*seed),
             too_large_bytes: None,
@@ -188,6 +194,9 @@ impl Replica {
             self.tally.pulls_broken += 1;
             self.send(pull.peer, &Message::SyncCancel { session: pull.session });
         }
+        if let (Aim::CatchUp, Phase::Reconciling(decoder)) = (&pull.aim, &pull.phase) {
+            self.puller.lost_symbols += decoder.taken();
+        }
         if pull.aim == Aim::CatchUp && !self.config.hooks.planted(Mutant::ProgressDropped) {
             self.puller.kept.offer(pull.staged.merge(pull.reused), now);
         }
@@ -196,7 +205,7 @@ impl Replica {
     /// Ends the current session, and frees its cells. The link stays, because the peer has done nothing wrong.
     pub(super) fn on_pull_too_large(&mut self, peer: NodeId, bytes: u64, now: Now) {
         self.abandon_pull(now);
-        self.puller.kept = Kept::default();
+        (self.puller.kept, self.puller.unfinished) = (Kept::default(), Unfinished::default());
         self.puller.wanted.insert(peer);
         (self.puller.too_large_bytes, self.puller.paused_until_ms) = (Some(bytes), now.mono_ms() + TOO_LARGE_PAUSE_MS);
     }
@@ -251,6 +260,7 @@ impl Replica {
             }
         } else {
             self.puller.kept.expire(now);
+            self.puller.unfinished.expire(now);
         }
         let due: Vec<NodeId> =
             self.puller.retries_ms.iter().filter(|(_, at)| **at <= now.mono_ms()).map(|(peer, _)| *peer).collect();

@@ -13,6 +13,9 @@ use crate::engine::disk::journal::Change;
 use crate::engine::message::{Compared, Message, WANTED_MAX};
 use crate::engine::{Incident, Now, Replica};
 
+/// A loss of fewer symbols says little about the link. They have 13 KB.
+const LOST_SYMBOLS_MIN: usize = 1_024;
+
 impl Replica {
     pub(in crate::engine) fn on_sync_symbols(
         &mut self,
@@ -23,7 +26,11 @@ impl Replica {
         body: &[u8],
         now: Now,
     ) -> Result<(), DecodeError> {
+        // A comparison starts again after each break of the link, but a transfer of all cells keeps its progress. An
+        // entry that both sides have costs about as much as a symbol.
+        let is_too_costly = self.puller.lost_symbols > items.max(LOST_SYMBOLS_MIN);
         let Some(pull) = self.pull_mut(peer, session) else { return Ok(()) };
+        let gives_up = is_too_costly && pull.aim == Aim::CatchUp;
         match (&pull.phase, of) {
             (Phase::Reconciling(decoder), Compared::States) if decoder.taken() == start => {}
             (Phase::Reusing(decoder), Compared::Kept) if decoder.as_ref().map_or(0, Decoder::taken) == start => {}
@@ -42,7 +49,9 @@ impl Replica {
         let have = start + block.len();
         match decoder.take(&block) {
             Ok(Some(difference)) => self.on_difference(peer, session, difference, now),
-            Ok(None) if iblt::next_block(have) > 0 => self.send(peer, &Message::SyncMore { session, have }),
+            Ok(None) if !gives_up && iblt::next_block(have) > 0 => {
+                self.send(peer, &Message::SyncMore { session, have })
+            }
             _ => self.on_no_difference(peer, session, now),
         }
         Ok(())

@@ -19,7 +19,7 @@ use crate::engine::state::{StagedCell, State};
 use crate::engine::{Mutant, Now, Replica, fingerprint};
 
 /// Kept cells are freed after this time, in ms.
-const KEPT_MS: u64 = 3_600_000;
+pub(super) const KEPT_MS: u64 = 3_600_000;
 /// For this time, a smaller catch-up does not displace the kept cells, in ms.
 const PROTECTED_MS: u64 = 300_000;
 /// The approximate size of an encoded symbol.

@@ -7,7 +7,7 @@ use super::chunk::CellName;
 use super::compare::Scope;
 use super::iblt::{self, Encoder};
 use super::pace::ChunkWindow;
-use super::source::Source;
+use super::source::{Chunk, Source};
 use crate::clock::{Clock, NodeId, ReplicaId, Slot};
 use crate::document::codec::Writer;
 use crate::engine::message::{AskedClock, Compared, Goal, Message, Mode};
@@ -42,8 +42,7 @@ struct Serve {
 
 #[derive(Clone, Debug)]
 struct Unacked {
-    body: Vec<u8>,
-    left_bytes: u64,
+    chunk: Chunk,
     sent_ms: u64,
 }
 
@@ -113,7 +112,7 @@ impl Serve {
         !self.finished
             && self.comparing.is_none()
             && self.unacked.len() < limits.chunks_unacked
-            && self.unacked.iter().map(|chunk| chunk.body.len()).sum::<usize>() < self.window.bytes()
+            && self.unacked.iter().map(|sent| sent.chunk.body.len()).sum::<usize>() < self.window.bytes()
     }
 }
 
@@ -303,8 +302,8 @@ impl Replica {
         serve.unacked.drain(..taken);
         serve.acked = chunk;
         let again: Vec<_> = serve.unacked.iter().cloned().zip(chunk..).collect();
-        for (Unacked { body, left_bytes, .. }, index) in again {
-            self.send(peer, &Message::SyncChunk { session, index, left_bytes, body: &body });
+        for (Unacked { chunk, .. }, index) in again {
+            self.send(peer, &chunk.message(session, index));
         }
         self.pump_chunks(peer, now);
     }
@@ -313,9 +312,9 @@ impl Replica {
         let limits = self.config.limits;
         let Some(serve) = self.serve_mut(peer, session, now) else { return };
         while serve.acked < next
-            && let Some(chunk) = serve.unacked.pop_front()
+            && let Some(Unacked { chunk, sent_ms }) = serve.unacked.pop_front()
         {
-            serve.window.on_ack(chunk.body.len(), now.mono_ms().saturating_sub(chunk.sent_ms), &limits);
+            serve.window.on_ack(chunk.body.len(), now.mono_ms().saturating_sub(sent_ms), &limits);
             serve.acked += 1;
         }
         if serve.finished && serve.unacked.is_empty() {
@@ -325,14 +324,20 @@ impl Replica {
         }
     }
 
+    pub(in crate::engine) fn on_sync_skip(&mut self, peer: NodeId, session: u64, cell: u128, have: usize, now: Now) {
+        if let Some(serve) = self.serve_mut(peer, session, now) {
+            serve.source.skip_pieces(cell, have);
+        }
+    }
+
     fn pump_chunks(&mut self, peer: NodeId, now: Now) {
         let limits = self.config.limits;
         while let Some(serve) = self.server.serves.get_mut(&peer).filter(|serve| serve.may_send(&limits)) {
-            let (body, left_bytes) = serve.source.next_chunk(serve.window.chunk_bytes(&limits));
-            serve.finished = left_bytes == 0;
+            let chunk = serve.source.next_chunk(serve.window.chunk_bytes(&limits), &self.state.replica_table);
+            serve.finished = chunk.left_bytes == 0;
             let (session, index) = (serve.session, serve.acked + serve.unacked.len() as u32);
-            serve.unacked.push_back(Unacked { body: body.clone(), left_bytes, sent_ms: now.mono_ms() });
-            self.send(peer, &Message::SyncChunk { session, index, left_bytes, body: &body });
+            serve.unacked.push_back(Unacked { chunk: chunk.clone(), sent_ms: now.mono_ms() });
+            self.send(peer, &chunk.message(session, index));
         }
     }
 

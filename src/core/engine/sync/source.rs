@@ -5,8 +5,10 @@ use std::sync::Arc;
 
 use super::chunk::{CellName, ChunkWriter};
 use super::compare::Scope;
-use crate::clock::Clock;
+use super::large::LargeCell;
+use crate::clock::{Clock, ReplicaTable};
 use crate::document::{CellRef, Document};
+use crate::engine::message::{Message, Piece};
 use crate::engine::state::State;
 
 /// The part of a snapshot that is not sent yet. It shares its pages with the state, until a write changes them.
@@ -15,6 +17,8 @@ pub(super) struct Source {
     documents: VecDeque<(Arc<str>, Document)>,
     /// The next chunk starts in the first document, at this key.
     from: Vec<u8>,
+    /// The pieces of this cell come before the documents.
+    large: Option<LargeCell>,
     choice: Choice,
     /// The size of the documents in memory: of all, and of those that are done.
     total_bytes: usize,
@@ -22,6 +26,25 @@ pub(super) struct Source {
     /// The size of the cells before `from`.
     begun_bytes: usize,
     sent_bytes: usize,
+}
+
+/// Whole cells, or a piece of one cell.
+#[derive(Clone, Debug)]
+pub(super) struct Chunk {
+    pub body: Vec<u8>,
+    piece: Option<Piece>,
+    /// The estimated size of all later chunks. It is 0 only for the last chunk.
+    pub left_bytes: u64,
+}
+
+impl Chunk {
+    pub fn message(&self, session: u64, index: u32) -> Message<'_> {
+        let (left_bytes, body) = (self.left_bytes, self.body.as_slice());
+        match self.piece {
+            Some(piece) => Message::SyncPiece { session, index, left_bytes, piece, body },
+            None => Message::SyncChunk { session, index, left_bytes, body },
+        }
+    }
 }
 
 /// The cells to send.
@@ -52,6 +75,7 @@ impl Source {
             total_bytes: documents.iter().map(|(_, document)| document.bytes()).sum(),
             documents: documents.into(),
             from: Vec::new(),
+            large: None,
             choice: Choice { clock, is_all, until: CellName::default(), wanted: BTreeSet::new() },
             done_bytes: 0,
             begun_bytes: 0,
@@ -111,28 +135,50 @@ impl Source {
         self.total_bytes = self.documents.iter().map(|(_, document)| document.bytes()).sum();
     }
 
-    /// Returns the next chunk, and the estimated size of all later chunks. That size is 0 only for the last chunk.
-    pub fn next_chunk(&mut self, chunk_bytes: usize) -> (Vec<u8>, u64) {
-        let mut chunk = ChunkWriter::new(&self.choice.clock);
+    /// See [`LargeCell::skip`].
+    pub fn skip_pieces(&mut self, cell: u128, have: usize) {
+        if let Some(large) = &mut self.large {
+            large.skip(cell, have);
+        }
+    }
+
+    pub fn next_chunk(&mut self, chunk_bytes: usize, replicas: &ReplicaTable) -> Chunk {
+        let chunk_bytes = chunk_bytes.max(1);
+        let cells = if self.large.is_none() { self.next_cells(chunk_bytes, replicas) } else { Vec::new() };
+        let piece = self.large.as_mut().filter(|_| cells.is_empty()).map(|large| large.next_piece(chunk_bytes));
+        let (piece, body) = piece.map_or((None, cells), |(piece, body)| (Some(piece), body));
+        self.large.take_if(|large| large.left_bytes() == 0);
+        let passed = self.done_bytes + self.begun_bytes;
+        let left = self.total_bytes.saturating_sub(passed) as u128 * self.sent_bytes as u128 / passed.max(1) as u128;
+        let left = if self.documents.is_empty() { 0 } else { (left as u64).max(1) };
+        Chunk { body, piece, left_bytes: left + self.large.as_ref().map_or(0, LargeCell::left_bytes) as u64 }
+    }
+
+    /// Encodes cells until they fill a chunk, or until one of them becomes `self.large`.
+    fn next_cells(&mut self, chunk_bytes: usize, replicas: &ReplicaTable) -> Vec<u8> {
+        let clock = &self.choice.clock;
+        let mut chunk = ChunkWriter::new(clock);
         'chunk: while let Some((name, document)) = self.documents.front() {
             let from = std::mem::take(&mut self.from);
             for cell in document.cells_from(&from) {
-                if chunk.writer.bytes.len() >= chunk_bytes.max(1) {
+                if chunk.writer.bytes.len() >= chunk_bytes || self.large.is_some() {
                     self.from = cell.key.to_vec();
                     break 'chunk;
                 }
                 self.begun_bytes += cell.key.len() + cell.packed.len();
-                if self.choice.has(name, cell) {
+                if !self.choice.has(name, cell) {
+                    continue;
+                }
+                if LargeCell::is_needed(cell, clock, chunk_bytes) {
+                    self.large = Some(LargeCell::new(name, cell, clock, replicas));
+                } else {
                     chunk.push(name, cell);
                 }
             }
             (self.done_bytes, self.begun_bytes) = (self.done_bytes + document.bytes(), 0);
             self.documents.pop_front();
         }
-        let body = chunk.writer.bytes;
-        self.sent_bytes += body.len();
-        let passed = self.done_bytes + self.begun_bytes;
-        let left = self.total_bytes.saturating_sub(passed) as u128 * self.sent_bytes as u128 / passed.max(1) as u128;
-        (body, if self.documents.is_empty() { 0 } else { (left as u64).max(1) })
+        self.sent_bytes += chunk.writer.bytes.len() + self.large.as_ref().map_or(0, LargeCell::left_bytes);
+        chunk.writer.bytes
     }
 }

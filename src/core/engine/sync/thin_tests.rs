@@ -69,6 +69,56 @@ fn a_session_with_a_peer_that_lacks_the_staged_cells_keeps_them() {
     assert!(world.agree() && world.replica(2).tally().bytes_reused > BYTES * 4 / 10);
 }
 
+/// Links node 2 to node 0 or 1. The link breaks before it has brought more than `bytes` to node 2.
+fn link_briefly(world: &mut TestCluster, peer: usize, bytes: usize) {
+    world.heal_but(&[(1 - peer, 2)]);
+    let mut carried = 0;
+    loop {
+        while world.deliver(2, peer) {}
+        let next = world.wires.get(&(peer, 2)).and_then(|wire| wire.front());
+        carried += next.map_or(0, |(_, message)| message.len());
+        if carried > bytes || !world.deliver(peer, 2) {
+            break;
+        }
+    }
+    world.partition(&[0, 1], &[2]);
+    world.run(100);
+}
+
+#[test]
+fn a_member_returns_although_no_link_lives_long_enough_for_the_comparison() {
+    let mut world = TestCluster::new(3);
+    let fields = serde_json::Value::Object((0..100).map(|n| (format!("f{n}"), json!(n))).collect());
+    (0..50).for_each(|n| world.put(0, &format!("things/{n}"), fields.clone()));
+    world.settle();
+    world.partition(&[0, 1], &[2]);
+    (10..50).for_each(|n| world.write(0, &format!("things/{n}"), Write::Delete));
+    world.settle();
+    let clock = world.replica(0).state().clock.clone();
+    world.nodes[0].replica.state.raise_floor(&clock);
+    (0..10).for_each(|_| link_briefly(&mut world, 0, 30_000));
+    assert_eq!((world.get(2, "things/9"), world.get(2, "things/10")), (fields, json!(null)));
+}
+
+#[test]
+fn a_large_value_arrives_although_no_link_lives_long_enough_for_it() {
+    // The same peer resumes its session. Another peer starts a new one.
+    for peers in [[0, 0], [0, 1]] {
+        let mut world = TestCluster::new(3);
+        world.settle();
+        world.partition(&[0, 1], &[2]);
+        let large = json!({"text": (0..150_000).map(|n| n.to_string()).collect::<String>()});
+        world.put(0, "things/large", large.clone());
+        world.settle();
+        for (round, peer) in peers.into_iter().cycle().take(10).enumerate() {
+            world.put(peer, "things/earlier", json!({"text": round.to_string().repeat(20_000)}));
+            link_briefly(&mut world, peer, 300_000);
+        }
+        assert!(world.get(2, "things/large") == large, "{peers:?}");
+        assert_eq!(world.replica(2).tally().malformed, 0);
+    }
+}
+
 #[test]
 fn the_estimate_of_the_rest_is_close() {
     let mut world = half_way(&[0, 1], &[2]);
