@@ -11,6 +11,7 @@ use reqwest::header::{AUTHORIZATION, CONTENT_ENCODING, HeaderValue};
 use reqwest::{Method, Request, RequestBuilder, Response, StatusCode};
 
 use super::error::{Error, Problem};
+use super::http::STREAM_SILENCE_MAX;
 use super::target::{Endpoint, Target};
 use super::trust::{self, Trust};
 
@@ -88,7 +89,7 @@ impl Connection {
     pub(super) async fn send(&self, request: RequestBuilder) -> Result<Response, Error> {
         let request = request.build().map_err(|error| failure(self.api(), &error))?;
         if let [only] = &*self.endpoints {
-            return self.http.execute(request).await.map_err(|error| failure(&only.api, &error));
+            return self.execute(&only.api, request).await;
         }
         let path = request.url().path().strip_prefix(self.endpoints[0].prefix()).unwrap_or_default();
         if ["/v1/leave", "/v1/voters/recover"].contains(&path) {
@@ -97,8 +98,8 @@ impl Connection {
         let (first, mut failures) = (self.current.load(Ordering::Relaxed), Vec::new());
         for index in (first..self.endpoints.len()).chain(0..first) {
             let endpoint = &self.endpoints[index];
-            match self.http.execute(addressed(&request, endpoint, path)?).await {
-                Err(error) if error.is_connect() => failures.push(failure(&endpoint.api, &error)),
+            match self.execute(&endpoint.api, addressed(&request, endpoint, path)?).await {
+                Err(error @ (Error::Unreachable { .. } | Error::Untrusted { .. })) => failures.push(error),
                 Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
                     let problem = Problem::parse(503, &read_body(&endpoint.api, response).await?);
                     if !problem.kind.ends_with(":not-ready") {
@@ -111,18 +112,37 @@ impl Connection {
                     // If this node hangs, it still accepts connections. So the next request starts with another node.
                     let next = if sent.is_ok() { index } else { (index + 1) % self.endpoints.len() };
                     self.current.store(next, Ordering::Relaxed);
-                    return sent.map_err(|error| failure(&endpoint.api, &error));
+                    return sent;
                 }
             }
         }
         Err(summary(failures))
     }
+
+    /// The timeout of the request ends with the head of its answer, because the body may be on a slow link.
+    async fn execute(&self, api: &str, mut request: Request) -> Result<Response, Error> {
+        let limit = request.timeout_mut().take().unwrap_or(Duration::MAX);
+        unless_silent(api, limit, self.http.execute(request)).await
+    }
+}
+
+/// Waits up to `limit` for the next part of an answer from `api`.
+pub(super) async fn unless_silent<T>(
+    api: &str,
+    limit: Duration,
+    next: impl Future<Output = reqwest::Result<T>>,
+) -> Result<T, Error> {
+    let Ok(next) = tokio::time::timeout(limit, next).await else {
+        let cause = format!("the node sent nothing for {} s", limit.as_secs());
+        return Err(Error::NoAnswer { api: api.to_owned(), cause, is_write: false });
+    };
+    next.map_err(|error| failure(api, &error))
 }
 
 /// Reads the whole body of an answer from `api`.
 pub(super) async fn read_body(api: &str, mut response: Response) -> Result<Vec<u8>, Error> {
     let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(|error| failure(api, &error))? {
+    while let Some(chunk) = unless_silent(api, STREAM_SILENCE_MAX, response.chunk()).await? {
         if body.len() + chunk.len() > ANSWER_BYTES_MAX {
             return Err(too_large(api, ANSWER_BYTES_MAX));
         }

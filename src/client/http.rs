@@ -9,11 +9,10 @@ use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use tokio::time::timeout;
 use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 
 use super::address::query;
-use super::connection::{Connection, failure, read_body};
+use super::connection::{Connection, failure, read_body, unless_silent};
 use super::error::{Error, Problem};
 use super::target::Target;
 
@@ -23,7 +22,11 @@ pub const API_DEFAULT: &str = "http://127.0.0.1:7117";
 /// This timeout is longer than the node's own timeouts, so the client gets the node's error message. The node waits 2 s
 /// for a clock, 10 s for `replicas:N` and 30 s for its disk. The `wait_ms` of a request extends this timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(45);
-/// If a download or a watch is silent for longer than this limit, its connection is broken.
+/// A request gets one more second for this many bytes of its body. A node accepts no slower body.
+const UPLOAD_BYTES_PER_S: usize = 8 << 10;
+/// A node ends a request after this time.
+const UPLOAD_TIME_MAX: Duration = Duration::from_secs(100);
+/// If the body of an answer is silent for longer than this limit, its connection is broken.
 pub(super) const STREAM_SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// A client for the API of a node. It is cheap to clone, and the clones share their connections.
@@ -239,7 +242,8 @@ impl Client {
             request = request.header("idempotency-key", key.as_str());
         }
         if let Some(Body { media, text, wait }) = body {
-            request = request.header("content-type", media).body(text).timeout(ANSWER_TIMEOUT + wait);
+            let upload = Duration::from_secs((text.len() / UPLOAD_BYTES_PER_S) as u64).min(UPLOAD_TIME_MAX);
+            request = request.header("content-type", media).body(text).timeout(upload + ANSWER_TIMEOUT + wait);
         }
         let response = self.accepted(self.within_rate(request).await?).await?;
         let header = |name: &str| response.headers().get(name)?.to_str().ok().map(str::to_owned);
@@ -267,13 +271,13 @@ impl Client {
         path: &str,
         mut write: impl FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
-        let sent = timeout(STREAM_SILENCE_MAX, self.within_rate(self.request(Method::GET, path)?)).await;
-        let mut response = self.accepted(sent.map_err(|_| self.silent())??).await?;
-        loop {
-            let chunk = timeout(STREAM_SILENCE_MAX, response.chunk()).await.map_err(|_| self.silent())?;
-            let Some(chunk) = chunk.map_err(|error| failure(self.api(), &error))? else { return Ok(()) };
+        let request = self.request(Method::GET, path)?.timeout(STREAM_SILENCE_MAX);
+        let mut response = self.accepted(self.within_rate(request).await?).await?;
+        let api = self.api();
+        while let Some(chunk) = unless_silent(api, STREAM_SILENCE_MAX, response.chunk()).await? {
             write(&chunk)?;
         }
+        Ok(())
     }
 
     /// Opens a WebSocket.
@@ -286,11 +290,6 @@ impl Client {
         }
         self.note_warning(&response);
         response.upgrade().await.map_err(|error| failure(self.api(), &error))
-    }
-
-    fn silent(&self) -> Error {
-        let cause = format!("the node sent nothing for {} s", STREAM_SILENCE_MAX.as_secs());
-        Error::NoAnswer { api: self.api().to_owned(), cause, is_write: false }
     }
 
     /// The error for an answer that does not have the expected form.

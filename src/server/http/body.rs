@@ -11,6 +11,7 @@ use futures::StreamExt;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
+use super::connection::BYTES_PER_S_MIN;
 use super::depth::{LINE_DEPTH_MAX, check_depth};
 use super::openapi::Shape;
 use super::problem::{Kind, Problem};
@@ -27,7 +28,8 @@ pub(crate) const JSON_LINES: &str = "application/x-ndjson";
 pub(crate) const BODIES_BYTES_MAX: usize = LINES_BYTES_MAX;
 /// A body up to this size needs no permit, so that small requests get through while large ones are slow.
 const SMALL_BODY_BYTES: usize = 16 << 10;
-const BODY_TIME_MAX: Duration = Duration::from_secs(20);
+/// A body may fall this far behind [`BYTES_PER_S_MIN`].
+const BODY_LAG_MAX: Duration = Duration::from_secs(20);
 const BUDGET_WAIT_MAX: Duration = Duration::from_secs(2);
 /// If a body is too large, the server reads and drops up to this many bytes before it closes the connection. Otherwise
 /// a client that is still sending would lose the error answer.
@@ -113,12 +115,7 @@ pub(crate) async fn receive(
         }
         return Err(too_large(most));
     }
-    let reading = tokio::time::timeout(BODY_TIME_MAX, read(body, announced.unwrap_or(0), most, budget));
-    let Ok(read) = reading.await else {
-        let detail = format!("the body did not arrive within {} s: send it without pauses", BODY_TIME_MAX.as_secs());
-        return Err(Problem::new(Kind::BodyTimeout, detail));
-    };
-    let (mut bytes, permit) = read?;
+    let (mut bytes, permit) = read(body, announced.unwrap_or(0), most, budget).await?;
     // Some operations look at the bytes, or pass them to a library.
     if bytes.starts_with(json::BOM.as_bytes()) {
         bytes.drain(..json::BOM.len());
@@ -168,7 +165,8 @@ async fn read(body: Body, announced: usize, most: usize, budget: &BodyBudget) ->
     let mut taken = Taken::default();
     let mut patience = BUDGET_WAIT_MAX;
     let mut chunks = body.into_data_stream();
-    while let Some(chunk) = chunks.next().await {
+    let mut deadline = Instant::now() + BODY_LAG_MAX;
+    while let Some(chunk) = tokio::time::timeout_at(deadline.into(), chunks.next()).await.map_err(|_| too_slow())? {
         let chunk = chunk.map_err(|error| {
             Problem::new(Kind::BadRequest, format!("the body ended early ({error}): send it whole"))
         })?;
@@ -190,8 +188,19 @@ async fn read(body: Body, announced: usize, most: usize, budget: &BodyBudget) ->
             }
         }
         bytes.extend_from_slice(&chunk);
+        deadline = extended(deadline, chunk.len(), Instant::now());
     }
     Ok((bytes, taken))
+}
+
+/// The deadline of a body after `bytes` have arrived. A fast start earns no time for a long pause.
+fn extended(deadline: Instant, bytes: usize, now: Instant) -> Instant {
+    (deadline + Duration::from_micros(bytes as u64 * 1_000_000 / BYTES_PER_S_MIN)).min(now + BODY_LAG_MAX)
+}
+
+fn too_slow() -> Problem {
+    let detail = format!("the body arrived too slowly: send at least {} KiB/s, without pauses", BYTES_PER_S_MIN >> 10);
+    Problem::new(Kind::BodyTimeout, detail)
 }
 
 /// Reads and drops the rest of a body, within limits. If the connection closes while the client still sends, the client
@@ -270,6 +279,20 @@ mod tests {
         for file in std::fs::read_dir(corpus).unwrap() {
             let bytes = std::fs::read(file.unwrap().path()).unwrap();
             (0..=bytes.len()).for_each(|len| crate::read_any_body(&bytes[..len]));
+        }
+    }
+
+    #[test]
+    fn a_body_may_be_slow_but_must_not_trickle() {
+        for (bytes_per_s, expected) in [(14_000, None), (100, Some(21))] {
+            let start = Instant::now();
+            let mut deadline = extended(start + BODY_LAG_MAX, 1 << 20, start);
+            let late = (1..90).find(|second| {
+                let (now, due) = (start + Duration::from_secs(*second), deadline);
+                deadline = extended(deadline, bytes_per_s, now);
+                now > due
+            });
+            assert_eq!(late, expected);
         }
     }
 

@@ -29,9 +29,10 @@ const HEAD_TIME_MAX: Duration = Duration::from_secs(10);
 const IDLE_TIME_MAX: Duration = Duration::from_secs(60);
 /// The server closes the connection if the client reads no pending data within this time.
 const STALL_TIME_MAX: Duration = Duration::from_secs(30);
-/// A client must read an answer within this time. It gets one more second per `ANSWER_BYTES_PER_S` bytes.
+/// A client must read an answer within this time. It gets one more second per `BYTES_PER_S_MIN` bytes.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(30);
-pub(crate) const ANSWER_BYTES_PER_S: u64 = 256 << 10;
+/// The slowest client that the server waits for. This is half of a link with 128 kbit/s.
+pub(crate) const BYTES_PER_S_MIN: u64 = 8 << 10;
 /// The maximum size of a request head. It covers the limits for the URL and the headers in `gate.rs`, plus separators.
 const HEAD_BYTES_MAX: usize = 48 << 10;
 /// Most requests have at most this size.
@@ -333,7 +334,7 @@ impl Exchange {
 
     /// Records that an answer of `len` bytes is being sent. If `len` is `None`, the answer is a stream of events.
     pub fn answer(&self, len: Option<u64>, holds_permit: bool) {
-        let time = |len: u64| ANSWER_TIME_MAX + Duration::from_secs(len / ANSWER_BYTES_PER_S);
+        let time = |len: u64| ANSWER_TIME_MAX + Duration::from_secs(len / BYTES_PER_S_MIN);
         self.0.turn(match len {
             Some(len) => ConnectionState::Answer { until: Instant::now() + time(len), holds_permit },
             None => ConnectionState::Events,
@@ -550,7 +551,7 @@ mod tests {
         activity.on_write(true);
         assert!(guard.look(Instant::now() + STALL_TIME_MAX).is_some());
         activity.on_write(false);
-        exchange.answer(Some(10 * ANSWER_BYTES_PER_S), true);
+        exchange.answer(Some(10 * BYTES_PER_S_MIN), true);
         assert!(about(ANSWER_TIME_MAX + Duration::from_secs(10)).contains(&due_in(&mut guard)));
         drop(exchange);
         assert!(about(IDLE_TIME_MAX).contains(&due_in(&mut guard)));

@@ -19,7 +19,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, Role, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{Error, Message};
 
-use crate::http::connection::ANSWER_BYTES_PER_S;
+use crate::http::connection::BYTES_PER_S_MIN;
 use crate::http::problem::{Kind, Problem};
 use crate::http::stream::{Stream, Transport};
 use crate::http::{gzip, wire};
@@ -163,11 +163,12 @@ impl Link {
             true => (Data::Binary, Box::pin(gzip::compress(text.into())).await.map_err(|_| End::Stopping)?),
             false => (Data::Text, Bytes::from(text)),
         };
-        let limit = self.timeout + Duration::from_secs(rest.len() as u64 / ANSWER_BYTES_PER_S);
+        let limit = self.timeout + Duration::from_secs(rest.len() as u64 / BYTES_PER_S_MIN);
         let sending = async {
             while !rest.is_empty() {
                 let fragment = rest.split_to(rest.len().min(FRAGMENT_BYTES));
-                self.socket.send(Message::Frame(Frame::message(fragment, OpCode::Data(kind), rest.is_empty()))).await?;
+                let frame = Message::Frame(Frame::message(fragment, OpCode::Data(kind), rest.is_empty()));
+                timeout(self.timeout, self.socket.send(frame)).await.map_err(|_| End::Slow)??;
                 kind = Data::Continue;
             }
             Ok(())
