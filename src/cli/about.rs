@@ -2,6 +2,7 @@
 
 use clap::{Args, CommandFactory, Subcommand};
 use clap_complete::Shell;
+use folkmoot_node::net::Protocols;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::SERVICE_CONFIG_FILE;
@@ -115,6 +116,7 @@ pub fn build() -> Value {
     json!({
         "name": "folkmoot",
         "version": env!("CARGO_PKG_VERSION"),
+        "protocols": { "oldest": Protocols::SUPPORTED.oldest, "newest": Protocols::SUPPORTED.newest },
         "profile": PROFILE,
         "quic": cfg!(feature = "quic"),
         "s3": cfg!(feature = "s3"),

@@ -22,6 +22,9 @@ pub async fn status(api: ApiArg, output: Output) -> Result<(), Error> {
         checkpoints.shipper.iter().try_for_each(|name| output.line(format!("{name} ships the later changes there")))?;
     }
     output.line(Block::from(members(&view.members)))?;
+    for peer in &view.incompatible {
+        output.line(format!("refused {}: {}", peer.name, peer.reason))?;
+    }
     for alert in &view.alerts {
         output.line(format!("alert {}, {} ago: {}", alert.kind, ago(alert.at), alert.text))?;
     }

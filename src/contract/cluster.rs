@@ -21,6 +21,8 @@ pub struct ClusterView {
     pub cluster_id: Option<String>,
     /// The addresses that the node contacts while it tries to join a cluster.
     pub joining: Vec<JoiningView>,
+    /// The peers that had no protocol version in common with this node at their last connection.
+    pub incompatible: Vec<IncompatiblePeer>,
     /// True if any current member is unreachable from this node.
     pub partitioned: bool,
     /// The members that this node cannot reach.
@@ -107,6 +109,17 @@ pub struct JoiningView {
     pub address: String,
     /// The error of the last attempt, if it failed.
     pub last_error: Option<String>,
+}
+
+/// A peer that a node refuses because of its protocol versions.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct IncompatiblePeer {
+    /// The id of the peer.
+    pub node: String,
+    /// Its name, or its id if it is not a member.
+    pub name: String,
+    /// The versions of both nodes, and which one to upgrade.
+    pub reason: String,
 }
 
 /// A member as one node sees it.
@@ -219,6 +232,8 @@ pub struct PeerView {
     pub name: String,
     /// The version of the peer's program, as it was at the last connection. Null if the peer has not reported it.
     pub version: Option<String>,
+    /// The protocol version of the last link. Null if there was none, or if the peer is incompatible.
+    pub protocol: Option<u16>,
     /// `linked`, `dialling`, `waiting` or `idle`.
     pub link: String,
     /// The name of the member that relays the link. Null for a direct link.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use folkmoot_core::clock::NodeId;
 
 use super::network_keys::NetworkKeys;
+use super::protocol::Protocols;
 use crate::secret::Secret;
 
 /// The settings of one transport.
@@ -35,6 +36,8 @@ pub struct Config {
     pub kademlia: bool,
     /// The limits on messages and queues.
     pub limits: Limits,
+    /// The protocol versions that the user of this transport speaks.
+    pub protocols: Protocols,
 }
 
 impl Config {
@@ -50,6 +53,7 @@ impl Config {
             mdns: false,
             kademlia: false,
             limits: Limits::default(),
+            protocols: Protocols::SUPPORTED,
         }
     }
 }

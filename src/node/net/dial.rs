@@ -20,6 +20,7 @@ use super::address::{ADDRESSES_MAX, with_peer};
 use super::backoff::{Backoff, FIRST_JITTER_MS, URGENT_MS_MAX};
 use super::config::{Limits, PEERS_KNOWN_MAX};
 use super::event::{PeerInfo, PeerState};
+use super::protocol::ProtocolMismatch;
 
 /// A link that closes within this time counts as a failed attempt. So this node also backs off from a peer that closes
 /// every link at once.
@@ -87,6 +88,8 @@ struct Peer {
     book: Option<Vec<Multiaddr>>,
     found: Vec<Multiaddr>,
     relay: Option<NodeId>,
+    /// The result of the last greeting.
+    protocol: Option<Result<u16, ProtocolMismatch>>,
     attempts: Attempts,
     /// The time when the peer's last link ended, or when this node first learned of the peer.
     seen_at: u64,
@@ -278,6 +281,11 @@ impl Planner {
         }
     }
 
+    /// Returns true if the result differs from the last one.
+    pub fn on_negotiated(&mut self, id: NodeId, protocol: Result<u16, ProtocolMismatch>, now: u64) -> bool {
+        self.entry(id, now).is_some_and(|peer| peer.protocol.replace(protocol) != Some(protocol))
+    }
+
     pub fn on_link_up(&mut self, id: NodeId, now: u64) {
         if let Some(peer) = self.entry(id, now) {
             peer.attempts.progress = Progress::Linked { since: now };
@@ -424,13 +432,22 @@ impl Planner {
     /// address is left out, unless it is the only seed.
     pub fn seeds(&self) -> Vec<(String, Option<String>)> {
         let error = |seed: &Seed| {
-            let peer = seed.peer().and_then(|id| self.peers.get(&id)).and_then(|peer| peer.attempts.last_error.clone());
+            let peer = seed.peer().and_then(|id| self.peers.get(&id)).and_then(Peer::error);
             let own = seed.is_self.then(|| "this node itself listens there".to_owned());
             own.or(peer).or_else(|| seed.attempts.last_error.clone())
         };
         let has_others = self.seeds.iter().any(|seed| !seed.is_self);
         let shown = self.seeds.iter().filter(|seed| !seed.is_self || !has_others);
         shown.map(|seed| (seed.address.to_string(), error(seed))).collect()
+    }
+
+    pub fn incompatible_peers(&self) -> Vec<(NodeId, ProtocolMismatch)> {
+        self.peers.iter().filter_map(|(id, peer)| Some((*id, peer.protocol?.err()?))).collect()
+    }
+
+    pub fn incompatible_seeds(&self) -> Option<Vec<(String, ProtocolMismatch)>> {
+        let others = self.seeds.iter().filter(|seed| !seed.is_self);
+        others.map(|seed| Some((seed.address.to_string(), self.peers.get(&seed.peer()?)?.protocol?.err()?))).collect()
     }
 
     /// The table of peers. The caller adds the versions, and the byte counts of the links.
@@ -445,12 +462,13 @@ impl Planner {
             },
             relay: peer.relay,
             version: None,
+            protocol: peer.protocol.and_then(Result::ok),
             blocked: self.blocked.contains(id),
             addresses: self.addresses(id).iter().map(|address| with_peer(address, id)).collect(),
             bytes_in: 0,
             bytes_out: 0,
             queue_bytes: 0,
-            last_error: peer.attempts.last_error.clone(),
+            last_error: peer.error(),
         });
         rows.collect()
     }
@@ -498,7 +516,8 @@ impl Planner {
                 .map(|(id, _)| *id);
             self.peers.remove(&victim?);
         }
-        let fresh = || Peer { book: None, found: Vec::new(), relay: None, attempts: Attempts::at(now), seen_at: now };
+        let attempts = Attempts::at(now);
+        let fresh = || Peer { book: None, found: Vec::new(), relay: None, protocol: None, attempts, seen_at: now };
         Some(self.peers.entry(id).or_insert_with(fresh))
     }
 
@@ -520,6 +539,11 @@ impl Planner {
 }
 
 impl Peer {
+    fn error(&self) -> Option<String> {
+        let mismatch = self.protocol.and_then(Result::err).map(|mismatch| mismatch.to_string());
+        mismatch.or_else(|| self.attempts.last_error.clone())
+    }
+
     fn addresses(&self) -> Vec<&Multiaddr> {
         self.found.iter().chain(self.book.iter().flatten()).collect()
     }

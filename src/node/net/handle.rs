@@ -15,6 +15,7 @@ use super::event::{LinkId, PeerInfo, PeerState};
 use super::link_sender::{Closing, ask_to_close};
 use super::nat::routes::RelayRank;
 use super::network_keys::{NetworkKeys, SharedKeys};
+use super::protocol::ProtocolMismatch;
 use super::shared::Shared;
 use super::statistics::Statistics;
 
@@ -229,6 +230,16 @@ impl Handle {
     /// The addresses where this node tries to join. If the last attempt at an address failed, its error is included.
     pub fn seeds(&self) -> Vec<(String, Option<String>)> {
         self.shared.planner.lock().seeds()
+    }
+
+    /// The peers that had no protocol version in common with this node at their last connection.
+    pub fn incompatible_peers(&self) -> Vec<(NodeId, ProtocolMismatch)> {
+        self.shared.planner.lock().incompatible_peers()
+    }
+
+    /// The `--join` addresses of other nodes. Returns `None` unless all of these nodes are incompatible.
+    pub fn incompatible_seeds(&self) -> Option<Vec<(String, ProtocolMismatch)>> {
+        self.shared.planner.lock().incompatible_seeds()
     }
 
     /// The counters since the transport started.

@@ -10,6 +10,8 @@
 //!
 //! So a link stays up when both nodes dial at the same time. If one node has lost a link, that link never blocks a new
 //! one.
+//!
+//! Before its greeting, each node offers its [protocol versions](super::protocol). This costs no round trip.
 
 use std::io;
 use std::iter::{Once, once};
@@ -20,7 +22,10 @@ use futures::{AsyncReadExt, AsyncWriteExt, FutureExt};
 use libp2p::core::upgrade::{InboundUpgrade, OutboundUpgrade, UpgradeInfo};
 use libp2p::{Stream, StreamProtocol};
 
-const PROTOCOL: StreamProtocol = StreamProtocol::new("/folkmoot/delta/4");
+use super::protocol::{OFFER_BYTES, ProtocolMismatch, Protocols};
+
+/// The name has no version. If libp2p refused a name, neither node would learn the versions of the other.
+const PROTOCOL: StreamProtocol = StreamProtocol::new("/folkmoot/link");
 const MAGIC: [u8; 4] = *b"fkm1";
 const HELLO_BYTES: usize = 24;
 /// The time limit for the acceptor's answer. libp2p allows 10 s for the whole greeting.
@@ -82,22 +87,24 @@ impl Hello {
 }
 
 /// Exchanges greetings on a new stream, as a libp2p upgrade. The opener sends `nonce` and `current`. The acceptor sends
-/// nothing here, because [`Pairing`](super::pairing::Pairing) decides on its answer.
+/// only its offer here, because [`Pairing`](super::pairing::Pairing) decides on its answer.
 ///
 /// The crate `libp2p-stream` is not suitable here. It picks any connection of a peer, even one that is dead at the
 /// other end. It does not report on which connection a stream arrived. It drops streams that are not accepted quickly.
 /// It also never frees the senders of closed connections.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy)]
 pub(super) struct Greet {
+    pub protocols: Protocols,
     pub nonce: Nonce,
     pub current: Nonce,
 }
 
-/// A new stream, with the peer's greeting. `hello` is `None` if the peer violated the protocol.
+/// What the peer has said on a new stream.
 #[derive(Debug)]
-pub(super) struct Greeting {
-    pub stream: Stream,
-    pub hello: Option<Hello>,
+pub(super) enum Greeting {
+    Valid { stream: Stream, hello: Hello, protocol: u16 },
+    Incompatible(ProtocolMismatch),
+    Malformed,
 }
 
 impl UpgradeInfo for Greet {
@@ -114,8 +121,12 @@ impl InboundUpgrade<Stream> for Greet {
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Greeting>>;
 
-    fn upgrade_inbound(self, stream: Stream, _: StreamProtocol) -> Self::Future {
-        hear(stream, |hello| matches!(hello, Hello::Open { .. })).boxed()
+    fn upgrade_inbound(self, mut stream: Stream, _: StreamProtocol) -> Self::Future {
+        async move {
+            stream.write_all(&self.protocols.to_bytes()).await?;
+            hear(stream, self.protocols, |hello| matches!(hello, Hello::Open { .. })).await
+        }
+        .boxed()
     }
 }
 
@@ -125,21 +136,34 @@ impl OutboundUpgrade<Stream> for Greet {
     type Future = BoxFuture<'static, io::Result<Greeting>>;
 
     fn upgrade_outbound(self, mut stream: Stream, _: StreamProtocol) -> Self::Future {
-        let Self { nonce, current } = self;
+        let Self { protocols, nonce, current } = self;
         let answers = [Hello::Accept { nonce }, Hello::Keep { nonce }];
         async move {
-            stream.write_all(&Hello::Open { nonce, current }.to_bytes()).await?;
-            stream.flush().await?;
-            hear(stream, |hello| answers.contains(hello)).await
+            let greeting = [protocols.to_bytes(), Hello::Open { nonce, current }.to_bytes().to_vec()].concat();
+            stream.write_all(&greeting).await?;
+            hear(stream, protocols, |hello| answers.contains(hello)).await
         }
         .boxed()
     }
 }
 
-async fn hear(mut stream: Stream, is_valid: impl Fn(&Hello) -> bool) -> io::Result<Greeting> {
+async fn hear(mut stream: Stream, ours: Protocols, is_valid: impl Fn(&Hello) -> bool) -> io::Result<Greeting> {
+    stream.flush().await?;
+    let mut offer = [0; OFFER_BYTES];
+    stream.read_exact(&mut offer).await?;
+    let protocol = match Protocols::parse(offer).map(|theirs| ours.negotiate(theirs)) {
+        Some(Ok(protocol)) => protocol,
+        Some(Err(mismatch)) => {
+            // Dropping an open stream resets it, and the peer might not get our offer.
+            let _ = stream.close().await;
+            return Ok(Greeting::Incompatible(mismatch));
+        }
+        None => return Ok(Greeting::Malformed),
+    };
     let mut bytes = [0; HELLO_BYTES];
     stream.read_exact(&mut bytes).await?;
-    Ok(Greeting { stream, hello: Hello::parse(&bytes).filter(is_valid) })
+    let hello = Hello::parse(&bytes).filter(is_valid);
+    Ok(hello.map_or(Greeting::Malformed, |hello| Greeting::Valid { stream, hello, protocol }))
 }
 
 #[cfg(test)]
@@ -157,6 +181,12 @@ mod tests {
         let mut kind = Hello::Accept { nonce: 1 }.to_bytes();
         kind[4] = 9;
         assert_eq!(Hello::parse(&kind), None);
+    }
+
+    #[test]
+    fn the_bytes_of_a_greeting_never_change() {
+        let bytes = b"fkm1\x01\0\0\0\x07\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0";
+        assert_eq!(&Hello::Open { nonce: 7, current: 9 }.to_bytes(), bytes);
     }
 
     #[test]

@@ -14,6 +14,7 @@
 //! [`names`] (host names in addresses), [`private`] (the pre-shared key), [`handshakes`] (their limit), [`claim`] (a
 //! message without a key), [`swarm`] (the loop that owns everything), [`supervisor`] (restarts that loop).
 //! [`nat`] and [`own_addresses`] serve hosts that cannot be dialled, or not at the address that they bind.
+//! [`protocol`] chooses the version of a link.
 
 mod address;
 mod backoff;
@@ -38,6 +39,7 @@ mod own_addresses;
 mod pairing;
 mod private;
 mod probe;
+mod protocol;
 mod shared;
 mod statistics;
 mod supervisor;
@@ -61,5 +63,6 @@ pub use key::{SwarmKeyError, parse_swarm_key};
 pub use nat::routes::RelayRank;
 pub use network_keys::NetworkKeys;
 pub(crate) use probe::is_listening;
+pub use protocol::{ProtocolMismatch, Protocols};
 pub use statistics::Statistics;
 pub use supervisor::start;

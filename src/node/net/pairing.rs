@@ -17,7 +17,7 @@ use libp2p::core::{ConnectedPoint, Endpoint, Multiaddr};
 use libp2p::swarm::behaviour::{ConnectionClosed, ConnectionEstablished};
 use libp2p::swarm::{
     CloseConnection, ConnectionDenied, ConnectionId, FromSwarm, NetworkBehaviour, NotifyHandler, OneShotHandler,
-    THandlerOutEvent, ToSwarm,
+    OneShotHandlerConfig, SubstreamProtocol, THandlerOutEvent, ToSwarm,
 };
 use libp2p::{PeerId, Stream};
 use parking_lot::MutexGuard;
@@ -33,6 +33,7 @@ use super::link::{self, Ended, Run, Start};
 use super::link_sender::{Closing, LinkSender, ask_to_close};
 use super::nat::circuit::relay_of;
 use super::network_keys::SharedKeys;
+use super::protocol::ProtocolMismatch;
 use super::swarm::chain;
 
 /// A connection is closed if it has carried no link for this long.
@@ -166,12 +167,16 @@ impl NetworkBehaviour for Pairing {
     fn on_connection_handler_event(&mut self, _: PeerId, id: ConnectionId, greeted: THandlerOutEvent<Self>) {
         let Some(peer) = self.connections.get(&id).map(|connection| connection.peer) else { return };
         match greeted {
-            Ok(Greeting { stream, hello: Some(hello) }) => match hello {
-                Hello::Open { nonce, current } => self.on_asked(id, peer, stream, nonce, current),
-                Hello::Accept { nonce } => self.on_answered(id, peer, stream, nonce, false),
-                Hello::Keep { nonce } => self.on_answered(id, peer, stream, nonce, true),
-            },
-            Ok(Greeting { hello: None, .. }) => self.on_protocol_error(id),
+            Ok(Greeting::Valid { stream, hello, protocol }) => {
+                self.planner().on_negotiated(peer, Ok(protocol), self.run.shared.now_ms());
+                match hello {
+                    Hello::Open { nonce, current } => self.on_asked(id, peer, stream, nonce, current),
+                    Hello::Accept { nonce } => self.on_answered(id, peer, stream, nonce, false),
+                    Hello::Keep { nonce } => self.on_answered(id, peer, stream, nonce, true),
+                }
+            }
+            Ok(Greeting::Incompatible(mismatch)) => self.on_incompatible(id, peer, mismatch),
+            Ok(Greeting::Malformed) => self.on_protocol_error(id),
             Err(error) => {
                 tracing::debug!(connection = ?id, %error, "greeting failed");
                 self.drop_attempt(id);
@@ -257,8 +262,9 @@ impl Pairing {
 
     fn admit(&self, id: ConnectionId, peer: &PeerId) -> Result<Handler, ConnectionDenied> {
         let Some(node) = key::node_id(peer) else { return Err(ConnectionDenied::new("its key is not ed25519")) };
+        let greet = Greet { protocols: self.run.shared.config.protocols, nonce: 0, current: 0 };
         match self.refusal(id, &node) {
-            None => Ok(Handler::default()),
+            None => Ok(Handler::new(SubstreamProtocol::new(greet, ()), OneShotHandlerConfig::default())),
             Some(reason) => Err(ConnectionDenied::new(format!("peer {peer} {reason}"))),
         }
     }
@@ -362,9 +368,21 @@ impl Pairing {
         // A direct link replaces a relayed one.
         let current = if is_relayed && connection.relay.is_none() { 0 } else { current };
         let nonce = rand::random::<u64>().max(1);
-        let (peer_id, handler, event) = (connection.peer_id, NotifyHandler::One(*id), Greet { nonce, current });
+        let event = Greet { protocols: self.run.shared.config.protocols, nonce, current };
+        let (peer_id, handler) = (connection.peer_id, NotifyHandler::One(*id));
         self.orders.push_back(ToSwarm::NotifyHandler { peer_id, handler, event });
         self.attempts.insert(peer, Attempt { connection: *id, nonce, since: Instant::now() });
+    }
+
+    /// The connection stays for [`LINKLESS_MAX`]. So the peer can read our offer, and the next attempt waits.
+    fn on_incompatible(&mut self, id: ConnectionId, peer: NodeId, mismatch: ProtocolMismatch) {
+        self.drop_attempt(id);
+        self.run.shared.counters.refused.add(1);
+        let is_new = self.planner().on_negotiated(peer, Err(mismatch), self.run.shared.now_ms());
+        if is_new {
+            let address = self.address(&id).map(Multiaddr::to_string);
+            tracing::warn!(peer = %peer.short(), address, "refused a peer: {mismatch}");
+        }
     }
 
     fn on_protocol_error(&mut self, id: ConnectionId) {

@@ -1,6 +1,6 @@
 //! The cluster, its peers and its finished partitions, as this node sees them.
 
-use folkmoot_contract::{CatchUpView, ClusterView, JoiningView, MemberView, PeerView};
+use folkmoot_contract::{CatchUpView, ClusterView, IncompatiblePeer, JoiningView, MemberView, PeerView};
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::members::detector::Liveness;
@@ -57,6 +57,12 @@ impl Cluster {
                 lacks_of_us: own.saturating_sub(has),
             }
         });
+        let incompatible = self.node.inner.effects.net.iter().flat_map(net::Handle::incompatible_peers);
+        let incompatible = incompatible.map(|(id, mismatch)| IncompatiblePeer {
+            node: id.to_string(),
+            name: name_of(&replica, &id),
+            reason: mismatch.to_string(),
+        });
         ClusterView {
             node: self.node.id().to_string(),
             replica: self.node.inner.id.to_string(),
@@ -64,6 +70,7 @@ impl Cluster {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             cluster_id: replica.cluster().map(|id| id.to_string()),
             joining: if replica.cluster().is_some() { Vec::new() } else { self.joining() },
+            incompatible: incompatible.collect(),
             partitioned: !replica.unreachable().is_empty(),
             unreachable: replica.unreachable().iter().map(NodeId::to_string).collect(),
             clock_digest: format!("{:032x}", digests.clock),
@@ -123,6 +130,7 @@ impl Cluster {
                 liveness: liveness_name(replica.link_liveness(&info.peer)).to_owned(),
                 relay: info.relay.map(|relay| name_of(&replica, &relay)),
                 version: info.version,
+                protocol: info.protocol,
                 blocked: info.blocked,
                 addresses: info.addresses,
                 bytes_in: info.bytes_in,

@@ -68,6 +68,9 @@ pub fn members(live @ Live { view, peers, key, .. }: &Live) -> Vec<Finding> {
                 let text = format!("{name} is slow: it lacks {} of this node", many(member.lacks_of_us, "write"));
                 check.warning(text, format!("Run the doctor on {name}, and check the network between the hosts"))
             }),
+            _ if view.incompatible.iter().any(|peer| peer.node == member.node) => {
+                Some(check.warning(format!("cannot reach {name}: it is incompatible"), "See `versions.members`"))
+            }
             _ if key.as_ref().is_some_and(|key| key.is_missed_by(&member.node)) => Some(check.warning(
                 format!("cannot reach {name}: it has missed a rotation of the cluster key"),
                 format!("{NEW_JOIN_STRING}. If the host is lost, replace it, or run `folkmoot members rm {name}`"),

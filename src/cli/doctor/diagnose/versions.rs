@@ -32,6 +32,11 @@ pub fn program(process: &Probe<Process>) -> Finding {
 
 pub fn members(Live { view, peers, .. }: &Live) -> Option<Finding> {
     let check = Check("versions.members");
+    if !view.incompatible.is_empty() {
+        let refused = view.incompatible.iter().map(|peer| format!("refused {}: {}", peer.name, peer.reason));
+        let text = refused.collect::<Vec<_>>().join("; ");
+        return Some(check.failure(text, "Follow \"Upgrade\" in docs/cluster/operate.md"));
+    }
     let (mut same, mut different, mut unknown) = (0, Vec::new(), Vec::new());
     for member in view.members.iter().filter(|member| !member.is_self && member.state != "left") {
         let is_linked = |peer: &&PeerView| peer.node == member.node && peer.link == "linked";
