@@ -125,6 +125,11 @@ lab *args:
         simulations/crashes-lose-nothing-acknowledged.toml simulations/members-come-and-go.toml simulations/hosts-behind-nat.toml simulations/thin-links-*.toml simulations/chaos/*.toml; do \
         cargo run --release -- chaos "$scenario" {{args}} || exit 1; done
 
+# Run 40 real nodes for an hour, with faults. `traces` has the files of the openb trace. Needs root and an idle machine.
+trial traces out="target/trial" *args:
+    cargo run --release -- cluster trial --workers {{traces}}/openb_nodes.csv --tasks {{traces}}/openb_pods.csv \
+        --out {{out}} {{args}}
+
 # Join a cluster over a link of 128 kbit/s that breaks every minute. Needs root, and about ten minutes.
 thin kilobytes="5000":
     FOLKMOOT_THIN_KB={{kilobytes}} cargo test --release --test it -- --ignored --nocapture a_join_over_a_thin_link
@@ -216,6 +221,15 @@ manual:
 doc:
     cargo doc --locked --workspace --no-deps --document-private-items
     cargo test --locked --doc
+
+# Let porcupine-rs check the locks and quorum fields of a scenario on real processes. Needs root.
+linearizable scenario="simulations/chaos/voters-change.toml" seed="1":
+    FOLKMOOT_SCENARIO={{scenario}} FOLKMOOT_SEED={{seed}} cargo test --locked --test it -- --include-ignored --nocapture linearizability
+
+# Record the fixtures of a new version. See "Change a format" in CONTRIBUTING.md.
+fixtures:
+    cargo test --locked --test it -- --ignored record_the_fixtures
+    cargo test --locked --test it compatibility
 
 # Build the Debian package, the image and the wheel into target/packages, or only some: `just package deb`.
 package *kinds:

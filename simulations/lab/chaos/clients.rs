@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 use crate::chaos::deciders::Deciders;
+use crate::chaos::history::{Recorder, Request};
 use crate::chaos::lockers::Lockers;
 use crate::chaos::stage::Stage;
 use crate::chaos::verdict::Verdict;
@@ -64,6 +65,7 @@ pub struct History {
 pub struct Clients {
     start: Instant,
     pub history: Mutex<History>,
+    pub recorder: Recorder,
     deciders: Deciders,
     lockers: Lockers,
     /// The HTTP client of each node. A node that is down refuses connections.
@@ -84,7 +86,8 @@ struct Job {
 impl Clients {
     pub fn new(seed: u64, start: Instant, nodes: Vec<Client>) -> Self {
         let history = Mutex::new(History { trace: Trace::recording(), ..History::default() });
-        Self { start, history, deciders: Deciders::new(seed), lockers: Lockers::new(seed), nodes }
+        let recorder = Recorder::new(start);
+        Self { start, history, recorder, deciders: Deciders::new(seed), lockers: Lockers::new(seed), nodes }
     }
 
     /// Runs the workload of the scenario.
@@ -118,11 +121,19 @@ impl Clients {
         while tasks.join_next().await.is_some() {}
     }
 
+    /// Adds the voters to the history, as the first running node knows them.
+    pub async fn record_voters(&self, stage: &Stage) {
+        if let Some(node) = stage.clients().first() {
+            let _ = self.recorder.send(node, "", Request::ReadVoters).await;
+        }
+    }
+
     /// Checks the requests that need a quorum, and prints their results. These requests use locks, or fields that a
     /// quorum decides. If the scenario has no such requests, there are no verdicts.
     pub async fn check_verbs(&self, stage: &Stage, output: Output) -> Vec<Verdict> {
         let mut verdicts = Vec::new();
-        for (evaluated, text) in [self.lockers.evaluate(), self.deciders.evaluate(stage).await].into_iter().flatten() {
+        let decisions = self.deciders.evaluate(stage, &self.recorder).await;
+        for (evaluated, text) in [self.lockers.evaluate(), decisions].into_iter().flatten() {
             verdicts.extend(evaluated);
             output.say(text);
         }
@@ -144,8 +155,8 @@ impl Clients {
         let node = &self.nodes[job.node];
         let (did, done) = match job.transaction.asks {
             None => return self.write(job, node).await,
-            Some(Kind::Lock) => self.lockers.act(job.client, node, self.start).await,
-            Some(_) => self.deciders.act(job.client, node).await,
+            Some(Kind::Lock) => self.lockers.act(job.client, node, &self.recorder).await,
+            Some(_) => self.deciders.act(job.client, node, &self.recorder).await,
         };
         let what = if done { What::Acknowledged } else { What::Failed };
         self.note(job.node, what, format!("client {} {did}", job.client));

@@ -61,6 +61,9 @@ pub struct ChaosArgs {
     /// Write a report of all steps and results. The format is JSON, or HTML if FILE ends in .html
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
+    /// Write all requests for locks and quorum fields as lines of JSON, for a checker of linearizability
+    #[arg(long, value_name = "FILE", conflicts_with = "repeat")]
+    history: Option<PathBuf>,
     /// Clean up after runs that were killed, and run no scenario
     #[arg(long)]
     clean: bool,
@@ -142,6 +145,7 @@ async fn run(args: &ChaosArgs, dir: Option<PathBuf>, plan: &Plan, output: Output
     }
     let (start, mut report) = (Instant::now(), Report::new(plan, timeline));
     let clients = Arc::new(Clients::new(plan.seed, start, stage.clients()));
+    clients.record_voters(&stage).await;
     let now_us = || start.elapsed().as_micros() as u64;
     let (acted, ()) =
         tokio::join!(act_out(&mut stage, contest.as_mut(), timeline, start, &mut report, output), clients.run(plan));
@@ -161,7 +165,9 @@ async fn run(args: &ChaosArgs, dir: Option<PathBuf>, plan: &Plan, output: Output
     report.add_history(history);
     verdicts.push(Verdict::new("all nodes become equal", report.nodes, late.into_iter().collect()));
     verdicts.extend(stage.verdicts(report.nodes, report.done.len()));
+    clients.record_voters(&stage).await;
     verdicts.extend(clients.check_verbs(&stage, output).await);
+    args.history.iter().try_for_each(|path| file::write(path, &clients.recorder.lines()))?;
     if let Some(contest) = contest {
         let record = contest.close(&stage).await;
         verdicts.extend(record.evaluate());

@@ -4,8 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_client::{Body, Client, Terms};
-use folkmoot_contract::Receipt;
+use folkmoot_client::Client;
 use folkmoot_sim::decisions::{DOCUMENTS, FIELD, name};
 use folkmoot_sim::rng::Rng;
 use folkmoot_terminal::exit::Error;
@@ -13,6 +12,7 @@ use parking_lot::Mutex;
 use reqwest::Method;
 use serde_json::{Value, json};
 
+use crate::chaos::history::{Answer, Recorder, Request};
 use crate::chaos::stage::Stage;
 use crate::chaos::verdict::Verdict;
 use crate::documents;
@@ -64,11 +64,11 @@ impl Deciders {
     }
 
     /// Lets one client read or write one document. Returns a description, and `true` if it succeeded.
-    pub async fn act(&self, client: usize, node: &Client) -> (String, bool) {
+    pub async fn act(&self, client: usize, node: &Client, recorder: &Recorder) -> (String, bool) {
         let (at, set, known) = self.0.lock().next_request(client);
         let (did, done) = match &set {
-            None => (format!("asks a quorum for {}", name(at)), read(node, at).await),
-            Some(set) => (format!("has {} decided: {set:?}", name(at)), write(node, at, set).await),
+            None => (format!("asks a quorum for {}", name(at)), read(recorder, node, at).await),
+            Some(set) => (format!("has {} decided: {set:?}", name(at)), write(recorder, node, at, set).await),
         };
         let is_done = done.is_ok();
         self.0.lock().told(client, at, set, known, done);
@@ -77,14 +77,14 @@ impl Deciders {
 
     /// Reads every document at every node, and evaluates the history. Returns the verdicts and a summary, or `None` if
     /// no client asked for a decision.
-    pub async fn evaluate(&self, stage: &Stage) -> Option<(Vec<Verdict>, String)> {
+    pub async fn evaluate(&self, stage: &Stage, recorder: &Recorder) -> Option<(Vec<Verdict>, String)> {
         if self.0.lock().requests == 0 {
             return None;
         }
         for at in 0..DOCUMENTS {
             let known = self.0.lock().told[at];
             for (node, process) in stage.running() {
-                let answer = read(&process.client, at).await;
+                let answer = read(recorder, &process.client, at).await;
                 let mut state = self.0.lock();
                 match answer {
                     Ok((value, _)) => state.read(at, known, value.as_deref()),
@@ -110,25 +110,18 @@ impl Deciders {
 /// The value of a document, and the version if the answer names it.
 type Decided = (Option<String>, Option<u64>);
 
-async fn read(node: &Client, document: usize) -> Result<Decided, Error> {
-    let read: folkmoot_contract::Document =
-        node.read(&format!("/v1/docs/{}?consistency=quorum", name(document))).await?;
-    Ok((read.fields.get(FIELD).and_then(Value::as_str).map(str::to_owned), None))
+async fn read(recorder: &Recorder, node: &Client, document: usize) -> Result<Decided, Error> {
+    match recorder.send(node, &name(document), Request::Read { consistency: "quorum".to_owned() }).await? {
+        Answer::Value { value } => Ok((value, None)),
+        answer => Err(Error::Failed(format!("a read has no value: {answer:?}"))),
+    }
 }
 
-async fn write(node: &Client, document: usize, Set { value, test }: &Set) -> Result<Decided, Error> {
-    let at = format!("/{FIELD}");
-    let body = match test {
-        None => Body::merge_patch(json!({ FIELD: value })),
-        Some(test) => Body::json_patch(
-            json!([{ "op": "test", "path": at, "value": test }, { "op": "replace", "path": at, "value": value }]),
-        ),
-    };
-    let path = format!("/v1/docs/{}?durability=quorum", name(document));
-    let receipt: Receipt = node.parse(&node.send(Method::PATCH, &path, Some(body), &Terms::default()).await?)?;
-    match receipt.version {
-        Some(version) => Ok((Some(value.clone()), Some(version))),
-        None => Err(Error::Failed(format!("a decision has no version: {receipt:?}"))),
+async fn write(recorder: &Recorder, node: &Client, document: usize, set: &Set) -> Result<Decided, Error> {
+    let request = Request::Write { value: set.value.clone(), test: set.test.clone() };
+    match recorder.send(node, &name(document), request).await? {
+        Answer::Written { version: Some(version) } => Ok((Some(set.value.clone()), Some(version))),
+        answer => Err(Error::Failed(format!("a decision has no version: {answer:?}"))),
     }
 }
 

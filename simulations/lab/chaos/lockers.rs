@@ -7,12 +7,12 @@
 use std::collections::BTreeMap;
 
 use folkmoot_client::Client;
-use folkmoot_contract::{LockGrant, LockRequest};
+use folkmoot_contract::LockRequest;
 use folkmoot_sim::rng::Rng;
 use parking_lot::Mutex;
-use tokio::time::Instant;
 
 use crate::chaos::fence::{Fence, Message};
+use crate::chaos::history::{Answer, Recorder, Request};
 use crate::chaos::verdict::Verdict;
 
 /// The number of locks that the clients compete for.
@@ -75,30 +75,32 @@ impl Lockers {
         Self(Mutex::new(State { rng: Rng::of(seed, "locks"), ..State::default() }))
     }
 
-    /// A client makes one request for one lock. Returns a description, and `true` if the request succeeded. All times
-    /// count from `start`.
-    pub async fn act(&self, client: usize, node: &Client, start: Instant) -> (String, bool) {
-        let now_us = || start.elapsed().as_micros() as u64;
-        let asked = self.0.lock().ask(client, now_us());
-        let (locks, name) = (node.locks(), format!("l{}", asked.lock));
-        let grant = |lock: LockGrant| Some((lock.token, lock.expires_in_ms));
-        let answer = match asked.pending {
+    /// A client makes one request for one lock. Returns a description, and `true` if the request succeeded.
+    pub async fn act(&self, client: usize, node: &Client, recorder: &Recorder) -> (String, bool) {
+        let asked = self.0.lock().ask(client, recorder.now_us());
+        let name = format!("l{}", asked.lock);
+        let request = match asked.pending {
             PendingRequest::Write { token } => {
                 let accepted = self.0.lock().fences[asked.lock].handle(client, Message::Write { token });
                 return (format!("writes to {name} under the token {token}"), accepted);
             }
-            PendingRequest::Release { token } => locks.release(&name, token).await.map(|_| None),
-            PendingRequest::Renew { token } => locks.renew(&name, token).await.map(grant),
-            PendingRequest::Read => locks.get(&name).await.map(|lock| Some((lock.token, 0))),
+            PendingRequest::Release { token } => Request::Release { token },
+            PendingRequest::Renew { token } => Request::Renew { token },
+            PendingRequest::Read => Request::ReadLock,
             PendingRequest::Acquire { request, lease_ms, wait_ms, .. } => {
-                let (holder, request) = (format!("client-{client}"), Some(format!("{request:032x}")));
-                let request = LockRequest { holder, lease_ms, wait_ms, request };
-                locks.acquire(&name, &request).await.map(grant)
+                // With this name, each answer that shows a holder also shows which request got the lock.
+                let (holder, request) = (format!("client-{client}-{request}"), Some(format!("{request:032x}")));
+                Request::Acquire(LockRequest { holder, lease_ms, wait_ms, request })
             }
         };
+        let answer = recorder.send(node, &name, request).await.map(|answer| match answer {
+            Answer::Granted { token, expires_in_ms } => Some((token, expires_in_ms)),
+            Answer::Lock { token, .. } => Some((token, 0)),
+            _ => None,
+        });
         let done = answer.is_ok();
         match answer {
-            Ok(grant) => self.0.lock().done(asked, grant, now_us()),
+            Ok(grant) => self.0.lock().done(asked, grant, recorder.now_us()),
             Err(error) => self.0.lock().failed(asked, &error),
         }
         (format!("{:?} of {name}", asked.pending), done)

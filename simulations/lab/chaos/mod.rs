@@ -10,6 +10,7 @@
 //! | [`stage`] | the node processes, and the faults that hit them |
 //! | [`clients`] | the workload over HTTP, and the answers that clients got |
 //! | [`lockers`], [`deciders`] | the workloads `lock` and `decide`, and their oracles |
+//! | [`history`] | their requests and answers, for a checker of linearizability |
 //! | [`contest`], [`worker`](mod@worker) | worker processes that want the same lock or VM |
 //! | [`fence`], [`contest_record`] | the resource that workers write to, and the oracles that check their leases |
 //! | [`verdict`] | the oracles that check documents |
@@ -21,8 +22,9 @@ mod contest;
 mod contest_record;
 mod deciders;
 mod fence;
+pub mod history;
 mod lockers;
-mod namespace;
+pub(crate) mod namespace;
 mod report;
 mod stage;
 mod switch;

@@ -2,4 +2,6 @@
 
 pub mod chaos;
 pub mod demo;
+pub mod linearizability;
 pub mod replay;
+pub mod trial;

@@ -1,0 +1,134 @@
+//! What locks and quorum fields promise, for one request at a time. `porcupine-rs` searches for an order that fits.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use folkmoot_lab::chaos::history::{Answer, Record, Request};
+use porcupine_rs::{CheckResult, Model, Operation, check_operations_timeout};
+
+/// Returns the objects whose history is not linearizable.
+pub fn illegal(history: &[Record]) -> Vec<&str> {
+    let objects = BTreeSet::from_iter(history.iter().map(|record| record.object.as_str()));
+    let is_illegal = |object: &&str| {
+        let records = Vec::from_iter(history.iter().filter(|record| record.object == *object));
+        let result = check_operations_timeout(&operations(&records), Duration::from_secs(60));
+        assert_ne!(result, CheckResult::Unknown, "the search for {object} took too long");
+        result == CheckResult::Illegal || !holders_have_asked(&records)
+    };
+    objects.into_iter().filter(is_illegal).collect()
+}
+
+fn operations(records: &[&Record]) -> Vec<Operation<Register>> {
+    let operation = |record: &&Record| {
+        let return_time = match (&record.request, &record.answer) {
+            // It can take effect at any later time. If it comes last in the order, it has no visible effect.
+            (Request::Write { .. } | Request::Release { .. }, Answer::Unknown { .. }) => i64::MAX,
+            // `Register::show` covers unknown grants. An unknown renewal promises nothing.
+            (_, Answer::Unknown { .. } | Answer::NotDone { .. } | Answer::Voters { .. }) => return None,
+            _ => record.return_us.cast_signed(),
+        };
+        let (call_time, op) = (record.call_us.cast_signed(), (*record).clone());
+        Some(Operation { client_id: None, call_time, return_time, op, metadata: None })
+    };
+    records.iter().filter_map(operation).collect()
+}
+
+/// The model accepts a holder that has not heard of its grant. But this holder must have asked for the lock.
+fn holders_have_asked(records: &[&Record]) -> bool {
+    let mut first_us = BTreeMap::new();
+    for record in records.iter().filter(|record| !matches!(record.answer, Answer::NotDone { .. })) {
+        if let Request::Acquire(request) = &record.request {
+            let first = first_us.entry(&request.holder).or_insert(u64::MAX);
+            *first = record.call_us.min(*first);
+        }
+    }
+    records.iter().all(|record| match &record.answer {
+        Answer::Lock { holder: Some(holder), .. } => first_us.get(holder).is_some_and(|at| *at <= record.return_us),
+        _ => true,
+    })
+}
+
+/// A quorum field or a lock.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+struct Register {
+    value: Option<String>,
+    token: u64,
+    holder: Option<String>,
+    /// The lease lasts at least until this time. `None` if no holder has heard of its grant.
+    lease_until_us: Option<u64>,
+}
+
+impl Model for Register {
+    type State = Self;
+    type Op = Record;
+    type Metadata = ();
+
+    fn init() -> Self {
+        Self::default()
+    }
+
+    fn step(state: &Self, record: &Record) -> (bool, Self) {
+        let mut next = state.clone();
+        (next.apply(record), next)
+    }
+}
+
+impl Register {
+    /// Returns false if the answer is impossible in this state.
+    fn apply(&mut self, Record { request, answer, call_us, return_us, .. }: &Record) -> bool {
+        let may_pass = self.lease_until_us.is_none_or(|until_us| until_us <= *return_us);
+        match (request, answer) {
+            (Request::Read { .. }, Answer::Value { value }) => self.value == *value,
+            (Request::Write { test: test @ Some(_), .. }, Answer::TestFailed) => self.value != *test,
+            (Request::Write { value, test }, Answer::Written { .. } | Answer::Unknown { .. }) => {
+                let applies = test.is_none() || self.value == *test;
+                if applies {
+                    self.value = Some(value.clone());
+                }
+                applies || matches!(answer, Answer::Unknown { .. })
+            }
+            (Request::Acquire(request), Answer::Granted { token, expires_in_ms }) => {
+                self.show(*token, Some(&request.holder), may_pass) && self.extend(call_us + expires_in_ms * 1_000)
+            }
+            (Request::Renew { token: asked }, Answer::Granted { token, expires_in_ms }) => {
+                asked == token && self.token == *token && self.extend(call_us + expires_in_ms * 1_000)
+            }
+            (Request::ReadLock, Answer::Lock { token, holder })
+            | (Request::Acquire(_), Answer::Lock { token, holder: holder @ Some(_) }) => {
+                self.show(*token, holder.as_ref(), may_pass)
+            }
+            (Request::Renew { token }, Answer::NotHolder) => !self.end(*token) || may_pass,
+            (Request::Release { token }, Answer::Released) => self.end(*token),
+            // If a node must repeat its ballot, it can find that its first ballot has passed the lock to a waiter.
+            (Request::Release { token }, Answer::Unknown { .. } | Answer::NotHolder) => {
+                self.end(*token);
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// An answer shows this token and this holder. The grant itself may have no record: its answer was lost, or the
+    /// lock passed to a waiter. Only such a grant can be withdrawn without a release.
+    fn show(&mut self, token: u64, holder: Option<&String>, may_pass: bool) -> bool {
+        let is_withdrawn = token == self.token && holder.is_none() && self.lease_until_us.is_none();
+        if is_withdrawn || token > self.token && may_pass {
+            (self.token, self.holder, self.lease_until_us) = (token, holder.cloned(), None);
+        }
+        self.token == token && self.holder.as_ref() == holder
+    }
+
+    /// Returns false if the lock is free.
+    fn extend(&mut self, until_us: u64) -> bool {
+        self.lease_until_us = self.lease_until_us.max(Some(until_us));
+        self.holder.is_some()
+    }
+
+    /// Ends the grant with this token. Returns false if the lock has another token.
+    fn end(&mut self, token: u64) -> bool {
+        if self.token == token {
+            (self.holder, self.lease_until_us) = (None, None);
+        }
+        self.token == token
+    }
+}
