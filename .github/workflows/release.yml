@@ -1,4 +1,4 @@
-# Builds and tests all packages. For a tag such as v0.1.0, it also attaches them to a draft release.
+# Builds and tests all packages. For a tag such as v0.2.0, it also attaches them to a draft release.
 # It publishes nothing to PyPI or to a container registry.
 name: release
 

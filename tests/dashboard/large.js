@@ -58,7 +58,7 @@ function lag(round) {
     state: { 8: 'unlinked', 9: 'down' }[row % 10] ?? 'alive',
     self: row === 0,
     addresses: [`/ip4/10.0.0.${row}/tcp/7118`],
-    version: '0.1.0',
+    version: '0.2.0',
     voter: row < 5,
     last_contact_ms: row * round,
     written: 5_000 + round * 50,

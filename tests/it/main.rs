@@ -3,6 +3,7 @@
 //!
 //! The tests do not use the library. They use only the process of a node, its ready line, its HTTP API, its files and
 //! its exit code. `hostile` also uses the transport to act as a hostile peer, and `clients` tests the Rust client.
+//! `compatibility` uses the transport, the store and the encodings.
 //!
 //! Every test has its own cluster. At most two clusters run at the same time. Tests that measure time run alone.
 //! Longer variants: `FOLKMOOT_KILL_ROUNDS=200`, `FOLKMOOT_LONG=1`, `FOLKMOOT_TRACES=<folder>`,
@@ -11,6 +12,7 @@
 mod clients;
 mod cluster;
 mod commands;
+mod compatibility;
 mod conflicts;
 mod daemon;
 mod data;

@@ -15,7 +15,7 @@ fn member(name: &str, state: &str, written: u64, lacks: [u64; 3]) -> Value {
     json!({
         "node": name, "name": name, "state": state, "self": name == "ash", "written": written,
         "missing": missing, "behind": missing > 100, "lacks": lacks, "lacks_of_former": 0,
-        "addresses": [], "version": "0.1.0", "voter": true,
+        "addresses": [], "version": "0.2.0", "voter": true,
     })
 }
 

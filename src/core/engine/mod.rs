@@ -75,4 +75,5 @@ pub use io::{Event, Input, LinkId, Now, Output, Ticket};
 pub use limits::Limits;
 pub use replica::{Config, Replica};
 pub use sync::pace::Progress;
+pub use sync::{chunk, iblt};
 pub use write::Awaited;

@@ -265,6 +265,11 @@ mod tests {
     }
 
     #[test]
+    fn the_bytes_of_protocol_1_stay() {
+        assert_eq!(encode(&[b"ab".to_vec(), b"c".to_vec()]), b"\x0b\0\0\0\0\x02\0\0\0ab\x01\0\0\0c");
+    }
+
+    #[test]
     fn each_kind_of_malformed_frame_has_its_own_error() {
         let frame = |length: u32, flags: u8, body: &[u8]| [&length.to_le_bytes()[..], &[flags], body].concat();
         let bomb = [&(1u32 << 19).to_le_bytes()[..], &[0; 8], &[0; 4]].concat();

@@ -20,10 +20,12 @@ pub mod departed;
 pub mod detector;
 pub mod eviction;
 pub mod fence;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub(crate) mod freshness;
 pub(in crate::engine) mod has_data;
 pub(crate) mod link;
 pub mod member;
+#[allow(missing_docs, reason = "only our own crates use it")]
 pub(crate) mod overview;
 pub mod peer;
 pub(in crate::engine) mod reach;

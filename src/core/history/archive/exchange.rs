@@ -462,3 +462,6 @@ fn serve(archive: &Archive, request: &Request, now: &Surroundings) -> Result<Bod
 fn reduced(segment: &Arc<Segment>, selection: &Selection) -> Result<Vec<u8>> {
     rewrite(std::slice::from_ref(segment), selection, segment.summary.clone())
 }
+
+#[cfg(test)]
+mod tests;

@@ -223,6 +223,17 @@ mod tests {
     }
 
     #[test]
+    fn the_bytes_of_protocol_1_stay() {
+        let (secret, ca_seed) = (Secret::new(&[3; 32]), Secret::new(&[4; 32]));
+        let key = Message::Key(Key { number: 2, secret, ca_seed, recipients: vec![id(5)] });
+        assert_eq!(key.encode(), [&[255, 1, 2][..], &[3; 32], &[4; 32], &[1], &[5; 32]].concat());
+        let mut holding = Holding::default();
+        (holding.current.number, holding.newest.number) = (6, 7);
+        let holdings = Message::Holdings(vec![(id(5), holding)]);
+        assert_eq!(holdings.encode(), [&[255, 0, 1][..], &[5; 32], &[6], &[0; 8], &[7], &[0; 8]].concat());
+    }
+
+    #[test]
     fn a_key_reaches_distant_recipients_and_nobody_else() {
         let mut row = Row::new(41);
         let key = row.offer(40);

@@ -1,0 +1,162 @@
+//! Recorded data directories and checkpoints. Those of redb are encrypted, and those of sled are not.
+//!
+//! The node was killed at the end of the recording. So its last writes are only in the log and in the shipped changes.
+
+use std::fs::{self, File};
+use std::ops::ControlFlow;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use flate2::Compression;
+use flate2::read::GzDecoder;
+use flate2::write::GzEncoder;
+use folkmoot_core::document::codec::decode_serde;
+use folkmoot_core::engine::Loader;
+use folkmoot_core::engine::consensus::Guard;
+use folkmoot_core::engine::consensus::acceptor::RegisterRecord;
+use folkmoot_core::engine::disk::persist::Tree;
+use folkmoot_core::engine::hooks::Hooks;
+use folkmoot_node::store::{self, Log, StoreKind};
+use serde_json::{Value, json};
+
+use super::fixtures;
+use crate::harness::{Cluster, LIMIT, Launch, Node, eventually, files, run};
+
+/// Lists of requests: a method, a path, a body, and the parts of the answer that matter. People write this file.
+pub const REQUESTS: &str = "requests.json";
+
+#[tokio::test]
+async fn recorded_files_of_sled_have_the_right_values() {
+    check("sled").await;
+}
+
+#[tokio::test]
+async fn recorded_encrypted_files_of_redb_have_the_right_values() {
+    check("redb").await;
+}
+
+/// A node discards the votes in a copy of its directory, so this test reads their rows itself.
+#[test]
+fn recorded_votes_name_the_holders_of_locks() {
+    for folder in fixtures::all() {
+        let dir = tempfile::tempdir().unwrap();
+        unpack(&folder, "sled", dir.path());
+        let (data_dir, mut loader) = (dir.path().join("ash"), Loader::default());
+        let store = store::open(&data_dir, StoreKind::Sled, None).unwrap();
+        for tree in Tree::LOADED {
+            store.scan(tree, &mut |key, row| loader.row(tree, key, row).map(ControlFlow::Continue).unwrap()).unwrap();
+        }
+        let (log, mut replay) = (Log::open(&data_dir, None).unwrap(), loader.replay(Hooks::default()).unwrap());
+        let cipher = log.dir().cipher();
+        let durable =
+            log.recover(replay.needed_from(), |first, bytes| replay.file_with(first, bytes, cipher).map(Ok).unwrap());
+        let rows = replay.finish(durable.unwrap()).unwrap().ballots;
+        for (lock, holder) in [("stored", "ada"), ("logged", "bob")] {
+            let (_, row) = rows.iter().find(|(key, _)| key.ends_with(lock.as_bytes())).unwrap();
+            let accepted = decode_serde::<RegisterRecord>(row).unwrap().accepted.unwrap();
+            let lock = Guard::decode(Some(&accepted.value[..])).unwrap().lock;
+            let held = lock.held.unwrap();
+            assert_eq!((lock.token, held.holder.as_str(), held.lease_ms), (1, holder, 86_400_000));
+        }
+    }
+}
+
+fn unpack(folder: &Path, store: &str, to: &Path) {
+    let archive = File::open(folder.join(format!("{store}.tar.gz"))).unwrap();
+    tar::Archive::new(GzDecoder::new(archive)).unpack(to).unwrap();
+}
+
+async fn check(store: &str) {
+    for folder in fixtures::all() {
+        let cluster = Cluster::empty().await;
+        let dir = cluster.dir();
+        unpack(&folder, store, dir);
+
+        let mut node = launch(dir, "ash", store).start().await;
+        assert_eq!(identity(&node).await, fs::read_to_string(dir.join("identity")).unwrap());
+        // A node does not vote from a copy of its directory, until the operator allows it.
+        let voters = node.http.get("/v1/voters").await.ok();
+        node.http.post("/v1/voters/recover", json!({ "version": voters["version"] })).await.ok();
+        send(&node, &folder, "expected everywhere").await;
+        send(&node, &folder, "expected in the data directory").await;
+        node.stop().await;
+        assert!(files::set_aside(&node.launch.data_dir).is_empty());
+
+        let restored = launch(dir, "oak", store).with(format!("--restore={}/backups", dir.display())).start().await;
+        send(&restored, &folder, "expected everywhere").await;
+    }
+}
+
+pub async fn record(folder: &Path, store: &str) {
+    let cluster = Cluster::empty().await;
+    let dir = cluster.dir();
+    let [key, backups] = ["key", "backups"].map(|name| dir.join(name).display().to_string());
+    if store == "redb" {
+        run(&["config", "new-key", &key], LIMIT).await.ok();
+    }
+    // A node that listens for other hosts creates a cluster key. It must not record the addresses of this host.
+    let mut first = launch(dir, "ash", store).with("--advertise=127.0.0.1:7118");
+    first.listen = first.listen.replace("127.0.0.1", "0.0.0.0");
+    let mut node = first.clone().start().await;
+    send(&node, folder, "before the checkpoint").await;
+    node.stop().await;
+    let mut node = first.with(format!("--checkpoint-to={backups}")).start().await;
+    node.http.shows("/v1/cluster", |view| view["checkpoints"]["last"].is_object()).await;
+    send(&node, folder, "after the checkpoint").await;
+    fs::write(dir.join("identity"), identity(&node).await).unwrap();
+    let mut show = vec!["checkpoint", "show", &backups, "--json"];
+    show.extend(["--encryption-key-file", &key].into_iter().filter(|_| store == "redb"));
+    let written_ms = jiff::Timestamp::now().as_millisecond();
+    let shipped_ms = async || {
+        // Without a change, nothing is shipped.
+        node.http.incr("recording/end", "n", 1).await.ok();
+        run(&show, LIMIT).await.json()["at"].as_i64().unwrap()
+    };
+    eventually("the shipped changes", shipped_ms, |at_ms| *at_ms > written_ms).await;
+    node.kill();
+    pack(dir, &folder.join(format!("{store}.tar.gz")));
+}
+
+fn launch(dir: &Path, name: &str, store: &str) -> Launch {
+    // The recorded history must not expire.
+    let launch = Launch::new(dir, name, store).with("--history-age=36500d");
+    match dir.join("key").exists() {
+        true => launch.with(format!("--encryption-key-file={}/key", dir.display())),
+        false => launch,
+    }
+}
+
+async fn identity(node: &Node) -> String {
+    json!([node.id(), node.http.cluster().await["cluster_id"]]).to_string()
+}
+
+async fn send(node: &Node, folder: &Path, list: &str) {
+    node.http.shows("/v1/voters", |voters| voters["quorum"] == true).await;
+    let lists: Value = serde_json::from_slice(&fs::read(folder.join(REQUESTS)).unwrap()).unwrap();
+    let requests: Vec<(String, String, Value, Value)> = serde_json::from_value(lists[list].clone()).unwrap();
+    for (method, path, body, expected) in requests {
+        let patch = (method == "PATCH").then_some(("content-type", "application/merge-patch+json"));
+        let answer = node.http.ask(&method, &path, patch.as_slice(), body).await.ok();
+        for (pointer, value) in expected.as_object().unwrap() {
+            assert_eq!(answer.pointer(pointer), Some(value), "{folder:?}: {pointer} of {path}: {answer}");
+        }
+    }
+}
+
+/// The archive has no owners and no times.
+fn pack(dir: &Path, to: &Path) {
+    let mut paths = files::below(dir);
+    paths.retain(|path| path.is_file() && !path.ends_with("ash.log") && !path.ends_with("lock"));
+    paths.sort();
+    for kind in ["log", "seg", "checkpoint", "changes"] {
+        assert!(paths.iter().any(|path| path.extension().is_some_and(|it| it == kind)), "no {kind} in {paths:?}");
+    }
+    let mut archive = tar::Builder::new(GzEncoder::new(File::create(to).unwrap(), Compression::best()));
+    for path in paths {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(files::size(&path));
+        header.set_mode(path.metadata().unwrap().permissions().mode());
+        archive.append_data(&mut header, path.strip_prefix(dir).unwrap(), File::open(&path).unwrap()).unwrap();
+    }
+    archive.into_inner().unwrap().finish().unwrap();
+}

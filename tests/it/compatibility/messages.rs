@@ -1,0 +1,215 @@
+//! Recorded messages of every kind. Add new samples at the end: each line of a recording belongs to one sample.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+use folkmoot_core::clock::{Clock, ClusterId, Dot, HybridTime, Incarnation, NodeId, ReplicaId, Slot};
+use folkmoot_core::document::batch::{Batch, OpRef, OpWriter, OwnSlots, PeerSlots, chain};
+use folkmoot_core::document::codec::{DecodeError, FORMAT_VERSION, Writer, decode_serde};
+use folkmoot_core::document::{CellRef, EntryRef};
+use folkmoot_core::engine::chunk::{CellName, ChunkWriter};
+use folkmoot_core::engine::consensus::{BallotMessage, DurabilityEvidence, Freed, StoreId};
+use folkmoot_core::engine::iblt;
+use folkmoot_core::engine::keys::{Ed25519, Keys};
+use folkmoot_core::engine::members::standing::Standing;
+use folkmoot_core::engine::message::{
+    AskedClock, ClockEntry, Compared, Digests, Founding, Goal, Hello, Message, Mode, Overview, Piece, Refusal, Round,
+    Timestamps,
+};
+use folkmoot_core::engine::past::ClockReport;
+use serde_json::json;
+
+use super::fixtures;
+
+pub const FILE: &str = "messages.txt";
+const KEY: &[u8] = b"\x01a\x09";
+
+/// The kind and the bytes of each sample.
+pub fn lines() -> String {
+    let line = |bytes: Vec<u8>| format!("{}: {}\n", Message::kind(&bytes), hex::encode(&bytes));
+    samples().iter().map(Message::encode).map(line).collect()
+}
+
+#[test]
+fn recorded_messages_keep_their_meaning() {
+    let samples = samples();
+    for folder in fixtures::all() {
+        for (index, line) in fs::read_to_string(folder.join(FILE)).unwrap().lines().enumerate() {
+            let bytes = hex::decode(line.split_once(": ").unwrap().1).unwrap();
+            assert_eq!(Message::decode(&bytes, &PeerSlots::identity(2)).as_ref(), Ok(&samples[index]), "{folder:?}");
+        }
+    }
+}
+
+#[test]
+fn this_version_sends_the_recorded_bytes() {
+    assert_eq!(lines(), fs::read_to_string(fixtures::current().join(FILE)).unwrap());
+}
+
+#[test]
+fn every_kind_of_message_has_a_sample() {
+    let encoded = Vec::from_iter(samples().iter().map(Message::encode));
+    let kinds = (0..=u8::MAX).filter(|kind| Message::kind(&[FORMAT_VERSION, *kind]) != "noise");
+    assert_eq!(BTreeSet::from_iter(encoded.iter().map(|bytes| bytes[1])), kinds.collect());
+    let ballots = BTreeSet::from_iter(encoded.iter().filter(|bytes| Message::is_ballot(bytes)).map(|bytes| bytes[2]));
+    let next = decode_serde::<BallotMessage>(&[ballots.len() as u8]).unwrap_err().to_string();
+    assert!(next.contains("variant index"), "a kind of ballot has no sample: {next}");
+}
+
+#[test]
+fn the_error_names_an_unknown_version() {
+    assert_eq!(Message::decode(&[9, 1], &PeerSlots::identity(2)), Err(DecodeError::Version(9)));
+}
+
+fn samples() -> Vec<Message<'static>> {
+    let replica = ReplicaId { node: NodeId([3; 32]), incarnation: Incarnation([4; 16]) };
+    let digests = Digests { clock: 1, state: u128::MAX };
+    let request = |goal| Message::SyncRequest { session: 8, goal, clock: AskedClock::default() };
+    let others = [
+        Message::Hello(Hello {
+            replica,
+            cluster: None,
+            founding: Founding::Waits,
+            name: "w".into(),
+            software: "x".into(),
+            store: StoreId([3; 16]),
+            evidence: Some(DurabilityEvidence { store: StoreId([4; 16]), incarnation: replica.incarnation, seq: 7 }),
+        }),
+        Message::Refuse(Refusal::OtherCluster { ours: ClusterId([1; 16]) }),
+        Message::Announce(vec![(Slot(0), replica), (Slot(70_000), replica)]),
+        Message::Base(Round { number: 3, digest: u128::MAX, rows: vec![([1; 5], 7)], resting: vec![0, 9] }),
+        Message::Part { last: true, body: b"rows" },
+        Message::Batch { batch: batch(&replica), prompt: true },
+        Message::Report(vec![(Slot(0), 5)]),
+        Message::Heartbeat {
+            digests,
+            report: vec![(Slot(1), 300)],
+            voters: 7,
+            has_data: true,
+            times: Timestamps { sent_ms: 900, echo_ms: 4 },
+            standing: Standing { abstains: true, ..Standing::default() },
+        },
+        Message::SyncRequest {
+            session: 8,
+            goal: Goal::Repair([3, 4095].into_iter().collect()),
+            clock: AskedClock { clock: Clock::from_iter([(Slot(1), 2)]), heads: vec![(Slot(1), [1; 8])] },
+        },
+        Message::SyncStart {
+            session: 8,
+            mode: Mode::Compare,
+            clock: vec![ClockEntry { slot: Slot(0), seq: 2, head_seq: 2, head: [1; 32] }],
+            floor: Clock::from_iter([(Slot(1), 1)]),
+            latest: HybridTime(9),
+        },
+        Message::ClockReport(ClockReport {
+            asks: true,
+            at: HybridTime(9),
+            final_until: HybridTime(7),
+            clock: [(Slot(1), 1)].into_iter().collect(),
+            down: [(replica.node, HybridTime(2))].into(),
+        }),
+        Message::Overview(Overview {
+            stable: Clock::from_iter([(Slot(0), 2), (Slot(1), 1)]),
+            cleanup: Clock::from_iter([(Slot(0), 2), (Slot(1), 5)]),
+            down: [replica.node, NodeId([5; 32])].into_iter().collect(),
+            away: [replica.node].into_iter().collect(),
+        }),
+        Message::CountCopies(Clock::from_iter([(Slot(1), 5)])),
+        Message::Reach([replica.node, NodeId([5; 32])].into()),
+        Message::Copies { copies: 39, clock: Clock::from_iter([(Slot(1), 5)]) },
+        Message::Freed(Freed { since: 3, clock: Clock::from_iter([(Slot(1), 5)]) }),
+        Message::SyncChunk { session: 8, index: 3, left_bytes: 70_000, body: cells().leak() },
+        Message::SyncAck { session: 8, next: 4 },
+        Message::SyncCancel { session: 8 },
+        Message::SyncGone { session: 8 },
+        Message::SyncSymbols { session: 8, of: Compared::Kept, start: 0, items: 900, body: symbols().leak() },
+        Message::SyncMore { session: 8, have: 12 },
+        Message::SyncFound { session: 8, of: Compared::Kept, whole: false, wanted: vec![1, u64::MAX] },
+        Message::Check {
+            session: 8,
+            clock: AskedClock { clock: Clock::from_iter([(Slot(1), 2)]), heads: vec![(Slot(1), [1; 8])] },
+        },
+        Message::ShardDigests {
+            session: 8,
+            clock: Clock::from_iter([(Slot(0), 5)]),
+            floor: Clock::new(),
+            touched: [0, 9].into_iter().collect(),
+            shard_digests: (0..4094).map(|n| if n % 1_000 == 1 { n } else { 0 }).collect(),
+        },
+        Message::Refuse(Refusal::NameTaken { name: "w".into(), by: replica.node }),
+        Message::Batch { batch: batch(&replica), prompt: false },
+        Message::Archive(&[9, 1, 8]),
+        request(Goal::CatchUp { kept_until: None }),
+        request(Goal::CatchUp { kept_until: Some(CellName { document: "vms/1".into(), key: KEY.into() }) }),
+        request(Goal::Resume { chunk: 5 }),
+        Message::SyncPiece {
+            session: 8,
+            index: 4,
+            left_bytes: 900,
+            piece: Piece { cell: 7, offset: 300, is_last: true },
+            body: &[9, 1, 8],
+        },
+        Message::SyncSkip { session: 8, cell: 7, have: 300 },
+    ];
+    ballots(&replica).into_iter().map(Message::Ballot).chain(others).collect()
+}
+
+fn ballots(replica: &ReplicaId) -> Vec<BallotMessage> {
+    let store = StoreId([5; 16]);
+    let [ballot, later] = [6, 300].map(|round| json!({ "round": round, "by": replica }));
+    let (accepted, voter) =
+        (json!({ "ballot": ballot, "value": [1, 2] }), json!({ "node": replica.node, "store": store }));
+    let idle = json!([{ "register": "a", "is_decided": true, "value": 9 }]);
+    let question = |it| json!({ "Question": { "register": "a", "version": 7, "question": it } });
+    let answer = |it| json!({ "Answer": { "register": "a", "ballot": ballot, "store": store, "answer": it } });
+    let all = json!([
+        { "Voters": { "version": 7, "set": [voter], "next": [voter] } },
+        question(json!({ "Prepare": { "ballot": ballot } })),
+        question(json!({ "Accept": { "ballot": ballot, "value": [1, 2], "promise": later } })),
+        answer(json!({ "Promised": { "accepted": accepted } })),
+        answer(json!("Accepted")),
+        answer(json!({ "Refused": { "promised": later } })),
+        answer(json!({ "Outdated": { "version": 8 } })),
+        { "List": { "version": 7, "after": "a" } },
+        { "Listed": { "version": 7, "store": store, "after": "a", "registers": ["b"] } },
+        { "Nominate": { "conflict": "c" } },
+        { "Nominated": { "conflict": "c", "store": store, "value": [1, 2] } },
+        { "Passed": { "request": 70_000 } },
+        { "Idle": { "version": 7, "registers": idle } },
+        { "Agreed": { "version": 7, "store": store, "first": "a", "registers": ["b"] } },
+        { "Free": { "version": 7, "registers": idle } },
+        { "Survey": { "survey": 2, "version": 7, "after": "a" } },
+        { "Surveyed": { "survey": 2, "store": store, "registers": [["b", accepted]], "next": "c" } },
+        { "Full": { "register": "a" } },
+    ]);
+    serde_json::from_value(all).unwrap()
+}
+
+/// A write and a removal, with a signature.
+fn batch(replica: &ReplicaId) -> Batch<'static> {
+    let mut writer = OpWriter::new(Slot(1), OwnSlots);
+    for (seq, value, old) in [(9, Some(&b"\x04on"[..]), Dot::new(Slot(0), 2)), (10, None, Dot::new(Slot(1), 9))] {
+        let supersedes = [old].into_iter().collect();
+        writer.push(seq, &OpRef { document: "vms/1", key: KEY, value, at: HybridTime(seq << 16), supersedes });
+    }
+    let ops = writer.into_bytes().leak();
+    let signature = Ed25519::from_seed(&[1; 32]).sign(&chain(&[2; 32], replica, 9, 2, ops));
+    Batch { replica: Slot(1), first: 9, count: 2, signature, ops }
+}
+
+/// An entry that the receiver knows, a removal, and a value.
+fn cells() -> Vec<u8> {
+    let (mut packed, known) = (Vec::new(), Clock::from_iter([(Slot(0), 3)]));
+    for (seq, value) in [(1, Some(&b"\x04old"[..])), (4, None), (5, Some(&b"\x04new"[..]))] {
+        EntryRef { dot: Dot::new(Slot(0), seq), at: HybridTime(9), value }.encode_into(&mut packed);
+    }
+    let mut chunk = ChunkWriter::new(&known);
+    chunk.push("vms/1", CellRef { key: KEY, packed: &packed });
+    chunk.writer.bytes
+}
+
+fn symbols() -> Vec<u8> {
+    let mut writer = Writer::new();
+    iblt::write_symbols(&mut writer, &iblt::Encoder::new(1..=900).block(4), 0, 900);
+    writer.bytes
+}

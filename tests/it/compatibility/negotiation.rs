@@ -1,0 +1,71 @@
+//! Nodes meet other versions of the protocol. A bare transport plays the other version.
+
+use folkmoot_node::net::{self, Protocols};
+use folkmoot_node::secret::Secret;
+use serde_json::json;
+
+use crate::harness::{Cluster, eventually};
+
+const FUTURE: Protocols = Protocols { oldest: 90, newest: 91 };
+const TOO_NEW: &str =
+    "it speaks protocol versions 90 to 91, but this node speaks protocol version 1: upgrade Folkmoot on this host";
+
+async fn transport(key: [u8; 32], protocols: Protocols, seeds: Vec<String>) -> (net::Handle, net::Events) {
+    let started = net::start(net::Config { seeds, protocols, ..net::Config::loopback(Secret::new(&key)) }).unwrap();
+    eventually("an address", async || started.0.listen_addresses(), |all| !all.is_empty()).await;
+    started
+}
+
+#[tokio::test]
+async fn both_sides_choose_the_highest_common_version_or_name_the_older_host() {
+    // The ids decide which side opens the link.
+    for [first, second] in [[1, 2], [2, 1]] {
+        for (oldest, newest, common) in
+            [(1, 3, Some(3)), (2, 5, Some(3)), (3, 4, Some(3)), (2, 2, Some(2)), (4, 5, None)]
+        {
+            let (old, _events) = transport([first; 32], Protocols { oldest: 1, newest: 3 }, Vec::new()).await;
+            let (new, _events) = transport([second; 32], Protocols { oldest, newest }, old.listen_addresses()).await;
+            for (side, advice) in [(&old, "on this host"), (&new, "on that host")] {
+                let is_right = |peer: &net::PeerInfo| match common {
+                    Some(_) => peer.state == net::PeerState::Linked && peer.protocol == common,
+                    None => peer.last_error.as_ref().is_some_and(|error| error.ends_with(advice)),
+                };
+                eventually("the result", async || side.peers(), |peers| peers.iter().any(is_right)).await;
+                assert!(common.is_some() || side.statistics().links_up == 0);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_new_node_that_shares_no_version_with_its_cluster_ends_with_the_reason() {
+    let cluster = Cluster::empty().await;
+    let (future, _events) = transport([1; 32], FUTURE, Vec::new()).await;
+    let ended = cluster.next("sled").joining(&future.listen_addresses()[0]).refused().await;
+    assert_eq!(ended.code, Some(6), "{ended:?}");
+    assert!(ended.stderr.lines().any(|it| it.contains("cannot join the node at") && it.contains(TOO_NEW)), "{ended:?}");
+}
+
+#[tokio::test]
+async fn a_member_with_an_unknown_version_is_reported_until_it_returns_with_a_known_one() {
+    let mut cluster = Cluster::start(2).await;
+    cluster[0].stop().await;
+    let key = std::fs::read_to_string(cluster[0].launch.data_dir.join("node.key")).unwrap();
+    let key = hex::decode(key.split(' ').nth(2).unwrap()).unwrap().try_into().unwrap();
+    let future = transport(key, FUTURE, vec![cluster[1].address().to_owned()]).await;
+
+    let refused = json!([{ "node": cluster[0].id(), "name": "node-0", "reason": TOO_NEW }]);
+    cluster[1].http.shows("/v1/cluster", |view| view["incompatible"] == refused).await;
+    for command in ["status", "doctor"] {
+        let words = cluster[1].cli(&[command]).await.stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+        assert!(words.contains(&format!("refused node-0: {TOO_NEW}")), "{words}");
+    }
+    assert_eq!(cluster[1].stderr().matches(&format!("refused a peer: {TOO_NEW}")).count(), 1);
+    cluster[1].http.put("notes/a", json!({ "n": 1 })).await.ok();
+
+    future.0.shutdown().await;
+    cluster.restart(0).await;
+    cluster.agree().await;
+    assert_eq!(cluster[0].http.fields("notes/a").await, json!({ "n": 1 }));
+    assert_eq!(cluster[1].http.cluster().await["incompatible"], json!([]));
+}
