@@ -19,8 +19,15 @@ use crate::settings::{Given, Layer, NodeSettings, SETTINGS, Setting, Shape, keys
 
 const VARIABLE_PREFIX: &str = "FOLKMOOT_";
 /// This program uses these environment variables, but they are not settings of a node.
-const OTHER_VARIABLES: [&str; 6] =
-    ["FOLKMOOT_CONFIG", "FOLKMOOT_TRACES", "FOLKMOOT_CONNECT", "FOLKMOOT_TOKEN", "FOLKMOOT_CA_FILE", KEY_VARIABLE];
+const OTHER_VARIABLES: [&str; 7] = [
+    "FOLKMOOT_CONFIG",
+    "FOLKMOOT_PROGRAM",
+    "FOLKMOOT_TRACES",
+    "FOLKMOOT_CONNECT",
+    "FOLKMOOT_TOKEN",
+    "FOLKMOOT_CA_FILE",
+    KEY_VARIABLE,
+];
 /// Kubernetes sets these variables in every pod if a service is called `folkmoot`.
 const FOREIGN_PREFIXES: [&str; 2] = ["FOLKMOOT_SERVICE_", "FOLKMOOT_PORT"];
 
@@ -233,6 +240,7 @@ mod tests {
                 ("FOLKMOOT_PORT", "tcp://10.0.0.1:7117"),
                 ("FOLKMOOT_SERVICE_HOST", "10.0.0.1"),
                 ("FOLKMOOT_TRACES", "/t"),
+                ("FOLKMOOT_PROGRAM", "/p"),
                 ("FOLKMOOT_CONNECT", "fmc1"),
                 ("FOLKMOOT_TOKEN", "fmt1_"),
                 ("FOLKMOOT_CA_FILE", "/ca.pem"),
