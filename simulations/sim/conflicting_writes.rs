@@ -9,7 +9,7 @@ use serde_json::{Value as Json, json};
 
 use super::rng::Rng;
 
-pub const COLLECTION: &str = "disputes";
+pub const COLLECTION: &str = "contested";
 
 /// The contested fields. Each field is named after the resolver that it usually has.
 const FIELDS: [&str; 18] = [

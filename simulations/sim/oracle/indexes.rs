@@ -18,7 +18,7 @@ use crate::probe::{Probe, Probes};
 /// would change all runs, and no recorded seed would find its bug any more.
 pub const EXTRA: &[(&str, &[&str])] = &[
     ("things", &["state", "host", "shape"]),
-    ("disputes", &["max", "manual", "deep_merge.a", "advisor"]),
+    ("contested", &["max", "manual", "deep_merge.a", "advisor"]),
     ("counters", &["n"]),
     ("load", &["n"]),
     ("tasks", &["state", "worker"]),

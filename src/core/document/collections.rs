@@ -63,7 +63,6 @@ pub static ALL: [BuiltinCollection; 25] = [
     row("capacity", OnlyDeletions, "`folkmoot worker capacity …`", &[NoClashes, OwnDecisions]),
     row("conflicts", Any, "`folkmoot conflicts …`", &[AdminsOnly, OfCluster, NoClashes]),
     row("disputes", Any, "`folkmoot conflicts …`", &[AdminsOnly, NoClashes, Bulk]),
-    row("embeddings", Any, "the setting `embeddings`", &[AdminsOnly, Internal, NoClashes, Bulk]),
     row("idempotency", Never, "a request with an idempotency key", &[System, AdminsOnly, Internal, PerNode]),
     row("instances", OnlyDeletions, "`folkmoot service …`", &[OfCluster, NoClashes]),
     // A deletion would make old entries of the cache valid again.
@@ -77,6 +76,7 @@ pub static ALL: [BuiltinCollection; 25] = [
         "its own node, or `folkmoot members leave`",
         &[System, AdminsOnly, OfCluster, PerNode, NoClashes],
     ),
+    row("observation_vectors", Any, "the setting `embeddings`", &[AdminsOnly, Internal, NoClashes, Bulk]),
     row("partitions", Any, "`folkmoot partition …`", &[AdminsOnly, OfCluster, PerNode]),
     row("policies", Definitions, "`folkmoot conflicts policy put`", &[System, AdminsOnly]),
     row("queues", Any, "`folkmoot queue set`", &[]),
