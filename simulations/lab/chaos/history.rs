@@ -105,7 +105,7 @@ impl Recorder {
     pub async fn send(&self, node: &Client, object: &str, request: Request) -> Result<Answer, Error> {
         let call_us = self.now_us();
         let result = request.send(node, object).await;
-        let answer = result.as_ref().map_or_else(Answer::of_error, Answer::clone);
+        let answer = result.as_ref().map_or_else(|error| Answer::of_error(&request, error), Answer::clone);
         let record = Record { object: object.to_owned(), call_us, return_us: self.now_us() + 1, request, answer };
         self.records.lock().push(record);
         result
@@ -152,7 +152,7 @@ fn patch(value: &str, test: Option<&str>) -> Body {
 }
 
 impl Answer {
-    fn of_error(error: &Error) -> Self {
+    fn of_error(request: &Request, error: &Error) -> Self {
         if let Error::Refused(problem) = error {
             let holder = problem.extensions.get("holder").and_then(Value::as_str).map(str::to_owned);
             match (problem.code(), problem.extensions.get("token").and_then(Value::as_u64)) {
@@ -162,7 +162,9 @@ impl Answer {
                 _ => {}
             }
         }
-        match error.may_retry() || matches!(error.status(), Some(400..500)) {
+        // A waiter cannot leave the queue if its node has lost the quorum. So the lock may still pass to it.
+        let may_wait = matches!(request, Request::Acquire(it) if it.wait_ms > 0) && error.status() == Some(503);
+        match error.may_retry() && !may_wait || matches!(error.status(), Some(400..500)) {
             true => Self::NotDone { error: error.cause() },
             false => Self::Unknown { error: error.cause() },
         }

@@ -19,6 +19,8 @@ pub fn illegal(history: &[Record]) -> Vec<&str> {
 }
 
 fn operations(records: &[&Record]) -> Vec<Operation<Register>> {
+    let mut ranks = Vec::from_iter(records.iter().copied().filter_map(rank));
+    ranks.sort_unstable();
     let operation = |record: &&Record| {
         let return_time = match (&record.request, &record.answer) {
             // It can take effect at any later time. If it comes last in the order, it has no visible effect.
@@ -27,10 +29,22 @@ fn operations(records: &[&Record]) -> Vec<Operation<Register>> {
             (_, Answer::Unknown { .. } | Answer::NotDone { .. } | Answer::Voters { .. }) => return None,
             _ => record.return_us.cast_signed(),
         };
-        let (call_time, op) = (record.call_us.cast_signed(), (*record).clone());
+        let lower_ranks = rank(record).map(|rank| ranks.partition_point(|other| *other < rank));
+        let (call_time, op) = (record.call_us.cast_signed(), ((*record).clone(), lower_ranks));
         Some(Operation { client_id: None, call_time, return_time, op, metadata: None })
     };
     records.iter().filter_map(operation).collect()
+}
+
+/// The token in an answer, and whether the lock is free. Ranks never fall in a legal order. The search must know this
+/// early, or it tries every subset of the waiting requests.
+fn rank(record: &Record) -> Option<(u64, bool)> {
+    match (&record.request, &record.answer) {
+        (_, Answer::Granted { token, .. }) => Some((*token, false)),
+        (_, Answer::Lock { token, holder }) => Some((*token, holder.is_none())),
+        (Request::Release { token }, Answer::Released) => Some((*token, true)),
+        _ => None,
+    }
 }
 
 /// The model accepts a holder that has not heard of its grant. But this holder must have asked for the lock.
@@ -56,20 +70,23 @@ struct Register {
     holder: Option<String>,
     /// The lease lasts at least until this time. `None` if no holder has heard of its grant.
     lease_until_us: Option<u64>,
+    /// The number of applied records that have a [`rank`].
+    ranked: usize,
 }
 
 impl Model for Register {
     type State = Self;
-    type Op = Record;
+    /// A record, and the number of records with a lower [`rank`].
+    type Op = (Record, Option<usize>);
     type Metadata = ();
 
     fn init() -> Self {
         Self::default()
     }
 
-    fn step(state: &Self, record: &Record) -> (bool, Self) {
-        let mut next = state.clone();
-        (next.apply(record), next)
+    fn step(state: &Self, (record, lower_ranks): &Self::Op) -> (bool, Self) {
+        let mut next = Self { ranked: state.ranked + usize::from(lower_ranks.is_some()), ..state.clone() };
+        (lower_ranks.is_none_or(|count| count <= state.ranked) && next.apply(record), next)
     }
 }
 
