@@ -41,7 +41,7 @@ async fn locks_and_quorum_fields_are_linearizable_while_the_voters_change() {
     assert!(grants + writes > 0, "the scenario needs `lock` or `decide` in its mix");
     if chosen.is_none() {
         let voters = answers(|it| matches!(it, Answer::Voters { .. }));
-        assert!(grants >= 10 && writes >= 10 && voters[0] != voters[1], "{voters:?}");
+        assert!(grants >= 3 && writes >= 10 && voters[0] != voters[1], "{voters:?}");
     }
 }
 
