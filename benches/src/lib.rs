@@ -26,10 +26,8 @@ mod locks;
 mod measurement;
 mod metrics;
 mod nearest;
-mod page;
 mod part;
 mod peers;
-mod plot;
 mod queues;
 mod run;
 mod scratch;
@@ -38,6 +36,8 @@ mod sustained;
 mod sync;
 mod systems;
 mod writes;
+
+use folkmoot_lab::{page, plot};
 
 pub use crate::command::main;
 pub use crate::core::{BATCH_LEN_MAX, Harness, hot_paths};

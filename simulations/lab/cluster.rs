@@ -13,6 +13,7 @@ use tokio::time::{interval, timeout};
 
 use crate::processes::{LocalCluster, Plan, Process};
 use crate::replay::{ReplayArgs, replay};
+use crate::trial::{TrialArgs, trial};
 
 /// Run a cluster of node processes on this machine.
 ///
@@ -54,12 +55,17 @@ pub struct ClusterArgs {
 #[derive(Debug, Clone, Subcommand)]
 enum ClusterCommand {
     Replay(ReplayArgs),
+    Trial(TrialArgs),
 }
 
 pub async fn cluster(args: ClusterArgs, output: Output) -> Result<(), Error> {
-    if let Some(ClusterCommand::Replay(args)) = args.command {
-        end_at_signal_in_container()?;
-        return replay(args, output).await;
+    match args.command {
+        Some(ClusterCommand::Replay(args)) => {
+            end_at_signal_in_container()?;
+            return replay(args, output).await;
+        }
+        Some(ClusterCommand::Trial(args)) => return Box::pin(trial(args, output)).await,
+        None => {}
     }
     let (dir, _temporary) = directory(args.dir)?;
     let plan = Plan {

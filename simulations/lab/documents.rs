@@ -34,9 +34,19 @@ pub async fn send(
     writes: &[(Address, Write)],
     durability: &str,
 ) -> Result<Answer, folkmoot_client::Error> {
+    send_with(client, writes, durability, &Terms::default()).await
+}
+
+/// Like [`send`], for example with a session token.
+pub async fn send_with(
+    client: &Client,
+    writes: &[(Address, Write)],
+    durability: &str,
+    terms: &Terms,
+) -> Result<Answer, folkmoot_client::Error> {
     let writes = writes.iter().cloned().map(request).collect();
     let body = Body::json(json!(Batch { writes: Indexed(writes) }));
-    client.send(Method::POST, &format!("/v1/batch?durability={durability}"), Some(body), &Terms::default()).await
+    client.send(Method::POST, &format!("/v1/batch?durability={durability}"), Some(body), terms).await
 }
 
 fn request((address, write): (Address, Write)) -> BatchWrite {

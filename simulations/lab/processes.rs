@@ -6,6 +6,7 @@
 
 use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
@@ -348,6 +349,15 @@ pub fn processor_s(id: u32) -> Option<f64> {
     // Fields 14 and 15 are the two times. Field 2 can contain spaces.
     let times = stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(2);
     times.map(|ticks| Some(ticks.parse::<f64>().ok()? / 100.0)).sum()
+}
+
+/// The space that the files take on the disk. A file that vanishes meanwhile does not count.
+pub fn disk_bytes(dir: &Path) -> u64 {
+    let bytes = |entry: std::fs::DirEntry| match entry.metadata() {
+        Ok(file) if file.is_dir() => disk_bytes(&entry.path()),
+        file => file.map_or(0, |file| file.blocks() * 512),
+    };
+    std::fs::read_dir(dir).into_iter().flatten().flatten().map(bytes).sum()
 }
 
 fn status_bytes(id: u32, name: &str) -> Option<u64> {

@@ -4,13 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Write;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use folkmoot_contract::Lag;
-use folkmoot_lab::processes::{allocated_bytes, processor_s, sum_of};
+use folkmoot_lab::processes::{allocated_bytes, disk_bytes, processor_s, sum_of};
 use folkmoot_terminal::exit::Error;
 use futures::future::join_all;
 use serde::Serialize;
@@ -244,15 +243,6 @@ fn series(samples: &[&Sample], measure: Measure) -> Vec<(String, Vec<(f64, f64)>
     let names: BTreeSet<&String> = values().flat_map(|(_, values)| values.keys()).collect();
     let points = |name: &String| values().filter_map(|(at, values)| Some((at, *values.get(name)?))).collect();
     names.into_iter().map(|name| (name.clone(), points(name))).collect()
-}
-
-/// The space that the files take on the disk. A file that vanishes meanwhile does not count.
-fn disk_bytes(dir: &Path) -> u64 {
-    let bytes = |entry: fs::DirEntry| match entry.metadata() {
-        Ok(file) if file.is_dir() => disk_bytes(&entry.path()),
-        file => file.map_or(0, |file| file.blocks() * 512),
-    };
-    fs::read_dir(dir).into_iter().flatten().flatten().map(bytes).sum()
 }
 
 #[cfg(test)]

@@ -18,7 +18,7 @@ use crate::processes::HostNetwork;
 /// The prefix of all names. The name of an interface has room for 15 characters.
 const PREFIX: &str = "fm";
 /// Clients use the IP address with this index. All hosts have lower indexes.
-const OUTSIDE: usize = 253;
+pub const OUTSIDE: usize = 253;
 
 #[derive(Debug)]
 pub struct Hosts {
@@ -29,7 +29,7 @@ pub struct Hosts {
 
 /// The namespaces of a run. Dropping this value removes them.
 #[derive(Debug)]
-struct Spaces {
+pub struct Spaces {
     run: u32,
     count: usize,
 }
@@ -56,7 +56,7 @@ impl Hosts {
             return Err(Error::Usage(format!("{count} nodes are too many: the test network has addresses for {most}")));
         }
         // Create this guard first: it removes the namespaces if a later step fails.
-        let spaces = Spaces { run: std::process::id(), count };
+        let spaces = Spaces::new(count);
         let mut devices = Vec::new();
         for host in 0..count {
             // The device moves into the namespace, where it is `eth0`.
@@ -69,7 +69,7 @@ impl Hosts {
             ip(&format!("-n {space} link set lo up"))?;
         }
         // Clients reach the hosts through this device.
-        let outside = format!("{PREFIX}o{}", spaces.run);
+        let outside = spaces.outside_device();
         devices.push(device(&outside)?);
         ip(&format!("link set {outside} address {}", hardware_address(count)))?;
         ip(&format!("addr add {}/24 dev {outside}", spaces.address(OUTSIDE)))?;
@@ -91,12 +91,21 @@ impl Hosts {
 }
 
 impl Spaces {
-    fn name(&self, host: usize) -> String {
+    pub fn new(count: usize) -> Self {
+        Self { run: std::process::id(), count }
+    }
+
+    /// The name of the device in the namespace of this process.
+    pub fn outside_device(&self) -> String {
+        format!("{PREFIX}o{}", self.run)
+    }
+
+    pub fn name(&self, host: usize) -> String {
         format!("{PREFIX}{}n{host}", self.run)
     }
 
     /// The IP address of a host. RFC 2544 reserves this address range for network tests.
-    fn address(&self, host: usize) -> String {
+    pub fn address(&self, host: usize) -> String {
         format!("198.18.{}.{}", self.run % 256, host + 1)
     }
 }
@@ -135,7 +144,7 @@ fn run_of(name: &str) -> Option<&str> {
 }
 
 /// Runs `ip`, and returns its output.
-fn ip(arguments: &str) -> Result<String, Error> {
+pub fn ip(arguments: &str) -> Result<String, Error> {
     let said = Command::new("ip").args(arguments.split(' ')).output();
     let said = said.map_err(|error| Error::Failed(format!("cannot run ip: {error}")))?;
     match said.status.success() {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use folkmoot_client::Client;
 use folkmoot_client::view::{all_equal, read_all};
-use folkmoot_core::document::Address;
+use folkmoot_core::document::{self, Address};
 use folkmoot_sim::workload::Recording;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
@@ -130,8 +130,13 @@ impl TraceFiles {
 
     /// Converts the trace to writes for simulated clients. Each step is one transaction.
     pub fn recording(workers: PathBuf, tasks: PathBuf) -> Result<Recording, Error> {
+        Ok(Recording(Self { workers, tasks }.steps()?.into()))
+    }
+
+    /// The writes of each event, in the order of the trace.
+    pub(crate) fn steps(&self) -> Result<Vec<Vec<(Address, document::Write)>>, Error> {
         let step = |writes: Vec<Write>| writes.into_iter().map(|write| (write.address, write.write)).collect();
-        Ok(Recording(Self { workers, tasks }.plan()?.steps.into_iter().map(step).collect()))
+        Ok(self.plan()?.steps.into_iter().map(step).collect())
     }
 }
 
@@ -163,7 +168,7 @@ async fn feed(steps: Vec<Vec<Write>>, clients: &[Client], bar: &ProgressBar) -> 
     Ok(sum)
 }
 
-fn lane_of(address: &Address, lanes: usize) -> usize {
+pub(crate) fn lane_of(address: &Address, lanes: usize) -> usize {
     let mut hasher = DefaultHasher::new();
     address.hash(&mut hasher);
     usize::try_from(hasher.finish() % lanes.max(1) as u64).unwrap_or(0)

@@ -9,4 +9,5 @@ mod plan;
 mod trace;
 mod verdict;
 
+pub(crate) use drive::lane_of;
 pub use drive::{ReplayArgs, TraceFiles, replay};

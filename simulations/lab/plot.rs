@@ -1,4 +1,4 @@
-//! Small SVG plots for the pages that the benchmarks write: [`Lines`] and [`Bars`].
+//! Small SVG plots for the pages that trials and benchmarks write: [`Lines`] and [`Bars`].
 //!
 //! A plot has its own white background, so it is readable in light and dark viewers.
 

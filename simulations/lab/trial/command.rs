@@ -1,0 +1,139 @@
+//! The command: it starts the fleet, runs the rounds, and writes the page.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::{Args, value_parser};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
+
+use super::alerts::Alerts;
+use super::fault::{Roles, name};
+use super::fleet::Fleet;
+use super::journal::Journal;
+use super::network::Network;
+use super::round::Trial;
+use super::samples::Samples;
+use super::tasks::Tasks;
+use super::vms::Vms;
+use super::writes::Writes;
+use super::{report, tasks};
+use crate::cluster::directory;
+use crate::processes::{Plan, program, until_signal};
+use crate::replay::TraceFiles;
+
+/// Run a fleet of 40 real nodes for an hour, with faults, and check it
+///
+/// One member is off, two are behind NAT, and one has a link of 1 Mbit/s. In each round, a host crashes, restarts or is
+/// replaced, and the network splits. The load is a cluster trace, with supervised VMs, workers, merges and discovery.
+///
+/// The command needs root, iproute2 and nftables. It prints each violation at once, and goes on. It writes the page
+/// DIR/trial.md after each round, and after Ctrl-C. The exit code is 9 if a check fails.
+#[derive(Debug, Clone, Args)]
+#[command(after_long_help = "\
+Examples:
+  folkmoot cluster trial --workers openb_nodes.csv --tasks openb_pods.csv --out hour
+  folkmoot cluster trial --workers openb_nodes.csv --tasks openb_pods.csv --out short \\
+                         --nodes 8 --rounds 3 --round-seconds 40")]
+pub struct TrialArgs {
+    #[command(flatten)]
+    trace: TraceFiles,
+    /// A new directory for the page, the logs and the data of the nodes
+    #[arg(long, value_name = "DIR")]
+    pub(super) out: PathBuf,
+    /// The number of members
+    #[arg(long, value_name = "N", default_value_t = 40, value_parser = value_parser!(u8).range(6..=200))]
+    pub(super) nodes: u8,
+    /// The number of rounds
+    #[arg(long, value_name = "N", default_value_t = 24, value_parser = value_parser!(u32).range(1..=1_000))]
+    pub(super) rounds: u32,
+    /// The length of a round. A round takes longer if a check has to wait
+    #[arg(long, value_name = "N", default_value_t = 150, value_parser = value_parser!(u64).range(1..=3_600))]
+    round_seconds: u64,
+    /// A check waits this long for the right answer
+    #[arg(long, value_name = "N", default_value_t = 60, value_parser = value_parser!(u64).range(1..=3_600))]
+    settle_seconds: u64,
+    /// The events of the trace per second. At its end, the trace repeats
+    #[arg(long, value_name = "N", default_value_t = 30, value_parser = value_parser!(u16).range(1..=200))]
+    pub(super) rate: u16,
+    /// Turn the setting host_report off, so that the nodes need less processor time
+    #[arg(long)]
+    pub(super) no_host_reports: bool,
+    /// The program that the hosts run [default: this one]
+    #[arg(long, value_name = "FILE")]
+    program: Option<PathBuf>,
+}
+
+impl TrialArgs {
+    pub(super) fn round(&self) -> Duration {
+        Duration::from_secs(self.round_seconds)
+    }
+
+    /// A partition lasts a quarter of a round. This lease ends early enough for a takeover in that time.
+    fn lease(&self) -> String {
+        format!("--lease={}s", (self.round_seconds / 10).clamp(3, 30))
+    }
+
+    /// By default, the history and the checkpoints grow for a week. These flags let them level off in the first third.
+    pub(super) fn retention(&self) -> Vec<String> {
+        let seconds = (self.round_seconds * u64::from(self.rounds) / 12).max(10);
+        let mut flags = ["--keep-last=3", "--keep-hourly=0", "--keep-daily=0"].map(String::from).to_vec();
+        flags.extend([format!("--checkpoint-every={seconds}s"), format!("--history-age={}s", seconds * 2)]);
+        flags
+    }
+}
+
+pub async fn trial(args: TrialArgs, output: Output) -> Result<(), Error> {
+    let trial = build(&args, output)?;
+    let ended = until_signal(trial.run()).await;
+    let state = ended.as_ref().map_or_else(|error| format!("ended early: {error}"), |()| "is complete".to_owned());
+    trial.vms.read_starts(&trial.journal);
+    trial.fleet.check_logs(&trial.journal);
+    trial.journal.note(&format!("the trial {state}"));
+    let page = report::write(&trial, &state)?;
+    output.either(&trial.journal.verdicts(), || page.text())?;
+    output.say(format!("the page, the logs and the data are in {}", args.out.display()));
+    ended?;
+    match trial.journal.verdicts().iter().filter(|verdict| !verdict.held()).count() {
+        0 => Ok(()),
+        failed => Err(Error::Oracle(format!("{failed} checks failed: see events.log"))),
+    }
+}
+
+fn build(args: &TrialArgs, output: Output) -> Result<Trial<'_>, Error> {
+    let roles = Roles { members: usize::from(args.nodes) };
+    let writes = Writes::new(args.trace.steps()?, roles);
+    let network = Network::new(roles)?;
+    let out = empty_directory(&args.out)?;
+    let program = args.program.clone().map_or_else(program, Ok)?;
+    let plan = Plan {
+        names: (0..roles.members).map(name).collect(),
+        dir: directory(Some(out.join("hosts")))?.0,
+        host_report: !args.no_host_reports,
+        program: Some(program.clone()),
+        flags: [args.retention(), vec!["--check-targets=198.18.0.0/15".to_owned()]].concat(),
+        // A member that has been off for long has lost its vote.
+        node_flags: vec![(roles.off(), "--vote=off".to_owned())],
+        seats: network.seats(),
+        ..Plan::default()
+    };
+    let vms = Vms::new(&out, roles)?;
+    let jobs = [vms.supervisors(&args.lease()), tasks::workers(roles, &args.lease())].concat();
+    Ok(Trial {
+        args,
+        fleet: Fleet::new(roles, network, plan, program, jobs)?,
+        journal: Journal::new(&out, Duration::from_secs(args.settle_seconds), output)?,
+        samples: Samples::new(&out)?,
+        alerts: Alerts::default(),
+        tasks: Tasks::default(),
+        writes,
+        vms,
+    })
+}
+
+fn empty_directory(path: &Path) -> Result<PathBuf, Error> {
+    if path.read_dir().is_ok_and(|mut files| files.next().is_some()) {
+        return Err(Error::Usage(format!("{} is not empty: remove it, or choose another --out", path.display())));
+    }
+    Ok(directory(Some(path.to_owned()))?.0)
+}

@@ -1,0 +1,191 @@
+//! The processes of the hosts: a node on each, and supervisors and workers on some.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::process::Stdio;
+
+use folkmoot_client::Client;
+use folkmoot_terminal::exit::Error;
+use tokio::process::{Child, Command};
+
+use super::fault::{Roles, host_of, name};
+use super::journal::{Journal, Oracle};
+use super::network::Network;
+use crate::processes::{self, LocalCluster, Plan, Process, wait_for_voters};
+
+/// A command of `folkmoot` that runs as long as its host.
+#[derive(Debug, Clone)]
+pub struct Job {
+    pub host: usize,
+    pub arguments: Vec<String>,
+}
+
+#[derive(Debug)]
+pub struct Fleet {
+    pub roles: Roles,
+    /// A client of each host. A host keeps its address, also when it is replaced.
+    pub clients: Vec<Client>,
+    running: RefCell<BTreeMap<usize, Host>>,
+    /// The name of each node that has ever run, by its id.
+    names: RefCell<BTreeMap<String, String>>,
+    pub network: Network,
+    plan: Plan,
+    program: PathBuf,
+    jobs: Vec<Job>,
+}
+
+#[derive(Debug)]
+struct Host {
+    node: Process,
+    jobs: Vec<Child>,
+}
+
+impl Fleet {
+    pub fn new(roles: Roles, network: Network, plan: Plan, program: PathBuf, jobs: Vec<Job>) -> Result<Self, Error> {
+        let clients = plan.seats.iter().map(|seat| Client::new(&format!("http://{}:7117", seat.address)));
+        let clients = clients.collect::<Result<_, _>>()?;
+        Ok(Self {
+            roles,
+            clients,
+            running: RefCell::default(),
+            names: RefCell::default(),
+            network,
+            plan,
+            program,
+            jobs,
+        })
+    }
+
+    /// Starts all nodes, and waits until they know each other and have chosen the voters.
+    pub async fn form(&self, journal: &Journal) -> Result<(), Error> {
+        for host in 0..self.roles.members {
+            self.start_node(host).await?;
+        }
+        for client in &self.clients {
+            journal
+                .wait_for(async || {
+                    let view = client.cluster_view().await?;
+                    let (members, private) =
+                        (view.members.len(), view.members.iter().filter(|it| it.behind_nat).count());
+                    match members == self.roles.members && private == self.roles.behind_nat().len() {
+                        true => Ok(()),
+                        false => {
+                            Err(Error::Failed(format!("{} knows {members} members, {private} behind NAT", view.name)))
+                        }
+                    }
+                })
+                .await?;
+        }
+        // Five nodes are enough to expect five voters.
+        wait_for_voters(&self.clients[..=self.roles.thin().min(4)]).await
+    }
+
+    pub async fn start_node(&self, host: usize) -> Result<(), Error> {
+        let join = self.running.borrow().values().find_map(|other| other.node.ready.listen.first().cloned());
+        let node = Process::start(&self.plan, host, join.as_deref()).await?;
+        self.names.borrow_mut().insert(node.ready.node.clone(), name(host));
+        self.running.borrow_mut().insert(host, Host { node, jobs: Vec::new() });
+        Ok(())
+    }
+
+    pub fn start_jobs(&self, host: usize) -> Result<(), Error> {
+        let jobs = self.jobs.iter().filter(|job| job.host == host).map(|job| self.spawn(host, &job.arguments));
+        let jobs = jobs.collect::<Result<_, _>>()?;
+        self.running.borrow_mut().entry(host).and_modify(|running| running.jobs = jobs);
+        Ok(())
+    }
+
+    /// Runs a command of `folkmoot` on a host, to its end.
+    pub async fn run(&self, host: usize, command: &str) -> Result<(), Error> {
+        let arguments: Vec<String> = command.split(' ').map(String::from).collect();
+        match self.spawn(host, &arguments)?.wait().await {
+            Ok(status) if status.success() => Ok(()),
+            _ => Err(Error::Failed(format!("`{command}` failed: {}", processes::log_tail(&self.jobs_log(host))))),
+        }
+    }
+
+    fn spawn(&self, host: usize, arguments: &[String]) -> Result<Child, Error> {
+        // A job does not watch its parent, so the kernel must end it if this process is killed.
+        let mut command = Command::new("setpriv");
+        command.args(["--pdeathsig=KILL", "ip", "netns", "exec", &self.plan.seats[host].namespace]).arg(&self.program);
+        command.args(["--api", self.clients[host].api()]).args(arguments).stdout(Stdio::null());
+        processes::spawn(command, "FOLKMOOT_", &self.jobs_log(host))
+    }
+
+    pub async fn kill(&self, host: usize) {
+        let running = self.running.borrow_mut().remove(&host);
+        if let Some(running) = running {
+            running.node.kill().await;
+        }
+        self.network.kill_processes(host);
+    }
+
+    /// Stops the jobs and then the node, as a shutdown of the host does.
+    pub async fn stop(&self, host: usize) -> Result<(), Error> {
+        let Some(Host { node, mut jobs }) = self.running.borrow_mut().remove(&host) else { return Ok(()) };
+        let killed = processes::stop(jobs.iter_mut().collect()).await;
+        LocalCluster { processes: vec![node] }.stop().await?;
+        match killed.is_empty() {
+            true => Ok(()),
+            false => Err(Error::Failed(format!("a job of {} did not stop within 10 s", name(host)))),
+        }
+    }
+
+    /// Gives a host an empty disk. The old one stays as evidence.
+    pub fn replace_disk(&self, host: usize, round: usize) -> Result<(), Error> {
+        let data = self.data(host);
+        let moved = fs::rename(&data, data.with_extension(format!("until-round-{round}")));
+        moved.map_err(|error| Error::Failed(format!("cannot move {}: {error}", data.display())))
+    }
+
+    pub fn data(&self, host: usize) -> PathBuf {
+        self.plan.dir.join(name(host))
+    }
+
+    fn jobs_log(&self, host: usize) -> PathBuf {
+        self.data(host).with_extension("jobs.log")
+    }
+
+    pub fn name_of(&self, node: &str) -> Option<String> {
+        self.names.borrow().get(node).cloned()
+    }
+
+    pub fn runs(&self, host: usize) -> bool {
+        self.running.borrow().contains_key(&host)
+    }
+
+    /// The process id of each running node.
+    pub fn process_ids(&self) -> BTreeMap<usize, u32> {
+        self.running.borrow().iter().filter_map(|(host, running)| Some((*host, running.node.id()?))).collect()
+    }
+
+    pub async fn voters(&self) -> Result<Vec<usize>, Error> {
+        let asked = self.roles.active().find(|host| self.runs(*host)).unwrap_or(0);
+        let known = self.clients[asked].members().voters().await?;
+        let mut voters: Vec<usize> = known.voters.iter().filter_map(|node| host_of(&self.name_of(node)?)).collect();
+        voters.sort_unstable();
+        Ok(voters)
+    }
+
+    /// Reports each process that has ended by itself, and turns its host off. The round starts that host again.
+    pub fn check_processes(&self, journal: &Journal) {
+        self.running.borrow_mut().retain(|host, Host { node, jobs }| {
+            let job = jobs.iter_mut().find_map(|job| job.try_wait().ok()?);
+            let ended = node.ended().or(job.map(|status| (status, processes::log_tail(&self.jobs_log(*host)))));
+            let Some((status, log)) = ended else { return true };
+            journal.violation(Oracle::Operation, &format!("a process of {} ended ({status}): {log}", node.name));
+            false
+        });
+    }
+
+    pub fn check_logs(&self, journal: &Journal) {
+        for log in self.roles.active().flat_map(|host| [self.data(host).with_extension("log"), self.jobs_log(host)]) {
+            let text = fs::read_to_string(&log).unwrap_or_default();
+            if let Some(line) = text.lines().find(|line| line.contains("panicked at")) {
+                journal.violation(Oracle::Operation, &format!("{}: {line}", log.display()));
+            }
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! The smallest form of `folkmoot cluster trial`. `just trial` runs the whole hour.
+
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::harness::{Reaped, program, run};
+
+const LIMIT: Duration = Duration::from_secs(300);
+
+/// Writes a small trace to `dir`, and returns the arguments of a trial with it.
+fn arguments(dir: &Path) -> Vec<String> {
+    let mut tasks =
+        "name,cpu_milli,memory_mib,num_gpu,gpu_milli,qos,pod_phase,creation_time,scheduled_time,deletion_time\n"
+            .to_owned();
+    tasks.extend((0..20).map(|n| format!("p{n},1000,64,0,0,LS,Running,{n},{},{}\n", n + 1, n + 5)));
+    fs::write(dir.join("tasks"), tasks).unwrap();
+    fs::write(dir.join("workers"), "sn,cpu_milli,memory_mib,gpu,model\nw1,2000,512,0,\nw2,8000,512,0,\n").unwrap();
+    let paths = ["tasks", "workers", "out"].map(|name| format!("--{name}={}", dir.join(name).display()));
+    ["cluster", "trial", "--nodes=6", "--round-seconds=6"].map(String::from).into_iter().chain(paths).collect()
+}
+
+#[tokio::test]
+#[ignore = "needs root, `ip` and `nft`"]
+async fn a_tiny_trial_holds() {
+    let dir = tempfile::tempdir().unwrap();
+    let arguments = arguments(dir.path());
+    let ended = run(&arguments.iter().map(String::as_str).chain(["--rounds=1"]).collect::<Vec<_>>(), LIMIT).await;
+    assert_eq!(ended.code, Some(0), "{}\n{}", ended.stdout, ended.stderr);
+    let page = fs::read_to_string(dir.path().join("out/trial.md")).unwrap();
+    assert_eq!(page.matches("| held |").count(), 7, "{page}");
+    for plot in ["memory", "disk", "idle-traffic"] {
+        assert!(page.contains(&format!("(trial/{plot}.svg)")), "{page}");
+        assert!(dir.path().join(format!("out/trial/{plot}.svg")).exists());
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs root, `ip` and `nft`"]
+async fn a_trial_reports_each_sabotage_and_keeps_its_page_after_ctrl_c() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = program();
+    command.args(arguments(dir.path())).args(["--rounds=8", "--settle-seconds=2"]);
+    let mut trial = Reaped(command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap());
+    let id = Pid::from_child(&trial.0);
+    let lines = BufReader::new(trial.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let mut lines = lines.inspect(|line| println!("{line}"));
+    let api = lines.find_map(|line| Some(line.split_once("n1 serves ")?.1.to_owned())).unwrap();
+
+    // The trial is paused, so that it takes no VM and no node away meanwhile.
+    kill_process(id, Signal::STOP).unwrap();
+    let copies = ["vm0", "vm1"].map(|vm| {
+        let mut copy = Command::new("sh");
+        copy.arg(dir.path().join("out/vms/stand-in.sh")).envs([("FOLKMOOT_VM", vm), ("FOLKMOOT_WORKER", "n99")]);
+        Reaped(copy.spawn().unwrap())
+    });
+    let schema = dir.path().join("schema.toml");
+    fs::write(&schema, "[fields.left]\ntype = 'contested'\nresolver = 'three_way'\nmerge.default = 'max'\n").unwrap();
+    for sabotage in [
+        "incr batches/n1 count -1",
+        &format!("schema put stock {}", schema.display()),
+        "service add stray --port 1 --ttl 1s",
+    ] {
+        let ended = run(&["--api", &api].into_iter().chain(sabotage.split(' ')).collect::<Vec<_>>(), LIMIT).await;
+        assert_eq!(ended.code, Some(0), "{sabotage}: {}", ended.stderr);
+    }
+    kill_process(id, Signal::CONT).unwrap();
+
+    let expected = [
+        ("nothing acknowledged is lost", "batches/n1 has count"),
+        ("each merge is right", "\"base\":"),
+        ("no VM runs twice", " twice"),
+        ("each alert has a cause", "stray"),
+    ];
+    let mut missing = expected.to_vec();
+    while !missing.is_empty() {
+        let line = lines.next().unwrap_or_else(|| panic!("the trial did not report {missing:?}"));
+        missing.retain(|(claim, detail)| !line.split_once(claim).is_some_and(|(_, rest)| rest.contains(detail)));
+    }
+    drop(copies);
+    kill_process(id, Signal::INT).unwrap();
+    lines.for_each(drop);
+    assert!(!trial.0.wait().unwrap().success());
+    let page = fs::read_to_string(dir.path().join("out/trial.md")).unwrap();
+    assert!(page.contains("The trial ended early"), "{page}");
+    for (claim, _) in expected {
+        assert!(page.contains(&format!("| VIOLATED | {claim} |")), "{page}");
+    }
+    assert!(!Path::new(&format!("/run/netns/fm{}n0", trial.0.id())).exists());
+}
