@@ -105,22 +105,21 @@ async fn garbage_from_a_peer_is_counted_and_closes_its_link() {
     let id = cluster[0].http.cluster().await["cluster_id"].as_str().unwrap().to_owned();
     let id = ClusterId(u128::from_str_radix(&id, 16).unwrap().to_be_bytes());
     let target: NodeId = cluster[0].id().parse().unwrap();
-    let liars = (0..10).map(|n| liar(n, id, target, cluster[0].address().to_owned()));
-    let links: usize = timeout(Duration::from_secs(90), join_all(liars)).await.expect("in time").into_iter().sum();
+    for first in (0..100).step_by(10) {
+        let liars = (first..first + 10).map(|n| liar(n, id, target, cluster[0].address().to_owned()));
+        timeout(Duration::from_secs(30), join_all(liars)).await.expect("in time");
+    }
     let malformed = cluster[0].http.metric("folkmoot_messages_malformed_total").await;
-    eprintln!("{links} links, {malformed} malformed messages taken in before they were cut");
-    assert!(malformed >= links as f64, "{malformed} malformed on {links} links");
+    assert_eq!(malformed, 100.0, "the node reads nothing after the first malformed message of a link");
     assert_eq!(cluster[0].http.cluster().await["members"].as_array().unwrap().len(), 2, "no hostile peer joined");
     unharmed(&cluster, memory).await;
 }
 
-/// Acts as a hostile peer that sends garbage. Returns the number of links that the node closed.
-async fn liar(n: u8, cluster: ClusterId, target: NodeId, address: String) -> usize {
+/// Acts as a hostile peer that sends garbage until the node closes its link. It uses only one link, because a second
+/// one could open on the connection that the node is closing, and end before its garbage arrives.
+async fn liar(n: u8, cluster: ClusterId, target: NodeId, address: String) {
     let mut dice = StdRng::seed_from_u64(SEED + u64::from(n));
-    let (mut sent, mut links, mut early_ends) = (0, 0, 0);
-    let mut config = net::Config { seeds: vec![address], ..net::Config::loopback(Secret::new(&[n + 1; 32])) };
-    config.limits.backoff_ms_min = 10;
-    config.limits.backoff_ms_max = 20;
+    let config = net::Config { seeds: vec![address], ..net::Config::loopback(Secret::new(&[n + 1; 32])) };
     let (handle, mut events) = net::start(config).unwrap();
     let replica = ReplicaId { node: handle.local(), incarnation: Incarnation([n; 16]) };
     let (name, software) = (format!("liar-{n}"), "garbage/1".to_owned());
@@ -128,30 +127,20 @@ async fn liar(n: u8, cluster: ClusterId, target: NodeId, address: String) -> usi
     let hello =
         Message::Hello(Hello { replica, cluster, name, software, store, evidence: None, founding: Founding::Never })
             .encode();
-    while sent < FRAMES / 10 {
-        let link = link_up(&mut events, target).await;
-        // Send a valid hello first, so that the node listens. Then send only garbage, some of it cut from valid
-        // messages.
-        let _ = handle.send(target, link, hello.clone());
-        // A new link can end at once, if it was opened on a connection that the node is closing for the last garbage.
-        let Some(heard) = message(&mut events, link).await else {
-            early_ends += 1;
-            assert!(early_ends <= links, "the node closes links after a valid hello");
-            continue;
+    let link = link_up(&mut events, target).await;
+    // Send a valid hello first, so that the node listens. Then send only garbage, some of it cut from valid messages.
+    let _ = handle.send(target, link, hello.clone());
+    let heard = message(&mut events, link).await.expect("the link stays open after a valid hello");
+    for _ in 0..100 {
+        let lie = match dice.random_range(0..3) {
+            0 => noise(&mut dice, 256),
+            1 => hello[..dice.random_range(0..hello.len())].to_vec(),
+            _ => heard[..dice.random_range(0..heard.len().max(1))].to_vec(),
         };
-        for _ in 0..100 {
-            let lie = match dice.random_range(0..3) {
-                0 => noise(&mut dice, 256),
-                1 => hello[..dice.random_range(0..hello.len())].to_vec(),
-                _ => heard[..dice.random_range(0..heard.len().max(1))].to_vec(),
-            };
-            sent += usize::from(handle.send(target, link, lie).is_ok());
-        }
-        link_down(&mut events, link).await;
-        links += 1;
+        let _ = handle.send(target, link, lie);
     }
+    link_down(&mut events, link).await;
     handle.shutdown().await;
-    links
 }
 
 async fn link_up(events: &mut net::Events, target: NodeId) -> net::LinkId {
