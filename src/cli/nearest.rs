@@ -10,7 +10,7 @@ use folkmoot_terminal::output::Output;
 use crate::input;
 use crate::read::line;
 
-/// Find the documents whose embeddings are most similar to a text or a vector.
+/// Find the documents that are most similar to a text or a vector.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:

@@ -135,12 +135,12 @@ mod tests {
             std::fs::write(dir.path().join("store/FORMAT"), format!("folkmoot-store {line}\n")).unwrap();
             store(&folkmoot_node::store::format_of(dir.path()), kind, &Ok(has_key), &Presence::Stopped)
         };
-        diagnose("5 sled", "sled", false).assert(Level::Ok, &["format 5"]);
-        diagnose("4 sled", "sled", false).assert(Level::Failure, &["format 4", "folkmoot export"]);
+        diagnose("6 sled", "sled", false).assert(Level::Ok, &["format 6"]);
+        diagnose("5 sled", "sled", false).assert(Level::Failure, &["format 5", "folkmoot export"]);
         diagnose("99 sled", "sled", false).assert(Level::Failure, &["format 99", "Install the newer"]);
-        diagnose("5 redb", "sled", false).assert(Level::Failure, &["store = \"redb\""]);
-        diagnose("5 sled key-1", "sled", false).assert(Level::Warning, &["encryption_key_file"]);
-        diagnose("5 sled", "sled", true).assert(Level::Failure, &["not encrypted"]);
+        diagnose("6 redb", "sled", false).assert(Level::Failure, &["store = \"redb\""]);
+        diagnose("6 sled key-1", "sled", false).assert(Level::Warning, &["encryption_key_file"]);
+        diagnose("6 sled", "sled", true).assert(Level::Failure, &["not encrypted"]);
         diagnose("x", "sled", false).assert(Level::Failure, &["damaged"]);
     }
 }
