@@ -43,7 +43,8 @@ struct Lane {
 
 impl Writes {
     pub fn new(steps: Vec<Vec<(Address, Write)>>, roles: Roles) -> Self {
-        let (steps, lanes) = (RefCell::new(steps.into_iter().cycle()), roles.active().map(|_| Lane::default()).collect());
+        let (steps, lanes) =
+            (RefCell::new(steps.into_iter().cycle()), roles.active().map(|_| Lane::default()).collect());
         Self { steps, lanes, expected: RefCell::default(), uncertain: RefCell::default() }
     }
 
