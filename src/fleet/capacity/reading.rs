@@ -144,6 +144,12 @@ impl Capacity {
         settled.is_some_and(|settled| settled.n >= n)
     }
 
+    /// True if the request is about a settled placement. A request for an earlier placement of the same thing is not.
+    fn names_settled(&self, freed: &Freed) -> bool {
+        let settled = self.escrow.settled.get(&freed.replica).and_then(|things| things.get(&freed.thing));
+        settled.is_some_and(|settled| settled.n == freed.n)
+    }
+
     /// The sum of the placements.
     pub fn used(&self) -> Amounts {
         self.placements().0.iter().map(|placed| &placed.amounts).sum()
@@ -218,16 +224,14 @@ impl Capacity {
     /// Returns the placements that a quorum kept although they were released. This happens if the node that reclaimed
     /// the right did not know of the release.
     pub fn settled_though_freed(&self) -> Vec<(String, String)> {
-        let is = |freed: &&Freed| self.is_settled(&freed.replica, &freed.thing, freed.n);
+        let is = |freed: &&Freed| self.names_settled(freed);
         self.freed.iter().filter(is).map(|freed| (freed.replica.clone(), freed.thing.clone())).collect()
     }
 
     /// A request to drop a placement is obsolete if the replica no longer has a right. Returns the edits that remove
     /// these requests and their placements. Call this only with rights that a quorum just reported.
     pub fn obsolete_drop_requests(&self) -> Vec<Edit> {
-        let is_idle = |freed: &&Freed| {
-            !self.escrow.rights.contains_key(&freed.replica) && !self.is_settled(&freed.replica, &freed.thing, freed.n)
-        };
+        let is_idle = |freed: &&Freed| !self.escrow.rights.contains_key(&freed.replica) && !self.names_settled(freed);
         let taken_back = |freed: &Freed| {
             let is_it = self.n_of(&freed.replica, &freed.thing) == Some(freed.n);
             is_it.then(|| drop_cell(&freed.replica, &freed.thing)).into_iter().chain([freed.taken_back()])
@@ -341,6 +345,15 @@ mod tests {
         assert_eq!(capacity.release("y", "n/a", true), Release::default());
         let late = read(&capacity.escrow, &cells, &["n/b/1/x"]);
         assert_eq!(late.settled_though_freed(), [("n/b".to_owned(), "x".to_owned())]);
+    }
+
+    #[test]
+    fn an_old_request_to_drop_does_not_release_a_later_placement() {
+        let (rights, cells) = (escrow(&[("n/a", 1, 30)]), json!({ "n/a/x": cell(8, 30) }));
+        let left = read(&rights, &cells, &["n/a/3/x"]).left_by("n/a");
+        let capacity = read(&rights.settle("n/a", left).unwrap(), &cells, &["n/a/3/x"]);
+        assert_eq!((capacity.used(), capacity.settled_though_freed()), (mb(30), vec![]));
+        assert_eq!(capacity.obsolete_drop_requests().len(), 1, "only the request goes");
     }
 
     #[test]
