@@ -112,7 +112,13 @@ impl PreparedRequest {
             (None, None) => return Applied::Keep(QuorumReply::Behind),
         };
         let Ok(before) = before else { return Applied::Keep(QuorumReply::Unreadable) };
-        before.change(self.floor, change)
+        // A voter that missed the freeing still has the old value, with a lower token and version. So even a read must
+        // store the rebuilt value. Otherwise a later read through that voter would go back.
+        let rebuilt = (current.is_none() && self.floor > 0).then(|| before.encode());
+        match (before.change(self.floor, change), rebuilt) {
+            (Applied::Keep(verdict), Some(value)) => Applied::Write(value, verdict),
+            (applied, _) => applied,
+        }
     }
 }
 
@@ -154,5 +160,19 @@ mod tests {
         let complete = VotersChange::Complete { from: joint };
         let Applied::Write(_, done) = complete.apply(Some(&value)) else { panic!("not done") };
         assert_eq!((done.version, done.set.len(), done.next), (3, 2, None));
+    }
+
+    #[test]
+    fn a_read_stores_a_register_that_may_have_been_freed() {
+        let read = |floor| PreparedRequest {
+            request: QuorumRequest::Lock(LockChange::Read),
+            proposer: NodeId([1; 32]),
+            floor,
+            published: Some(Fields::default()),
+        };
+        assert!(matches!(read(0).apply(None), Applied::Keep(_)), "nothing is freed before the first epoch");
+        let Applied::Write(value, _) = read(100).apply(None) else { panic!("an old copy could win the next read") };
+        assert_eq!(Guard::decode(Some(&value)).unwrap().lock.token, 100);
+        assert!(matches!(read(100).apply(Some(&value)), Applied::Keep(_)));
     }
 }
