@@ -131,6 +131,8 @@ async fn a_node_with_a_blocked_log_continues_and_shuts_down_cleanly() {
     let mut launch = program();
     let api = format!("127.0.0.1:{}", free_port());
     launch.args(["run", "--store=memory", "--log=debug", "--listen=/ip4/127.0.0.1/tcp/0", "--api", &api]);
+    let dir = tempfile::tempdir().unwrap();
+    launch.arg("--data-dir").arg(dir.path());
     let mut node = launch.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let http = Http::new(&format!("http://{api}"));
     until("the node", LIMIT, async || http.send("GET", "/readyz", &[], "").await.map(drop).map_err(|e| e.to_string()))
