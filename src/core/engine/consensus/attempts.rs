@@ -280,8 +280,13 @@ impl Consensus {
         let Some(running) = self.running.get_mut(register) else { return };
         self.tally.lost += 1;
         running.proposal = None;
-        let doubled = if matches!(running.at.request, QuorumRequest::Again) { 1 } else { running.attempts.min(5) };
-        let most_us = BACKOFF_US << doubled;
+        let has_lost_for_long = running.attempts > 5 && cx.now.mono_us >= running.at.begun_us + ASK_US / 2;
+        let most_us = match running.at.request {
+            // Several voters may transfer the same register. On slow links, their short delays let no attempt finish.
+            QuorumRequest::Again if has_lost_for_long => 2 * ATTEMPT_US,
+            QuorumRequest::Again => 2 * BACKOFF_US,
+            _ => BACKOFF_US << running.attempts.min(5),
+        };
         running.due_us = cx.now.mono_us + most_us / 2 + draw % (most_us / 2);
     }
 
