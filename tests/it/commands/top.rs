@@ -124,6 +124,8 @@ async fn a_node_of_a_large_cluster_calls_an_unlinked_member_down_only_if_it_is()
     let mut cluster = Cluster::start_alone(0).await;
     for index in 0..33 {
         cluster.launch(cluster.next("memory").with(format!("--region=r{}", index % 4))).await;
+        // On few cores, unfinished joins would pile up.
+        cluster[index].http.shows("/v1/lag", |lag| lag["members"].as_array().unwrap().len() > index).await;
     }
     // The last node is no voter. Its group has 9 members.
     let http = cluster[32].http.clone();
