@@ -13,7 +13,7 @@ const CAVEATS: [&str; 3] = [
      watches uses its JSON gateway, which puts etcd at a disadvantage there.",
     "**The rates are those of short bursts.** A system can postpone work, such as a flush or a compaction, until the \
      turn of another system. Folkmoot does so: it flushes its log to the store later. `folkmoot-bench sustained` \
-     compares [sustained rates](performance.md#sustained-writes).",
+     compares sustained rates.",
     "**A p99 is rough.** With one client, it can depend on a few requests of a turn.",
 ];
 
