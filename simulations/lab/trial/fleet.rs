@@ -63,23 +63,24 @@ impl Fleet {
         for host in 0..self.roles.members {
             self.start_node(host).await?;
         }
-        for client in &self.clients {
-            journal
-                .wait_for(async || {
-                    let view = client.cluster_view().await?;
-                    let (members, private) =
-                        (view.members.len(), view.members.iter().filter(|it| it.behind_nat).count());
-                    match members == self.roles.members && private == self.roles.behind_nat().len() {
-                        true => Ok(()),
-                        false => {
-                            Err(Error::Failed(format!("{} knows {members} members, {private} behind NAT", view.name)))
-                        }
-                    }
-                })
-                .await?;
+        for host in 0..self.roles.members {
+            journal.wait_for(async || self.check_joined(host).await).await?;
         }
         // Five nodes are enough to expect five voters.
         wait_for_voters(&self.clients[..=self.roles.thin().min(4)]).await
+    }
+
+    /// In a large cluster, only a node and its linked peers know whether it is behind NAT.
+    async fn check_joined(&self, host: usize) -> Result<(), Error> {
+        let view = self.clients[host].cluster_view().await?;
+        let behind_nat = view.members.iter().any(|member| member.is_self && member.behind_nat);
+        if view.members.len() != self.roles.members {
+            Err(Error::Failed(format!("{} knows {} members", view.name, view.members.len())))
+        } else if behind_nat != self.roles.behind_nat().contains(&host) {
+            Err(Error::Failed(format!("{} wrongly reports behind_nat = {behind_nat}", view.name)))
+        } else {
+            Ok(())
+        }
     }
 
     pub async fn start_node(&self, host: usize) -> Result<(), Error> {
