@@ -147,7 +147,10 @@ impl Inner {
                 }
             }
             Output::Disconnect { peer, link, reason } => {
-                tracing::warn!(peer = %peer.short(), reason, "closing the link");
+                // A large cluster closes spare links in normal operation. The log still shows `link down`.
+                if replica.wants_link(&peer) || !replica.members().contains_key(&peer) {
+                    tracing::warn!(peer = %peer.short(), reason, "closing the link");
+                }
                 if let Some(net) = &self.effects.net {
                     net.close(peer, link, &reason);
                 }
@@ -193,7 +196,10 @@ impl Inner {
                 // A new peer tells its name before this node has its member document.
                 let name = replica.peer(&peer).map(|peer| peer.name.clone()).filter(|name| !name.is_empty());
                 let name = name.unwrap_or_else(|| name_of(replica, &peer));
-                tracing::info!(peer = %peer.short(), name, ?liveness, "the state of a peer changed")
+                // A member is not down just because a spare link to it was closed.
+                if replica.liveness(&peer) == liveness {
+                    tracing::info!(peer = %peer.short(), name, ?liveness, "the state of a peer changed");
+                }
             }
             Event::Partitioned(unreachable) => {
                 match unreachable.is_empty() {
