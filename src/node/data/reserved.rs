@@ -14,7 +14,7 @@ use folkmoot_fleet::{cache, messages};
 use serde_json::{Map, Value as Json};
 
 use super::schemas;
-use crate::{DocumentWrite, Node, WriteBody, WriteError};
+use crate::{Node, WriteBody, WriteError};
 
 /// The effect of a plain write on its document.
 #[derive(Clone, Copy)]
@@ -47,11 +47,15 @@ pub(crate) fn check_plain(node: &Node, index: usize, address: &Address, write: P
     }
 }
 
-/// Refuses a schema that cannot replace the active one. Imports and restores skip this check, because they go back to
-/// an older schema on purpose.
-pub(crate) fn check_schema_change(node: &Node, index: usize, write: &DocumentWrite) -> Result<(), WriteError> {
-    let address = &write.address;
-    let (SCHEMAS, Plain::Whole(fields)) = (address.collection(), Plain::from(&write.body)) else { return Ok(()) };
+/// Refuses a schema that cannot replace the active one. A restore skips this check, because it goes back to an older
+/// schema only if the user names it.
+pub(crate) fn check_schema_change(
+    node: &Node,
+    index: usize,
+    address: &Address,
+    write: Plain<'_>,
+) -> Result<(), WriteError> {
+    let (SCHEMAS, Plain::Whole(fields)) = (address.collection(), write) else { return Ok(()) };
     let Some(new) = fields.get(DEFINITION).and_then(|it| Schema::from_json(&it.to_string()).ok()) else {
         return Ok(());
     };
@@ -139,7 +143,7 @@ mod tests {
 
     use super::*;
     use crate::recovery::past::tests::{now, put};
-    use crate::{Decision, Missing};
+    use crate::{Decision, DocumentWrite, Missing};
 
     fn write(name: &str, body: WriteBody) -> DocumentWrite {
         DocumentWrite { missing: Missing::Create, ..DocumentWrite::new(name.parse().unwrap(), body) }

@@ -16,7 +16,7 @@ use serde_json::{Map, Value as Json};
 
 use crate::cluster::access::is_revocation;
 use crate::cluster::decide::{DecideError, Decision};
-use crate::data::reserved::{Plain, check_plain};
+use crate::data::reserved::{Plain, check_plain, check_schema_change};
 use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing, TRIES_MAX, WriteBody, WriteError};
 use crate::fleet::capacity::EscrowError;
 use crate::recovery::parts::write_whole;
@@ -85,6 +85,8 @@ impl Node {
             return Ok(Vec::new());
         }
         check_plain(self, 0, address, Plain::Whole(&exported))?;
+        // An older schema would undo a rename, also in the documents that are not in the backup.
+        check_schema_change(self, 0, address, Plain::Whole(&exported))?;
         // An older invalidation would make invalid cache entries valid again.
         if address.collection() == cache::INVALIDATIONS {
             return Ok(differing(&exported, &fields_here(self, address)));

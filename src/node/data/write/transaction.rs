@@ -35,7 +35,7 @@ impl Node {
     pub async fn write(&self, writes: Vec<DocumentWrite>, durability: Durability) -> Result<Receipt, WriteError> {
         for (index, write) in writes.iter().enumerate() {
             check_plain(self, index, &write.address, (&write.body).into())?;
-            check_schema_change(self, index, write)?;
+            check_schema_change(self, index, &write.address, (&write.body).into())?;
         }
         if durability == Durability::Quorum {
             let [write] = &writes[..] else {
