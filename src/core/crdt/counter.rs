@@ -124,7 +124,7 @@ fn net(value: &[u8]) -> i128 {
 }
 
 /// Creates a share that adds `net` to the count.
-fn share(net: i128) -> Value {
+pub fn share(net: i128) -> Value {
     let clamped = |n: i128| u64::try_from(n.max(0)).unwrap_or(u64::MAX);
     Value::Count { up: clamped(net), down: clamped(-net) }
 }

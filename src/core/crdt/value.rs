@@ -41,7 +41,7 @@ pub enum Value {
     Bytes(Vec<u8>),
     /// The canonical text of an array or an object, or of an integer beyond `i64`.
     Json(String),
-    /// The share of one replica in a counter.
+    /// The share of one replica in a counter. In a register, it is the default that a counter continues from.
     Count {
         /// The sum of the increments.
         up: u64,

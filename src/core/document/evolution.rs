@@ -76,7 +76,7 @@ impl Schema {
         Ok(())
     }
 
-    /// Adds the renames, defaults and wider counters and sets of a concurrent schema that lost against this one.
+    /// Adds the renames, defaults and wider types of a concurrent schema that lost against this one.
     /// Programs on its side of the partition already rely on them.
     pub(crate) fn absorb(&mut self, loser: &Self) {
         for (name, field) in &loser.fields {
@@ -90,9 +90,18 @@ impl Schema {
             }
             // If this schema has two fields with these names, they stay apart.
             let Some(own) = own.pop_first().filter(|_| own.is_empty()) else { continue };
+            // So do two fields that got the same new name.
+            if loser.current_name(self.stored_name(&own)) != name.as_str()
+                && self.current_name(loser.stored_name(name)) != own
+            {
+                continue;
+            }
             let Some(kept) = self.fields.get_mut(&own).filter(|kept| kept.kind != Quorum) else { continue };
-            if is_wider(kept.kind, field.kind) {
-                kept.kind = field.kind;
+            // Keeping the narrower type would be a change that `check_change` refuses.
+            if kept.can_become(field) && !field.can_become(kept) {
+                *kept = Field { overflow: kept.overflow, ttl_ms: kept.ttl_ms, has_history: kept.has_history, ..*field };
+                self.settings.remove(&own);
+                self.settings.extend(loser.settings.get(name).map(|settings| (own.clone(), settings.clone())));
             }
             if let Some(default) = loser.defaults.get(name).filter(|default| kept.check_default(default).is_ok()) {
                 self.defaults.entry(own.clone()).or_insert_with(|| default.clone());
@@ -181,11 +190,8 @@ impl Field {
 /// of one element means nothing once a register has replaced the rest of the value.
 fn is_compatible(old: FieldKind, new: FieldKind) -> bool {
     let writes_whole_values = matches!(old, Lww | Fww | Mv | Contested | Flag | Max | Min);
-    old == new || is_wider(old, new) || writes_whole_values && matches!(new, Lww | Mv | Contested)
-}
-
-fn is_wider(old: FieldKind, new: FieldKind) -> bool {
-    matches!((old, new), (GCounter, PnCounter) | (GSet, OrSet))
+    let was_grow_only = matches!((old, new), (GCounter, PnCounter) | (GSet, OrSet));
+    old == new || was_grow_only || writes_whole_values && matches!(new, Lww | Mv | Contested)
 }
 
 fn move_entry<T>(map: &mut BTreeMap<String, T>, from: &str, to: &str) {

@@ -333,7 +333,8 @@ impl<'p> FieldPlan<'p> {
         let base = sum - counter::sum(&state.live);
         let step = counter_of(field, sum).increment(&state, self.planner.id(), base, by);
         if default != 0 && !matches!(step, Ok(Step::Restart(_))) {
-            self.continue_from(Value::Int(default).encode());
+            // No client can write a count to a register. So readers can tell this default from a real value.
+            self.continue_from(counter::share(i128::from(default)).encode());
         }
         match step.map_err(|cause| PlanError::Count { field: self.path(), cause })? {
             Step::Share(change) => self.push(field.kind, Some(change)),

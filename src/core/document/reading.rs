@@ -128,9 +128,13 @@ pub fn base(seen: &[Seen<'_>]) -> Option<i64> {
     integer(cell_of(seen, FieldKind::Contested)?)
 }
 
+/// The last written value. A stored default has the form of a count, and loses even against an earlier value.
 fn integer(register: &State<'_>) -> Option<i64> {
-    match register::settle(&register.live, Resolver::LastWriter) {
-        Some(register::Reading::One(Value::Int(int))) => Some(int),
+    let readable = register.live.iter().filter_map(|entry| Some((entry, Value::decode(entry.value).ok()?)));
+    let (_, value) = readable.max_by_key(|(entry, _)| (!Value::is_count(entry.value), entry.rank()))?;
+    match value {
+        Value::Int(int) => Some(int),
+        Value::Count { up, down } => i64::try_from(i128::from(up) - i128::from(down)).ok(),
         _ => None,
     }
 }

@@ -170,6 +170,60 @@ async fn a_default_counts_once_and_concurrent_changes_of_a_schema_merge() {
 }
 
 #[tokio::test]
+async fn a_late_value_replaces_the_default_that_a_counter_started_from() {
+    let mut world = ConflictCluster::start().await;
+    let (west, east) = (world.http(WEST), world.http(EAST));
+    west.put("c/1", json!({})).await.ok();
+    world.cut().await;
+    merge(east, "c/1", json!({ "n": 100 })).await;
+    next_millisecond().await;
+    let counter = json!({ "type": "pncounter", "default": -5 });
+    declare(west, json!({ "n": counter, "m": counter })).await.ok();
+    let ops = json!([{ "field": "n", "incr": 1 }, { "field": "m", "incr": 1 }]);
+    west.ops("c/1", ops.clone()).await.ok();
+    world.heal().await;
+    all_read(&world, "c/1", json!({ "n": 101, "m": -4 })).await;
+    let ledger = world.http(WEST).get("/v1/ledger").await.ok();
+    let overruled = ledger["items"].as_array().unwrap().iter().filter(|it| it["overruled"] == true);
+    assert_eq!(overruled.map(|it| it["value"].clone()).collect::<Vec<_>>(), [-5], "{ledger}");
+
+    world.0[WEST].stop().await;
+    world.0.restart(WEST).await;
+    world.http(WEST).ops("c/1", ops).await.ok();
+    all_read(&world, "c/1", json!({ "n": 102, "m": -3 })).await;
+}
+
+#[tokio::test]
+async fn a_concurrent_schema_neither_narrows_a_type_nor_mixes_two_fields() {
+    let world = ConflictCluster::start().await;
+    let (west, east) = (world.http(WEST), world.http(EAST));
+    let mut narrow = json!({
+        "keys": { "type": "map", "inner": "gcounter" }, "top": { "type": "max" }, "once": { "type": "fww" },
+        "on": { "type": "flag", "disable_wins": true },
+    });
+    declare(west, narrow.clone()).await.ok();
+    west.put("c/1", json!({ "keys": { "k": 5 }, "top": 5, "once": 5, "on": true })).await.ok();
+    west.ops("c/1", json!([{ "field": "x", "incr": 1 }, { "field": "y", "incr": 10 }])).await.ok();
+    world.cut().await;
+    let wide = json!({
+        "keys": { "type": "map", "inner": "pncounter" }, "top": { "type": "lww" }, "once": { "type": "mv" },
+        "on": { "type": "contested", "resolver": "priority", "order": ["off", "auto"] },
+        "z": { "type": "pncounter", "renamed_from": ["x"] },
+    });
+    declare(west, wide).await.ok();
+    next_millisecond().await;
+    narrow["z"] = json!({ "type": "pncounter", "renamed_from": ["y"] });
+    declare(east, narrow).await.ok();
+    world.heal().await;
+
+    merge(east, "c/1", json!({ "keys": { "k": 1 }, "top": 1, "once": 1, "on": "auto" })).await;
+    let merged = json!({ "keys": { "k": 1 }, "top": 1, "once": 1, "on": "auto", "x": 1, "z": 10 });
+    all_read(&world, "c/1", merged.clone()).await;
+    world.schema("c", world.cli(&["schema", "show", "c"]).await.ok()).await;
+    all_read(&world, "c/1", merged).await;
+}
+
+#[tokio::test]
 async fn all_reads_and_writes_use_the_new_schema() {
     let cluster = Cluster::start(1).await;
     let (node, http) = (&cluster[0], &cluster[0].http);
@@ -223,6 +277,28 @@ async fn all_reads_and_writes_use_the_new_schema() {
     http.ask("PUT", "/v1/schemas/c", &[], schema(2)).await.ok();
     assert_eq!(http.fields("c/1").await, json!({ "owner": "ada", "size": 2 }));
     assert_eq!(http.fields("c/2").await, json!({ "owner": "eve", "size": 1 }));
+}
+
+#[tokio::test]
+async fn an_import_of_an_old_export_does_not_undo_a_rename() {
+    let cluster = Cluster::start(1).await;
+    let (node, http) = (&cluster[0], &cluster[0].http);
+    declare(http, json!({ "tries": { "type": "pncounter" } })).await.ok();
+    http.put("c/old", json!({ "tries": 1 })).await.ok();
+    let export = node.cli(&["export", "schemas", "c"]).await;
+    declare(http, json!({ "attempts": { "type": "pncounter", "renamed_from": ["tries"] } })).await.ok();
+    http.incr("c/old", "attempts", 10).await.ok();
+    http.put("c/new", json!({ "attempts": 5 })).await.ok();
+
+    let api = [("FOLKMOOT_API", http.base.as_str())];
+    let imported = run_with_input(&["import", "-"], &api, export.ok(), LIMIT).await;
+    assert!(imported.failed(1).contains("must keep its former names"), "{imported:?}");
+    assert_eq!(http.fields("c/old").await, json!({ "attempts": 1 }));
+    assert_eq!(http.fields("c/new").await, json!({ "attempts": 5 }));
+
+    node.cli(&["schema", "rm", "c"]).await.ok();
+    run_with_input(&["import", "-"], &api, export.ok(), LIMIT).await.ok();
+    assert_eq!(http.fields("c/new").await, json!({ "tries": 5 }));
 }
 
 #[tokio::test]

@@ -166,7 +166,8 @@ impl Replica {
             FieldKind::Fww => entries.min_by_key(rank),
             FieldKind::Max => entries.max_by(by_value),
             FieldKind::Min => entries.min_by(by_value),
-            _ => entries.max_by_key(rank),
+            // The stored default of a counter loses against any written value.
+            _ => entries.max_by_key(|entry| (!entry.value.is_some_and(Value::is_count), rank(entry))),
         };
         shown.map(|entry| entry.dot)
     }
