@@ -306,19 +306,16 @@ impl Message<'_> {
                     w.u64(heard.0);
                 }
             }
-            Message::Overview(Overview { stable, cleanup, down, away }) => {
+            Message::Overview(Overview { stable, cleanup, reached, away }) => {
                 w.u8(OVERVIEW);
                 references.write(&mut w, Role::Cleanup, cleanup, named);
                 references.write(&mut w, Role::Stable, stable, named);
-                for nodes in [down, away] {
-                    w.varint(nodes.len() as u64);
-                    nodes.iter().for_each(|node| w.raw(&node.0));
-                }
+                references.write_reached(&mut w, reached);
+                write_nodes(&mut w, away);
             }
             Message::Reach(nodes) => {
                 w.u8(REACH);
-                w.varint(nodes.len() as u64);
-                nodes.iter().for_each(|node| w.raw(&node.0));
+                write_nodes(&mut w, nodes);
             }
             Message::CountCopies(clock) => {
                 w.u8(COUNT_COPIES);
@@ -500,10 +497,10 @@ impl Message<'_> {
                 let mut cleanup = references.read(&mut r, Role::Cleanup, names)?;
                 let stable = references.read(&mut r, Role::Stable, names)?;
                 cleanup.join(&stable);
-                let mut nodes = || read_all(&mut r, 32, |r| r.array().map(NodeId)).map(FromIterator::from_iter);
-                Message::Overview(Overview { stable, cleanup, down: nodes()?, away: nodes()? })
+                let reached = references.read_reached(&mut r)?;
+                Message::Overview(Overview { stable, cleanup, reached, away: read_nodes(&mut r)? })
             }
-            REACH => Message::Reach(BTreeSet::from_iter(read_all(&mut r, 32, |r| r.array().map(NodeId))?)),
+            REACH => Message::Reach(read_nodes(&mut r)?),
             COUNT_COPIES => Message::CountCopies(references.read(&mut r, Role::Counted, names)?),
             COPIES => Message::Copies {
                 copies: read_size(&mut r, u32::MAX as usize)?,
@@ -567,6 +564,15 @@ pub(super) fn read_all<'a, T>(
     mut read: impl FnMut(&mut Reader<'a>) -> Result<T, DecodeError>,
 ) -> Result<Vec<T>, DecodeError> {
     (0..r.count(bytes_each)?).map(|_| read(r)).collect()
+}
+
+pub(super) fn write_nodes(w: &mut Writer, nodes: &BTreeSet<NodeId>) {
+    w.varint(nodes.len() as u64);
+    nodes.iter().for_each(|node| w.raw(&node.0));
+}
+
+pub(super) fn read_nodes(r: &mut Reader<'_>) -> Result<BTreeSet<NodeId>, DecodeError> {
+    read_all(r, 32, |r| r.array().map(NodeId)).map(BTreeSet::from_iter)
 }
 
 /// The digest of an empty shard is zero and takes one bit. In a small state, most shards are empty.

@@ -147,8 +147,8 @@ impl Replica {
         let at = self.hybrid.stamp(now.wall_ms);
         // A node that has not caught up may not know all members.
         let heard = self.heard().filter(|_| self.met && self.has_data());
-        let (down, others): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            heard.partition(|(node, _)| self.overviews.own.down.contains(node));
+        let is_down = |node: &NodeId| self.consensus.votes_here() && !self.overviews.own.reached.contains(node);
+        let (down, others): (BTreeMap<_, _>, BTreeMap<_, _>) = heard.partition(|(node, _)| is_down(node));
         let final_until = others.into_values().min().unwrap_or_default().min(at);
         let report = ClockReport { asks, at, final_until, clock: self.state.clock.clone(), down };
         let message = Message::ClockReport(report);

@@ -111,7 +111,7 @@ fn samples() -> Vec<Message<'static>> {
         Message::Overview(Overview {
             stable: Clock::from_iter([(Slot(0), 2), (Slot(1), 1)]),
             cleanup: Clock::from_iter([(Slot(0), 2), (Slot(1), 5)]),
-            down: [replica.node, NodeId([5; 32])].into_iter().collect(),
+            reached: std::sync::Arc::new([replica.node, NodeId([5; 32])].into()),
             away: [replica.node].into_iter().collect(),
         }),
         Message::CountCopies(Clock::from_iter([(Slot(1), 5)])),

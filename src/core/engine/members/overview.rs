@@ -28,8 +28,9 @@ pub struct Overview {
     pub stable: Clock,
     /// The clean-up clock. It covers `stable`.
     pub cleanup: Clock,
-    /// The members that the voter cannot reach.
-    pub down: BTreeSet<NodeId>,
+    /// The nodes that the voter reaches, including itself. A list of those that are down would be shorter. But a voter
+    /// that is new or behind does not know all members, and those that it left out would count as alive.
+    pub reached: Arc<BTreeSet<NodeId>>,
     /// The members that the clean-up clock skips.
     pub away: BTreeSet<NodeId>,
 }
@@ -75,7 +76,7 @@ impl Replica {
     pub(in crate::engine) fn voters_reach(&self, node: &NodeId) -> Option<bool> {
         self.members.get(node).filter(|member| !member.left && !self.config.hooks.planted(Mutant::UnlinkedIsDown))?;
         let own = self.consensus.votes_here().then(|| self.link_liveness(node) != Liveness::Down);
-        let others = self.overviews.received.values().map(|overview| !overview.down.contains(node));
+        let others = self.overviews.received.values().map(|overview| overview.reached.contains(node));
         others.chain(own).reduce(|a, b| a || b)
     }
 
@@ -141,11 +142,15 @@ impl Replica {
     /// If this node is a voter, sends its overview to the peers that lack it.
     pub(in crate::engine) fn send_overview(&mut self) {
         if !self.consensus.votes_here() {
-            self.overviews.own.down.clear();
+            self.overviews.own.reached = Arc::default();
             return self.peers.values_mut().flat_map(|peer| &mut peer.link).for_each(|link| link.has_overview = false);
         }
-        let down = self.members.present().filter(|node| self.link_liveness(node) == Liveness::Down);
-        self.overviews.own.down = down.collect();
+        let peers = self.peers.iter().filter(|(_, peer)| peer.liveness != Liveness::Down).map(|(node, _)| *node);
+        let reached = BTreeSet::from_iter(peers.chain([self.id.node]));
+        // The links share this set, and compare its address first.
+        if reached != *self.overviews.own.reached {
+            self.overviews.own.reached = Arc::new(reached);
+        }
         let is_new = self.overviews.own != self.overviews.sent;
         let lacks = |(node, peer): (&NodeId, &mut Peer)| {
             let link = peer.link.as_mut().filter(|link| link.established)?;
@@ -173,8 +178,8 @@ impl Replica {
         };
         let voters = self.consensus.voters().map(Voters::nodes).unwrap_or_default();
         let received: BTreeMap<_, _> = voters.into_iter().filter_map(of).collect();
-        let before = self.overviews.received.values().map(|overview| &overview.down);
-        self.tree_due |= !before.eq(received.values().map(|overview| &overview.down));
+        let before = self.overviews.received.values().map(|overview| &overview.reached);
+        self.tree_due |= !before.eq(received.values().map(|overview| &overview.reached));
         self.overviews.received = received;
     }
 }

@@ -44,6 +44,19 @@ fn a_member_without_a_link_is_alive_until_the_voters_lose_it() {
 }
 
 #[test]
+fn a_lost_member_stays_down_if_a_voter_does_not_know_it() {
+    let (mut world, a, b) = large();
+    let voter = cut_off(&mut world, b).into_iter().find(|node| world.replica(*node).ballots().votes_here()).unwrap();
+    world.run(4_000);
+    // A voter on a new host is in this state until it has caught up. So is one that learns of an eviction first.
+    let lost = world.id(b);
+    world.nodes[voter].replica.members.set(lost, None);
+    world.run(2_000);
+    assert!(!world.replica(voter).members().is_present(&lost));
+    assert_eq!((world.replica(a).liveness(&lost), world.replica(a).unreachable()), (Liveness::Down, &[lost][..]));
+}
+
+#[test]
 fn a_side_without_a_voter_knows_exactly_its_members() {
     let (mut world, ..) = large();
     let (voters, mut side): (Vec<_>, Vec<_>) = (0..NODES).partition(|node| world.replica(*node).ballots().votes_here());

@@ -8,10 +8,16 @@
 //! A row of a difference can also be lower than in the reference. Both sides must handle the clocks of related roles in
 //! the same order. So their messages share a lane of the link, and none of them may be lost.
 
-use crate::clock::{Clock, Slot};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use crate::clock::{Clock, NodeId, Slot};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::{DecodeError, Reader, Writer};
-use crate::engine::message::{read_pairs, write_pairs};
+use crate::engine::message::{read_nodes, read_pairs, write_nodes, write_pairs};
+
+/// Far more nodes than a voter can have links to. Without a bound, differences could add up for ever.
+const REACHED_MAX: usize = 1 << 16;
 
 /// The meaning of a clock in a message.
 #[derive(Clone, Copy, Debug)]
@@ -41,24 +47,28 @@ impl Role {
     }
 }
 
-/// The last clock of each role, in one direction of a link.
+/// What was sent last, in one direction of a link.
 #[derive(Clone, Debug, Default)]
-pub struct References([Clock; Role::COUNT]);
+pub struct References {
+    clocks: [Clock; Role::COUNT],
+    /// The nodes that a voter reached in its last overview.
+    reached: Arc<BTreeSet<NodeId>>,
+}
 
 impl References {
     /// The references of a new link with this [base](super::base).
     pub fn new(base: &Clock) -> Self {
-        Self(std::array::from_fn(|_| base.clone()))
+        Self { clocks: std::array::from_fn(|_| base.clone()), reached: Arc::default() }
     }
 
     pub fn set(&mut self, role: Role, clock: &Clock) {
-        self.0[role as usize].clone_from(clock);
+        self.clocks[role as usize].clone_from(clock);
     }
 
     /// Writes the shortest difference, and adds its slots to `named`.
     pub fn write(&mut self, w: &mut Writer, role: Role, clock: &Clock, named: &mut Vec<Slot>) {
         let empty = Clock::new();
-        let choices = [&empty, &self.0[role as usize], &self.0[role.related() as usize]];
+        let choices = [&empty, &self.clocks[role as usize], &self.clocks[role.related() as usize]];
         let choice = shortest(choices.map(|reference| clock.differences(reference)));
         let rows = Vec::from_iter(clock.differences(choices[choice]).map(|(slot, seq, _)| (slot, seq)));
         w.u8(choice as u8);
@@ -70,13 +80,30 @@ impl References {
     pub fn read(&mut self, r: &mut Reader<'_>, role: Role, names: &PeerSlots) -> Result<Clock, DecodeError> {
         let mut clock = match r.u8()? {
             0 => Clock::new(),
-            1 => self.0[role as usize].clone(),
-            2 => self.0[role.related() as usize].clone(),
+            1 => self.clocks[role as usize].clone(),
+            2 => self.clocks[role.related() as usize].clone(),
             _ => return Err(DecodeError::Bounds("the reference of a clock")),
         };
         read_pairs(r, names)?.into_iter().for_each(|(slot, seq)| clock.set(slot, seq));
         self.set(role, &clock);
         Ok(clock)
+    }
+
+    /// Writes only the nodes that were added or removed since the last overview.
+    pub fn write_reached(&mut self, w: &mut Writer, reached: &Arc<BTreeSet<NodeId>>) {
+        let before = std::mem::replace(&mut self.reached, reached.clone());
+        write_nodes(w, &if Arc::ptr_eq(&before, reached) { BTreeSet::new() } else { &*before ^ &**reached });
+    }
+
+    pub fn read_reached(&mut self, r: &mut Reader<'_>) -> Result<Arc<BTreeSet<NodeId>>, DecodeError> {
+        let changed = read_nodes(r)?;
+        if !changed.is_empty() {
+            self.reached = Arc::new(&*self.reached ^ &changed);
+        }
+        if self.reached.len() > REACHED_MAX {
+            return Err(DecodeError::Bounds("the nodes that a voter reaches"));
+        }
+        Ok(self.reached.clone())
     }
 }
 
