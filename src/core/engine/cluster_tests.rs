@@ -192,8 +192,9 @@ fn a_document_that_was_overwritten_many_times_is_sent_once() {
     let before = world.sent_bytes;
     world.settle();
     assert!(world.agree());
-    let heartbeats = 2 * 25 * 65;
-    assert!(world.sent_bytes - before < 2_500 + heartbeats, "{} bytes", world.sent_bytes - before);
+    // The voter's first overview on the new link names both nodes.
+    let (heartbeats, reached) = (2 * 25 * 65, 2 * 32);
+    assert!(world.sent_bytes - before < 2_500 + heartbeats + reached, "{} bytes", world.sent_bytes - before);
 }
 
 #[test]
@@ -275,7 +276,8 @@ fn nodes_with_equal_states_send_only_heartbeats() {
     // Each node sends one hello message. The message includes the id of the acceptor's store and the other node's last
     // report. These two fields take 57 bytes together.
     // A heartbeat has two timestamps of 3 bytes each, and a byte for the standing. The empty base takes 21 bytes.
-    let bound = 600 + 2 * (57 + 21) + 2 * 25 * (48 + 6 + 1);
+    // The voter's first overview names both nodes, with 32 bytes each.
+    let bound = 600 + 2 * (57 + 21 + 32) + 2 * 25 * (48 + 6 + 1);
     assert!(world.sent_bytes - before < bound, "{}", world.sent_bytes - before);
 }
 
