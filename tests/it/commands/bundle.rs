@@ -80,7 +80,8 @@ async fn a_bundle_has_all_parts_and_no_planted_marker() {
         assert!(files[name].contains(words), "{name} lacks {words}:\n{}", files[name]);
     }
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(fs::metadata(&file).unwrap().uid() == 4_242, rustix::process::geteuid().is_root());
+    let user = rustix::process::geteuid();
+    assert_eq!(fs::metadata(&file).unwrap().uid(), if user.is_root() { 4_242 } else { user.as_raw() });
     assert!(bundle(&cluster[0].launch, &file, &[], &[]).await.failed(2).contains("the file exists"));
     assert_eq!(unpack(&file), files);
 }
