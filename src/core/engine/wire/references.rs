@@ -47,7 +47,7 @@ impl Role {
     }
 }
 
-/// What was sent last, in one direction of a link.
+/// The last clock of each role and the last set of reached nodes, in one direction of a link.
 #[derive(Clone, Debug, Default)]
 pub struct References {
     clocks: [Clock; Role::COUNT],
