@@ -354,9 +354,13 @@ impl Exchange {
                     (Request::Ops(asked), Kind::Ops) => !summary.covered.is_empty() && asked.covers(&summary.covered),
                     (_, kind) => kind == Kind::Base && view.needs(summary),
                 };
-                let unwanted = || Err(DecodeError::Bounds("the ops of a reply").into());
-                let checked = if is_wanted { verify(&segment) } else { unwanted() };
-                checked.inspect_err(|_| segment.retire())?;
+                if !is_wanted {
+                    // This is no damage: both archives can change between a request and its reply.
+                    segment.retire();
+                    self.ask_next_peer(now);
+                    return Ok(());
+                }
+                verify(&segment).inspect_err(|_| segment.retire())?;
                 archive.insert(&[], segment);
                 let missing = archive.outline(now.live.clone()).to_ask(PORTION_REPLICAS);
                 if !missing.is_empty() {
