@@ -77,7 +77,7 @@ impl Workload<'_> {
 
     async fn locks(&self) -> Criterion {
         let (mut grants, mut last, mut wrong) = (0, 0, Vec::new());
-        while self.is_loading() {
+        while self.adds_more(grants) {
             // Each request has its own holder. So no grant can repeat an earlier one.
             let holder = format!("{NAME}-{}", self.start.elapsed().as_millis());
             let request = LockRequest { holder, lease_ms: LEASE_MS, wait_ms: 0, request: None };
@@ -97,9 +97,9 @@ impl Workload<'_> {
         let (mut open, mut completed, mut wrong, mut created) = (BTreeSet::new(), BTreeSet::new(), Vec::new(), 0);
         let spec = TaskSpec { queue: NAME.to_owned(), max_attempts: 1_000, backoff_ms: 100, ..TaskSpec::default() };
         let claim = QueueClaimRequest { worker: NAME.to_owned(), lease_ms: LEASE_MS, wait_ms: 0, host: None };
-        while self.continues(&open) {
+        while self.adds_more(created) || self.waits_for(&open) {
             let id = format!("{NAME}-{}", self.start.elapsed().as_millis());
-            if self.is_loading() && self.counted(self.any().tasks().create(&id, &spec)).await.is_ok() {
+            if self.adds_more(created) && self.counted(self.any().tasks().create(&id, &spec)).await.is_ok() {
                 open.insert(id);
                 created += 1;
             }
@@ -131,10 +131,10 @@ impl Workload<'_> {
     async fn messages(&self) -> Criterion {
         let (mut open, mut received, mut wrong, mut sent) = (BTreeSet::new(), BTreeSet::new(), Vec::new(), 0);
         let mut position: Option<String> = None;
-        while self.continues(&open) {
+        while self.adds_more(sent) || self.waits_for(&open) {
             let (id, ttl_ms) = (self.start.elapsed().as_millis().to_string(), self.message_ttl.as_millis() as u64);
             let message = NewMessage { id: Some(id.clone()), ttl_ms: Some(ttl_ms), ..NewMessage::new(NAME, "hello") };
-            if self.is_loading() && self.timed("message", None, self.any().messages().send(&message)).await.is_ok() {
+            if self.adds_more(sent) && self.timed("message", None, self.any().messages().send(&message)).await.is_ok() {
                 open.insert(id);
                 sent += 1;
             }
@@ -165,9 +165,18 @@ impl Workload<'_> {
         self.start.elapsed() < self.length
     }
 
+    /// In a short run, each request of a client can meet a fault. The client then continues until one succeeds.
+    fn adds_more(&self, successes: u64) -> bool {
+        self.is_loading() || successes == 0 && self.has_time()
+    }
+
     /// After the load, a client waits for the `open` items.
-    fn continues(&self, open: &BTreeSet<String>) -> bool {
-        self.is_loading() || !open.is_empty() && self.start.elapsed() < self.length + RECOVERY
+    fn waits_for(&self, open: &BTreeSet<String>) -> bool {
+        !open.is_empty() && self.has_time()
+    }
+
+    fn has_time(&self) -> bool {
+        self.start.elapsed() < self.length + RECOVERY
     }
 
     async fn pause(&self) {
