@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use folkmoot_contract::{ClientString, IdempotencyKey, WAIT_MS_MAX, WARNING_HEADER};
 use folkmoot_core::document::address::has_dot_segment;
+use futures::FutureExt;
+use futures::future::BoxFuture;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -187,12 +189,15 @@ impl Client {
         self.parse(&self.ask(method, path, json!(request)).await?)
     }
 
-    async fn ask(&self, method: Method, path: &str, request: Value) -> Result<Answer, Error> {
-        if method == Method::GET {
-            return self.get(&format!("{path}{}", query(&request))).await;
-        }
-        let body = Some(request).filter(|request| !request.is_null()).map(Body::json);
-        self.send(method, path, body, &Terms::default()).await
+    /// Boxed for the same reason as [`Client::exchange`].
+    fn ask<'a>(&'a self, method: Method, path: &'a str, request: Value) -> BoxFuture<'a, Result<Answer, Error>> {
+        Box::pin(async move {
+            if method == Method::GET {
+                return self.get(&format!("{path}{}", query(&request))).await;
+            }
+            let body = Some(request).filter(|request| !request.is_null()).map(Body::json);
+            self.send(method, path, body, &Terms::default()).await
+        })
     }
 
     /// Sends a POST request with a JSON body.
@@ -217,7 +222,20 @@ impl Client {
     }
 
     /// `number` is the ticket and the number of a session's write.
-    pub(super) async fn exchange(
+    ///
+    /// The future is boxed. Otherwise each caller would contain its state, and a copy of the code that drops it.
+    pub(super) fn exchange<'a>(
+        &'a self,
+        method: Method,
+        path: &'a str,
+        body: Option<Body>,
+        terms: &'a Terms,
+        number: Option<&'a str>,
+    ) -> BoxFuture<'a, Result<Answer, Error>> {
+        self.send_and_read(method, path, body, terms, number).boxed()
+    }
+
+    async fn send_and_read(
         &self,
         method: Method,
         path: &str,

@@ -23,7 +23,11 @@ pub struct JsonError {
 
 /// Parses JSON. Skips a byte order mark, and refuses numbers that would not be stored as they were written.
 pub fn parse<'a, T: Deserialize<'a>>(text: &'a (impl AsRef<[u8]> + ?Sized)) -> Result<T, JsonError> {
-    let text = text.as_ref();
+    serde_json::from_slice(checked(text.as_ref())?).map_err(placed)
+}
+
+/// The text without its byte order mark, if all its numbers are exact.
+fn checked(text: &[u8]) -> Result<&[u8], JsonError> {
     let text = text.strip_prefix(BOM.as_bytes()).unwrap_or(text);
     check_numbers(text).map_err(|bad| JsonError {
         line: bad.line,
@@ -31,11 +35,13 @@ pub fn parse<'a, T: Deserialize<'a>>(text: &'a (impl AsRef<[u8]> + ?Sized)) -> R
         cause: bad.to_string(),
         is_inexact: true,
     })?;
-    serde_json::from_slice(text).map_err(|error| {
-        let (line, column, cause) = (error.line(), error.column(), error.to_string());
-        let cause = cause.strip_suffix(&place(line, column)).unwrap_or(&cause).to_owned();
-        JsonError { line, column, cause, is_inexact: false }
-    })
+    Ok(text)
+}
+
+fn placed(error: serde_json::Error) -> JsonError {
+    let (line, column, cause) = (error.line(), error.column(), error.to_string());
+    let cause = cause.strip_suffix(&place(line, column)).unwrap_or(&cause).to_owned();
+    JsonError { line, column, cause, is_inexact: false }
 }
 
 /// For code that looks at a text before it parses it.

@@ -13,6 +13,7 @@ use folkmoot_fleet::Host;
 use folkmoot_fleet::capacity::Accounts;
 use folkmoot_fleet::host::FellBehind;
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
+use futures::FutureExt;
 
 use crate::Broken;
 use crate::data::write::WriteError;
@@ -101,7 +102,7 @@ impl Host for Node {
     }
 
     async fn to_end<T: Send + 'static>(&self, work: impl Future<Output = T> + Send + 'static) -> T {
-        match tokio::spawn(work).await {
+        match tokio::spawn(work.boxed()).await {
             Ok(done) => done,
             Err(failed) => match failed.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),

@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 use std::{io, thread};
 
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -46,7 +47,12 @@ impl Supervisor {
         ends: Ends,
         task: impl Future<Output = ()> + Send + 'static,
     ) -> JoinHandle<()> {
-        let (supervisor, task) = (self.clone(), task.boxed());
+        self.spawn_boxed(name, ends, task.boxed())
+    }
+
+    /// Not generic, because Tokio compiles some 30 KB for each type of task.
+    fn spawn_boxed(&self, name: &'static str, ends: Ends, task: BoxFuture<'static, ()>) -> JoinHandle<()> {
+        let supervisor = self.clone();
         #[cfg(debug_assertions)]
         let task = planted::in_task(name, task);
         tokio::spawn(async move {
@@ -64,6 +70,15 @@ impl Supervisor {
         name: &'static str,
         ends: Ends,
         work: impl FnOnce() + Send + 'static,
+    ) -> io::Result<thread::JoinHandle<()>> {
+        self.spawn_boxed_thread(name, ends, Box::new(work))
+    }
+
+    fn spawn_boxed_thread(
+        &self,
+        name: &'static str,
+        ends: Ends,
+        work: Box<dyn FnOnce() + Send>,
     ) -> io::Result<thread::JoinHandle<()>> {
         let supervisor = self.clone();
         let run = move || supervisor.on_end("thread", name, ends, catch_unwind(AssertUnwindSafe(work)));

@@ -53,11 +53,12 @@ impl Received {
     }
 
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, Problem> {
-        check_depth(&self.bytes, LEVELS_MAX).map_err(|cause| Problem::new(Kind::BadJson, cause))?;
-        json::parse(&self.bytes).map_err(|error| {
-            let problem = Problem::new(Kind::BadJson, format!("the body does not fit this operation: {error}"));
-            problem.with("line", error.line).with("column", error.column)
-        })
+        self.check_depth()?;
+        json::parse(&self.bytes).map_err(wrong_shape)
+    }
+
+    fn check_depth(&self) -> Result<(), Problem> {
+        check_depth(&self.bytes, LEVELS_MAX).map_err(|cause| Problem::new(Kind::BadJson, cause))
     }
 
     /// Reads a JSON object. Refuses an array, which serde would accept as the fields of a struct.
@@ -96,6 +97,11 @@ impl Received {
             Problem::new(Kind::BadJson, format!("the body is not UTF-8 at line {line}")).with("line", line)
         })
     }
+}
+
+fn wrong_shape(error: json::JsonError) -> Problem {
+    let problem = Problem::new(Kind::BadJson, format!("the body does not fit this operation: {error}"));
+    problem.with("line", error.line).with("column", error.column)
 }
 
 /// Receives a whole body, if its headers are acceptable.

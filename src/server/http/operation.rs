@@ -565,6 +565,10 @@ pub(crate) fn answer(clock: &SessionToken, body: &impl Serialize) -> Raw {
     if serde_json::to_writer(&mut text, body).is_err() {
         text.clear();
     }
+    json_answer(clock, text)
+}
+
+fn json_answer(clock: &SessionToken, text: Vec<u8>) -> Raw {
     let mut response = Response::new(Body::from(text));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     Raw(with_clock(response, clock))
