@@ -31,7 +31,13 @@ pub struct Expression {
     sees: BTreeSet<String>,
     /// The variables that the expression uses as a whole, and not only through their members.
     whole: BTreeSet<String>,
+    /// The stack that an evaluation may need.
+    stack_bytes: usize,
 }
+
+/// The evaluator recurses for each level of the tree, and `a + a + …` has a level for each term. A level takes 36 KB in
+/// a build without optimization, so the 2 MiB of a thread are not always enough.
+const STACK_BYTES_PER_LEVEL: usize = 64 << 10;
 
 /// The maximum memory use of an evaluation, in bytes.
 const BYTES_MAX: u64 = 64 << 20;
@@ -74,6 +80,10 @@ pub(crate) fn parse_untrusted(text: &str) -> Result<(IdedExpr, SourceInfo), Expr
     parse_tree(text, || Parser::default().max_recursion_depth(NESTED_MAX as u16 + 1))
 }
 
+/// The parser recurses for each bracket, up to 96 times. A bracket takes 150 KB in a build without optimization. Only
+/// the used part of this stack takes memory.
+const PARSER_STACK_BYTES: usize = 32 << 20;
+
 fn parse_tree(text: &str, parser: fn() -> Parser) -> Result<(IdedExpr, SourceInfo), ExpressionError> {
     let error = |line: usize, column: usize, cause: String| ExpressionError {
         text: shortened(text),
@@ -85,7 +95,7 @@ fn parse_tree(text: &str, parser: fn() -> Parser) -> Result<(IdedExpr, SourceInf
         return Err(error(1, 1, cause));
     }
     // The parser is third-party code. If it panics, report an error in the text instead.
-    match catch_unwind(|| parser().parse_with_source_info(text)) {
+    match stacker::grow(PARSER_STACK_BYTES, || catch_unwind(|| parser().parse_with_source_info(text))) {
         Ok(Ok((tree, _))) if loops(&tree) > LOOPS_MAX => {
             Err(error(1, 1, format!("its loops (`all`, `exists`, `map`, `filter`) nest deeper than {LOOPS_MAX}")))
         }
@@ -113,7 +123,8 @@ impl Expression {
         let sees = tree.references().variables().into_iter().map(str::to_owned).collect();
         let mut whole = BTreeSet::new();
         note_whole(&tree, &mut whole);
-        Self { text: text.to_owned(), tree, sees, whole }
+        let stack_bytes = (levels(&tree) + 1) * STACK_BYTES_PER_LEVEL;
+        Self { text: text.to_owned(), tree, sees, whole, stack_bytes }
     }
 
     /// Parses an expression that can only use the variables in `known`. So a misspelt name is reported once, before any
@@ -151,8 +162,8 @@ impl Expression {
         let seen = Seen { variables, whole: &self.whole };
         let mut context = Context::with_env(ENVIRONMENT.clone());
         context.set_variable_resolver(&seen);
-        let done = catch_unwind(AssertUnwindSafe(|| Value::resolve(&self.tree, &context)));
-        match done {
+        let resolve = AssertUnwindSafe(|| Value::resolve(&self.tree, &context));
+        match stacker::maybe_grow(self.stack_bytes, self.stack_bytes, || catch_unwind(resolve)) {
             Ok(Ok(value)) => {
                 to_json(&value).ok_or_else(|| format!("the result of `{}` is not JSON", shortened(&self.text)))
             }
@@ -223,6 +234,10 @@ const LOOPS_MAX: usize = 2;
 fn loops(expression: &IdedExpr) -> usize {
     let deepest = parts(expression).into_iter().map(loops).max().unwrap_or(0);
     deepest + usize::from(matches!(expression.expr, Expr::Comprehension(_)))
+}
+
+fn levels(expression: &IdedExpr) -> usize {
+    1 + parts(expression).into_iter().map(levels).max().unwrap_or(0)
 }
 
 /// Collects the names that the expression uses as a whole.
@@ -492,6 +507,8 @@ mod tests {
         let deep = format!("{}1{}", "(".repeat(NESTED_MAX), ")".repeat(NESTED_MAX));
         assert_eq!(Expression::parse(&deep).unwrap().evaluate(&Variables::new(&Spent::default())), Ok(json!(1)));
         assert!(Expression::parse(&format!("({deep})")).unwrap_err().cause.contains("nests deeper"));
+        // The brackets in the strings hide the real depth from a simple count.
+        assert!(Expression::parse(&format!("{}1{}", "[']',".repeat(150), "]".repeat(150))).is_err());
         let nots = format!("{}true", "!".repeat(EXPRESSION_BYTES_MAX - 4));
         let _ = Expression::parse(&nots).map(|expression| expression.evaluate(&Variables::new(&Spent::default())));
     }
