@@ -3,7 +3,7 @@
 set shell := ["bash", "-cu"]
 
 # Runs integration tests, also the ignored ones, with the tools of `just install`.
-it := "source .ci/env && cargo test --locked --test it -- --include-ignored --nocapture"
+it := "source .ci/env && cargo test --locked --profile checked --test it -- --include-ignored --nocapture"
 with_consul := "source .ci/env && PATH=$CI_TOOLS/consul/bin:$PATH python3 -B"
 
 default:
@@ -17,13 +17,13 @@ check *steps:
 install *parts:
     .ci/install {{parts}}
 
-# Run the tests that need only Rust and a C compiler, or only those with this word in their name.
+# Run the quick tests, or only those with this word in their name.
 test *words:
     cargo test --locked {{words}}
 
-# Like `test`, with the ignored tests that CI runs. Needs `just install`.
+# Like `test`, with the slow tests and those that need tools, as in CI. Needs `just install`.
 test-all *words:
-    source .ci/env && cargo test --locked -- --include-ignored $(.ci/skips) {{words}}
+    source .ci/env && cargo test --locked --profile checked -- --include-ignored $(.ci/skips) {{words}}
 
 # Run the tests that measure time. Needs `just install` and an idle machine.
 timed:
@@ -68,7 +68,7 @@ soak-nodes *args:
 
 # Count the instructions of the hot paths, and store the counts as the baseline for CI. Needs valgrind.
 instructions-baseline:
-    CARGO_INCREMENTAL=0 FOLKMOOT_INSTRUCTIONS=write cargo test --locked --test instructions -- --ignored no_hot_path
+    FOLKMOOT_INSTRUCTIONS=write cargo test --locked --profile checked --test instructions -- --ignored no_hot_path
 
 # Run the simulator: `just sim run simulations`.
 sim *args:
@@ -80,7 +80,7 @@ soak *args:
 
 # Plant each bug of src/core/engine/hooks.rs. The simulator must find it. Writes simulations/MUTANTS.md.
 mutants *args:
-    cargo run --profile mutants -- sim mutants --out simulations/MUTANTS.md {{args}}
+    cargo run --profile checked -- sim mutants --out simulations/MUTANTS.md {{args}}
 
 # Simulate a thousand nodes in 19 regions. Takes minutes, and 16 GB of memory.
 scale:
@@ -101,11 +101,11 @@ ageing starts="100000":
 
 # Run a nightly job on three hosts, with kills, pauses and partitions. No night may run twice.
 nights count="100" seed="1":
-    FOLKMOOT_NIGHTS={{count}} FOLKMOOT_SEED={{seed}} cargo test --locked --test it -- --nocapture jobs::nights
+    export FOLKMOOT_NIGHTS={{count}} FOLKMOOT_SEED={{seed}}; {{it}} jobs::nights
 
 # Run a real qemu on three hosts, with kills, pauses, cuts and migrations. It must never run twice. Needs root.
 qemu faults="50" seed="1":
-    FOLKMOOT_FAULTS={{faults}} FOLKMOOT_SEED={{seed}} cargo test --locked --test it -- --ignored --nocapture jobs::qemu
+    export FOLKMOOT_FAULTS={{faults}} FOLKMOOT_SEED={{seed}}; {{it}} jobs::qemu
 
 # Test checkpoints in S3 against moto, an imitation of S3. Needs `just install`.
 s3:
@@ -147,8 +147,8 @@ fuzz target seconds="180":
 # Send over 10,000 random requests to a node, made from its OpenAPI description. Installs schemathesis from PyPI.
 fuzz-api venv="target/schemathesis":
     test -x {{venv}}/bin/schemathesis || { python3 -m venv {{venv}} && {{venv}}/bin/pip install schemathesis==4.32.5; }
-    cargo build --locked
-    {{venv}}/bin/python tests/fuzz/api.py "${CARGO_TARGET_DIR:-target}/debug/folkmoot"
+    cargo build --locked --profile checked
+    {{venv}}/bin/python tests/fuzz/api.py "${CARGO_TARGET_DIR:-target}/checked/folkmoot"
 
 # Test all three clients under random faults. Needs `just install`.
 clients faults="1000" seed="1":
@@ -176,20 +176,20 @@ dashboard:
 
 # Save a picture of each page of the dashboard, in light and dark, wide and narrow. Needs `just install`.
 screenshots folder="target/screenshots":
-    cargo build --locked
-    node tests/dashboard/screenshots.js "${CARGO_TARGET_DIR:-target}/debug/folkmoot" {{folder}}
+    cargo build --locked --profile checked
+    node tests/dashboard/screenshots.js "${CARGO_TARGET_DIR:-target}/checked/folkmoot" {{folder}}
 
 # Check that no alert fires in a simulated day of normal operation.
 alerts duration="24h" seed="1":
     FOLKMOOT_QUIET_FOR={{duration}} FOLKMOOT_QUIET_SEED={{seed}} \
-        cargo test --locked -p folkmoot-sim --lib no_alert_fires_in_normal_operation -- --nocapture
+        cargo test --locked --profile checked --lib no_alert_fires_in_normal_operation -- --nocapture
 
 # Install real proxies, monitors and Consul, and test service discovery with them. Needs root and micromamba.
 discovery: (install "debian" "servers" "python" "consul")
-    cargo build --locked
-    {{with_consul}} tests/discovery/clients.py target/debug/folkmoot
-    {{with_consul}} tests/discovery/compare.py target/debug/folkmoot
-    {{with_consul}} tests/discovery/proxies.py target/debug/folkmoot haproxy nginx http_sd traefik consul_sd
+    cargo build --locked --profile checked
+    {{with_consul}} tests/discovery/clients.py target/checked/folkmoot
+    {{with_consul}} tests/discovery/compare.py target/checked/folkmoot
+    {{with_consul}} tests/discovery/proxies.py target/checked/folkmoot haproxy nginx http_sd traefik consul_sd
 
 # Test discovery in a large cluster, and measure it beside Consul. Needs micromamba and dnsperf.
 bench-discovery nodes="40" instances="10000": (install "debian" "consul")
@@ -224,7 +224,7 @@ doc:
 
 # Let porcupine-rs check the locks and quorum fields of a scenario on real processes. Needs root.
 linearizable scenario="simulations/chaos/voters-change.toml" seed="1":
-    FOLKMOOT_SCENARIO={{scenario}} FOLKMOOT_SEED={{seed}} cargo test --locked --test it -- --include-ignored --nocapture linearizability
+    export FOLKMOOT_SCENARIO={{scenario}} FOLKMOOT_SEED={{seed}}; {{it}} linearizability
 
 # Record the fixtures of a new version. See "Change a format" in CONTRIBUTING.md.
 fixtures:
@@ -241,5 +241,5 @@ package-test:
 
 # Before a release: everything of `just check`, and the tests that it leaves out.
 release-check: check s3 timed fuzz-api
-    cargo test --locked --features quic --test it
-    cargo run --locked --profile mutants -- sim mutants
+    .ci/run readme quic
+    cargo run --locked --profile checked -- sim mutants

@@ -21,7 +21,8 @@ jobs:
       matrix:
         include:
           - { name: all, steps: "" }
-          - { name: quic, steps: quic }
+          - { name: readme, steps: readme }
+          - { name: quic, steps: install quic }
           - { name: s3, steps: install s3 }
     runs-on: ubuntu-24.04
     timeout-minutes: 90

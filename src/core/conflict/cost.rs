@@ -12,8 +12,8 @@ use cel::common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, LiteralValu
 
 use super::variables::{Extent, Size, Variables};
 
-/// These three constants are the times, in ns, of a name lookup, a call and a loop iteration. A debug build takes up to
-/// twice as long.
+/// These three constants are the times, in ns, of a name lookup, a call and a loop iteration. The profile `checked`
+/// takes up to twice as long.
 const NAME_NS: u64 = 100;
 const CALL_NS: u64 = 60;
 const ROUND_NS: u64 = 200;

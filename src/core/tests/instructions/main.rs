@@ -30,7 +30,7 @@ struct Counts {
 }
 
 #[test]
-#[ignore = "needs valgrind, CARGO_INCREMENTAL=0, and the compiler and C library of the baseline"]
+#[ignore = "needs valgrind, and the profile, compiler and C library of the baseline"]
 fn no_hot_path_needs_more_instructions_than_its_baseline() {
     let mode = env::var(MODE).unwrap_or_default();
     assert!(["", "write", "print"].contains(&mode.as_str()), "{MODE} is `{mode}`: use `write` or `print`");
@@ -60,6 +60,10 @@ fn the_baseline_is_for_the_rust_version_of_the_project() {
     let compiler = concat!("rustc ", env!("CARGO_PKG_RUST_VERSION"), ".");
     let is_written = env::var(MODE).is_ok_and(|mode| mode == "write");
     assert!(is_written || baseline.build.contains(compiler), "run `just instructions-baseline` with {compiler}x");
+    assert!(
+        is_written || baseline.build.ends_with(", checked"),
+        "CI compares only the counts of the profile `checked`"
+    );
 }
 
 #[test]
@@ -117,11 +121,10 @@ fn failures(baseline: &Counts, now: &Counts) -> Vec<String> {
 fn build() -> String {
     let compiler = output_of("rustc", "--version").unwrap_or_default();
     let libc = output_of("getconf", "GNU_LIBC_VERSION").unwrap_or_default();
-    let profile = if cfg!(debug_assertions) { "dev" } else { "release" };
-    // Cargo builds the profile `dev` incrementally, unless this variable turns that off.
-    let is_incremental = option_env!("CARGO_INCREMENTAL").map_or(cfg!(debug_assertions), |value| value != "0");
-    let incremental = if is_incremental { ", incremental" } else { "" };
-    format!("{}, {compiler}, {libc}, {profile}{incremental}", env::consts::ARCH)
+    // This program is in `<profile>/deps`.
+    let program = env::current_exe().unwrap();
+    let profile = program.ancestors().nth(2).and_then(Path::file_name).unwrap().display();
+    format!("{}, {compiler}, {libc}, {profile}", env::consts::ARCH)
 }
 
 fn output_of(program: &str, argument: &str) -> Option<String> {
