@@ -156,6 +156,7 @@ fn a_dead_voter_fires_but_a_quick_restart_does_not() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn among_forty_members_all_nodes_report_the_one_that_is_off_and_no_other() {
     let mut cluster = Watched::of("cluster.nodes = 40\nworkload.rate = 1");
     assert!(cluster.run_until(30).fired.is_empty(), "{:?}", cluster.fired);

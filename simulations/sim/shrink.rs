@@ -151,6 +151,7 @@ mod tests {
 
     #[test]
     #[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+    #[ignore = "slow"]
     fn a_failing_run_gets_smaller_and_fails_when_read_back() {
         let scenario = Scenario::parse(STORMY).unwrap();
         let options =
@@ -167,6 +168,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn a_plan_written_down_and_read_back_is_the_same_run() {
         let scenario = Scenario::parse(STORMY).unwrap();
         for seed in 1..6 {

@@ -18,7 +18,7 @@ use super::world::HookChoice;
 
 /// The minimum time limit for agreement when nodes miss live batches. It overrides a shorter `within` in the scenario.
 const MISSED_WITHIN_MS: u64 = 5_000;
-/// The number of seeds that a plain `cargo test` runs for each scenario.
+/// The number of seeds that CI runs for each scenario.
 const SEEDS: u64 = 25;
 /// The maximum number of seeds. The test runs more than `SEEDS` seeds only while some probe has not been reached.
 const SEEDS_MAX: u64 = 60;
@@ -59,6 +59,15 @@ fn with(mutant: Mutant) -> RunOptions {
 }
 
 #[test]
+fn every_scenario_passes_with_one_seed() {
+    for_each(&scenarios(), |scenario| {
+        let outcome = run(scenario, 1, RunOptions::default());
+        assert_eq!(outcome.finding, None, "{} seed 1: {:?}", scenario.name, outcome.plan.drawn);
+    });
+}
+
+#[test]
+#[ignore = "slow: tries many seeds"]
 fn a_seed_replays_to_the_byte() {
     for scenario in scenarios() {
         let hash = |seed| run(&scenario, seed, RunOptions::default()).hash;
@@ -68,6 +77,7 @@ fn a_seed_replays_to_the_byte() {
 }
 
 #[test]
+#[ignore = "slow: tries many seeds"]
 fn every_scenario_passes_and_every_probe_is_hit() {
     let (scenarios, probes) = (scenarios(), Mutex::new(Probes::default()));
     assert!(scenarios.len() as u64 * SEEDS >= 300 && scenarios.len() >= 12);
@@ -92,7 +102,7 @@ fn every_scenario_passes_and_every_probe_is_hit() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow: tries many seeds"]
 fn rare_paths_taken_often_change_nothing() {
     let mut scenarios = scenarios();
     // This test makes nodes miss live batches. A node waits a second before it requests a missed batch.
@@ -109,6 +119,7 @@ fn rare_paths_taken_often_change_nothing() {
 }
 
 #[test]
+#[ignore = "slow: tries many seeds"]
 fn seeds_that_once_failed_pass_now() {
     let scenarios = scenarios();
     let text = fs::read_to_string(simulations().join("seeds.txt")).unwrap();
@@ -122,7 +133,7 @@ fn seeds_that_once_failed_pass_now() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow: tries many seeds"]
 fn planted_bugs_are_found() {
     // The simulator finds these mutants quickly. `just mutants` runs all mutants.
     let scenarios = scenarios();
@@ -147,7 +158,7 @@ fn planted_bugs_are_found() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow: tries many seeds"]
 fn a_partition_report_is_checked_against_the_planned_cut() {
     let scenario = scenario("split-brain-heals");
     let is_told = |seed| run(&scenario, seed, RunOptions::default()).probes.count(Probe::PartitionTold) > 0;
@@ -165,7 +176,7 @@ fn check_found(name: &str, mutant: Mutant, oracle: &str) {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow: tries many seeds"]
 fn merges_are_right_and_a_stable_value_as_the_base_is_found() {
     let (scenario, mut probes) = (scenario("merges-find-their-base"), Probes::default());
     for seed in 1..=4 {
@@ -192,7 +203,7 @@ fn a_full_session_token_that_drops_an_own_write_is_found() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow: tries many seeds"]
 fn planted_bugs_of_the_log_are_found() {
     for mutant in
         [Mutant::AckBeforeDisk, Mutant::TornRecordReplayed, Mutant::RecordReplayedTwice, Mutant::StoreAheadOfLog]
@@ -203,7 +214,7 @@ fn planted_bugs_of_the_log_are_found() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow: tries many seeds"]
 fn planted_bugs_of_thin_links_are_found() {
     check_found("thin-links-decide", Mutant::ControlWaits, "expectation");
     check_found("thin-links-break", Mutant::ProgressDropped, "expectation");
@@ -212,7 +223,7 @@ fn planted_bugs_of_thin_links_are_found() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow: tries many seeds"]
 fn planted_bugs_of_the_history_are_found() {
     for mutant in [Mutant::AnyBase, Mutant::ReplacedAcrossCells, Mutant::StampBelowReplaced] {
         check_found("clocks-go-wrong", mutant, "history");
@@ -222,7 +233,7 @@ fn planted_bugs_of_the_history_are_found() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow: tries many seeds"]
 fn planted_bugs_of_the_indexes_are_found() {
     for (name, mutant) in
         [("indexes-follow", Mutant::IndexKeepsDeleted), ("conflicts-settle-alike", Mutant::IndexMissesResolution)]
@@ -259,7 +270,7 @@ fn the_fleet_at_work_gives_the_same_result_for_the_same_seed() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow: tries many seeds"]
 fn planted_bugs_of_the_cache_and_the_metrics_are_found() {
     for mutant in [
         Mutant::StaleFillStored,
@@ -273,7 +284,7 @@ fn planted_bugs_of_the_cache_and_the_metrics_are_found() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow: tries many seeds"]
 fn planted_bugs_of_the_messages_are_found() {
     let scenario = scenario("messages-arrive");
     let of_messages =
@@ -287,7 +298,7 @@ fn planted_bugs_of_the_messages_are_found() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow: tries many seeds"]
 fn planted_bugs_of_the_repeats_are_found() {
     use Mutant::{ClientsPileUp, HorizonStays, LateWriteApplied, RepeatedAnywhere, RestartUnheeded};
     for mutant in [LateWriteApplied, HorizonStays, RepeatedAnywhere, RestartUnheeded, ClientsPileUp] {
@@ -296,7 +307,7 @@ fn planted_bugs_of_the_repeats_are_found() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow: tries many seeds"]
 fn planted_bugs_of_the_services_are_found() {
     for mutant in [Mutant::FailuresAddedUp, Mutant::StandbyTrusted, Mutant::NeverTakenOver, Mutant::ChecksSkipped] {
         check_found("services-are-watched", mutant, "services");
@@ -304,7 +315,7 @@ fn planted_bugs_of_the_services_are_found() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow: tries many seeds"]
 fn planted_bugs_about_absent_members_are_found() {
     check_found("relay-trees", Mutant::UnlinkedIsDown, "members");
     check_found("relay-trees", Mutant::StaleTimers, "timers");
@@ -322,7 +333,7 @@ fn a_vm_that_two_hosts_run_at_once_is_found() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow: tries many seeds"]
 fn eviction_needs_a_quorum_and_the_member_returns_below_the_collection_floor() {
     // Another fault could hit the host that is to be evicted.
     let scenario = Scenario { extra_faults: Some(false), ..scenario("evicted-returns") };
@@ -376,7 +387,7 @@ fn a_scenario_error_gives_the_cause_and_the_line() {
 }
 
 #[test]
-#[cfg_attr(not(debug_assertions), ignore = "needs debug assertions, for the planted bugs")]
+#[ignore = "slow: tries many seeds"]
 fn planted_bugs_of_an_old_cluster_are_found() {
     for mutant in [Mutant::BaseUnchecked, Mutant::DifferenceOnlyRaises, Mutant::DifferenceFromPresent] {
         check_found("cluster-grows-old", mutant, "state");

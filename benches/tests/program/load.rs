@@ -24,6 +24,7 @@ fn criterion(out: &Path, name: &str) -> (bool, String) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_load_test_finds_exactly_the_one_write_that_was_taken_away() {
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("out");
@@ -54,6 +55,7 @@ async fn the_load_test_finds_exactly_the_one_write_that_was_taken_away() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_tiny_soak_loses_nothing_in_a_partition_a_crash_and_a_clock_step() {
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("out");

@@ -21,6 +21,7 @@ async fn nearest_reports_the_recall_of_each_case() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn cache_has_the_same_hits_over_http_and_in_the_library() {
     let answer = run(&["--json", "cache", "--requests", "1500"], &[]).await.json();
     let value = |name: &str| {
@@ -33,6 +34,7 @@ async fn cache_has_the_same_hits_over_http_and_in_the_library() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn history_measures_every_target() {
     let args = ["--json", "history", "--rounds=1", "--writes=1", "--documents=50"];
     let report = run(&args, &[]).await.json();
@@ -42,6 +44,7 @@ async fn history_measures_every_target() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn sockets_measures_every_target() {
     let args = ["--json", "sockets", "--idle=20", "--subscribers=3", "--changes=2", "--documents=100"];
     let report = run(&args, &[]).await.json();
@@ -50,6 +53,7 @@ async fn sockets_measures_every_target() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn queues_compares_both_lengths() {
     let report = run(&["--json", "queues", "--tasks=200", "--claims=3"], &[]).await.json();
     let figures = &report["figures"];

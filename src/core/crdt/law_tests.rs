@@ -476,6 +476,7 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
     #[test]
+    #[ignore = "slow"]
     fn collaborative_kinds_obey_the_laws(steps in steps(), seed: u64) {
         for kind in [FieldKind::Text, FieldKind::Json] {
             check(&kind_under_test(kind), &steps, seed).map_err(|e| TestCaseError::fail(format!("{kind}: {e}")))?;

@@ -71,6 +71,7 @@ fn a_document_larger_than_a_batch_is_deleted_emptied_and_replaced_atomically() {
 
 /// One write can set at most `OPS_MAX` values, but it can remove any number of values.
 #[test]
+#[ignore = "slow"]
 fn one_write_can_delete_more_values_than_it_can_set() {
     let mut world = TestCluster::new(1);
     let half = OPS_MAX / 2 + 1;

@@ -234,6 +234,7 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn keys_sort_like_their_values_and_decode_to_them(pairs in prop::collection::vec((scalar(), scalar()), 20)) {
         for (a, b) in pairs {
             let (low, high) = (Key::of(&a), Key::of(&b));

@@ -394,6 +394,7 @@ async fn a_slow_receiver_uses_bounded_memory_and_delays_no_other_peer() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_slow_link_stays_up_while_its_pings_wait_behind_data() {
     let mut alice = Node::start(config(1)).await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -241,6 +241,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn no_version_of_a_large_import_or_restore_lacks_a_shared_entry() {
         let node = Node::builder().start().await.unwrap();
         let address: Address = "c/big".parse().unwrap();

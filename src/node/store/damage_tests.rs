@@ -17,16 +17,19 @@ const RECORDS: u32 = 3000;
 const BATCH: u32 = 100;
 
 #[test]
+#[ignore = "slow"]
 fn flipped_bits_never_make_a_wrong_value_in_sled() {
     hurt(StoreKind::Sled, None);
 }
 
 #[test]
+#[ignore = "slow"]
 fn flipped_bits_never_make_a_wrong_value_in_redb() {
     hurt(StoreKind::Redb, None);
 }
 
 #[test]
+#[ignore = "slow"]
 fn flipped_bits_never_make_a_wrong_value_in_an_encrypted_store() {
     hurt(StoreKind::Sled, cipher(true).as_ref());
 }

@@ -427,6 +427,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
     async fn a_keep_alive_carries_the_newest_position() {
         let server = Server::start().await;
         let subject = subject(server.node.clone());

@@ -22,7 +22,7 @@ use crate::harness::{Cluster, program};
 #[tokio::test]
 #[ignore = "needs Python, Node and the packages of .ci/install"]
 async fn all_clients_lose_and_repeat_nothing_while_connections_and_nodes_fail() {
-    let _room = Cluster::empty().await;
+    let _room = Cluster::busy().await;
     let adapter =
         format!("'{}' --ignored --exact clients::conformance::adapter", std::env::current_exe().unwrap().display());
     let mut script = Command::new("python3");

@@ -19,7 +19,7 @@ async fn the_wheel_alone_runs_its_readme_and_three_agents() {
 }
 
 async fn passes(command: &mut Command) {
-    let _room = Cluster::empty().await;
+    let _room = Cluster::busy().await;
     command.current_dir(env!("CARGO_MANIFEST_DIR")).env("FOLKMOOT_PROGRAM", program().get_program());
     let output = command.output().expect("this test needs `python3` and `bash`");
     print!("{}", String::from_utf8_lossy(&output.stdout));

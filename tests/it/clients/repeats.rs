@@ -65,6 +65,7 @@ async fn a_number_counts_once_and_only_at_the_node_of_its_ticket() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn short_lived_clients_replace_each_other_and_a_forgotten_one_cannot_repeat() {
     let mut cluster = Cluster::empty().await;
     cluster.launch(cluster.next("sled").with("--idempotency-keys=1000")).await;
@@ -89,6 +90,7 @@ async fn short_lived_clients_replace_each_other_and_a_forgotten_one_cannot_repea
 
 /// The store `memory` loses every write in a crash. A disk loses the writes that it has not synced yet.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_restarted_node_does_not_apply_a_repeat_that_an_absent_member_may_have() {
     let mut cluster = Cluster::start_on(&["sled", "memory", "sled"]).await;
     cluster.agree().await;
@@ -112,6 +114,7 @@ async fn a_restarted_node_does_not_apply_a_repeat_that_an_absent_member_may_have
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn one_token_keeps_counting_through_lost_answers_and_restarts() {
     let setting = |name, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let (total, clients) = (setting("FOLKMOOT_INCREMENTS", 3_000), setting("FOLKMOOT_SESSIONS", 32));

@@ -7,7 +7,7 @@ use crate::harness::Cluster;
 #[tokio::test]
 #[ignore = "needs Python 3.11"]
 async fn two_agents_share_tasks_and_memory_through_a_partition() {
-    let _room = Cluster::empty().await;
+    let _room = Cluster::busy().await;
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/two_agents.py");
     let output = Command::new("python3").args([example, env!("CARGO_BIN_EXE_folkmoot")]).output();
     let output = output.expect("this test needs `python3`");

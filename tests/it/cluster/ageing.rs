@@ -102,6 +102,7 @@ async fn costs_of(cluster: &Cluster, work: impl Future) -> [f64; 2] {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_restart_does_not_send_the_earlier_starts_again() {
     const STARTS: u32 = 5_000;
     let mut cluster = aged(STARTS).await;

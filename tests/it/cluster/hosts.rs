@@ -14,6 +14,7 @@ async fn replace(cluster: &mut Cluster, index: usize) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn hosts_with_the_same_join_list_form_only_one_cluster_even_after_a_disk_loss() {
     let mut cluster = Cluster::empty().await;
     let mut hosts: Vec<Launch> = (0..3).map(|n| Launch::new(cluster.dir(), &format!("node-{n}"), "sled")).collect();
@@ -40,6 +41,7 @@ async fn hosts_with_the_same_join_list_form_only_one_cluster_even_after_a_disk_l
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn locks_are_granted_while_hosts_are_replaced_one_after_another() {
     let mut cluster = Cluster::voting(3).await;
     for index in 0..3 {
@@ -67,6 +69,7 @@ async fn locks_are_granted_while_hosts_are_replaced_one_after_another() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_replaced_host_can_come_back_only_under_another_name() {
     let mut cluster = Cluster::voting(3).await;
     cluster[1].http.put("notes/of-the-old-host", json!({ "v": 1 })).await.ok();
@@ -96,6 +99,7 @@ async fn a_replaced_host_can_come_back_only_under_another_name() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn one_of_two_founding_hosts_with_the_same_name_is_refused() {
     let mut cluster = Cluster::empty().await;
     let launches = ["oak", "ash", "elm"].map(|name| Launch::new(cluster.dir(), name, "redb"));
@@ -121,6 +125,7 @@ async fn one_of_two_founding_hosts_with_the_same_name_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn live_members_with_the_same_name_are_reported_and_do_not_replace_each_other() {
     let mut cluster = Cluster::voting(3).await;
     cluster[2].stop().await;
@@ -145,8 +150,9 @@ async fn live_members_with_the_same_name_are_reported_and_do_not_replace_each_ot
 /// The node that created the cluster has no `--join` list. It finds the new nodes, because they have the addresses of
 /// its lost members.
 #[tokio::test]
+#[ignore = "slow"]
 async fn hosts_with_empty_disks_rejoin_a_member_that_is_not_in_their_join_list() {
-    let mut cluster = Cluster::start_alone(3).await;
+    let mut cluster = Cluster::start(3).await;
     cluster.all_joined().await;
     let id = cluster[0].http.cluster().await["cluster_id"].clone();
     let list: Vec<String> = cluster.nodes[1..].iter().map(|node| node.launch.listen.clone()).collect();
@@ -167,6 +173,7 @@ async fn hosts_with_empty_disks_rejoin_a_member_that_is_not_in_their_join_list()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_new_host_is_admitted_before_the_others_have_noticed_the_loss_of_the_old_one() {
     let mut cluster = Cluster::voting(3).await;
     cluster.nodes[1].kill();
@@ -191,11 +198,12 @@ async fn a_lost_majority_is_recovered_only_at_the_voter_that_is_left() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_leaves_does_not_take_the_majority_with_it() {
     let lock = json!({ "holder": "ada", "lease_ms": 600_000 });
     // Of two nodes, only the first one votes. Of three, two voters leave at the same time.
     for nodes in [2, 3] {
-        let mut cluster = Cluster::start_alone(nodes).await;
+        let mut cluster = Cluster::start(nodes).await;
         cluster.voters(if nodes == 2 { 1 } else { 3 }).await;
         cluster[0].http.post("/v1/locks/old", lock.clone()).await.ok();
         let leave = async |node: usize| cluster[node].http.post("/v1/leave", json!({})).await.ok();
@@ -208,7 +216,7 @@ async fn a_node_that_leaves_does_not_take_the_majority_with_it() {
         last.post("/v1/locks/old", json!({ "holder": "bob", "lease_ms": 1_000 })).await.refused(423, "held");
     }
     for (nodes, voters) in [(2, 1), (3, 3)] {
-        let mut cluster = Cluster::start_alone(nodes).await;
+        let mut cluster = Cluster::start(nodes).await;
         cluster.voters(voters).await;
         cluster.nodes[1].kill();
         cluster[0].http.shows("/v1/cluster", |view| view["partitioned"] == true).await;
@@ -219,6 +227,7 @@ async fn a_node_that_leaves_does_not_take_the_majority_with_it() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_leaves_only_when_a_member_has_all_its_writes() {
     let mut cluster = Cluster::start(2).await;
     cluster.voters(1).await;

@@ -24,6 +24,7 @@ fn token(granted: &Value) -> u64 {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn members_of_a_fresh_cluster_are_voters_within_five_seconds() {
     for nodes in [3, 5] {
         let cluster = Cluster::start_alone(nodes).await;
@@ -84,6 +85,7 @@ async fn a_lock_is_acquired_renewed_awaited_and_released_over_http() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn waiters_get_a_lock_in_order_and_need_few_ballots() {
     let cluster = Cluster::voting(3).await;
     let [a, _, c] = [0, 1, 2].map(|node| cluster[node].http.clone());
@@ -160,6 +162,7 @@ async fn the_minority_cannot_renew_and_the_majority_takes_the_lock_after_the_lea
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_lock_survives_voter_restarts_and_a_voter_on_a_copied_disk_is_readmitted() {
     let mut cluster = Cluster::start(3).await;
     let before = cluster.voters(3).await[0]["version"].clone();

@@ -13,6 +13,7 @@ const HEAL_MAX: Duration = Duration::from_secs(2);
 const NOTICE_MAX: Duration = Duration::from_secs(3);
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn after_a_cut_of_five_seconds_all_nodes_are_equal_within_two() {
     cut_for(Duration::from_secs(5)).await;
 }

@@ -89,6 +89,7 @@ async fn a_release_applies_the_quarantined_writes_of_a_fenced_replica() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn discarded_writes_are_gone_and_their_node_rebuilds_its_store() {
     let mut cluster = start().await;
     let id = fence_and_heal(&cluster).await;

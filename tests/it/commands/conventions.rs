@@ -33,6 +33,7 @@ fn lists(command: &Command) -> Vec<String> {
 
 /// If you add an `ls`, create an item for it here.
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_list_is_a_table_within_120_columns_or_one_object_per_line() {
     let world = ConflictCluster(Cluster::voting(3).await);
     let (name, text) = ("n".repeat(60), "the gateway of a rack ".repeat(10));

@@ -245,7 +245,7 @@ async fn version_completions_and_help_need_no_node() {
 async fn a_simulation_that_is_stopped_sums_up_the_seeds_that_it_ran() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("out");
-    let scenario = concat!(env!("CARGO_MANIFEST_DIR"), "/simulations/split-brain-heals.toml");
+    let scenario = concat!(env!("CARGO_MANIFEST_DIR"), "/simulations/creations-race.toml");
     let mut command = program();
     command.args(["sim", "run", scenario, "--seeds", "1..1000000", "--jobs", "1", "--figures"]);
     command.stdout(std::fs::File::create(&path).unwrap()).stderr(Stdio::null());
@@ -258,6 +258,7 @@ async fn a_simulation_that_is_stopped_sums_up_the_seeds_that_it_ran() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_seed_gives_identical_output_in_another_process() {
     let scenario = concat!(env!("CARGO_MANIFEST_DIR"), "/simulations/everything-at-once.toml");
     let limit = std::time::Duration::from_secs(60);

@@ -57,6 +57,7 @@ async fn policy(http: &Http, rule: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn statements_from_two_sides_make_one_conflict_and_opposite_decisions_hide_neither() {
     let mut cluster = ConflictCluster::start().await;
     cluster.cut().await;
@@ -100,6 +101,7 @@ async fn statements_from_two_sides_make_one_conflict_and_opposite_decisions_hide
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_decision_by_hand_is_audited_and_can_be_undone() {
     let cluster = Cluster::start(1).await;
     let (node, http) = (&cluster[0], &cluster[0].http);

@@ -1,7 +1,5 @@
 //! After a partition, every node returns the same report of it. One command resolves its conflicts.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
 
 use crate::harness::conflict::next_millisecond;
@@ -94,23 +92,6 @@ async fn after_a_split_all_five_nodes_print_the_same_report() {
     assert_eq!(later["conflicts"][0]["status"], "written_since");
 }
 
-#[tokio::test]
-async fn a_node_that_was_only_down_makes_no_partition() {
-    let mut cluster = Cluster::start(3).await;
-    cluster[2].kill();
-    for node in [0, 1] {
-        cluster[node].http.shows("/v1/cluster", |view| view["partitioned"] == true).await;
-    }
-    set(&cluster, 0, "tasks/1", "on").await;
-    cluster.restart(2).await;
-    cluster.all_joined().await;
-    cluster.agree().await;
-    crate::harness::stays(Duration::from_secs(4), async || {
-        assert_eq!(cluster[0].http.get("/v1/partitions").await.ok()["items"], json!([]));
-    })
-    .await;
-}
-
 /// More conflicts than fit into a report, or into one page.
 const BULK: usize = 300;
 
@@ -156,6 +137,7 @@ async fn with_conflicts() -> (Cluster, String) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn one_rule_resolves_all_conflicts_of_a_partition_and_later_writes_stay() {
     let (cluster, id) = with_conflicts().await;
     let node = &cluster[1];

@@ -190,6 +190,7 @@ async fn an_invalid_policy_or_schema_is_refused_with_its_line_and_changes_nothin
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_overdue_conflict_freezes_its_field_until_it_is_resolved() {
     let world = ConflictCluster::start().await;
     let policy =

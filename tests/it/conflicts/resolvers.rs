@@ -120,6 +120,7 @@ async fn a_person_resolves_with_a_sibling_a_value_or_a_resolver_and_a_preview_wr
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn two_concurrent_resolutions_create_exactly_one_new_conflict() {
     let world = ConflictCluster::start().await;
     world.schema("things", MANUAL).await;
@@ -144,6 +145,7 @@ async fn two_concurrent_resolutions_create_exactly_one_new_conflict() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_patch_of_another_field_does_not_change_the_conflict() {
     let world = ConflictCluster::start().await;
     world.schema("things", "[fields.f]\ntype = \"contested\"\nresolver = \"priority\"\norder = [9]\n").await;

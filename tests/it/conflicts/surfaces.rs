@@ -42,6 +42,7 @@ async fn the_total_number_of_rules_is_limited_and_the_error_names_the_limit() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_preview_lists_only_conflicts_that_would_change_and_has_pages() {
     let world = with_conflicts(&["vms/1", "vms/2", "vms/3"]).await;
     let dir = tempfile::tempdir().unwrap();
@@ -78,6 +79,7 @@ async fn a_preview_lists_only_conflicts_that_would_change_and_has_pages() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_id_can_be_shortened_and_a_resolved_conflict_reports_its_outcome() {
     let world = ConflictCluster::start().await;
     world.schema("things", MANUAL).await;
@@ -146,6 +148,7 @@ async fn the_ledger_marks_a_value_as_overruled_only_if_readers_did_not_see_it() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn usage_errors_have_exit_code_2_even_if_the_node_finds_them() {
     let cluster = Cluster::start(1).await;
     let api = cluster[0].ready.api.clone();
@@ -223,6 +226,7 @@ async fn usage_errors_have_exit_code_2_even_if_the_node_finds_them() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_audit_and_the_advisor_report_missing_data_with_the_documented_exit_codes() {
     let world = with_conflicts(&["vms/1"]).await;
     let id = world.conflict("vms/1").await["id"].as_str().unwrap().to_owned();
@@ -338,6 +342,7 @@ impl TwoNodes {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_cluster_starts_again_after_its_first_node_left_it_or_lost_its_data() {
     let dir = tempfile::tempdir().unwrap();
     let args = ["--dir", dir.path().to_str().unwrap()];

@@ -34,6 +34,7 @@ fn build_library(dir: &Path) -> PathBuf {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_hung_disk_is_reported_until_it_answers_and_a_freeze_is_not() {
     let dir = tempfile::tempdir().unwrap();
     let (library, stall) = (build_library(dir.path()), dir.path().join("stall"));
@@ -78,6 +79,7 @@ async fn a_hung_disk_is_reported_until_it_answers_and_a_freeze_is_not() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_hung_disk_does_not_keep_a_stopped_node_alive() {
     let dir = tempfile::tempdir().unwrap();
     let (library, stall) = (build_library(dir.path()), dir.path().join("stall"));

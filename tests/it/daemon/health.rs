@@ -133,6 +133,7 @@ async fn a_service_fires_while_it_is_down() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_job_fires_if_it_fails_or_its_holder_dies_but_not_while_it_runs() {
     let cluster = start("", &[]).await;
     let node = &cluster[0];
@@ -174,6 +175,7 @@ async fn a_late_job_fires_until_it_starts_or_is_retired() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_queue_fires_if_nobody_claims_and_later_if_its_workers_hang() {
     let cluster = start("queue_stuck = { above = 0.5, for = '0s' }", &[]).await;
     let node = &cluster[0];

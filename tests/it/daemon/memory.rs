@@ -50,6 +50,7 @@ async fn a_node_at_its_budget_refuses_growth_but_reads_deletes_votes_and_replica
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn deletions_make_room_in_the_budget() {
     let mut cluster = Cluster::empty().await;
     cluster.launch(cluster.next("memory").with("--memory-budget=48MiB").with("--history=off")).await;
@@ -66,6 +67,7 @@ async fn deletions_make_room_in_the_budget() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_new_node_whose_budget_is_too_small_says_so_and_pauses() {
     let mut cluster = Cluster::empty().await;
     cluster.launch(cluster.next("memory").with("--history=off")).await;

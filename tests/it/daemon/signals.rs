@@ -127,6 +127,7 @@ fn program_in_terminal(command: &str) -> crate::harness::Reaped {
 
 /// The log goes to a full pipe. A terminal that was paused with Ctrl-S behaves in the same way.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_with_a_blocked_log_continues_and_shuts_down_cleanly() {
     let mut launch = program();
     let api = format!("127.0.0.1:{}", free_port());

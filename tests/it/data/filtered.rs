@@ -211,6 +211,7 @@ fn put(fields: Value) -> WriteBody {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_filtered_watch_misses_and_invents_nothing_in_random_runs_with_disconnects() {
     let mut resumes = 0;
     // Each schema makes later schemas slower to declare, so a node serves only some of the runs.

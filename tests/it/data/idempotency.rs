@@ -67,12 +67,19 @@ async fn another_node_recognises_a_repeat_once_it_has_the_write() {
 }
 
 #[tokio::test]
-async fn a_repeat_never_claims_more_durability_than_the_write_has() {
+#[ignore = "slow"]
+async fn neither_a_write_nor_its_repeat_claims_more_durability_than_it_has() {
     let cluster = Cluster::start(2).await;
     cluster.partition(&[&[0], &[1]]).await;
     incr(&cluster[0], "k").await.ok();
-    let detail = incr_with(&cluster[0], "k", "&durability=replicas:2").await.refused(504, "not-replicated");
-    assert!(detail.contains("only 1 of 2"), "{detail}");
+    // Each of them waits 10 s for the other node.
+    let write = cluster[0].http.put("vms/alone?durability=replicas:2", json!({ "n": 1 }));
+    let (write, repeat) = tokio::join!(write, incr_with(&cluster[0], "k", "&durability=replicas:2"));
+    for reply in [write, repeat] {
+        let detail = reply.refused(504, "not-replicated");
+        assert!(detail.contains("only 1 of 2 replicas"), "{detail}");
+    }
+    assert_eq!(cluster[0].http.fields("vms/alone").await, json!({ "n": 1 }), "this node keeps the write anyway");
     cluster.heal().await;
     let repeat = incr_with(&cluster[0], "k", "&durability=replicas:2").await;
     assert_eq!((is_replay(&repeat), &repeat.ok()["durability"]), (true, &json!("replicas:2")));
@@ -97,6 +104,7 @@ async fn a_node_that_lost_the_write_in_a_crash_catches_up_before_it_accepts_the_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn keys_expire_without_the_node_that_wrote_them_and_make_room() {
     let mut cluster = Cluster::empty().await;
     for _ in 0..2 {

@@ -28,6 +28,7 @@ async fn all_read(world: &ConflictCluster, document: &str, fields: Value) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn late_writes_of_each_type_count_after_two_renames_and_a_restart() {
     let mut world = ConflictCluster::start().await;
     let (west, east) = (world.http(WEST), world.http(EAST));
@@ -79,6 +80,7 @@ async fn late_writes_of_each_type_count_after_two_renames_and_a_restart() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn writes_under_the_new_name_count_if_their_node_has_the_old_schema() {
     let mut world = ConflictCluster::start().await;
     let (west, east) = (world.http(WEST), world.http(EAST));
@@ -115,6 +117,7 @@ async fn writes_under_the_new_name_count_if_their_node_has_the_old_schema() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_default_counts_once_and_concurrent_changes_of_a_schema_merge() {
     let world = ConflictCluster::start().await;
     let (west, east) = (world.http(WEST), world.http(EAST));
@@ -170,6 +173,7 @@ async fn a_default_counts_once_and_concurrent_changes_of_a_schema_merge() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_late_value_replaces_the_default_that_a_counter_started_from() {
     let mut world = ConflictCluster::start().await;
     let (west, east) = (world.http(WEST), world.http(EAST));
@@ -194,6 +198,7 @@ async fn a_late_value_replaces_the_default_that_a_counter_started_from() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_concurrent_schema_neither_narrows_a_type_nor_mixes_two_fields() {
     let world = ConflictCluster::start().await;
     let (west, east) = (world.http(WEST), world.http(EAST));

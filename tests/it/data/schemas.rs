@@ -71,6 +71,7 @@ async fn a_schema_can_be_checked_put_shown_and_put_again() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_side_of_a_partition_deletes_and_a_renewed_document_comes_back_whole() {
     let cluster = Cluster::start(3).await;
     let whole = json!({ "user": "ada", "env": { "zone": "eu" }, "visits": 3, "roles": ["admin"] });

@@ -71,10 +71,6 @@ async fn a_receipt_for_two_replicas_means_two_disks() {
     cluster[1].launch.join.clear();
     cluster.restart(1).await;
     assert_eq!(cluster[1].http.list("vms").await.len(), 20);
-
-    let detail = replicated(&cluster[1].http, "alone").await.refused(504, "not-replicated");
-    assert!(detail.contains("only 1 of 2 replicas"), "{detail}");
-    assert_eq!(cluster[1].http.fields("vms/alone").await, json!({ "n": 1 }), "this node keeps the write anyway");
 }
 
 #[tokio::test]

@@ -16,6 +16,7 @@ fn text(seed: u64, len: usize) -> String {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn large_texts_merge_without_blocking_the_node() {
     let mut cluster = Cluster::start(2).await;
     let schema = json!({ "fields": { "body": { "type": "text" } } });

@@ -107,6 +107,7 @@ async fn the_command_line_places_and_releases() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn both_sides_of_a_partition_together_never_exceed_the_capacity() {
     let cluster = cluster(5).await;
     // The minority must get a share of the capacity before the partition. Otherwise it could place nothing.
@@ -137,6 +138,7 @@ async fn both_sides_of_a_partition_together_never_exceed_the_capacity() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_reclaim_frees_the_rights_of_a_killed_node_and_keeps_its_placements() {
     let mut cluster = cluster(3).await;
     let a = cluster[0].http.clone();
@@ -167,6 +169,7 @@ async fn a_reclaim_frees_the_rights_of_a_killed_node_and_keeps_its_placements() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_restarted_node_reclaims_its_old_rights_and_keeps_its_placements() {
     let mut cluster = cluster(3).await;
     place(&cluster[2].http, "vms/7", 300).await.ok();

@@ -167,7 +167,7 @@ async fn real_proxies_follow_their_side_of_a_partition() {
 }
 
 async fn script(name: &str, tools: &[&str]) {
-    let _turn = Cluster::empty().await;
+    let _room = Cluster::busy().await;
     let path = format!("{}/tests/discovery/{name}", env!("CARGO_MANIFEST_DIR"));
     let output = Command::new("python3").args(["-B", &path]).arg(program().get_program()).args(tools).output().unwrap();
     print!("{}", String::from_utf8_lossy(&output.stdout));

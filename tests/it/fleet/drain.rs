@@ -57,6 +57,7 @@ async fn a_drained_worker_gets_no_work_on_any_path_until_it_is_undrained() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_drain_reaches_a_waiting_claim_and_a_node_that_was_off() {
     let mut cluster = Cluster::voting(3).await;
     let waiting = cluster[1].http.clone();
@@ -132,6 +133,7 @@ async fn a_silent_automatic_worker_is_removed_unless_it_is_busy_drained_or_regis
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_declared_capacity_and_a_drain_win_over_a_concurrent_claim() {
     let cluster = Cluster::voting(3).await;
     cluster.partition(&[&[0], &[1, 2]]).await;

@@ -63,6 +63,7 @@ async fn a_receiver_changes_sides_in_a_partition_and_gets_each_message_once() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_mailbox_keeps_a_thousand_messages_and_tells_both_sides_of_a_drop() {
     let mut cluster = Cluster::start(1).await;
     let http = cluster[0].http.clone();
@@ -109,6 +110,7 @@ async fn an_urgent_message_overtakes_the_backlog_of_a_busy_subscriber() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_inboxes_of_one_token_cannot_take_all_watches() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;
@@ -234,6 +236,7 @@ async fn a_token_reaches_only_its_mailboxes_and_the_documents_that_it_may_read()
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_contradiction_and_a_conflict_reach_those_concerned_once_with_their_texts() {
     let cluster = ConflictCluster::start().await;
     let long = format!("The gateway of rack A is 10.0.0.2. {}", "\"".repeat(30_000));

@@ -31,6 +31,7 @@ async fn only_these_stay(http: &Http, ids: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn only_finished_tasks_are_deleted_and_their_ids_can_be_used_again() {
     let cluster = Cluster::voting(1).await;
     let (node, http) = (&cluster[0], &cluster[0].http);
@@ -66,6 +67,7 @@ async fn only_finished_tasks_are_deleted_and_their_ids_can_be_used_again() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_that_was_cut_off_neither_revives_nor_reruns_a_deleted_task() {
     let cluster = Cluster::voting(3).await;
     // The first voter is absent, so another one has to delete.

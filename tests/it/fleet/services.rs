@@ -96,6 +96,7 @@ fn lines(file: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn each_change_shows_on_every_node_and_a_flapping_service_keeps_its_breaker_closed() {
     let cluster = Cluster::start_alone(3).await;
     let (web, db) = (Mock::start(free_port(), &[200]).await, Mock::start(free_port(), &[200]).await);

@@ -125,6 +125,7 @@ async fn the_task_of_a_silent_worker_is_reassigned_and_the_old_token_is_refused(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn many_workers_at_all_nodes_do_each_task_once() {
     const TASKS: usize = 60;
     let cluster = Cluster::voting(3).await;

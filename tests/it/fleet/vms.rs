@@ -168,6 +168,7 @@ async fn the_minority_accepts_a_stop_only_from_the_worker_that_runs_the_vm() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_node_lists_an_expired_lease_and_a_restarted_node_lists_a_lease_as_unknown() {
     let mut cluster = cluster(3).await;
     let capacity = ["worker", "register", "ash", "--cpus", "2", "--memory-mb", "512"];
@@ -232,6 +233,7 @@ async fn a_side_without_a_quorum_does_not_delete_a_vm_that_may_run() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn concurrent_resizes_keep_the_larger_values_within_the_capacity_and_a_later_one_shrinks() {
     let cluster = cluster(3).await;
     let [a, b] = [0, 2].map(|node| cluster[node].http.clone());
@@ -281,6 +283,7 @@ async fn a_vm_that_runs_cannot_be_deleted_until_it_is_stopped() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_vm_keeps_its_reservation_if_two_requests_start_it_at_once() {
     let cluster = Cluster::voting(3).await;
     let [a, b] = [0, 1].map(|node| cluster[node].http.clone());

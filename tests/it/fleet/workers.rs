@@ -4,10 +4,11 @@ use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
+use crate::harness::conflict::next_millisecond;
 use crate::harness::{Cluster, Http, LIMIT, Launch, eventually, stays, until};
 
-/// The time to live of a heartbeat in the built-in schema.
-const TTL: Duration = Duration::from_secs(15);
+/// The time to live of a heartbeat. The default is 15 s.
+const TTL: Duration = Duration::from_secs(4);
 
 /// The ids in a list of workers.
 async fn workers(http: &Http, query: &str) -> Vec<String> {
@@ -76,6 +77,9 @@ async fn workers_are_registered_assigned_drained_and_removed_over_http() {
 async fn a_worker_whose_heartbeat_stopped_is_dropped_on_another_node() {
     let cluster = Cluster::start(2).await;
     let [here, there] = [0, 1].map(|node| cluster[node].http.clone());
+    let schema = json!({ "fields": { "heartbeat": { "type": "lww", "ttl_ms": TTL.as_millis() as u64 } } });
+    here.ask("PUT", "/v1/schemas/workers", &[], schema).await.ok();
+    cluster.agree().await;
     let heard = Instant::now();
     for id in ["ash", "oak"] {
         here.ask("PUT", &format!("/v1/workers/{id}"), &[], json!({ "capacity": { "cpus": 2 } })).await.ok();
@@ -210,7 +214,7 @@ async fn agents_join_report_their_state_and_leave_over_http() {
     };
     let heartbeat = async |path: &str| ask("GET", path, Value::Null).await.ok()["heartbeat_ms"].as_u64().unwrap();
     // Heartbeats count in milliseconds.
-    tokio::time::sleep(Duration::from_millis(2)).await;
+    next_millisecond().await;
     assert_eq!(send("ada", json!({ "take": [1, 2] })).await.ok()["id"], "m-1");
     assert!(heartbeat("/ada").await > ada["heartbeat_ms"].as_u64().unwrap(), "a message is a heartbeat");
     send("ada", json!("twice")).await.ok();

@@ -1,7 +1,9 @@
 //! Several nodes in one directory. Tests can start them, cut and heal the network, and wait until all nodes agree.
 
+use std::cell::RefCell;
 use std::ops::{Index, IndexMut};
 use std::path::Path;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -12,9 +14,16 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use super::node::{Launch, Node};
 use super::wait::until;
 
-/// Most clusters that run at the same time. Tests run in parallel, and the machine may have only two cores.
-const CLUSTERS_MAX: u32 = 2;
+/// Most clusters that run at the same time. They mostly wait, so two cores carry this many. `.cargo/config.toml` gives
+/// the tests as many threads.
+const CLUSTERS_MAX: u32 = 6;
 static PERMITS: Semaphore = Semaphore::const_new(CLUSTERS_MAX as usize);
+
+thread_local! {
+    /// The permit of the test on this thread. All its clusters share it: a test that waited for a second permit could
+    /// block forever behind a test that waits for all.
+    static PERMIT: RefCell<Weak<SemaphorePermit<'static>>> = const { RefCell::new(Weak::new()) };
+}
 
 /// The time limit for agreement in tests that do not measure it.
 pub const DIGESTS_TIMEOUT: Duration = Duration::from_secs(15);
@@ -24,7 +33,7 @@ pub struct Cluster {
     // This field comes before the directory, so that the processes end before their files are removed.
     pub nodes: Vec<Node>,
     dir: TempDir,
-    _permit: SemaphorePermit<'static>,
+    _permit: Arc<SemaphorePermit<'static>>,
 }
 
 impl Cluster {
@@ -42,22 +51,34 @@ impl Cluster {
 
     /// Like `start`, but no other cluster runs at the same time. For tests that measure time.
     pub async fn start_alone(nodes: usize) -> Self {
-        let permit = PERMITS.acquire_many(CLUSTERS_MAX).await.unwrap();
-        let mut cluster = Self { nodes: Vec::new(), dir: tempfile::tempdir().unwrap(), _permit: permit };
+        let mut cluster = Self::counting_as(CLUSTERS_MAX).await;
         cluster.grow(&vec!["sled"; nodes]).await;
         cluster
     }
 
-    /// Like `start_alone`, and waits until all nodes vote.
+    /// Like `start`, and waits until all nodes vote.
     pub async fn voting(nodes: usize) -> Self {
-        let cluster = Self::start_alone(nodes).await;
+        let cluster = Self::start(nodes).await;
         cluster.voters(nodes).await;
         cluster
     }
 
     /// A cluster without nodes. It counts as a running cluster.
     pub async fn empty() -> Self {
-        let permit = PERMITS.acquire().await.unwrap();
+        Self::counting_as(1).await
+    }
+
+    /// Like `empty`, for a test that keeps a core busy. At most two such tests run at the same time.
+    pub async fn busy() -> Self {
+        Self::counting_as(CLUSTERS_MAX / 2).await
+    }
+
+    async fn counting_as(clusters: u32) -> Self {
+        let permit = match PERMIT.with_borrow(Weak::upgrade) {
+            Some(permit) => permit,
+            None => Arc::new(PERMITS.acquire_many(clusters).await.unwrap()),
+        };
+        PERMIT.set(Arc::downgrade(&permit));
         Self { nodes: Vec::new(), dir: tempfile::tempdir().unwrap(), _permit: permit }
     }
 

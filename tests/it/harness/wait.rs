@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// Short enough to measure how fast a cluster heals, and long enough to cause little load.
-const POLL: Duration = Duration::from_millis(15);
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The time limit for conditions whose time is not measured.
 pub const LIMIT: Duration = Duration::from_secs(20);
@@ -19,7 +19,7 @@ pub async fn until<T>(what: &str, limit: Duration, mut ask: impl AsyncFnMut() ->
         match ask().await {
             Ok(answer) => return answer,
             Err(reason) if asked > limit => panic!("{what}: not within {limit:?}: {reason}"),
-            Err(_) => sleep(POLL).await,
+            Err(_) => pause(start).await,
         }
     }
 }
@@ -38,6 +38,12 @@ pub async fn stays(span: Duration, mut ask: impl AsyncFnMut()) {
     let start = Instant::now();
     while start.elapsed() < span {
         ask().await;
-        sleep(POLL).await;
+        pause(start).await;
     }
+}
+
+/// Sleeps for a fifth of the time since `start`. So a short wait ends promptly, and a long wait leaves the cores to the
+/// other tests.
+async fn pause(start: Instant) {
+    sleep((start.elapsed() / 5).clamp(PAUSE_MIN, PAUSE_MAX)).await;
 }

@@ -3,7 +3,7 @@
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use crate::harness::run;
+use crate::harness::{Cluster, run};
 
 const SCENARIO: &str = r#"
 version = 1
@@ -53,6 +53,7 @@ after = "heal"
 #[tokio::test]
 #[ignore = "needs root, `ip` and /dev/net/tun"]
 async fn a_scenario_passes_on_real_processes() {
+    let _room = Cluster::busy().await;
     let dir = tempfile::tempdir().unwrap();
     let (scenario, page) = (dir.path().join("scenario.toml"), dir.path().join("run.html"));
     std::fs::write(&scenario, SCENARIO).unwrap();
@@ -78,6 +79,7 @@ async fn a_scenario_passes_on_real_processes() {
 
 /// Runs one of the lab's contests once.
 async fn contest(name: &str) -> serde_json::Value {
+    let _room = Cluster::busy().await;
     let scenario = format!("{}/simulations/chaos/{name}.toml", env!("CARGO_MANIFEST_DIR"));
     let ended = run(&["chaos", "--json", &scenario], Duration::from_secs(180)).await;
     assert_eq!(ended.code, Some(0), "{}\n{}", ended.stdout, ended.stderr);

@@ -23,6 +23,7 @@ fn parse(lines: &str) -> Vec<Record> {
 #[tokio::test]
 #[ignore = "needs root, `ip` and /dev/net/tun"]
 async fn locks_and_quorum_fields_are_linearizable_while_the_voters_change() {
+    let _room = Cluster::busy().await;
     let (dir, chosen) = (tempfile::tempdir().unwrap(), std::env::var("FOLKMOOT_SCENARIO").ok());
     let scenario = chosen.as_deref().unwrap_or("simulations/chaos/voters-change.toml");
     let scenario = std::path::absolute(scenario).unwrap().display().to_string();

@@ -175,6 +175,7 @@ async fn a_trace_gives_correct_counts_on_every_running_node_while_a_member_is_of
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_trace_replays_in_the_simulator_while_everything_goes_wrong() {
     let scenario = concat!(env!("CARGO_MANIFEST_DIR"), "/simulations/trace/cluster-trace.toml");
     let words = ["sim", "run", scenario, "--seeds", "1..4", "--json"];

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Reaped, program, run};
+use crate::harness::{Cluster, Reaped, program, run};
 
 const LIMIT: Duration = Duration::from_secs(300);
 
@@ -27,6 +27,7 @@ fn arguments(dir: &Path) -> Vec<String> {
 #[tokio::test]
 #[ignore = "needs root, `ip` and `nft`"]
 async fn a_tiny_trial_holds() {
+    let _room = Cluster::busy().await;
     let dir = tempfile::tempdir().unwrap();
     let arguments = arguments(dir.path());
     let ended = run(&arguments.iter().map(String::as_str).chain(["--rounds=1"]).collect::<Vec<_>>(), LIMIT).await;
@@ -42,6 +43,7 @@ async fn a_tiny_trial_holds() {
 #[tokio::test]
 #[ignore = "needs root, `ip` and `nft`"]
 async fn a_trial_reports_each_sabotage_and_keeps_its_page_after_ctrl_c() {
+    let _room = Cluster::busy().await;
     let dir = tempfile::tempdir().unwrap();
     let mut command = program();
     command.args(arguments(dir.path())).args(["--rounds=8", "--settle-seconds=2"]);

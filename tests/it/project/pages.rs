@@ -262,7 +262,7 @@ fn the_blocks_that_do_not_run_are_listed() {
 #[tokio::test]
 #[ignore = "needs `bash`, `curl` and `jq`"]
 async fn every_command_of_the_docs_does_what_its_page_says() {
-    let _room = Cluster::empty().await;
+    let _room = Cluster::busy().await;
     let read = |path: PathBuf| {
         (path.file_name().unwrap().to_string_lossy().into_owned(), blocks(&fs::read_to_string(&path).unwrap()))
     };

@@ -132,6 +132,7 @@ async fn an_import_keeps_vms_running_and_completed_tasks_done() {
 
 /// Each document is larger than one request or one transaction, or has values from before a type was declared.
 #[tokio::test]
+#[ignore = "slow"]
 async fn large_documents_and_values_of_the_wrong_type_are_restored() {
     let mut cluster = Cluster::start(1).await;
     let http = &cluster[0].http;

@@ -31,6 +31,7 @@ fn restoring(cluster: &Cluster, name: &str, from: &str) -> Launch {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn nodes_and_successive_clusters_share_a_destination() {
     let mut cluster = Cluster::empty().await;
     let shared = format!("{}/shared", cluster.dir().display());

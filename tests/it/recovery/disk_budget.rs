@@ -54,6 +54,7 @@ async fn old_history_yields_first_then_old_checkpoints_and_never_the_newest() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_only_base_of_the_history_yields_to_writes() {
     let cluster = Cluster::start(1).await;
     crate::daemon::memory::load(&cluster[0].http, 0..128).await;

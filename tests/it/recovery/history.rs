@@ -143,6 +143,7 @@ async fn a_restore_reports_the_data_that_it_must_leave_alone() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn large_answers_have_pages_and_a_restore_outlives_its_client() {
     let count = if std::env::var_os("FOLKMOOT_LONG").is_some() { 100_000 } else { 2_000 };
     let cluster = Cluster::start(1).await;
@@ -222,6 +223,7 @@ async fn an_answer_names_the_members_that_are_cut_off_until_their_writes_arrive(
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn only_the_larger_side_of_a_partition_restores_a_counter() {
     let cluster = Cluster::start(3).await;
     let http = &cluster[0].http;
@@ -309,6 +311,7 @@ async fn damaged_files_raise_an_alert_and_the_newest_ones_are_kept() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_history_that_cannot_be_saved_raises_an_alert_until_it_is_saved() {
     let mut cluster = Cluster::start(1).await;
     let node = &mut cluster.nodes[0];

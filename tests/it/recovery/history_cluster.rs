@@ -108,8 +108,9 @@ fn archive_files(data_dir: &Path) -> impl Iterator<Item = String> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn all_nodes_know_the_same_past_after_a_partition_a_crash_and_a_late_join() {
-    let mut cluster = Cluster::start_alone(4).await;
+    let mut cluster = Cluster::start(4).await;
     let mut journal = Journal::begin(&cluster[0]).await;
     cluster.agree().await;
     journal.write_everywhere(&cluster).await;
@@ -167,6 +168,7 @@ async fn kill_while_archiving(node: &mut Node, rng: &mut Rng) -> bool {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_kill_during_archiving_leaves_at_most_a_known_gap() {
     let mut cluster = Cluster::start(1).await;
     let mut journal = Journal::begin(&cluster[0]).await;

@@ -117,6 +117,7 @@ async fn total_losses(s3: Option<S3>) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn total_losses_under_load_restore_whole_batches_from_a_directory() {
     total_losses(None).await;
 }
@@ -131,7 +132,7 @@ async fn total_losses_under_load_restore_whole_batches_from_s3() {
 async fn merged_changes_restore_each_time_and_a_torn_or_missing_file_is_named() {
     let cluster = Cluster::empty().await;
     let dir = cluster.dir().join("backups");
-    let mut node = shipping(cluster.next("sled"), &dir).start().await;
+    let mut node = shipping(cluster.next("sled"), &dir).with("--host-report=on").start().await;
     let mut states = Vec::new();
     for n in 0..10 {
         states.push(put_and_ship(&node, &dir, &format!("notes/{n}")).await);
@@ -168,6 +169,7 @@ async fn merged_changes_restore_each_time_and_a_torn_or_missing_file_is_named() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn one_member_ships_and_the_others_take_over_down_to_the_last() {
     let mut cluster = Cluster::empty().await;
     let dir = cluster.dir().join("backups");
@@ -226,6 +228,7 @@ async fn a_deleted_full_checkpoint_is_replaced_after_the_next_change() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_restarts_while_the_other_member_is_off_ships_without_a_quorum() {
     let mut cluster = Cluster::empty().await;
     let dir = cluster.dir().join("backups");

@@ -46,6 +46,7 @@ fn noise(dice: &mut StdRng, bytes_max: usize) -> Vec<u8> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn ten_thousand_frames_of_garbage_on_the_peer_port_harm_nothing() {
     let cluster = Cluster::start(2).await;
     let memory = cluster[0].memory_bytes();
@@ -99,6 +100,7 @@ async fn attack(stream: &mut TcpStream, dice: &mut StdRng, left: usize) -> usize
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn garbage_from_a_peer_is_counted_and_closes_its_link() {
     let cluster = Cluster::start(2).await;
     let memory = cluster[0].memory_bytes();

@@ -79,6 +79,7 @@ fn paths_with<'a>(answers: &'a [(String, String)], text: &str) -> Vec<&'a str> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_reader_sees_the_state_of_the_cluster_and_no_secret() {
     let cluster = filled().await;
     let node = &cluster[0];

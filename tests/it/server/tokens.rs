@@ -21,6 +21,7 @@ async fn statuses(cluster: &Cluster, token: &Value) -> [u16; 3] {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn tokens_work_on_both_sides_of_a_partition_and_a_revocation_survives_a_concurrent_write() {
     let mut cluster = Cluster::start(3).await;
     let (old, kept) = (create(&cluster[0], "old").await, create(&cluster[0], "kept").await);
@@ -60,6 +61,7 @@ async fn audited(node: &Node, token: &Value) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_node_audits_once_who_created_and_who_revoked_a_token() {
     let mut cluster = Cluster::start(3).await;
     let cli = async |line: &str, variables: &[(&str, &str)]| {

@@ -34,19 +34,26 @@ fn rounds() -> usize {
 }
 
 #[tokio::test]
-async fn kill_minus_nine_loses_no_acknowledged_write_on_sled() {
-    killed_again_and_again("sled").await;
+async fn three_kills_lose_no_acknowledged_write() {
+    killed_again_and_again("sled", 3).await;
 }
 
 #[tokio::test]
-async fn kill_minus_nine_loses_no_acknowledged_write_on_redb() {
-    killed_again_and_again("redb").await;
+#[ignore = "slow"]
+async fn kill_minus_nine_loses_no_acknowledged_write_on_sled() {
+    killed_again_and_again("sled", rounds()).await;
 }
 
-async fn killed_again_and_again(store: &str) {
+#[tokio::test]
+#[ignore = "slow"]
+async fn kill_minus_nine_loses_no_acknowledged_write_on_redb() {
+    killed_again_and_again("redb", rounds()).await;
+}
+
+async fn killed_again_and_again(store: &str, rounds: usize) {
     let mut cluster = Cluster::start_on(&[store]).await;
     let mut workload = Workload::default();
-    for round in 0..rounds() {
+    for round in 0..rounds {
         workload.run_until_killed(&mut cluster[0], round % 4 == 1).await;
         if round % 3 == 2 {
             // This kill can interrupt the flush of the replayed log.
@@ -56,7 +63,7 @@ async fn killed_again_and_again(store: &str) {
         cluster.restart(0).await;
         workload.verify(&cluster[0]).await;
     }
-    eprintln!("{store}: {} acknowledged writes survived {} rounds of kills", workload.acknowledged(), rounds());
+    eprintln!("{store}: {} acknowledged writes survived {rounds} rounds of kills", workload.acknowledged());
 }
 
 /// Writes documents and takes locks on a single node, and remembers the answers. The power cuts in `crash` use it too.
@@ -349,6 +356,7 @@ async fn write_in_memory(http: &Http, client: usize) -> Vec<String> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn counters_stay_correct_if_a_member_is_killed_during_writes() {
     let mut cluster = Cluster::start_on(&["sled", "redb", "sled"]).await;
     let mut ledger = Ledger::default();

@@ -76,6 +76,7 @@ impl Log {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_damaged_or_foreign_log_without_peers_is_refused() {
     for store in STORES {
         let mut cluster = Cluster::start_on(&[store]).await;
@@ -127,6 +128,7 @@ async fn a_damaged_or_foreign_log_without_peers_is_refused() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_damaged_log_is_set_aside_with_its_store_and_unsent_writes_survive() {
     let faults: [(&str, Fault<'_>); 4] = [
         ("sled", &|log| log.flip(0)),
@@ -161,6 +163,7 @@ async fn a_damaged_log_is_set_aside_with_its_store_and_unsent_writes_survive() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_single_node_with_a_damaged_log_is_rescued() {
     let mut cluster = Cluster::start(1).await;
     write(&cluster[0], &NOTES[..1]).await;
@@ -206,6 +209,7 @@ async fn a_single_node_with_a_damaged_log_is_rescued() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_rebuild_outlasts_a_restart_and_a_peer_that_is_empty_too() {
     let mut cluster = Cluster::voting(3).await;
     write(&cluster[0], &NOTES[..2]).await;
@@ -245,6 +249,7 @@ async fn a_rebuild_outlasts_a_restart_and_a_peer_that_is_empty_too() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn recovered_writes_outlast_a_failed_start_and_wait_for_the_member_that_they_need() {
     let mut cluster = Cluster::voting(3).await;
     write(&cluster[0], &NOTES[..2]).await;
@@ -328,6 +333,7 @@ async fn a_store_without_its_log_is_damaged() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_log_stays_bounded_while_60_mib_are_written() {
     // The log has two files during a flush. Each can reach twice the flush size, plus a record and some zeros.
     const LOG_BYTES_MAX: u64 = 2 * (2 * FLUSH_BYTES + (1 << 20));

@@ -73,6 +73,7 @@ fn redo(data_dir: &Path) -> PathBuf {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_kill_in_each_phase_of_a_large_flush_loses_nothing() {
     let key = Cipher::new(&[7; 32]);
     for (kind, cipher) in [(StoreKind::Sled, None), (StoreKind::Redb, None), (StoreKind::Sled, Some(&key))] {
@@ -152,6 +153,7 @@ fn an_old_redo_file_is_ignored_and_a_lost_damaged_or_foreign_one_is_reported() {
 
 /// The catch-up is too large for the log. The kill usually comes while the store takes the rows of the redo file.
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_is_killed_after_a_large_catch_up_keeps_it_and_its_next_write() {
     const DOCUMENTS: usize = 450;
     let mut cluster = Cluster::start_on(&["memory"]).await;

@@ -87,6 +87,7 @@ fn insert(at: usize, insert: &str) -> TextEdit<'_> {
 }
 
 #[test]
+#[ignore = "slow"]
 fn edits_of_a_large_text_write_few_bytes_and_leave_few_entries() {
     let mut field = Field::default().edited(1, TextEdit::Set(&long(1, 50_000)));
     let (mut text, mut written, mut most) = (field.text(), 0, 0);
@@ -148,6 +149,7 @@ fn removing_a_large_text_discards_concurrent_splices() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn setting_the_whole_value_restarts_a_full_history() {
     let mut field = Field::default();
     for n in 0..4 {

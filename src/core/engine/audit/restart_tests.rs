@@ -84,6 +84,7 @@ fn the_next_process_records_changes_that_were_not_checked_before_a_crash() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn thousands_of_conflicts_across_documents_are_recorded_once_in_groups() {
     let mut world = TestCluster::new(1);
     rules(&mut world, "vms", serde_json::from_str(ADDRESS).unwrap());

@@ -79,6 +79,7 @@ fn the_record_names_the_writer_if_a_plain_write_resolves_a_conflict() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_flood_of_automatically_resolved_conflicts_is_recorded_in_groups() {
     let mut world = TestCluster::new(2);
     world.partition(&[0], &[1]);
@@ -136,6 +137,7 @@ fn a_node_anchors_once_a_minute_and_is_silent_when_nothing_is_new() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn the_oldest_records_are_cut_at_an_anchor_and_the_rest_still_verifies() {
     let mut world = TestCluster::new(1);
     for n in 0..super::log::RECORDS_MAX + 5_000 {

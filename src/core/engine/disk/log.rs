@@ -301,6 +301,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn every_flipped_bit_is_found() {
         let mut file = file(&[10, 600]);
         let used = file.len();

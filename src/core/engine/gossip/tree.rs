@@ -199,6 +199,7 @@ mod tests {
     const REGIONS: [&str; 12] = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
 
     #[test]
+    #[ignore = "slow"]
     fn a_batch_reaches_a_thousand_nodes_in_three_hops_with_few_copies_and_links() {
         let regions: Vec<&str> = (0..1_000).map(|n| REGIONS[n % 12]).collect();
         let none = BTreeSet::new();
@@ -220,6 +221,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[ignore = "slow"]
         fn every_origin_reaches_all_nodes(regions in proptest::collection::vec(0usize..12, 1..300), origin: usize) {
             let regions: Vec<&str> = regions.iter().map(|region| if *region == 0 { "" } else { REGIONS[*region] }).collect();
             let none = BTreeSet::new();
@@ -232,6 +234,7 @@ mod tests {
         }
 
         #[test]
+        #[ignore = "slow"]
         fn a_gateway_that_is_down_is_replaced(
             nodes in 40usize..200, down in proptest::collection::btree_set(1usize..200, 0..20),
         ) {

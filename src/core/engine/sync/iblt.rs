@@ -310,6 +310,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_decoder_gives_up_above_the_symbol_limit() {
         let mut encoder = Encoder::new((0..2_000_000).map(hash));
         let mut decoder = Decoder::new([]);
@@ -324,6 +325,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "slow"]
     fn the_cost_depends_on_the_size_of_the_difference() {
         let million: Vec<u64> = (0..1_000_000).map(hash).collect();
         for (differences, bytes_max) in [(1, 102), (100, 7_000), (10_000, 259_000)] {

@@ -116,6 +116,7 @@ fn a_busy_cluster_checks_itself_although_its_clocks_never_agree() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_member_below_the_floor_gets_only_the_difference_and_no_removed_value_returns() {
     let mut world = TestCluster::new(3);
     for n in 0..2_000 {

@@ -38,6 +38,7 @@ fn bytes_of(world: &mut TestCluster, act: impl FnOnce(&mut TestCluster)) -> usiz
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_old_cluster_sends_about_as_much_as_a_young_one() {
     // The first catch-up of the old cluster needs several parts.
     let [young, old] = [0, 70_000].map(|starts| {

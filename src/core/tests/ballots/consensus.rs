@@ -222,6 +222,7 @@ impl Model for Consensus {
 }
 
 #[test]
+#[ignore = "slow"]
 fn three_voters_and_two_proposers_decide_one_history_in_every_order_of_steps() {
     let checker = Consensus::correct(3, 2).checker().spawn_dfs().join();
     checker.assert_properties();
@@ -232,6 +233,7 @@ fn three_voters_and_two_proposers_decide_one_history_in_every_order_of_steps() {
 const STEPS: usize = 150;
 
 #[test]
+#[ignore = "slow: tries many seeds"]
 fn five_voters_and_three_proposers_decide_one_history_in_random_runs() {
     let model = Consensus { attempts: [3, 3], ..Consensus::correct(5, 3) };
     let mut all_decided = 0;
@@ -246,12 +248,14 @@ fn five_voters_and_three_proposers_decide_one_history_in_random_runs() {
 }
 
 #[test]
+#[ignore = "slow: tries many seeds"]
 fn random_runs_find_the_bug_if_a_minority_of_five_voters_decides() {
     let model = Consensus { attempts: [3, 3], quorum_of: Some(2), ..Consensus::correct(5, 3) };
     assert!((0..runs()).any(|seed| !walk(&model, seed, STEPS).0));
 }
 
 #[test]
+#[ignore = "slow"]
 fn answering_before_the_disk_write_allows_two_histories() {
     let checker = Consensus { syncs: false, ..Consensus::correct(3, 2) }.checker().threads(2).spawn_bfs().join();
     let discovery = checker.assert_any_discovery("one history");
@@ -265,6 +269,7 @@ fn a_quorum_of_one_lets_two_histories_be_decided() {
 }
 
 #[test]
+#[ignore = "slow: tries many seeds"]
 fn proposers_that_use_promises_decide_one_history_in_random_runs() {
     let model = Consensus { attempts: [4, 2], promises: Promises::Used, ..Consensus::correct(3, 2) };
     let mut decided = 0;

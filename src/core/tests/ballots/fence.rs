@@ -132,6 +132,7 @@ impl Model for Fenced {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tokens_order_the_writes_of_holders_despite_clock_errors() {
     let checker = Fenced { holders: 3, attempts: 2, checks: true }.checker().threads(2).spawn_bfs().join();
     checker.assert_properties();

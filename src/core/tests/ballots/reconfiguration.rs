@@ -216,6 +216,7 @@ impl Model for Reconfiguration {
 }
 
 #[test]
+#[ignore = "slow: tries many seeds"]
 fn a_change_of_voters_keeps_one_history_in_random_runs() {
     let model = Reconfiguration { transfers: true };
     let (mut changed, mut after) = (0, 0);

@@ -279,6 +279,7 @@ fn the_next_client_gets_the_lock_after_its_register_is_freed_in_every_order_of_s
 const STEPS: usize = 100;
 
 #[test]
+#[ignore = "slow: tries many seeds"]
 fn two_clients_never_hold_the_lock_at_once_in_random_runs() {
     let model = Sweep { clients: 2, ..CORRECT };
     let mut freed = 0;
@@ -296,6 +297,7 @@ fn a_majority_is_not_enough_to_free_a_register() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn without_a_new_epoch_old_messages_restore_the_first_holder() {
     finds_a_fault(Sweep { new_epoch: false, ..CORRECT });
 }

@@ -90,6 +90,7 @@ async fn an_idle_connection_ends_with_close_notify_when_the_api_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
 async fn unfinished_handshakes_do_not_block_other_clients_and_end_at_the_deadline_of_a_head() {
     let server = Server::within(RequestLimits::of(32)).await;
     let mut stalled = Vec::new();

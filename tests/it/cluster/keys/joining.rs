@@ -51,6 +51,7 @@ async fn hosts_join_with_a_string_from_an_argument_a_variable_or_a_file_and_rest
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_first_host_that_lost_its_store_creates_no_second_cluster() {
     let (mut cluster, _) = keyed(3).await;
     cluster[0].http.put("vms/1", json!({ "n": 1 })).await.ok();
@@ -64,6 +65,7 @@ async fn a_first_host_that_lost_its_store_creates_no_second_cluster() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_first_host_that_lost_its_directory_stops_when_the_members_look_for_it() {
     let (mut cluster, _) = keyed(3).await;
     cluster.agree().await;

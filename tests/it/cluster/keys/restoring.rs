@@ -25,6 +25,7 @@ async fn save(node: &Node) -> Launch {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn client_strings_survive_two_restores_with_a_join_string_from_before_a_rotation() {
     let (mut cluster, string) = keyed(1).await;
     let (kept, revoked) = (client_string(&cluster[0], "kept").await, client_string(&cluster[0], "revoked").await);

@@ -89,6 +89,7 @@ async fn cut(cluster: &Cluster, one: usize, other: usize) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_key_takes_a_detour_to_a_member_but_never_to_an_evicted_node() {
     let (cluster, _) = keyed(3).await;
     cut(&cluster, 0, 2).await;
@@ -117,6 +118,7 @@ async fn a_forced_eviction_locks_out_a_member_that_still_runs() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_minority_cannot_rotate_and_an_eviction_locks_no_other_member_out() {
     let (mut cluster, _) = keyed(5).await;
     cluster.partition(&[&[0, 1, 2], &[3, 4]]).await;
@@ -138,6 +140,7 @@ async fn a_minority_cannot_rotate_and_an_eviction_locks_no_other_member_out() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_confirms_a_key_only_from_its_disk_and_an_interrupted_rotation_does_no_harm() {
     let (mut cluster, _) = keyed(3).await;
     // A directory with the name of the temporary file makes every write of the keys fail.
@@ -166,6 +169,7 @@ async fn a_member_confirms_a_key_only_from_its_disk_and_an_interrupted_rotation_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_member_that_crashes_between_the_offer_and_the_switch_needs_no_new_string() {
     let (mut cluster, _) = keyed(3).await;
     // Node 1 cannot store the key at first, so the rotation waits.

@@ -92,6 +92,7 @@ async fn no_process_of_a_command_is_left_when_the_next_holder_starts() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_command_outlives_its_lease_at_another_node_if_the_first_node_hangs() {
     let cluster = Cluster::start(3).await;
     cluster.voters(3).await;

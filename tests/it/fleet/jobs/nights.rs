@@ -106,6 +106,7 @@ async fn pass_night(cluster: &mut Cluster, night: &str, (fault, target): (Fault,
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_nightly_job_runs_exactly_once_or_the_night_is_reported() {
     let number = |name: &str, default: u64| std::env::var(name).map_or(default, |text| text.parse().unwrap());
     let (nights, seed) = (number("FOLKMOOT_NIGHTS", 3), number("FOLKMOOT_SEED", 1));

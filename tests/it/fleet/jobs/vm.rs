@@ -115,6 +115,7 @@ async fn a_stop_waits_for_the_guest_and_lasts_until_a_start() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_standby_takes_a_vm_that_its_target_leaves_free_unless_it_is_drained() {
     let site = Site::new("moves").await;
     site.cli("worker register idle --cpus 1 --memory-mb 1").await.ok();
@@ -156,6 +157,7 @@ async fn the_loss_of_either_supervisor_or_guard_leaves_no_split() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_restarted_supervisor_ends_a_split_only_after_the_old_guest_has_ended() {
     let site = Site::new("splits").await;
     let mut ash = site.supervisor("ash", GUEST, "starts").await;

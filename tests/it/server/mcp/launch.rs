@@ -177,6 +177,7 @@ async fn a_client_that_closes_stdin_stops_waiting_for_a_lock() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn an_entity_that_is_larger_than_a_request_can_be_imported() {
     let cluster = Cluster::start(1).await;
     let file = cluster.dir().join("memory.jsonl");

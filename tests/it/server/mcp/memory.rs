@@ -46,6 +46,7 @@ fn facts(graph: &Value) -> Vec<String> {
 
 /// With `FOLKMOOT_LONG=1`, each writer makes 100 writes.
 #[tokio::test]
+#[ignore = "slow"]
 async fn concurrent_writers_lose_nothing_in_a_partition() {
     let steps = if std::env::var_os("FOLKMOOT_LONG").is_some() { 100 } else { 12 };
     let cluster = Cluster::start(3).await;

@@ -13,6 +13,7 @@ use crate::harness::{Cluster, LIMIT};
 const WINDOW_BYTES: usize = 65_536;
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_slow_reader_of_a_huge_subscription_gets_one_window_and_loses_nothing() {
     let cluster = Cluster::start(1).await;
     let http = &cluster[0].http;

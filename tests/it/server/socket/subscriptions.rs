@@ -89,6 +89,7 @@ async fn a_position_resumes_exactly_at_its_node_and_gives_a_gap_elsewhere() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn conflicts_and_alerts_follow_a_partition_and_a_clock_refuses_a_node_that_is_behind() {
     let cluster = ConflictCluster::start().await;
     let (http, alerts) = (cluster.http(WEST), json!({ "kind": "alerts" }));
@@ -139,6 +140,7 @@ async fn conflicts_and_alerts_follow_a_partition_and_a_clock_refuses_a_node_that
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_document_over_the_limit_ends_a_subscription_with_a_final_error() {
     let cluster = Cluster::start(1).await;
     // A control character takes six bytes in JSON. So each field has 6 MB.

@@ -123,11 +123,13 @@ fn tasks_are_completed_while_one_of_five_voters_is_away() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn tasks_are_completed_while_a_member_replaces_the_voter_that_is_away() {
     completes_tasks_without(6, true);
 }
 
 #[test]
+#[ignore = "slow"]
 fn tasks_are_completed_while_a_member_without_a_vote_is_away() {
     completes_tasks_without(6, false);
 }

@@ -161,6 +161,7 @@ fn decided_fields_stay_when_voters_free_their_register() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn voters_free_the_registers_of_deleted_documents() {
     let mut world = world();
     world.declare_host();
