@@ -593,10 +593,6 @@ mod tests {
                 builder = builder.join(net.listen_addresses()[0].to_string());
             }
             nodes.push(builder.start().await.unwrap());
-            // This test is about links, so the voters are chosen before the east joins. See docs/limits.md.
-            if number == 4 {
-                until_reached(&nodes[0], 5).await;
-            }
         }
         for node in &nodes {
             until_reached(node, 5).await;

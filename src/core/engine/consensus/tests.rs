@@ -18,6 +18,7 @@ use crate::clock::{Incarnation, NodeId, ReplicaId};
 use crate::engine::disk::persist::Tree;
 use crate::engine::incident::Incident;
 use crate::engine::io::Event;
+use crate::engine::members::standing::Standing;
 use crate::engine::test_cluster::TestCluster;
 
 pub(super) fn voter(n: u8) -> Voter {
@@ -160,6 +161,26 @@ fn members_become_voters_until_there_are_enough_and_their_number_is_odd() {
         assert_eq!(voters.len(), wanted, "{members} members");
         assert!((1..members).all(|node| world.voters(node) == voters), "{members} members");
     }
+}
+
+/// Without a full mesh, only the voters have links to all members.
+#[test]
+fn the_voters_grow_although_the_lowest_member_has_no_link_to_the_candidates() {
+    let mut world = TestCluster::new(6);
+    let mut by_id: Vec<usize> = (0..6).collect();
+    by_id.sort_by_key(|node| world.id(*node));
+    let (lowest, candidates) = (by_id[0], &by_id[4..]);
+    let abstain = |world: &mut TestCluster, nodes: &[usize], abstains| {
+        nodes
+            .iter()
+            .for_each(|node| world.nodes[*node].replica.set_standing(Standing { abstains, ..Standing::ORDINARY }));
+        world.settle();
+    };
+    abstain(&mut world, &[lowest, candidates[0], candidates[1]], true);
+    assert_eq!(world.voters(lowest).len(), 3);
+    world.partition(&[lowest], candidates);
+    abstain(&mut world, candidates, false);
+    assert_eq!(world.voters(lowest).len(), 5);
 }
 
 #[test]

@@ -107,11 +107,9 @@ impl Consensus {
     /// registers can also begin a change.
     pub(in crate::engine) fn adjust_voters(&mut self, cx: &Context<'_>) {
         let Some(voters) = self.voters.clone() else { return };
-        // If the leader is not a voter, it does not know that the voters have too many registers.
+        // The leader may have missed registers, so it may not know that the other voters have too many.
         let may_begin = voters.next.is_none() && self.is_crowded(cx);
-        // In a large cluster, each group may have a leader. The voters decide between their proposals.
-        let liveness = |node: &NodeId| cx.peers.get(node).map_or(Liveness::Down, |peer| peer.liveness);
-        if self.transfer.change.is_some() || !(may_begin || cx.members.leads(&self.id.node, liveness)) {
+        if self.transfer.change.is_some() || !(may_begin || self.leads_changes(&voters, cx)) {
             return;
         }
         let change = match &voters.next {
@@ -130,6 +128,17 @@ impl Consensus {
             return self.on_voters(alone, cx);
         }
         self.change_voters(change, cx);
+    }
+
+    /// True if this node is the live voter with the lowest id. In a large cluster, only voters have links to all
+    /// candidates. If all voters have left, the live member with the lowest id leads. Several leaders do no harm: the
+    /// voters decide between their proposals.
+    fn leads_changes(&self, voters: &Voters, cx: &Context<'_>) -> bool {
+        let own = self.id.node;
+        let liveness = |node: &NodeId| cx.peers.get(node).map_or(Liveness::Down, |peer| peer.liveness);
+        let can_lead =
+            |node: &NodeId| cx.members.is_present(node) && (*node == own || liveness(node) == Liveness::Alive);
+        voters.nodes().into_iter().find(can_lead).map_or_else(|| cx.members.leads(&own, liveness), |first| first == own)
     }
 
     /// Asks the voters to change the set of voters. Does nothing while another change is pending.
