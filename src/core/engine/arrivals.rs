@@ -47,7 +47,10 @@ impl Arrivals {
         let arrivals = self.by_replica.entry(replica).or_insert_with(|| Vec::with_capacity(1));
         match arrivals.last_mut() {
             Some(last) if last.seq >= seq => {}
-            Some(last) if last.live == live && now.mono_us < last.at_us + STEP_US => last.seq = seq,
+            // The later time counts, so that no op seems older than it is.
+            Some(last) if last.live == live && now.mono_us < last.first_us + STEP_US => {
+                (last.seq, last.at_us) = (seq, now.mono_us);
+            }
             _ => {
                 arrivals.push(Arrival { seq, at_us: now.mono_us, first_us: now.mono_us, live });
                 thin(arrivals, now.mono_us);
@@ -151,6 +154,14 @@ mod tests {
         for stamp_ms in [0, now(0).wall_ms - HOUR_MS, now(0).wall_ms + HOUR_MS] {
             assert_eq!(arrivals.age_ms(dot(5), HybridTime::from_ms(stamp_ms), now(8_000)), 7_000);
         }
+    }
+
+    #[test]
+    fn an_op_that_arrives_soon_after_another_keeps_its_own_age() {
+        let mut arrivals = Arrivals::default();
+        [(1, 1_000), (2, 1_090)].into_iter().for_each(|(seq, ms)| arrivals.note(Slot(1), seq, true, now(ms)));
+        let age_ms = |seq, ms| arrivals.age_ms(dot(seq), HybridTime::from_ms(now(ms).wall_ms), now(5_000));
+        assert_eq!((age_ms(1, 1_000), age_ms(2, 1_090)), (4_000, 3_910));
     }
 
     #[test]
