@@ -211,7 +211,8 @@ pub mod cluster {
     pub use folkmoot_core::engine::members::fence::{Fence, FenceState};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{
-        Cluster, EvictError, FenceError, JoinString, JoinStringError, Keys, KeysError, LeaveError, Replicas, Rotate,
+        Cluster, EvictError, FenceError, GateError, JoinString, JoinStringError, Keys, KeysError, LeaveError, Replicas,
+        Rotate,
     };
 }
 

@@ -2,6 +2,7 @@
 
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
+use folkmoot_core::engine::members::gate::{FEATURE_LEVEL, LEVEL, OPENED};
 use folkmoot_core::engine::{Awaited, Input, Output, Replica};
 use serde_json::{Value as Json, json};
 
@@ -21,8 +22,8 @@ impl World {
 
     pub(super) fn record_members(&mut self) {
         let member = |host: usize| {
-            let fields =
-                json!({ "name": self.hosts[host].name, "status": "joined", "region": self.network.region(host) });
+            let mut fields = joined(&self.hosts[host].name);
+            fields["region"] = json!(self.network.region(host));
             (format!("members/{}", self.hosts[host].node), fields)
         };
         let members = (0..self.hosts.len()).map(member).collect();
@@ -35,8 +36,7 @@ impl World {
     }
 
     pub(super) fn preset_bystander(&mut self) {
-        let fields = json!({ "name": "bystander", "status": "joined" });
-        self.run_earlier(vec![(format!("members/{}", self.node_id("bystander")), fields)]);
+        self.run_earlier(vec![(format!("members/{}", self.node_id("bystander")), joined("bystander"))]);
     }
 
     /// Starts the first node, lets it write these documents, and stops it.
@@ -70,4 +70,9 @@ impl World {
             replica.handle(Input::Persisted { ticket }, now);
         }
     }
+}
+
+/// The document of a member of a cluster whose gate is open.
+fn joined(name: &str) -> Json {
+    json!({ "name": name, "status": "joined", LEVEL: FEATURE_LEVEL, OPENED: FEATURE_LEVEL })
 }

@@ -12,7 +12,7 @@ use serde_json::json;
 use crate::conflicts::actor_name;
 use crate::keys::rotated;
 use crate::shared_args::RemoteArgs;
-use crate::status::{address_list, member_addresses};
+use crate::status::{address_list, closed_gate, member_addresses};
 use crate::{connections, replica};
 
 /// Manage the nodes of the cluster, their votes and their replicas.
@@ -63,6 +63,15 @@ pub enum MembersCommand {
         #[arg(long, value_name = "N")]
         version: u64,
     },
+    /// Use the features of this version now, although some members run an older one
+    ///
+    /// The cluster does this by itself when every member is upgraded, or has been away for an hour. The older members
+    /// lose no data, but may show other merged values, and cannot become voters. This cannot be undone.
+    OpenGate {
+        /// Really open the gate. Without this option, the command only shows what would happen
+        #[arg(long)]
+        yes: bool,
+    },
     /// List this node's links to other nodes, with their traffic and their last error
     Peers,
     /// Count the WebSocket connections and subscriptions of this node.
@@ -103,6 +112,21 @@ pub async fn members(RemoteArgs { api, command }: RemoteArgs<MembersCommand>, ou
         MembersCommand::Recover { version } => {
             let voters = client.members().recover(version).await?;
             output.either(&voters, || format!("this node decides alone, from version {} on", voters.version))
+        }
+        MembersCommand::OpenGate { yes } => {
+            let gate = match client.cluster_view().await?.gate {
+                Some(gate) if gate.open => gate,
+                Some(gate) if !yes => {
+                    let risk = "Older members may then show other merged values, and the gate never closes again";
+                    return Err(Error::Usage(format!("{}. To open it now, add --yes. {risk}", closed_gate(&gate))));
+                }
+                None => {
+                    let cause = "this node runs version 0.2, or does not have the data of its cluster yet";
+                    return Err(Error::Usage(format!("{cause}: ask another member with --api")));
+                }
+                Some(_) => client.members().open_gate().await?,
+            };
+            output.either(&gate, || "the gate is open".to_owned())
         }
         MembersCommand::Peers => {
             let table = Table::new(["NAME", "NODE", "LINK", "IN", "OUT", "ADDRESSES", "LAST ERROR"]).wrap(&[5, 6]);

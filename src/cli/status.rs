@@ -1,7 +1,7 @@
 //! `status`: the cluster as one node sees it.
 
 use folkmoot_client::view::{ClusterView, short, short_digest, state_word};
-use folkmoot_contract::{CatchUpView, JoiningView, MemberView};
+use folkmoot_contract::{CatchUpView, GateView, JoiningView, MemberView};
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, bytes, word};
@@ -22,6 +22,9 @@ pub async fn status(api: ApiArg, output: Output) -> Result<(), Error> {
         checkpoints.shipper.iter().try_for_each(|name| output.line(format!("{name} ships the later changes there")))?;
     }
     output.line(Block::from(members(&view.members)))?;
+    if let Some(gate) = view.gate.as_ref().filter(|gate| !gate.open) {
+        output.line(closed_gate(gate))?;
+    }
     for peer in &view.incompatible {
         output.line(format!("refused {}: {}", peer.name, peer.reason))?;
     }
@@ -63,6 +66,17 @@ fn headline(view: &ClusterView) -> String {
         view.cells,
         bytes(view.bytes),
     )
+}
+
+pub(super) fn closed_gate(gate: &GateView) -> String {
+    const NAMES_MAX: usize = 8;
+    let names = Vec::from_iter(gate.waits_for.iter().take(NAMES_MAX).map(|name| word(name).to_string())).join(", ");
+    let awaited = match gate.waits_for.len() {
+        0 => String::from("a voter with a quorum"),
+        1..=NAMES_MAX => format!("the upgrade of {names}"),
+        count => format!("the upgrade of {names} and {} more", count - NAMES_MAX),
+    };
+    format!("the gate for new features is closed: it waits for {awaited}")
 }
 
 fn progress(catch_up: &CatchUpView) -> String {

@@ -443,6 +443,8 @@ resources! {
         voters -> Voters = GET "/v1/voters";
         /// Declares that a majority of the voters is lost. Read `docs/fleet/locks.md` first.
         recover(version: u64) -> Voters = POST "/v1/voters/recover" VotersVersion { version };
+        /// Lets the cluster use the features of this version, although some members run an older one.
+        open_gate -> GateView = POST "/v1/cluster/open-gate";
         /// Asks a quorum to evict a lost member from the cluster. `by` is recorded as the author of the request.
         /// Then rotates the cluster key, unless `keep_key` is true.
         evict[node, by](keep_key: bool, force: bool) -> Evicted

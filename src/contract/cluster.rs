@@ -23,6 +23,8 @@ pub struct ClusterView {
     pub joining: Vec<JoiningView>,
     /// The peers that had no protocol version in common with this node at their last connection.
     pub incompatible: Vec<IncompatiblePeer>,
+    /// Whether the cluster uses the features of this version. Null until the node has the data of its cluster.
+    pub gate: Option<GateView>,
     /// True if any current member is unreachable from this node.
     pub partitioned: bool,
     /// The members that this node cannot reach.
@@ -87,6 +89,15 @@ impl ClusterView {
     pub fn has_unlinked(&self) -> bool {
         self.members.iter().any(|member| member.state == "unlinked")
     }
+}
+
+/// The gate keeps a cluster from writing what its older members cannot read.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct GateView {
+    /// True if the cluster uses the features of this version. The gate never closes again.
+    pub open: bool,
+    /// The names of the members that keep the gate closed. If there is none, a closed gate waits for a quorum.
+    pub waits_for: Vec<String>,
 }
 
 /// The progress of a catch-up. Readers see none of its data before it is complete.

@@ -33,6 +33,7 @@ pub mod store;
 pub use cluster::access::{AccessTokens, Issued, TokenRefusal, TokensError};
 pub use cluster::ballots::Quorum;
 pub use cluster::decide::{DecideError, Decided, Decision, Take};
+pub use cluster::gate::GateError;
 pub use cluster::handle::Cluster;
 pub use cluster::keys::{
     JoinString, JoinStringError, Keys, KeysError, LISTEN_FOR_OTHER_HOSTS, Rotate, has_remote_peers,

@@ -13,18 +13,28 @@ pub struct Hooks {
     rare: u8,
     rng: u64,
     indexes: &'static [(&'static str, &'static [&'static str])],
+    is_version_0_2: bool,
 }
 
 impl Hooks {
     /// Some code paths are always allowed but rarely needed. `rare / 256` is the probability of taking such a path. If
     /// `rare` is 0, the path is taken only when it is needed.
     pub fn new(mutant: Option<Mutant>, rare: u8, seed: u64) -> Self {
-        Self { mutant, rare, rng: seed, indexes: &[] }
+        Self { mutant, rare, rng: seed, ..Self::default() }
     }
 
     /// Gives indexes to collections whose schemas declare none. This hook also works in a release build.
     pub fn with_indexes(self, indexes: &'static [(&'static str, &'static [&'static str])]) -> Self {
         Self { indexes, ..self }
+    }
+
+    /// Makes a replica ignore the gate, as version 0.2 does. This hook also works in a release build.
+    pub(super) fn with_version_0_2(self, is_version_0_2: bool) -> Self {
+        Self { is_version_0_2, ..self }
+    }
+
+    pub(super) fn is_version_0_2(&self) -> bool {
+        self.is_version_0_2
     }
 
     /// The collections that get indexes from this hook.

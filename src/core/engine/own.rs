@@ -1,5 +1,5 @@
 //! The writes that a node makes by itself on a tick. They record escalations, results of votes, audit anchors, the
-//! acceptor's store id, and reports of partitions.
+//! acceptor's store id, the opening of the gate, and reports of partitions.
 
 use serde_json::json;
 
@@ -18,6 +18,8 @@ pub enum OwnWrite {
     /// Records the outcome of the vote on the conflict with this id.
     Vote(String),
     Store,
+    /// Records that the gate is open.
+    Gate,
     /// Reduces the documents of these departed members.
     Departed(Vec<NodeId>),
     /// Writes the partition report with this id.
@@ -33,6 +35,7 @@ impl Replica {
         due.extend(self.is_anchor_due(now).then_some(OwnWrite::Anchor));
         due.extend(self.consensus.votes_decided().map(OwnWrite::Vote));
         due.extend(self.is_store_unpublished().then_some(OwnWrite::Store));
+        due.extend(self.is_gate_record_due(now).then_some(OwnWrite::Gate));
         due.extend(self.observation_due(now).map(OwnWrite::Observation));
         due.extend(self.departures_due(now).map(OwnWrite::Departed));
         due
@@ -45,6 +48,7 @@ impl Replica {
             OwnWrite::Vote(conflict) => self.settle_vote(conflict, now),
             OwnWrite::Departed(nodes) => self.reduce_departed(nodes, now),
             OwnWrite::Store => self.tell_store(now),
+            OwnWrite::Gate => self.record_gate(now),
             OwnWrite::Observation(id) => self.tell_observation(id, now),
         }
     }
@@ -54,7 +58,9 @@ impl Replica {
         let note = |id: &String| format!("{}/{id}", escalation::COLLECTION);
         match own {
             OwnWrite::Escalations(conflicts) => conflicts.iter().map(note).collect(),
-            OwnWrite::Anchor | OwnWrite::Store => vec![format!("{}/{}", member::COLLECTION, self.id.node)],
+            OwnWrite::Anchor | OwnWrite::Store | OwnWrite::Gate => {
+                vec![format!("{}/{}", member::COLLECTION, self.id.node)]
+            }
             OwnWrite::Departed(nodes) => nodes.iter().map(|node| format!("{}/{node}", member::COLLECTION)).collect(),
             OwnWrite::Vote(id) => {
                 let document = self.conflicts.get(id).map(|conflict| conflict.document.clone());

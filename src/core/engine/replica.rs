@@ -256,6 +256,10 @@ impl Replica {
         {
             replica.create_cluster(cluster);
         }
+        // The only member of a cluster need not wait for its first tick.
+        if replica.may_open_gate(now) {
+            replica.open_gate_here();
+        }
         replica.consensus.watch_all_accepted(now);
         replica.grow_tree();
         replica.state.note_clock();

@@ -35,6 +35,8 @@ pub struct TestCluster {
     pub damaged: Option<Loaded>,
     /// The number of the last request to a quorum.
     pub next_request: u128,
+    /// When one of these nodes starts, it announces no feature level, and its gate stays closed.
+    pub old_nodes: BTreeSet<usize>,
     /// Node 0 creates the cluster when it starts.
     creates_cluster: bool,
 }
@@ -55,7 +57,16 @@ impl TestCluster {
     }
 
     pub fn with_limits(n: usize, limits: Limits) -> Self {
-        let mut world = Self { limits, creates_cluster: true, ..Self::empty() };
+        Self { limits, ..Self::empty() }.create(n)
+    }
+
+    /// Like [`TestCluster::with_limits`], but the gate is closed until all nodes are [upgraded](TestCluster::upgrade).
+    pub fn of_version_0_2(n: usize, limits: Limits) -> Self {
+        Self { limits, old_nodes: (0..n).collect(), ..Self::empty() }.create(n)
+    }
+
+    fn create(self, n: usize) -> Self {
+        let mut world = Self { creates_cluster: true, ..self };
         for node in 0..n {
             world.start(node, Rows::new());
         }
@@ -90,6 +101,7 @@ impl TestCluster {
             sent_bytes: 0,
             damaged: None,
             next_request: 0,
+            old_nodes: BTreeSet::new(),
             creates_cluster: false,
         }
     }
@@ -110,7 +122,14 @@ impl TestCluster {
         node
     }
 
-    fn announce(&mut self, node: usize) {
+    /// Restarts one of the `old_nodes` with the present version.
+    pub fn upgrade(&mut self, node: usize) {
+        self.old_nodes.remove(&node);
+        self.restart(node, None);
+        self.announce(node);
+    }
+
+    pub(super) fn announce(&mut self, node: usize) {
         let now = self.now;
         self.nodes[node].replica.announce_self(&[], "", now).unwrap();
         self.carry_out(node);
@@ -136,7 +155,7 @@ impl TestCluster {
             region: String::new(),
             software: "test".into(),
             limits: self.limits,
-            hooks: Hooks::default(),
+            hooks: Hooks::default().with_version_0_2(self.old_nodes.contains(&node)),
             custom_resolvers: crate::conflict::CustomResolvers::default(),
         };
         let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&[node as u8 + 1; 32]));

@@ -27,7 +27,7 @@ pub struct BuiltIn {
 }
 
 /// The alerts that every node has.
-pub static BUILT_INS: [BuiltIn; 37] = [
+pub static BUILT_INS: [BuiltIn; 38] = [
     state("no_quorum", Critical, Quorum, "This node reaches no majority of the voters")
         .after(5)
         .advise("Start the other voters, or repair the network. `folkmoot voters` marks the unreachable ones"),
@@ -51,6 +51,10 @@ pub static BUILT_INS: [BuiltIn; 37] = [
         .advise("Check that a member runs, and that this host reaches it. See `folkmoot status`"),
     state("name_shared", Critical, Members, "Two live members have the same name")
         .advise("Set another name on one of these hosts, and restart its node"),
+    // A member that was upgraded while it was off needs a moment to announce its version.
+    state("outdated_member", Warning, Members, "A member runs an older version, and may show other merged values")
+        .after(10)
+        .advise("Upgrade Folkmoot on that host"),
     state("second_cluster", Critical, Members, "Another cluster looks for a lost member at this address")
         .advise("See \"A host has created a second cluster\" in docs/cluster/operate.md"),
     event("cloned", Critical, Members, "Two processes write as this node")

@@ -74,6 +74,7 @@ impl Sampler {
             let conditions = [partition(replica), quorum(replica), not_joined(replica)].into_iter().flatten();
             sample.conditions.extend(conditions.chain(lost_voters(replica, host)));
         }
+        sample.conditions.extend(outdated_members(replica));
         self.measure_lag(replica, &mut sample, now);
         measure_clocks(replica, &mut sample, now);
         let (backlog, stale) = (backlog(replica), host.checkpoint.map(stale_checkpoint));
@@ -194,6 +195,20 @@ fn lost_voters(replica: &Replica, facts: &HostFacts) -> impl Iterator<Item = Con
         );
         let details = json!({ "host": host, "reached": reached, "voters": voters });
         Condition { subject: host, ..with(Condition::new("voter_lost", text), details) }
+    })
+}
+
+/// A member that is down shows no values, and `partition` names it.
+fn outdated_members(replica: &Replica) -> impl Iterator<Item = Condition> {
+    let runs = |node: &NodeId| replica.is_gate_open() && replica.liveness(node) != Liveness::Down;
+    replica.members().outdated().filter(runs).map(|node| {
+        let host = name_of(replica, &node);
+        let text = format!(
+            "{host} runs version 0.2, but the cluster uses newer features. It loses no data, but may show other merged \
+             values. Upgrade Folkmoot on {host}"
+        );
+        let details = json!({ "host": host });
+        Condition { subject: host, ..with(Condition::new("outdated_member", text), details) }
     })
 }
 

@@ -1,9 +1,11 @@
 //! Tests of the rules and the evaluator. `sim/alert_tests.rs` causes the conditions of the built-in alerts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_core::clock::Millis;
-use folkmoot_core::engine::Now;
+use folkmoot_core::engine::members::gate;
+use folkmoot_core::engine::test_cluster::TestCluster;
+use folkmoot_core::engine::{Limits, Now};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
@@ -192,4 +194,25 @@ fn a_finding_fires_only_after_a_second_inspection_and_holds_until_the_next() {
     assert_eq!(evaluator.evaluate(Vec::new(), at(50)), []);
     evaluator.set_findings("a", Vec::new(), at(51));
     assert_eq!(evaluator.evaluate(Vec::new(), at(51))[0].state, State::Resolved);
+}
+
+#[test]
+fn a_running_member_of_version_0_2_is_named_once_the_gate_is_open() {
+    let named = |world: &TestCluster| {
+        let conditions = Sampler::default().sample(world.replica(0), &HostFacts::default(), world.now).conditions;
+        Vec::from_iter(conditions.into_iter().filter(|it| it.kind == "outdated_member").map(|it| it.subject))
+    };
+    let mut world = TestCluster::of_version_0_2(4, Limits::default());
+    world.upgrade(0);
+    world.upgrade(1);
+    world.settle();
+    assert_eq!(named(&world), [""; 0]);
+    world.edit(0, &format!("members/{}", world.id(0)), gate::opening());
+    assert_eq!(BTreeSet::from_iter(named(&world)), ["n2", "n3"].map(String::from).into());
+    world.partition(&[3], &[0, 1, 2]);
+    world.settle();
+    assert_eq!(named(&world), ["n2"]);
+    world.upgrade(2);
+    world.settle();
+    assert_eq!(named(&world), [""; 0]);
 }

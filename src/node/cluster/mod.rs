@@ -3,6 +3,7 @@
 pub mod access;
 pub(crate) mod ballots;
 pub(crate) mod decide;
+pub(crate) mod gate;
 pub(crate) mod handle;
 pub mod keys;
 pub(crate) mod lag;

@@ -8,6 +8,7 @@ use folkmoot_fleet::partitions::{Partition, partitions};
 
 use super::handle::Node;
 use crate::cluster::access::is_internal;
+use crate::cluster::gate;
 use crate::cluster::membership::name_of;
 use crate::data::read::page;
 use crate::{Cluster, net};
@@ -71,6 +72,7 @@ impl Cluster {
             cluster_id: replica.cluster().map(|id| id.to_string()),
             joining: if replica.cluster().is_some() { Vec::new() } else { self.joining() },
             incompatible: incompatible.collect(),
+            gate: gate::view(&replica),
             partitioned: !replica.unreachable().is_empty(),
             unreachable: replica.unreachable().iter().map(NodeId::to_string).collect(),
             clock_digest: format!("{:032x}", digests.clock),

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 
 use folkmoot_contract::{
-    Block, Blocked, CLOCK_OFFSET_MS_MAX, ClockOffset, ClusterView, Evicted, Lag, Left, Peers, Role, Trends,
+    Block, Blocked, CLOCK_OFFSET_MS_MAX, ClockOffset, ClusterView, Evicted, GateView, Lag, Left, Peers, Role, Trends,
 };
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::members::eviction::NotLost;
-use folkmoot_node::EvictError;
+use folkmoot_node::{EvictError, GateError};
 use serde::Deserialize;
 
 use super::conflicts::{BY, by};
@@ -37,6 +37,13 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/cluster", "readCluster", cluster)
         .needs(Role::Read, Subject::Cluster)
         .says("Shows the cluster as this node sees it: members, unreachable members, digests, counts and alerts.");
+    api.on("POST /v1/cluster/open-gate", "openGate", open_gate)
+        .for_admins()
+        .says(
+            "Lets the cluster use the features of this version, although some members run an older one. These members \
+             may then show other merged values. This cannot be undone.",
+        )
+        .problems(&[Kind::WrongState, Kind::Storage, Kind::Fenced, Kind::ShuttingDown]);
     api.on("GET /v1/lag", "readLag", lag)
         .needs(Role::Read, Subject::Cluster)
         .says("Shows how many writes of each member every other member lacks.")
@@ -85,6 +92,13 @@ pub(crate) fn operations(api: &mut Operations) {
 
 async fn cluster(req: ApiRequest) -> HandlerResult<ClusterView> {
     Ok(req.node.cluster().status())
+}
+
+async fn open_gate(req: ApiRequest) -> HandlerResult<GateView> {
+    req.node.cluster().open_gate().await.map_err(|error| match error {
+        GateError::Write(error) => error.into(),
+        error => Problem::new(Kind::WrongState, error.to_string()),
+    })
 }
 
 async fn lag(req: ApiRequest) -> HandlerResult<Lag> {

@@ -35,6 +35,24 @@ async fn recorded_encrypted_files_of_redb_have_the_right_values() {
     check("redb").await;
 }
 
+/// A node does not vote from a copy of its directory, so it cannot open the gate by itself.
+#[tokio::test]
+async fn an_admin_opens_the_gate_of_version_0_2_and_a_restored_cluster_starts_open() {
+    let cluster = Cluster::empty().await;
+    let dir = cluster.dir();
+    unpack(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/0.2"), "sled", dir);
+    let gate = async |node: &Node| node.http.get("/v1/cluster").await.ok()["gate"].clone();
+    let mut node = launch(dir, "ash", "sled").start().await;
+    assert_eq!(gate(&node).await, json!({ "open": false, "waits_for": [] }));
+    node.http.post("/v1/cluster/open-gate", json!({})).await.ok();
+    node.stop().await;
+    let mut node = launch(dir, "ash", "sled").start().await;
+    assert_eq!(gate(&node).await["open"], true);
+    node.stop().await;
+    let restored = launch(dir, "oak", "sled").with(format!("--restore={}/backups", dir.display())).start().await;
+    assert_eq!(gate(&restored).await["open"], true);
+}
+
 /// A node discards the votes in a copy of its directory, so this test reads their rows itself.
 #[test]
 fn recorded_votes_name_the_holders_of_locks() {

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::request::GUARD;
+use super::request::{GUARD, VOTERS};
 use super::state::Action;
 use super::sweep::Sweep;
 use super::{Answer, BallotMessage, Consensus, Context, Due, Guard, Question};
@@ -39,6 +39,10 @@ impl Consensus {
         // Do not answer an evicted member. Until it learns of its eviction, it may propose values from old documents.
         let has_left = peer != self.id.node && cx.members.get(&peer).is_some_and(|member| member.left);
         if has_left {
+            return;
+        }
+        // A node of version 0.2 does not know the gate, so it could propose itself as a voter.
+        if register == VOTERS && peer != self.id.node && cx.members.is_barred(&peer) {
             return;
         }
         if version < voters.version {

@@ -1,6 +1,7 @@
 //! Chooses the members that vote. `transfer` carries out each change.
 //!
 //! - A member that abstains does not vote, unless it is the last voter.
+//! - After the opening of the gate, no member of an older version becomes a voter.
 //! - Members that all can dial come first. A member behind NAT votes only while fewer than three others do.
 //! - Among equals, a member from the region with the fewest voters comes first.
 //!
@@ -41,7 +42,8 @@ impl Consensus {
         cx: &Context<'_>,
     ) -> Option<Vec<Voter>> {
         let (member, mut set) = (cx.members.get(&voter.node)?, without(voters, voter));
-        if member.left || self.standing(voter, cx).abstains {
+        let has_new_store = member.acceptor.is_some_and(|store| store != voter.store);
+        if member.left || self.standing(voter, cx).abstains || has_new_store && cx.members.is_barred(&voter.node) {
             // Add the replacement in the same change. A smaller set may not survive the next failure.
             set.extend(self.best(candidates, &set, cx));
         } else {
@@ -120,7 +122,7 @@ impl Consensus {
             let standing = self.standing(voter, cx);
             !standing.abstains && standing.reachability != Reachability::Unknown
         };
-        cx.members.present().filter_map(as_voter).filter(stands).collect()
+        cx.members.present().filter(|node| !cx.members.is_barred(node)).filter_map(as_voter).filter(stands).collect()
     }
 
     /// Adds two voters to an odd set, or one voter to an even set. So the new size is odd. An even size has no benefit:

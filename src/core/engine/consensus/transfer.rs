@@ -132,10 +132,11 @@ impl Consensus {
 
     /// True if this node is the live voter with the lowest id. In a large cluster, only voters have links to all
     /// candidates. If all voters have left, the live member with the lowest id leads. Several leaders do no harm: the
-    /// voters decide between their proposals.
+    /// voters decide between their proposals. Members that the gate bars do not count.
     fn leads_changes(&self, voters: &Voters, cx: &Context<'_>) -> bool {
         let own = self.id.node;
-        let liveness = |node: &NodeId| cx.peers.get(node).map_or(Liveness::Down, |peer| peer.liveness);
+        let peer = |node: &NodeId| cx.peers.get(node).filter(|_| !cx.members.is_barred(node));
+        let liveness = |node: &NodeId| peer(node).map_or(Liveness::Down, |peer| peer.liveness);
         let can_lead =
             |node: &NodeId| cx.members.is_present(node) && (*node == own || liveness(node) == Liveness::Alive);
         voters.nodes().into_iter().find(can_lead).map_or_else(|| cx.members.leads(&own, liveness), |first| first == own)

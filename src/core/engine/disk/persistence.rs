@@ -372,6 +372,9 @@ impl Replica {
     pub fn found(&mut self, cluster: ClusterId, now: Now) {
         if self.cluster.is_none() {
             self.create_cluster(cluster);
+            if self.is_gate_record_due(now) {
+                self.record_gate(now);
+            }
             self.settle(now);
         }
     }
@@ -380,6 +383,7 @@ impl Replica {
         self.adopt(cluster);
         self.consensus.found();
         self.data.is_set = true;
+        self.open_gate_here();
     }
 
     /// The size of the log. Files that a running flush will delete do not count.

@@ -1,10 +1,11 @@
 //! Reduces the document of a member 30 days after it has left.
 //!
-//! The document keeps the name, the status, the audit anchor and the decision about an eviction. It is never deleted:
-//! a node that returns with an old disk would then not learn that it has left.
+//! The document keeps the name, the status, the audit anchor, the record of the gate and the decision about an
+//! eviction. It is never deleted: a node that returns with an old disk would then not learn that it has left.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::gate;
 use crate::clock::NodeId;
 use crate::document::{Edit, Write};
 use crate::engine::{Awaited, Now, Replica};
@@ -12,7 +13,7 @@ use crate::engine::{Awaited, Now, Replica};
 /// The time for which the document of a departed member stays whole, in ms.
 pub const WHOLE_MS: u64 = 30 * 24 * 3_600_000;
 /// The fields that only a running member needs. It writes them again if it returns.
-const DROPPED: [&str; 6] = ["acceptor", "addresses", "api", "region", "replica", "software"];
+const DROPPED: [&str; 7] = ["acceptor", "addresses", "api", gate::LEVEL, "region", "replica", "software"];
 /// The number of documents in one write.
 const REDUCED_AT_ONCE: usize = 64;
 

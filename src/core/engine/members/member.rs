@@ -8,6 +8,7 @@ use serde_json::{Map, Value as Json, json};
 use super::departed::Departures;
 use super::detector::Liveness;
 use super::eviction::departure;
+use super::gate::{self, FEATURE_LEVEL, Gate};
 use crate::clock::{NodeId, ReplicaId};
 use crate::document::plan::Write;
 use crate::document::view::DocumentView;
@@ -40,6 +41,10 @@ pub struct Member {
     pub software: String,
     /// The store id of its acceptor. It is part of the member's identity as a voter.
     pub acceptor: Option<StoreId>,
+    /// The feature level of its program. 0 for version 0.2.
+    pub feature_level: u64,
+    /// The feature level for which it has recorded the opening of the [`gate`], or 0.
+    pub gate: u64,
 }
 
 /// The members, as read from their documents. The map also has all members that have ever left, so recurring work uses
@@ -49,6 +54,7 @@ pub struct Members {
     all: BTreeMap<NodeId, Member>,
     present: BTreeSet<NodeId>,
     pub(super) departures: Departures,
+    pub(super) gate: Gate,
 }
 
 impl Deref for Members {
@@ -96,6 +102,7 @@ impl Members {
 impl Member {
     fn from_view(view: &DocumentView) -> Self {
         let text = |field: &str| view.fields.get(field).and_then(Json::as_str).unwrap_or_default().to_owned();
+        let number = |field: &str| view.fields.get(field).and_then(Json::as_u64).unwrap_or_default();
         let addresses = view.fields.get("addresses").and_then(Json::as_array);
         let addresses = addresses.into_iter().flatten().filter_map(|a| a.as_str().map(str::to_owned)).collect();
         Self {
@@ -106,6 +113,8 @@ impl Member {
             region: text("region"),
             software: text("software"),
             acceptor: text("acceptor").parse().ok(),
+            feature_level: number(gate::LEVEL),
+            gate: number(gate::OPENED),
         }
     }
 }
@@ -142,6 +151,12 @@ impl Replica {
         if !self.config.region.is_empty() {
             fields.insert("region".into(), json!(self.config.region));
         }
+        if !self.config.hooks.is_version_0_2() {
+            fields.insert(gate::LEVEL.into(), json!(FEATURE_LEVEL));
+        }
+        if self.is_gate_open() {
+            fields.insert(gate::OPENED.into(), json!(FEATURE_LEVEL));
+        }
         if let Some(anchor) = &self.audit.published {
             fields.insert(FIELD.into(), json!(anchor.to_hex()));
         }
@@ -167,6 +182,7 @@ impl Replica {
             self.tree_due = true;
             self.record_member(&node, before.as_ref(), member.as_ref(), now);
         }
+        self.note_level(node, member.as_ref());
         self.members.set(node, member);
         self.note_departure(node, name);
         self.hold_anchor(&node);

@@ -3,6 +3,7 @@
 //! | | |
 //! |---|---|
 //! | [`member`] | the documents that describe members |
+//! | [`gate`] | whether the cluster may use the features of this version |
 //! | [`peer`], [`link`] | the state of one peer; hello, heartbeats and reports on its link |
 //! | `has_data` | whether this node has the data of its cluster |
 //! | [`overview`] | the members that this node has no link to; the stable clock and the clean-up clock |
@@ -22,6 +23,7 @@ pub mod eviction;
 pub mod fence;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub(crate) mod freshness;
+pub mod gate;
 pub(in crate::engine) mod has_data;
 pub(crate) mod link;
 pub mod member;

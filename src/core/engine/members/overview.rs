@@ -72,6 +72,12 @@ impl Replica {
         self.consensus.votes_here() || !self.overviews.received.is_empty()
     }
 
+    /// True if any voter counts the member as away.
+    pub(super) fn is_away(&self, node: &NodeId) -> bool {
+        let Overviews { own, received, .. } = &self.overviews;
+        own.away.contains(node) || received.values().any(|overview| overview.away.contains(node))
+    }
+
     /// True if any voter reaches the member. `None` if this node hears from no voter, or if `node` is not a member.
     pub(in crate::engine) fn voters_reach(&self, node: &NodeId) -> Option<bool> {
         self.members.get(node).filter(|member| !member.left && !self.config.hooks.planted(Mutant::UnlinkedIsDown))?;

@@ -1,0 +1,249 @@
+//! The gate keeps a cluster from writing what its older members cannot read. It governs writes, never reads.
+//!
+//! Each member announces its feature level in its member document. Version 0.2 announces none. A voter with a quorum
+//! opens the gate when every member has the level or is away. An admin can open it earlier, and a new cluster starts
+//! open. The gate never closes.
+//!
+//! A node records the opening in its own member document, and the gate is open if any member document has this record.
+//! These documents are never deleted, clients cannot write them, and exports leave them out. Version 0.2 replicates
+//! the record like any other field.
+
+use std::collections::BTreeSet;
+
+use super::member::{Member, Members};
+use crate::clock::NodeId;
+use crate::document::{Edit, Write};
+use crate::engine::{Awaited, Now, Replica};
+
+/// The feature level of this version.
+pub const FEATURE_LEVEL: u64 = 1;
+/// The field of a member document with the member's feature level.
+pub const LEVEL: &str = "feature_level";
+/// The field of a member document with the level for which the gate is open.
+pub const OPENED: &str = "gate";
+
+#[derive(Clone, Debug, Default)]
+pub(in crate::engine) struct Gate {
+    is_open: bool,
+    /// The members whose documents record the opening, also those that have left.
+    recorded_by: BTreeSet<NodeId>,
+    /// The present members below the feature level.
+    outdated: BTreeSet<NodeId>,
+}
+
+/// The edit of a member document that opens the gate.
+pub fn opening() -> Edit {
+    Edit::Set { field: OPENED.into(), value: FEATURE_LEVEL.into() }
+}
+
+impl Member {
+    fn has_level(&self) -> bool {
+        self.feature_level >= FEATURE_LEVEL
+    }
+}
+
+impl Members {
+    /// The present members that run an older version, in the order of their ids.
+    pub fn outdated(&self) -> impl Iterator<Item = NodeId> {
+        self.gate.outdated.iter().copied()
+    }
+
+    /// True if the gate is open, and the node has not announced the feature level. Such a node must not become a voter,
+    /// and must not choose the voters.
+    pub(in crate::engine) fn is_barred(&self, node: &NodeId) -> bool {
+        self.gate.is_open && !self.get(node).is_some_and(Member::has_level)
+    }
+}
+
+impl Replica {
+    /// True if this node may write what version 0.2 does not understand. Once true, it stays true.
+    pub fn is_gate_open(&self) -> bool {
+        self.members.gate.is_open
+    }
+
+    /// The other members that keep the gate closed.
+    pub fn gate_waits_for(&self) -> impl Iterator<Item = NodeId> {
+        let blocks = |node: &NodeId| !self.is_gate_open() && *node != self.id.node && !self.is_away(node);
+        self.members.outdated().filter(blocks)
+    }
+
+    /// Call this after the member's document has changed.
+    pub(super) fn note_level(&mut self, node: NodeId, member: Option<&Member>) {
+        let Gate { recorded_by, outdated, .. } = &mut self.members.gate;
+        recorded_by.remove(&node);
+        outdated.remove(&node);
+        let Some(member) = member else { return };
+        outdated.extend((!member.left && !member.has_level()).then_some(node));
+        if member.gate >= FEATURE_LEVEL {
+            recorded_by.insert(node);
+            self.open_gate_here();
+        }
+    }
+
+    /// Opens the gate for this process. The record follows as soon as this node has a member document.
+    pub(in crate::engine) fn open_gate_here(&mut self) {
+        self.members.gate.is_open = !self.config.hooks.is_version_0_2();
+    }
+
+    /// True if this node is a voter that knows all members, and waits for none of them.
+    pub(in crate::engine) fn may_open_gate(&self, now: Now) -> bool {
+        let decides = || self.consensus.votes_here() && self.has_quorum() && !self.config.hooks.is_version_0_2();
+        decides() && self.gate_waits_for().next().is_none() && self.has_caught_up() && self.is_up_to_date(now)
+    }
+
+    /// True if this node must record the opening now. A record can also disappear: a member that goes back to version
+    /// 0.2 removes its own.
+    pub(in crate::engine) fn is_gate_record_due(&self, now: Now) -> bool {
+        let is_missing = self.members.gate.recorded_by.is_empty() && self.members.is_present(&self.id.node);
+        is_missing && (self.is_gate_open() || self.may_open_gate(now))
+    }
+
+    pub(in crate::engine) fn record_gate(&mut self, now: Now) {
+        let Ok(address) = self.member_address(self.id.node) else { return };
+        // The write fails if this node is fenced. The next tick tries again.
+        let _ = self.write(&[(address, Write::Edits(vec![opening()]))], Awaited::Here, now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::Limits;
+    use crate::engine::test_cluster::TestCluster;
+
+    const AWAY_MS: u64 = 30_000;
+
+    fn old(n: usize) -> TestCluster {
+        TestCluster::of_version_0_2(n, Limits { away_ms: AWAY_MS, ..Limits::default() })
+    }
+
+    fn open(world: &TestCluster) -> Vec<bool> {
+        world.nodes.iter().map(|node| node.replica.is_gate_open()).collect()
+    }
+
+    fn voters(world: &TestCluster, node: usize) -> BTreeSet<NodeId> {
+        world.replica(node).ballots().voters().unwrap().nodes()
+    }
+
+    fn open_early(world: &mut TestCluster, node: usize) {
+        world.edit(node, &format!("members/{}", world.id(node)), opening());
+    }
+
+    #[test]
+    fn a_new_cluster_is_open_from_its_start_and_a_new_member_once_it_has_the_data() {
+        let mut world = TestCluster::without_cluster(2);
+        world.announce(0);
+        assert_eq!(open(&world), [false, false]);
+        let now = world.now;
+        world.nodes[0].replica.found(crate::clock::ClusterId([7; 16]), now);
+        world.carry_out(0);
+        assert_eq!(open(&world), [true, false]);
+        while !world.replica(1).has_data() {
+            assert!(world.now.wall_ms < now.wall_ms + 8_000);
+            world.run(100);
+        }
+        assert_eq!(open(&world), [true, true]);
+        assert_eq!(open(&TestCluster::new(3)), [true; 3]);
+    }
+
+    #[test]
+    fn the_gate_opens_after_the_last_upgrade_and_stays_open_after_a_restart() {
+        let mut world = old(3);
+        for node in [0, 1] {
+            world.upgrade(node);
+            world.run(2 * AWAY_MS);
+            assert_eq!(open(&world), [false; 3]);
+        }
+        assert_eq!(Vec::from_iter(world.replica(0).gate_waits_for()), [world.id(2)]);
+        world.upgrade(2);
+        world.settle();
+        assert_eq!(open(&world), [true; 3]);
+        world.partition(&[0], &[1, 2]);
+        (0..3).for_each(|node| world.restart(node, None));
+        assert_eq!(open(&world), [true; 3]);
+    }
+
+    #[test]
+    fn a_single_node_is_open_as_soon_as_it_is_upgraded() {
+        let mut world = old(1);
+        assert_eq!(open(&world), [false]);
+        world.old_nodes.clear();
+        world.restart(0, None);
+        assert_eq!(open(&world), [true]);
+    }
+
+    #[test]
+    fn an_old_member_keeps_the_gate_closed_until_it_is_away() {
+        let mut world = old(3);
+        [0, 1].into_iter().for_each(|node| world.upgrade(node));
+        world.settle();
+        world.partition(&[2], &[0, 1]);
+        world.run(AWAY_MS / 2);
+        assert_eq!(open(&world), [false; 3]);
+        world.run(2 * AWAY_MS);
+        assert_eq!(open(&world), [true, true, false]);
+        world.heal();
+        world.settle();
+        assert_eq!(open(&world), [true, true, false]);
+        assert_eq!(Vec::from_iter(world.replica(0).members().outdated()), [world.id(2)]);
+        assert!(world.agree());
+    }
+
+    #[test]
+    fn a_voter_without_a_quorum_does_not_open_the_gate() {
+        let mut world = old(3);
+        world.upgrade(0);
+        world.settle();
+        world.partition(&[0], &[1, 2]);
+        world.run(3 * AWAY_MS);
+        assert!(!world.replica(0).is_gate_open());
+    }
+
+    #[test]
+    fn the_gate_stays_open_if_the_only_member_with_the_record_goes_back() {
+        let mut world = old(3);
+        [0, 1].into_iter().for_each(|node| world.upgrade(node));
+        open_early(&mut world, 0);
+        world.settle();
+        assert_eq!(open(&world), [true, true, false]);
+        world.old_nodes.insert(0);
+        world.restart(0, None);
+        world.announce(0);
+        world.settle();
+        assert!(world.get(1, &format!("members/{}", world.id(0)))[OPENED].is_null());
+        world.restart(1, None);
+        assert!(world.replica(1).is_gate_open());
+    }
+
+    #[test]
+    fn an_old_node_becomes_a_voter_only_after_its_upgrade() {
+        let mut world = TestCluster::new(2);
+        world.old_nodes.insert(2);
+        world.join_as("old");
+        world.run(20_000);
+        assert_eq!(voters(&world, 0), [world.id(0)].into());
+        world.upgrade(2);
+        world.run(20_000);
+        assert_eq!(voters(&world, 0).len(), 3);
+    }
+
+    /// The voter with the lowest id leads the changes of the voters, and version 0.2 would choose any member.
+    #[test]
+    fn an_old_voter_neither_adds_old_voters_nor_blocks_new_ones() {
+        let mut world = old(3);
+        world.run(20_000);
+        let before = voters(&world, 0);
+        assert_eq!(before.len(), 3);
+        let new = Vec::from_iter((0..3).filter(|node| Some(&world.id(*node)) != before.first()));
+        new.iter().for_each(|node| world.upgrade(*node));
+        open_early(&mut world, new[0]);
+        world.settle();
+        world.old_nodes.extend([3, 4]);
+        let joined = ["n3", "n4"].map(|name| world.join_as(name));
+        world.run(30_000);
+        assert_eq!(voters(&world, new[0]), before);
+        joined.into_iter().for_each(|node| world.upgrade(node));
+        world.run(30_000);
+        assert_eq!(voters(&world, new[0]).len(), 5);
+    }
+}

@@ -1,0 +1,42 @@
+//! Shows [the gate](folkmoot_core::engine::members::gate), and lets an admin open it.
+
+use folkmoot_contract::GateView;
+use folkmoot_core::document::Address;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::members::{gate, member};
+
+use super::membership::names_of;
+use crate::Cluster;
+use crate::data::write::{DocumentWrite, Durability, WriteError};
+
+/// The reason why the gate was not opened.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum GateError {
+    /// Nothing has changed.
+    #[error("this node does not have the data of its cluster yet: ask another member; nothing was changed")]
+    NoData,
+    /// The write failed. The cause says whether it was applied.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+}
+
+impl Cluster {
+    /// Lets the cluster use the features of this version, although some members run an older one. These members lose
+    /// no data, but may show other merged values. **This cannot be undone.**
+    pub async fn open_gate(&self) -> Result<GateView, GateError> {
+        let before = view(&self.node.inner.replica.read()).ok_or(GateError::NoData)?;
+        if !before.open {
+            let own = Address::new(member::COLLECTION, &self.node.id().to_string());
+            let own = own.map_err(|error| WriteError::of(&[], error.into()))?;
+            self.node.write_as_owner(vec![DocumentWrite::edit(own, vec![gate::opening()])], Durability::Local).await?;
+        }
+        Ok(GateView { open: true, waits_for: Vec::new() })
+    }
+}
+
+/// `None` until the node has the data of its cluster.
+pub(crate) fn view(replica: &Replica) -> Option<GateView> {
+    let waits_for = names_of(replica, replica.gate_waits_for());
+    replica.has_data().then(|| GateView { open: replica.is_gate_open(), waits_for })
+}
