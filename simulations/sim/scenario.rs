@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use folkmoot_core::clock::Millis;
+use folkmoot_core::document::toml::check_toml;
 use folkmoot_core::engine::Limits;
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
@@ -336,6 +337,7 @@ impl Scenario {
             line: error.span().map_or(1, |span| line_of(span.start)),
             cause: error.message().to_owned(),
         };
+        check_toml(text).map_err(|error| ScenarioError { line: error.line, cause: error.cause })?;
         let scenario: Scenario = toml::from_str(text).map_err(syntax)?;
         let places = toml::from_str(text).map_err(syntax)?;
         let tables = toml::from_str(text).map_err(syntax)?;

@@ -5,6 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
+use folkmoot_core::document::toml::check_toml;
 use folkmoot_node::{Join, LISTEN_FOR_OTHER_HOSTS, has_remote_peers};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::local::{
@@ -137,6 +138,7 @@ pub fn from_variables(variables: &[(String, String)]) -> Result<Layer, Error> {
 pub fn from_file(path: &Path, text: &str) -> Result<Layer, Error> {
     let origin = |at: usize| format!("{}:{}", path.display(), line_of(text, at));
     let wrong = |at: usize, cause: String| Error::Usage(format!("{}: {cause}", origin(at)));
+    check_toml(text).map_err(|error| Error::Usage(format!("{}:{}: {}", path.display(), error.line, error.cause)))?;
     let table = DeTable::parse(text)
         .map_err(|error| wrong(error.span().map_or(0, |span| span.start), error.message().to_owned()))?;
     let mut layer = Layer::new();

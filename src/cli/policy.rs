@@ -8,6 +8,7 @@ use folkmoot_contract::{Conflict, Page, PolicyChange};
 use folkmoot_core::conflict::Policy;
 use folkmoot_core::conflict::sample::{Missed, Sample};
 use folkmoot_core::document::Address;
+use folkmoot_core::document::toml::from_toml;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table, each, many};
 use serde::Deserialize;
@@ -132,8 +133,8 @@ async fn preview(client: &Client, policy: &Policy, output: Output) -> Result<(),
 
 fn test(policy: &Path, cases: &Path, output: Output) -> Result<(), Error> {
     let policy = read(policy)?;
-    let cases: Cases = toml::from_str(&input::file(cases)?)
-        .map_err(|error| Error::Usage(format!("{}: {}", cases.display(), error.to_string().trim_end())))?;
+    let cases: Cases =
+        from_toml(&input::file(cases)?).map_err(|error| Error::Usage(format!("{}: {error}", cases.display())))?;
     let mut failed = 0_u32;
     for sample in &cases.cases {
         let tried = policy.try_on(sample);

@@ -30,8 +30,9 @@ use crate::crdt::Resolver;
 use crate::crdt::named::named;
 use crate::document::address::check_collection;
 use crate::document::json::is_object;
-use crate::document::schema::{Named, SchemaError, from_json, from_toml};
+use crate::document::schema::{Named, SchemaError, from_json};
 use crate::document::settings::{Criterion, EXPRESSION_BYTES_MAX, Settings};
+use crate::document::toml::from_toml;
 
 /// The maximum number of rules in a policy. All of them may be evaluated for each conflict.
 pub const RULES_MAX: usize = 64;
@@ -157,7 +158,7 @@ impl Policy {
 /// Adds the name of the faulty rule to an error. Also adds the line of the rule if the parser did not report one.
 fn with_rule_name(text: &str, error: SchemaError) -> SchemaError {
     let json = is_object(text);
-    let read: Option<Json> = if json { from_json(text).ok() } else { toml::from_str(text).ok() };
+    let read: Option<Json> = if json { from_json(text).ok() } else { from_toml(text).ok() };
     let written = read.as_ref().and_then(|read| read["rules"].as_array());
     let faulty = |rule: &Json| serde_json::from_value::<Rule>(rule.clone()).is_err();
     let Some((n, rule)) = written.and_then(|rules| rules.iter().enumerate().find(|(_, rule)| faulty(rule))) else {

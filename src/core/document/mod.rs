@@ -7,7 +7,8 @@
 //! [`plan`](plan::plan) turns a write into ops, with the help of `field`. [`decided`] turns the decisions of a quorum
 //! into ops. A [`view`] reads a document by the rules in `reading`. The tests in `story_tests` show all this by example.
 //! [`expiry`] deletes a document after its time to live. [`collections`] lists the built-in collections, and
-//! [`json`] reads JSON from outside. [`evolution`] checks and merges changes of a schema, and `names` applies renames.
+//! [`json`] and [`toml`] read texts from outside. [`evolution`] checks and merges changes of a schema, and `names`
+//! applies renames.
 //!
 //! This layer does not know the node's clock, or which peers are connected.
 
@@ -45,6 +46,7 @@ pub mod schema;
 pub mod settings;
 #[cfg(test)]
 mod story_tests;
+pub mod toml;
 pub mod view;
 
 pub use address::{Address, AddressError};

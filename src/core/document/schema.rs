@@ -37,6 +37,7 @@ use super::evolution::FORMER_NAMES_MAX;
 use super::json::{JsonError, is_object, parse};
 use super::rule::{Rule, bounded_rules};
 use super::settings::{Criterion, Settings};
+use super::toml::from_toml;
 use super::view::present;
 use crate::crdt::{FieldKind, Overflow, Resolver};
 
@@ -258,7 +259,7 @@ fn with_right_place(error: SchemaError) -> SchemaError {
 
 /// Adds the name of the faulty field to an error. Also adds the field's line number if the parser did not report one.
 fn with_field_name(text: &str, error: SchemaError) -> SchemaError {
-    let read: Option<Json> = toml::from_str(text).ok();
+    let read: Option<Json> = from_toml(text).ok();
     let fields = read.as_ref().and_then(|read| read["fields"].as_object());
     let faulty = |field: &Json| serde_json::from_value::<Declared>(field.clone()).is_err();
     let Some(name) = fields.and_then(|fields| Some(fields.iter().find(|(_, field)| faulty(field))?.0)) else {
@@ -381,15 +382,6 @@ impl Field {
 
 pub(crate) fn from_json<T: de::DeserializeOwned>(text: &str) -> Result<T, SchemaError> {
     parse(text).map_err(|JsonError { line, column, cause, .. }| SchemaError { line, column, cause })
-}
-
-pub(crate) fn from_toml<T: de::DeserializeOwned>(text: &str) -> Result<T, SchemaError> {
-    toml::from_str(text).map_err(|error| {
-        let offset = error.span().map_or(0, |span| span.start).min(text.len());
-        let before = text.get(..offset).unwrap_or_default();
-        let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
-        SchemaError { line: before.matches('\n').count() + 1, column, cause: error.message().to_owned() }
-    })
 }
 
 /// A field as it appears in TOML or JSON.

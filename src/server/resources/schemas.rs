@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use folkmoot_contract::{CollectionSchema, CollectionSchemas, SchemaDefinition};
 use folkmoot_core::document::address::check_collection;
 use folkmoot_core::document::builtin::builtins;
+use folkmoot_core::document::toml::check_toml;
 use folkmoot_core::document::{Address, Schema, SchemaError};
 use folkmoot_core::engine::schemas::{COLLECTION, Origin};
 use folkmoot_node::Receipt;
@@ -88,9 +89,8 @@ fn parse(collection: &str, received: &Received) -> Result<Schema, Problem> {
         received.json::<serde::de::IgnoredAny>()?;
         Schema::from_json(text)
     } else {
-        if let Err(error) = toml::from_str::<toml::Table>(text) {
-            let line = error.span().map_or(1, |span| 1 + text[..span.start.min(text.len())].matches('\n').count());
-            let detail = format!("the body is not valid TOML, at line {line}: {}", error.message());
+        if let Err(SchemaError { line, cause, .. }) = check_toml(text) {
+            let detail = format!("the body is not valid TOML, at line {line}: {cause}");
             return Err(Problem::new(Kind::BadJson, detail).with("line", line));
         }
         Schema::parse(text)
@@ -123,6 +123,10 @@ mod tests {
         assert!(json("{\"fields\":{\"a\":{\"type\":\"nonsense\"}}}").await.problem("bad-schema").contains("line"));
         let broken = server.ask("PUT", "/v1/schemas/crates", &TOML, b"[fields.a]\ntype = \n").await;
         assert!(broken.problem("bad-json").contains("line 2"));
+        let deep = format!("{}a=1{}", format!("{}a={{", "a.".repeat(78)).repeat(78), "}".repeat(78));
+        for (path, kind) in [("/v1/schemas/crates", "bad-json"), ("/v1/policies/p", "bad-policy")] {
+            assert!(server.ask("PUT", path, &TOML, deep.as_bytes()).await.problem(kind).contains("100 levels"));
+        }
         server.ask("PUT", "/v1/schemas/crates", &TOML, b"\xff").await.problem("bad-json");
         server.ask("PUT", "/v1/schemas/crates", &[], b"{}").await.problem("media-type");
         server.json("PUT", "/v1/schemas/VMS", json!({"fields": {}})).await.problem("bad-name");

@@ -33,6 +33,7 @@ use super::path::Trail;
 use super::pattern::Pattern;
 use crate::crdt::named::named;
 use crate::document::json::{is_object, parse};
+use crate::document::{SchemaError, toml};
 
 /// The maximum number of patterns in a table of rules. Every conflict is compared with each of them.
 pub const PATTERNS_MAX: usize = 256;
@@ -307,12 +308,7 @@ fn from_json(text: &str) -> Result<Rules, RulesError> {
 }
 
 fn from_toml(text: &str) -> Result<Rules, RulesError> {
-    toml::from_str(text).map_err(|error| {
-        let offset = error.span().map_or(0, |span| span.start).min(text.len());
-        let before = text.get(..offset).unwrap_or_default();
-        let column = before.chars().rev().take_while(|c| *c != '\n').count() + 1;
-        RulesError { line: before.matches('\n').count() + 1, column, cause: error.message().to_owned() }
-    })
+    toml::from_toml(text).map_err(|SchemaError { line, column, cause }| RulesError { line, column, cause })
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use folkmoot_core::clock::Millis;
+use folkmoot_core::document::toml::from_toml;
 use folkmoot_fleet::alerts::{AlertSeverity, RuleSpec, Rules};
 use reqwest::Url;
 use reqwest::header::HeaderValue;
@@ -79,11 +80,8 @@ impl std::str::FromStr for AlertSettings {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        // The full error of the parser would quote the line.
-        let file: File = toml::from_str(text).map_err(|error| {
-            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-            format!("line {}: {}", before.filter(|byte| *byte == b'\n').count() + 1, without_value(error.message()))
-        })?;
+        let file: File =
+            from_toml(text).map_err(|error| format!("line {}: {}", error.line, without_value(&error.cause)))?;
         let every = file.sample_every.as_deref().map(str::parse::<Millis>).transpose();
         let every = every.map_err(|cause| format!("`sample_every`: {cause}"))?;
         let rules = Rules::new(&file.rules, every).map_err(|error| error.to_string())?;
