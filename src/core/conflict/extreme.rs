@@ -40,15 +40,20 @@ fn extreme(mut values: Vec<&Json>, end: End, path: &str) -> Result<Json, String>
     }
     Err(match path.strip_prefix('.') {
         Some(path) => format!("the objects differ in `{path}`, which is not a number: use `deep_merge` or `three_way`"),
-        None if all(Json::is_string) => "these strings contain numbers in different formats: write numbers".to_owned(),
+        None if all(Json::is_string) => {
+            "these strings contain negative numbers, or numbers in different formats: write numbers".to_owned()
+        }
         None => "arrays, and values of different types, have no order: use another resolver".to_owned(),
     })
 }
 
 /// True for strings whose byte order means something: words, or strings that differ only in their digits, such as dates.
-/// In byte order, `4Gi` would be larger than `16Gi`.
+/// In byte order, `4Gi` would be larger than `16Gi`, and `-5` larger than `-3`.
 pub(super) fn are_ordered_strings(values: &[&Json]) -> bool {
     let format = |value: &&Json| Some(value.as_str()?.replace(|c: char| c.is_ascii_digit(), "0"));
     let formats: Option<BTreeSet<String>> = values.iter().map(format).collect();
-    formats.is_some_and(|formats| formats.len() == 1 || !formats.iter().any(|format| format.contains('0')))
+    formats.is_some_and(|formats| match formats.first() {
+        Some(only) if formats.len() == 1 => !only.starts_with("-0"),
+        _ => !formats.iter().any(|format| format.contains('0')),
+    })
 }

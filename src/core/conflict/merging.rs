@@ -8,6 +8,17 @@ use super::merge::{Change, Rules, Side, merge};
 use super::text;
 use crate::crdt::Value;
 
+/// Returns the different values, the newest first. A single value is not wrapped in an array.
+pub fn keep_all(case: &Case<'_>) -> Verdict {
+    let mut different: Vec<&Json> = Vec::new();
+    for value in case.values() {
+        if !different.contains(&value) {
+            different.push(value);
+        }
+    }
+    Verdict::Settled(if let [only] = different[..] { only.clone() } else { different.into_iter().cloned().collect() })
+}
+
 /// Returns the sorted union of all arrays. A number, a string or a boolean counts as one element.
 pub fn union(case: &Case<'_>) -> Verdict {
     let mut elements: Vec<Value> = Vec::new();
@@ -69,11 +80,9 @@ pub fn texts(case: &Case<'_>) -> Verdict {
         Err(reason) => return without_base(reason),
     };
     let texts: Option<Vec<&str>> = case.values().map(Json::as_str).collect();
-    let (Some(base), Some(mut texts)) = (base.as_str(), texts) else {
+    let (Some(base), Some(texts)) = (base.as_str(), texts) else {
         return Verdict::Unable("`text` merges only strings, and one of these values is not a string".into());
     };
-    // Apply the oldest edits first, as if they had been written one after the other.
-    texts.reverse();
     match text::merged(base, &texts) {
         Ok(text) => Verdict::Settled(text.into()),
         Err(error) => Verdict::Unable(error.to_string()),

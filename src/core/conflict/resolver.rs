@@ -110,7 +110,7 @@ fn resolve_values(case: &Case<'_>, resolver: Resolver, prepared: &Prepared) -> V
     match resolver {
         Resolver::LastWriter => choosing::settled(case.newest()),
         Resolver::FirstWriter => choosing::settled(case.values().last()),
-        Resolver::KeepAll => Verdict::Settled(case.values().cloned().collect()),
+        Resolver::KeepAll => merging::keep_all(case),
         Resolver::Max => extreme::resolve(case, End::Largest),
         Resolver::Min => extreme::resolve(case, End::Smallest),
         Resolver::Union => merging::union(case),

@@ -1,21 +1,19 @@
 //! Merges the edits that several siblings made to the same text.
 //!
-//! A diff between the common base and a sibling gives the sibling's edits. The diff compares lines first, and then the
-//! words within changed lines. If two siblings changed the same words differently, the texts do not merge. For example,
-//! if one sibling changed `100` to `150` and another to `200`, the result must not be `250`. If several siblings
-//! inserted text at the same place, the insertions follow in the order of the siblings. Equal insertions appear once.
-//! The result does not depend on clocks or random numbers, so it is the same on every node.
+//! A diff between the common base and a sibling gives the sibling's edits. The diff compares lines. If no text has a
+//! second line, it compares words. As in `diff3`, the texts merge only if an unchanged line or word separates any two
+//! different edits. A space counts as a word. So each line of the result is a line that somebody wrote. Equal edits
+//! count once. The result does not depend on the order of the siblings.
 
-use std::collections::BTreeMap;
+use std::ops::Range;
 
+use imara_diff::{Algorithm, Diff, InternedInput};
 use unicode_segmentation::UnicodeSegmentation;
-
-use crate::crdt::difference::{Stretch, stretches, tokenized};
 
 /// The maximum total size of the base and all siblings, in bytes.
 pub const TEXT_BYTES_MAX: usize = 256 << 10;
 
-/// The maximum number of word pairs to compare. In the worst case, a diff compares every pair of words. Each pair takes
+/// The maximum number of pairs of lines or words to compare. In the worst case, a diff compares every pair. Each takes
 /// 0.4 ns, so a merge takes at most about 50 ms.
 const WORK_MAX: u64 = 1 << 27;
 
@@ -24,105 +22,81 @@ const WORK_MAX: u64 = 1 << 27;
 pub enum Unmerged {
     #[error("the texts are longer than {} KiB together", TEXT_BYTES_MAX >> 10)]
     TooLong,
-    #[error("the texts differ too much to be merged word by word: break them into lines")]
+    #[error("the texts differ in too many lines or words")]
     TooDifferent,
-    #[error("two of the texts changed the same words: `{0}`")]
+    #[error("two of the texts have different edits at or next to line {0} of the earlier text")]
+    SameLines(usize),
+    #[error("two of the texts have different edits at or next to the same words: `{0}`")]
     SameWords(String),
 }
 
-/// An edit that replaces the bytes `start..end` of the base with the text `after`.
+/// Replaces some tokens of the base. A token is a line or a word.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Edit<'t> {
     start: usize,
     end: usize,
-    after: &'t str,
+    after: &'t [&'t str],
 }
 
-/// Applies the edits of all texts to the base. Insertions at the same place follow in the order of `texts`.
+/// Applies the edits of all texts to the base.
 pub fn merged(base: &str, texts: &[&str]) -> Result<String, Unmerged> {
     let bytes = texts.iter().map(|text| text.len()).fold(base.len(), usize::saturating_add);
     if bytes > TEXT_BYTES_MAX {
         return Err(Unmerged::TooLong);
     }
-    let mut work = WORK_MAX;
-    let (mut put, mut gone) = (BTreeMap::<usize, Vec<&str>>::new(), Vec::new());
-    for text in texts {
-        for edit in edits(base, text, &mut work)? {
-            match edit.start == edit.end {
-                true => {
-                    let there = put.entry(edit.start).or_default();
-                    if !there.contains(&edit.after) {
-                        there.push(edit.after);
-                    }
-                }
-                false => gone.push(edit),
-            }
-        }
+    let has_lines = texts.iter().chain([&base]).any(|text| text.lines().nth(1).is_some());
+    let base = tokens(base, has_lines);
+    let texts: Vec<Vec<&str>> = texts.iter().map(|text| tokens(text, has_lines)).collect();
+    let (mut work, mut all) = (WORK_MAX, Vec::new());
+    for text in &texts {
+        all.extend(edits(&base, text, &mut work)?);
     }
-    gone.sort();
-    // The same edit by several siblings counts once.
-    gone.dedup();
-    if let Some(pair) = gone.windows(2).find(|pair| pair[1].start < pair[0].end) {
-        return Err(Unmerged::SameWords(base[pair[1].start..pair[0].end].trim().chars().take(40).collect()));
+    all.sort();
+    all.dedup();
+    if let Some(pair) = all.windows(2).find(|pair| pair[1].start <= pair[0].end) {
+        return Err(match has_lines {
+            true => Unmerged::SameLines((pair[1].start + 1).min(base.len()).max(1)),
+            false => Unmerged::SameWords(excerpt(&base, pair[1].start..pair[0].end)),
+        });
     }
-    Ok(apply(base, &gone, put))
-}
-
-/// Applies the edits to the base. The edits in `gone` must not overlap, and must be sorted by position.
-fn apply(base: &str, gone: &[Edit<'_>], put: BTreeMap<usize, Vec<&str>>) -> String {
-    let mut put = put.into_iter().peekable();
-    let (mut text, mut at) = (String::with_capacity(base.len()), 0);
-    // If something was inserted where other text was replaced, the insertion comes first.
-    let mut until = |to: usize, text: &mut String, at: &mut usize| {
-        while let Some((place, pieces)) = put.next_if(|(place, _)| *place <= to) {
-            if place > *at {
-                text.push_str(&base[*at..place]);
-                *at = place;
-            }
-            pieces.iter().for_each(|piece| text.push_str(piece));
-        }
-    };
-    for edit in gone {
-        until(edit.start, &mut text, &mut at);
-        if edit.start > at {
-            text.push_str(&base[at..edit.start]);
-        }
-        text.push_str(edit.after);
+    let (mut text, mut at) = (String::new(), 0);
+    for edit in all {
+        text.extend(base[at..edit.start].iter().chain(edit.after).copied());
         at = edit.end;
     }
-    until(base.len(), &mut text, &mut at);
-    text.push_str(&base[at..]);
-    text
+    text.extend(base[at..].iter().copied());
+    Ok(text)
 }
 
-fn edits<'t>(base: &str, text: &'t str, work: &mut u64) -> Result<Vec<Edit<'t>>, Unmerged> {
-    let mut edits = Vec::new();
-    for lines in changed(base, text, |text| text.split_inclusive('\n'), work)? {
-        let (before, after) = (&base[lines.old.clone()], &text[lines.new]);
-        for words in changed(before, after, |text| text.split_word_bounds(), work)? {
-            let (start, end) = (lines.old.start + words.old.start, lines.old.start + words.old.end);
-            edits.push(Edit { start, end, after: &after[words.new] });
-        }
-    }
-    Ok(edits)
+fn tokens(text: &str, has_lines: bool) -> Vec<&str> {
+    if has_lines { text.split_inclusive('\n').collect() } else { text.split_word_bounds().collect() }
 }
 
-/// Subtracts the cost of the comparison from `work`, and then returns the parts that differ.
-fn changed<'t, T: Iterator<Item = &'t str>>(
-    before: &'t str,
-    after: &'t str,
-    tokens: impl Fn(&'t str) -> T,
-    work: &mut u64,
-) -> Result<Vec<Stretch>, Unmerged> {
-    let input = tokenized(before, after, tokens);
+/// The start of these words. If the range is empty, the words around it.
+fn excerpt(words: &[&str], Range { start, end }: Range<usize>) -> String {
+    let range = if start < end { start..end } else { start.saturating_sub(2)..words.len().min(end + 2) };
+    words[range].concat().trim().chars().take(40).collect()
+}
+
+/// Subtracts the cost of the comparison from `work`, and then returns the edits that turn `base` into `text`.
+fn edits<'t>(base: &[&'t str], text: &'t [&'t str], work: &mut u64) -> Result<Vec<Edit<'t>>, Unmerged> {
     // The diff skips the common beginning and end.
-    let shorter = input.before.len().min(input.after.len());
-    let alike = |pairs: &mut dyn Iterator<Item = bool>| pairs.take_while(|alike| *alike).count();
-    let start = alike(&mut input.before.iter().zip(&input.after).map(|(a, b)| a == b));
-    let end = alike(&mut input.before.iter().rev().zip(input.after.iter().rev()).map(|(a, b)| a == b));
-    let differ = input.before.len() + input.after.len() - 2 * (start + end).min(shorter);
-    *work = work.checked_sub((differ * differ) as u64).ok_or(Unmerged::TooDifferent)?;
-    Ok(stretches(&input))
+    let start = base.iter().zip(text).take_while(|(a, b)| a == b).count();
+    let end = base.iter().rev().zip(text.iter().rev()).take_while(|(a, b)| a == b).count();
+    let differ = (base.len() + text.len() - 2 * (start + end).min(base.len().min(text.len()))) as u64;
+    *work = work.checked_sub(differ * differ).ok_or(Unmerged::TooDifferent)?;
+    let mut input = InternedInput::default();
+    input.update_before(base.iter().copied());
+    input.update_after(text.iter().copied());
+    let mut diff = Diff::compute(Algorithm::Myers, &input);
+    // Among equal lines, an edit has several possible places. The same edit must get the same place in each text.
+    diff.postprocess_no_heuristic(&input);
+    let edits = diff.hunks().map(|hunk| Edit {
+        start: hunk.before.start as usize,
+        end: hunk.before.end as usize,
+        after: &text[hunk.after.start as usize..hunk.after.end as usize],
+    });
+    Ok(edits.collect())
 }
 
 #[cfg(test)]
@@ -141,7 +115,8 @@ mod tests {
         merges("the fox", &["the quick fox", "the fox jumps"], "the quick fox jumps");
         merges("a b c d", &["b c d", "a b c", "a b, c d"], "b, c");
         merges("one\ntwo\nthree\n", &["one\n2\nthree\n", "one\ntwo\nthree\nfour\n"], "one\n2\nthree\nfour\n");
-        merges("", &["one", "two"], "onetwo");
+        merges("one two", &["ONE two", "one TWO"], "ONE TWO");
+        merges("one two\n", &["ONE two\n", "one TWO\n"], "ONE TWO\n");
         merges("the colour of snow", &["the color of snow", "the colour of the snow"], "the color of the snow");
     }
 
@@ -158,10 +133,29 @@ mod tests {
             ("retry 3 times", "retry 10 times", "retry 5 times"),
             ("one two three four", "one four", "one two and 3 four"),
             ("gone", "", "still here"),
+            ("", "one", "two"),
+            ("allow", "allow ann", "allow bob"),
+            ("allow ann and bob", "allow ann", "allow ann and not bob"),
         ] {
             assert!(matches!(merged(base, &[one, two]), Err(Unmerged::SameWords(_))), "{base}");
         }
         assert_eq!(merged("a big red fox", &["a fox", "a big blue fox"]), Err(Unmerged::SameWords("red".into())));
+    }
+
+    /// `git merge-file` and `diff3` report a conflict for each of these.
+    #[test]
+    fn edits_of_the_same_or_of_neighbouring_lines_do_not_merge() {
+        let base = "allow ann\nallow bob\ndeny cy\n";
+        for (one, two, line) in [
+            ("allow ann\ndeny cy\n", "allow ann\nallow bob # until May\ndeny cy\n", 2),
+            ("allow ann\ndeny bob\ndeny cy\n", "allow ann\nallow all\ndeny cy\n", 2),
+            ("deny ann\nallow bob\ndeny cy\n", "allow ann\ndeny bob\ndeny cy\n", 2),
+            ("allow ann\nallow bob\ndeny cy\nallow di\n", "allow ann\nallow bob\ndeny cy\ndeny di\n", 3),
+            ("deny cy\n", "allow ann\nallow di\nallow bob\ndeny cy\n", 2),
+        ] {
+            assert_eq!(merged(base, &[one, two]), Err(Unmerged::SameLines(line)), "{one:?} {two:?}");
+        }
+        assert_eq!(merged("a b", &["A b", "a B\nc"]), Err(Unmerged::SameLines(1)), "one side has lines");
     }
 
     #[test]
@@ -191,6 +185,27 @@ mod tests {
             prop_assert_eq!(merged(&base, &[&text]), Ok(text.clone()));
             prop_assert_eq!(merged(&base, &[&base, &text, &base]), Ok(text.clone()));
             prop_assert_eq!(merged(&base, &[&text, &text]), Ok(text));
+        }
+
+        #[test]
+        fn each_merged_line_was_written_and_the_order_of_the_texts_does_not_matter(
+            lines in prop::collection::vec(("[ab]", "[ab]( [ab])?", "[ab]( [ab])?", 0..8), 2..8),
+        ) {
+            let text = |side: i32| -> String {
+                let line = |(old, one, two, change): &(String, String, String, i32)| match (side, change) {
+                    (1, 0) | (2, 1) => String::new(),
+                    (1, 2 | 4) => format!("{one}\n"),
+                    (2, 3 | 0) => format!("{old} {two}\n"),
+                    _ => format!("{old}\n"),
+                };
+                lines.iter().map(line).collect()
+            };
+            let (base, one, two) = (text(0), text(1), text(2));
+            let result = merged(&base, &[&one, &two]);
+            prop_assert_eq!(&result, &merged(&base, &[&two, &one]));
+            for line in result.iter().flat_map(|text| text.lines()) {
+                prop_assert!(one.lines().chain(two.lines()).any(|written| written == line), "{result:?}");
+            }
         }
 
         /// Edits before and after an unchanged middle part are merged. The middle part is longer than any of the words.

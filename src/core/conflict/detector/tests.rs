@@ -51,6 +51,8 @@ fn the_plain_resolvers_choose_by_time_and_by_value() {
     assert_eq!(settled("\"max\"", None, &values), json!(9));
     assert_eq!(settled("\"min\"", None, &values), json!(3));
     assert_eq!(settled("\"keep_all\"", None, &values), json!([3, 9, 5]));
+    assert_eq!(settled("\"keep_all\"", None, &[json!(3), json!(9), json!(3)]), json!([3, 9]));
+    assert_eq!(settled("\"keep_all\"", None, &[json!(3), json!(3)]), json!(3));
 }
 
 #[test]
@@ -69,6 +71,7 @@ fn a_resolver_refuses_a_shape_that_it_would_have_to_guess_about() {
         ("\"max\"", [json!([4]), json!([16])], "no order"),
         ("\"max\"", [json!("4"), json!(16)], "no order"),
         ("\"max\"", [json!("4Gi"), json!("16Gi")], "different formats"),
+        ("\"max\"", [json!("-5"), json!("-3")], "negative"),
         ("\"min\"", [json!({"n": 2, "unit": "GiB"}), json!({"n": 512, "unit": "MiB"})], "`unit`"),
         (bounded, [json!({"a": 8, "b": 1}), json!({"a": 1, "b": 8})], "< 10"),
         ("\"union\"", [json!({"a": 1}), json!({"b": 2})], "`deep_merge`"),
