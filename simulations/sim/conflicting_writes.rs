@@ -115,6 +115,8 @@ pub fn policy(rng: &mut Rng) -> Option<Json> {
         json!({"name": "wrong", "when": "doc.never.there == 1", "resolver": "min"}),
         json!({"name": "people", "fields": ["manual", "vote"], "when": "id != '1'", "resolver": "manual",
             "escalate": {"to": "freeze", "after_ms": 700}}),
+        json!({"name": "patience", "fields": ["manual", "vote"], "resolver": "vote", "fallback": ["first_writer"],
+            "escalate": {"to": "fallback", "after_ms": 300}}),
     ];
     let rules: Vec<&Json> = rules.iter().filter(|_| rng.happens(0.5)).collect();
     (!rules.is_empty()).then(|| json!({"about": "drawn by chance", "rules": rules}))

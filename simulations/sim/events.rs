@@ -67,7 +67,7 @@ impl World {
                 probes.reached_if(Probe::ByPolicy, conflict.policy.is_some());
             }
             Event::ConflictTurned(_) => probes.reached(Probe::ConflictTurned),
-            Event::ConflictEscalated(_) => probes.reached(Probe::Escalated),
+            Event::ConflictEscalated(_) | Event::ConflictOverdue(_) => probes.reached(Probe::Escalated),
             Event::ConflictEnded(_) => probes.reached(Probe::ConflictEnded),
             Event::Answered { id, outcome } => self.told(host, id, outcome),
             Event::VotersChanged(voters) => {

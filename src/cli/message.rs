@@ -306,7 +306,8 @@ fn summary(kind: &str, body: &Value) -> Option<String> {
                 }
             };
             let (document, status, id) = (body["document"].as_str()?, word_of(&body["status"]), word_of(&body["id"]));
-            Some(format!("{document}: {what} ({status}). See `folkmoot conflicts show {id}`"))
+            let overdue = if body["overdue"] == true { ", overdue" } else { "" };
+            Some(format!("{document}: {what} ({status}{overdue}). See `folkmoot conflicts show {id}`"))
         }
         _ => None,
     }

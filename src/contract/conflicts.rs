@@ -52,7 +52,8 @@ pub struct Conflict {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<Map<String, Value>>")]
     pub escalate: Option<Escalate>,
-    /// The kind of escalation: `notify`, `vote`, `manual` or `freeze`. It is set once the conflict has waited too long.
+    /// The kind of escalation: `notify`, `vote`, `manual`, `freeze` or `fallback`. It is set once the conflict has
+    /// waited too long.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schemars(with = "Option<String>")]
     pub escalated: Option<To>,

@@ -89,14 +89,21 @@ fn settle(
     values: &[Json],
 ) {
     let (custom_resolvers, view) = (CustomResolvers::default(), view(values));
-    let in_force = InForce { policies, custom_resolvers: &custom_resolvers, advisor: None, spent: None };
+    let in_force =
+        InForce { policies, custom_resolvers: &custom_resolvers, advisor: None, spent: None, escalations: None };
     harness.over(name, target, |_| view.clone(), |view| detector.settle("things/1", view, in_force));
 }
 
 /// Measures how long it takes to find, resolve and list one conflict.
 fn list(harness: &mut impl Harness, detector: &ConflictDetector) {
     let (policies, custom_resolvers, view) = (Policies::default(), CustomResolvers::default(), view(&case("max").1));
-    let in_force = InForce { policies: &policies, custom_resolvers: &custom_resolvers, advisor: None, spent: None };
+    let in_force = InForce {
+        policies: &policies,
+        custom_resolvers: &custom_resolvers,
+        advisor: None,
+        spent: None,
+        escalations: None,
+    };
     let name = "detect, settle and list one conflict";
     harness.over(
         name,

@@ -135,7 +135,7 @@ impl Conflict {
     pub fn escalate(&mut self, to: To) {
         self.escalated = Some(to);
         self.status = match to {
-            To::Notify => self.status,
+            To::Notify | To::Fallback => self.status,
             To::Vote => Status::NoQuorum,
             To::Manual | To::Freeze => Status::Open,
         };
@@ -246,7 +246,7 @@ fn of_register(document: &str, view: &DocumentView, settlement: &Settlement, sib
         score: settlement.score,
         resolver: Some(settlement.resolver.name()),
         policy: settlement.policy.clone(),
-        escalate: settlement.escalate.filter(|_| status.waits()),
+        escalate: settlement.escalate.filter(|_| status.waits() || settlement.is_timed_out),
         value: read(view, &settlement.field),
         siblings: siblings.to_vec(),
         overruled: if let Verdict::Merged(_, lost) = &settlement.verdict { lost.clone() } else { Vec::new() },

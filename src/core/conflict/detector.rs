@@ -7,13 +7,13 @@ use serde_json::{Map, Value as Json};
 
 use super::advisor::TrainedModel;
 use super::case::{Case, CustomResolvers, ResolverInputs, Verdict};
-use super::detect::{read, score};
+use super::detect::{conflict_id, read, score};
 use super::dispute;
 use super::expression::Expression;
 use super::merge::{Rules, Strategy};
 use super::policies::{Choice, Policies};
-use super::policy::Escalate;
-use super::resolver::{Prepared, Resolved, VALUE_SEES, resolve, resolve_with};
+use super::policy::{Escalate, To};
+use super::resolver::{Prepared, Resolved, VALUE_SEES, fall_back, resolve, resolve_with};
 use super::variables::{Spent, Variables};
 use crate::crdt::{FieldKind, Resolver};
 use crate::document::rule::{Class, Rule};
@@ -72,6 +72,14 @@ pub struct Settlement {
     pub score: u32,
     /// The action that the policy rule takes if the conflict waits for too long.
     pub escalate: Option<Escalate>,
+    /// True if the wait for a decision has timed out.
+    pub is_timed_out: bool,
+}
+
+/// The replicated notes that say which conflicts have waited for too long.
+pub trait Escalations: std::fmt::Debug {
+    /// The action in the note about the conflict with this id. `None` if the conflict was not escalated.
+    fn escalation(&self, conflict: &str) -> Option<To>;
 }
 
 /// The inputs that a [`ConflictDetector`] needs in addition to its schema.
@@ -85,6 +93,8 @@ pub struct InForce<'a> {
     pub advisor: Option<&'a TrainedModel>,
     /// The evaluation budget. All expressions for the document share it. `None` gives each expression a full budget.
     pub spent: Option<&'a Spent>,
+    /// With `None`, no wait times out.
+    pub escalations: Option<&'a dyn Escalations>,
 }
 
 impl ConflictDetector {
@@ -195,6 +205,7 @@ impl ConflictDetector {
                 failed: vec![format!("the schema declares the type {kind}: values of other types are not shown")],
                 score: view.siblings.get(field).map_or(0, Vec::len) as u32,
                 escalate: None,
+                is_timed_out: false,
             };
         }
         self.ask(document, field, view, in_force, |case, choice, mut failed, told| {
@@ -206,7 +217,13 @@ impl ConflictDetector {
                 None => (self.declared(field).0, told),
             };
             let adds_up = resolver == Resolver::ThreeWay && told.merge.mentions(Strategy::SumOfChanges);
-            let Resolved { resolver, verdict, unable } = resolve(case, resolver, told);
+            let (resolved, escalate) = (resolve(case, resolver, told), choice.and_then(|choice| choice.escalate));
+            let noted = || in_force.escalations?.escalation(&conflict_id(&[document, field], case.siblings));
+            let is_timed_out = escalate.is_some_and(Escalate::is_timeout)
+                && resolved.verdict.value().is_none()
+                && noted() == Some(To::Fallback);
+            let Resolved { resolver, verdict, unable } =
+                if is_timed_out { fall_back(case, told, resolved) } else { resolved };
             failed.extend(unable);
             let mut causes =
                 failed.iter().chain(if let Verdict::Unable(cause) = &verdict { Some(cause) } else { None });
@@ -221,7 +238,8 @@ impl ConflictDetector {
                 lacks_base,
                 adds_up,
                 score: case.inputs.score,
-                escalate: choice.and_then(|choice| choice.escalate),
+                escalate,
+                is_timed_out,
             }
         })
     }

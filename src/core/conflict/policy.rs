@@ -84,12 +84,19 @@ pub struct Escalate {
     pub after_ms: u64,
 }
 
+impl Escalate {
+    /// True if the escalation ends the wait. It is the only one that changes what readers see.
+    pub fn is_timeout(self) -> bool {
+        self.to == To::Fallback
+    }
+}
+
 named! {
     /// The next step for a conflict that stays open.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
     #[serde(rename_all = "snake_case")]
     pub enum To {
-        /// The conflict is reported, and stays as it is.
+        /// The conflict is reported by a message and to the webhook, and stays as it is.
         Notify => "notify",
         /// The conflict waits for voters.
         Vote => "vote",
@@ -97,6 +104,8 @@ named! {
         Manual => "manual",
         /// The conflict waits for a person. Until this person decides, nobody else may write the field.
         Freeze => "freeze",
+        /// The wait ends, and the first resolver in the rule's `fallback` that gives a value settles the conflict.
+        Fallback => "fallback",
     }
 }
 
@@ -220,7 +229,18 @@ impl Rule {
             );
             return Err(("escalate".to_owned(), cause));
         }
+        let decides = |resolver: &Resolver| !matches!(resolver, Resolver::Vote | Resolver::Manual);
+        if self.has_timeout() && !self.settings.fallback.iter().any(decides) {
+            let cause = "`escalate` to `fallback` needs a resolver that decides: add one, as in fallback = \
+                         [\"last_writer\"]";
+            return Err(("escalate".to_owned(), cause.to_owned()));
+        }
         Ok(())
+    }
+
+    /// True if the rule escalates to its fallback. A node of version 0.2 ignores a policy with such a rule.
+    pub fn has_timeout(&self) -> bool {
+        self.escalate.is_some_and(Escalate::is_timeout)
     }
 }
 
@@ -326,6 +346,16 @@ resolver = \"first_writer\"
         assert_eq!(policy.rules[0].escalate, Some(Escalate { to: To::Freeze, after_ms: 60_000 }));
         assert_eq!(Policy::parse(&json!(policy).to_string()), Ok(policy));
         assert!(Policy::parse(&text.replace("freeze", "burn")).unwrap_err().cause.contains("burn"));
+    }
+
+    #[test]
+    fn a_timeout_needs_a_fallback_that_decides() {
+        let text = "[[rules]]\nname = \"p\"\nresolver = \"vote\"\nescalate = { to = \"fallback\", after_ms = 1 }\n";
+        for fallback in ["", "fallback = [\"manual\"]"] {
+            let error = Policy::parse(&format!("{text}{fallback}")).unwrap_err();
+            assert!(error.line == 4 && error.cause.contains("a resolver that decides"), "{error}");
+        }
+        assert!(Policy::parse(&format!("{text}fallback = [\"max\"]")).is_ok());
     }
 
     #[test]

@@ -71,6 +71,18 @@ pub fn resolve(case: &Case<'_>, resolver: Resolver, prepared: &Prepared) -> Reso
     Resolved { resolver, verdict, unable }
 }
 
+/// Ends a wait: tries the fallbacks, and skips those that wait too. If none gives a value, the wait goes on.
+pub fn fall_back(case: &Case<'_>, prepared: &Prepared, mut waiting: Resolved) -> Resolved {
+    for &resolver in &prepared.settings.fallback {
+        match resolve_with(case, resolver, prepared) {
+            Verdict::Unable(cause) => waiting.unable.push(format!("{}: {cause}", resolver.name())),
+            Verdict::Waits(_) => {}
+            verdict => return Resolved { resolver, verdict, ..waiting },
+        }
+    }
+    waiting
+}
+
 /// Returns true if this resolver and its fallbacks can leave a conflict open. A conflict stays open if one of them
 /// waits for a decision, or if all of them fail.
 pub fn may_wait(resolver: Resolver, settings: &Settings) -> bool {

@@ -217,10 +217,12 @@ pub enum Event {
     Incident(Incident),
     /// A new conflict.
     ConflictDetected(Arc<Conflict>),
-    /// A known conflict began to wait for a decision, or its resolution changed.
+    /// A known conflict began to wait for a decision, or was escalated, or its resolution changed.
     ConflictTurned(Arc<Conflict>),
     /// A conflict waited for too long and was escalated.
     ConflictEscalated(Arc<Conflict>),
+    /// This node has written the note that escalates a conflict. No other node emits this event, and no restart.
+    ConflictOverdue(Arc<Conflict>),
     /// A conflict ended, because a write resolved it or its documents changed.
     ConflictEnded(Arc<Conflict>),
     /// The answer to a request to the quorum.

@@ -101,6 +101,9 @@ pub struct Ledger {
     bytes: usize,
     /// The numbers of the entries, by dot and field. They prevent duplicate entries.
     known: BTreeMap<(String, String), u64>,
+    /// The number of the newest entries that `overruled` does not include yet.
+    uncounted: usize,
+    overruled: u64,
 }
 
 impl Ledger {
@@ -132,12 +135,25 @@ impl Ledger {
         let number = self.next;
         rows.put.push((key(number), encode(&entry)));
         self.keep(number, entry);
+        self.uncounted += 1;
         while self.entries.len() > ENTRIES_MAX || self.bytes > BYTES_MAX {
             let Some((number, oldest)) = self.entries.pop_front() else { break };
             self.bytes -= oldest.value.len();
             self.known.remove(&(oldest.dot, oldest.field));
             rows.remove.push(key(number));
         }
+    }
+
+    /// Counts the new entries. Call it after all values of a register are entered, because they may be equal.
+    pub fn count_overruled(&mut self) {
+        let new = std::mem::take(&mut self.uncounted);
+        let is_overruled = |(_, entry): &(u64, &Entry)| self.outcome(entry).0 == LedgerOutcome::Overruled;
+        self.overruled += self.iter().take(new).filter(is_overruled).count() as u64;
+    }
+
+    /// The number of overruled values that were entered since the start.
+    pub fn overruled(&self) -> u64 {
+        self.overruled
     }
 
     /// Loads a row. Call this in the order of the keys.
@@ -268,6 +284,8 @@ mod tests {
         assert_eq!(outcome(0), Some((LedgerOutcome::Stood, "stood: r:7 has the same value".to_owned())));
         assert_eq!(outcome(1), Some((LedgerOutcome::Overruled, "overruled by r:7".to_owned())));
         assert_eq!(outcome(2), Some((LedgerOutcome::Stood, "stood".to_owned())));
+        (0..2).for_each(|_| ledger.count_overruled());
+        assert_eq!(ledger.overruled(), 1);
     }
 
     #[test]

@@ -106,6 +106,12 @@ pub static BUILT_INS: [BuiltIn; 38] = [
     state("conflict_critical", Critical, Conflicts, "Documents break a critical rule of their schema")
         .after(2)
         .advise("Change the documents, so that the rule holds again"),
+    state("conflict_recurring", Warning, Conflicts, "A document has had too many conflicts in ten minutes")
+        .above(5.0)
+        .advise(
+            "`folkmoot conflicts ledger DOCUMENT` shows the fields and the writes. Send these writes to one node, or \
+             give the fields a type that merges",
+        ),
     state("vm_split", Critical, Work, "Several workers report that they run one VM")
         .after(2)
         .advise("End the VM on the worker that does not own it, and report that with `folkmoot vm stop`"),

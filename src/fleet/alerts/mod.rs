@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `builtin` | the table of the built-in alerts |
 //! | `rules` | the settings of the built-in alerts, and the user's rules |
-//! | `sampler`, `lag` | finds the conditions of the built-in alerts |
+//! | `sampler`, `lag`, `recurrence` | finds the conditions of the built-in alerts |
 //! | `window` | checks a metric against a threshold, or against its own past |
 //! | `evaluator` | decides when an alert fires, and when it is resolved |
 //! | `health` | the health score |
@@ -18,6 +18,7 @@ mod builtin;
 mod evaluator;
 mod health;
 mod lag;
+mod recurrence;
 mod rules;
 mod sampler;
 #[cfg(test)]
@@ -27,6 +28,7 @@ mod window;
 pub use builtin::{BUILT_INS, BuiltIn};
 pub use evaluator::{Alert, Condition, Evaluator, RESOLVED_MAX, SUBJECTS_MAX, State};
 pub use health::{Area, Part, parts};
+pub use recurrence::Recurrences;
 pub use rules::{AlertSeverity, Check, MetricRule, Rule, RuleError, RuleSpec, Rules};
 pub use sampler::{CheckpointAge, HostFacts, Sample, Sampler};
 pub use window::Reading;

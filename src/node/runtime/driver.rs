@@ -223,6 +223,7 @@ impl Inner {
                 let to = conflict.escalated.map_or("", To::name);
                 tracing::warn!(id = conflict.id, document = conflict.document, to, "a conflict waited for too long");
             }
+            Event::ConflictOverdue(conflict) => self.apps.alerts.on_overdue(&conflict, replica, self.now()),
             Event::ConflictDetected(conflict) => self.on_conflict(&conflict, replica),
             Event::Answered { id, outcome } => self.apps.asks.told(id, outcome),
             Event::LockPassed(request) => self.apps.asks.on_lock_passed(request),
@@ -247,7 +248,7 @@ impl Inner {
     /// the debug level.
     fn on_conflict(&self, conflict: &Conflict, replica: &Replica) {
         self.announce_conflict(conflict, false, replica);
-        self.apps.conflicts.on_detected(conflict);
+        self.apps.conflicts.on_detected(conflict, self.now());
         let Conflict { id, document, class, .. } = conflict;
         let field = conflict.field.as_deref().or(conflict.rule.as_deref()).unwrap_or_default();
         match conflict.status.waits() {

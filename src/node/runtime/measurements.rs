@@ -12,6 +12,7 @@ use folkmoot_fleet::tasks::TaskState;
 
 use super::handle::Node;
 use super::status::state_of;
+use crate::data::conflicts::Recovery;
 use crate::net;
 pub use crate::runtime::metrics::{Metric, MetricKind};
 
@@ -21,6 +22,11 @@ impl Node {
         let mut metrics = engine_metrics(self);
         let splits = self.inner.apps.conflicts.split_brains();
         metrics.push(counter("folkmoot_split_brain_total", "VMs that two hosts ran at the same time", splits));
+        metrics.extend(Recovery::ALL.map(|kind| {
+            let help = "Requests to this node that brought back earlier values";
+            let count = self.inner.apps.conflicts.recoveries(kind);
+            labelled(counter("folkmoot_recoveries_total", help, count), [("kind", kind.name())])
+        }));
         metrics.extend(self.inner.replica.held().into_iter().map(|(mode, held)| {
             let help = "Time that one reader or writer held the replica's lock";
             labelled(timing("folkmoot_replica_lock_seconds", help, &held), [("mode", mode)])
@@ -164,6 +170,11 @@ fn conflict_metrics(replica: &Replica) -> Vec<Metric> {
     let mut metrics = vec![
         gauge("folkmoot_conflicts_open", "Conflicts that wait for a decision", waiting as f64),
         counter("folkmoot_conflicts_manual_total", "Conflicts that had to wait for a decision", counts.manual),
+        counter(
+            "folkmoot_overruled_writes_total",
+            "Values that lost against a concurrent write",
+            replica.conflicts().ledger().overruled(),
+        ),
         counter("folkmoot_invariant_violations_total", "Violated invariants", counts.invariants),
         gauge(
             "folkmoot_audit_bytes",
@@ -186,6 +197,10 @@ fn conflict_metrics(replica: &Replica) -> Vec<Metric> {
     metrics.extend(counts.resolutions.iter().map(|((strategy, outcome), count)| {
         let metric = counter("folkmoot_conflicts_resolutions_total", "Results of conflicts, by strategy", *count);
         labelled(metric, [("strategy", strategy), ("outcome", outcome)])
+    }));
+    metrics.extend(counts.took.iter().map(|(strategy, took)| {
+        let help = "Time from the newest write of a conflict to its resolution";
+        labelled(timing("folkmoot_conflict_resolution_seconds", help, took), [("strategy", strategy)])
     }));
     metrics.extend(counts.policies.iter().map(|(policy, count)| {
         let metric = counter("folkmoot_policy_applications_total", "Conflicts whose resolver a policy chose", *count);

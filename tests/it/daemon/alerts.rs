@@ -6,6 +6,7 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
@@ -14,7 +15,8 @@ use rustix::process::Signal;
 use rustls::pki_types::PrivatePkcs8KeyDer;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Launch, Node, eventually};
+use crate::harness::conflict::{ConflictCluster, EAST, WEST, id, put_text};
+use crate::harness::{Cluster, Launch, Node, eventually, stays};
 
 const SECRET: &str = "s3cr3t";
 
@@ -116,6 +118,54 @@ async fn a_rule_fires_and_resolves_and_the_webhook_gets_both_in_order_despite_er
     let list = firing(node, &[]).await;
     assert_eq!((&list["webhook"]["delivered"], &list["webhook"]["waiting"]), (&json!(2), &json!(1)));
     assert!(!list.to_string().contains(SECRET) && !node.stderr().contains(SECRET));
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_overdue_conflict_is_sent_once_to_the_webhook_and_to_its_mailboxes() {
+    let (mut cluster, receiver) = (Cluster::empty().await, Receiver::start(&[]).await);
+    let quiet = ["voter_lost", "no_quorum", "partition"].map(|kind| format!("rules.{kind}.enabled = false\n")).concat();
+    let recurring = "rules.conflict_recurring = { above = 0, severity = 'info' }\n";
+    for _ in 0..3 {
+        cluster.launch(with_file(&cluster, &format!("{}{quiet}{recurring}", webhook(&receiver.url))).0).await;
+    }
+    cluster.all_joined().await;
+    let mut world = ConflictCluster(cluster);
+    let policy = "[[rules]]\nname = 'r'\nresolver = 'manual'\nescalate = { to = 'notify', after_ms = 4000 }";
+    put_text(world.http(WEST), "/v1/policies/p", policy).await.ok();
+    world.http(WEST).put("jobs/7", json!({ "notify": ["ash"] })).await.ok();
+    world.both(&[("jobs/7", json!({ "f": "a", "same": 1 }), json!({ "f": "b", "same": 1 }))]).await;
+    let conflict = world.conflict("jobs/7").await;
+    let sent = receiver.expect(&["conflict_overdue firing"]).await;
+    assert_eq!([&sent[0]["alert"]["conflict"], &sent[0]["alert"]["document"]], [&conflict["id"], &json!("jobs/7")]);
+    assert_eq!(firing(&world.0[1], &["conflict_recurring"]).await["alerts"][0]["subject"], "jobs/7");
+    assert_eq!(world.http(1).metric("folkmoot_overruled_writes_total").await, 1.0);
+
+    let overdue = |page: &Value| {
+        page["items"].as_array().unwrap().iter().filter(|message| message["body"]["overdue"] == true).count()
+    };
+    let inboxes = ["/v1/inboxes/ash", "/v1/inboxes/eve?groups=conflicts"];
+    for inbox in inboxes {
+        world.http(EAST).shows(inbox, |page| overdue(page) == 1).await;
+    }
+    for node in 0..3 {
+        world.0.restart(node).await;
+    }
+    // The second member takes its turn 4 s after its start.
+    stays(Duration::from_secs(5), async || {
+        assert_eq!(receiver.received.lock().unwrap().len(), 1);
+        for inbox in inboxes {
+            assert_eq!(overdue(&world.http(EAST).get(inbox).await.ok()), 1);
+        }
+    })
+    .await;
+
+    for action in ["undo", "reopen"] {
+        world.post(WEST, &format!("/v1/conflicts/{}/{action}", id(&conflict)), json!({})).await;
+        assert_eq!(world.http(WEST).metric_where("folkmoot_recoveries_total", action).await, 1.0);
+    }
+    let waited = world.http(WEST).metric_where("folkmoot_conflict_resolution_seconds_sum", "manual").await;
+    assert!((9.0..300.0).contains(&waited), "{waited}");
 }
 
 #[tokio::test]

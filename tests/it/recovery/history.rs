@@ -82,6 +82,7 @@ async fn a_restore_takes_back_only_the_selected_documents_and_can_be_undone() {
 
     let restored = node.cli(&["restore", "notes/", "--at", &at]).await;
     assert!(restored.ok().contains("1 created, 1 changed, 1 deleted"), "{restored:?}");
+    assert_eq!(node.http.metric_where("folkmoot_recoveries_total", "restore").await, 1.0, "a dry run does not count");
     assert_eq!((http.list("notes").await, http.list("notes2").await.len()), (good, 1));
     // The harness names the node itself.
     let undo: Vec<&str> = restored.ok().split_once("folkmoot ").unwrap().1.split_whitespace().take(4).collect();

@@ -17,7 +17,7 @@ fn contested(field: &str, base: Option<Json>, values: &[Json]) -> DocumentView {
 
 fn in_force() -> InForce<'static> {
     static NONE: std::sync::LazyLock<(Policies, CustomResolvers)> = std::sync::LazyLock::new(Default::default);
-    InForce { policies: &NONE.0, custom_resolvers: &NONE.1, advisor: None, spent: None }
+    InForce { policies: &NONE.0, custom_resolvers: &NONE.1, advisor: None, spent: None, escalations: None }
 }
 
 fn detector(schema: &str) -> ConflictDetector {

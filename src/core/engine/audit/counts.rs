@@ -6,6 +6,8 @@ use crate::conflict::Conflict;
 use crate::conflict::detect::Class;
 use crate::crdt::FieldKind;
 use crate::document::rule::Severity;
+use crate::engine::Now;
+use crate::engine::timing::Timing;
 use crate::history::audit::Kind;
 
 /// The maximum number of policies with their own counter. It equals the number of policies that can be active at once.
@@ -22,6 +24,8 @@ pub struct Counts {
     pub detected: BTreeMap<(Class, Severity), u64>,
     /// The number of resolutions for each strategy and outcome.
     pub resolutions: BTreeMap<(&'static str, &'static str), u64>,
+    /// The time from the newest sibling of a conflict to its resolution, for each strategy.
+    pub took: BTreeMap<&'static str, Timing>,
     /// The number of conflicts that needed a decision when they were detected.
     pub manual: u64,
     /// How many of the detected conflicts were broken invariants.
@@ -55,6 +59,12 @@ impl Counts {
 
     pub(super) fn resolved(&mut self, strategy: &'static str, outcome: &'static str) {
         *self.resolutions.entry((strategy, outcome)).or_default() += 1;
+    }
+
+    /// A broken rule has no siblings, and is not timed.
+    pub(super) fn timed(&mut self, strategy: &'static str, conflict: &Conflict, now: Now) {
+        let Some(at_ms) = conflict.siblings.iter().map(|sibling| sibling.at).max() else { return };
+        self.took.entry(strategy).or_default().record(now.wall_ms.saturating_sub(at_ms).saturating_mul(1_000));
     }
 
     pub(in crate::engine) fn merged(&mut self, kind: FieldKind) {

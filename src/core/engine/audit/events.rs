@@ -21,6 +21,7 @@ use super::decisions::decision_name;
 use super::log::brief;
 use crate::clock::NodeId;
 use crate::conflict::Conflict;
+use crate::conflict::policy::To;
 use crate::document::Sibling;
 use crate::document::rule::Severity;
 use crate::engine::checkpoint::Header;
@@ -32,6 +33,8 @@ use crate::history::audit::{Entry, Kind};
 
 /// The strategy name for a decision by a person.
 pub(super) const MANUAL: &str = "manual";
+/// The strategy name for a decision by the voters.
+const VOTE: &str = "vote";
 /// The strategy name for a write that replaced the siblings.
 const WRITE: &str = "write";
 /// Resolvers that may restore the value that the field had before the concurrent writes.
@@ -62,6 +65,9 @@ impl Replica {
         let settled = !conflict.status.waits();
         let strategy = conflict.resolver.unwrap_or("none");
         self.audit.counts.resolved(strategy, if settled { "settled" } else { "waits" });
+        if settled {
+            self.audit.counts.timed(strategy, conflict, now);
+        }
         let mono_ms = now.mono_ms();
         if !always && !self.audit.flood.takes(1 + u64::from(settled), mono_ms) {
             return self.audit.flood.group(Kind::Detected, conflict, strategy, mono_ms);
@@ -95,6 +101,9 @@ impl Replica {
                 let (strategy, mono_ms) = (conflict.resolver.unwrap_or("none"), now.mono_ms());
                 self.audit.counts.resolved(strategy, "settled");
                 self.audit.counts.applied(conflict);
+                if before.status.waits() {
+                    self.audit.counts.timed(strategy, conflict, now);
+                }
                 // A change of a policy can resolve thousands of conflicts in one step.
                 match self.audit.flood.takes(1, mono_ms) {
                     true => self.record_settled(conflict, now),
@@ -114,7 +123,16 @@ impl Replica {
         if !self.audit.awake {
             return;
         }
-        let decision = self.decision(&conflict.id).filter(by_somebody);
+        // If the wait timed out after a decision on the other side of a partition, the note has the status and the
+        // author of the timeout.
+        let is_late = |note: &Map<String, Json>| conflict.escalated == Some(To::Fallback) && note.contains_key("how");
+        let decision =
+            self.decision(&conflict.id).filter(|note| by_somebody(note) || !conflict.status.waits() && is_late(note));
+        if conflict.status.waits() {
+            let is_vote = |decision: &Map<String, Json>| decision.get("how").is_some_and(|how| how == VOTE);
+            let strategy = decision.as_ref().map_or(WRITE, |decision| if is_vote(decision) { VOTE } else { MANUAL });
+            self.audit.counts.timed(strategy, conflict, now);
+        }
         match (conflict.status.waits(), decision) {
             // The decision has its own record.
             (true, Some(_)) => {}
@@ -129,7 +147,9 @@ impl Replica {
             }
             (false, Some(decision)) if conflict.value.as_ref() != decision.get("value") => {
                 let mut entry = about(self.entry(Kind::Overruled, now), conflict);
-                entry.actor = text(&decision, "by").unwrap_or(entry.actor);
+                let writer = || self.writer_of(&conflict.document).map(|node| node.to_string());
+                let by = text(&decision, "by").filter(|_| by_somebody(&decision));
+                entry.actor = by.or_else(writer).unwrap_or(entry.actor);
                 let shown = conflict.value.as_ref().map(brief);
                 let value = decision.get("value").map(brief);
                 let before = self.mark_before(&[&decision_name(&conflict.id), &conflict.document]);

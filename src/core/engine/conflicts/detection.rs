@@ -13,6 +13,8 @@ use super::{collection_of, escalation};
 use crate::conflict::advice::suggest;
 use crate::conflict::detect::across::has_rules;
 use crate::conflict::detect::within;
+use crate::conflict::detector::Escalations;
+use crate::conflict::policy::Escalate;
 use crate::conflict::variables::{STEPS_MAX, Spent};
 use crate::conflict::{Conflict, Policy, dispute};
 use crate::document::Document;
@@ -30,7 +32,16 @@ impl Replica {
         let mut due: BTreeSet<Arc<str>> = std::mem::take(&mut self.state.to_check).into_iter().collect();
         for id in changed.iter().filter_map(|name| name.strip_prefix(escalation::COLLECTION)?.strip_prefix('/')) {
             // A note about a conflict changes the state of the conflict.
-            due.extend(self.conflicts.get(id).map(|conflict| Arc::from(conflict.document.as_str())));
+            let Some(conflict) = self.conflicts.get(id) else { continue };
+            let name: Arc<str> = conflict.document.as_str().into();
+            if conflict.escalate.is_some_and(Escalate::is_timeout) {
+                // It also changes what readers see, like a new policy.
+                self.state.set_stale(&name);
+                self.note_due(collection_of(&name));
+                self.conflicts.waiting.insert(name);
+            } else {
+                due.insert(name);
+            }
         }
         for name in changed {
             let collection = collection_of(name);
@@ -49,6 +60,7 @@ impl Replica {
             self.detect_in_due(due, now);
         }
         self.record_siblings(now);
+        self.conflicts.ledger.count_overruled();
     }
 
     /// The state counts the siblings within each cell. It does not see those between two names of a renamed field.
@@ -164,6 +176,7 @@ impl Replica {
         self.tell_difference(difference);
         if self.has_strays(name) {
             self.record_strays(name, now);
+            self.conflicts.ledger.count_overruled();
         }
         steps
     }
@@ -235,7 +248,7 @@ impl Replica {
                     self.tally.conflicts_detected += 1;
                     self.emit(Event::ConflictDetected(conflict.clone()));
                 }
-                Some(earlier) if earlier.has_changed(&conflict) => {
+                Some(earlier) if earlier.has_changed(&conflict) || earlier.escalated != conflict.escalated => {
                     self.emit(Event::ConflictTurned(conflict.clone()));
                 }
                 Some(_) => {}

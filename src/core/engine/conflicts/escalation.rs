@@ -2,14 +2,20 @@
 //!
 //! An escalation is recorded in a replicated document, `conflicts/<id>`. So all nodes show the same escalations, and a
 //! read does not depend on the time. Among the nodes that reach each other, only one writes the document.
+//!
+//! A timeout writes nothing but this note. So it cannot compete with a decision on the other side of a partition: that
+//! decision replaces the siblings.
+
+use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
 
 use crate::clock::{Dot, HybridTime};
+use crate::conflict::detector::Escalations;
 use crate::conflict::policy::To;
 use crate::conflict::{Conflict, dispute};
 use crate::document::{Address, Sibling, Write};
-use crate::engine::{Awaited, Now, Replica};
+use crate::engine::{Awaited, Event, Now, Replica};
 
 /// The collection of notes about conflicts.
 pub const COLLECTION: &str = "conflicts";
@@ -25,7 +31,7 @@ impl Replica {
     pub(in crate::engine) fn escalate_if_due(&mut self, now: Now) {
         let due = self.escalations_due(now);
         self.note_escalations(now);
-        let doing = |conflict: Conflict| {
+        let doing = |conflict: &Conflict| {
             let fields = json!({
                 "status": ESCALATED, "to": conflict.escalate?.to.name(), "document": conflict.document,
                 "field": conflict.field, "policy": conflict.policy, "at_ms": now.wall_ms, "by": self.id.node.to_string(),
@@ -33,10 +39,10 @@ impl Replica {
             let Json::Object(fields) = fields else { return None };
             Some((Address::new(COLLECTION, &conflict.id).ok()?, Write::Put(fields)))
         };
-        let writes: Vec<(Address, Write)> = due.into_iter().filter_map(doing).collect();
-        if !writes.is_empty() {
-            // The write fails if this node is fenced. The next check tries again.
-            let _ = self.write(&writes, Awaited::Here, now);
+        let writes: Vec<(Address, Write)> = due.iter().filter_map(doing).collect();
+        // The write fails if this node is fenced. The next check tries again.
+        if !writes.is_empty() && self.write(&writes, Awaited::Here, now).is_ok() {
+            due.into_iter().for_each(|conflict| self.emit(Event::ConflictOverdue(Arc::new(conflict))));
         }
     }
 
@@ -80,9 +86,10 @@ impl Replica {
     pub(in crate::engine) fn leads(&self) -> bool {
         self.members.leads(&self.id.node, |node| self.liveness(node))
     }
+}
 
-    /// Reads the escalation action from the note about this conflict. `None` if the conflict was not escalated.
-    pub(in crate::engine) fn escalation(&self, conflict: &str) -> Option<To> {
+impl Escalations for Replica {
+    fn escalation(&self, conflict: &str) -> Option<To> {
         let name = format!("{COLLECTION}/{conflict}");
         let view = self.merged(&name, self.state.document(&name)?)?;
         let text = |field: &str| view.fields.get(field).and_then(Json::as_str);

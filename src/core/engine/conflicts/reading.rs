@@ -83,6 +83,7 @@ impl Replica {
             custom_resolvers: &self.config.custom_resolvers,
             advisor: self.schemas.advisor.as_deref(),
             spent: Some(spent),
+            escalations: Some(self),
         }
     }
 }

@@ -23,4 +23,4 @@ pub use partition::PartitionError;
 pub(crate) use resolve::contested;
 pub use resolve::{Resolution, Resolved};
 pub use sources::DataSources;
-pub(crate) use tracker::Tracker;
+pub(crate) use tracker::{Recovery, Tracker};

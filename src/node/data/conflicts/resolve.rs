@@ -21,7 +21,7 @@ use super::super::read::{register_of, show};
 use super::super::write::{DocumentWrite, Durability, IfMatch, Receipt};
 use super::list::missing_conflict;
 use super::note::{Decision, decided, object, shortened};
-use super::{COLLECTION, ResolveError};
+use super::{COLLECTION, Recovery, ResolveError};
 use crate::Conflicts;
 use crate::fleet::knowledge::replacement_writes;
 
@@ -144,6 +144,7 @@ impl Conflicts {
         reopened.insert("status".into(), "reopened".into());
         reopened.insert("reopened_by".into(), by.into());
         let receipt = self.node.write(vec![open, decided(id, reopened)?], durability).await?;
+        self.node.inner.apps.conflicts.on_recovered(Recovery::Reopen);
         let replica = self.node.inner.replica.read();
         let of_field = |conflict: &&Arc<Conflict>| conflict.field.as_deref() == Some(&field);
         let conflict = replica.conflicts().of(&document).iter().find(of_field).map(|conflict| conflict.id.clone());
@@ -169,6 +170,7 @@ impl Conflicts {
         });
         fields.extend(object(undone));
         let receipt = self.node.write(vec![back, decided(&conflict.id, fields)?], durability).await?;
+        self.node.inner.apps.conflicts.on_recovered(Recovery::Undo);
         Ok(Resolved { conflict, value, receipt: Some(receipt) })
     }
 
@@ -287,6 +289,7 @@ fn tried(replica: &Replica, conflict: &Conflict, resolver: Resolver) -> Verdict 
         custom_resolvers: &replica.config().custom_resolvers,
         advisor: replica.advisor().map(|trained_model| &**trained_model),
         spent: None,
+        escalations: None,
     };
     ConflictDetector::of(replica.schema(collection).0).try_on(name, field, &view, resolver, in_force)
 }

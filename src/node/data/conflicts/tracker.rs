@@ -4,8 +4,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use folkmoot_core::conflict::Conflict;
-use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::alerts::{Condition, Recurrences};
 use folkmoot_fleet::vms::ONE_HOST;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::sources::{DataSources, OverConflicts};
@@ -16,6 +18,28 @@ pub(crate) struct Tracker {
     /// True if some documents were not checked under the current rules yet.
     is_behind: watch::Sender<bool>,
     split_brains: AtomicU64,
+    recoveries: [AtomicU64; Recovery::ALL.len()],
+    recurrences: Mutex<Recurrences>,
+}
+
+/// A request that brings back earlier values.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Recovery {
+    Undo,
+    Reopen,
+    Restore,
+}
+
+impl Recovery {
+    pub const ALL: [Self; 3] = [Self::Undo, Self::Reopen, Self::Restore];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Undo => "undo",
+            Self::Reopen => "reopen",
+            Self::Restore => "restore",
+        }
+    }
 }
 
 impl Tracker {
@@ -28,10 +52,25 @@ impl Tracker {
         self.over.update(replica, conflict, ended)
     }
 
-    pub fn on_detected(&self, conflict: &Conflict) {
+    pub fn on_detected(&self, conflict: &Conflict, now: Now) {
+        self.recurrences.lock().on_detected(conflict, now);
         if conflict.rule.as_deref() == Some(ONE_HOST) {
             self.split_brains.fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    /// The conditions of the alert `conflict_recurring`.
+    pub fn recurring(&self, now: Now) -> Vec<Condition> {
+        self.recurrences.lock().conditions(now)
+    }
+
+    pub fn on_recovered(&self, kind: Recovery) {
+        self.recoveries[kind as usize].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// The number of these requests that succeeded since the node started.
+    pub fn recoveries(&self, kind: Recovery) -> u64 {
+        self.recoveries[kind as usize].load(Ordering::Relaxed)
     }
 
     pub fn on_step(&self, replica: &Replica) {

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use folkmoot_core::conflict::dispute::{Pair, Statement, statements};
+use folkmoot_core::conflict::dispute::{Pair, Statement, is_dispute, statements};
+use folkmoot_core::conflict::policy::To;
 use folkmoot_core::conflict::{Class, Conflict};
 use folkmoot_core::document::DocumentView;
 use folkmoot_core::document::rule::Severity;
@@ -16,6 +17,8 @@ use crate::fleet::knowledge;
 
 /// The sender of the messages that the nodes send themselves.
 const NODES: &str = "folkmoot";
+/// This group gets each conflict that a policy escalates to `notify`.
+const OVERDUE_GROUP: &str = "conflicts";
 /// The quoted texts and values of one message share this size. The rest of the body has room for names.
 const QUOTED_BYTES_MAX: usize = BODY_BYTES_MAX / 2;
 /// A conflict goes to at most this many mailboxes, and quotes at most this many values.
@@ -65,10 +68,18 @@ fn of_contradiction(conflict: &Conflict, about: &DataSources, view: &DocumentVie
 
 /// The reports of a conflict, one for each affected mailbox. `view` shows the conflict's document.
 pub(super) fn of_conflict(conflict: &Conflict, sources: &DataSources, view: &DocumentView) -> Vec<OutgoingMessage> {
-    if conflict.class == Class::Contradiction {
+    let is_overdue = conflict.escalated == Some(To::Notify);
+    if conflict.class == Class::Contradiction && !is_overdue {
         return of_contradiction(conflict, sources, view).unwrap_or_default();
     }
-    let recipients = concerned(&conflict.document, view);
+    let mut recipients = concerned(&conflict.document, view);
+    if is_overdue {
+        let sources = statements(&conflict.siblings).into_iter().flatten().flat_map(|it| it.sources);
+        let is_dispute = is_dispute(&conflict.document);
+        recipients.extend(sources.filter(|it| is_dispute && is_name(it)).map(|it| (None, Recipient::One(it))));
+    }
+    let mut recipients: BTreeSet<_> = recipients.into_iter().take(RECIPIENTS_MAX).collect();
+    recipients.extend(is_overdue.then(|| (None, Recipient::Group(OVERDUE_GROUP.to_owned()))));
     if recipients.is_empty() {
         return Vec::new();
     }
@@ -88,19 +99,16 @@ pub(super) fn of_conflict(conflict: &Conflict, sources: &DataSources, view: &Doc
             "rule": shortened(&json!(conflict.rule), 1 << 10),
             "cause": shortened(&json!(conflict.cause), 1 << 10),
             "status": conflict.status,
+            "overdue": is_overdue,
             "values": values.collect::<Vec<_>>(),
             "shown": shortened(&json!(conflict.value), bytes_max),
         }),
-        id: Some(format!("conflict-{}", conflict.id)),
+        id: Some(format!("{}-{}", if is_overdue { "overdue" } else { "conflict" }, conflict.id)),
         kind: Some("conflict".to_owned()),
         about: Some(sources.to_string()),
         ..OutgoingMessage::default()
     };
-    recipients
-        .into_iter()
-        .take(RECIPIENTS_MAX)
-        .map(|(task, to)| OutgoingMessage { task, to, ..outgoing.clone() })
-        .collect()
+    recipients.into_iter().map(|(task, to)| OutgoingMessage { task, to, ..outgoing.clone() }).collect()
 }
 
 /// The mailboxes that a document names, each with its task. Concurrent values of a field count too.

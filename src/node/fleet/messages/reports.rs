@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use folkmoot_contract::Durability;
+use folkmoot_core::conflict::policy::To;
 use folkmoot_fleet::messages::{KEPT_MAX, OutgoingMessage, TTL_MS_DEFAULT, may_have_dropped};
 use futures::StreamExt;
 use parking_lot::Mutex;
@@ -18,6 +19,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::quoting::of_conflict;
+use crate::data::conflicts::COLLECTION as NOTES;
 use crate::data::watch::{conflict_notes, watch_conflicts};
 use crate::runtime::sweep::turn;
 use crate::{Node, WatchEvent};
@@ -132,8 +134,8 @@ fn queue_report(node: &Node, conflict: String, is_new: bool) {
     node.inner.apps.reports.added.notify_one();
 }
 
-/// Returns the time of the conflict's last write, and the messages. Returns `None` if the conflict has ended or is too
-/// old. A new or restarted node finds old conflicts again, and their reports may have expired.
+/// Returns the time of the conflict's last write or of its escalation, and the messages. Returns `None` if the conflict
+/// has ended or is too old. A new or restarted node finds old conflicts again, and their reports may have expired.
 fn messages_about(node: &Node, id: &str) -> Option<(u64, Vec<OutgoingMessage>)> {
     let now = node.now();
     let is_recent = |at_ms: u64| now.wall_ms.saturating_sub(at_ms) < TTL_MS_DEFAULT;
@@ -141,7 +143,11 @@ fn messages_about(node: &Node, id: &str) -> Option<(u64, Vec<OutgoingMessage>)> 
     let conflict = replica.conflicts().get(id)?;
     let cells = replica.state().document(&conflict.document).into_iter().flat_map(|it| it.cells());
     let written_ms = || cells.flat_map(|cell| cell.valued()).map(|entry| entry.at.ms()).max();
-    let at_ms = conflict.siblings.iter().map(|sibling| sibling.at).max().or_else(written_ms);
+    let noted_ms = || replica.view(&format!("{NOTES}/{id}"))?.fields.get("at_ms")?.as_u64();
+    let at_ms = match conflict.escalated {
+        Some(To::Notify) => noted_ms(),
+        _ => conflict.siblings.iter().map(|sibling| sibling.at).max().or_else(written_ms),
+    };
     let at_ms = at_ms.filter(|at_ms| is_recent(*at_ms))?;
     let sources = node.inner.apps.conflicts.sources(&replica, conflict);
     Some((at_ms, of_conflict(conflict, &sources, &replica.view(&conflict.document)?)))

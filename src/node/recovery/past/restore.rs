@@ -19,6 +19,7 @@ use super::request::Unreached;
 use super::state::{Reader, State, live_documents, show_copy};
 use super::target::{Comparison, Target};
 use super::{PAGE_BYTES_MAX, PastError};
+use crate::data::conflicts::Recovery;
 use crate::data::read::register_of;
 use crate::data::reserved::{Plain, check_plain, rule_of};
 use crate::recovery::import;
@@ -88,6 +89,7 @@ impl Restore<'_> {
             return Err(PastError::Interrupted { cause: Box::new(cause), undo_at });
         }
         tracing::info!(report.created, report.changed, report.deleted, %undo_at, "restore finished");
+        self.node.inner.apps.conflicts.on_recovered(Recovery::Restore);
         Ok(report)
     }
 

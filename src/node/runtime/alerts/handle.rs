@@ -2,11 +2,14 @@
 
 use std::time::{Duration, Instant};
 
-use folkmoot_contract::{AlertList, AlertNotification, AlertRules, AlertState, AlertView};
-use folkmoot_core::clock::ClusterId;
-use folkmoot_core::engine::Replica;
+use folkmoot_contract::{AlertList, AlertNotification, AlertRules, AlertSeverity, AlertState, AlertView};
+use folkmoot_core::clock::{ClusterId, Millis};
+use folkmoot_core::conflict::Conflict;
+use folkmoot_core::conflict::policy::{Escalate, To};
+use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::alerts::{Alert, Condition, Evaluator, HostFacts, MetricRule, Sample, Sampler};
 use parking_lot::{Mutex, MutexGuard};
+use serde_json::json;
 
 use super::limits::Gauges;
 use super::settings::AlertSettings;
@@ -20,6 +23,8 @@ use crate::runtime::shared::block_in_place;
 use crate::{Metric, Node};
 
 const EVALUATE_EVERY: Duration = Duration::from_secs(1);
+/// The kind of the notification about a conflict that a policy has escalated. It is no alert of the node.
+const OVERDUE: &str = "conflict_overdue";
 
 /// The alerts of a node.
 #[derive(Debug, Clone)]
@@ -47,6 +52,40 @@ struct State {
     clock_ahead_ms: u64,
     /// The number in the id of the last notification.
     notifications: u64,
+}
+
+impl Alerting {
+    /// Calls the webhook if the conflict's policy asks for it. Does not block, so the replica may be locked.
+    pub fn on_overdue(&self, conflict: &Conflict, replica: &Replica, now: Now) {
+        let Some(Escalate { to: To::Notify, after_ms }) = conflict.escalate else { return };
+        let (Conflict { id, document, field, policy, .. }, name) = (conflict, replica.config().name.clone());
+        let details = [
+            ("conflict", json!(id)),
+            ("document", json!(document)),
+            ("field", json!(field)),
+            ("policy", json!(policy)),
+        ];
+        let alert = AlertView {
+            kind: OVERDUE.to_owned(),
+            subject: id.clone(),
+            severity: AlertSeverity::Warning,
+            at: now.wall_ms,
+            text: format!("a conflict of {document} has waited for a decision for {}", Millis(after_ms)),
+            advice: format!("Read it with `folkmoot conflicts show {id}`, and resolve it"),
+            runbook: "docs/data/conflicts.md#resolve-a-conflict".to_owned(),
+            details: details.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
+            ..AlertView::default()
+        };
+        self.outbox.push_event(AlertNotification {
+            // Both sides of a partition can escalate the conflict. They use the same id.
+            id: format!("{OVERDUE}/{id}"),
+            text: format!("[{}] {OVERDUE} on {name}: {}", alert.severity, alert.text),
+            name,
+            node: replica.id().node.to_string(),
+            cluster_id: replica.cluster().map(|id| id.to_string()),
+            alert,
+        });
+    }
 }
 
 impl Node {

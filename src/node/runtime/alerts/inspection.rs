@@ -21,8 +21,9 @@ const CONFIRM_TIME_MAX: Duration = Duration::from_secs(5);
 /// Returns `None` if this node cannot tell now. The earlier conditions then stay.
 type Inspection = fn(&Node, &mut Notes) -> Option<Vec<Condition>>;
 
-const INSPECTIONS: [(&str, Inspection); 8] = [
+const INSPECTIONS: [(&str, Inspection); 9] = [
     ("conflicts", |node, _| Some(work::conflicts(node))),
+    ("recurrences", |node, _| Some(node.inner.apps.conflicts.recurring(node.now()))),
     ("vms", |node, _| work::expired_vms(node)),
     ("services", |node, _| work::services(node)),
     ("queues", |node, _| work::queues(node)),

@@ -84,6 +84,18 @@ impl Outbox {
         if alert.state == AlertState::Firing {
             queue.queued.insert(key, Queued { id: id.clone(), severity: alert.severity });
         }
+        self.enqueue(&mut queue, notification);
+    }
+
+    /// Queues a notification that is never repeated, and that no `resolved` follows.
+    pub fn push_event(&self, notification: AlertNotification) {
+        let mut queue = self.queue.lock();
+        if queue.wants(notification.alert.severity) {
+            self.enqueue(&mut queue, notification);
+        }
+    }
+
+    fn enqueue(&self, queue: &mut Queue, notification: AlertNotification) {
         queue.waiting.push_back(notification);
         if queue.waiting.len() > QUEUE_MAX {
             queue.drop_one();

@@ -2,8 +2,10 @@
 
 use serde_json::{Value as Json, json};
 
+use crate::conflict::policy::To;
 use crate::document::{Edit, Write};
 use crate::engine::test_cluster::TestCluster;
+use crate::history::audit::Kind;
 
 /// Creates three nodes and a field whose conflicts are resolved by a vote. `more` holds further settings of the field.
 fn world(more: Json) -> TestCluster {
@@ -130,4 +132,75 @@ fn votes_without_nominations_do_not_starve_the_others() {
     world.settle();
     assert_eq!(world.replica(0).conflicts().undecided_len(), 200);
     assert!((200..220).all(|n| world.get(2, &format!("things/{n}"))["f"] == 9));
+}
+
+/// The voters have 20 s. Then `fallback` decides.
+fn timeout(fallback: &str) -> Json {
+    let escalate = json!({ "to": "fallback", "after_ms": 20_000 });
+    json!({ "definition": { "rules": [{ "name": "r", "resolver": "vote", "fallback": [fallback], "escalate": escalate }] } })
+}
+
+/// All nodes list the conflict between 9 and the later 4. Then each node is alone.
+fn stalled_vote(fallback: &str) -> TestCluster {
+    let mut world = world(json!({}));
+    world.put(0, "policies/p", timeout(fallback));
+    world.settle();
+    make_conflict(&mut world);
+    world.heal();
+    world.drain_wires();
+    world.partition(&[0], &[1]);
+    world.partition(&[0, 1], &[2]);
+    world
+}
+
+/// The status and the shown value. The list and a read must agree.
+fn shown(world: &TestCluster, node: usize) -> (&'static str, Json) {
+    let (conflict, value) = (&world.replica(node).conflicts().of("things/1")[0], &world.get(node, "things/1")["f"]);
+    assert_eq!(conflict.value.as_ref(), Some(value));
+    (conflict.status.name(), value.clone())
+}
+
+#[test]
+fn after_its_timeout_a_vote_ends_and_all_nodes_show_the_fallback() {
+    let mut world = stalled_vote("max");
+    world.run(19_000);
+    assert!((0..3).all(|node| shown(&world, node) == ("no_quorum", json!(4))));
+    world.run(4_000);
+    assert!((0..3).all(|node| shown(&world, node) == ("settled", json!(9))));
+    assert_eq!(world.replica(0).audit().counts().took["max"].count(), 1);
+    assert!((20_000_000..23_100_000).contains(&world.replica(0).audit().counts().took["max"].sum_us()));
+    world.heal();
+    world.settle();
+    world.restart(1, None);
+    world.settle();
+    for node in 0..3 {
+        let conflict = &world.replica(node).conflicts().of("things/1")[0];
+        assert_eq!(shown(&world, node), ("settled", json!(9)));
+        assert_eq!((conflict.resolver, conflict.escalated), (Some("max"), Some(To::Fallback)));
+    }
+}
+
+#[test]
+fn a_fallback_that_cannot_decide_says_why_and_the_vote_goes_on() {
+    let mut world = stalled_vote("three_way");
+    world.run(23_000);
+    assert_eq!(shown(&world, 0), ("no_quorum", json!(4)));
+    let cause = &world.replica(0).conflicts().of("things/1")[0].cause;
+    assert!(cause.as_ref().is_some_and(|cause| cause.starts_with("three_way: ")), "{cause:?}");
+}
+
+#[test]
+fn a_vote_on_the_other_side_replaces_the_fallback_and_the_audit_says_so() {
+    let mut world = stalled_vote("max");
+    world.run(3_000);
+    // Only another policy makes the voters choose another value.
+    (1..3).for_each(|node| world.put(node, "policies/p", timeout("min")));
+    world.heal_but(&[(0, 1), (0, 2)]);
+    world.run(20_000);
+    assert_eq!((shown(&world, 0), id(&world, 1)), (("settled", json!(9)), None));
+    world.heal();
+    world.settle();
+    assert!((0..3).all(|node| id(&world, node).is_none() && world.get(node, "things/1")["f"] == 4));
+    assert_eq!(world.replica(0).audit().counts().records.get(&Kind::Overruled), Some(&1));
+    assert_eq!(world.replica(1).audit().counts().took["vote"].count(), 1);
 }
