@@ -27,7 +27,7 @@ pub struct BuiltIn {
 }
 
 /// The alerts that every node has.
-pub static BUILT_INS: [BuiltIn; 38] = [
+pub static BUILT_INS: [BuiltIn; 39] = [
     state("no_quorum", Critical, Quorum, "This node reaches no majority of the voters")
         .after(5)
         .advise("Start the other voters, or repair the network. `folkmoot voters` marks the unreachable ones"),

@@ -76,13 +76,19 @@ fn check_definition(node: &Node, address: &Address, write: Plain<'_>, owner: &st
     let text = text.ok_or_else(|| Form(format!("must have exactly one field, `{DEFINITION}`: use {owner}")))?;
     match address.collection() {
         SCHEMAS => Schema::from_json(&text).and_then(|it| schemas::check(address.id(), &it, &text)).map_err(Invalid),
-        POLICIES => check_rule_count(node, address.id(), &Policy::parse(&text).map_err(Invalid)?),
+        POLICIES => check_policy(node, address.id(), &Policy::parse(&text).map_err(Invalid)?),
         _ => TrainedModel::parse(&text).map(drop).map_err(|why| Unusable(format!("has no valid model: {why}"))),
     }
 }
 
-/// Limits the number of rules, because a node may have to check all of them for each conflict.
-fn check_rule_count(node: &Node, name: &str, policy: &Policy) -> Result<(), DefinitionError> {
+/// Refuses a policy that older members cannot read. Also limits the number of rules, because a node may have to check
+/// all of them for each conflict.
+fn check_policy(node: &Node, name: &str, policy: &Policy) -> Result<(), DefinitionError> {
+    if policy.rules.iter().any(|rule| rule.has_timeout()) && !node.inner.replica.read().is_gate_open() {
+        let cause = "escalates to `fallback`, so members of version 0.2 would ignore it. Upgrade all members first: \
+                     `folkmoot status` shows for whom the gate waits";
+        return Err(Unusable(cause.to_owned()));
+    }
     let (rules, beside) = (policy.rules.len(), node.conflicts().rules_beside(name));
     if rules + beside <= ENFORCED_MAX {
         return Ok(());

@@ -123,10 +123,6 @@ mod tests {
         assert!(json("{\"fields\":{\"a\":{\"type\":\"nonsense\"}}}").await.problem("bad-schema").contains("line"));
         let broken = server.ask("PUT", "/v1/schemas/crates", &TOML, b"[fields.a]\ntype = \n").await;
         assert!(broken.problem("bad-json").contains("line 2"));
-        let deep = format!("{}a=1{}", format!("{}a={{", "a.".repeat(78)).repeat(78), "}".repeat(78));
-        for (path, kind) in [("/v1/schemas/crates", "bad-json"), ("/v1/policies/p", "bad-policy")] {
-            assert!(server.ask("PUT", path, &TOML, deep.as_bytes()).await.problem(kind).contains("100 levels"));
-        }
         server.ask("PUT", "/v1/schemas/crates", &TOML, b"\xff").await.problem("bad-json");
         server.ask("PUT", "/v1/schemas/crates", &[], b"{}").await.problem("media-type");
         server.json("PUT", "/v1/schemas/VMS", json!({"fields": {}})).await.problem("bad-name");

@@ -44,7 +44,12 @@ async fn an_admin_opens_the_gate_of_version_0_2_and_a_restored_cluster_starts_op
     let gate = async |node: &Node| node.http.get("/v1/cluster").await.ok()["gate"].clone();
     let mut node = launch(dir, "ash", "sled").start().await;
     assert_eq!(gate(&node).await, json!({ "open": false, "waits_for": [] }));
+    let escalate = json!({ "to": "fallback", "after_ms": 1 });
+    let policy = json!({ "rules": [{ "name": "r", "resolver": "vote", "fallback": ["max"], "escalate": escalate }] });
+    let refused = node.http.ask("PUT", "/v1/policies/timeout", &[], policy.clone()).await;
+    assert!(refused.status == 422 && refused.json().to_string().contains("version 0.2"), "{refused:?}");
     node.http.post("/v1/cluster/open-gate", json!({})).await.ok();
+    node.http.ask("PUT", "/v1/policies/timeout", &[], policy).await.ok();
     node.stop().await;
     let mut node = launch(dir, "ash", "sled").start().await;
     assert_eq!(gate(&node).await["open"], true);

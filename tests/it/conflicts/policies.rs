@@ -231,6 +231,15 @@ async fn an_overdue_conflict_freezes_its_field_until_it_is_resolved() {
 }
 
 #[tokio::test]
+async fn deeply_nested_toml_is_refused_and_the_node_survives() {
+    let cluster = Cluster::start(1).await;
+    let deep = format!("{}a=1{}", format!("{}a={{", "a.".repeat(78)).repeat(78), "}".repeat(78));
+    for (path, status, kind) in [("/v1/schemas/c", 400, "bad-json"), ("/v1/policies/p", 422, "bad-policy")] {
+        assert!(put_text(&cluster[0].http, path, &deep).await.refused(status, kind).contains("100 levels"));
+    }
+}
+
+#[tokio::test]
 async fn a_forged_conflict_note_cannot_change_a_policy() {
     let world = ConflictCluster::start().await;
     let policy = "[[rules]]\nname = \"p\"\nresolver = \"max\"\n";
