@@ -23,7 +23,8 @@ pub struct Conflict {
     /// The other documents that are involved.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<String>,
-    /// The name of the field. For a key of a map, the form is `field.key`.
+    /// The name of the field. For a key of a map, the form is `field.key`. A field whose name has a dot
+    /// is in double quotes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
     /// The violated rule.

@@ -20,7 +20,7 @@ use crate::document::Sibling;
 pub struct Case<'a> {
     /// `collection/id`.
     pub document: &'a str,
-    /// The name of the field. For a key of a map, the name is `field.key`.
+    /// The [path](crate::document::path) of the register: `field`, or `field.key` for a map.
     pub field: &'a str,
     /// There are at least two siblings. The newest comes first.
     pub siblings: &'a [Sibling],

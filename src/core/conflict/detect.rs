@@ -27,7 +27,7 @@ use super::policy::{Escalate, To};
 use super::variables::Spent;
 use crate::crdt::named::named;
 use crate::document::rule::{self, Severity};
-use crate::document::{DocumentView, Sibling};
+use crate::document::{DocumentView, Sibling, path};
 
 /// If the score of a conflict exceeds this limit, a person must decide, even if a resolver produces a value.
 pub const AUTOMATIC_SCORE_MAX: u32 = 24;
@@ -87,7 +87,7 @@ pub struct Conflict {
     /// The other documents involved.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub others: Vec<String>,
-    /// The name of the field. For a key of a map, the name is `field.key`.
+    /// The [`path`] of the register: `field`, or `field.key` for a map.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub field: Option<String>,
     /// The rule that does not hold.
@@ -247,19 +247,12 @@ fn of_register(document: &str, view: &DocumentView, settlement: &Settlement, sib
         resolver: Some(settlement.resolver.name()),
         policy: settlement.policy.clone(),
         escalate: settlement.escalate.filter(|_| status.waits() || settlement.is_timed_out),
-        value: read(view, &settlement.field),
+        value: path::get(&view.fields, &settlement.field).cloned(),
         siblings: siblings.to_vec(),
         overruled: if let Verdict::Merged(_, lost) = &settlement.verdict { lost.clone() } else { Vec::new() },
         cause,
         ..Conflict::new(conflict_id(&[document, &settlement.field], siblings), document, Class::ConcurrentUpdate)
     }
-}
-
-/// The value of a field, or of one key of a map.
-pub(super) fn read(view: &DocumentView, register: &str) -> Option<Json> {
-    let of_key =
-        || register.match_indices('.').find_map(|(at, _)| view.fields.get(&register[..at])?.get(&register[at + 1..]));
-    view.fields.get(register).or_else(of_key).cloned()
 }
 
 fn of_rule(rule: &rule::Rule, document: &str, cause: String) -> Conflict {

@@ -7,7 +7,7 @@ use serde_json::{Map, Value as Json};
 
 use super::advisor::TrainedModel;
 use super::case::{Case, CustomResolvers, ResolverInputs, Verdict};
-use super::detect::{conflict_id, read, score};
+use super::detect::{conflict_id, score};
 use super::dispute;
 use super::expression::Expression;
 use super::merge::{Rules, Strategy};
@@ -17,7 +17,7 @@ use super::resolver::{Prepared, Resolved, VALUE_SEES, fall_back, resolve, resolv
 use super::variables::{Spent, Variables};
 use crate::crdt::{FieldKind, Resolver};
 use crate::document::rule::{Class, Rule};
-use crate::document::{DocumentView, Schema};
+use crate::document::{DocumentView, Schema, path};
 
 /// Resolves contested registers and checks the rules of one collection.
 #[derive(Debug, Default)]
@@ -54,7 +54,7 @@ pub struct BadExpression {
 /// The outcome for one contested register.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Settlement {
-    /// The name of the field. For a key of a map, the name is `field.key`.
+    /// The [`path`] of the register.
     pub field: String,
     /// The resolver that was chosen.
     pub resolver: Resolver,
@@ -158,28 +158,24 @@ impl ConflictDetector {
         &self.rules
     }
 
-    /// Returns the resolver of a register, and the name of the schema field that declares this resolver. The keys of a
-    /// map use the declaration of the map.
-    fn declared<'r>(&self, register: &'r str) -> (Resolver, &'r str) {
-        let of_map = register.match_indices('.').map(|(at, _)| &register[..at]);
-        let names = std::iter::once(register).chain(of_map);
-        let declared = names.into_iter().find_map(|name| self.schema.field(name).map(|field| (field.resolver, name)));
-        declared.unwrap_or((Resolver::default(), register))
+    /// The resolver that the schema declares for a register. The keys of a map use the declaration of the map.
+    fn declared(&self, register: &str) -> Resolver {
+        self.schema.field(&path::field(register)).map(|field| field.resolver).unwrap_or_default()
     }
 
     /// The type that the schema declares for a register. Returns `None` if the type is undeclared or is `contested`.
     /// Resolvers apply only in these two cases. Any other register has siblings only if it contains values of the wrong
     /// type.
     fn declared_type(&self, register: &str) -> Option<FieldKind> {
-        let (_, name) = self.declared(register);
-        let field = self.schema.field(name)?;
-        let kind = if name == register { Some(field.kind) } else { field.inner };
+        let (name, key) = path::split(register);
+        let field = self.schema.field(&name)?;
+        let kind = if key.is_none() { Some(field.kind) } else { field.inner };
         kind.filter(|kind| *kind != FieldKind::Contested)
     }
 
     /// The settings that the schema gives to the resolvers of a register.
     pub fn prepared(&self, register: &str) -> Option<&Prepared> {
-        self.prepared.get(self.declared(register).1)
+        self.prepared.get(&*path::field(register))
     }
 
     /// Replaces the value of each contested register with the result of its resolver, and returns the outcomes.
@@ -193,7 +189,7 @@ impl ConflictDetector {
 
     fn settlement(&self, document: &str, field: &str, view: &DocumentView, in_force: InForce<'_>) -> Settlement {
         if let Some(kind) = self.declared_type(field)
-            && let Some(shown) = read(view, field)
+            && let Some(shown) = path::get(&view.fields, field).cloned()
         {
             return Settlement {
                 field: field.to_owned(),
@@ -214,7 +210,7 @@ impl ConflictDetector {
             let (resolver, told) = match choice {
                 Some(choice) => (choice.resolver, choice.prepared),
                 None if is_reopened => (Resolver::Manual, told),
-                None => (self.declared(field).0, told),
+                None => (self.declared(field), told),
             };
             let adds_up = resolver == Resolver::ThreeWay && told.merge.mentions(Strategy::SumOfChanges);
             let (resolved, escalate) = (resolve(case, resolver, told), choice.and_then(|choice| choice.escalate));
@@ -333,7 +329,7 @@ impl ConflictDetector {
         spent: Option<&Spent>,
     ) -> Result<(), String> {
         let own = self.rules.iter().filter(|ready| ready.rule.class() == Class::Invariant && ready.rule.over.is_none());
-        let mut at_stake = own.filter(|ready| ready.looks_at(register)).peekable();
+        let mut at_stake = own.filter(|ready| ready.looks_at(&path::field(register))).peekable();
         if at_stake.peek().is_none() {
             return Ok(());
         }
@@ -348,14 +344,14 @@ impl ConflictDetector {
 pub fn put_settled(view: &mut DocumentView, settlements: &[Settlement]) {
     for settlement in settlements {
         if let Some(value) = settlement.verdict.value() {
-            put(&mut view.fields, &settlement.field, value.clone());
+            path::set(&mut view.fields, &settlement.field, value.clone());
         }
     }
 }
 
 impl Ready {
-    fn looks_at(&self, register: &str) -> bool {
-        self.check.as_ref().is_some_and(|check| check.as_ref().map_or(true, |check| check.looks_at("doc", register)))
+    fn looks_at(&self, field: &str) -> bool {
+        self.check.as_ref().is_some_and(|check| check.as_ref().map_or(true, |check| check.looks_at("doc", field)))
     }
 
     /// Explains how a document breaks this rule. A rule whose evaluation fails counts as broken, with the error as the
@@ -385,28 +381,8 @@ pub fn id_of(document: &str) -> &str {
 
 fn with(fields: &Map<String, Json>, register: &str, value: &Json) -> Map<String, Json> {
     let mut fields = fields.clone();
-    put(&mut fields, register, value.clone());
+    path::set(&mut fields, register, value.clone());
     fields
-}
-
-/// Splits the name of a register into its field and, for a map, the key.
-pub fn place(fields: &Map<String, Json>, register: &str) -> (String, Option<String>) {
-    if fields.contains_key(register) {
-        return (register.to_owned(), None);
-    }
-    let splits = register.match_indices('.').map(|(at, _)| (&register[..at], &register[at + 1..]));
-    let found = splits.into_iter().find(|(field, _)| fields.get(*field).is_some_and(Json::is_object));
-    found.map_or((register.to_owned(), None), |(field, key)| (field.to_owned(), Some(key.to_owned())))
-}
-
-/// Sets a field, or one key of a map.
-fn put(fields: &mut Map<String, Json>, register: &str, value: Json) {
-    let (field, key) = place(fields, register);
-    match (fields.get_mut(&field), key) {
-        (Some(Json::Object(map)), Some(key)) => drop(map.insert(key, value)),
-        (Some(whole), None) => *whole = value,
-        _ => {}
-    }
 }
 
 #[cfg(test)]

@@ -149,11 +149,10 @@ impl Expression {
         self.sees.contains(variable)
     }
 
-    /// Returns true if the result may depend on `member` of the variable `object`. `member` can also be a key within a
-    /// field, as in `field.key`. An expression that uses the object as a whole may depend on every member.
+    /// Returns true if the result may depend on `member` of the variable `object`. An expression that uses the
+    /// object as a whole may depend on every member.
     pub fn looks_at(&self, object: &str, member: &str) -> bool {
-        let is_it = |name: &str| member == name || member.strip_prefix(name).is_some_and(|rest| rest.starts_with('.'));
-        self.sees.contains(object) && looks_at(&self.tree, object, &is_it)
+        self.sees.contains(object) && looks_at(&self.tree, object, member)
     }
 
     /// Evaluates the expression with these variables.
@@ -267,11 +266,11 @@ pub(crate) fn parts(expression: &IdedExpr) -> SmallVec<[&IdedExpr; 8]> {
     parts
 }
 
-fn looks_at(expression: &IdedExpr, object: &str, member: &dyn Fn(&str) -> bool) -> bool {
+fn looks_at(expression: &IdedExpr, object: &str, member: &str) -> bool {
     let of_object = |expression: &IdedExpr| matches!(&expression.expr, Expr::Ident(name) if name == object);
     match &expression.expr {
         Expr::Ident(name) => name == object,
-        Expr::Select(select) if of_object(&select.operand) => member(&select.field),
+        Expr::Select(select) if of_object(&select.operand) => select.field == member,
         _ => parts(expression).into_iter().any(|part| looks_at(part, object, member)),
     }
 }
@@ -394,7 +393,7 @@ mod tests {
         let sees = |text: &str, member: &str| Expression::parse(text).unwrap().looks_at("doc", member);
         assert!(sees("doc.cpu + 1 < doc.memory", "memory"));
         assert!(!sees("doc.cpu + 1 < doc.memory", "disk"));
-        assert!(sees("doc.tags.team == 'a'", "tags.team") && !sees("doc.tags.team == 'a'", "tag.team"));
+        assert!(sees("doc.tags.team == 'a'", "tags") && !sees("doc.tags.team == 'a'", "tags.team"));
         assert!(sees("[1].all(x, x < size(doc.disks))", "disks") && sees("{'a': doc.disks}.a", "disks"));
         assert!(sees("has(doc.host)", "host") && !sees("id == 'a'", "host"));
         assert!(sees("doc['cpu'] == 1", "disk"), "using the whole object may read any member");

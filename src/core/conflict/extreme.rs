@@ -7,6 +7,7 @@ use serde_json::Value as Json;
 use super::case::{Case, Verdict};
 use crate::crdt::Value;
 use crate::crdt::extreme::End;
+use crate::document::path::join;
 
 /// The largest or smallest value. Objects are combined key by key, and the result must satisfy the invariants.
 pub fn resolve(case: &Case<'_>, end: End) -> Verdict {
@@ -30,7 +31,7 @@ fn extreme(mut values: Vec<&Json>, end: End, path: &str) -> Result<Json, String>
             values.iter().filter_map(|value| value.as_object()).flat_map(|it| it.keys()).collect();
         let member = |key: &String| {
             let members = values.iter().filter_map(|value| value.get(key)).collect();
-            Ok((key.clone(), extreme(members, end, &format!("{path}.{key}"))?))
+            Ok((key.clone(), extreme(members, end, &format!("{path}.{}", join(key, None)))?))
         };
         return keys.into_iter().map(member).collect::<Result<_, String>>().map(Json::Object);
     }

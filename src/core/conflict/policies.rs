@@ -12,6 +12,7 @@ use super::resolver::Prepared;
 use super::variables::{Spent, Variables};
 use crate::crdt::Resolver;
 use crate::document::address::collection_of;
+use crate::document::path;
 
 /// The maximum number of rules in all active policies together. Each rule may be evaluated for each conflict, and one
 /// evaluation takes about 5 µs. A new policy is refused if it would exceed this limit. Concurrent writes can still
@@ -152,7 +153,8 @@ impl Policies {
 
 fn is_about(rule: &Rule, collection: &str, field: &str) -> bool {
     let named = |pattern: &String| match pattern.strip_suffix('*') {
-        Some(start) => field.starts_with(start),
+        // `cpu*` also matches the field `cpu.limit`, whose path starts with a quote.
+        Some(start) => field.starts_with(start) || !start.contains('.') && path::field(field).starts_with(start),
         None => field == pattern,
     };
     // A rule for all collections must not discard knowledge by accident.

@@ -494,8 +494,7 @@ impl<'p> FieldPlan<'p> {
 
     /// `field` or `field.key`, for error messages.
     fn path(&self) -> String {
-        let name = self.planner.schema.current_name(self.name);
-        self.key.map_or_else(|| name.to_owned(), |key| format!("{name}.{key}"))
+        super::path::join(self.planner.schema.current_name(self.name), self.key).into_owned()
     }
 }
 

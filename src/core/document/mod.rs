@@ -8,7 +8,7 @@
 //! into ops. A [`view`] reads a document by the rules in `reading`. The tests in `story_tests` show all this by example.
 //! [`expiry`] deletes a document after its time to live. [`collections`] lists the built-in collections, and
 //! [`json`] and [`toml`] read texts from outside. [`evolution`] checks and merges changes of a schema, and `names`
-//! applies renames.
+//! applies renames. A [`path`] names a field, or one key of a map.
 //!
 //! This layer does not know the node's clock, or which peers are connected.
 
@@ -38,6 +38,7 @@ mod number;
 pub(crate) mod packed;
 pub(crate) mod page;
 mod page_list;
+pub mod path;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod plan;
 pub(crate) mod reading;

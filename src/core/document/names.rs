@@ -14,6 +14,7 @@ use serde_json::{Map, Value as Json};
 use super::cell::{CellKey, CellRef};
 use super::edit::{Edit, PlanError, PlannedOp, Write};
 use super::packed::Document;
+use super::path;
 use super::schema::Schema;
 use super::view::exists;
 
@@ -41,22 +42,17 @@ impl Schema {
         self.names(name).next().unwrap_or(name)
     }
 
-    /// Like [`Schema::current_name`], for a field or for `field.key` of a map.
+    /// Like [`Schema::current_name`], for the [`path`] of a register.
     #[doc(hidden)]
     pub fn current_register(&self, register: &str) -> String {
-        let (field, key) = self.split_register(register);
-        [self.current_name(field), key].concat()
+        let (field, key) = path::split(register);
+        path::join(self.current_name(&field), key).into_owned()
     }
 
-    /// Like [`Schema::names`], for a field or for `field.key` of a map.
+    /// Like [`Schema::names`], for the [`path`] of a register.
     pub(crate) fn register_names(&self, register: &str) -> Vec<String> {
-        let (field, key) = self.split_register(register);
-        self.names(field).map(|name| [name, key].concat()).collect()
-    }
-
-    fn split_register<'r>(&self, register: &'r str) -> (&'r str, &'r str) {
-        let mut ends = std::iter::once(register.len()).chain(register.match_indices('.').map(|(at, _)| at));
-        register.split_at(ends.find(|end| self.field(&register[..*end]).is_some()).unwrap_or(register.len()))
+        let (field, key) = path::split(register);
+        self.names(&field).map(|name| path::join(name, key).into_owned()).collect()
     }
 
     /// Gives each field its current name. Fails if two names of one field have different values.

@@ -23,7 +23,7 @@ pub struct DocumentView {
     /// The fields, sorted by name.
     pub fields: Map<String, Json>,
     /// The concurrent values of each field, newest first. They come from contested registers, or from writes of
-    /// different types. A map key is listed as `field.key`.
+    /// different types. They are listed by [path](super::path): `field`, or `field.key` for a map.
     pub siblings: BTreeMap<String, Vec<Sibling>>,
     /// The names of the undeclared fields, sorted.
     pub inferred: Vec<String>,
@@ -133,7 +133,7 @@ impl DocumentView {
         if used.kind == FieldKind::Quorum {
             self.decided.push(name.to_owned());
         }
-        self.add_siblings(name, seen, &used, replica_table);
+        self.add_siblings(&super::path::join(name, None), seen, &used, replica_table);
         Some(value)
     }
 
@@ -198,10 +198,6 @@ impl FieldValue {
     fn stored(document: &Document, name: &str, schema: &Schema, replica_table: &ReplicaTable) -> Self {
         if name.is_empty() || name.len() > FIELD_BYTES_MAX {
             return Self::Missing;
-        }
-        // The siblings of the map key `a.b` and those of the field `a.b` have the same name in a view.
-        if name.bytes().any(|byte| byte == b'.') {
-            return Self::Contested;
         }
         if let Some(value) = document.only_cell_of(name).and_then(|cell| single_value(cell, name)) {
             return Value::decode(value).map_or(Self::Missing, |value| Self::Plain(value.into_json()));

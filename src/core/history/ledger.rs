@@ -25,7 +25,7 @@ const PREFIX: &[u8] = b"ledger/";
 pub struct Entry {
     /// `collection/id`.
     pub document: String,
-    /// The field, or `field.key` of a map.
+    /// The [path](crate::document::path) of the register.
     pub field: String,
     /// `<replica>:<seq>`.
     pub dot: String,

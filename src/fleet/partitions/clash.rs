@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use folkmoot_core::clock::{Dot, HybridTime, ReplicaTable, Slot};
 use folkmoot_core::crdt::{FieldKind, Value, map};
 use folkmoot_core::document::view::{EXISTENCE_KEY, print_dot};
-use folkmoot_core::document::{CellKey, CellRef, Document, DocumentView, EntryRef, Schema};
+use folkmoot_core::document::{CellKey, CellRef, Document, DocumentView, EntryRef, Schema, path};
 use serde_json::Value as Json;
 
 use super::Partition;
@@ -38,9 +38,9 @@ impl Register {
         Self { field: schema.current_name(&self.field).to_owned(), key: self.key }
     }
 
-    /// `field` or `field.key`.
+    /// The [`path`] of the register.
     pub fn name(&self) -> String {
-        self.key.as_ref().map_or_else(|| self.field.clone(), |key| format!("{}.{key}", self.field))
+        path::join(&self.field, self.key.as_deref()).into_owned()
     }
 }
 

@@ -4,9 +4,8 @@ use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use folkmoot_core::conflict::detector::place;
 use folkmoot_core::document::address::collection_of;
-use folkmoot_core::document::{Address, DocumentView, Edit, Schema, Write};
+use folkmoot_core::document::{Address, DocumentView, Edit, Schema, Write, path};
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::vms;
 use json_patch::PatchOperation;
@@ -37,9 +36,7 @@ pub(crate) fn refuse_frozen(
     for conflict in replica.conflicts().of(write.address.as_str()).iter().filter(|conflict| conflict.is_frozen()) {
         let register = conflict.field.as_deref().unwrap_or_default();
         let schema = replica.schema(write.address.collection()).0;
-        let names = |field: &str| {
-            register.strip_prefix(schema.current_name(field)).is_some_and(|key| key.is_empty() || key.starts_with('.'))
-        };
+        let names = |field: &str| path::field(register) == schema.current_name(field);
         let touches = match &write.body {
             WriteBody::Edits(edits) => edits.iter().any(|edit| names(edit.field())),
             WriteBody::MergePatch(Json::Object(patch)) => patch.keys().any(|field| names(field)),
@@ -174,8 +171,8 @@ fn patched(patch: WriteBody, shown: &DocumentView) -> Result<Map<String, Json>, 
 fn repeated(named: Named, patched: &Map<String, Json>, shown: &DocumentView) -> Vec<Edit> {
     let mut edits = Vec::new();
     for (field, key) in named {
-        let is_settled = |path: &str| !shown.siblings.contains_key(path);
-        let path = key.as_ref().map(|key| format!("{field}.{key}")).filter(|path| !is_settled(path));
+        let is_settled = |key: Option<&str>| !shown.siblings.contains_key(&*path::join(&field, key));
+        let path = key.clone().filter(|key| !is_settled(Some(key)));
         let (value, before) = (patched.get(&field), shown.fields.get(&field));
         let edit = match (path, value) {
             (_, None) => continue,
@@ -186,7 +183,7 @@ fn repeated(named: Named, patched: &Map<String, Json>, shown: &DocumentView) -> 
                 same.cloned().map(|value| Edit::SetKey { field, key, value })
             }
             (None, Some(value))
-                if !is_settled(&field) || shown.ttl_ms.contains_key(&field) || shown.defaulted.contains(&field) =>
+                if !is_settled(None) || shown.ttl_ms.contains_key(&field) || shown.defaulted.contains(&field) =>
             {
                 (before == Some(value)).then(|| Edit::Set { field, value: value.clone() })
             }
@@ -201,13 +198,12 @@ fn repeated(named: Named, patched: &Map<String, Json>, shown: &DocumentView) -> 
 /// planner knows only `merged`, so it would see no change.
 fn hidden_changes(patched: &Map<String, Json>, shown: &DocumentView, merged: &Map<String, Json>) -> Vec<Edit> {
     let edit = |register: &String| {
-        let (field, key) = place(&shown.fields, register);
-        let [new, old, stored] =
-            [patched, &shown.fields, merged].map(|fields| register_in(fields, &field, key.as_deref()));
+        let (field, key) = path::split(register);
+        let [new, old, stored] = [patched, &shown.fields, merged].map(|fields| path::get(fields, register));
         let value = new.filter(|_| new != old && new == stored)?.clone();
         Some(match key {
-            Some(key) => Edit::SetKey { field, key, value },
-            None => Edit::Set { field, value },
+            Some(key) => Edit::SetKey { field: field.into(), key: key.into(), value },
+            None => Edit::Set { field: field.into(), value },
         })
     };
     shown.siblings.keys().filter_map(edit).collect()
@@ -244,9 +240,9 @@ fn named(patch: &WriteBody) -> Named {
 /// resolver's choice as if the client had written it. A register that has changed in any part is written as a whole.
 fn keep_merged(patched: &mut Map<String, Json>, shown: &DocumentView, merged: &Map<String, Json>) {
     for register in shown.siblings.keys() {
-        let (field, key) = place(&shown.fields, register);
-        let [old, stored] = [&shown.fields, merged].map(|fields| register_in(fields, &field, key.as_deref()));
-        let new = patched.get_mut(&field).and_then(|value| match &key {
+        let (field, key) = path::split(register);
+        let [old, stored] = [&shown.fields, merged].map(|fields| path::get(fields, register));
+        let new = patched.get_mut(&*field).and_then(|value| match key {
             Some(key) => value.get_mut(key),
             None => Some(value),
         });
@@ -254,9 +250,4 @@ fn keep_merged(patched: &mut Map<String, Json>, shown: &DocumentView, merged: &M
             new.clone_from(stored);
         }
     }
-}
-
-/// The value of a field, or of one key of a map.
-fn register_in<'a>(fields: &'a Map<String, Json>, field: &str, key: Option<&str>) -> Option<&'a Json> {
-    fields.get(field).and_then(|value| key.map_or(Some(value), |key| value.get(key)))
 }

@@ -9,10 +9,10 @@ use folkmoot_core::conflict::dispute;
 use folkmoot_core::document;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::cold::{is_cold, load};
-use folkmoot_core::document::{Address, Document, DocumentView, Schema};
+use folkmoot_core::document::{Address, Document, DocumentView, Schema, path};
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::Host;
-use serde_json::{Map, Value as Json};
+use serde_json::Value as Json;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::runtime::handle::{Inner, Node};
@@ -328,16 +328,10 @@ fn held(replica: &Replica, name: &str, document: &Document) -> u64 {
 fn tag(held: u64, view: &DocumentView) -> String {
     let mut tag = held;
     for register in view.siblings.keys() {
-        let value = register_of(&view.fields, register).map(Json::to_string).unwrap_or_default();
+        let value = path::get(&view.fields, register).map(Json::to_string).unwrap_or_default();
         tag = tag.wrapping_add(xxh3_64(format!("{register}\n{value}").as_bytes()));
     }
     format!("{tag:016x}")
-}
-
-/// The value of a field, or of one key of a map.
-pub(crate) fn register_of<'f>(fields: &'f Map<String, Json>, name: &str) -> Option<&'f Json> {
-    let of_key = || name.match_indices('.').find_map(|(at, _)| fields.get(&name[..at])?.get(&name[at + 1..]));
-    fields.get(name).or_else(of_key)
 }
 
 #[cfg(test)]
@@ -353,7 +347,7 @@ mod tests {
     async fn other_tasks_run_while_a_large_document_is_processed() {
         let node = Node::builder().start().await.unwrap();
         let address: Address = "notes/large".parse().unwrap();
-        let fields = Map::from_iter([("text".to_owned(), Json::from("x".repeat(BYTES_AT_ONCE)))]);
+        let fields = serde_json::Map::from_iter([("text".to_owned(), Json::from("x".repeat(BYTES_AT_ONCE)))]);
         let put = DocumentWrite::new(address.clone(), WriteBody::Put(fields));
         node.write(vec![put], Durability::Memory).await.unwrap();
         let wait_for_a_task = |read: Read| {

@@ -9,7 +9,7 @@ use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::infer::{expected, fits};
 use folkmoot_core::document::schema::{EMBEDDING_FIELDS, line_of};
-use folkmoot_core::document::{Address, DocumentView, Field, Schema, SchemaError, builtin, collections};
+use folkmoot_core::document::{Address, DocumentView, Field, Schema, SchemaError, builtin, collections, path};
 use folkmoot_core::engine::schemas::{COLLECTION as SCHEMAS, DEFINITION, Origin};
 use folkmoot_core::query::Path;
 use serde_json::{Map, Value as Json};
@@ -143,9 +143,11 @@ impl Trial {
         }
         for (field, value) in &fields {
             let Some(declared) = self.schema.field(field) else { continue };
-            found.extend(misfit(field, declared, value));
+            found.extend(misfit(&path::join(field, None), declared, value));
             if let (Some(inner), Some(keys)) = (declared.of_key(), value.as_object()) {
-                found.extend(keys.iter().filter_map(|(key, value)| misfit(&format!("{field}.{key}"), &inner, value)));
+                found.extend(
+                    keys.iter().filter_map(|(key, value)| misfit(&path::join(field, Some(key)), &inner, value)),
+                );
             }
         }
         let view = DocumentView { fields, ..DocumentView::default() };

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::collections::Property;
-use folkmoot_core::document::{Address, PlanError};
+use folkmoot_core::document::{Address, PlanError, path};
 use folkmoot_fleet::capacity::Escrow;
 use folkmoot_fleet::deciding::decide_ahead;
 use folkmoot_fleet::{Host, cache, capacity, runs, tasks, vms, workers};
@@ -263,9 +263,7 @@ fn not_taken_back(error: &WriteError, here: &Map<String, Json>) -> Option<String
         } => field,
         _ => return None,
     };
-    let is_of =
-        |field: &&String| path.strip_prefix(field.as_str()).is_some_and(|key| key.is_empty() || key.starts_with('.'));
-    here.keys().filter(is_of).max_by_key(|field| field.len()).cloned()
+    Some(path::field(path).into_owned()).filter(|field| here.contains_key(field))
 }
 
 /// The fields whose values differ between `wanted` and `here`, sorted by name.

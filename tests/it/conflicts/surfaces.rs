@@ -375,3 +375,27 @@ async fn the_cluster_command_survives_a_killed_node_and_reports_it_at_exit() {
     assert!(words.contains("node-1 ended") && words.contains("the other nodes continue"), "{words}");
     assert!(words.contains("ended unexpectedly: node-1"), "{words}");
 }
+
+#[tokio::test]
+async fn a_field_with_a_dot_and_a_key_of_a_map_have_separate_conflicts() {
+    let world = ConflictCluster::start().await;
+    world.schema("things", "[fields.\"a.b\"]\ntype = \"contested\"\nresolver = \"min\"").await;
+    let policy = "[[rules]]\nname = 'r'\nfields = ['\"x.y\".z']\nresolver = 'min'";
+    put_text(world.http(WEST), "/v1/policies/p", policy).await.ok();
+    let document = |[a, b, c, d]: [u32; 4]| json!({ "a.b": a, "a": { "b": b }, "x.y": { "z": c }, "x": { "y.z": d } });
+    world.http(WEST).put("things/1", document([0; 4])).await.ok();
+    world.both(&[("things/1", document([1, 2, 3, 4]), document([5, 6, 7, 8]))]).await;
+    assert_eq!(world.http(EAST).fields("things/1").await, document([1, 6, 3, 8]));
+
+    let conflicts = world.conflicts_of("things/1").await;
+    assert_eq!(conflicts.len(), 4);
+    let of = |path: &str| id(conflicts.iter().find(|conflict| conflict["field"] == path).expect(path));
+    world.cli(&["conflicts", "resolve", of("a.b"), "--value", "20"]).await.ok();
+    world.cli(&["conflicts", "resolve", of(r#""x.y".z"#), "--value", "30"]).await.ok();
+    world.cli(&["conflicts", "undo", of("x.y.z")]).await.ok();
+    assert_eq!(world.http(1).fields("things/1").await, document([1, 20, 30, 4]));
+    assert_eq!(world.conflict("things/1").await["field"], r#""a.b""#);
+    let ledger = world.http(1).get("/v1/ledger?document=things/1").await.ok();
+    let of_field = ledger["items"].as_array().unwrap().iter().filter(|item| item["field"] == r#""a.b""#);
+    assert_eq!(Vec::from_iter(of_field.map(|item| &item["now"])), [1, 1]);
+}

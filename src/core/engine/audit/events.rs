@@ -22,8 +22,8 @@ use super::log::brief;
 use crate::clock::NodeId;
 use crate::conflict::Conflict;
 use crate::conflict::policy::To;
-use crate::document::Sibling;
 use crate::document::rule::Severity;
+use crate::document::{Sibling, path};
 use crate::engine::checkpoint::Header;
 use crate::engine::consensus::Voters;
 use crate::engine::members::member::Member;
@@ -142,7 +142,7 @@ impl Replica {
                 entry.actor = self.writer_of(&conflict.document).map_or(entry.actor, |node| node.to_string());
                 let field = conflict.field.as_deref().unwrap_or_default();
                 let view = self.view(&conflict.document);
-                let value = view.as_ref().and_then(|view| view.fields.get(field)).map(brief);
+                let value = view.as_ref().and_then(|view| path::get(&view.fields, field)).map(brief);
                 self.record(entry.detail(present(json!({ STRATEGY: WRITE, VALUE: value }))));
             }
             (false, Some(decision)) if conflict.value.as_ref() != decision.get("value") => {

@@ -11,7 +11,7 @@ use crate::conflict::dispute::COLLECTION as DISPUTES;
 use crate::crdt::collaborative::Cells;
 use crate::crdt::{FieldKind, Live, State, Value, json, map};
 use crate::document::view::print_dot;
-use crate::document::{CellKey, EntryRef};
+use crate::document::{CellKey, EntryRef, path};
 use crate::engine::state::NewSibling;
 use crate::engine::{Mutant, Now, Replica};
 use crate::history::ledger::Entry;
@@ -107,9 +107,9 @@ impl Replica {
         let (kind, field) = match FieldKind::from_tag(key.tag)? {
             FieldKind::Map => {
                 let (kind, sub) = map::decode_key(key.sub)?;
-                (kind, format!("{name}.{sub}"))
+                (kind, path::join(name, Some(sub)).into_owned())
             }
-            kind => (kind, name.to_owned()),
+            kind => (kind, path::join(name, None).into_owned()),
         };
         let dot = print_dot(sibling.dot, replica_table);
         if self.is_recorded(&sibling.document, &dot, &field) {
@@ -148,7 +148,7 @@ impl Replica {
         let entry = Live { dot: sibling.dot, replica, at: sibling.at, value: &sibling.value };
         let version =
             json::read(&Cells { snapshots: State { live: smallvec![entry], ..State::default() }, ..Cells::default() })?;
-        let shown = self.view(&sibling.document).and_then(|mut view| view.fields.remove(field));
+        let shown = self.view(&sibling.document).and_then(|mut view| view.fields.remove(&*path::field(field)));
         (!shown.is_some_and(|shown| keeps(&shown, &version))).then_some(version)
     }
 

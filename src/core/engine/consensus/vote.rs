@@ -20,11 +20,10 @@ use super::{
 use crate::clock::NodeId;
 use crate::conflict::Conflict;
 use crate::conflict::detect::Status;
-use crate::conflict::detector::place;
 use crate::conflict::variables::Spent;
 use crate::crdt::Value;
 use crate::document::plan::{Edit, Write};
-use crate::document::{Address, AddressError};
+use crate::document::{Address, AddressError, path};
 use crate::engine::Awaited;
 use crate::engine::conflicts::collection_of;
 use crate::engine::conflicts::escalation::COLLECTION;
@@ -212,10 +211,9 @@ impl Replica {
 
     fn settlement_of(&self, conflict: &Conflict, value: Json, now: Now) -> Result<Vec<(Address, Write)>, AddressError> {
         let register = conflict.field.as_deref().unwrap_or_default();
-        let fields = self.view(&conflict.document).map(|view| view.fields).unwrap_or_default();
-        let edit = match place(&fields, register) {
-            (field, None) => Edit::Set { field, value: value.clone() },
-            (field, Some(key)) => Edit::SetKey { field, key, value: value.clone() },
+        let edit = match path::split(register) {
+            (field, None) => Edit::Set { field: field.into(), value: value.clone() },
+            (field, Some(key)) => Edit::SetKey { field: field.into(), key: key.into(), value: value.clone() },
         };
         let note = json!({
             "status": "resolved", "document": conflict.document, "field": register, "class": conflict.class,

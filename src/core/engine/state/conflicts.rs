@@ -10,7 +10,7 @@ use crate::clock::{Dot, HybridTime};
 use crate::crdt::{FieldKind, map};
 use crate::document::kinds::{KindRelation, kind_relation};
 use crate::document::view::EXISTENCE_KEY;
-use crate::document::{CellKey, CellRef, Document};
+use crate::document::{CellKey, CellRef, Document, path};
 
 /// A value of a register that had several values at once.
 #[derive(Clone, Debug)]
@@ -96,7 +96,7 @@ impl State {
         if !stored.conflict.mixed {
             return;
         }
-        let register = key.map_or_else(|| field.to_owned(), |key| format!("{field}.{key}"));
+        let register = path::join(field, key).into_owned();
         let name = stored.name.clone();
         let had = self.mixed.get(&name).is_some_and(|registers| registers.contains(register.as_str()));
         let has = kind_relation == KindRelation::Conflict;

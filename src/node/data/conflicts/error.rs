@@ -78,6 +78,16 @@ pub enum ResolveError {
          ledger: try another node"
     )]
     NotInLedger(String),
+    /// A record of version 0.2 may mean a field with a dot, or a key of a map.
+    #[error(
+        "in {document}, `{path}` may mean a field or a key of a removed map: write the value with `folkmoot patch`"
+    )]
+    Ambiguous {
+        /// The name of the document.
+        document: String,
+        /// The name in the record.
+        path: String,
+    },
     /// This document belongs to a system collection.
     #[error("{0} cannot be changed through a conflict, because all nodes depend on it: use its own operations")]
     System(String),

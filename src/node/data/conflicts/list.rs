@@ -6,13 +6,13 @@ use std::time::Duration;
 use folkmoot_contract::{ConflictFilter, LedgerItem, NamedPolicy, PolicyChange, PolicyPreview};
 use folkmoot_core::conflict::policies::PREVIEWED;
 use folkmoot_core::conflict::{Conflict, Policy};
-use folkmoot_core::document::Address;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::{Address, path};
 use folkmoot_core::history::ledger::{Entry, LedgerOutcome};
 use folkmoot_fleet::Host;
 
-use super::super::read::{page, register_of};
+use super::super::read::page;
 use super::note::ended;
 use super::{COLLECTION, DataSources, ResolveError};
 use crate::Broken;
@@ -145,7 +145,7 @@ pub fn ledger_of(node: &Node, wanted: impl Fn(&str) -> bool, before: Option<u64>
             true => (LedgerOutcome::Waits, "is one of several concurrent values, and waits for a decision".to_owned()),
             false => ledger.outcome(entry),
         };
-        let now = replica.view(&entry.document).and_then(|view| register_of(&view.fields, &entry.field).cloned());
+        let now = replica.view(&entry.document).and_then(|view| path::get(&view.fields, &entry.field).cloned());
         let entry = entry.clone();
         LedgerItem {
             number,

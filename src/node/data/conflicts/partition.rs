@@ -8,13 +8,13 @@ use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::view::print_dot;
-use folkmoot_core::document::{Address, Document, Edit, Schema};
+use folkmoot_core::document::{Address, Document, Edit, Schema, path};
 use folkmoot_core::history::archive::{ArchiveError, Past, Selection, View};
 use folkmoot_fleet::partitions::clash::{Clash, Register, Split};
 use folkmoot_fleet::partitions::{Partition, PartitionConflict};
 use serde_json::Value as Json;
 
-use super::super::read::{Copied, register_of};
+use super::super::read::Copied;
 use super::super::write::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
 use super::{Resolution, ResolveError};
 use crate::Partitions;
@@ -179,7 +179,7 @@ impl Partitions {
             after.extend(found.omitted.iter().filter_map(|name| Some((name.clone(), fields.get(name)?.clone()))));
         }
         let before = match &field {
-            Some(field) => fields.and_then(|fields| register_of(&fields, field).cloned()),
+            Some(field) => fields.and_then(|fields| path::get(&fields, field).cloned()),
             None => fields.map(Json::Object),
         };
         let (outcome, cause) = found.outcome(&present, before.as_ref(), kept.map(|_| after.as_ref()));

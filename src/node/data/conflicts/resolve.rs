@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use folkmoot_core::conflict::case::ResolverInputs;
-use folkmoot_core::conflict::detector::{InForce, place};
+use folkmoot_core::conflict::detector::InForce;
 use folkmoot_core::conflict::dispute::{self, is_dispute};
 use folkmoot_core::conflict::merge::SIDES_MAX;
 use folkmoot_core::conflict::resolver::{Prepared, resolve_with};
@@ -13,11 +13,11 @@ use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::settings::{Criterion, Settings};
-use folkmoot_core::document::{Address, Edit, Sibling};
+use folkmoot_core::document::{Address, Edit, Sibling, path};
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json, json};
 
-use super::super::read::{register_of, show};
+use super::super::read::show;
 use super::super::write::{DocumentWrite, Durability, IfMatch, Receipt};
 use super::list::missing_conflict;
 use super::note::{Decision, decided, object, shortened};
@@ -128,7 +128,7 @@ impl Conflicts {
         let etag = {
             let replica = self.node.inner.replica.read();
             let shown = replica.view(&decision.document);
-            let stands = shown.as_ref().and_then(|view| register_of(&view.fields, &decision.field));
+            let stands = shown.as_ref().and_then(|view| path::get(&view.fields, &decision.field));
             let contested = shown.as_ref().is_some_and(|view| view.siblings.contains_key(&decision.field));
             if contested || stands != Some(&decision.value) {
                 let Decision { document, field, .. } = decision;
@@ -222,9 +222,15 @@ impl Conflicts {
         if Property::System.holds_for(address.collection()) {
             return Err(ResolveError::System(document.to_owned()));
         }
-        let fields = self.node.read(&address)?.document.map(|shown| shown.view.fields).unwrap_or_default();
         let schema = self.node.schema_of(address.collection());
-        let (field, key) = place(&fields, &schema.current_register(register));
+        let register = schema.current_register(register);
+        let (field, key) = path::split(&register);
+        let (field, key) = (field.into_owned(), key.map(str::to_owned));
+        // A decision or a ledger row of version 0.2 has no quotes around a field with a dot.
+        let fields = self.node.read(&address)?.document.map(|shown| shown.view.fields).unwrap_or_default();
+        if key.is_some() && !fields.contains_key(&field) && fields.contains_key(&register) {
+            return Err(ResolveError::Ambiguous { document: document.to_owned(), path: register });
+        }
         let edits = match change {
             Change::Set(value) => Edit::overrule(&schema, field, key, value),
             Change::Siblings(values) => vec![Edit::Siblings { field, key, values }],

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use folkmoot_contract::{NEAREST_MAX, NearestQuery};
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_core::document::cell::FIELD_BYTES_MAX;
+use folkmoot_core::document::path;
 use folkmoot_core::document::schema::EMBEDDING_FIELDS;
 use folkmoot_core::query::{Column, FILTER_BYTES_MAX, Fields, Reader};
 use folkmoot_fleet::vector::{Probe, Unit};
@@ -188,7 +189,7 @@ fn show(
         let Some((id, mut shown)) = walk.show(&copy) else { continue };
         if columns.is_empty() {
             shown.view.fields.retain(|name, _| name != field && name != EMBEDDING_FIELDS[2]);
-            shown.view.siblings.retain(|name, _| name != field);
+            shown.view.siblings.retain(|name, _| path::field(name) != field);
             shown.view.inferred.retain(|name| name != field);
         } else {
             select(walk, &id, &mut shown, columns);

@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use folkmoot_contract::Group;
 use folkmoot_core::conflict::detector::id_of;
+use folkmoot_core::document::path;
 use folkmoot_core::query::{Column, Index, Key, Path};
 
 use super::defaults::{WithDefaults, WithFormerNames};
@@ -141,15 +142,14 @@ pub(super) fn select(walk: &Walk<'_>, id: &str, shown: &mut Shown, columns: &[Co
     let value = |column: &Column| (column.name.clone(), column.path.read(&WithDefaults(&document)).into_owned());
     view.fields = columns.iter().map(value).collect();
     let is_selected = |name: &str| {
-        let is_within = |field| name.strip_prefix(field).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
         columns
             .iter()
             .flat_map(|column| [column.path.field(), column.path.container(collection)])
             .flatten()
             .map(|field| schema.current_name(field))
-            .any(is_within)
+            .any(|field| field == name)
     };
-    view.siblings.retain(|name, _| is_selected(name));
+    view.siblings.retain(|name, _| is_selected(&path::field(name)));
     view.ttl_ms.retain(|name, _| is_selected(name));
     for names in [&mut view.inferred, &mut view.defaulted, &mut view.decided, expired, stale] {
         names.retain(|name| is_selected(name));

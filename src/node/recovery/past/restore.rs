@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use folkmoot_contract::{DiffKind, DocumentDiff, Durability, LeftAlone, RestoreReport, Time};
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::collections::Writes;
+use folkmoot_core::document::path;
 use folkmoot_core::document::{Address, CellKey, CellRef, Document, Edit, Schema};
 use folkmoot_core::history::archive::Selection;
 use folkmoot_fleet::partitions::clash::Register;
@@ -20,7 +21,6 @@ use super::state::{Reader, State, live_documents, show_copy};
 use super::target::{Comparison, Target};
 use super::{PAGE_BYTES_MAX, PastError};
 use crate::data::conflicts::Recovery;
-use crate::data::read::register_of;
 use crate::data::reserved::{Plain, check_plain, rule_of};
 use crate::recovery::import;
 use crate::recovery::import::fields_here;
@@ -214,7 +214,7 @@ impl Restore<'_> {
     async fn overwrite_siblings(&self, address: &Address, target: &Map<String, Json>) -> Result<(), WriteError> {
         let read = || self.node.read(address).map(|read| read.document.unwrap_or_default());
         let live = read()?.view;
-        let differs = |name: &&String| register_of(target, name) != register_of(&live.fields, name);
+        let differs = |name: &&String| path::get(target, name) != path::get(&live.fields, name);
         for name in live.siblings.keys().filter(differs) {
             // If the siblings are gone, somebody has just written the field.
             let now = read()?;
@@ -333,14 +333,12 @@ fn adds_up(diff: &DocumentDiff, both: &[Document; 2], schema: &Schema) -> bool {
         && adding.any(|(of, _)| diff.fields.iter().any(|it| it.field == schema.current_name(&of.field)))
 }
 
-/// The edit that gives a register its value in `fields`. The register is a field, or `field.key` of a map.
+/// The edit that gives a register its value in `fields`.
 fn edit_of(fields: &Map<String, Json>, register: &str) -> Option<Edit> {
-    if let Some(value) = fields.get(register) {
-        return Some(Edit::Set { field: register.to_owned(), value: value.clone() });
-    }
-    register.match_indices('.').find_map(|(at, _)| {
-        let (field, key) = (register[..at].to_owned(), register[at + 1..].to_owned());
-        Some(Edit::SetKey { value: fields.get(&field)?.get(&key)?.clone(), field, key })
+    let value = path::get(fields, register)?.clone();
+    Some(match path::split(register) {
+        (field, None) => Edit::Set { field: field.into(), value },
+        (field, Some(key)) => Edit::SetKey { field: field.into(), key: key.into(), value },
     })
 }
 
