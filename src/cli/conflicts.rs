@@ -1,18 +1,21 @@
 //! `conflicts`: lists, resolves and undoes conflicts.
 
+mod values;
+
 use clap::Subcommand;
 use folkmoot_client::{Client, Document, Pages};
 use folkmoot_contract::{By, Conflict, ConflictFilter, Criterion, Page, Resolution, Resolved, Undo};
-use folkmoot_core::clock::Millis;
-use folkmoot_core::conflict::Status;
+use folkmoot_core::clock::{Millis, ReplicaId};
 use folkmoot_core::conflict::dispute::{is_dispute, statements};
+use folkmoot_core::conflict::{Class, Status};
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::Address;
 use folkmoot_core::document::rule::Severity;
 use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::output::{Output, Table, brief, each, word, word_of};
+use folkmoot_terminal::output::{Block, Output, Table, brief, each, word, word_of};
 use serde_json::Value;
 
+use self::values::Hosts;
 use crate::input;
 use crate::shared_args::RemoteArgs;
 
@@ -25,16 +28,18 @@ use crate::shared_args::RemoteArgs;
 #[command(after_long_help = "\
 Examples:
   folkmoot conflicts ls --status open
-  folkmoot conflicts show ID
-  folkmoot conflicts resolve ID --choose REPLICA:SEQ      # choose one of the siblings
+  folkmoot conflicts show vms/vm-1                        # each value, with its number, host and time
+  folkmoot conflicts resolve vms/vm-1 --choose 2          # choose a value by its number
+  folkmoot conflicts resolve ID --choose oak              # choose the value of the host oak
   folkmoot conflicts resolve ID --value '\"h2\"'            # write another value
   folkmoot conflicts resolve ID --resolver max --dry-run  # show the result of a resolver
   folkmoot conflicts reopen ID                            # undo the decision
-  folkmoot conflicts undo ID                              # restore the overruled value
+  folkmoot conflicts undo ID                              # restore the overruled value, or the deleted document
   folkmoot conflicts ledger vms/vm-1                      # list concurrent values of a document
   folkmoot conflicts undo REPLICA:SEQ                     # restore one of them
 
 You can shorten an ID to its first digits, at least four, if only one conflict has them.
+If a document has only one conflict, you can give its name instead of an ID.
 Exit code 5: some conflicts wait for a decision (ls --check).")]
 pub enum ConflictsCommand {
     /// List conflicts
@@ -51,21 +56,23 @@ pub enum ConflictsCommand {
         /// Only conflicts whose newest value is at least this old
         #[arg(long, value_name = "DURATION")]
         older_than: Option<Millis>,
-        /// Exit with code 5 if any listed conflict waits for a decision
+        /// Wait until the node has checked all its writes. Exit with code 5 if any listed conflict waits for a decision
         #[arg(long)]
         check: bool,
     },
-    /// Show a conflict. If it has ended, show its outcome
+    /// Show the values of a conflict, or of all conflicts of a document. If a conflict has ended, show its outcome
     Show {
-        /// The conflict's id, or its first digits
+        /// The conflict's id or its first digits, or the name of a document
+        #[arg(value_name = "ID|DOCUMENT")]
         id: String,
     },
     /// Resolve a conflict
     Resolve {
-        /// The conflict's id, or its first digits
+        /// The conflict's id or its first digits, or the name of a document
+        #[arg(value_name = "ID|DOCUMENT")]
         id: String,
-        /// Choose the sibling that has this write id (dot), or the statement that has this id
-        #[arg(long, value_name = "DOT", conflicts_with_all = ["value", "resolver"])]
+        /// Choose a value by its number in `conflicts show`, its host, or its write id (dot); or a statement by its id
+        #[arg(long, value_name = "NUMBER|HOST|DOT", conflicts_with_all = ["value", "resolver"])]
         choose: Option<String>,
         /// Write this value. If it is not valid JSON, it is written as text
         #[arg(long, conflicts_with = "resolver")]
@@ -94,10 +101,10 @@ pub enum ConflictsCommand {
         #[arg(long, value_name = "NAME")]
         by: Option<String>,
     },
-    /// Restore an overruled value, as a new write
+    /// Restore an overruled value, or a deleted document with the edit that lost against its deletion
     Undo {
-        /// The conflict's id, or the write id (dot) of the value to restore
-        #[arg(value_name = "ID|DOT")]
+        /// The conflict's id, the name of a document, or the write id (dot) of the value to restore
+        #[arg(value_name = "ID|DOCUMENT|DOT")]
         id: String,
         /// The write id (dot) of the value to restore. Use it if several values were overruled
         #[arg(long, value_name = "DOT")]
@@ -125,22 +132,23 @@ pub async fn conflicts(RemoteArgs { api, command }: RemoteArgs<ConflictsCommand>
             let status = Status::ALL.into_iter().find(|known| Some(known.name()) == status.as_deref());
             let severity = Severity::ALL.into_iter().find(|known| Some(known.name()) == severity.as_deref());
             let older_than_ms = older_than.map(|age| age.0);
-            let filter = ConflictFilter { status, severity, collection, older_than_ms, after: None };
+            let filter = ConflictFilter { status, severity, collection, older_than_ms, ..ConflictFilter::default() };
             list(&client, filter, check, output).await
         }
-        ConflictsCommand::Show { id } => {
-            let id = whole(&client, &id, &[IdSource::Listed, IdSource::Decided]).await?;
-            output.pretty(&conflicts.get(&id).await?)
-        }
+        ConflictsCommand::Show { id } => show(&client, &id, output).await,
         ConflictsCommand::Resolve { id, choose, value, resolver, criteria, order, dry_run, by } => {
             let value = value.as_deref().map(input::value).transpose()?;
             if choose.is_none() && value.is_none() && resolver.is_none() {
                 return Err(Error::Usage(
-                    "choose how to resolve the conflict: --choose DOT, --value VALUE or --resolver NAME".to_owned(),
+                    "choose how to resolve the conflict: --choose NUMBER, --value VALUE or --resolver NAME".to_owned(),
                 ));
             }
+            let id = only(&client, &id).await?;
+            let choose = match choose {
+                Some(typed) => Some(Hosts::of(&client).await?.choose(&conflicts.get(&id).await?, &typed)?),
+                None => None,
+            };
             let request = Resolution { choose, value, resolver, criteria, order, by: Some(actor_name(by)) };
-            let id = whole(&client, &id, &[IdSource::Listed, IdSource::Decided]).await?;
             output.answer(conflicts.resolve(&id, &request, dry_run).await?, wrote)
         }
         ConflictsCommand::Reopen { id, by } => {
@@ -151,7 +159,7 @@ pub async fn conflicts(RemoteArgs { api, command }: RemoteArgs<ConflictsCommand>
             })
         }
         ConflictsCommand::Undo { id, dot, by } => {
-            let id = whole(&client, &id, &[IdSource::Listed, IdSource::Decided]).await?;
+            let id = only(&client, &id).await?;
             output.answer(conflicts.undo(&id, &Undo { dot, by: Some(actor_name(by)) }).await?, wrote)
         }
         ConflictsCommand::Ledger { document, limit } => {
@@ -169,6 +177,10 @@ pub async fn conflicts(RemoteArgs { api, command }: RemoteArgs<ConflictsCommand>
 }
 
 async fn list(client: &Client, mut filter: ConflictFilter, check: bool, output: Output) -> Result<(), Error> {
+    if check && client.conflicts().check().await?.behind {
+        let says = "the node has not checked all its writes within 30 s: try again when it has less to do";
+        return Err(Error::Failed(says.to_owned()));
+    }
     let mut waiting = 0;
     let mut table =
         Table::new(["ID", "STATUS", "SEVERITY", "CLASS", "DOCUMENT", "FIELD OR RULE", "VALUE OR CAUSE", "BY"])
@@ -200,6 +212,65 @@ async fn list(client: &Client, mut filter: ConflictFilter, check: bool, output: 
     }
 }
 
+async fn show(client: &Client, typed: &str, output: Output) -> Result<(), Error> {
+    let found = match is_document(typed) {
+        true => of_document(client, typed).await?,
+        false => {
+            let id = whole(client, typed, &[IdSource::Listed, IdSource::Decided]).await?;
+            vec![client.conflicts().get(&id).await?]
+        }
+    };
+    if output.json {
+        return found.iter().try_for_each(|conflict| output.compact(conflict));
+    }
+    let hosts = Hosts::of(client).await?;
+    output.line(Block(Vec::from_iter(found.iter().map(|conflict| hosts.describe(conflict))).join("\n\n")))
+}
+
+/// True for `collection/id`. A dot has a slash too.
+fn is_document(typed: &str) -> bool {
+    typed.contains('/') && typed.rsplit_once(':').is_none_or(|(replica, _)| replica.parse::<ReplicaId>().is_err())
+}
+
+/// The conflicts that involve a document. Fails if there are none.
+async fn of_document(client: &Client, name: &str) -> Result<Vec<Conflict>, Error> {
+    let address = Address::parse(name).map_err(|error| Error::Usage(error.to_string()))?;
+    let mut filter = ConflictFilter { document: Some(address.to_string()), ..ConflictFilter::default() };
+    let mut found = Vec::new();
+    loop {
+        let page = client.conflicts().list(&filter, 1_000).await?;
+        found.extend(page.items);
+        filter.after = page.next;
+        if filter.after.is_none() {
+            break;
+        }
+    }
+    if found.is_empty() {
+        let says = format!("{name} has no conflict: `folkmoot conflicts ledger {name}` lists its earlier values");
+        return Err(Error::Nothing(says));
+    }
+    found.sort_by(|a, b| place(a).cmp(place(b)));
+    Ok(found)
+}
+
+/// The id of the conflict that an argument names. A document must have only one conflict with values.
+async fn only(client: &Client, typed: &str) -> Result<String, Error> {
+    if !is_document(typed) {
+        return whole(client, typed, &[IdSource::Listed, IdSource::Decided]).await;
+    }
+    let mut found = of_document(client, typed).await?;
+    if found.iter().any(|conflict| !conflict.siblings.is_empty()) {
+        found.retain(|conflict| !conflict.siblings.is_empty());
+    }
+    match &found[..] {
+        [conflict] => Ok(conflict.id.clone()),
+        several => {
+            let several = Vec::from_iter(several.iter().map(|it| (it.id.clone(), word(place(it)).into_owned())));
+            Err(Error::Usage(format!("{} has several conflicts: give an id:{}", word(typed), listed(&several))))
+        }
+    }
+}
+
 fn criterion(text: &str) -> Result<Criterion, serde_json::Error> {
     serde_json::from_value(text.into())
 }
@@ -219,6 +290,9 @@ fn wrote(done: &Resolved) -> String {
             (Value::Array(_), _) => format!("{readers} both statements"),
             _ => format!("{readers} both statements, with a new conflict: find it with `folkmoot conflicts ls`"),
         };
+    }
+    if done.conflict.class == Class::Deletion.name() {
+        return format!("brought back {}, with the edit", word(&done.conflict.document));
     }
     let verb = if done.written { "wrote" } else { "would write" };
     let field = done.conflict.field.as_deref().unwrap_or_default();
@@ -297,9 +371,14 @@ async fn candidates(client: &Client, prefix: &str, place: IdSource) -> Result<Ve
 }
 
 fn ambiguous(prefix: &str, several: &[(String, String)]) -> String {
+    format!("several ids start with `{prefix}`: give more digits:{}", listed(several))
+}
+
+/// One line for each id.
+fn listed(several: &[(String, String)]) -> String {
     let named = several.iter().take(CANDIDATES_MAX).map(|(id, about)| format!("\n  {id}  {about}"));
     let more = if several.len() > CANDIDATES_MAX { "\n  and more" } else { "" };
-    format!("several ids start with `{prefix}`: give more digits:{}{more}", named.collect::<String>())
+    named.collect::<String>() + more
 }
 
 pub(super) fn actor_name(by: Option<String>) -> String {

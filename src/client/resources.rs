@@ -308,8 +308,10 @@ resources! {
         /// A page of conflicts.
         list(filter: &ConflictFilter, limit: usize) -> Conflicts = GET "/v1/conflicts" json!({
             "status": filter.status, "severity": filter.severity, "collection": filter.collection,
-            "older_than_ms": filter.older_than_ms, "after": filter.after, "limit": limit,
+            "older_than_ms": filter.older_than_ms, "after": filter.after, "limit": limit, "document": filter.document,
         });
+        /// Waits until the node has checked all writes that it has acknowledged. `behind` is true if it gave up.
+        check -> Conflicts = GET "/v1/conflicts" json!({ "check": true, "limit": 1 });
         /// Reads a conflict with its values.
         get[id] -> Conflict = GET "/v1/conflicts/{id}";
         /// Resolves a conflict. With `dry_run`, nothing is written.

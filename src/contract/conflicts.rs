@@ -13,7 +13,7 @@ use serde_json::{Map, Value};
 
 use super::{Receipt, Sibling, present};
 
-/// Concurrent values of a field, or a violated rule.
+/// Concurrent values of a field, a violated rule, or an edit that lost against a deletion.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct Conflict {
     /// The id of the conflict. It is the same on every node.
@@ -61,7 +61,8 @@ pub struct Conflict {
     /// The value that readers see.
     #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
     pub value: Option<Value>,
-    /// The concurrent values, the newest first.
+    /// The concurrent values, the newest first. For the class `deletion`, each value is an object with the fields that
+    /// one replica edited.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub siblings: Vec<Sibling>,
     /// Changes that some siblings made, but that are missing from the merged value.
@@ -93,7 +94,7 @@ pub struct Conflicts {
     pub items: Vec<Conflict>,
     /// The cursor for the next page, if there is one.
     pub next: Option<String>,
-    /// True if the list does not reflect a new policy or schema yet: ask again.
+    /// True if the list does not reflect a new policy or schema yet, or if `check` waited in vain: ask again.
     pub behind: bool,
 }
 
@@ -242,6 +243,8 @@ pub struct ConflictFilter {
     pub severity: Option<Severity>,
     /// Selects the conflicts of one collection.
     pub collection: Option<String>,
+    /// Selects the conflicts that involve this document, `collection/id`.
+    pub document: Option<String>,
     /// The newest sibling must be at least this old, by this host's clock.
     pub older_than_ms: Option<u64>,
     /// Selects only conflicts whose id sorts after this id.
@@ -257,6 +260,7 @@ impl ConflictFilter {
         self.status.is_none_or(|status| conflict.status == status)
             && self.severity.is_none_or(|severity| conflict.severity == severity)
             && self.collection.as_deref().is_none_or(|collection| documents.any(|it| collection_of(it) == collection))
+            && self.document.as_ref().is_none_or(|name| conflict.document == *name || conflict.others.contains(name))
             && self.older_than_ms.is_none_or(|ms| age_ms() >= ms)
     }
 }

@@ -86,7 +86,8 @@ fn check_read(replica: &Replica, name: &str, document: &Document) -> Verdict {
 pub fn check_ledger(replica: &Replica, names: &[std::sync::Arc<str>]) -> Verdict {
     let ledger = replica.conflicts().ledger();
     for conflict in names.iter().flat_map(|name| replica.conflicts().of(name)) {
-        let field = conflict.field.as_deref().unwrap_or_default();
+        // An edit that lost against a deletion is in the list only.
+        let Some(field) = conflict.field.as_deref() else { continue };
         if let Some(sibling) = conflict.siblings.iter().find(|sibling| !ledger.knows(&sibling.dot, field)) {
             let text = format!("{} {field}: the sibling {} is missing in the ledger", conflict.document, sibling.dot);
             return wrong("ledger", text);

@@ -3,6 +3,7 @@
 //! | class | source |
 //! |---|---|
 //! | concurrent update | a contested register has siblings |
+//! | deletion | a deleted document has the [leftovers](crate::document::leftovers) of an edit |
 //! | semantic, invariant | a rule of the schema does not hold |
 //! | contention | several documents have the same value in an exclusive field |
 //! | contradiction, duplicate, overlap | a [`dispute`] between two statements has no decision |
@@ -26,6 +27,7 @@ use super::dispute;
 use super::policy::{Escalate, To};
 use super::variables::Spent;
 use crate::crdt::named::named;
+use crate::document::leftovers::LostEdits;
 use crate::document::rule::{self, Severity};
 use crate::document::{DocumentView, Sibling, path};
 
@@ -51,6 +53,8 @@ named! {
         Duplicate => "duplicate",
         /// One statement of knowledge repeats a part of another one.
         Overlap => "overlap",
+        /// An edit lost against the concurrent deletion of its document.
+        Deletion => "deletion",
     }
 }
 
@@ -116,7 +120,7 @@ pub struct Conflict {
     /// The value that readers see.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub value: Option<Json>,
-    /// The newest sibling comes first.
+    /// The newest sibling comes first. For a deletion, each is an object with the fields that one replica edited.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub siblings: Vec<Sibling>,
     /// The changes that are missing from the merged value.
@@ -253,6 +257,19 @@ fn of_register(document: &str, view: &DocumentView, settlement: &Settlement, sib
         cause,
         ..Conflict::new(conflict_id(&[document, &settlement.field], siblings), document, Class::ConcurrentUpdate)
     }
+}
+
+/// The conflict between the deletion of a document and the edits that lost against it. `None` if there are no edits.
+pub fn of_deletion(document: &str, lost: LostEdits) -> Option<Conflict> {
+    let LostEdits { edits, partial } = Some(lost).filter(|lost| !lost.edits.is_empty())?;
+    let mut cause = "a deletion won over a concurrent edit".to_owned();
+    if let Some(path) = partial.first() {
+        let more = if partial.len() > 1 { format!(" and {} more", partial.len() - 1) } else { String::new() };
+        cause += &format!(". `null` stands for an increment or a change of the deleted value in `{path}`{more}");
+    }
+    let id = conflict_id(&[document, "", Class::Deletion.name()], &edits);
+    let score = u32::try_from(edits.len()).unwrap_or(u32::MAX);
+    Some(Conflict { score, siblings: edits, cause: Some(cause), ..Conflict::new(id, document, Class::Deletion) })
 }
 
 fn of_rule(rule: &rule::Rule, document: &str, cause: String) -> Conflict {

@@ -11,6 +11,16 @@ pub const FIELD_BYTES_MAX: usize = 128;
 /// The maximum length of a set element or a map key, in bytes.
 pub const SUB_BYTES_MAX: usize = 4096;
 
+/// The tag of the cell that records the increments which the removal of a counter took away. It is no field type, and
+/// readers do not see the cell.
+pub const REMOVED_SHARES: u8 = 17;
+
+/// True if this encoded key has the tag [`REMOVED_SHARES`].
+#[inline]
+pub fn is_removed_shares(key: &[u8]) -> bool {
+    key.first().is_some_and(|len| key.get(1 + usize::from(*len)) == Some(&REMOVED_SHARES))
+}
+
 const ENTRY_HEADER: usize = 20;
 
 /// The name of a cell within its document. It contains the field and the tag of the field's type. For a set or a map,

@@ -90,6 +90,9 @@ pub static ALL: [BuiltinCollection; 25] = [
     row("workers", Any, "`folkmoot worker …`", &[OwnFields, Bulk]),
 ];
 
+/// The fields of a VM that say whether and where it runs. Its hosts write them.
+pub const VM_FIELDS_OF_HOST: [&str; 4] = ["power_state", "running_on", "running_under", "supervised_under"];
+
 /// Returns `None` for a collection of the user.
 pub fn find(collection: &str) -> Option<&'static BuiltinCollection> {
     ALL.iter().find(|row| row.name == collection)

@@ -13,12 +13,11 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::cell::{CellRef, EntryRef};
+use super::cell::{CellRef, EntryRef, is_removed_shares};
 use super::codec::{Reader, Writer};
 use super::edit::PlannedOp;
 use super::packed::Document;
 use super::schema::Schema;
-use super::view::exists;
 use crate::crdt::{FieldKind, Value};
 
 /// The key of the cell with the marks. It sorts directly after the existence cell.
@@ -46,10 +45,10 @@ pub fn plan_mark(document: &Document, schema: &Schema) -> PlannedOp {
     PlannedOp { key: MARK_KEY.to_vec(), value: Some(value), supersedes }
 }
 
-/// Plans the removal of all entries of a hidden document. A renewed document loses only its marks.
+/// Plans the removal of all entries of an expired document. A renewed or deleted document loses only its marks.
 pub fn plan_cleanup(document: &Document) -> impl Iterator<Item = PlannedOp> {
-    let is_renewed = exists(document);
-    document.live_cells().filter(move |cell| !is_renewed || cell.key == MARK_KEY).map(PlannedOp::removal_of)
+    let is_expired = is_expired(document);
+    document.live_cells().filter(move |cell| is_expired || cell.key == MARK_KEY).map(PlannedOp::removal_of)
 }
 
 /// Makes the marks ignore the fields for which `is_omitted` is true. The history does not keep all fields. A field that
@@ -68,7 +67,8 @@ pub fn ignore_fields(document: &mut Document, is_omitted: impl Fn(&str) -> bool)
 
 /// A hash of a field's entries. It leaves out the slots of the dots, because they differ between nodes.
 fn digest(document: &Document, field: &str) -> u64 {
-    let hashes = document.cells_of(field).filter(|cell| cell.key != MARK_KEY).flat_map(|cell| {
+    let cells = document.cells_of(field).filter(|cell| cell.key != MARK_KEY && !is_removed_shares(cell.key));
+    let hashes = cells.flat_map(|cell| {
         let hash = move |entry: EntryRef<'_>| {
             xxh3_64_with_seed(&entry.at.0.to_le_bytes(), xxh3_64_with_seed(cell.key, entry.dot.seq()))
         };

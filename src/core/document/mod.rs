@@ -8,7 +8,7 @@
 //! into ops. A [`view`] reads a document by the rules in `reading`. The tests in `story_tests` show all this by example.
 //! [`expiry`] deletes a document after its time to live. [`collections`] lists the built-in collections, and
 //! [`json`] and [`toml`] read texts from outside. [`evolution`] checks and merges changes of a schema, and `names`
-//! applies renames. A [`path`] names a field, or one key of a map.
+//! applies renames. A [`path`] names a field, or one key of a map. [`leftovers`] are the cells that outlive a deletion.
 //!
 //! This layer does not know the node's clock, or which peers are connected.
 
@@ -33,6 +33,7 @@ pub mod infer;
 pub mod json;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod kinds;
+pub mod leftovers;
 mod names;
 mod number;
 pub(crate) mod packed;

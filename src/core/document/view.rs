@@ -256,7 +256,8 @@ pub fn etag(document: &Document, replica_table: &ReplicaTable) -> u64 {
         bytes[48..].copy_from_slice(&dot.seq().to_le_bytes());
         xxh3_64(&bytes)
     };
-    let dots = document.live_cells().flat_map(|cell| cell.valued()).map(|entry| entry.dot);
+    let cells = document.live_cells().filter(|cell| !super::cell::is_removed_shares(cell.key));
+    let dots = cells.flat_map(|cell| cell.valued()).map(|entry| entry.dot);
     dots.fold(0, |sum: u64, dot| sum.wrapping_add(hash(dot)))
 }
 

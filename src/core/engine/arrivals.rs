@@ -117,7 +117,7 @@ impl Replica {
     }
 
     /// Returns the age of an op in ms, as this node measures it. `at` is the timestamp that the writer gave the op.
-    pub(in crate::engine) fn op_age_ms(&self, dot: Dot, at: HybridTime, now: Now) -> u64 {
+    pub fn op_age_ms(&self, dot: Dot, at: HybridTime, now: Now) -> u64 {
         if self.config.hooks.planted(Mutant::WritersClock) {
             return now.wall_ms.saturating_sub(at.ms());
         }

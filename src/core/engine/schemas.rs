@@ -306,6 +306,9 @@ impl Replica {
     pub(super) fn tell_changes(&mut self, now: Now) {
         let mut changed = self.state.take_changed();
         if changed.is_empty() {
+            if self.state.has_unsifted() {
+                self.detect_in_changed(&[], now);
+            }
             return;
         }
         let mut to_check = ToCheck::Nothing;

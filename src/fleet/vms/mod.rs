@@ -341,7 +341,7 @@ impl Vm {
 }
 
 /// Fields that only the host of a VM writes.
-pub const OF_ITS_HOST: [&str; 4] = ["power_state", "running_on", "running_under", "supervised_under"];
+pub const OF_ITS_HOST: [&str; 4] = folkmoot_core::document::collections::VM_FIELDS_OF_HOST;
 
 /// True if a quorum has assigned the VM to a host, or if a host reports that it runs the VM.
 pub fn is_run(fields: &Map<String, Json>) -> bool {

@@ -28,6 +28,12 @@ static SEVERITY: Parameter =
 static COLLECTION: Parameter = Parameter::text("collection", 64, "Only conflicts of this collection.");
 static OLDER: Parameter =
     Parameter::number("older_than_ms", "Only conflicts whose newest sibling is at least this old.");
+static INVOLVED: Parameter =
+    Parameter::text("document", 600, "Only conflicts that involve this document, `collection/id`.");
+static CHECK: Parameter = Parameter::flag(
+    "check",
+    "First wait up to 30 s until the node has checked all writes that it has acknowledged. If it has not, `behind` is true.",
+);
 static DRY_RUN: Parameter = Parameter::flag("dry_run", "Show what would be written, and write nothing.");
 static DOCUMENT: Parameter = Parameter::text("document", 600, "Only values of this document, `collection/id`.");
 pub(crate) static BY: Parameter =
@@ -37,13 +43,17 @@ pub(crate) static BY: Parameter =
 /// milliseconds, unless there are hundreds of thousands of conflicts.
 pub(crate) const DETECTION_WAIT: Duration = Duration::from_secs(1);
 
+/// The maximum time that `check` waits. Rules across documents are checked once a second, and less often if they read
+/// over 10,000 documents.
+const CHECK_WAIT: Duration = Duration::from_secs(30);
+
 const SETTLES: &[Kind] = &[Kind::NoSuchConflict, Kind::NotFound, Kind::NotSettled, Kind::DoesNotFit];
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/conflicts", "listConflicts", list)
         .needs(Role::Read, Subject::Handler)
         .says("Lists conflicts, in the order of their ids. Nodes with the same state give the same list.")
-        .takes(&[&STATUS, &SEVERITY, &COLLECTION, &OLDER, &AFTER, &LIMIT]);
+        .takes(&[&STATUS, &SEVERITY, &COLLECTION, &INVOLVED, &OLDER, &CHECK, &AFTER, &LIMIT]);
     api.on("GET /v1/conflicts/{id}", "readConflict", read)
         .needs(Role::Read, Subject::Handler)
         .says(
@@ -67,7 +77,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .for_admins()
         .says(
             "Restores an overruled value, as a new write. `id` is the conflict's id, or the dot of a value in the \
-             ledger.",
+             ledger. For the class `deletion`, it brings the document back with the edits.",
         )
         .takes(&[&DURABILITY])
         .gives::<folkmoot_contract::Resolved>()
@@ -85,11 +95,15 @@ async fn list(req: ApiRequest) -> HandlerResult<folkmoot_contract::Conflicts> {
         status: req.params.text(&STATUS).and_then(|name| Status::ALL.into_iter().find(|status| status.name() == name)),
         severity: req.params.text(&SEVERITY).and_then(|name| Severity::ALL.into_iter().find(|s| s.name() == name)),
         collection: req.params.text(&COLLECTION).map(str::to_owned),
+        document: req.params.text(&INVOLVED).map(str::to_owned),
         older_than_ms: req.params.integer(&OLDER),
         after: req.params.after().map(str::to_owned),
     };
     let limit = req.params.limit();
-    let behind = !req.node.conflicts().wait_until_current(DETECTION_WAIT).await;
+    let behind = match req.params.flag(&CHECK) {
+        true => !req.node.conflicts().wait_until_checked(CHECK_WAIT).await,
+        false => !req.node.conflicts().wait_until_current(DETECTION_WAIT).await,
+    };
     let (items, next) = conflicts_of(&req.node, |sources| req.caller.may_see(sources), &filter, limit);
     let items = items.into_iter().map(folkmoot_contract::Conflict::from).collect();
     Ok(folkmoot_contract::Conflicts { items, next, behind })

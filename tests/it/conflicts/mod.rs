@@ -1,6 +1,7 @@
 //! Conflicts, and the ways to resolve them.
 
 pub mod advisor_knowledge;
+pub mod deletions;
 pub mod embeddings;
 pub mod knowledge;
 pub mod overruled;

@@ -87,7 +87,7 @@ async fn an_id_can_be_shortened_and_a_resolved_conflict_reports_its_outcome() {
     world.both(&[("things/1", json!({ "f": "a" }), json!({ "f": "b" }))]).await;
     let conflict = world.conflict("things/1").await;
     let short = &id(&conflict)[..6];
-    assert_eq!(world.cli(&["conflicts", "show", short]).await.json(), conflict);
+    assert_eq!(world.cli(&["--json", "conflicts", "show", short]).await.json(), conflict);
     assert!(world.cli(&["conflicts", "show", &short[..3]]).await.failed(2).contains("at least 4"));
     world.cli(&["conflicts", "resolve", short, "--value", "c", "--by", "ada"]).await.ok();
     world.0.agree().await;
@@ -390,6 +390,7 @@ async fn a_field_with_a_dot_and_a_key_of_a_map_have_separate_conflicts() {
     let conflicts = world.conflicts_of("things/1").await;
     assert_eq!(conflicts.len(), 4);
     let of = |path: &str| id(conflicts.iter().find(|conflict| conflict["field"] == path).expect(path));
+    assert!(world.cli(&["conflicts", "undo", "things/1"]).await.failed(2).contains("has several conflicts"));
     world.cli(&["conflicts", "resolve", of("a.b"), "--value", "20"]).await.ok();
     world.cli(&["conflicts", "resolve", of(r#""x.y".z"#), "--value", "30"]).await.ok();
     world.cli(&["conflicts", "undo", of("x.y.z")]).await.ok();
@@ -398,4 +399,36 @@ async fn a_field_with_a_dot_and_a_key_of_a_map_have_separate_conflicts() {
     let ledger = world.http(1).get("/v1/ledger?document=things/1").await.ok();
     let of_field = ledger["items"].as_array().unwrap().iter().filter(|item| item["field"] == r#""a.b""#);
     assert_eq!(Vec::from_iter(of_field.map(|item| &item["now"])), [1, 1]);
+}
+
+#[tokio::test]
+async fn a_conflict_is_shown_and_resolved_by_its_document_and_a_number_or_a_host() {
+    let world = with_conflicts(&["things/1", "things/2"]).await;
+    let name = async |node: usize| world.http(node).cluster().await["name"].as_str().unwrap().to_owned();
+    let (west, east) = (name(WEST).await, name(EAST).await);
+    let shown = world.cli(&["conflicts", "show", "things/1"]).await;
+    let rows = shown.ok().lines().map(|line| Vec::from_iter(line.split_whitespace()));
+    let values = rows.filter(|row| row.len() == 4 && row[2].ends_with('Z')).map(|row| [row[0], row[1], row[3]]);
+    assert_eq!(Vec::from_iter(values), [["1", &east, "3"], ["2", &west, "9"]], "{}", shown.ok());
+
+    world.cli(&["conflicts", "resolve", "things/1", "--choose", "3"]).await.failed(2);
+    world.cli(&["conflicts", "resolve", "things/1", "--choose", "2"]).await.ok();
+    world.cli(&["conflicts", "resolve", "things/2", "--choose", &west]).await.ok();
+    assert_eq!([world.reads("things/1", "f").await, world.reads("things/2", "f").await], [9, 9]);
+    assert!(world.cli(&["conflicts", "show", "things/1"]).await.failed(4).contains("has no conflict"));
+}
+
+#[tokio::test]
+async fn the_check_waits_for_the_rules_across_documents() {
+    let cluster = Cluster::start(1).await;
+    let (node, over) = (&cluster[0], "over = { collection = 'jobs', where = 'item.host == id', sum = 'cpus' }");
+    put_text(&node.http, "/v1/schemas/hosts", &format!("[[rules]]\nname = 'r'\n{over}\ncheck = 'total <= 8'"))
+        .await
+        .ok();
+    node.http.put("hosts/big", json!({})).await.ok();
+    node.cli(&["conflicts", "ls", "--check"]).await.ok();
+    node.http.put("jobs/j", json!({ "host": "big", "cpus": 16 })).await.ok();
+    node.cli(&["conflicts", "ls", "--check"]).await.failed(5);
+    node.http.delete("jobs/j").await.ok();
+    node.cli(&["conflicts", "ls", "--check"]).await.ok();
 }

@@ -46,6 +46,7 @@ impl Replica {
             self.record_across(&collection, &difference, now);
             self.tell_difference(difference);
         }
+        self.conflicts.looks += 1;
         self.conflicts.look_at_ms = now.mono_ms() + ACROSS_MS.max(read as u64 / READ_A_MS);
     }
 

@@ -12,15 +12,16 @@ use super::list::{Detection, Difference};
 use super::{collection_of, escalation};
 use crate::conflict::advice::suggest;
 use crate::conflict::detect::across::has_rules;
-use crate::conflict::detect::within;
+use crate::conflict::detect::{of_deletion, within};
 use crate::conflict::detector::Escalations;
 use crate::conflict::policy::Escalate;
 use crate::conflict::variables::{STEPS_MAX, Spent};
 use crate::conflict::{Conflict, Policy, dispute};
 use crate::document::Document;
 use crate::document::collections::Property;
+use crate::document::leftovers::LostEdits;
 use crate::engine::schemas::Schemas;
-use crate::engine::state::State;
+use crate::engine::state::{Deleted, State};
 use crate::engine::{Event, Mutant, Now, Replica};
 
 /// The cost of merging one byte of siblings, in steps. A step takes about 200 ns, so 1 MB takes about half a second.
@@ -30,6 +31,7 @@ impl Replica {
     /// Checks the documents that changed. This costs nothing if they have no siblings and no rule reads them.
     pub(in crate::engine) fn detect_in_changed(&mut self, changed: &[Arc<str>], now: Now) {
         let mut due: BTreeSet<Arc<str>> = std::mem::take(&mut self.state.to_check).into_iter().collect();
+        due.extend(self.state.sift_leftovers(Deleted::At(now.mono_ms())));
         for id in changed.iter().filter_map(|name| name.strip_prefix(escalation::COLLECTION)?.strip_prefix('/')) {
             // A note about a conflict changes the state of the conflict.
             let Some(conflict) = self.conflicts.get(id) else { continue };
@@ -90,6 +92,10 @@ impl Replica {
         let affected: BTreeSet<Arc<str>> = self.conflicts.documents(collection).cloned().chain(contested).collect();
         affected.iter().for_each(|name| self.state.set_stale(name));
         self.conflicts.waiting.extend(affected);
+        // The schema says which leftovers are heartbeats. A policy does not matter for them.
+        if let Some(collection) = collection {
+            self.conflicts.waiting.extend(self.state.deleted_with_leftovers(collection).cloned());
+        }
         let with_rules = documents_with_rules(&self.schemas, &self.state, collection);
         self.conflicts.waiting.extend(with_rules);
         for reshaped in self.schemas.reshaped.iter().filter(|it| collection.is_none_or(|own| own == &***it)) {
@@ -112,6 +118,7 @@ impl Replica {
         let with_strays = renamed.map(|(name, _)| name).filter(|name| self.has_strays(name));
         let contested: Vec<Arc<str>> = self.state.contested(None).chain(with_strays).cloned().collect();
         self.conflicts.waiting.extend(contested);
+        self.conflicts.waiting.extend(self.state.sift_leftovers(Deleted::BeforeStart));
         let with_rules = documents_with_rules(&self.schemas, &self.state, None);
         self.conflicts.waiting.extend(with_rules);
         self.note_rules(None);
@@ -189,7 +196,7 @@ impl Replica {
     fn detect_anew(&self, name: &str) -> Detection {
         let document = self.state.document(name);
         let Some(mut view) = document.and_then(|document| self.merged(name, document)) else {
-            return Detection::default();
+            return document.map(|document| self.detect_in_hidden(name, document)).unwrap_or_default();
         };
         let spent = Spent::default();
         let has_siblings = !view.siblings.is_empty();
@@ -209,6 +216,13 @@ impl Replica {
             steps: spent.steps() + STEPS_PER_BYTE * bytes,
             conflicts: found.into_iter().map(Arc::new).collect(),
         }
+    }
+
+    fn detect_in_hidden(&self, name: &str, document: &Document) -> Detection {
+        let collection = collection_of(name);
+        let lost = LostEdits::of(collection, document, self.schemas.of(collection).0, &self.state.replica_table);
+        let conflicts = of_deletion(name, lost).into_iter().map(Arc::new).collect();
+        Detection { conflicts, steps: STEPS_PER_BYTE * document.live_bytes() as u64, ..Detection::default() }
     }
 
     /// The conflicts that a new policy would change. Each pair holds a conflict before and after the change. The new

@@ -27,9 +27,28 @@ pub struct Conflicts {
     pub(super) due: BTreeSet<Box<str>>,
     /// The time of the next check of rules across documents.
     pub(super) look_at_ms: u64,
+    /// The number of checks of rules across documents so far.
+    pub(super) looks: u64,
     pub(in crate::engine) escalated_ms: u64,
     pub(in crate::engine) ledger: Ledger,
     pub(in crate::engine) rows: Rows,
+}
+
+/// The work that is left until the list is up to date.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Progress {
+    /// See [`Conflicts::is_behind`].
+    pub is_behind: bool,
+    /// Rules across documents wait for their next check.
+    is_due: bool,
+    looks: u64,
+}
+
+impl Progress {
+    /// True if the list reflects all changes that were made before `earlier`, also for the rules across documents.
+    pub fn covers(&self, earlier: &Self) -> bool {
+        !self.is_behind && (!self.is_due || self.looks > earlier.looks)
+    }
 }
 
 /// The contested registers of one document, and its conflicts.
@@ -100,6 +119,11 @@ impl Conflicts {
     /// Returns true if documents still wait to be checked. Then the list is not up to date.
     pub fn is_behind(&self) -> bool {
         !self.waiting.is_empty()
+    }
+
+    /// How far the checks have come.
+    pub fn progress(&self) -> Progress {
+        Progress { is_behind: self.is_behind(), is_due: !self.due.is_empty(), looks: self.looks }
     }
 
     /// Like [`Conflicts::is_behind`], for the documents whose names start with `prefix`.

@@ -19,8 +19,8 @@ mod siblings;
 #[cfg(test)]
 mod tests;
 
-pub use list::Conflicts;
 pub(super) use list::Difference;
+pub use list::{Conflicts, Progress};
 
 pub(super) use crate::document::address::collection_of;
 

@@ -9,6 +9,7 @@
 
 mod conflicts;
 mod join;
+mod leftovers;
 mod numbers;
 mod rows;
 mod visibility;
@@ -22,6 +23,8 @@ pub(super) use conflicts::NewSibling;
 use hashbrown::HashTable;
 use join::paired;
 pub use join::{StagedCell, StagedEntry};
+pub use leftovers::Deleted;
+use leftovers::Leftovers;
 
 use super::checkpoint::ChangeLog;
 use super::disk::journal::{Change, Journal};
@@ -31,7 +34,7 @@ use super::hooks::{Hooks, Mutant};
 use super::index::DotIndex;
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
 use crate::document::batch::OpRef;
-use crate::document::cell::apply_op;
+use crate::document::cell::{apply_op, is_removed_shares};
 use crate::document::kinds::possible_kind_conflicts;
 use crate::document::packed::{CellPosition, Touched};
 use crate::document::page::packed_len;
@@ -52,7 +55,7 @@ pub(super) struct Stored {
     visible: bool,
     /// True if the name is in [`State::deleted`].
     is_deleted: bool,
-    /// True if the document has an expiry mark, or was cleaned up after its expiry.
+    /// True if the document has an expiry mark.
     is_expiring: bool,
     conflict: ConflictState,
     /// See [`ChangeLog::note`].
@@ -99,6 +102,7 @@ pub struct State {
     visible: BTreeMap<Box<str>, usize>,
     /// The documents with an expiry mark.
     marked: BTreeSet<Arc<str>>,
+    leftovers: Leftovers,
     pub(super) dirty: DirtyRows,
     pub(super) change_log: ChangeLog,
     pub(super) journal: Journal,
@@ -245,6 +249,7 @@ impl State {
         self.floor.join(stable);
         let floor = self.floor.clone();
         let (changed_before, touched) = (self.changed.len(), self.touched.take());
+        let unsifted_before = self.leftovers.unsifted.len();
         for at in documents {
             let document = self.stored[at as usize].document.clone();
             for cell in document.cells() {
@@ -259,6 +264,7 @@ impl State {
         }
         // Dropping removal records changes nothing that a reader could see.
         self.changed.truncate(changed_before);
+        self.leftovers.unsifted.truncate(unsifted_before);
         self.touched = touched;
     }
 
@@ -301,12 +307,17 @@ impl State {
     pub(super) fn adopt(&mut self, name: &str, document: Document) {
         let at = self.find_or_create(name);
         let empty = Document::default();
+        let mut has_removed_shares = false;
         for cell in document.cells() {
             self.account(at, cell.key, empty.entries_of(cell.key), cell.packed);
+            has_removed_shares |= is_removed_shares(cell.key);
         }
         let mixed = possible_kind_conflicts(&document);
         self.stored[at as usize].document = document;
         self.note_visibility(at, EXISTENCE_KEY);
+        if has_removed_shares || !self.stored[at as usize].visible {
+            self.queue_for_sifting(at);
+        }
         mixed.iter().for_each(|key| self.note_kinds(at, key, true));
         self.changed.clear();
     }
@@ -350,7 +361,7 @@ impl State {
         }
         self.change_log.note(&stored.name, &mut stored.listed);
         self.touch(at);
-        let is_news = self.note_visibility(at, key);
+        let is_news = self.note_change(at, key);
         let stored = &self.stored[at as usize];
         if is_news && self.changed.last().is_none_or(|last| !Arc::ptr_eq(last, &stored.name)) {
             self.changed.push(stored.name.clone());

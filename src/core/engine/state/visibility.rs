@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::State;
 use crate::document::address::collection_of;
+use crate::document::cell::is_removed_shares;
 use crate::document::expiry::{MARK_KEY, marks};
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{Document, exists};
@@ -31,23 +32,32 @@ impl State {
         self.visible(&format!("{collection}/"), None)
     }
 
-    /// Call this after the cell `key` has changed. Returns false if the document has expired and stays hidden, because
-    /// watches have already reported its deletion.
-    pub(super) fn note_visibility(&mut self, at: u32, key: &[u8]) -> bool {
+    /// Call this after the cell `key` has changed. Returns false if readers see no change. So watches report the
+    /// deletion of a document only once.
+    pub(super) fn note_change(&mut self, at: u32, key: &[u8]) -> bool {
+        let (was_visible, is_record) = (self.stored[at as usize].visible, is_removed_shares(key));
+        self.note_visibility(at, key);
+        let stored = &self.stored[at as usize];
+        let is_news = was_visible != stored.visible || was_visible && !is_record;
+        if !stored.visible || is_record || !was_visible && self.leftovers.has(&stored.name) {
+            self.queue_for_sifting(at);
+        }
+        is_news
+    }
+
+    pub(super) fn note_visibility(&mut self, at: u32, key: &[u8]) {
         let stored = &mut self.stored[at as usize];
         if !stored.is_expiring && key != EXISTENCE_KEY && key != MARK_KEY {
-            return true;
+            return;
         }
         let (visible, has_mark) = (exists(&stored.document), marks(&stored.document).next().is_some());
-        let stays_expired = stored.is_expiring && !stored.visible && !visible;
         if has_mark {
             self.marked.insert(stored.name.clone());
         } else if stored.is_expiring {
             self.marked.remove(&stored.name);
         }
-        stored.is_expiring = has_mark || stays_expired;
+        stored.is_expiring = has_mark;
         self.set_visible(at, visible);
-        !stays_expired
     }
 
     fn set_visible(&mut self, at: u32, visible: bool) {

@@ -13,7 +13,9 @@ use super::segment::{Kind, Omitted, PastOp, Segment};
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
 use crate::crdt::Value;
 use crate::document::Document;
+use crate::document::cell::is_removed_shares;
 use crate::document::expiry::MARK_KEY;
+use crate::document::view::EXISTENCE_KEY;
 
 /// The facts about the live state that the archive depends on.
 #[derive(Clone, Debug)]
@@ -161,6 +163,25 @@ impl View {
     /// Like [`View::at`], but the documents keep the removal records from `since` on. Bases have no such records.
     pub fn with_removals(&self, since: HybridTime, at: HybridTime) -> Past<'_> {
         Past { removals_since: Some(since), ..self.with_base_until(since.min(at), at) }
+    }
+
+    /// A deleted document as it would be without its deletion: with all writes before it, and with the concurrent ones.
+    /// These are stamped up to `until`. Returns `None` if the history lacks a part of the document.
+    pub fn without_deletion(&self, name: &str, until: HybridTime) -> Result<Option<Document>> {
+        let (selection, write) = (Selection::document(name), |op: &PastOp<'_>| (op.entry.at, op.entry.dot.slot()));
+        let segments = Vec::from_iter(self.ops.iter().chain(&self.bases).cloned());
+        let mut merge = Merge::new(&segments, self.replica_table(), &selection, Clock::new());
+        let ops = merge.next_document()?.map(|(_, ops)| ops).unwrap_or_default();
+        let existence = || ops.iter().filter(|op| op.key == EXISTENCE_KEY && self.live.clock.covers(op.entry.dot));
+        let created = existence().filter(|op| op.entry.value.is_some()).map(|op| op.entry.at).max();
+        // Several nodes may have deleted the document.
+        let deletions = BTreeSet::from_iter(existence().filter(|op| Some(op.entry.at) > created).map(write));
+        let Some(((first, _), (last, _))) = deletions.first().zip(deletions.last()) else { return Ok(None) };
+        let past = self.with_base_until(HybridTime(first.0.saturating_sub(1)), until.max(*last));
+        let mut merge = past.merge(&selection);
+        let mut ops = merge.next_document()?.map(|(_, ops)| ops).unwrap_or_default();
+        ops.retain(|op| op.key != MARK_KEY && !deletions.contains(&write(op)));
+        Ok(past.is_complete().then(|| past.document(name, ops)))
     }
 
     fn with_base_until(&self, base_until: HybridTime, at: HybridTime) -> Past<'_> {
@@ -315,12 +336,14 @@ pub(super) fn exact_from(base: Option<&Arc<Segment>>) -> HybridTime {
     base.map_or(HybridTime(0), |base| base.summary.exact_from)
 }
 
-/// The stamps and the writers of the transactions on one document. Leaves out the cleanup after an expiry, because
-/// readers see no change.
+/// The stamps and the writers of the transactions on one document. Leaves out the cleanups, such as the one after an
+/// expiry, because readers see no change.
 fn writes_of(ops: &mut [PastOp<'_>]) -> impl Iterator<Item = (HybridTime, Slot)> {
     let write = |op: &PastOp<'_>| (op.entry.at, op.entry.dot.slot());
-    let is_cleanup =
-        |ops: &[PastOp<'_>]| ops.iter().all(|op| op.entry.value.is_none()) && ops.iter().any(|op| op.key == MARK_KEY);
+    let is_cleanup = |ops: &[PastOp<'_>]| {
+        ops.iter().all(|op| op.entry.value.is_none())
+            && (ops.iter().any(|op| op.key == MARK_KEY) || ops.iter().all(|op| is_removed_shares(op.key)))
+    };
     ops.sort_unstable_by_key(write);
     ops.chunk_by(move |a, b| write(a) == write(b)).filter(move |ops| !is_cleanup(ops)).map(move |ops| write(&ops[0]))
 }

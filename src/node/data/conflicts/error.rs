@@ -47,6 +47,24 @@ pub enum ResolveError {
         /// The names of the documents that violate the rule.
         documents: String,
     },
+    /// The conflict is an edit that lost against a deletion. It can only be undone, with all its edits.
+    #[error("{document} is deleted, so there is no value to choose: `folkmoot conflicts undo {id}` brings it back")]
+    OfDeletion {
+        /// The id of the conflict.
+        id: String,
+        /// The name of the document.
+        document: String,
+    },
+    /// The deleted document cannot be brought back. Nothing was written.
+    #[error("{document} stays deleted: {cause}. The edit was {edits}")]
+    StaysDeleted {
+        /// The name of the document.
+        document: String,
+        /// What went wrong, and what to do instead.
+        cause: String,
+        /// The edits, as JSON.
+        edits: String,
+    },
     /// The value cannot resolve a conflict between statements.
     #[error("this is a conflict between two statements: {0}")]
     NoStatement(String),

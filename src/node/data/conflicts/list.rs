@@ -38,6 +38,12 @@ impl Conflicts {
         self.node.inner.apps.conflicts.wait_until_current(wait).await
     }
 
+    /// Waits until the list reflects all writes that this node has acknowledged, also for the rules across documents.
+    /// Returns false if that takes longer than `wait`.
+    pub async fn wait_until_checked(&self, wait: Duration) -> bool {
+        self.node.inner.apps.conflicts.wait_until_checked(wait).await
+    }
+
     /// Returns at most `limit` conflicts, sorted by id. Also returns the cursor of the next page.
     pub fn list(&self, filter: &ConflictFilter, limit: usize) -> Result<(Vec<Conflict>, Option<String>), Broken> {
         self.node.if_intact(|| conflicts_of(&self.node, |_| true, filter, limit))
@@ -74,7 +80,7 @@ impl Conflicts {
     pub fn preview(&self, policy: Policy, after: Option<&str>, limit: usize) -> PolicyPreview {
         let replica = self.node.inner.replica.read();
         let may_settle = |conflict: &&Conflict| {
-            !conflict.siblings.is_empty() && !Property::System.holds_for(collection_of(&conflict.document))
+            conflict.field.is_some() && !Property::System.holds_for(collection_of(&conflict.document))
         };
         let of = replica.conflicts().within().filter(may_settle).count();
         let versions: Vec<String> =

@@ -4,9 +4,11 @@
 //!
 //! [`list`] shows the conflicts, the ledger and the effect of another policy. [`resolve`] resolves and reopens
 //! conflicts, and restores overruled values. The module `note` defines the document that records a decision.
+//! `deletion` brings back a deleted document with the edits that lost against its deletion.
 //! [`partition`] resolves all conflicts of a partition by one rule. `sources` finds the collections whose data a
 //! conflict shows.
 
+mod deletion;
 mod error;
 mod list;
 mod note;

@@ -8,7 +8,7 @@ use folkmoot_core::conflict::detector::InForce;
 use folkmoot_core::conflict::dispute::{self, is_dispute};
 use folkmoot_core::conflict::merge::SIDES_MAX;
 use folkmoot_core::conflict::resolver::{Prepared, resolve_with};
-use folkmoot_core::conflict::{Case, Conflict, ConflictDetector, Verdict};
+use folkmoot_core::conflict::{Case, Class, Conflict, ConflictDetector, Verdict};
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::collections::Property;
@@ -153,7 +153,8 @@ impl Conflicts {
 
     /// Restores an overruled value by a new write. `id` is the id of a current or resolved conflict, or the dot of a
     /// value in the ledger. The argument `dot` selects a value of the conflict. You can omit it if only one value was
-    /// overruled. If you omit it for two statements, both return and wait for a person.
+    /// overruled. If you omit it for two statements, both return and wait for a person. If an edit lost
+    /// against a deletion, the document returns with the edit.
     pub async fn undo(
         &self,
         id: &str,
@@ -161,6 +162,9 @@ impl Conflicts {
         by: &str,
         durability: Durability,
     ) -> Result<Resolved, ResolveError> {
+        if let Some(conflict) = self.get(id)?.filter(|conflict| conflict.class == Class::Deletion && dot.is_none()) {
+            return self.undo_deletion(conflict, by, durability).await;
+        }
         let Overruled { conflict, dot, value, note: mut fields } = self.overruled(id, dot)?;
         let field = conflict.field.clone().unwrap_or_default();
         let back = self.edit(&conflict.document, &field, Change::Set(value.clone()), None)?;
@@ -300,9 +304,12 @@ fn tried(replica: &Replica, conflict: &Conflict, resolver: Resolver) -> Verdict 
     ConflictDetector::of(replica.schema(collection).0).try_on(name, field, &view, resolver, in_force)
 }
 
-/// Returns an error if the conflict is the violation of a rule. A person can only resolve a conflict between values. To
-/// end a violation, change the documents that violate the rule.
+/// Returns an error if the conflict is a deletion, or the violation of a rule.
+/// A person can only resolve a conflict between values.
 fn of_values(conflict: &Conflict) -> Result<(), ResolveError> {
+    if conflict.class == Class::Deletion {
+        return Err(ResolveError::OfDeletion { id: conflict.id.clone(), document: conflict.document.clone() });
+    }
     if !conflict.siblings.is_empty() {
         return Ok(());
     }

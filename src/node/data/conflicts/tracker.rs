@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use folkmoot_core::conflict::Conflict;
+use folkmoot_core::engine::conflicts::Progress;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::alerts::{Condition, Recurrences};
 use folkmoot_fleet::vms::ONE_HOST;
@@ -15,8 +16,7 @@ use super::sources::{DataSources, OverConflicts};
 #[derive(Debug, Default)]
 pub(crate) struct Tracker {
     over: OverConflicts,
-    /// True if some documents were not checked under the current rules yet.
-    is_behind: watch::Sender<bool>,
+    progress: watch::Sender<Progress>,
     split_brains: AtomicU64,
     recoveries: [AtomicU64; Recovery::ALL.len()],
     recurrences: Mutex<Recurrences>,
@@ -74,8 +74,8 @@ impl Tracker {
     }
 
     pub fn on_step(&self, replica: &Replica) {
-        let is_behind = replica.conflicts().is_behind();
-        self.is_behind.send_if_modified(|old| std::mem::replace(old, is_behind) != is_behind);
+        let progress = replica.conflicts().progress();
+        self.progress.send_if_modified(|old| std::mem::replace(old, progress) != progress);
     }
 
     /// The number of VMs that were found running on two hosts at once, since the node started.
@@ -84,6 +84,11 @@ impl Tracker {
     }
 
     pub(super) async fn wait_until_current(&self, wait: Duration) -> bool {
-        tokio::time::timeout(wait, self.is_behind.subscribe().wait_for(|is_behind| !is_behind)).await.is_ok()
+        tokio::time::timeout(wait, self.progress.subscribe().wait_for(|now| !now.is_behind)).await.is_ok()
+    }
+
+    pub(super) async fn wait_until_checked(&self, wait: Duration) -> bool {
+        let start = *self.progress.borrow();
+        tokio::time::timeout(wait, self.progress.subscribe().wait_for(|now| now.covers(&start))).await.is_ok()
     }
 }

@@ -100,17 +100,15 @@ impl Ages {
 
     /// The newest write of a field is at least this old.
     pub fn of(&self, replica: &Replica, document: &Document, field: &str, now: Now) -> u64 {
-        let age_ms = |entry: EntryRef<'_>| {
-            let notes = self.notes.get(replica.state().replica_table.name(entry.dot.slot()))?;
-            let (_, at_ms) = notes.get(notes.partition_point(|(seq, _)| *seq < entry.dot.seq()))?;
-            Some(self.total_ms(now).saturating_sub(*at_ms))
-        };
-        document
-            .cells_of(field)
-            .flat_map(|cell| cell.valued())
-            .map(|entry| age_ms(entry).unwrap_or(0))
-            .min()
-            .unwrap_or(0)
+        let entries = document.cells_of(field).flat_map(|cell| cell.valued());
+        entries.map(|entry| self.of_entry(replica, &entry, now)).min().unwrap_or(0)
+    }
+
+    /// An entry is at least this old.
+    pub fn of_entry(&self, replica: &Replica, entry: &EntryRef<'_>, now: Now) -> u64 {
+        let notes = self.notes.get(replica.state().replica_table.name(entry.dot.slot()));
+        let note = notes.and_then(|notes| notes.get(notes.partition_point(|(seq, _)| *seq < entry.dot.seq())));
+        note.map_or(0, |(_, at_ms)| self.total_ms(now).saturating_sub(*at_ms))
     }
 
     fn total_ms(&self, now: Now) -> u64 {

@@ -16,6 +16,7 @@ use folkmoot_core::document::Document;
 use folkmoot_core::document::expiry::marks;
 use folkmoot_core::engine::{Now, Replica};
 
+use super::leftovers::{Rounds, Sweep};
 use crate::Node;
 use crate::runtime::sweep::{STEP_EVERY, Step, sweep_step, turn};
 
@@ -33,7 +34,7 @@ pub(crate) async fn clean_up(node: Node) {
     let mut cleanup = Cleanup::default();
     loop {
         tokio::select! {
-            () = tokio::time::sleep(if cleanup.after.is_some() { STEP_EVERY } else { ROUND_MIN }) => {}
+            () = tokio::time::sleep(if cleanup.is_sweeping() { STEP_EVERY } else { ROUND_MIN }) => {}
             () = node.stopping() => return,
         }
         cleanup.step(&node, node.now());
@@ -49,6 +50,7 @@ pub(super) struct Cleanup {
     /// Set while a sweep is under way.
     after: Option<String>,
     silent: BTreeMap<NodeId, Silent>,
+    leftovers: Sweep,
 }
 
 /// A member that has not sent its clock in this round.
@@ -62,12 +64,28 @@ enum Silent {
 
 impl Cleanup {
     pub fn step(&mut self, node: &Node, now: Now) {
-        if self.after.is_none() && !self.finish_round(node, now) {
-            return;
+        let has_ended = !self.is_sweeping() && self.finish_round(node, now);
+        if has_ended || self.after.is_some() {
+            self.free_expired(node);
         }
+        let is_any_away = self.silent.values().any(|silent| matches!(silent, Silent::Away(_)));
+        let old = self.old(&node.inner.replica.read()).filter(|_| !is_any_away).cloned();
+        self.leftovers.step(node, &Rounds { has_ended, is_any_away, old }, now);
+    }
+
+    fn is_sweeping(&self) -> bool {
+        self.after.is_some() || self.leftovers.is_under_way()
+    }
+
+    /// The ops that are older than the rounds for which this node waits.
+    fn old(&self, replica: &Replica) -> Option<&Clock> {
+        self.finished.get(ROUNDS_MIN - 1)?;
+        self.finished.get((ROUNDS_MIN + ROUNDS_PER_TURN * turn(replica) as usize).min(ROUNDS_MAX) - 1)
+    }
+
+    fn free_expired(&mut self, node: &Node) {
         let select = |replica: &Replica, _| {
-            let rounds = (ROUNDS_MIN + ROUNDS_PER_TURN * turn(replica) as usize).min(ROUNDS_MAX);
-            let Some(old) = self.finished.get(rounds - 1) else { return Step::default() };
+            let Some(old) = self.old(replica) else { return Step::default() };
             let marked = replica.state().marked_from(self.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
             Step::over(marked, |_, document: &Document| {
                 marks(document).all(|mark| old.covers(mark.dot)) && !self.may_be_renewed(document)
@@ -105,7 +123,7 @@ impl Cleanup {
     fn finish_round(&mut self, node: &Node, now: Now) -> bool {
         let replica = node.inner.replica.read();
         let waits = self.waits(&replica, now);
-        if replica.state().marked_from(Bound::Unbounded).next().is_none() {
+        if replica.state().marked_from(Bound::Unbounded).next().is_none() && !self.leftovers.needs_rounds() {
             (self.round, self.finished) = Default::default();
             return false;
         }

@@ -5,6 +5,7 @@
 //! document. Such a mark has no effect on any node that has the renewal.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 use std::sync::Weak;
 use std::time::Duration;
 
@@ -62,7 +63,8 @@ pub(crate) async fn mark_expired(node: Node, dir: Weak<DataDir>) {
             sweeps.insert(MAILBOXES.to_owned(), Sweep { pause: messages::PAUSE, after: None, due: Instant::now() });
         }
         let has_tasks = || node.inner.replica.read().state().visible_in(tasks::COLLECTION).next().is_some();
-        if (!sweeps.is_empty() || has_tasks()) && noted.elapsed() >= note_pause(started.elapsed()) {
+        let has_leftovers = || node.inner.replica.read().state().leftovers_from(Bound::Unbounded).next().is_some();
+        if (!sweeps.is_empty() || has_tasks() || has_leftovers()) && noted.elapsed() >= note_pause(started.elapsed()) {
             noted = Instant::now();
             ages.note_and_save(&node, &dir).await;
         }

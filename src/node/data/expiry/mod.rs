@@ -8,12 +8,14 @@
 //! | `marking` | finds the documents whose time to live has ended. Start reading here |
 //! | `ages` | remembers the age of writes across restarts |
 //! | `cleanup` | decides when no renewal can arrive anymore |
+//! | `leftovers` | frees the edits that lost against a deletion, and the records of removed increments |
 //! | `messages` | removes expired messages, in the same sweep |
 //! | `tasks` | deletes finished tasks after the retention of their queue |
 //! | `workers` | removes automatic workers after a long silence |
 
 mod ages;
 mod cleanup;
+mod leftovers;
 mod marking;
 mod messages;
 mod tasks;

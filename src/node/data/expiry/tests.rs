@@ -14,7 +14,7 @@ use super::ages::Ages;
 use super::cleanup::Cleanup;
 use super::marking::next_expired;
 use crate::store::DataDir;
-use crate::{DocumentWrite, Node, WriteBody};
+use crate::{Builder, DocumentWrite, Moment, Node, WriteBody};
 
 const HOUR_MS: u64 = 3_600_000;
 const LIMIT: Duration = Duration::from_secs(20);
@@ -182,7 +182,6 @@ async fn watches_and_the_history_show_one_deletion_and_a_new_document_starts_emp
 
 #[tokio::test]
 async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_every_member() {
-    let listening = |name: &str| Node::builder().name(name).listen("/ip4/127.0.0.1/tcp/0");
     let oak = listening("oak").start().await.unwrap();
     let whole = json!({ "beat": 1, "owner": "ada", "env": { "zone": "eu" } });
     declare(&oak).await;
@@ -254,4 +253,75 @@ async fn the_removal_of_an_element_or_a_key_is_a_renewal() {
     }
     write(&node, "c/a", WriteBody::Edits(vec![Edit::Unset { field: "set".into() }])).await;
     assert_eq!(fields(&node, "c/a"), Some(json!({ "map": { "a": 1 } })));
+}
+
+fn listening(name: &str) -> Builder {
+    Node::builder().name(name).listen("/ip4/127.0.0.1/tcp/0")
+}
+
+/// Starts two nodes, cuts the link between them, deletes `c/a` on the first one, and edits it on the second one.
+async fn delete_beside_an_edit(first: Builder, second: Builder) -> [Node; 2] {
+    let oak = first.start().await.unwrap();
+    put(&oak, "c/a", json!({ "image": 1 })).await;
+    let elm = second.join(&oak.listen_addresses()[0]).start().await.unwrap();
+    for node in [&oak, &elm] {
+        wait(node, |replica| replica.state().is_visible("c/a") && replica.members().len() == 2).await;
+    }
+    oak.chaos().set_blocked([elm.id()]);
+    for node in [&oak, &elm] {
+        wait(node, |replica| !replica.unreachable().is_empty()).await;
+    }
+    write(&oak, "c/a", WriteBody::Delete).await;
+    tokio::time::sleep(Duration::from_millis(2)).await;
+    write(&elm, "c/a", WriteBody::MergePatch(json!({ "note": "in use" }))).await;
+    [oak, elm]
+}
+
+async fn heal(nodes: [&Node; 2]) {
+    nodes[0].chaos().set_blocked([]);
+    for node in nodes {
+        wait(node, |replica| replica.conflicts().of("c/a").len() == 1 && replica.unreachable().is_empty()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_edit_is_freed_after_seven_days_and_watches_report_one_deletion() {
+    let dir = tempfile::tempdir().unwrap();
+    let [oak, elm] = delete_beside_an_edit(listening("oak").data_dir(dir.path()), listening("elm")).await;
+    let changes = oak.watch("c/", None).unwrap();
+    heal([&oak, &elm]).await;
+    let versions = async || oak.history().versions(&address("c/a"), None, 10).await.unwrap().items.len();
+    let (before, mut cleanup) = (versions().await, Cleanup::default());
+    run_rounds(&oak, &mut cleanup, 167 * HOUR_MS).await;
+    assert_eq!(oak.inner.replica.read().conflicts().of("c/a").len(), 1);
+    run_rounds(&oak, &mut cleanup, 171 * HOUR_MS).await;
+    for node in [&oak, &elm] {
+        let is_freed =
+            |replica: &Replica| replica.state().document("c/a").is_none_or(|it| it.live_cells().count() == 0);
+        wait(node, |replica| is_freed(replica) && replica.conflicts().of("c/a").is_empty()).await;
+    }
+
+    put(&oak, "c/last", json!({})).await;
+    assert_eq!(changes.map(|change| change.address).take(1).collect::<Vec<_>>().await, [address("c/last")]);
+    assert_eq!(versions().await, before);
+    let (replay, _) = oak.history().replay("c/a", &"2000-01-01T00:00:00Z".parse::<Moment>().unwrap()).await.unwrap();
+    assert_eq!(replay.map(|change| change.unwrap().document.is_some()).collect::<Vec<_>>().await, [true, false]);
+    oak.shutdown().await;
+    elm.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn without_the_history_an_undo_writes_nothing_and_shows_the_edit() {
+    let [oak, elm] = delete_beside_an_edit(listening("oak").history(None), listening("elm").history(None)).await;
+    heal([&oak, &elm]).await;
+    let dir = tempfile::tempdir().unwrap();
+    let ash = listening("ash").data_dir(dir.path()).join(&oak.listen_addresses()[0]).start().await.unwrap();
+    wait(&ash, |replica| replica.conflicts().of("c/a").len() == 1).await;
+    let id = oak.inner.replica.read().conflicts().of("c/a")[0].id.clone();
+    let refusal = ash.conflicts().undo(&id, None, "ada", Durability::Local).await.unwrap_err().to_string();
+    assert!(refusal.contains("history") && refusal.contains(r#"{"note":"in use"}"#), "{refusal}");
+    assert_eq!(fields(&ash, "c/a"), None);
+    for node in [oak, elm, ash] {
+        node.shutdown().await;
+    }
 }

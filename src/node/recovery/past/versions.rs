@@ -120,6 +120,11 @@ impl History {
         Ok(found.and_then(|(_, document)| show_past(&self.node, name, &document)))
     }
 
+    /// True if the document was deleted before `at`. Then a write at `at` lost against the deletion, or repeated it.
+    fn was_hidden_before(&self, view: &View, name: &str, at: HybridTime) -> Result<bool, PastError> {
+        Ok(view.at(previous(at)).is_complete() && self.version(view, name, previous(at))?.is_none())
+    }
+
     /// The values that were written at this time. `None` if the write only removed values.
     fn written(&self, view: &View, name: &str, at: HybridTime) -> Result<Option<Map<String, Value>>, PastError> {
         let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
@@ -156,6 +161,9 @@ pub async fn replay_of(
             for Changed { at, document: name, .. } in changes {
                 let Ok(address) = Address::parse(&name) else { continue };
                 let document = block_in_place(|| timelines.version(&node, &view, &name, at))?;
+                if document.is_none() && block_in_place(|| node.history().was_hidden_before(&view, &name, at))? {
+                    continue;
+                }
                 yield PastChange { at: Time(at), address, document };
             }
         }

@@ -32,7 +32,7 @@ export function Conflict({ id = '' }) {
       ${' '}<a href=${link('conflicts')}>Show the other conflicts</a>
     </p>`;
   }
-  return shown(answer, (conflict) => isDispute(conflict.document) ? html`
+  return shown(answer, (conflict) => conflict.class === 'deletion' ? deletion(conflict) : isDispute(conflict.document) ? html`
     <${Dispute} ...${{ conflict, path }} onDone=${setResolved} />` : html`
     <div class="card">
       <h2>${documentLink(conflict.document)} · ${conflict.field ?? conflict.rule} ${badge(conflict.status)}</h2>
@@ -51,6 +51,19 @@ export function Conflict({ id = '' }) {
     <div class="siblings">${conflict.siblings?.map((sibling) => html`
       <${Sibling} key=${sibling.dot} ...${{ conflict, sibling, path }} onDone=${setResolved} />`)}
     </div>`);
+}
+
+/** The edits that lost against the deletion of their document. */
+function deletion({ id, document, status, cause, siblings }) {
+  return html`<div class="card">
+      <h2>${document} ${badge(status)}</h2>
+      <p>Cause: ${prose(cause)}</p>
+      <p>To bring the document back with the edit, run ${code(`folkmoot conflicts undo ${id}`)}.</p>
+    </div>
+    <div class="siblings">${siblings.map(({ dot, replica, at, value }) => html`<div class="card" key=${dot}>
+      <div class="card-head"><h3>${nameOf(replica)} wrote</h3><span class="muted">${exactTime(at)}</span></div>
+      ${marked(value, value)}
+    </div>`)}</div>`;
 }
 
 /** Explains the default rule. The newest sibling comes first. */

@@ -9,7 +9,7 @@ import { number, words } from '../parts/text.js';
 import { badge, Card, html, shown } from '../parts/view.js';
 
 export function conflictLink({ id, document, field, rule }) {
-  return html`<a href=${link('conflict', { id })}>${document} · ${field ?? rule}</a>`;
+  return html`<a href=${link('conflict', { id })}>${document} · ${field ?? rule ?? 'deletion'}</a>`;
 }
 
 const COLUMNS = {

@@ -1,0 +1,123 @@
+//! Shows the values of a conflict with their numbers and hosts, and finds the value that a person names.
+
+use std::collections::BTreeMap;
+
+use folkmoot_client::Client;
+use folkmoot_contract::{Conflict, Sibling, Time};
+use folkmoot_core::clock::HybridTime;
+use folkmoot_core::conflict::Class;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::word;
+use serde_json::Value;
+
+use super::LISTED_ID_LEN;
+
+/// The names of the members, by their node ids.
+pub(super) struct Hosts(BTreeMap<String, String>);
+
+impl Hosts {
+    /// Empty if the token may not read the cluster.
+    pub async fn of(client: &Client) -> Result<Self, Error> {
+        match client.cluster_view().await {
+            Ok(view) => Ok(Self(view.members.into_iter().map(|member| (member.node, member.name)).collect())),
+            Err(folkmoot_client::Error::Refused(problem)) if problem.status == 403 => Ok(Self(BTreeMap::new())),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// The name of the host that wrote a value, or else the id of its node.
+    fn writer<'a>(&'a self, sibling: &'a Sibling) -> &'a str {
+        let node = sibling.replica.split('/').next().unwrap_or_default();
+        self.0.get(node).map_or(node, String::as_str)
+    }
+
+    /// Returns the dot of the value that has this dot, this number, or this host.
+    pub fn choose(&self, conflict: &Conflict, typed: &str) -> Result<String, Error> {
+        // If the conflict has no field, the node explains why no value can be chosen.
+        if conflict.field.is_none() || conflict.siblings.iter().any(|sibling| sibling.dot == typed) {
+            return Ok(typed.to_owned());
+        }
+        let numbered = || (1_usize..).zip(&conflict.siblings);
+        let mut named = numbered().filter(|(n, sibling)| typed == n.to_string() || typed == self.writer(sibling));
+        let problem = match (named.next(), named.next()) {
+            (Some((_, sibling)), None) => return Ok(sibling.dot.clone()),
+            (Some(_), Some(_)) => "fits several values",
+            (None, _) => "fits no value",
+        };
+        let line =
+            |(n, sibling): (usize, &Sibling)| format!("\n  {n}  {}  {}", word(self.writer(sibling)), sibling.dot);
+        let values: String = numbered().map(line).collect();
+        Err(Error::Usage(format!("`{}` {problem}: choose one by its number, host or dot:{values}", word(typed))))
+    }
+
+    /// Several lines about a conflict. All untrusted text is escaped.
+    pub fn describe(&self, conflict: &Conflict) -> String {
+        let Conflict { id, document, class, status, severity, .. } = conflict;
+        let json = |value: &Value| value.to_string();
+        let facts = [
+            ("conflict", Some(id.clone())),
+            ("document", Some(document.clone())),
+            ("others", Some(conflict.others.join(", ")).filter(|others| !others.is_empty())),
+            ("field", conflict.field.clone()),
+            ("rule", conflict.rule.clone()),
+            ("status", Some(format!("{status} ({class}, {severity})"))),
+            ("escalated", conflict.escalated.map(|to| to.name().to_owned())),
+            ("resolver", conflict.resolver.clone()),
+            ("policy", conflict.policy.clone()),
+            ("advice", conflict.advice.as_ref().map(|it| format!("{} ({:.0} %)", it.strategy, it.confidence * 100.0))),
+            ("cause", conflict.cause.clone()),
+            ("base", conflict.siblings.first().and_then(|sibling| sibling.base.as_ref()).map(json)),
+            ("readers see", conflict.value.as_ref().map(json)),
+        ];
+        let facts = facts.into_iter().filter_map(|(name, text)| Some((name, text?)));
+        let overruled = conflict.overruled.iter().map(|it| ("overruled", serde_json::json!(it).to_string()));
+        let mut lines = Vec::from_iter(facts.chain(overruled).map(|(name, text)| format!("{name:<13}{}", word(&text))));
+        if !conflict.siblings.is_empty() {
+            lines.extend([String::new(), self.values(&conflict.siblings), String::new(), next_step(conflict)]);
+        }
+        lines.join("\n")
+    }
+
+    /// A value is never shortened, because two values may differ only at their ends.
+    fn values(&self, siblings: &[Sibling]) -> String {
+        let width = siblings.iter().map(|sibling| word(self.writer(sibling)).chars().count()).max().unwrap_or(0);
+        let line = |(n, sibling): (usize, &Sibling)| {
+            let (host, time) = (word(self.writer(sibling)), Time(HybridTime::end_of_ms(sibling.at)));
+            format!("{n:>3}  {host:<width$}  {time}  {}", word(&sibling.value.to_string()))
+        };
+        Vec::from_iter((1..).zip(siblings).map(line)).join("\n")
+    }
+}
+
+fn next_step(conflict: &Conflict) -> String {
+    let id = word(conflict.id.get(..LISTED_ID_LEN).unwrap_or(&conflict.id));
+    match conflict.class == Class::Deletion.name() {
+        true => format!("To bring the document back with the edit: folkmoot conflicts undo {id}"),
+        false => format!("To choose a value: folkmoot conflicts resolve {id} --choose NUMBER"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_number_or_a_host_must_name_exactly_one_value() {
+        let hosts = Hosts([("a", "oak"), ("b", "1"), ("c", "elm")].map(|(id, name)| (id.into(), name.into())).into());
+        let sibling = |replica| json!({ "value": 0, "dot": format!("{replica}:7"), "replica": replica, "at": 0 });
+        let conflict = json!({
+            "id": "0", "document": "c/1", "field": "f", "class": "", "severity": "", "status": "", "score": 0,
+            "siblings": (["a/1", "b/1", "a/2", "c/1", "gone/1"].map(sibling)),
+        });
+        let conflict: Conflict = serde_json::from_value(conflict).unwrap();
+        let choose = |typed| hosts.choose(&conflict, typed).map_err(|error| error.to_string());
+        for (typed, dot) in [("2", "b/1:7"), ("elm", "c/1:7"), ("gone", "gone/1:7"), ("a/1:7", "a/1:7")] {
+            assert_eq!(choose(typed).unwrap(), dot);
+        }
+        for (typed, problem) in [("oak", "several"), ("1", "several"), ("0", "no value"), ("6", "no value")] {
+            assert!(choose(typed).unwrap_err().contains(problem), "{typed}");
+        }
+    }
+}

@@ -1,0 +1,133 @@
+//! The cells that outlive a deletion.
+//!
+//! A deletion removes the entries that its node has seen. The entries of a concurrent edit stay in the hidden document.
+//! These *leftovers* are replicated state, so all nodes find the same lost edits in them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde_json::{Map, Value as Json};
+
+use super::cell::{CellKey, CellRef, EntryRef, is_removed_shares};
+use super::collections::{self, VM_FIELDS_OF_HOST};
+use super::expiry::MARK_KEY;
+use super::packed::Document;
+use super::path;
+use super::schema::Schema;
+use super::view::{DocumentView, EXISTENCE_KEY, Sibling, print_dot};
+use crate::clock::{ReplicaTable, Slot};
+use crate::crdt::collaborative::CHANGES;
+use crate::crdt::{FieldKind, Value, map};
+
+/// True if no creation of the document is left. An expired document still has its creation.
+pub fn is_deleted(document: &Document) -> bool {
+    !document.cell(EXISTENCE_KEY).is_some_and(|cell| cell.has_value())
+}
+
+/// The cells of a deleted document that have a value. Expiry marks and records of removed increments are left out,
+/// because they are freed by other rules.
+pub fn of(document: &Document) -> impl Iterator<Item = CellRef<'_>> {
+    let cells = is_deleted(document).then(|| document.live_cells()).into_iter().flatten();
+    cells.filter(|cell| cell.key != MARK_KEY && !is_removed_shares(cell.key))
+}
+
+/// The edits that lost against the deletion of a document.
+#[derive(Debug, Default)]
+pub struct LostEdits {
+    /// One for each replica, the newest first. Its value is an object with the fields that the replica wrote.
+    pub edits: Vec<Sibling>,
+    /// The paths whose change has no value without the deleted one, such as an increment. They are `null` in `edits`.
+    pub partial: BTreeSet<String>,
+}
+
+impl LostEdits {
+    /// Empty if the document is not deleted.
+    pub fn of(collection: &str, document: &Document, schema: &Schema, replica_table: &ReplicaTable) -> Self {
+        let mut by_replica = BTreeMap::<Slot, Vec<_>>::new();
+        for (key, cell) in edited(collection, document, schema) {
+            cell.valued().for_each(|entry| by_replica.entry(entry.dot.slot()).or_default().push((key, entry)));
+        }
+        let mut lost = Self::default();
+        by_replica.values().for_each(|entries| lost.add(entries, schema, replica_table));
+        lost.edits.sort_by(|a, b| (b.at, &b.dot).cmp(&(a.at, &a.dot)));
+        lost
+    }
+
+    /// Reads the entries of one replica as if they were a whole document.
+    fn add(&mut self, entries: &[(CellKey<'_>, EntryRef<'_>)], schema: &Schema, replica_table: &ReplicaTable) {
+        let Some(newest) = entries.iter().map(|(_, entry)| entry).max_by_key(|entry| entry.dot) else { return };
+        let (partial, whole): (Vec<_>, Vec<_>) =
+            entries.iter().copied().partition(|(key, entry)| is_partial(key, entry));
+        let (mut written, mut packed) = (Document::default(), Vec::new());
+        EntryRef { value: Some(&Value::Null.encode()), ..*newest }.encode_into(&mut packed);
+        written.put(EXISTENCE_KEY, &packed);
+        for cell in whole.chunk_by(|(a, _), (b, _)| a == b) {
+            packed.clear();
+            cell.iter().for_each(|(_, entry)| entry.encode_into(&mut packed));
+            written.put(&cell[0].0.encode(), &packed);
+        }
+        let DocumentView { mut fields, defaulted, .. } =
+            DocumentView::of(&written, schema, replica_table).unwrap_or_default();
+        fields.retain(|name, _| !defaulted.contains(name));
+        for (cell, _) in partial {
+            let (field, key) = (schema.current_name(cell.field), map_key(&cell));
+            let path = path::join(field, key).into_owned();
+            if path::get(&fields, &path).is_none() {
+                fields.entry(field).or_insert_with(|| Map::new().into());
+                path::set(&mut fields, &path, Json::Null);
+                self.partial.insert(path);
+            }
+        }
+        self.edits.push(Sibling {
+            value: fields.into(),
+            dot: print_dot(newest.dot, replica_table),
+            replica: replica_table.name(newest.dot.slot()).to_owned(),
+            at: newest.at.ms(),
+            base: None,
+            no_base: None,
+        });
+    }
+}
+
+/// Makes the lost edits of `deleted` win in `past`, which is the same document without its deletion. Counters and texts
+/// stay as they are, because they contain the changes of both sides.
+pub fn prefer_edits(collection: &str, deleted: &Document, schema: &Schema, past: &mut Document) {
+    for (key, cell) in edited(collection, deleted, schema) {
+        let merges = is_collaborative(&key) || cell.valued().any(|entry| is_partial(&key, &entry));
+        if !merges || past.cell(cell.key).is_none() {
+            past.put(cell.key, cell.packed);
+        }
+    }
+}
+
+/// The leftovers that a user wrote: no heartbeats, no decisions, and no bookkeeping.
+fn edited<'a>(
+    collection: &'a str,
+    document: &'a Document,
+    schema: &'a Schema,
+) -> impl Iterator<Item = (CellKey<'a>, CellRef<'a>)> {
+    let is_edit = move |key: &CellKey<'_>| {
+        let is_value = match FieldKind::from_tag(key.tag) {
+            None | Some(FieldKind::Existence | FieldKind::Quorum) => false,
+            Some(_) => !is_collaborative(key) || key.sub.is_empty() || key.sub == CHANGES,
+        };
+        let is_of_user = match collection {
+            "vms" => !VM_FIELDS_OF_HOST.contains(&key.field) && key.field != "restarts",
+            _ => collections::find(collection).is_none(),
+        };
+        is_value && is_of_user && schema.field(key.field).is_none_or(|field| field.ttl_ms.is_none())
+    };
+    of(document).filter_map(move |cell| Some((CellKey::decode(cell.key).filter(is_edit)?, cell)))
+}
+
+fn is_collaborative(key: &CellKey<'_>) -> bool {
+    matches!(FieldKind::from_tag(key.tag), Some(FieldKind::Text | FieldKind::Json))
+}
+
+/// True for the share of a counter, and for a change of a text or a JSON value.
+fn is_partial(key: &CellKey<'_>, entry: &EntryRef<'_>) -> bool {
+    if is_collaborative(key) { key.sub == CHANGES } else { entry.value.is_some_and(Value::is_count) }
+}
+
+fn map_key<'a>(key: &CellKey<'a>) -> Option<&'a str> {
+    map::decode_key(key.sub).filter(|_| key.tag == FieldKind::Map.tag()).map(|(_, key)| key)
+}

@@ -1,0 +1,90 @@
+//! Tracks the documents with cells that readers do not see, and that a sweep must free: the
+//! [leftovers](crate::document::leftovers) of a deletion, and the records of removed increments.
+//!
+//! A deletion removes one cell after the other. So a change only queues its document. The queue is *sifted* once, when
+//! the transaction or the catch-up is complete.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use super::State;
+use crate::document::cell::is_removed_shares;
+use crate::document::{Document, leftovers};
+
+/// The time since which a deleted document has had leftovers on this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Deleted {
+    /// They were in the store at the start.
+    BeforeStart,
+    /// A time of the monotonic clock, in ms.
+    At(u64),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Leftovers {
+    /// `None` if the document has only records of removed increments.
+    documents: BTreeMap<Arc<str>, Option<Deleted>>,
+    pub unsifted: Vec<Arc<str>>,
+    changes: u64,
+}
+
+impl Leftovers {
+    pub fn has(&self, name: &str) -> bool {
+        self.documents.contains_key(name)
+    }
+}
+
+impl State {
+    /// The documents with leftovers or with records of removed increments, in the order of their names.
+    pub fn leftovers_from<'a>(&'a self, from: Bound<&str>) -> impl Iterator<Item = (&'a Arc<str>, &'a Document)> {
+        let names = self.leftovers.documents.range::<str, _>((from, Bound::Unbounded));
+        names.filter_map(|(name, _)| Some((name, self.document(name)?)))
+    }
+
+    /// `None` if the document has no leftovers.
+    pub fn leftovers_since(&self, name: &str) -> Option<Deleted> {
+        self.leftovers.documents.get(name).copied().flatten()
+    }
+
+    /// Rises whenever a document gets leftovers or a record of removed increments.
+    pub fn leftover_changes(&self) -> u64 {
+        self.leftovers.changes
+    }
+
+    pub(in crate::engine) fn deleted_with_leftovers(&self, collection: &str) -> impl Iterator<Item = &Arc<str>> {
+        let prefix = format!("{collection}/");
+        let names = self.leftovers.documents.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
+        names.take_while(move |(name, _)| name.starts_with(&prefix)).filter_map(|(name, since)| since.and(Some(name)))
+    }
+
+    pub(super) fn queue_for_sifting(&mut self, at: u32) {
+        let name = &self.stored[at as usize].name;
+        if self.leftovers.unsifted.last().is_none_or(|last| !Arc::ptr_eq(last, name)) {
+            self.leftovers.unsifted.push(name.clone());
+        }
+    }
+
+    pub(in crate::engine) fn has_unsifted(&self) -> bool {
+        !self.leftovers.unsifted.is_empty()
+    }
+
+    /// Looks at the queued documents. Returns the deleted ones that have leftovers.
+    pub(in crate::engine) fn sift_leftovers(&mut self, now: Deleted) -> Vec<Arc<str>> {
+        let mut deleted = Vec::new();
+        for name in std::mem::take(&mut self.leftovers.unsifted) {
+            let has_records = |document: &Document| document.live_cells().any(|cell| is_removed_shares(cell.key));
+            let document = self.document(&name);
+            let has_leftovers = document.is_some_and(|document| leftovers::of(document).next().is_some());
+            if !has_leftovers && !document.is_some_and(has_records) {
+                self.leftovers.documents.remove(&name);
+                continue;
+            }
+            deleted.extend(has_leftovers.then(|| name.clone()));
+            let since = self.leftovers.documents.entry(name).or_default();
+            *since = has_leftovers.then(|| since.unwrap_or(now));
+            self.leftovers.changes += 1;
+        }
+        deleted
+    }
+}

@@ -1,0 +1,45 @@
+//! Edits that lose against the deletion of their document.
+
+use serde_json::json;
+
+use crate::harness::conflict::{ConflictCluster, EAST, WEST, id, listed, merge, next_millisecond, values};
+
+const SCHEMA: &str = "[fields.body]\ntype = 'text'\n[fields.beat]\ntype = 'lww'\nttl_ms = 3600000";
+
+#[tokio::test]
+async fn a_lost_edit_is_listed_and_an_undo_brings_the_document_back_with_it() {
+    let mut world = ConflictCluster::start().await;
+    world.schema("apps", SCHEMA).await;
+    let body = "one two. ".repeat(1_000);
+    world.http(WEST).put("apps/old", json!({ "image": "v1", "owner": "ann", "body": body, "tmp": 1 })).await.ok();
+    world.http(WEST).put("apps/beating", json!({ "beat": 1 })).await.ok();
+    world.0.agree().await;
+    world.http(EAST).incr("apps/old", "hits", 5).await.ok();
+    world.cut().await;
+
+    merge(world.http(EAST), "apps/old", json!({ "owner": "bob", "tmp": null, "body": format!("{body}end") })).await;
+    world.http(EAST).incr("apps/old", "hits", 2).await.ok();
+    merge(world.http(EAST), "apps/beating", json!({ "beat": 2 })).await;
+    next_millisecond().await;
+    merge(world.http(WEST), "apps/old", json!({ "image": "v2", "owner": "cy" })).await;
+    world.http(WEST).incr("apps/old", "hits", 10).await.ok();
+    for node in [WEST, 1] {
+        world.http(node).delete("apps/beating").await;
+    }
+    world.http(WEST).delete("apps/old").await.ok();
+    world.heal().await;
+
+    let conflict = world.conflict("apps/old").await;
+    assert_eq!([&conflict["class"], &conflict["status"]], ["deletion", "settled"]);
+    assert_eq!(values(&conflict["siblings"]), [&json!({ "owner": "bob", "hits": null, "body": null })]);
+    assert_eq!(conflict["siblings"][0]["replica"], world.http(EAST).cluster().await["replica"]);
+    world.0.restart(1).await;
+    assert_eq!(listed(world.http(1), "").await, std::slice::from_ref(&conflict), "a heartbeat is not listed");
+
+    let refused = world.cli(&["conflicts", "resolve", "apps/old", "--choose", "1"]).await;
+    assert!(refused.failed(1).contains(&format!("conflicts undo {}", id(&conflict))));
+    world.cli(&["conflicts", "undo", "apps/old"]).await.ok();
+    assert!(world.conflicts_of("apps/old").await.is_empty());
+    let expected = json!({ "image": "v2", "owner": "bob", "hits": 17, "body": format!("{body}end") });
+    assert_eq!(world.http(EAST).fields("apps/old").await, expected);
+}
