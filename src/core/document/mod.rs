@@ -39,6 +39,7 @@ mod number;
 pub(crate) mod packed;
 pub(crate) mod page;
 mod page_list;
+pub mod patch;
 pub mod path;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod plan;

@@ -10,7 +10,6 @@ pub(crate) mod expiry;
 pub mod filtered;
 pub mod find;
 pub mod idempotency;
-pub(crate) mod patch;
 pub(crate) mod plan;
 pub mod read;
 pub(crate) mod reserved;

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::patch::apply_patch;
 use folkmoot_core::document::{Address, DocumentView, Edit, Schema, Write, path};
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::vms;
@@ -12,7 +13,7 @@ use json_patch::PatchOperation;
 use serde_json::{Map, Value as Json};
 
 use super::conflicts::COLLECTION;
-use super::patch::apply_patch;
+
 use super::read::{Copied, Shown, show};
 use super::write::{DocumentWrite, IfMatch, Missing, WriteBody, WriteError};
 use crate::Node;

@@ -9,11 +9,11 @@ use std::collections::BTreeSet;
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::infer::fits;
+use folkmoot_core::document::patch::text_bytes;
 use folkmoot_core::document::{Address, CellKey, CellRef, Document, Edit, Schema};
 use serde_json::{Map, Value as Json};
 
 use super::import::{ImportError, has_changed};
-use crate::data::patch::text_bytes;
 use crate::data::write::{TRIES_MAX, WriteError};
 use crate::recovery::import::{decided_fields, fields_here, write_back};
 use crate::recovery::past::show_copy;

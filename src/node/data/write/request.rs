@@ -2,13 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_core::document::patch::text_bytes;
 use folkmoot_core::document::{Address, Document, Edit, PlanError, Schema};
 use folkmoot_fleet::vms;
 use json_patch::PatchOperation;
 use json_patch::jsonptr::PointerBuf;
 use serde_json::{Map, Value as Json};
-
-use crate::data::patch::text_bytes;
 
 /// The write of one document. [`Node::write`](crate::Node::write) applies several as one transaction.
 #[derive(Debug, Clone)]

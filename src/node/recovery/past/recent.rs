@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use folkmoot_contract::{DocumentDiff, RecentChange, RecentChanges, Time};
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::patch::text_bytes;
 use folkmoot_core::history::archive::{Changed, Selection, View};
 use folkmoot_fleet::{capacity, services, workers};
 
@@ -13,7 +14,6 @@ use super::{Moment, PAGE_BYTES_MAX, PastError};
 use crate::History;
 use crate::cluster::access::{is_internal, is_system};
 use crate::cluster::membership::names_of;
-use crate::data::patch::text_bytes;
 use crate::runtime::shared::block_in_place;
 
 /// Each version of a busy document takes long to read. A page ends early after this time.

@@ -5,6 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use folkmoot_contract::{Coverage, DocumentDiff, DocumentVersion, Time};
 use folkmoot_core::clock::HybridTime;
 use folkmoot_core::document::expiry::MARK_KEY;
+use folkmoot_core::document::patch::text_bytes;
 use folkmoot_core::document::view::EXISTENCE_KEY;
 use folkmoot_core::document::{Address, Document, EntryRef};
 use folkmoot_core::history::archive::{Changed, Selection, Timeline, View};
@@ -17,7 +18,6 @@ use super::state::show_past;
 use super::{Moment, PAGE_BYTES_MAX, PastError};
 use crate::cluster::access::is_internal;
 use crate::cluster::membership::name_of;
-use crate::data::patch::text_bytes;
 use crate::runtime::shared::block_in_place;
 use crate::{History, Node, Shown};
 

@@ -4,10 +4,11 @@
 //! So operations run one by one, and the size and depth are checked before each operation. The depth matters because
 //! JSON trees are read and dropped recursively: a tree that is too deep would crash the process.
 
-use folkmoot_core::crdt::value::LEVELS_MAX;
 use json_patch::jsonptr::Pointer;
 use json_patch::{Patch, PatchOperation};
 use serde_json::Value;
+
+use crate::crdt::value::LEVELS_MAX;
 
 /// Limits the bytes that one patch copies or measures. The limit is this factor times the maximum document size.
 /// Without a limit, a thousand short operations could take half a minute.
