@@ -51,9 +51,10 @@ pub async fn send_with(
 
 fn request((address, write): (Address, Write)) -> BatchWrite {
     let (verb, fields, edits) = match write {
-        Write::Put(fields) | Write::Restore(fields) => (Verb::Put, Some(fields), None),
-        Write::Replace(fields, _) => (Verb::Patch, Some(fields), None),
+        Write::Put(fields) => (Verb::Put, Some(fields), None),
         Write::Edits(edits) | Write::Upsert(edits) => (Verb::Patch, None, Some(edits)),
+        Write::Diff(write) => return BatchWrite { diff: Some(true), ..request((address, *write)) },
+        Write::Revision(revision) => (Verb::Patch, Some(revision.into_values()), None),
         Write::Delete => (Verb::Delete, None, None),
     };
     BatchWrite {
@@ -64,6 +65,7 @@ fn request((address, write): (Address, Write)) -> BatchWrite {
         upsert: edits.is_some().then_some(true),
         ops: edits.map(|edits| Indexed(edits.into_iter().map(op).collect())),
         if_match: None,
+        diff: None,
     }
 }
 

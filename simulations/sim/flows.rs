@@ -265,7 +265,7 @@ impl Host for SimHost {
     fn write_by(&self, writes: impl FnOnce(&Replica) -> Vec<(Address, Write)>) -> Result<(), WriteError> {
         let mut lent = locked(&self.0.lent);
         let replica = lent.as_deref_mut().expect("a workflow writes only while it is polled");
-        let writes = writes(replica);
+        let writes: Vec<_> = writes(replica).into_iter().map(|(address, write)| (address, write.of_upkeep())).collect();
         replica.write(&writes, Awaited::Here, self.now()).map(drop).map_err(|error| WriteError::of(&writes, error))
     }
 

@@ -46,6 +46,9 @@ pub struct PutArgs {
     write: WriteArgs,
     /// An object of fields, or - to read it from stdin
     fields: String,
+    /// Write only the values that differ from those that the node shows
+    #[arg(long)]
+    diff: bool,
 }
 
 /// Change some fields of a document.
@@ -70,6 +73,9 @@ pub struct PatchArgs {
     /// Create the document if it is missing. Without this option, a missing document gives exit code 4
     #[arg(long)]
     upsert: bool,
+    /// Write only the values that differ from those that the node shows
+    #[arg(long)]
+    diff: bool,
     /// For --durability quorum: the token of the document's lock
     #[arg(long)]
     token: Option<u64>,
@@ -107,10 +113,10 @@ pub struct ElementsArgs {
     elements: Vec<String>,
 }
 
-pub async fn put(PutArgs { write, fields }: PutArgs, output: Output) -> Result<(), Error> {
+pub async fn put(PutArgs { write, fields, diff }: PutArgs, output: Output) -> Result<(), Error> {
     let fields = input::fields(&fields)?;
     let (client, address, options) = write.open()?;
-    output.answer(client.documents().put(&address, fields, &options).await?, describe)
+    output.answer(client.documents().put(&address, fields, &WriteOptions { diff, ..options }).await?, describe)
 }
 
 pub async fn patch(args: PatchArgs, output: Output) -> Result<(), Error> {
@@ -120,7 +126,7 @@ pub async fn patch(args: PatchArgs, output: Output) -> Result<(), Error> {
         _ => Body::merge_patch(Value::Object(input::fields(&args.patch)?)),
     };
     let (client, address, options) = args.write.open()?;
-    let options = WriteOptions { upsert: args.upsert, token: args.token, ..options };
+    let options = WriteOptions { upsert: args.upsert, diff: args.diff, token: args.token, ..options };
     output.answer(client.documents().patch(&address, patch, &options).await?, describe)
 }
 

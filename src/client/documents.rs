@@ -21,6 +21,8 @@ pub struct WriteOptions {
     pub durability: Option<Durability>,
     /// If true, a patch creates the document if it is missing.
     pub upsert: bool,
+    /// If true, a put or a patch writes only the values that differ from those that the node shows.
+    pub diff: bool,
     /// The token of the document's lock. It is used with the durability `quorum`.
     pub token: Option<u64>,
     /// The conditions of the write, and its idempotency key.
@@ -31,7 +33,10 @@ impl WriteOptions {
     /// The path and the query of a write.
     pub(super) fn path(&self, address: &Address) -> String {
         let durability = self.durability.map(|it| it.to_string());
-        path(address) + &query(&json!({ "upsert": self.upsert, "token": self.token, "durability": durability }))
+        path(address)
+            + &query(
+                &json!({ "upsert": self.upsert, "diff": self.diff, "token": self.token, "durability": durability }),
+            )
     }
 }
 

@@ -144,6 +144,9 @@ pub struct BatchWrite<O = Op> {
     /// If set, this write uses this value instead of the request's `upsert` parameter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub upsert: Option<bool>,
+    /// If set, this write uses this value instead of the request's `diff` parameter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub diff: Option<bool>,
 }
 
 /// What a write does to its document.

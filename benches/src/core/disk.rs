@@ -66,7 +66,7 @@ async fn write_durably(node: Node, writer: usize, until: Instant) -> std::result
         count += 1;
         let address = address(&format!("bench/w-{writer}-{}", count % 100));
         let body = WriteBody::Put([("text".to_owned(), format!("{count:0100}").into())].into_iter().collect());
-        let write = DocumentWrite { address, body, if_match: None, create_only: false, missing: Missing::Create };
+        let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::new(address, body) };
         node.write(vec![write], Durability::Local).await.map_err(|error| Error::Failed(error.to_string()))?;
     }
     Ok(count)

@@ -232,6 +232,8 @@ impl Set {
             me: self.slot,
             versioning: Versioning { tips: &Tips::default(), next_seq: self.seq + 1, document: Self::NAME },
             drafts: &Drafts::inline(),
+            is_gate_open: true,
+            saves_room: false,
         };
         let document = self.state.document(Self::NAME);
         let planned = plan(document, planner, &self.writes[element][usize::from(add)], &mut self.planned);

@@ -118,8 +118,7 @@ pub fn apart() -> Vec<Step> {
     let add = |field, value| Edit::Add { field, value };
     let remove = |field, value| Edit::Remove { field, value };
     let set = |node, document: &str, field: &str, value: &str| {
-        let fields = [(field.to_owned(), json!(value))].into_iter().collect();
-        let write = (address(document), Write::Replace(fields, Vec::new()));
+        let write = (address(document), Write::Edits(vec![Edit::Set { field: field.to_owned(), value: json!(value) }]));
         Step::new(node, format!("{document} {field} = {value}"), Request::Writes(vec![write], 1))
     };
     let delete = Request::Writes(vec![(address(DELETED), Write::Delete)], 1);

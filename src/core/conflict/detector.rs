@@ -17,7 +17,7 @@ use super::resolver::{Prepared, Resolved, VALUE_SEES, fall_back, resolve, resolv
 use super::variables::{Spent, Variables};
 use crate::crdt::{FieldKind, Resolver};
 use crate::document::rule::{Class, Rule};
-use crate::document::{DocumentView, Schema, path};
+use crate::document::{DocumentView, Schema, Sibling, path};
 
 /// Resolves contested registers and checks the rules of one collection.
 #[derive(Debug, Default)]
@@ -66,7 +66,7 @@ pub struct Settlement {
     pub failed: Vec<String>,
     /// True if a policy condition or a resolver failed, and gave the unknown base as its reason.
     pub lacks_base: bool,
-    /// True if the chosen resolver adds up changes. Two equal siblings are then two changes.
+    /// True if the chosen resolver may add up changes. Two equal siblings are then two changes.
     pub adds_up: bool,
     /// The severity of the conflict as a number. Higher is more serious.
     pub score: u32,
@@ -188,9 +188,12 @@ impl ConflictDetector {
     }
 
     fn settlement(&self, document: &str, field: &str, view: &DocumentView, in_force: InForce<'_>) -> Settlement {
-        if let Some(kind) = self.declared_type(field)
+        let (kind, is_counter) = (self.declared_type(field), view.assigned.iter().any(|it| it == field));
+        if (kind.is_some() || is_counter)
             && let Some(shown) = path::get(&view.fields, field).cloned()
         {
+            let cause =
+                |kind| format!("the schema declares the type {kind}, which chooses among values of other types");
             return Settlement {
                 field: field.to_owned(),
                 resolver: Resolver::default(),
@@ -198,7 +201,7 @@ impl ConflictDetector {
                 policy: None,
                 lacks_base: false,
                 adds_up: false,
-                failed: vec![format!("the schema declares the type {kind}: values of other types are not shown")],
+                failed: kind.filter(|_| !is_counter).map(cause).into_iter().collect(),
                 score: view.siblings.get(field).map_or(0, Vec::len) as u32,
                 escalate: None,
                 is_timed_out: false,
@@ -212,7 +215,11 @@ impl ConflictDetector {
                 None if is_reopened => (Resolver::Manual, told),
                 None => (self.declared(field), told),
             };
-            let adds_up = resolver == Resolver::ThreeWay && told.merge.mentions(Strategy::SumOfChanges);
+            let adds_up = match resolver {
+                Resolver::ThreeWay => told.merge.mentions(Strategy::SumOfChanges),
+                resolver => matches!(resolver, Resolver::Expr | Resolver::Custom) && case.base().is_ok(),
+            };
+            let resolver = if !adds_up && are_equal(case.siblings) { Resolver::LastWriter } else { resolver };
             let (resolved, escalate) = (resolve(case, resolver, told), choice.and_then(|choice| choice.escalate));
             let noted = || in_force.escalations?.escalation(&conflict_id(&[document, field], case.siblings));
             let is_timed_out = escalate.is_some_and(Escalate::is_timeout)
@@ -340,13 +347,21 @@ impl ConflictDetector {
     }
 }
 
-/// Writes the results of the resolvers into the view. They replace the values of the last writers.
+/// Writes the results of the resolvers into the view. They replace the values of the last writers. Drops equal
+/// siblings, unless their changes add up.
 pub fn put_settled(view: &mut DocumentView, settlements: &[Settlement]) {
     for settlement in settlements {
         if let Some(value) = settlement.verdict.value() {
             path::set(&mut view.fields, &settlement.field, value.clone());
         }
+        if !settlement.adds_up && view.siblings.get(&settlement.field).is_some_and(|siblings| are_equal(siblings)) {
+            view.siblings.remove(&settlement.field);
+        }
     }
+}
+
+fn are_equal(siblings: &[Sibling]) -> bool {
+    siblings.windows(2).all(|pair| pair[0].value == pair[1].value)
 }
 
 impl Ready {

@@ -74,6 +74,21 @@ pub fn has_ancestry(bytes: &[u8]) -> bool {
     own_version(bytes).is_some()
 }
 
+/// Wraps a value and further bytes. It has the form of a version with the depth 0, so version 0.2 reads the value and
+/// ignores the rest.
+pub(super) fn envelope(value: &[u8], rest: &[u8]) -> Vec<u8> {
+    let mut bytes = vec![BASED];
+    Version { chain: 0, depth: 0, value }.write(&mut bytes);
+    bytes.extend_from_slice(rest);
+    bytes
+}
+
+/// The inverse of [`envelope`].
+pub(super) fn open_envelope(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
+    let mut rest = bytes.strip_prefix(&[BASED])?;
+    Some((Version::read(&mut rest).filter(|own| own.depth == 0)?.value, rest))
+}
+
 /// The encoded base of two or more siblings. Every pair of them must have this base.
 pub fn base<'a>(siblings: &[Live<'a>]) -> Result<&'a [u8], NoBase> {
     let siblings: Vec<Ancestry<'a>> = siblings.iter().map(Ancestry::of).collect();
@@ -132,9 +147,14 @@ pub struct Versioning<'a> {
 }
 
 impl Versioning<'_> {
+    /// An id for something that `me` creates in this cell. No other transaction gets the same one.
+    pub fn new_id(&self, me: ReplicaId, cell: &[u8]) -> u64 {
+        chain_id(me, self.next_seq, &[self.document.as_bytes(), cell])
+    }
+
     /// The entry with which `me` replaces the entries `replaced` by `value`, in the cell with the key `cell`.
     pub fn entry(&self, me: ReplicaId, cell: &[u8], replaced: &[Live<'_>], value: &[u8]) -> Vec<u8> {
-        let new_chain = chain_id(me, self.next_seq, &[self.document.as_bytes(), cell]);
+        let new_chain = self.new_id(me, cell);
         let parents: Vec<Ancestry<'_>> = replaced.iter().map(Ancestry::of).collect();
         // An earlier entry of this transaction has no final dot yet. Without an ancestry, nothing else names it.
         let is_nameless = |it: &Live<'_>| it.replica == me && it.dot.seq() >= self.next_seq && !has_ancestry(it.value);
@@ -158,12 +178,12 @@ impl Versioning<'_> {
         Ancestry { own: Version { chain, depth, value }, origin, merged, dropped, ancestors }.encode()
     }
 
-    /// Like [`Versioning::entry`], if the field had another type until now. The entries `replaced` showed the value `old`
-    /// together. They count as one version, which is the same for all writers that saw the same entries.
+    /// Like [`Versioning::entry`], if the field had another type or a default until now. The entries `replaced` showed
+    /// the value `old` together. They count as one version, which is the same for all writers that saw them.
     pub fn converted(&self, me: ReplicaId, cell: &[u8], replaced: &[Live<'_>], old: &[u8], value: &[u8]) -> Vec<u8> {
         let ids = replaced.iter().map(|entry| chain_id(entry.replica, entry.dot.seq(), &[]));
         let origin = xxh3_64_with_seed(old, ids.fold(0, u64::wrapping_add));
-        let own = Version { chain: chain_id(me, self.next_seq, &[self.document.as_bytes(), cell]), depth: 2, value };
+        let own = Version { chain: self.new_id(me, cell), depth: 2, value };
         let ancestors = vec![Version { chain: origin, depth: 1, value: old }];
         Ancestry { own, origin, merged: 0, dropped: 0, ancestors }.encode()
     }
@@ -253,7 +273,7 @@ impl<'a> Ancestry<'a> {
 
 fn own_version(bytes: &[u8]) -> Option<(Version<'_>, &[u8])> {
     let mut rest = bytes.strip_prefix(&[BASED])?;
-    Some((Version::read(&mut rest).filter(|own| !own.value.is_empty())?, rest))
+    Some((Version::read(&mut rest).filter(|own| own.depth > 0 && !own.value.is_empty())?, rest))
 }
 
 fn read_u64(rest: &mut &[u8]) -> Option<u64> {

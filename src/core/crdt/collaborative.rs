@@ -16,9 +16,8 @@
 //!   same time make the same change, and merging them does not double the text.
 //! - A change waits inside the document until its dependencies arrive. Reading ignores it, and a snapshot keeps it.
 //!
-//! A change is useless without the changes that it depends on. So if one replica removes a large text while another
-//! splices it, the splice is lost, too. A write of the whole value must survive such a removal, as with any other type.
-//! So such a write always creates a snapshot. Every edit of a small text also creates a snapshot.
+//! A write of the whole value always creates a snapshot, and so does every edit of a small text. Whether an edit
+//! survives a concurrent removal is decided one layer up, in `document::anchors`.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -75,6 +74,10 @@ impl From<AutomergeError> for EditError {
 /// The kind of value that a document holds at [`KEY`].
 pub(super) trait Content {
     const EMPTY: ObjType;
+    /// If true, every edit writes a snapshot. The ledger then has each writer's version of the value.
+    const IS_ALWAYS_WHOLE: bool;
+    /// Differs between versions of [`Content::set`] that make different changes, so that their actors differ.
+    const SET_VERSION: &'static str;
 
     fn read(document: &AutoCommit) -> Option<Json>;
 
@@ -82,11 +85,16 @@ pub(super) trait Content {
     fn set(document: &mut AutoCommit, new: &Json) -> Result<(), EditError>;
 }
 
-/// The two cells of a field.
+/// The two cells of a field, and how an edit treats them.
 #[derive(Clone, Debug, Default)]
 pub struct Cells<'a> {
     pub snapshots: State<'a>,
     pub changes: State<'a>,
+    /// The value that readers see while the cells are empty. All writers make the same first change from it, so it
+    /// appears only once after a merge.
+    pub start: Option<Json>,
+    /// If true, an edit writes a snapshot even if it changes nothing.
+    pub is_rewritten: bool,
 }
 
 /// The key suffix of a cell, and a change of that cell.
@@ -229,18 +237,19 @@ pub(super) fn draft<C: Content>(
     let made_on = loaded.marks.clone();
     let mut document = loaded.document.clone();
     let mut changes = Vec::new();
-    if let Some(new) = set {
-        let actor = actor(None, &document.get_heads(), new.to_string().as_bytes());
+    for new in cells.start.iter().chain(set) {
+        let actor = actor(None, &document.get_heads(), format!("{new}{}", C::SET_VERSION).as_bytes());
         C::set(document.set_actor(actor), new)?;
         changes.extend(commit(&mut document).unwrap_or_default());
     }
     let actor = actor(Some(me), &document.get_heads(), what);
     steps(document.set_actor(actor))?;
     changes.extend(commit(&mut document).unwrap_or_default());
-    if changes.is_empty() && !cells.snapshots.live.is_empty() {
+    let is_whole = set.is_some() || cells.is_rewritten || C::IS_ALWAYS_WHOLE;
+    if changes.is_empty() && !cells.snapshots.live.is_empty() && !cells.is_rewritten {
         return Ok(Draft { made_on, edit: Edit::Nothing });
     }
-    if set.is_none() && !is_snapshot_due(cells, changes.len()) {
+    if !is_whole && !is_snapshot_due(cells, changes.len()) {
         let mut marks = made_on.clone();
         marks.changes.insert(mark(&changes));
         keep(Loaded::new::<C>(document, marks, cells.bytes() + changes.len(), loaded.is_clean));
@@ -254,11 +263,12 @@ pub(super) fn draft<C: Content>(
     }
     let mut snapshot = document.save();
     if snapshot.len() > VALUE_BYTES_MAX && !cells.is_empty() {
-        if set.is_none() {
+        if !is_whole {
             return Err(EditError::History { len: snapshot.len() });
         }
         let content = C::read(&document).unwrap_or_default();
-        document = base(C::EMPTY)?.with_actor(self::actor(None, &[], content.to_string().as_bytes()));
+        let actor = self::actor(None, &[], format!("{content}{}", C::SET_VERSION).as_bytes());
+        document = base(C::EMPTY)?.with_actor(actor);
         C::set(&mut document, &content)?;
         commit(&mut document);
         snapshot = document.save();

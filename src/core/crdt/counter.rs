@@ -1,6 +1,7 @@
 //! Counters: `gcounter` and `pncounter`. One cell holds the whole counter. In this cell, each replica has its own
 //! entry, called its *share*. A replica increments only its own share, so concurrent increments never touch the same
 //! entry. The count is the sum of the shares. Concurrent increments can push this sum past the bound of the counter.
+//! [`assignment`](super::assignment) explains how a counter is set and removed.
 //!
 //! | policy | an increment past the bound | a sum past the bound |
 //! |---|---|---|
@@ -116,7 +117,8 @@ pub fn add_shares(a: &[u8], b: &[u8]) -> Option<Vec<u8>> {
     Some(Value::Count { up: up.checked_add(u)?, down: down.checked_add(d)? }.encode())
 }
 
-fn net(value: &[u8]) -> i128 {
+/// The count of one share.
+pub fn net(value: &[u8]) -> i128 {
     match Value::decode(value) {
         Ok(Value::Count { up, down }) => i128::from(up) - i128::from(down),
         _ => 0,

@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use super::live::{Change, Live, State};
+use super::live::Live;
 use super::value::Value;
 
 /// The value that the field keeps.
@@ -21,10 +21,4 @@ impl End {
 pub fn read(live: &[Live<'_>], end: End) -> Option<Value> {
     let values = live.iter().filter_map(|entry| Value::decode(entry.value).ok());
     values.reduce(|best, value| if end.beats(&value, &best) { value } else { best })
-}
-
-/// Plans a write. Returns `None` if the write would not change the value that readers see.
-pub fn offer(state: &State<'_>, value: &Value, end: End) -> Option<Change> {
-    let improves = read(&state.live, end).is_none_or(|best| end.beats(value, &best));
-    improves.then(|| state.replace(value.encode()))
 }

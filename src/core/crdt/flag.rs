@@ -1,7 +1,7 @@
 //! Flags. Both `true` and `false` are stored as entries, so a disabled flag differs from a missing one. If a flag is
 //! enabled and disabled concurrently, the schema determines which value wins.
 
-use super::live::{Change, Live, State};
+use super::live::Live;
 use super::value::Value;
 
 /// `None` when nothing was written yet.
@@ -9,14 +9,6 @@ pub fn read(live: &[Live<'_>], disable_wins: bool) -> Option<bool> {
     let winner = Value::Bool(!disable_wins).encode();
     let known = live.iter().filter(|entry| matches!(Value::decode(entry.value), Ok(Value::Bool(_))));
     known.map(|entry| (entry.value == winner) != disable_wins).reduce(|a, b| if disable_wins { a && b } else { a || b })
-}
-
-/// Plans a write. The winning value (`false` if `disable_wins`, else `true`) is always written, so that it beats a
-/// concurrent write of the other value. The losing value is written only if the flag changes.
-pub fn set(state: &State<'_>, on: bool, disable_wins: bool) -> Option<Change> {
-    let wins = on != disable_wins;
-    let needless = !wins && read(&state.live, disable_wins) == Some(on);
-    (!needless).then(|| state.replace(Value::Bool(on).encode()))
 }
 
 #[cfg(test)]

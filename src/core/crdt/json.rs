@@ -3,15 +3,34 @@
 
 use automerge::transaction::Transactable;
 use automerge::{AutoCommit, ObjId, ObjType, Prop, ROOT, ReadDoc, ScalarValue, Value};
+use imara_diff::{Algorithm, Diff, InternedInput};
 use serde_json::Value as Json;
 
 use super::collaborative::{self, Cells, Content, Draft, EditError, KEY};
 use crate::clock::ReplicaId;
 
+/// The members that identify an object in a list. The first one that it has counts.
+const IDENTIFYING: [&str; 3] = ["id", "key", "name"];
+/// A changed element is compared with this many elements of the old list. Otherwise it counts as a new one.
+const CANDIDATES_MAX: usize = 256;
+
+/// One operation of a JSON Patch. A `move` is a removal and an insertion.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct JsonEdit {
+    /// The names of members, and the indexes of elements. `-` is the end of a list.
+    pub path: Vec<String>,
+    /// `None` removes the value.
+    pub value: Option<Json>,
+    /// If true, a value in a list is a new element. Otherwise it replaces one.
+    pub inserts: bool,
+}
+
 struct Tree;
 
 impl Content for Tree {
     const EMPTY: ObjType = ObjType::Map;
+    const IS_ALWAYS_WHOLE: bool = true;
+    const SET_VERSION: &'static str = "2";
 
     fn read(document: &AutoCommit) -> Option<Json> {
         at(document, &ROOT, KEY.into())
@@ -31,6 +50,53 @@ pub fn read(cells: &Cells<'_>) -> Option<Json> {
 /// Sets the value to `new`. Writes only the parts that differ.
 pub fn set(cells: &Cells<'_>, me: ReplicaId, new: &Json) -> Result<Draft, EditError> {
     collaborative::draft::<Tree>(cells, me, Some(new), b"", |_| Ok(()))
+}
+
+/// Applies the operations in order, each to exactly the element that it names.
+pub fn edit(cells: &Cells<'_>, me: ReplicaId, edits: &[JsonEdit]) -> Result<Draft, EditError> {
+    let what: Json =
+        edits.iter().map(|edit| serde_json::json!([edit.path, edit.value.as_slice(), edit.inserts])).collect();
+    collaborative::draft::<Tree>(cells, me, None, what.to_string().as_bytes(), |document| {
+        edits.iter().try_for_each(|edit| apply(document, edit))
+    })
+}
+
+fn apply(document: &mut AutoCommit, edit: &JsonEdit) -> Result<(), EditError> {
+    let missing = || EditError::Automerge(format!("the value has no part {:?}", edit.path));
+    let (mut parent, mut prop) = (ROOT, Prop::from(KEY));
+    for name in &edit.path {
+        parent = document.get(&parent, prop)?.ok_or_else(missing)?.1;
+        prop = match document.object_type(&parent)? {
+            ObjType::List if name == "-" => document.length(&parent).into(),
+            ObjType::List => name.parse::<usize>().map_err(|_| missing())?.into(),
+            _ => name.as_str().into(),
+        };
+    }
+    match (&edit.value, prop) {
+        (None, prop) => Ok(document.delete(&parent, prop)?),
+        (Some(new), Prop::Seq(index)) if edit.inserts => insert(document, &parent, index, new),
+        (Some(new), prop) => {
+            let old = at(document, &parent, prop.clone());
+            let is_other = |old: &Json| matches!(prop, Prop::Seq(_)) && old != new && !is_same_element(old, new);
+            match container(new).filter(|_| old.as_ref().is_some_and(is_other)) {
+                Some(kind) => {
+                    let object = document.put_object(&parent, prop, kind)?;
+                    fill(document, &object, None, new)
+                }
+                None => write(document, &parent, prop, old.as_ref(), new),
+            }
+        }
+    }
+}
+
+fn insert(document: &mut AutoCommit, list: &ObjId, index: usize, new: &Json) -> Result<(), EditError> {
+    match container(new) {
+        Some(kind) => {
+            let object = document.insert_object(list, index, kind)?;
+            fill(document, &object, None, new)
+        }
+        None => Ok(document.insert(list, index, scalar(new))?),
+    }
 }
 
 /// Changes the value at `prop` of `parent` from `old` to `new`. `prop` is the index of an existing element, or any key.
@@ -75,23 +141,38 @@ fn fill(document: &mut AutoCommit, object: &ObjId, old: Option<&Json>, new: &Jso
     }
 }
 
-/// Keeps the elements that both lists share at their start and end. So an insertion writes only the new elements, and
-/// merges with edits around it. Automerge has `update_object`, but this function has a bug in version 0.12. If a list
-/// shrinks at its end, the function deletes elements from the front.
-fn fill_list(document: &mut AutoCommit, list: &ObjId, old: &[Json], items: &[Json]) -> Result<(), EditError> {
-    let head = old.iter().zip(items).take_while(|(old, new)| old == new).count();
-    let tail = old[head..].iter().rev().zip(items[head..].iter().rev()).take_while(|(old, new)| old == new).count();
-    let (old_end, new_end) = (old.len() - tail, items.len() - tail);
-    for i in (new_end.max(head)..old_end).rev() {
-        document.delete(list, i)?;
-    }
-    for (i, item) in items[..new_end].iter().enumerate().skip(head) {
-        if i >= old_end {
-            document.insert(list, i, ScalarValue::Null)?;
+/// Writes only the differences of two lists, so that concurrent edits stay with their elements. Automerge has
+/// `update_object`, but it compares by position.
+fn fill_list(document: &mut AutoCommit, list: &ObjId, old: &[Json], new: &[Json]) -> Result<(), EditError> {
+    let mut input = InternedInput::default();
+    input.update_before(old.iter());
+    input.update_after(new.iter());
+    for hunk in Diff::compute(Algorithm::Myers, &input).hunks() {
+        let mut rest = &old[hunk.before.start as usize..hunk.before.end as usize];
+        for index in hunk.after.start as usize..hunk.after.end as usize {
+            match rest.iter().take(CANDIDATES_MAX).position(|old| is_same_element(old, &new[index])) {
+                Some(skipped) => {
+                    (0..skipped).try_for_each(|_| document.delete(list, index))?;
+                    write(document, list, index.into(), Some(&rest[skipped]), &new[index])?;
+                    rest = &rest[skipped + 1..];
+                }
+                None => insert(document, list, index, &new[index])?,
+            }
         }
-        write(document, list, i.into(), old.get(i).filter(|_| i < old_end), item)?;
+        rest.iter().try_for_each(|_| document.delete(list, hunk.after.end as usize))?;
     }
     Ok(())
+}
+
+/// True if `new` is the object `old` after a change. In doubt it is not: an edit for one element must never land on
+/// another.
+fn is_same_element(old: &Json, new: &Json) -> bool {
+    let (Json::Object(old), Json::Object(new)) = (old, new) else { return false };
+    if let Some(name) = IDENTIFYING.into_iter().find(|name| old.contains_key(*name) || new.contains_key(*name)) {
+        return old.get(name) == new.get(name);
+    }
+    let is_kept = |(name, value): (&String, &Json)| new.get(name) == Some(value);
+    old.iter().filter(|(_, value)| value.is_string()).all(is_kept) && old.iter().any(is_kept)
 }
 
 fn at(document: &AutoCommit, parent: &ObjId, prop: Prop) -> Option<Json> {

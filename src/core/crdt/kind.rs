@@ -68,6 +68,11 @@ impl FieldKind {
         matches!(self, GCounter | PnCounter)
     }
 
+    /// True for the kinds whose entries are whole values. They differ only in which entry readers see.
+    pub fn is_register(self) -> bool {
+        matches!(self, Flag | Max | Min | Lww | Fww | Mv | Contested)
+    }
+
     /// True for the two kinds of sets.
     pub fn is_set(self) -> bool {
         matches!(self, GSet | OrSet)

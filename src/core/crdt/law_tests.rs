@@ -239,7 +239,7 @@ fn register_value(n: u8) -> Vec<u8> {
 
 fn plan_register(node: &Node, _: u32, wish: Wish) -> Vec<(Sub, Change)> {
     let state = node.state(b"");
-    one(if wish.remove { state.remove() } else { register::set(&state, register_value(wish.n)) })
+    one(if wish.remove { state.remove() } else { Some(state.replace(register_value(wish.n))) })
 }
 
 fn read_register(node: &Node, resolver: Resolver) -> Json {
@@ -275,7 +275,7 @@ fn plan_set(node: &Node, wish: Wish, grows_only: bool) -> Vec<(Sub, Change)> {
     let state = node.state(&sub);
     let change = match (grows_only, wish.remove) {
         (true, _) => set::ensure(&state),
-        (false, true) => set::remove(&state),
+        (false, true) => set::remove(&state, &[]),
         (false, false) => Some(set::add(&state)),
     };
     change.map(|change| (sub, change)).into_iter().collect()
@@ -295,7 +295,7 @@ fn plan_map(node: &Node, me: u32, wish: Wish) -> Vec<(Sub, Change)> {
             Ok(Step::Share(change)) => Some(change),
             _ => None,
         },
-        _ => register::set(&state, register_value(wish.n)),
+        _ => Some(state.replace(register_value(wish.n))),
     };
     change.map(|change| (sub, change)).into_iter().collect()
 }
@@ -321,7 +321,7 @@ static LARGE: LazyLock<String> = LazyLock::new(|| {
 });
 
 fn collaborative_cells(node: &Node) -> Cells<'_> {
-    Cells { snapshots: node.state(b""), changes: node.state(CHANGES) }
+    Cells { snapshots: node.state(b""), changes: node.state(CHANGES), ..Cells::default() }
 }
 
 fn plan_collaborative(
@@ -357,7 +357,11 @@ fn kind_under_test(name: FieldKind) -> Kind {
         Flag => Kind {
             plan: |node, _, wish| {
                 let state = node.state(b"");
-                one(if wish.remove { state.remove() } else { flag::set(&state, wish.n % 2 == 0, false) })
+                one(if wish.remove {
+                    state.remove()
+                } else {
+                    Some(state.replace(Value::Bool(wish.n % 2 == 0).encode()))
+                })
             },
             read: |node| json!([flag::read(&node.state(b"").live, false), flag::read(&node.state(b"").live, true)]),
         },
@@ -365,7 +369,7 @@ fn kind_under_test(name: FieldKind) -> Kind {
             plan: |node, _, wish| {
                 let state = node.state(b"");
                 let value = Value::Int(i64::from(wish.n));
-                one(if wish.remove { state.remove() } else { extreme::offer(&state, &value, End::Largest) })
+                one(if wish.remove { state.remove() } else { Some(state.replace(value.encode())) })
             },
             read: |node| {
                 let live = node.state(b"").live;
@@ -377,7 +381,7 @@ fn kind_under_test(name: FieldKind) -> Kind {
                 let state = node.state(b"");
                 match wish.remove {
                     true => one(state.remove()),
-                    false => one(register::set_first(&state, register_value(wish.n)).ok().flatten()),
+                    false => one(state.live.is_empty().then(|| state.replace(register_value(wish.n)))),
                 }
             },
             read: |node| read_register(node, Resolver::FirstWriter),

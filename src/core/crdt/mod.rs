@@ -9,6 +9,7 @@
 //! Nothing in `crdt` depends on documents, schemas, connections or the current time. Start with [`live`] and
 //! [`register`]. `law_tests` tests every kind against the same laws.
 
+pub(crate) mod assignment;
 pub mod based;
 pub(crate) mod collaborative;
 pub(crate) mod counter;

@@ -2,10 +2,12 @@
 //! live entries, they were written concurrently: they are *siblings*. The entries that lose stay until a later write
 //! supersedes them.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::based;
-use super::live::{Change, Live, State};
+use super::live::Live;
 use super::named::named;
 use super::value::Value;
 
@@ -23,7 +25,7 @@ named! {
         LastWriter => "last_writer",
         /// The earliest write wins.
         FirstWriter => "first_writer",
-        /// The value is the array of all siblings, newest first. A single value is not wrapped in an array.
+        /// The value is the array of the different values, newest first. A single value is not wrapped in an array.
         KeepAll => "keep_all",
         /// The largest value wins.
         Max => "max",
@@ -114,33 +116,15 @@ pub fn settle(live: &[Live<'_>], resolver: Resolver) -> Option<Reading> {
     match resolver {
         Resolver::FirstWriter => one(readable().min_by_key(|entry| entry.rank())),
         Resolver::KeepAll => {
-            let mut values: Vec<_> = siblings(live).iter().filter_map(decoded).collect();
+            let mut known = BTreeSet::new();
+            let values = siblings(live).into_iter().filter(|entry| known.insert(based::value(entry.value)));
+            let mut values: Vec<_> = values.filter_map(|entry| decoded(&entry)).collect();
             match values.len() {
                 0 | 1 => values.pop().map(Reading::One),
                 _ => Some(Reading::Many(values)),
             }
         }
         _ => one(readable().max_by_key(|entry| entry.rank())),
-    }
-}
-
-/// Plans a write. Returns `None` if the register already has this value and no siblings. If there are siblings, the
-/// write resolves them.
-pub fn set(state: &State<'_>, value: Vec<u8>) -> Option<Change> {
-    let same = matches!(&state.live[..], [only] if based::value(only.value) == value);
-    (!same).then(|| state.replace(value))
-}
-
-/// The first-writer register already has another value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct AlreadyWritten;
-
-/// Plans a write to a first-writer register. If the register already has this value, nothing is written.
-pub fn set_first(state: &State<'_>, value: Vec<u8>) -> Result<Option<Change>, AlreadyWritten> {
-    match earliest(&state.live) {
-        None => Ok(Some(state.replace(value))),
-        Some(first) if first.value == value => Ok(None),
-        Some(_) => Err(AlreadyWritten),
     }
 }
 
@@ -171,21 +155,5 @@ mod tests {
         assert_eq!(settle(&live, Resolver::KeepAll), Some(Reading::Many(vec![Value::Int(1), Value::Int(7)])));
         assert_eq!(settle(&live[..1], Resolver::KeepAll), one(7));
         assert_eq!(settle(&[], Resolver::Max), None);
-    }
-
-    #[test]
-    fn an_equal_value_is_written_only_to_settle_siblings() {
-        let mut state = State { live: [entry(1, 1, 5, b"x")].into_iter().collect(), ..State::default() };
-        assert_eq!(set(&state, b"x".to_vec()), None);
-        state.live.push(entry(2, 1, 6, b"x"));
-        assert_eq!(set(&state, b"x".to_vec()).unwrap().supersedes.len(), 2);
-    }
-
-    #[test]
-    fn a_first_writer_register_is_written_once() {
-        let state = State { live: [entry(1, 1, 5, b"x")].into_iter().collect(), ..State::default() };
-        assert_eq!(set_first(&state, b"y".to_vec()), Err(AlreadyWritten));
-        assert_eq!(set_first(&state, b"x".to_vec()), Ok(None));
-        assert!(set_first(&State::default(), b"y".to_vec()).unwrap().is_some());
     }
 }

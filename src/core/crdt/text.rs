@@ -8,6 +8,7 @@ use serde_json::Value as Json;
 
 use super::collaborative::{self, Cells, Content, Draft, EditError, KEY};
 use super::difference::differences;
+use super::register;
 use crate::clock::ReplicaId;
 
 /// A step of an edit. The steps of an edit are applied together. Positions count Unicode code points.
@@ -45,6 +46,8 @@ struct Text;
 
 impl Content for Text {
     const EMPTY: ObjType = ObjType::Text;
+    const IS_ALWAYS_WHOLE: bool = false;
+    const SET_VERSION: &'static str = "";
 
     fn read(document: &AutoCommit) -> Option<Json> {
         document.text(object(document).ok()?).ok().map(Json::from)
@@ -60,6 +63,14 @@ pub fn read(cells: &Cells<'_>) -> Option<Json> {
     collaborative::read::<Text>(cells)
 }
 
+/// The text that the changes insert. This is all that is left of them if the text that they edit was removed.
+pub fn inserted(cells: &Cells<'_>) -> String {
+    let changes = register::siblings(&cells.changes.live).into_iter().rev();
+    let changes = changes.filter_map(|entry| automerge::Change::try_from(entry.value).ok());
+    let values = changes.flat_map(|change| change.decode().operations).filter_map(|op| op.primitive_value());
+    values.filter_map(|value| value.as_str().map(str::to_owned)).collect()
+}
+
 /// Applies the steps in order.
 pub fn edit(cells: &Cells<'_>, me: ReplicaId, steps: &[TextEdit<'_>]) -> Result<Draft, EditError> {
     let last_set = steps.iter().rposition(|step| matches!(step, TextEdit::Set(_)));
@@ -70,7 +81,7 @@ pub fn edit(cells: &Cells<'_>, me: ReplicaId, steps: &[TextEdit<'_>]) -> Result<
     if !overwritten.is_empty() {
         // The earlier steps have no effect, but an invalid one must still be refused.
         let text = read(cells);
-        let len = text.as_ref().and_then(Json::as_str).map_or(0, |text| text.chars().count());
+        let len = text.as_ref().or(cells.start.as_ref()).and_then(Json::as_str).map_or(0, |text| text.chars().count());
         overwritten.iter().try_fold(len, |len, step| step.check(len))?;
     }
     let (set, splices) = match steps {
@@ -154,15 +165,6 @@ mod tests {
         let begin = |n, text| edited(&Field::default(), n, TextEdit::Set(text));
         let text = read(&begin(1, "left").joined(&begin(2, "right")).cells()).unwrap();
         assert!(text == "leftright" || text == "rightleft", "{text}");
-    }
-
-    #[test]
-    fn a_recreated_text_merges_with_concurrent_edits_of_the_old_text() {
-        let old = edited(&Field::default(), 1, TextEdit::Set("old"));
-        let edited_elsewhere = edited(&old, 2, TextEdit::Set("old and edited"));
-        let anew = edited(&Field::default(), 1, TextEdit::Set("new"));
-        let text = read(&edited_elsewhere.joined(&anew).cells()).unwrap().to_string();
-        assert!(text.contains("old and edited") && text.contains("new"), "{text}");
     }
 
     #[test]

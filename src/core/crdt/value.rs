@@ -7,6 +7,7 @@ use std::cmp::Ordering;
 
 use serde_json::Value as Json;
 
+use super::assignment::Assignment;
 use super::based;
 
 /// The maximum size of an encoded value, in bytes. A batch of a few such values still fits a frame.
@@ -144,7 +145,7 @@ impl Value {
             JSON => text().map(Value::Json),
             COUNT => read_count(payload),
             based::BASED if based::has_ancestry(bytes) => return Value::decode(based::value(bytes)),
-            based::BASED => None,
+            based::BASED => Assignment::decode_envelope(bytes).map(|it| Value::from_json(&integer_to_json(it.value))),
             unknown => return Err(ValueError::Kind(unknown)),
         };
         value.ok_or(ValueError::Payload(*kind))

@@ -5,7 +5,7 @@
 
 use super::cell::CellKey;
 use super::packed::Document;
-use super::reading::{collaborative_cells, see};
+use super::reading::{self, collaborative_cells};
 use crate::clock::ReplicaTable;
 use crate::crdt::collaborative::{Cells, WHOLE_BYTES_MAX};
 use crate::crdt::{FieldKind, json, text};
@@ -34,10 +34,7 @@ fn fields<'a>(document: &'a Document, replica_table: &ReplicaTable) -> Vec<(Fiel
         let Some(key) = next.and_then(|cell| CellKey::decode(cell.key)) else { return found };
         let tag = match FieldKind::from_tag(key.tag) {
             Some(kind @ (FieldKind::Text | FieldKind::Json)) => {
-                let prefix = CellKey { sub: b"", ..key }.encode();
-                let cells = document.cells_from(&prefix).take_while(|cell| cell.key.starts_with(&prefix));
-                let seen: Vec<_> = cells.filter_map(|cell| Some(see(cell, replica_table)?.1)).collect();
-                found.push((kind, collaborative_cells(&seen, kind)));
+                found.push((kind, collaborative_cells(&reading::cells(document, key.field, replica_table), kind)));
                 key.tag + 1
             }
             _ if key.tag < FieldKind::Text.tag() => FieldKind::Text.tag(),

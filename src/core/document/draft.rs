@@ -16,6 +16,7 @@ use xxhash_rust::xxh3::Xxh3;
 use super::plan::PlanError;
 use crate::clock::ReplicaId;
 use crate::crdt::collaborative::{CellChange, Cells, Draft, EditError, WHOLE_BYTES_MAX};
+use crate::crdt::json::JsonEdit;
 use crate::crdt::text::TextEdit;
 use crate::crdt::{json, text};
 
@@ -27,6 +28,7 @@ const QUICK_EDITS_MAX: usize = 16;
 pub enum NewValue<'a> {
     Text(&'a [TextEdit<'a>]),
     Json(&'a Json),
+    JsonEdits(&'a [JsonEdit]),
 }
 
 /// The computed edits, in the order in which a plan asks for them.
@@ -83,20 +85,23 @@ impl Drafts {
         let refused = |cause: EditError| PlanError::text(name, &cause);
         if self.mode == Mode::Quick {
             let drafted = self.made.borrow_mut().pop_front();
-            if let Some((_, draft)) = drafted.filter(|(made_for, _)| *made_for == new_value.mark(name)) {
+            if let Some((_, draft)) = drafted.filter(|(made_for, _)| *made_for == new_value.mark(name, cells)) {
                 return draft.map_err(refused)?.place(cells, me).ok_or(PlanError::Undrafted);
             }
             self.quick.set(self.quick.get() + 1);
-            if cells.bytes() + new_value.size() > WHOLE_BYTES_MAX || self.quick.get() > QUICK_EDITS_MAX {
+            if cells.bytes() + cells.start.as_ref().map_or(0, size) + new_value.size() > WHOLE_BYTES_MAX
+                || self.quick.get() > QUICK_EDITS_MAX
+            {
                 return Err(PlanError::Undrafted);
             }
         }
         let draft = match new_value {
             NewValue::Text(steps) => text::edit(cells, me, steps),
             NewValue::Json(new) => json::set(cells, me, new),
+            NewValue::JsonEdits(edits) => json::edit(cells, me, edits),
         };
         if self.mode == Mode::Recording {
-            self.made.borrow_mut().push_back((new_value.mark(name), draft.clone()));
+            self.made.borrow_mut().push_back((new_value.mark(name, cells), draft.clone()));
         }
         draft.map_err(refused)?.place(cells, me).ok_or(PlanError::Undrafted)
     }
@@ -108,13 +113,14 @@ impl NewValue<'_> {
         match self {
             Self::Text(edits) => edits.iter().map(|edit| 64 + edit.text().len()).sum(),
             Self::Json(new) => size(new),
+            Self::JsonEdits(edits) => edits.iter().map(|edit| 64 + edit.value.as_ref().map_or(0, size)).sum(),
         }
     }
 
     /// A hash that identifies the field and its new value.
-    fn mark(self, name: &str) -> u128 {
+    fn mark(self, name: &str, cells: &Cells<'_>) -> u128 {
         let mut hasher = Xxh3::new();
-        (name, self).hash(&mut hasher);
+        (name, self, &cells.start, cells.is_rewritten).hash(&mut hasher);
         hasher.digest128()
     }
 }

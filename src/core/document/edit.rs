@@ -6,6 +6,7 @@ use thiserror::Error;
 use super::cell::{CellRef, EntryRef, apply_op};
 use super::infer::expected;
 use super::packed::Document;
+use super::revision::Revision;
 use super::schema::{FIELDS_MAX, FieldNameError, Schema};
 use crate::clock::{Dot, HybridTime};
 use crate::crdt::FieldKind;
@@ -99,20 +100,31 @@ pub enum Edit {
 /// A write of one document.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Write {
-    /// Sets the whole document. Creates it if it does not exist.
+    /// Sets the whole document, and writes each value even if it is unchanged. Creates the document if it does not exist.
     Put(Map<String, Json>),
     /// Applies the edits in order. The document must exist.
     Edits(Vec<Edit>),
     /// Applies the edits in order. Creates the document if it does not exist.
     Upsert(Vec<Edit>),
-    /// Writes the result of a patch. It sets all fields, and then applies the edits in order. A field is written only
-    /// if its visible value changes. If another node deletes the document at the same time, the document stays deleted.
-    Replace(Map<String, Json>, Vec<Edit>),
-    /// Sets the whole document from a backup. Creates the document if it does not exist. If a value does not fit the
-    /// declared type of its field, it is written as if no type were declared.
-    Restore(Map<String, Json>),
+    /// Like the inner write, but skips each value that a field already has, unless the field has siblings or a time to
+    /// live. If another node deletes the document at the same time, the document stays deleted.
+    Diff(Box<Write>),
+    /// Writes the result of a patch.
+    Revision(Revision),
     /// Removes the document.
     Delete,
+}
+
+impl Write {
+    /// Returns this write as a [`Write::Diff`].
+    pub fn diff(self) -> Self {
+        Self::Diff(Box::new(self))
+    }
+
+    /// Makes edits write only differences. Workflows repeat their edits, and must stay silent if nothing has changed.
+    pub fn of_upkeep(self) -> Self {
+        if matches!(self, Self::Edits(_) | Self::Upsert(_)) { self.diff() } else { self }
+    }
 }
 
 /// An op that has no dot yet.
@@ -277,12 +289,13 @@ impl PlanError {
 }
 
 impl Edit {
-    /// Returns the edits that force a field, or one key of a map, to `value`. A `max`, `min` or `fww` field could keep
-    /// its old value, so such a field is unset first.
+    /// Returns the edits that force a field, or one key of a map, to `value`. A `max`, `min`, `fww` or `gcounter`
+    /// field could keep its old value, so such a field is unset first.
     pub fn overrule(schema: &Schema, field: String, key: Option<String>, value: Json) -> Vec<Self> {
         let declared = schema.field(&field);
         let kind = declared.and_then(|declared| if key.is_some() { declared.inner } else { Some(declared.kind) });
-        let keeps_its_own = matches!(kind, Some(FieldKind::Fww | FieldKind::Max | FieldKind::Min));
+        let keeps_its_own =
+            matches!(kind, Some(FieldKind::Fww | FieldKind::Max | FieldKind::Min | FieldKind::GCounter));
         let (unset, set) = match key {
             None => (Edit::Unset { field: field.clone() }, Edit::Set { field, value }),
             Some(key) => {

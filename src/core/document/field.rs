@@ -4,48 +4,56 @@ use std::collections::BTreeSet;
 
 use serde_json::Value as Json;
 
-use super::cell::{CellKey, SUB_BYTES_MAX};
+use super::cell::{CellKey, SUB_BYTES_MAX, is_removed_shares};
 use super::draft::NewValue;
 use super::infer::{fits, infer, infer_key};
 use super::kinds::{contested_cell, key_cell, kinds_of};
 use super::packed::Document;
 use super::plan::{PlanError, PlannedOp, Planner};
 use super::reading::{
-    self, Seen, base, cell_of, collaborative_cells, continued, continues_from, in_use, state_of, sum_with_base,
+    self, Seen, cell_of, collaborative_cells, continued, continues_from, in_use, is_missing, state_of,
 };
+
+use super::revision::Revised;
 use super::schema::Field;
-use crate::crdt::counter::{self, CountError, Counter, Step};
-use crate::crdt::extreme::{self, End};
+use crate::crdt::extreme::End;
 use crate::crdt::text::TextEdit;
 use crate::crdt::value::{VALUE_BYTES_MAX, within_depth};
-use crate::crdt::{Change, FieldKind, Live, Overflow, State, Value, based, flag, register, set};
+use crate::crdt::{Change, FieldKind, Live, Overflow, State, Value, based, register, set};
 
+mod counts;
 mod elements;
 mod keys;
+mod texts;
 
 /// The maximum nesting depth of a value. Every common JSON parser accepts more.
 const DEPTH_MAX: usize = 64;
 
-/// The reason why a field is set or unset.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Intent {
-    /// Somebody set this field. If the field already shows the value, the value is written again only to resolve
-    /// siblings or to win against concurrent writes.
-    Edit,
-    /// Somebody set the whole document. A field that already shows the requested value is written only to resolve its
-    /// siblings.
-    Make,
-    /// Like `Make`, for a patch. A field that already shows the requested value is not written, even if it has
-    /// concurrent values.
-    Patch,
-    /// Like `Make`, for a document from a backup. If a value does not fit the declared type, it is written as if no
-    /// type were declared.
-    Restore,
+/// Which parts of a value a write names. `docs/data/merges.md` has the rules.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(super) enum Intent<'r> {
+    /// A plain put. It writes all parts, so that the value survives a concurrent removal.
+    Put,
+    /// Like `Put`, but a text is only edited, and a `max` or `min` that loses is not written.
+    Set,
+    /// Writes only the parts that differ from the stored value, or that have siblings.
+    Update,
+    /// Writes the parts that a patch changes or names.
+    Revise(&'r Revised),
+}
+
+/// What a write means for all its fields.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Occasion {
+    /// The write creates the document. So no reader has seen its defaults.
+    pub creates: bool,
+    /// A value that does not fit its declared type is written as if no type were declared.
+    pub is_restore: bool,
 }
 
 /// Plans the ops of one field, and appends them to `out`.
 #[derive(Debug)]
-pub struct FieldPlan<'p> {
+pub(super) struct FieldPlan<'p> {
     pub name: &'p str,
     /// The map key, if this plan writes one key of a map.
     pub key: Option<&'p str>,
@@ -53,14 +61,15 @@ pub struct FieldPlan<'p> {
     /// The type of the map, if this plan writes one key of a map. Each key has its own type, and inherits the other
     /// settings from the map.
     pub map: Option<Field>,
+    pub document: &'p Document,
+    pub occasion: Occasion,
     pub planner: Planner<'p>,
     pub out: &'p mut Vec<PlannedOp>,
 }
 
-impl Intent {
-    /// Returns true if the write skips fields that already show the requested value, even if they have siblings.
-    pub fn only_differences(self) -> bool {
-        matches!(self, Self::Patch | Self::Restore)
+impl Intent<'_> {
+    fn names_all(self) -> bool {
+        matches!(self, Self::Put | Self::Set)
     }
 }
 
@@ -75,120 +84,93 @@ impl<'p> FieldPlan<'p> {
         plan(self)?;
         // The age of a field comes from its values. So the removal of an element alone would make it older.
         let has_ttl = self.declared.is_some_and(|declared| declared.ttl_ms.is_some());
-        if has_ttl && self.out[before..].iter().all(|op| op.value.is_none()) {
-            self.renew(seen, before);
+        if has_ttl && self.out[before..].iter().all(|op| op.value.is_none() || is_removed_shares(&op.key)) {
+            self.renew(seen, before)?;
         }
         Ok(())
     }
 
-    /// Writes the newest entry of the field again, with the same value. Does nothing if an op from `out[before..]`
-    /// removes that entry, because the whole field is then removed.
-    fn renew(&mut self, seen: &[Seen<'_>], before: usize) {
+    /// Writes an entry of the field again, with the same value. Does nothing if an op from `out[before..]` removes that
+    /// entry, because the whole field is then removed.
+    fn renew(&mut self, seen: &[Seen<'_>], before: usize) -> Result<(), PlanError> {
         let Some(used) = in_use(seen, self.declared.as_ref()).filter(|used| used.kind != FieldKind::Quorum) else {
-            return;
+            return Ok(());
         };
-        let cells = seen.iter().filter(|cell| cell.kind == used.kind && !cell.state.live.is_empty());
-        let Some(cell) = cells.min_by_key(|cell| cell.sub.len()) else { return };
+        let cells = seen.iter().filter(|cell| !cell.state.live.is_empty());
+        let Some(cell) = cells.min_by_key(|cell| (cell.kind != used.kind, cell.sub.len())) else { return Ok(()) };
         if self.out[before..].iter().any(|op| op.key == cell.key) {
-            return;
+            return Ok(());
         }
-        let change = match register::latest(&cell.state.live) {
-            _ if used.kind.is_counter() => Some(counter::renew(&cell.state, self.planner.id())),
-            latest => latest.map(|latest| {
+        match (used.kind, register::latest(&cell.state.live)) {
+            (kind, _) if kind.is_counter() => self.renew_share(seen, kind),
+            (FieldKind::Text, _) => self.collaborate(seen, used.kind, NewValue::Text(&[]), true)?,
+            (FieldKind::Json, _) => self.collaborate(seen, used.kind, NewValue::JsonEdits(&[]), true)?,
+            (_, Some(latest)) => {
                 let supersedes = std::iter::once(latest.dot).chain(cell.state.records.iter().copied()).collect();
-                let value = match used.kind {
+                let value = match cell.kind {
                     FieldKind::Contested if used.keeps_base => self.version(&[*latest], based::value(latest.value)),
                     FieldKind::Contested => based::value(latest.value).to_vec(),
                     _ => latest.value.to_vec(),
                 };
-                Change { value: Some(value), supersedes }
-            }),
-        };
-        self.push_at(cell.key.to_vec(), change);
+                self.push_at(cell.key.to_vec(), Some(Change { value: Some(value), supersedes }));
+            }
+            (_, None) => {}
+        }
+        Ok(())
     }
 
-    pub fn set(&mut self, seen: &[Seen<'_>], value: &Json, intent: Intent) -> Result<(), PlanError> {
-        if self.is_decided(seen) {
-            // A client may send back the value that it read.
-            let same = reading::read(seen, &Field::of(FieldKind::Quorum)).as_ref() == Some(value);
-            return if same && intent != Intent::Edit { Ok(()) } else { Err(self.by_ballot()) };
+    pub fn set(&mut self, seen: &[Seen<'_>], value: &Json, intent: Intent<'_>) -> Result<(), PlanError> {
+        let used = in_use(seen, self.declared.as_ref());
+        if self.declared.or(used).is_some_and(|used| used.kind == FieldKind::Quorum) {
+            return Err(self.by_ballot());
         }
-        let used = in_use(seen, None);
-        // Write nothing if an undeclared set already shows this array. A write would replace the set with a plain
-        // array.
-        if let Some(used) = used.filter(|used| used.kind.is_set() && self.declared.is_none())
-            && intent != Intent::Edit
-            && reading::kind_siblings(seen, &used).is_empty()
-            && reading::read(seen, &used).as_ref() == Some(value)
-        {
+        let is_shown = || used.and_then(|used| reading::read(seen, &used)).as_ref() == Some(value);
+        if intent == Intent::Update && used.is_some_and(|used| is_undisputed(seen, &used)) && is_shown() {
             return Ok(());
         }
-        let field = match self.declared {
-            Some(declared) if fits(declared.kind, value) => declared,
-            // The value was written before the type was declared. Keep the value unchanged.
-            Some(_)
-                if intent != Intent::Edit
-                    && used.and_then(|used| reading::read(seen, &used)).as_ref() == Some(value) =>
-            {
-                return Ok(());
-            }
-            Some(_) if intent == Intent::Restore => self.inferred(None, value),
-            Some(declared) => declared,
-            None => self.inferred(used, value),
+        let field = match (self.declared, used) {
+            (Some(declared), _) if fits(declared.kind, value) || declared.kind == FieldKind::Contested => declared,
+            // A document that was read can be written back, also with a value from before the schema.
+            (Some(_), _) if self.occasion.is_restore || is_shown() => self.inferred(None, value),
+            (Some(declared), _) => declared,
+            (None, Some(used)) if used.kind.is_set() && intent == Intent::Put && is_shown() => used,
+            (None, _) => self.inferred(used, value),
         };
         self.check_value(&field, value)?;
-        let kept = self.kept_value(seen, &field, value)?;
-        let value = kept.as_ref().unwrap_or(value);
-        let register = cell_of(seen, FieldKind::Contested);
-        let stays = |kind: FieldKind| match field.kind.is_counter() {
-            true => continues_from(field.kind, kind, register),
-            false => kind == field.kind,
-        };
-        self.remove_cells(seen.iter().filter(|cell| !stays(cell.kind)));
+        let is_put = intent == Intent::Put;
         match field.kind {
             FieldKind::GCounter | FieldKind::PnCounter => self.set_count(seen, &field, value),
-            FieldKind::GSet | FieldKind::OrSet => self.set_elements(seen, &field, value),
+            FieldKind::GSet | FieldKind::OrSet => self.set_elements(seen, field.kind, value, intent),
             FieldKind::Map => self.set_keys(seen, &field, value, intent),
             FieldKind::Text => {
-                self.collaborate(seen, field.kind, NewValue::Text(&[TextEdit::Set(value.as_str().unwrap_or_default())]))
+                let steps = [TextEdit::Set(value.as_str().unwrap_or_default())];
+                self.collaborate(seen, field.kind, NewValue::Text(&steps), is_put)
             }
-            FieldKind::Json => self.collaborate(seen, field.kind, NewValue::Json(value)),
-            _ => self.set_cell(seen, &field, value, intent),
-        }
-    }
-
-    /// The types `max`, `min`, `fww` and `gset` also protect a value that was written before their declaration. Returns
-    /// this old value if it wins over `new`. Fails if the type forbids the change.
-    fn kept_value(&self, seen: &[Seen<'_>], field: &Field, new: &Json) -> Result<Option<Json>, PlanError> {
-        if !restricts_writes(field.kind) || seen.iter().all(|cell| cell.kind == field.kind) {
-            return Ok(None);
-        }
-        // After an `add`, a gset is in use. But its older elements are still in cells of other kinds.
-        let used = in_use(seen, Some(field)).filter(|used| used.kind != field.kind || used.kind == FieldKind::GSet);
-        let old = used.and_then(|used| reading::read(seen, &used)).filter(|old| fits(field.kind, old) && old != new);
-        let Some(old) = old else { return Ok(None) };
-        let order = || Value::compare(&Value::from_json(&old), &Value::from_json(new));
-        match field.kind {
-            FieldKind::Max => Ok(order().is_gt().then_some(old)),
-            FieldKind::Min => Ok(order().is_lt().then_some(old)),
-            FieldKind::Fww => Err(PlanError::AlreadyWritten { field: self.path() }),
-            FieldKind::GCounter => match integer_of(new) - integer_of(&old) {
-                0.. => Ok(None),
-                by => Err(PlanError::Count { field: self.path(), cause: CountError::Shrinks(by) }),
+            FieldKind::Json => match intent {
+                Intent::Revise(it) if !it.steps.is_empty() => {
+                    self.collaborate(seen, field.kind, NewValue::JsonEdits(&it.steps), false)
+                }
+                _ => self.collaborate(seen, field.kind, NewValue::Json(value), is_put),
             },
-            _ if elements::encoded(&old).is_subset(&elements::encoded(new)) => Ok(None),
-            _ => Err(PlanError::GrowOnly { field: self.path() }),
+            FieldKind::Max => self.set_extreme(seen, &field, value, End::Largest, is_put),
+            FieldKind::Min => self.set_extreme(seen, &field, value, End::Smallest, is_put),
+            FieldKind::Fww => self.set_first(seen, &field, value),
+            _ => self.set_register(seen, &field, value),
         }
     }
 
-    pub fn unset(&mut self, seen: &[Seen<'_>], intent: Intent) -> Result<(), PlanError> {
+    /// The value that readers see before conflicts are resolved, without the default.
+    pub fn shown(&self, seen: &[Seen<'_>]) -> Option<Json> {
+        reading::read(seen, &in_use(seen, self.declared.as_ref())?)
+    }
+
+    pub fn unset(&mut self, seen: &[Seen<'_>]) -> Result<(), PlanError> {
         if self.is_decided(seen) {
-            // A write of the whole document may omit this field. The field then keeps its value.
             let is_none = reading::read(seen, &Field::of(FieldKind::Quorum)).is_none();
-            return if is_none || intent == Intent::Make { Ok(()) } else { Err(self.by_ballot()) };
+            return if is_none { Ok(()) } else { Err(self.by_ballot()) };
         }
-        let used = self.declared.filter(|it| it.kind == FieldKind::GSet).and_then(|it| in_use(seen, Some(&it)));
-        if matches!(used.and_then(|used| reading::read(seen, &used)), Some(Json::Array(all)) if !all.is_empty()) {
+        let is_gset = self.declared.is_some_and(|declared| declared.kind == FieldKind::GSet);
+        if is_gset && matches!(self.shown(seen), Some(Json::Array(all)) if !all.is_empty()) {
             return Err(PlanError::GrowOnly { field: self.path() });
         }
         self.remove_cells(seen.iter());
@@ -197,33 +179,12 @@ impl<'p> FieldPlan<'p> {
 
     /// Returns true if a quorum decides this field. Checks the declared type, or the current type if the field is
     /// undeclared.
-    fn is_decided(&self, seen: &[Seen<'_>]) -> bool {
+    pub fn is_decided(&self, seen: &[Seen<'_>]) -> bool {
         self.declared.or_else(|| in_use(seen, None)).is_some_and(|used| used.kind == FieldKind::Quorum)
     }
 
     fn by_ballot(&self) -> PlanError {
         PlanError::ByBallot { field: self.path() }
-    }
-
-    pub fn increment(&mut self, seen: &[Seen<'_>], by: i64) -> Result<(), PlanError> {
-        let used = in_use(seen, self.declared.as_ref());
-        let field = match (self.declared, used) {
-            (Some(declared), _) => declared,
-            (None, Some(used)) if !(used.kind == FieldKind::Contested && base(seen).is_some()) => {
-                self.field_of(used.kind)
-            }
-            _ => self.field_of(FieldKind::PnCounter),
-        };
-        if !field.kind.is_counter() {
-            let wanted = if self.declared.is_some() { "a gcounter or a pncounter" } else { "an integer" };
-            return Err(self.wrong_edit(field.kind, "incr", wanted));
-        }
-        let register = cell_of(seen, FieldKind::Contested);
-        if let Some(used) = used.filter(|used| !continues_from(field.kind, used.kind, register)) {
-            return Err(self.misfit(field.kind, &reading::read(seen, &used).unwrap_or_default()));
-        }
-        self.remove_cells(seen.iter().filter(|cell| !continues_from(field.kind, cell.kind, register)));
-        self.count(seen, &field, self.default_count(seen), i128::from(by))
     }
 
     /// Returns the error for a partial edit of an old value that does not fit the current type of the field.
@@ -236,36 +197,15 @@ impl<'p> FieldPlan<'p> {
         self.declared.or_else(|| in_use(seen, None)).map(|used| used.kind)
     }
 
-    /// Applies several edits of a text together.
-    pub fn edit_text(&mut self, seen: &[Seen<'_>], steps: &[TextEdit<'_>]) -> Result<(), PlanError> {
-        let kind = self.kind(seen).unwrap_or(FieldKind::Text);
-        if kind != FieldKind::Text {
-            return Err(self.wrong_edit(kind, "splice", "a text"));
-        }
-        self.remove_cells(seen.iter().filter(|cell| cell.kind != kind));
-        // All writers make the same change for the default, so it appears only once after a merge.
-        let default = self.shown_default(seen.is_empty()).and_then(Json::as_str).map(TextEdit::Set);
-        let steps: Vec<_> = default.into_iter().chain(steps.iter().copied()).collect();
-        self.collaborate(seen, kind, NewValue::Text(&steps))
-    }
-
-    fn collaborate(&mut self, seen: &[Seen<'_>], kind: FieldKind, new_value: NewValue<'_>) -> Result<(), PlanError> {
-        let changes =
-            self.planner.drafts.edit(&self.path(), &collaborative_cells(seen, kind), self.planner.id(), new_value)?;
-        for (sub, change) in changes {
-            self.check_change(&change)?;
-            self.push_at(CellKey { field: self.name, tag: kind.tag(), sub }.encode(), Some(change));
-        }
-        Ok(())
-    }
-
     /// Restores several concurrent values, the newest first. Only the first op supersedes any entries, so all values
     /// stay.
     pub fn reopen(&mut self, seen: &[Seen<'_>], values: &[Json]) -> Result<(), PlanError> {
         let kind = self.declared.map_or(FieldKind::Contested, |declared| declared.kind);
-        if kind != FieldKind::Contested {
+        if kind != FieldKind::Contested && !kind.is_counter() {
             return Err(self.wrong_edit(kind, "reopen", "a contested field"));
         }
+        // The assignments of a counter are in its register, too.
+        let kind = FieldKind::Contested;
         self.remove_cells(seen.iter().filter(|cell| cell.kind != kind));
         let mut superseded = state_of(seen, kind, b"").dots();
         for value in values.iter().rev() {
@@ -298,84 +238,50 @@ impl<'p> FieldPlan<'p> {
         self.planner.schema.default_of(self.name).filter(|_| is_missing && self.key.is_none())
     }
 
-    fn default_count(&self, seen: &[Seen<'_>]) -> i64 {
-        self.shown_default(seen.is_empty()).and_then(Json::as_i64).unwrap_or(0)
-    }
-
     /// Stores a default as the value that a counter or a set [continues from](reading). So it counts once, even if
     /// several nodes store it.
     fn continue_from(&mut self, default: Vec<u8>) {
         self.push(FieldKind::Contested, Some(State::default().replace(default)));
     }
 
-    fn set_count(&mut self, seen: &[Seen<'_>], field: &Field, value: &Json) -> Result<(), PlanError> {
-        let (wanted, default) = (integer_of(value), self.default_count(seen));
-        // The first value of a gcounter may be below its default.
-        let default = if field.kind == FieldKind::GCounter && wanted < i128::from(default) { 0 } else { default };
-        let sum = i128::from(default) + sum_with_base(seen);
-        let counter = counter_of(field, sum);
-        let shown = counter.read(sum);
-        // Write nothing if the counter exists and has this value. A missing counter reads as 0, but must be created.
-        let register = cell_of(seen, FieldKind::Contested);
-        let counts = |cell: &Seen<'_>| !cell.state.live.is_empty() && continues_from(field.kind, cell.kind, register);
-        // A count from before the type was declared can be outside the range of this type.
-        let read = || in_use(seen, Some(field)).and_then(|used| reading::read(seen, &used));
-        if wanted == shown && seen.iter().any(counts) && read().as_ref() == Some(value) {
-            return Ok(());
+    fn set_register(&mut self, seen: &[Seen<'_>], field: &Field, value: &Json) -> Result<(), PlanError> {
+        self.remove_cells(seen.iter().filter(|cell| cell.kind != field.kind));
+        let (state, mut value) = (state_of(seen, field.kind, b""), Value::encode_json(value));
+        if field.kind == FieldKind::Contested && field.keeps_base {
+            value = self.converted(seen, &value).unwrap_or_else(|| self.version(&state.live, &value));
         }
-        // With the policy `reset`, a sum past the bound reads as 0. So count from 0, not from the stored sum.
-        let restarts = counter.overflow == Overflow::Reset && sum != shown;
-        self.count(seen, field, default, if restarts { wanted } else { wanted - sum })
+        self.push_checked(field.kind, Some(state.replace(value)))
     }
 
-    fn count(&mut self, seen: &[Seen<'_>], field: &Field, default: i64, by: i128) -> Result<(), PlanError> {
-        let (state, sum) = (state_of(seen, field.kind, b""), i128::from(default) + sum_with_base(seen));
-        let base = sum - counter::sum(&state.live);
-        let step = counter_of(field, sum).increment(&state, self.planner.id(), base, by);
-        if default != 0 && !matches!(step, Ok(Step::Restart(_))) {
-            // No client can write a count to a register. So readers can tell this default from a real value.
-            self.continue_from(counter::share(i128::from(default)).encode());
+    fn set_extreme(
+        &mut self,
+        seen: &[Seen<'_>],
+        field: &Field,
+        new: &Json,
+        end: End,
+        is_put: bool,
+    ) -> Result<(), PlanError> {
+        let wins = |old: &Json| fits(field.kind, old) && end.beats(&Value::from_json(old), &Value::from_json(new));
+        match self.shown(seen).filter(wins) {
+            Some(old) if is_put => self.set_register(seen, field, &old),
+            Some(_) => Ok(()),
+            None => self.set_register(seen, field, new),
         }
-        match step.map_err(|cause| PlanError::Count { field: self.path(), cause })? {
-            Step::Share(change) => self.push(field.kind, Some(change)),
-            // Create the counter, even if its value is 0.
-            Step::Nothing if state.live.is_empty() => {
-                self.push(field.kind, Some(state.replace(Value::Count { up: 0, down: 0 }.encode())))
-            }
-            Step::Nothing => {}
-            Step::Restart(change) => {
-                self.remove_cells(seen.iter().filter(|cell| cell.kind != field.kind));
-                self.push(field.kind, Some(change));
-            }
-        }
-        Ok(())
     }
 
-    fn set_cell(&mut self, seen: &[Seen<'_>], field: &Field, value: &Json, intent: Intent) -> Result<(), PlanError> {
-        let state = state_of(seen, field.kind, b"");
-        let made = intent != Intent::Edit;
-        let change = match field.kind {
-            FieldKind::Flag => {
-                let on = value.as_bool().unwrap_or(false);
-                let same = made && flag::read(&state.live, field.disable_wins) == Some(on);
-                if same { None } else { flag::set(&state, on, field.disable_wins) }
-            }
-            FieldKind::Max => extreme::offer(&state, &Value::from_json(value), End::Largest),
-            FieldKind::Min => extreme::offer(&state, &Value::from_json(value), End::Smallest),
-            FieldKind::Fww => register::set_first(&state, Value::encode_json(value))
-                .map_err(|_| PlanError::AlreadyWritten { field: self.path() })?,
-            // Readers see an `mv` register as an array of its concurrent values. Writing that list again changes
-            // nothing.
-            FieldKind::Mv if reading::read(seen, field).as_ref() == Some(value) => None,
-            FieldKind::Contested if field.keeps_base => {
-                let versioned =
-                    |value: Vec<u8>| self.converted(seen, &value).unwrap_or_else(|| self.version(&state.live, &value));
-                register::set(&state, Value::encode_json(value))
-                    .map(|change| Change { value: change.value.map(versioned), ..change })
-            }
-            _ => register::set(&state, Value::encode_json(value)),
+    /// The earliest entry stays, because its time decides against concurrent values.
+    fn set_first(&mut self, seen: &[Seen<'_>], field: &Field, value: &Json) -> Result<(), PlanError> {
+        if self.shown(seen).is_some_and(|old| old != *value) {
+            return Err(PlanError::AlreadyWritten { field: self.path() });
+        }
+        let Some(first) = register::earliest(&reading::values(seen, field.kind)).map(|first| first.dot) else {
+            return self.set_register(seen, field, value);
         };
-        self.push_checked(field.kind, change)
+        let has_first = |cell: &Seen<'_>| cell.state.live.iter().any(|entry| entry.dot == first);
+        self.remove_cells(seen.iter().filter(|cell| cell.kind != field.kind && !has_first(cell)));
+        let mut change = state_of(seen, field.kind, b"").replace(Value::encode_json(value));
+        change.supersedes.retain(|dot| *dot != first);
+        self.push_checked(field.kind, Some(change))
     }
 
     /// Adds the ancestry to a value that replaces entries of the contested register.
@@ -383,25 +289,31 @@ impl<'p> FieldPlan<'p> {
         self.planner.versioning.entry(self.planner.id(), &self.cell_key(FieldKind::Contested), replaced, value)
     }
 
-    /// Like `version`, for a value that replaces one of another type, such as a map from before the schema.
+    /// Like `version`, for a value that replaces the default, or a value of another type, such as a map from before the
+    /// schema.
     fn converted(&self, seen: &[Seen<'_>], value: &[u8]) -> Option<Vec<u8>> {
-        let used = in_use(seen, self.declared.as_ref()).filter(|used| used.kind != FieldKind::Contested)?;
-        let (old, cell) = (Value::encode_json(&reading::read(seen, &used)?), self.cell_key(FieldKind::Contested));
+        let old = match self.shown_default(is_missing(seen) && !self.occasion.creates) {
+            Some(default) => default.clone(),
+            None if seen.iter().all(|cell| cell.kind == FieldKind::Contested) => return None,
+            // Of several concurrent values, none is the base.
+            None => self.shown(seen).filter(|_| reading::values(seen, FieldKind::Contested).len() < 2)?,
+        };
+        let (old, cell) = (Value::encode_json(&old), self.cell_key(FieldKind::Contested));
         let replaced: Vec<Live<'_>> = seen.iter().flat_map(|cell| &cell.state.live).copied().collect();
         Some(self.planner.versioning.converted(self.planner.id(), &cell, &replaced, &old, value))
     }
 
     /// Writes a marker to show that the set or the map exists. Without the marker, the field would disappear with its
     /// last element. The marker is a cell with an empty element name.
-    fn mark(&mut self, document: &Document, kind: FieldKind) {
+    fn mark(&mut self, kind: FieldKind) {
         let cell_key = CellKey { field: self.name, tag: kind.tag(), sub: b"" }.encode();
-        let change = set::ensure(&self.state_at(document, &cell_key));
+        let change = set::ensure(&self.state_at(&cell_key));
         self.push_at(cell_key, change);
     }
 
     /// Returns the kind to use for an edit of one element or key. This is the declared kind, if there is one. An
     /// undeclared field keeps its current kind. A new undeclared field gets the kind `fresh`.
-    fn kind_for(&self, document: &Document, live: &[FieldKind], fresh: FieldKind) -> FieldKind {
+    fn kind_for(&self, live: &[FieldKind], fresh: FieldKind) -> FieldKind {
         if let Some(declared) = self.declared {
             return declared.kind;
         }
@@ -409,40 +321,45 @@ impl<'p> FieldPlan<'p> {
             [] => fresh,
             [only] => only,
             _ => {
-                let register = contested_cell(document, self.name, None, self.planner.replica_table);
+                let register = contested_cell(self.document, self.name, None, self.planner.replica_table);
                 let continued = continued(live, register.as_ref());
-                continued.unwrap_or_else(|| in_use(&self.cells(document), None).map_or(fresh, |used| used.kind))
+                continued.unwrap_or_else(|| in_use(&self.cells(), None).map_or(fresh, |used| used.kind))
             }
         }
     }
 
     /// Removes the cells of other kinds, unless their values still count for a field of type `kind` (see
     /// [`continues_from`]). `register` is the contested cell, if it is live.
-    fn remove_other_kinds(
-        &mut self,
-        document: &Document,
-        live: &[FieldKind],
-        kind: FieldKind,
-        register: Option<&State<'_>>,
-    ) {
+    fn remove_other_kinds(&mut self, live: &[FieldKind], kind: FieldKind, register: Option<&State<'_>>) {
         if live.iter().any(|other| !continues_from(kind, *other, register)) {
-            let cells = self.cells(document);
+            let cells = self.cells();
             self.remove_cells(cells.iter().filter(|cell| !continues_from(kind, cell.kind, register)));
         }
     }
 
-    fn cells<'d>(&self, document: &'d Document) -> Vec<Seen<'d>> {
-        reading::cells(document, self.name, self.planner.replica_table)
+    pub fn cells(&self) -> Vec<Seen<'p>> {
+        reading::cells(self.document, self.name, self.planner.replica_table)
     }
 
-    fn state_at<'d>(&self, document: &'d Document, cell_key: &[u8]) -> State<'d> {
-        document.cell(cell_key).map(|cell| reading::state(cell, self.planner.replica_table)).unwrap_or_default()
+    fn state_at(&self, cell_key: &[u8]) -> State<'p> {
+        self.document.cell(cell_key).map(|cell| reading::state(cell, self.planner.replica_table)).unwrap_or_default()
     }
 
     fn remove_cells<'s, 'd: 's>(&mut self, cells: impl Iterator<Item = &'s Seen<'d>>) {
-        for cell in cells {
-            self.push_at(cell.key.to_vec(), cell.state.remove());
+        let before = self.out.len();
+        cells.for_each(|cell| self.remove_cell(cell));
+        if self.out.len() > before {
+            let mut copies = Vec::new();
+            self.planner.copy_shares(self.document, self.out[before..].iter().map(|op| &op.key[..]), None, &mut copies);
+            self.out.append(&mut copies);
         }
+    }
+
+    fn remove_cell(&mut self, cell: &Seen<'_>) {
+        let mut supersedes = cell.state.dots();
+        supersedes.extend(cell.hidden.iter().map(|entry| entry.dot));
+        let has_value = !cell.state.live.is_empty() || !cell.hidden.is_empty();
+        self.push_at(cell.key.to_vec(), has_value.then_some(Change { value: None, supersedes }));
     }
 
     fn push_checked(&mut self, kind: FieldKind, change: Option<Change>) -> Result<(), PlanError> {
@@ -503,14 +420,13 @@ fn restricts_writes(kind: FieldKind) -> bool {
     matches!(kind, FieldKind::GCounter | FieldKind::GSet | FieldKind::Max | FieldKind::Min | FieldKind::Fww)
 }
 
-/// A gcounter can continue from a negative number. That is not an overflow, so it does not reset the count.
-fn counter_of(field: &Field, sum: i128) -> Counter {
-    let is_below = field.kind == FieldKind::GCounter && sum < 0;
-    Counter::new(field.kind, if is_below { Overflow::Saturate } else { field.overflow })
-}
-
-fn integer_of(value: &Json) -> i128 {
-    value.as_number().and_then(serde_json::Number::as_i128).unwrap_or(0)
+/// True if writing the shown value would end no conflict. The keys of a map decide this one by one.
+fn is_undisputed(seen: &[Seen<'_>], used: &Field) -> bool {
+    match used.kind {
+        FieldKind::Map => false,
+        FieldKind::Lww | FieldKind::Contested => reading::values(seen, used.kind).len() < 2 && seen.len() == 1,
+        _ => reading::siblings(seen, used).is_empty(),
+    }
 }
 
 fn describe(value: &Json) -> String {

@@ -46,8 +46,18 @@ pub fn kind_relation(
         kinds if continued(kinds, contested_cell(document, field, key, replica_table).as_ref()).is_some() => {
             KindRelation::Continues
         }
+        // A text contains the value that it started from.
+        [.., FieldKind::Text | FieldKind::Json, _] | [.., FieldKind::Text | FieldKind::Json]
+            if reading::cells(document, field, replica_table).iter().any(is_older_value) =>
+        {
+            KindRelation::Continues
+        }
         _ => KindRelation::Conflict,
     }
+}
+
+fn is_older_value(cell: &reading::Seen<'_>) -> bool {
+    !cell.hidden.is_empty() && !matches!(cell.kind, FieldKind::Text | FieldKind::Json)
 }
 
 /// Finds the registers that may have siblings of different types, in one pass over the document. Returns their cell
@@ -81,7 +91,7 @@ pub fn possible_kind_conflicts(document: &Document) -> Vec<Vec<u8>> {
 pub enum KindRelation {
     /// The register has at most one type.
     None,
-    /// A counter or a set continues from the other types.
+    /// A counter, a set or a text continues from the other types.
     Continues,
     Conflict,
 }

@@ -9,10 +9,13 @@
 //! [`expiry`] deletes a document after its time to live. [`collections`] lists the built-in collections, and
 //! [`json`] and [`toml`] read texts from outside. [`evolution`] checks and merges changes of a schema, and `names`
 //! applies renames. A [`path`] names a field, or one key of a map. [`leftovers`] are the cells that outlive a deletion.
+//! A [`Revision`] is a [`patch`], field by field. `anchors` and [`removed_shares`] keep removed texts and counts from
+//! returning. `docs/data/merges.md` states the rules.
 //!
 //! This layer does not know the node's clock, or which peers are connected.
 
 pub mod address;
+pub(crate) mod anchors;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod batch;
 pub mod builtin;
@@ -44,6 +47,8 @@ pub mod path;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod plan;
 pub(crate) mod reading;
+pub mod removed_shares;
+mod revision;
 pub mod rule;
 pub mod schema;
 pub mod settings;
@@ -57,5 +62,6 @@ pub use builtin::builtin;
 pub use cell::{CellKey, CellRef, EntryRef};
 pub use packed::Document;
 pub use plan::{Edit, PlanError, PlannedOp, Planner, Write, plan};
+pub use revision::{Patch, PatchError, Revision};
 pub use schema::{Field, Schema, SchemaError};
 pub use view::{DocumentView, FieldValue, Sibling, etag, exists};

@@ -75,10 +75,10 @@ impl Schema {
         let of_edit = |edit: &Edit| edit.clone().with_field(self.stored_name(edit.field()));
         Ok(match write {
             Write::Put(fields) => Write::Put(of_fields(fields)?),
-            Write::Restore(fields) => Write::Restore(of_fields(fields)?),
             Write::Edits(edits) => Write::Edits(edits.iter().map(of_edit).collect()),
             Write::Upsert(edits) => Write::Upsert(edits.iter().map(of_edit).collect()),
-            Write::Replace(fields, edits) => Write::Replace(of_fields(fields)?, edits.iter().map(of_edit).collect()),
+            Write::Diff(write) => self.with_stored_names(write)?.diff(),
+            Write::Revision(revision) => Write::Revision(revision.renamed(|name| self.stored_name(name).to_owned())),
             Write::Delete => Write::Delete,
         })
     }

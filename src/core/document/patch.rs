@@ -6,8 +6,9 @@
 
 use json_patch::jsonptr::Pointer;
 use json_patch::{Patch, PatchOperation};
-use serde_json::Value;
+use serde_json::{Number, Value};
 
+use crate::crdt::json::JsonEdit;
 use crate::crdt::value::LEVELS_MAX;
 
 /// Limits the bytes that one patch copies or measures. The limit is this factor times the maximum document size.
@@ -15,8 +16,9 @@ use crate::crdt::value::LEVELS_MAX;
 const WORK_MAX: usize = 4;
 
 /// Applies `patch` to `document`. The JSON text of the document never exceeds `bytes_max`. After an error, discard the
-/// document, because earlier operations may have changed it.
-pub fn apply_patch(document: &mut Value, patch: &Patch, bytes_max: usize) -> Result<(), String> {
+/// document, because earlier operations may have changed it. Returns the changes that it made.
+pub(super) fn apply_patch(document: &mut Value, patch: &Patch, bytes_max: usize) -> Result<Vec<JsonEdit>, String> {
+    let mut edits = Vec::new();
     let mut bytes = text_bytes(document);
     let mut work = 0;
     for (index, operation) in patch.0.iter().enumerate() {
@@ -46,12 +48,44 @@ pub fn apply_patch(document: &mut Value, patch: &Patch, bytes_max: usize) -> Res
         if work > WORK_MAX * bytes_max {
             return Err(format!("the operations up to {index} copy or move too much data: send fewer at once"));
         }
+        let edit = |path: &Pointer, value: Option<&Value>| JsonEdit {
+            path: path.tokens().map(|token| token.decoded().into_owned()).collect(),
+            value: value.cloned(),
+            inserts: !matches!(operation, PatchOperation::Replace(_)),
+        };
+        match operation {
+            PatchOperation::Test(test)
+                if document.pointer(test.path.as_str()).is_some_and(|it| is_equal(it, &test.value)) =>
+            {
+                continue;
+            }
+            PatchOperation::Move(moved) if moved.from == moved.path => {}
+            PatchOperation::Move(moved) => edits.extend([edit(&moved.from, None), edit(&moved.path, added)]),
+            _ => edits.push(edit(operation.path(), added)),
+        }
         json_patch::patch(document, std::slice::from_ref(operation)).map_err(|error| {
             let path: String = error.path.as_str().chars().take(120).collect();
             format!("operation {index} of the patch does not apply: {} at `{path}`", error.kind)
         })?;
     }
-    Ok(())
+    Ok(edits)
+}
+
+/// The equality of `test` (RFC 6902, section 4.6). Numbers are equal if their values are, so 1 equals 1.0.
+fn is_equal(a: &Value, b: &Value) -> bool {
+    match (a, b) {
+        (Value::Number(a), Value::Number(b)) => {
+            let whole = |n: &Number| {
+                n.as_i128().or(n.as_f64().filter(|n| n.fract() == 0.0 && n.abs() < 1e20).map(|n| n as i128))
+            };
+            a == b || whole(a).is_some_and(|a| Some(a) == whole(b))
+        }
+        (Value::Array(a), Value::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| is_equal(a, b)),
+        (Value::Object(a), Value::Object(b)) => {
+            a.len() == b.len() && a.iter().all(|(key, a)| b.get(key).is_some_and(|b| is_equal(a, b)))
+        }
+        _ => a == b,
+    }
 }
 
 /// Counts the array elements that the operation moves. An insertion or a removal moves all elements that follow.
@@ -126,7 +160,7 @@ mod tests {
         });
         let patch: Patch = serde_json::from_value(steps.collect()).unwrap();
         let mut document = json!({"a": vec![0; 100_000]});
-        assert_eq!(apply_patch(&mut document, &patch, 1 << 20), Ok(()));
+        assert_eq!(apply_patch(&mut document, &patch, 1 << 20).unwrap().len(), 1_000);
     }
 
     #[test]
@@ -149,11 +183,22 @@ mod tests {
     }
 
     #[test]
+    fn a_test_compares_numbers_by_their_value() {
+        let passes = |have: Value, want: Value| {
+            let patch = serde_json::from_value(json!([{"op": "test", "path": "/a", "value": want}])).unwrap();
+            apply_patch(&mut json!({ "a": have }), &patch, 1 << 20).is_ok()
+        };
+        assert!(passes(json!(1), json!(1.0)) && passes(json!([{"n": -2.0}]), json!([{"n": -2}])));
+        assert!(!passes(json!(1), json!(1.5)) && !passes(json!(1), json!("1")));
+        assert!(!passes(json!(9007199254740993u64), json!(9007199254740992.0)));
+    }
+
+    #[test]
     fn a_patch_within_the_bound_applies_and_a_false_test_names_its_place() {
         let mut document = json!({"a": 1});
         let patch = |value| serde_json::from_value::<Patch>(value).unwrap();
         let good = patch(json!([{"op": "test", "path": "/a", "value": 1}, {"op": "add", "path": "/b", "value": [2]}]));
-        assert_eq!(apply_patch(&mut document, &good, 1 << 20), Ok(()));
+        apply_patch(&mut document, &good, 1 << 20).unwrap();
         assert_eq!(document, json!({"a": 1, "b": [2]}));
         let bad = patch(json!([{"op": "test", "path": "/a", "value": 2}]));
         let refused = apply_patch(&mut document, &bad, 1 << 20).unwrap_err();

@@ -1,7 +1,7 @@
 //! Turns a write into ops. The plan is based on this replica's copy of the document.
 //!
-//! A plan supersedes only entries that it has seen, so concurrent entries stay. It writes only differences, so an
-//! unchanged value produces no op. An edit of one field reads only the cells of that field.
+//! A plan supersedes only entries that it has seen, so concurrent entries stay. It writes each value that the
+//! write names, even if it is unchanged. An edit of one field reads only the cells of that field.
 //!
 //! This file handles whole documents. [`field`](super::field) handles a single field.
 
@@ -10,21 +10,27 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value as Json};
 
+use super::address::collection_of;
+use super::cell::{CellRef, is_removed_shares};
+use super::collections::{self, Property};
 use super::decided::decided_cells;
 use super::draft::Drafts;
 pub use super::edit::{Edit, PlanError, PlannedOp, Write};
 use super::expiry::MARK_KEY;
-use super::field::{FieldPlan, Intent};
+use super::field::{FieldPlan, Intent, Occasion};
 use super::infer::fits;
 use super::kinds::{contested_cell, kinds_of};
 use super::packed::Document;
-use super::reading::{Seen, cells, continues_from, in_use, read, state};
+use super::reading::{continues_from, state};
+
+use super::revision::Revision;
 use super::schema::{FIELDS_MAX, Schema, check_field_name};
 use super::view::{EXISTENCE_KEY, exists, for_each_field};
 use crate::clock::{Dot, ReplicaId, ReplicaTable, Slot};
+use crate::crdt::assignment::Share;
 use crate::crdt::based::Versioning;
 use crate::crdt::text::TextEdit;
-use crate::crdt::{FieldKind, Value};
+use crate::crdt::{FieldKind, Live, Value};
 
 /// The context that a replica needs to plan a write.
 #[derive(Clone, Copy, Debug)]
@@ -36,6 +42,11 @@ pub struct Planner<'a> {
     pub versioning: Versioning<'a>,
     /// Precomputed edits of texts and JSON values.
     pub drafts: &'a Drafts,
+    /// If false, the plan has only entries that version 0.2 reads in the same way.
+    pub is_gate_open: bool,
+    /// If true, a put is an edit, and a removal leaves no copies of shares. This is for writes that are too large
+    /// otherwise.
+    pub saves_room: bool,
 }
 
 /// Appends the ops of `write` to `out`. A write that changes nothing has no ops. Each cell has at most one op, unless a
@@ -80,60 +91,73 @@ impl<'a> Planner<'a> {
     }
 
     fn plan(self, document: &Document, write: &Write, out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
-        let exists = exists(document);
+        let (mut write, mut is_diff) = (write, false);
+        while let Write::Diff(inner) = write {
+            (write, is_diff) = (inner, true);
+        }
+        if !exists(document) {
+            return self.create(document, write, out);
+        }
+        let mut plan = DocumentPlan { planner: self, occasion: Occasion::default(), intent: Intent::Set, out };
+        if is_diff {
+            plan.intent = Intent::Update;
+        }
         match write {
-            Write::Put(fields) if exists => {
-                let before = out.len();
-                self.make(document, fields, Intent::Make, out)?;
-                if out.len() > before && !self.has_decided_fields(document) {
-                    self.write_existence(document, out);
-                }
-                Ok(())
+            Write::Put(fields) if is_diff || self.is_put_an_edit(document, fields) => {
+                DocumentPlan { intent: Intent::Update, ..plan }.make(document, fields)
             }
-            Write::Put(_) | Write::Upsert(_) | Write::Restore(_) if !exists => self.create(document, write, out),
-            Write::Delete if exists => {
+            Write::Put(fields) => {
+                self.write_existence(document, plan.out);
+                DocumentPlan { intent: Intent::Put, ..plan }.make(document, fields)
+            }
+            Write::Edits(edits) | Write::Upsert(edits) => plan.edit_all(document, edits),
+            Write::Revision(revision) => plan.revise(document, revision),
+            Write::Diff(_) => Ok(()),
+            Write::Delete => {
                 // Keep an old expiry mark. The history treats the removal of a mark as a cleanup, and hides it.
-                out.extend(document.live_cells().filter(|cell| cell.key != MARK_KEY).map(PlannedOp::removal_of));
+                self.clear(document, |cell| cell.key != MARK_KEY, out);
                 Ok(())
             }
-            Write::Edits(edits) | Write::Upsert(edits) if exists => self.edit_all(document, edits, out),
-            Write::Replace(fields, edits) if exists => {
-                let start = out.len();
-                self.make(document, fields, Intent::Patch, out)?;
-                if !edits.is_empty() {
-                    let mut draft = Draft::new(self.me, document);
-                    draft.apply(&out[start..]);
-                    self.edit_in_turn(&mut draft, edits, out)?;
-                    draft.merge(start, out);
-                }
-                Ok(())
-            }
-            Write::Restore(fields) => self.make(document, fields, Intent::Restore, out),
-            _ => Err(PlanError::Missing),
         }
     }
 
     /// Removes the values that a deleted document left behind, then writes the new ones.
     fn create(self, document: &Document, write: &Write, out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
         let start = out.len();
-        out.extend(document.live_cells().map(PlannedOp::removal_of));
+        if !document.is_empty() {
+            self.clear(document, |_| true, out);
+        }
         let cleared = out.len() > start;
         self.write_existence(document, out);
         let mut draft = Draft::new(self.me, document);
         if cleared {
             draft.apply(&out[start..]);
         }
+        let occasion = Occasion { creates: true, is_restore: false };
+        let mut plan = DocumentPlan { planner: self, occasion, intent: Intent::Put, out };
         match write {
-            Write::Put(fields) => self.make(&draft.document, fields, Intent::Make, out)?,
-            Write::Restore(fields) => self.make(&draft.document, fields, Intent::Restore, out)?,
-            Write::Upsert(edits) if cleared => self.edit_in_turn(&mut draft, edits, out)?,
-            Write::Upsert(edits) => return self.edit_all(document, edits, out),
-            Write::Edits(_) | Write::Replace(..) | Write::Delete => return Err(PlanError::Missing),
+            Write::Put(fields) => plan.make(&draft.document, fields)?,
+            Write::Revision(revision) if revision.creates => plan.revise(&draft.document, revision)?,
+            Write::Upsert(edits) if cleared => {
+                DocumentPlan { intent: Intent::Set, ..plan }.edit_in_turn(&mut draft, edits)?
+            }
+            Write::Upsert(edits) => return DocumentPlan { intent: Intent::Set, ..plan }.edit_all(document, edits),
+            Write::Edits(_) | Write::Revision(_) | Write::Diff(_) | Write::Delete => return Err(PlanError::Missing),
         }
         if cleared {
             draft.merge(start, out);
         }
         Ok(())
+    }
+
+    /// Removes the cells for which `goes` is true.
+    fn clear(self, document: &Document, goes: impl Fn(&CellRef<'_>) -> bool, out: &mut Vec<PlannedOp>) {
+        let cells = || document.live_cells().filter(|cell| goes(cell) && !is_removed_shares(cell.key));
+        out.extend(cells().map(PlannedOp::removal_of));
+        // The nodes delete many such documents themselves, and nobody counts in them afterwards.
+        if collections::find(self.collection()).is_none() {
+            self.copy_shares(document, cells().map(|cell| cell.key), None, out);
+        }
     }
 
     fn write_existence(self, document: &Document, out: &mut Vec<PlannedOp>) {
@@ -143,73 +167,113 @@ impl<'a> Planner<'a> {
         out.push(PlannedOp { key, value: change.value, supersedes: change.supersedes });
     }
 
-    /// A put usually wins over a concurrent deletion, but not in these documents. The voters forget the decisions about a
-    /// deleted document. So a late put would bring it back with old decisions, and a finished task would run again.
-    fn has_decided_fields(self, document: &Document) -> bool {
-        let is_declared = self.schema.fields.values().any(|field| field.kind == FieldKind::Quorum);
-        is_declared || decided_cells(document).next().is_some()
+    /// A put usually names everything, and wins over a concurrent deletion.
+    ///
+    /// - Not in built-in collections: a stale copy of a VM would name a stopped host as running again. Internal
+    ///   documents have no such parts, and the record of a repeated write must survive its expiry.
+    /// - Not with decided fields. The voters forget the decisions about a deleted document. So a late put would bring it
+    ///   back with old decisions.
+    fn is_put_an_edit(self, document: &Document, fields: &Map<String, Json>) -> bool {
+        self.saves_room
+            || fields.len() > FIELDS_MAX
+            || collections::find(self.collection()).is_some() && !Property::Internal.holds_for(self.collection())
+            || self.schema.fields.values().any(|field| field.kind == FieldKind::Quorum)
+            || decided_cells(document).next().is_some()
     }
 
+    fn collection(self) -> &'a str {
+        collection_of(self.versioning.document)
+    }
+
+    /// The id of this replica.
+    pub(super) fn id(&self) -> ReplicaId {
+        *self.replica_table.id(self.me)
+    }
+
+    /// A copy of a share, for an assignment or a removal.
+    pub(super) fn copy_of(&self, kind: FieldKind, share: &Live<'_>) -> Share {
+        Share::copy(kind, share, self.id(), self.versioning.next_seq)
+    }
+}
+
+/// Plans the fields of one write, and appends their ops to `out`.
+struct DocumentPlan<'p> {
+    planner: Planner<'p>,
+    occasion: Occasion,
+    intent: Intent<'p>,
+    out: &'p mut Vec<PlannedOp>,
+}
+
+impl DocumentPlan<'_> {
     /// Writes `fields`, and removes all other fields of the document.
-    fn make(
-        self,
-        document: &Document,
-        fields: &Map<String, Json>,
-        intent: Intent,
-        out: &mut Vec<PlannedOp>,
-    ) -> Result<(), PlanError> {
+    fn make(&mut self, document: &Document, fields: &Map<String, Json>) -> Result<(), PlanError> {
         // Unchanged fields do not count towards the limit. So a document that was read can always be written back.
-        let mut written = 0;
-        let mut present: BTreeMap<&str, Vec<Seen<'_>>> = BTreeMap::new();
-        for_each_field(document, self.replica_table, |name, seen| {
-            present.insert(name, seen.to_vec());
-        });
+        let (mut written, intent) = (0, self.intent);
+        let mut present = BTreeMap::new();
+        for_each_field(document, self.planner.replica_table, |name, seen| drop(present.insert(name, seen)));
         for (name, value) in fields {
             check_field_name(name)?;
-            let seen = present.remove(name.as_str()).unwrap_or_default();
-            // A stored default could overrule the late write of a real value.
-            let is_default = || seen.is_empty() && self.schema.default_of(name) == Some(value) && exists(document);
-            if intent.only_differences() && (self.reads_as(name, &seen, value) || is_default()) {
-                continue;
+            let (seen, before) = (present.remove(name.as_str()).unwrap_or_default(), self.out.len());
+            let mut field = self.field(document, name);
+            // A client may send back the decided value that it read, or leave it out.
+            if intent != Intent::Update || !field.is_decided(&seen) || field.shown(&seen).as_ref() != Some(value) {
+                field.write(&seen, |field| field.set(&seen, value, intent))?;
             }
-            let before = out.len();
-            self.field(name, out).write(&seen, |field| field.set(&seen, value, intent))?;
-            written += usize::from(out.len() > before);
+            written += usize::from(self.out.len() > before);
         }
-        if written > FIELDS_MAX && intent != Intent::Restore {
+        if written > FIELDS_MAX {
             return Err(PlanError::TooManyFields(written));
         }
-        present.into_iter().try_for_each(|(name, seen)| self.field(name, out).unset(&seen, intent))
+        present.into_iter().try_for_each(|(name, seen)| {
+            let mut field = self.field(document, name);
+            if field.is_decided(&seen) { Ok(()) } else { field.unset(&seen) }
+        })
     }
 
-    fn reads_as(self, name: &str, seen: &[Seen<'_>], value: &Json) -> bool {
-        in_use(seen, self.schema.field(name)).and_then(|used| read(seen, &used)).as_ref() == Some(value)
+    fn revise(&mut self, document: &Document, revision: &Revision) -> Result<(), PlanError> {
+        self.occasion.is_restore = revision.is_restore;
+        let written = revision.fields.iter().filter(|field| field.new.is_some() && field.new != field.old).count();
+        if written > FIELDS_MAX && !revision.is_restore {
+            return Err(PlanError::TooManyFields(written));
+        }
+        for revised in &revision.fields {
+            check_field_name(&revised.name)?;
+            let mut field = self.field(document, &revised.name);
+            let seen = field.cells();
+            let is_whole = revised.named.is_whole || revised.old.is_none();
+            let intent = if is_whole { Intent::Set } else { Intent::Revise(revised) };
+            match &revised.new {
+                Some(new) => field.write(&seen, |field| field.set(&seen, new, intent))?,
+                None => field.unset(&seen)?,
+            }
+        }
+        Ok(())
     }
 
     /// Each edit sees the result of the edits before it. A draft is only needed if two edits change the same field.
-    fn edit_all(self, document: &Document, edits: &[Edit], out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
+    fn edit_all(&mut self, document: &Document, edits: &[Edit]) -> Result<(), PlanError> {
         let edits = &*self.with_conversions(document, edits)?;
         let mut names = BTreeSet::new();
         let apart = edits.len() < 2 || edits.iter().all(|edit| names.insert(edit.field()));
         if apart {
-            return edits.iter().try_for_each(|edit| self.edit(document, edit, out));
+            return edits.iter().try_for_each(|edit| self.edit(document, edit));
         }
-        let (start, mut draft) = (out.len(), Draft::new(self.me, document));
-        self.edit_in_turn(&mut draft, edits, out)?;
-        draft.merge(start, out);
+        let (start, mut draft) = (self.out.len(), Draft::new(self.planner.me, document));
+        self.edit_in_turn(&mut draft, edits)?;
+        draft.merge(start, self.out);
         Ok(())
     }
 
     /// A field may still have a value from before its type was declared. A partial edit, such as `incr` or `add`,
     /// needs that value in the declared type. So this function first adds a `set` that converts the value.
-    fn with_conversions<'e>(self, document: &Document, edits: &'e [Edit]) -> Result<Cow<'e, [Edit]>, PlanError> {
-        if !edits.iter().any(|edit| edit.is_partial() && self.schema.field(edit.field()).is_some()) {
+    fn with_conversions<'e>(&mut self, document: &Document, edits: &'e [Edit]) -> Result<Cow<'e, [Edit]>, PlanError> {
+        if !edits.iter().any(|edit| edit.is_partial() && self.planner.schema.field(edit.field()).is_some()) {
             return Ok(Cow::Borrowed(edits));
         }
         let mut names = BTreeSet::new();
         let mut converted = Vec::new();
         for edit in edits.iter().filter(|edit| names.insert(edit.field())) {
-            if let Some(value) = self.to_convert(document, edit)? {
+            if let Some(value) = self.converted(document, edit)? {
                 converted.push(Edit::Set { field: edit.field().to_owned(), value });
             }
         }
@@ -220,27 +284,28 @@ impl<'a> Planner<'a> {
         Ok(Cow::Owned(converted))
     }
 
-    fn to_convert(self, document: &Document, edit: &Edit) -> Result<Option<Json>, PlanError> {
-        let name = edit.field();
-        let Some(declared) = self.schema.field(name).filter(|_| edit.is_partial()) else { return Ok(None) };
+    fn converted(&mut self, document: &Document, edit: &Edit) -> Result<Option<Json>, PlanError> {
+        let (name, Planner { schema, replica_table, .. }) = (edit.field(), self.planner);
+        // A text starts from its older value by itself.
+        let Some(declared) = schema.field(name).filter(|it| edit.is_partial() && it.kind != FieldKind::Text) else {
+            return Ok(None);
+        };
         let live = kinds_of(document, name);
         if live.is_empty() || live.contains(&declared.kind) {
             return Ok(None);
         }
-        let register = contested_cell(document, name, None, self.replica_table);
+        let register = contested_cell(document, name, None, replica_table);
         if live.iter().all(|kind| continues_from(declared.kind, *kind, register.as_ref())) {
             return Ok(None);
         }
-        let seen = self.seen(document, name);
-        let value = in_use(&seen, None).and_then(|used| read(&seen, &used));
-        match value {
-            Some(value) if fits(declared.kind, &value) => Ok(Some(value)),
-            Some(value) => Err(self.field(name, &mut Vec::new()).misfit(declared.kind, &value)),
-            None => Ok(None),
+        let field = self.field(document, name);
+        match field.shown(&field.cells()) {
+            Some(value) if !fits(declared.kind, &value) => Err(field.misfit(declared.kind, &value)),
+            value => Ok(value),
         }
     }
 
-    fn edit_in_turn(self, draft: &mut Draft, edits: &[Edit], out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
+    fn edit_in_turn(&mut self, draft: &mut Draft, edits: &[Edit]) -> Result<(), PlanError> {
         // An edit depends only on earlier edits of the same field, so the fields can be processed one by one.
         let mut fields: Vec<(&str, Vec<&Edit>)> = Vec::new();
         let mut places = BTreeMap::new();
@@ -254,13 +319,13 @@ impl<'a> Planner<'a> {
         for (name, edits) in fields {
             let mut rest = &edits[..];
             while let Some((edit, later)) = rest.split_first() {
-                let before = out.len();
-                let taken = self.edit_together(&draft.document, name, rest, out)?;
+                let before = self.out.len();
+                let taken = self.edit_together(&draft.document, name, rest)?;
                 if taken == 0 {
-                    self.edit(&draft.document, edit, out)?;
+                    self.edit(&draft.document, edit)?;
                 }
                 rest = if taken == 0 { later } else { &rest[taken..] };
-                draft.apply(&out[before..]);
+                draft.apply(&self.out[before..]);
             }
         }
         Ok(())
@@ -268,21 +333,15 @@ impl<'a> Planner<'a> {
 
     /// If `edits` starts with several edits of a text or JSON field, combines them into one change. The combined change
     /// costs no more than a single edit. Returns how many edits the caller can skip.
-    fn edit_together(
-        self,
-        document: &Document,
-        name: &str,
-        edits: &[&Edit],
-        out: &mut Vec<PlannedOp>,
-    ) -> Result<usize, PlanError> {
+    fn edit_together(&mut self, document: &Document, name: &str, edits: &[&Edit]) -> Result<usize, PlanError> {
         let is_run = |of: fn(&Edit) -> bool| edits.len() > 1 && edits[..2].iter().all(|edit| of(edit));
         let (steps, sets) = (is_run(|edit| edit.as_step().is_some()), is_run(Edit::is_set));
         if !steps && !sets {
             return Ok(0);
         }
         check_field_name(name)?;
-        let seen = self.seen(document, name);
-        let mut field = self.field(name, out);
+        let mut field = self.field(document, name);
+        let seen = field.cells();
         match field.kind(&seen) {
             Some(FieldKind::Text) if steps => {
                 let steps: Vec<_> = edits.iter().map_while(|edit| edit.as_step()).collect();
@@ -295,58 +354,41 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn seen<'d>(self, document: &'d Document, name: &str) -> Vec<Seen<'d>> {
-        cells(document, name, self.replica_table)
-    }
-
-    /// The id of this replica.
-    pub(super) fn id(&self) -> ReplicaId {
-        *self.replica_table.id(self.me)
-    }
-
-    fn edit(self, document: &Document, edit: &Edit, out: &mut Vec<PlannedOp>) -> Result<(), PlanError> {
-        let name = edit.field();
-        check_field_name(name)?;
-        let mut field = self.field(name, out);
+    fn edit(&mut self, document: &Document, edit: &Edit) -> Result<(), PlanError> {
+        check_field_name(edit.field())?;
+        let intent = self.intent;
+        let mut field = self.field(document, edit.field());
         if field.declared.is_some_and(|declared| declared.ttl_ms.is_some()) {
-            return field.write(&self.seen(document, name), |field| self.edit_field(field, document, edit));
+            return field.write(&field.cells(), |field| edit_field(field, edit, intent));
         }
-        self.edit_field(&mut field, document, edit)
+        edit_field(&mut field, edit, intent)
     }
 
-    fn edit_field(self, field: &mut FieldPlan<'_>, document: &Document, edit: &Edit) -> Result<(), PlanError> {
-        let seen = || self.seen(document, edit.field());
-        match edit {
-            Edit::Set { value, .. } => field.set(&seen(), value, Intent::Edit),
-            Edit::Unset { .. } => field.unset(&seen(), Intent::Edit),
-            Edit::Incr { by, .. } => field.increment(&seen(), *by),
-            Edit::Splice { at, delete, insert, .. } => {
-                field.edit_text(&seen(), &[TextEdit::Splice { at: *at, delete: *delete, insert }])
-            }
-            Edit::Add { value, .. } => field.add(document, value),
-            Edit::Remove { value, .. } => field.remove(document, value),
-            Edit::Siblings { key: None, values, .. } => field.reopen(&seen(), values),
-            Edit::Siblings { key: Some(key), values, .. } => {
-                field.edit_key(document, key, "reopen key", |key, seen| key.reopen(seen, values))
-            }
-            Edit::SetKey { key, value, .. } => {
-                field.edit_key(document, key, "set key", |key, seen| key.set(seen, value, Intent::Edit))
-            }
-            Edit::UnsetKey { .. } if kinds_of(document, edit.field()).is_empty() => Ok(()),
-            Edit::UnsetKey { key, .. } => {
-                field.edit_key(document, key, "unset key", |key, seen| key.unset(seen, Intent::Edit))
-            }
-            Edit::IncrKey { key, by, .. } => {
-                field.edit_key(document, key, "incr key", |key, seen| key.increment(seen, *by))
-            }
-        }
+    fn field<'f>(&'f mut self, document: &'f Document, name: &'f str) -> FieldPlan<'f> {
+        let Self { planner, occasion, .. } = *self;
+        let declared = planner.schema.field(name).copied();
+        FieldPlan { name, key: None, declared, map: None, document, occasion, planner, out: self.out }
     }
+}
 
-    fn field<'p>(&self, name: &'p str, out: &'p mut Vec<PlannedOp>) -> FieldPlan<'p>
-    where
-        'a: 'p,
-    {
-        FieldPlan { name, key: None, declared: self.schema.field(name).copied(), map: None, planner: *self, out }
+fn edit_field(field: &mut FieldPlan<'_>, edit: &Edit, intent: Intent<'_>) -> Result<(), PlanError> {
+    match edit {
+        Edit::Set { value, .. } => field.set(&field.cells(), value, intent),
+        Edit::Unset { .. } => field.unset(&field.cells()),
+        Edit::Incr { by, .. } => field.increment(&field.cells(), *by),
+        Edit::Splice { at, delete, insert, .. } => {
+            field.edit_text(&field.cells(), &[TextEdit::Splice { at: *at, delete: *delete, insert }])
+        }
+        Edit::Add { value, .. } => field.add(value, intent),
+        Edit::Remove { value, .. } => field.remove(value),
+        Edit::Siblings { key: None, values, .. } => field.reopen(&field.cells(), values),
+        Edit::Siblings { key: Some(key), values, .. } => {
+            field.edit_key(key, "reopen key", |key, seen| key.reopen(seen, values))
+        }
+        Edit::SetKey { key, value, .. } => field.edit_key(key, "set key", |key, seen| key.set(seen, value, intent)),
+        Edit::UnsetKey { .. } if kinds_of(field.document, field.name).is_empty() => Ok(()),
+        Edit::UnsetKey { key, .. } => field.edit_key(key, "unset key", |key, seen| key.unset(seen)),
+        Edit::IncrKey { key, by, .. } => field.edit_key(key, "incr key", |key, seen| key.increment(seen, *by)),
     }
 }
 

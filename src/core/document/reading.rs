@@ -2,11 +2,11 @@
 //!
 //! A field can have cells of several kinds if two nodes inferred different types, or if the type was changed. Readers
 //! see the declared kind if it has a live entry. If it has none, they see the kind that was written last. The values of
-//! the other kinds are siblings ([`kind_siblings`]).
+//! the other kinds are [`siblings`]. The entries of all kinds of registers count together, by the rule of that one kind.
 //!
 //! Counters and sets are the exception: they *continue* from an earlier value, which stays in its own cell.
 //!
-//! - A counter continues from an integer in a contested register. This integer is its *base*. A counter also continues
+//! - A counter continues from an integer in a contested register: its winning [`Assignment`]. It also continues
 //!   from counts of the other counter type.
 //! - A set continues from the lists in a contested register, and from elements of the other set type. When an element
 //!   of such a list is removed, a mark in the element's cell records the removal.
@@ -20,14 +20,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde_json::Value as Json;
 use smallvec::SmallVec;
 
+use super::anchors::{self, TIES};
 use super::cell::{CellKey, CellRef};
+use super::infer::fits;
+use super::kinds::key_cell;
 use super::packed::Document;
+use super::removed_shares;
 use super::schema::Field;
 use crate::clock::{HybridTime, ReplicaId, ReplicaTable};
+use crate::crdt::assignment::{Assignment, Share};
 use crate::crdt::collaborative::{CHANGES, Cells};
 use crate::crdt::counter::{self, Counter};
 use crate::crdt::extreme::{self, End};
 use crate::crdt::register::{self, Resolver};
+use crate::crdt::set::ListId;
 use crate::crdt::value::integer_to_json;
 use crate::crdt::{FieldKind, Live, State, Value, flag, json, map, quorum, set, text};
 
@@ -39,19 +45,64 @@ pub struct Seen<'a> {
     /// The whole encoded key.
     pub key: &'a [u8],
     pub state: State<'a>,
+    /// Entries with a value that readers ignore: see [`anchors`].
+    pub hidden: Vec<Live<'a>>,
+    /// For a counter, the packed entries with its [`removed_shares`].
+    removed: &'a [u8],
 }
 
-/// Splits a cell into the name of its field and its contents. Returns `None` for a kind that this version does not
-/// know.
-pub fn see<'a>(cell: CellRef<'a>, replica_table: &ReplicaTable) -> Option<(&'a str, Seen<'a>)> {
+/// Returns `None` for a kind that this version does not know.
+fn see<'a>(cell: CellRef<'a>, replica_table: &ReplicaTable) -> Option<Seen<'a>> {
     let key = CellKey::decode(cell.key)?;
-    let kind = FieldKind::from_tag(key.tag)?;
-    Some((key.field, Seen { kind, sub: key.sub, key: cell.key, state: state(cell, replica_table) }))
+    let (kind, state) = (FieldKind::from_tag(key.tag)?, state(cell, replica_table));
+    Some(Seen { kind, sub: key.sub, key: cell.key, state, hidden: Vec::new(), removed: &[] })
 }
 
 /// Returns the cells of one field that have a value, whatever their kind.
 pub fn cells<'a>(document: &'a Document, field: &str, replica_table: &ReplicaTable) -> Vec<Seen<'a>> {
-    document.cells_of(field).filter_map(|cell| see(cell, replica_table).map(|(_, seen)| seen)).collect()
+    let mut seen = Vec::new();
+    collect(document.cells_of(field), replica_table, &mut seen);
+    seen
+}
+
+/// Fills the empty list `seen` with the cells of one field. They must be sorted by key.
+pub fn collect<'a>(cells: impl Iterator<Item = CellRef<'a>>, replica_table: &ReplicaTable, seen: &mut Vec<Seen<'a>>) {
+    let (mut removed, mut tied) = (BTreeMap::new(), SmallVec::<[FieldKind; 2]>::new());
+    for cell in cells {
+        match see(cell, replica_table) {
+            Some(cell) if cell.kind == FieldKind::Existence => {}
+            Some(cell) => {
+                if matches!(cell.kind, FieldKind::Text | FieldKind::Json) && cell.sub == TIES {
+                    tied.push(cell.kind);
+                }
+                seen.push(cell);
+            }
+            None => drop(removed.insert(cell.key, cell.packed)),
+        }
+    }
+    if !removed.is_empty() {
+        for cell in seen.iter_mut() {
+            let beside = removed_shares::beside(cell.key).and_then(|(_, key)| removed.get(&key[..]));
+            cell.removed = beside.copied().unwrap_or_default();
+        }
+    }
+    tied.into_iter().for_each(|kind| anchors::hide(seen, kind));
+}
+
+/// Returns all cells of one map key, in the same form as those of a field.
+pub fn key_cells<'a>(document: &'a Document, field: &str, key: &str, replica_table: &ReplicaTable) -> Vec<Seen<'a>> {
+    let kinds = FieldKind::DECLARABLE.into_iter().filter(|kind| kind.fits_map());
+    let found = kinds.filter_map(|kind| {
+        let seen = see(document.cell(&key_cell(field, kind, key)).filter(CellRef::has_value)?, replica_table)?;
+        let removed = kind.is_counter().then(|| document.entries_of(&removed_shares::cell_key(field, Some(key))));
+        Some(Seen { kind, sub: &[], removed: removed.unwrap_or_default(), ..seen })
+    });
+    found.collect()
+}
+
+/// True if readers see no entry of the field.
+pub fn is_missing(seen: &[Seen<'_>]) -> bool {
+    seen.iter().all(|cell| cell.state.live.is_empty())
 }
 
 pub fn state<'a>(cell: CellRef<'a>, replica_table: &ReplicaTable) -> State<'a> {
@@ -68,21 +119,54 @@ pub fn state<'a>(cell: CellRef<'a>, replica_table: &ReplicaTable) -> State<'a> {
     state
 }
 
-/// Returns the rules for reading a field. The declaration applies if the declared kind has live entries. The second
-/// choice is a counter or a set that continues from all other kinds. The last choice is the newest kind. An undeclared
-/// kind uses its default rules. Returns `None` if there are no live entries.
+/// Returns the rules for reading a field. The declaration applies if its kind can read a live entry. The second choice
+/// is a counter or a set that continues from all other kinds. The last choice is the newest kind. An undeclared kind
+/// uses its default rules. Returns `None` if there are no live entries.
 pub fn in_use(seen: &[Seen<'_>], declared: Option<&Field>) -> Option<Field> {
-    let has = |kind| seen.iter().any(|cell| cell.kind == kind && !cell.state.live.is_empty());
-    let continuing = || continued(&live_kinds(seen), cell_of(seen, FieldKind::Contested));
-    // If a counter or a set continues from the register, then the register has only an old value.
-    let is_old = |kind| kind == FieldKind::Contested && seen.len() > 1 && continuing().is_some_and(|it| it != kind);
-    if let Some(declared) = declared.filter(|declared| has(declared.kind) && !is_old(declared.kind)) {
-        return Some(*declared);
+    let kinds = live_kinds(seen);
+    match (&kinds[..], declared) {
+        ([], _) => return None,
+        ([only], None) => return Some(Field::of(*only)),
+        ([only], Some(declared)) if *only == declared.kind => return Some(*declared),
+        _ => {}
     }
-    if let Some(kind) = continuing() {
-        return Some(Field::of(kind));
+    let register = cell_of(seen, FieldKind::Contested);
+    let applies = |declared: &&Field| match declared.kind {
+        kind if kind.is_register() => !values(seen, kind).is_empty(),
+        kind if kinds.contains(&kind) => true,
+        // A single list keeps its order until somebody edits it.
+        kind if kind.is_set()
+            && kinds[..] == [FieldKind::Contested]
+            && register.is_some_and(|it| it.live.len() == 1) =>
+        {
+            false
+        }
+        kind => kinds.iter().all(|other| continues_from(kind, *other, register)),
+    };
+    let newest = || {
+        let (_, newest) = seen.iter().filter_map(|cell| newest(cell).map(|rank| (rank, cell.kind))).max()?;
+        let heir = |kind: &FieldKind| newest == FieldKind::Contested && continues_from(*kind, newest, register);
+        kinds.iter().copied().find(heir).or(Some(newest))
+    };
+    declared.filter(applies).copied().or_else(|| continued(&kinds, register).or_else(newest).map(Field::of))
+}
+
+/// The entries that a register of this kind chooses from: its own, and those of other registers that fit it.
+pub fn values<'a>(seen: &[Seen<'a>], kind: FieldKind) -> SmallVec<[Live<'a>; 2]> {
+    // If a counter or a set continues from the contested register, then that register has only an old value.
+    let is_old = |register: &Seen<'_>| {
+        let continues =
+            |kind| kind != FieldKind::Contested && continues_from(kind, register.kind, Some(&register.state));
+        register.kind == FieldKind::Contested && seen.len() > 1 && live_kinds(seen).into_iter().any(continues)
+    };
+    let mut values = SmallVec::new();
+    for cell in seen.iter().filter(|cell| cell.kind.is_register() && !is_old(cell)) {
+        let takes_all = cell.kind == kind || !matches!(kind, FieldKind::Flag | FieldKind::Max | FieldKind::Min);
+        let fits =
+            |entry: &&Live<'_>| takes_all || Value::decode(entry.value).is_ok_and(|it| fits(kind, &it.into_json()));
+        values.extend(cell.state.live.iter().filter(fits).copied());
     }
-    seen.iter().filter_map(|cell| newest(cell).map(|rank| (rank, cell.kind))).max().map(|(_, kind)| Field::of(kind))
+    values
 }
 
 /// The kinds with live entries, in the order of their tags.
@@ -113,7 +197,7 @@ pub fn continued(kinds: &[FieldKind], register: Option<&State<'_>>) -> Option<Fi
 pub fn continues_from(kind: FieldKind, other: FieldKind, register: Option<&State<'_>>) -> bool {
     match other {
         _ if other == kind => true,
-        FieldKind::Contested if kind.is_counter() => register.is_some_and(|register| integer(register).is_some()),
+        FieldKind::Contested if kind.is_counter() => register.is_some_and(|register| has_count(register, kind)),
         FieldKind::Contested if kind.is_set() => register.is_some_and(|register| lists(register).is_some()),
         _ => kind.is_counter() && other.is_counter() || kind.is_set() && other.is_set(),
     }
@@ -123,20 +207,11 @@ fn newest(cell: &Seen<'_>) -> Option<(HybridTime, ReplicaId, u64)> {
     cell.state.live.iter().map(Live::rank).max()
 }
 
-/// The integer that a counter continues from. See the top of this file.
-pub fn base(seen: &[Seen<'_>]) -> Option<i64> {
-    integer(cell_of(seen, FieldKind::Contested)?)
-}
-
-/// The last written value. A stored default has the form of a count, and loses even against an earlier value.
-fn integer(register: &State<'_>) -> Option<i64> {
-    let readable = register.live.iter().filter_map(|entry| Some((entry, Value::decode(entry.value).ok()?)));
-    let (_, value) = readable.max_by_key(|(entry, _)| (!Value::is_count(entry.value), entry.rank()))?;
-    match value {
-        Value::Int(int) => Some(int),
-        Value::Count { up, down } => i64::try_from(i128::from(up) - i128::from(down)).ok(),
-        _ => None,
-    }
+/// True if the last written value can be the count of this kind of counter.
+fn has_count(register: &State<'_>, kind: FieldKind) -> bool {
+    let last = register.live.iter().max_by_key(|entry| (!Value::is_count(entry.value), entry.rank()));
+    let value = last.and_then(|last| Assignment::decode(last.value)).map(|assignment| assignment.value);
+    value.is_some_and(|value| kind == FieldKind::GCounter || i64::try_from(value).is_ok())
 }
 
 /// The lists in a contested register, each with its entry. `None` if the register has any other value.
@@ -163,7 +238,7 @@ pub fn state_of<'a>(seen: &[Seen<'a>], kind: FieldKind, sub: &[u8]) -> State<'a>
 
 /// The cells of a field whose value is an Automerge document.
 pub fn collaborative_cells<'a>(seen: &[Seen<'a>], kind: FieldKind) -> Cells<'a> {
-    Cells { snapshots: state_of(seen, kind, b""), changes: state_of(seen, kind, CHANGES) }
+    Cells { snapshots: state_of(seen, kind, b""), changes: state_of(seen, kind, CHANGES), ..Cells::default() }
 }
 
 /// The keys of a map, sorted. Each key has its cells in the same form as a field.
@@ -196,14 +271,15 @@ pub fn read(seen: &[Seen<'_>], field: &Field) -> Option<Json> {
 }
 
 fn read_cell(seen: &[Seen<'_>], field: &Field) -> Option<Json> {
-    let live = &cell_of(seen, field.kind)?.live;
+    if field.kind.is_counter() {
+        // A gcounter can continue from a negative number, and both kinds from a large one. Readers still see it.
+        let sum = count(seen, field.kind);
+        let kind = if sum < 0 { FieldKind::PnCounter } else { field.kind };
+        let is_bounded = cell_of(seen, field.kind).is_some() || sum < i64::MIN.into() || sum > u64::MAX.into();
+        return Some(integer_to_json(if is_bounded { Counter::new(kind, field.overflow).read(sum) } else { sum }));
+    }
+    let live = &values(seen, field.kind);
     match field.kind {
-        FieldKind::GCounter | FieldKind::PnCounter => {
-            // A gcounter can continue from a negative number. Readers still see that number.
-            let sum = sum_with_base(seen);
-            let kind = if sum < 0 { FieldKind::PnCounter } else { field.kind };
-            Some(integer_to_json(Counter::new(kind, field.overflow).read(sum)))
-        }
         FieldKind::Flag => flag::read(live, field.disable_wins).map(Json::from),
         FieldKind::Max => extreme::read(live, End::Largest).map(Value::into_json),
         FieldKind::Min => extreme::read(live, End::Smallest).map(Value::into_json),
@@ -211,10 +287,13 @@ fn read_cell(seen: &[Seen<'_>], field: &Field) -> Option<Json> {
         FieldKind::Fww => settled(live, Resolver::FirstWriter),
         FieldKind::Mv => settled(live, Resolver::KeepAll),
         FieldKind::Contested => settled(live, field.resolver),
-        FieldKind::Quorum => {
-            quorum::latest(live)?.value.and_then(|value| Value::decode(value).ok()).map(Value::into_json)
-        }
+        FieldKind::Quorum => quorum::latest(&cell_of(seen, field.kind)?.live)?
+            .value
+            .and_then(|value| Value::decode(value).ok())
+            .map(Value::into_json),
         FieldKind::Existence
+        | FieldKind::GCounter
+        | FieldKind::PnCounter
         | FieldKind::GSet
         | FieldKind::OrSet
         | FieldKind::Map
@@ -227,24 +306,38 @@ fn settled(live: &[Live<'_>], resolver: Resolver) -> Option<Json> {
     register::settle(live, resolver).map(register::Reading::into_json)
 }
 
-/// Returns the values of a field that was written concurrently with different types. Each value comes with its newest
-/// entry. The newest value is first. The result is empty if there is only one type, or if one type continues from the
-/// others.
-pub fn kind_siblings<'a>(seen: &[Seen<'a>], used: &Field) -> Vec<(Live<'a>, Json)> {
-    let kinds = live_kinds(seen);
-    if kinds.len() < 2 || continued(&kinds, cell_of(seen, FieldKind::Contested)).is_some() {
-        return Vec::new();
+/// Returns the concurrent values of a field, each with its newest entry. The newest value is first. These are the
+/// values of several types, of a contested register, or the assignments of a counter. They may all be equal.
+pub fn siblings<'a>(seen: &[Seen<'a>], used: &Field) -> Vec<(Live<'a>, Json)> {
+    let (kinds, register) = (live_kinds(seen), cell_of(seen, FieldKind::Contested));
+    let mut siblings: Vec<_> = if kinds.len() > 1 && continued(&kinds, register).is_none() {
+        kinds.into_iter().flat_map(|kind| values_of(seen, kind, used)).collect()
+    } else if used.kind == FieldKind::Contested || register.is_some() && !used.kind.is_set() {
+        let kinds = kinds.into_iter().filter(|kind| kind.is_register());
+        let is_contested = |kind: &FieldKind| cell_of(seen, *kind).is_some_and(|cell| cell.live.len() > 1);
+        kinds.filter(is_contested).flat_map(|kind| values_of(seen, kind, used)).collect()
+    } else {
+        Vec::new()
+    };
+    if siblings.len() < 2 {
+        siblings.clear();
     }
-    let mut kind_siblings: Vec<_> = kinds.into_iter().flat_map(|kind| values_of(seen, kind, used)).collect();
-    kind_siblings.sort_by_key(|(entry, _)| std::cmp::Reverse(entry.rank()));
-    kind_siblings
+    siblings.sort_by_key(|(entry, _)| std::cmp::Reverse(entry.rank()));
+    siblings
 }
 
-/// All entries of a contested register, or the single value of any other kind.
+/// True if a counter has a value that only the [`siblings`] of its assignments dispute.
+pub fn is_assigned(seen: &[Seen<'_>], used: &Field) -> bool {
+    let register = cell_of(seen, FieldKind::Contested);
+    used.kind.is_counter() && live_kinds(seen).into_iter().all(|kind| continues_from(used.kind, kind, register))
+}
+
+/// All written entries of a register, or the single value of any other kind.
 fn values_of<'a>(seen: &[Seen<'a>], kind: FieldKind, used: &Field) -> Vec<(Live<'a>, Json)> {
-    if kind == FieldKind::Contested {
+    if kind.is_register() {
         let entries = cell_of(seen, kind).into_iter().flat_map(|state| &state.live);
-        return entries.filter_map(|entry| Some((*entry, Value::decode(entry.value).ok()?.into_json()))).collect();
+        let written = entries.filter(|entry| !Value::is_count(entry.value));
+        return written.filter_map(|entry| Some((*entry, Value::decode(entry.value).ok()?.into_json()))).collect();
     }
     let field = if kind == used.kind { *used } else { Field::of(kind) };
     let newest =
@@ -252,11 +345,46 @@ fn values_of<'a>(seen: &[Seen<'a>], kind: FieldKind, used: &Field) -> Vec<(Live<
     newest.copied().zip(read(seen, &field)).into_iter().collect()
 }
 
-/// Returns the sum of a counter, including the values that it continues from. The counter's limit is not applied.
-pub fn sum_with_base(seen: &[Seen<'_>]) -> i128 {
-    let counters = seen.iter().filter(|cell| cell.kind.is_counter() && cell.sub.is_empty());
-    let shares: i128 = counters.map(|cell| counter::sum(&cell.state.live)).sum();
-    shares + i128::from(base(seen).unwrap_or(0))
+/// The count of a counter of this kind, without its limit. See [`assignment`](crate::crdt::assignment).
+pub fn count(seen: &[Seen<'_>], kind: FieldKind) -> i128 {
+    let counters = || seen.iter().filter(|cell| cell.kind.is_counter() && cell.sub.is_empty());
+    let removed = counters().next().map(|cell| removed_shares::read(cell.removed)).unwrap_or_default();
+    let count = |assignment: &Assignment| {
+        if assignment.seen.is_empty() && removed.is_empty() {
+            return assignment.value + counters().map(|cell| counter::sum(&cell.state.live)).sum::<i128>();
+        }
+        let live = counters().flat_map(|cell| cell.state.live.iter().map(|entry| Share::of(cell.kind, entry)));
+        assignment.count(&live.collect::<Vec<_>>(), &removed)
+    };
+    // A stored default has the form of a share, and loses even against an earlier value.
+    let rank = |entry: &Live<'_>| {
+        let count = count(&Assignment::decode(entry.value)?);
+        Some((!Value::is_count(entry.value), (kind == FieldKind::GCounter).then_some(count), entry.rank(), count))
+    };
+    let winner = cell_of(seen, FieldKind::Contested).and_then(|register| register.live.iter().filter_map(rank).max());
+    winner.map_or_else(|| count(&Assignment::default()), |(.., count)| count)
+}
+
+/// The edits of a `text` or `json` field that lost against a removal. Each comes with its newest entry, and with the
+/// value that it gave. Of a large text, only the inserted parts are left.
+pub fn overruled_edits<'a>(seen: &[Seen<'a>], is_wanted: impl Fn(&Live<'_>) -> bool) -> Vec<(Live<'a>, Json)> {
+    let mut edits = Vec::new();
+    for ties in seen.iter().filter(|cell| matches!(cell.kind, FieldKind::Text | FieldKind::Json) && cell.sub == TIES) {
+        let hidden = |sub: &[u8]| {
+            let cell = seen.iter().find(|cell| cell.kind == ties.kind && cell.sub == sub);
+            State { live: cell.iter().flat_map(|cell| cell.hidden.iter().copied()).collect(), ..State::default() }
+        };
+        let Some(newest) = ties.hidden.iter().max_by_key(|tie| tie.rank()).filter(|tie| is_wanted(tie)) else {
+            continue;
+        };
+        let cells = Cells { snapshots: hidden(b""), changes: hidden(CHANGES), ..Cells::default() };
+        let value = match ties.kind {
+            FieldKind::Text => text::read(&cells).or_else(|| Some(text::inserted(&cells).into())),
+            _ => json::read(&cells),
+        };
+        edits.push((*newest, value.unwrap_or_default()));
+    }
+    edits
 }
 
 /// The elements of a set, including everything that it continues from. They are sorted by value, so that equal sets
@@ -267,11 +395,15 @@ fn elements(seen: &[Seen<'_>]) -> Json {
         cells().filter(|cell| set::has(&cell.state)).filter_map(|cell| Value::decode(cell.sub).ok()).collect();
     let lists = cell_of(seen, FieldKind::Contested).and_then(lists).unwrap_or_default();
     if !lists.is_empty() {
-        let own: BTreeMap<&[u8], &State<'_>> = cells().map(|cell| (cell.sub, &cell.state)).collect();
-        let items =
-            lists.iter().flat_map(|(list, items)| items.iter().map(move |item| (list, Value::encode_json(item))));
-        let more = items.filter(|(list, item)| own.get(&item[..]).is_none_or(|state| !set::is_hidden(state, list)));
-        let more: BTreeSet<Vec<u8>> = more.map(|(_, item)| item).collect();
+        let mut own: BTreeMap<&[u8], SmallVec<[&State<'_>; 2]>> = BTreeMap::new();
+        cells().for_each(|cell| own.entry(cell.sub).or_default().push(&cell.state));
+        let mut more = BTreeSet::new();
+        for (list, items) in &lists {
+            let ids = [ListId::of_entry(list), ListId::of_value(list.value)];
+            let hides = |state: &&State<'_>| ids.iter().any(|id| set::is_hidden(state, *id));
+            let is_shown = |item: &Vec<u8>| !own.get(&item[..]).is_some_and(|states| states.iter().any(hides));
+            more.extend(items.iter().map(Value::encode_json).filter(is_shown));
+        }
         values.extend(more.iter().filter_map(|item| Value::decode(item).ok()));
     }
     values.sort_by(Value::compare);

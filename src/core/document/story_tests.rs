@@ -17,7 +17,7 @@ mod types;
 use replicated_document::*;
 
 #[test]
-fn every_type_round_trips_and_a_repeated_put_writes_nothing() {
+fn every_type_round_trips_and_a_repeated_diff_writes_nothing() {
     let mut world = ReplicatedDocument::new(2);
     let fields = json!({
         "restarts": -3, "served": 7, "seen": ["a", "b"], "labels": [1, "gpu"], "draining": true, "frozen": false,
@@ -29,20 +29,25 @@ fn every_type_round_trips_and_a_repeated_put_writes_nothing() {
     let expected = fields;
     world.put(0, expected.clone()).unwrap();
     assert_eq!(world.fields(0), expected);
-    assert_eq!(world.put(0, expected.clone()), Ok(0));
-    assert_eq!(world.write(0, Write::Replace(object(expected.clone()), Vec::new())), Ok(0));
+    assert_eq!(world.put_diff(0, expected.clone()), Ok(0));
+    assert_eq!(world.patch(0, Patch::Update(object(expected.clone()))), Ok(0));
     world.sync();
-    assert_eq!(world.put(1, expected), Ok(0));
+    assert_eq!(world.put_diff(1, expected.clone()), Ok(0));
+    // A plain put writes all values again, so they all survive a deletion.
+    world.write(0, Write::Delete).unwrap();
+    world.put(1, expected.clone()).unwrap();
+    world.sync();
+    assert_eq!(world.fields(0), expected);
     let inferred = world.view(1).unwrap().inferred;
     assert_eq!(inferred, ["big", "half", "list", "mixed", "tree", "undeclared", "zero"]);
 }
 
 #[test]
-fn a_put_removes_absent_fields_and_writes_only_differences() {
+fn a_diff_removes_absent_fields_and_writes_only_differences() {
     let mut world = ReplicatedDocument::new(1).holding(json!({"a": 1, "b": 2, "restarts": 5, "labels": ["x", "y"]}));
-    // The six ops write the existence cell, remove `a`, write `b`, add `z`, remove `x`, and change the counter.
-    let ops = world.put(0, json!({"b": 3, "restarts": 9, "labels": ["y", "z"]}));
-    assert_eq!(ops, Ok(6));
+    // The five ops remove `a`, write `b`, add `z`, remove `x`, and change the counter.
+    let ops = world.put_diff(0, json!({"b": 3, "restarts": 9, "labels": ["y", "z"]}));
+    assert_eq!(ops, Ok(5));
     assert_eq!(world.fields(0), json!({"b": 3, "restarts": 9, "labels": ["y", "z"]}));
 }
 
@@ -62,7 +67,7 @@ fn concurrent_increments_continue_from_a_plain_number() {
     let mut world = ReplicatedDocument::with_schema(2, "").holding(json!({"n": 5}));
     world.meet(&[incr("n", 1)], &[incr("n", 2)]);
     assert_eq!(world.fields(0), json!({"n": 8}));
-    assert_eq!(world.put(0, json!({"n": 8})), Ok(0));
+    assert_eq!(world.put_diff(0, json!({"n": 8})), Ok(0));
     world.put(0, json!({"n": 3})).unwrap();
     assert_eq!(world.fields(0), json!({"n": 3}));
     // This `set` has not seen the counter. So it replaces only the number that the counter starts from.
@@ -119,11 +124,13 @@ fn concurrent_values_of_a_contested_field_stay_until_a_write_settles_them() {
     assert_eq!(sibling.dot, format!("{}:1", replica_id(1)));
     assert_eq!(sibling.replica, replica_id(1).to_string());
     // A patch that does not change the field keeps the conflict. A `set` resolves it, even if it sets the shown value.
-    assert_eq!(world.write(0, Write::Replace(object(json!({"power": "migrating"})), Vec::new())), Ok(0));
+    assert_eq!(world.patch(0, Patch::Update(object(json!({"power": "migrating"})))), Ok(0));
     assert_eq!(world.edit(0, set("power", json!("migrating"))), Ok(1));
     world.sync();
     assert!(world.siblings(1, "power").is_empty());
-    assert_eq!(world.edit(1, set("power", json!("migrating"))), Ok(0));
+    // Equal values are no conflict.
+    world.meet(&[set("power", json!("off"))], &[set("power", json!("off"))]);
+    assert!(world.siblings(1, "power").is_empty());
 }
 
 #[test]
@@ -141,7 +148,7 @@ fn keep_all_and_mv_show_every_value() {
 fn max_and_min_move_one_way_and_fww_is_not_overwritten() {
     let mut world = ReplicatedDocument::new(2).holding(json!({"peak": 5, "lowest": 5, "creator": "ann"}));
     assert_eq!(world.edit(0, set("peak", json!(4.9))), Ok(0));
-    assert_eq!(world.edit(0, set("lowest", json!(5))), Ok(0));
+    assert_eq!(world.edit(0, set("lowest", json!(6))), Ok(0));
     let refused = world.edit(0, set("creator", json!("bob"))).unwrap_err();
     assert_eq!(refused, PlanError::AlreadyWritten { field: "creator".into() });
     world.sync();
@@ -157,7 +164,6 @@ fn no_write_can_shrink_a_grow_only_set() {
     assert_eq!(world.edit(0, unset("seen")), refused);
     assert_eq!(world.put(0, json!({"seen": [2]})), refused);
     assert_eq!(world.put(0, json!({})), refused);
-    assert_eq!(world.edit(0, add("seen", json!(1))), Ok(0));
     world.edit(0, add("seen", json!(2))).unwrap();
     assert_eq!(world.fields(0), json!({"seen": [1, 2]}));
 }
@@ -173,8 +179,7 @@ fn a_map_merges_key_by_key() {
     );
     assert_eq!(world.fields(0), json!({"usage": {"cpu": 6}, "tags": {"a": {"deep": [1]}}}));
     assert_eq!(world.siblings(0, "tags.a"), [json!({"deep": [1]}), json!("x")]);
-    // The five ops write the existence cell, remove `cpu`, add `gpu`, remove `tags.a`, and remove `tags` itself.
-    assert_eq!(world.put(0, json!({"usage": {"gpu": 1}})), Ok(5));
+    world.put(0, json!({"usage": {"gpu": 1}})).unwrap();
     assert_eq!(world.fields(0), json!({"usage": {"gpu": 1}}));
 }
 
@@ -220,7 +225,7 @@ fn a_value_that_is_written_again_does_not_expire() {
     for write in [
         Write::Put(object(json!({"heartbeat": "alive", "phase": "up"}))),
         Write::Edits(vec![set("heartbeat", json!("alive"))]),
-        Write::Replace(object(json!({"heartbeat": "alive", "phase": "up"})), vec![set("heartbeat", json!("alive"))]),
+        Write::Edits(vec![set("heartbeat", json!("alive"))]).diff(),
     ] {
         let before = written(&world);
         world.write(0, write).unwrap();
@@ -248,7 +253,40 @@ fn a_put_wins_over_a_concurrent_delete_and_keeps_what_it_wrote() {
     world.write(0, Write::Delete).unwrap();
     world.put(1, json!({"a": 2, "b": 1})).unwrap();
     world.sync();
-    assert_eq!(world.fields(0), json!({"a": 2}));
+    assert_eq!(world.fields(0), json!({"a": 2, "b": 1}));
+    // A put of the differences is an edit.
+    world.write(0, Write::Delete).unwrap();
+    world.put_diff(1, json!({"a": 3, "b": 1})).unwrap();
+    world.sync();
+    assert_eq!(world.view(0), None);
+}
+
+#[test]
+fn an_increment_beside_a_removal_brings_back_only_itself() {
+    let mut world = ReplicatedDocument::new(2).holding(json!({}));
+    world.edit(1, incr("restarts", 100)).unwrap();
+    world.sync();
+    world.meet(&[unset("restarts")], &[incr("restarts", 4)]);
+    assert_eq!(world.fields(0), json!({"restarts": 4}));
+    // The share starts again, while a concurrent assignment has seen its old count.
+    world.meet(&[set("restarts", json!(10))], &[unset("restarts"), incr("restarts", 3)]);
+    assert_eq!(world.fields(0), json!({"restarts": 13}));
+}
+
+#[test]
+fn a_closed_gate_admits_only_entries_that_the_previous_version_reads() {
+    let mut world = ReplicatedDocument::new(2);
+    world.is_gate_open = false;
+    world.put(0, json!({"restarts": 5, "notes": "a", "config": [1]})).unwrap();
+    world.write(0, Write::Edits(vec![incr("restarts", 1), set("notes", json!("ab"))])).unwrap();
+    world.put(0, json!({"restarts": 2, "notes": "abc"})).unwrap();
+    assert_eq!(world.fields(0), json!({"restarts": 2, "notes": "abc"}));
+    world.write(0, Write::Delete).unwrap();
+    for op in &world.log {
+        let key = CellKey::decode(&op.key).unwrap();
+        assert!(key.tag != cell::REMOVED_SHARES && matches!(key.sub, b"" | b"+"), "{key:?}");
+        assert_ne!(op.value.as_ref().and_then(|value| value.first()), Some(&8), "an assignment with shares");
+    }
 }
 
 #[test]
@@ -308,7 +346,7 @@ fn an_empty_list_set_or_map_stays_visible() {
     let empty = json!({"list": [], "labels": [], "seen": [], "tree": {}, "usage": {}, "deep": {"list": [], "map": {}}});
     world.put(0, empty.clone()).unwrap();
     assert_eq!(world.fields(0), empty);
-    assert_eq!(world.put(0, empty.clone()), Ok(0));
+    assert_eq!(world.put_diff(0, empty.clone()), Ok(0));
     // The set also stays when its last element is removed, no matter which replica removes it.
     world.write(0, Write::Edits(vec![add("labels", json!("a")), add("labels", json!("b"))])).unwrap();
     world.edit(0, set_key("usage", "cpu", json!(1))).unwrap();
@@ -394,7 +432,7 @@ fn the_etag_follows_every_change_and_nothing_else() {
         world.edit(0, edit).unwrap();
         tags.push(tag(&world, 0));
     }
-    world.edit(0, set("labels", json!(["y"]))).unwrap();
+    world.write(0, Write::Edits(vec![set("labels", json!(["y"]))]).diff()).unwrap();
     assert_eq!(tag(&world, 0), tags[4]);
     tags.sort_unstable();
     tags.dedup();
@@ -418,6 +456,8 @@ fn one_element_of_a_large_set_is_edited_without_reading_the_set() {
         me: Slot(0),
         versioning: Versioning { tips: &Tips::default(), next_seq: 1, document: "a/1" },
         drafts: &Drafts::inline(),
+        is_gate_open: true,
+        saves_room: false,
     };
     plan(Some(&replica.document), planner, &Write::Edits(vec![add("s", json!(1))]), &mut ops).unwrap();
     let removed: BTreeMap<_, _> = ops.iter().map(|op| (op.key.clone(), op.value.is_none())).collect();

@@ -6,13 +6,15 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value as Json};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::cell::{CellKey, CellRef, FIELD_BYTES_MAX};
+use super::cell::{CellKey, CellRef, FIELD_BYTES_MAX, is_removed_shares};
 use super::expiry::is_expired;
 use super::packed::Document;
-use super::reading::{self, Seen, in_use, keys, see};
+use super::path;
+use super::reading::{self, Seen, in_use, keys};
+use super::removed_shares;
 use super::schema::{Field, Schema};
 use crate::clock::{Dot, ReplicaTable};
-use crate::crdt::{FieldKind, Live, NoBase, Value, based, register};
+use crate::crdt::{FieldKind, Live, NoBase, Value, based};
 
 /// A read reserves room for this many fields at its start.
 const FIELDS_EXPECTED: usize = 16;
@@ -22,8 +24,8 @@ const FIELDS_EXPECTED: usize = 16;
 pub struct DocumentView {
     /// The fields, sorted by name.
     pub fields: Map<String, Json>,
-    /// The concurrent values of each field, newest first. They come from contested registers, or from writes of
-    /// different types. They are listed by [path](super::path): `field`, or `field.key` for a map.
+    /// The concurrent values of each field, newest first. They come from contested registers, from assignments of
+    /// counters, or from writes of different types. They are listed by [path](path).
     pub siblings: BTreeMap<String, Vec<Sibling>>,
     /// The names of the undeclared fields, sorted.
     pub inferred: Vec<String>,
@@ -33,6 +35,9 @@ pub struct DocumentView {
     /// Fields that a quorum decides.
     #[serde(skip)]
     pub decided: Vec<String>,
+    /// The counters among `siblings`. Their type decides between the assignments, not a resolver.
+    #[serde(skip)]
+    pub assigned: Vec<String>,
     /// The time to live of each field that has one, in ms.
     #[serde(skip)]
     pub ttl_ms: BTreeMap<String, u64>,
@@ -85,9 +90,8 @@ impl DocumentView {
                 Some(value) => Value::decode(value).ok().map(Value::into_json),
                 None => {
                     let of_field = std::iter::once(cell).chain(std::iter::from_fn(|| cells.next_if(is_of_field)));
-                    let known = of_field.filter_map(|cell| Some(see(cell, replica_table)?.1));
                     seen.clear();
-                    seen.extend(known.filter(|cell| cell.kind != FieldKind::Existence));
+                    reading::collect(of_field, replica_table, &mut seen);
                     view.read(schema.current_name(name), &seen, schema, replica_table)
                 }
             };
@@ -126,6 +130,11 @@ impl DocumentView {
         expired.map(|(name, _)| name.clone()).collect()
     }
 
+    /// True if this field, or this key of a map, has siblings.
+    pub fn has_siblings(&self, field: &str, key: Option<&str>) -> bool {
+        self.siblings.contains_key(&*path::join(field, key))
+    }
+
     /// Returns the value of a field. Notes its siblings, and whether a quorum decides it.
     fn read(&mut self, name: &str, seen: &[Seen<'_>], schema: &Schema, replica_table: &ReplicaTable) -> Option<Json> {
         let used = in_use(seen, schema.field(name))?;
@@ -133,40 +142,37 @@ impl DocumentView {
         if used.kind == FieldKind::Quorum {
             self.decided.push(name.to_owned());
         }
-        self.add_siblings(&super::path::join(name, None), seen, &used, replica_table);
+        self.add_siblings(&path::join(name, None), seen, &used, replica_table);
         Some(value)
     }
 
     fn add_siblings(&mut self, name: &str, seen: &[Seen<'_>], used: &Field, replica_table: &ReplicaTable) {
-        let kind_siblings = reading::kind_siblings(seen, used);
-        if !kind_siblings.is_empty() {
-            let siblings =
-                kind_siblings.into_iter().map(|(entry, value)| sibling(&entry, value, replica_table)).collect();
-            self.siblings.insert(name.to_owned(), siblings);
-            return;
-        }
-        if used.kind == FieldKind::Map {
+        let values = reading::siblings(seen, used);
+        if values.is_empty() && used.kind == FieldKind::Map {
             for (key, seen) in keys(seen) {
                 if let Some(used) = in_use(&seen, used.of_key().as_ref()) {
                     self.add_siblings(&format!("{name}.{key}"), &seen, &used, replica_table);
                 }
             }
+        }
+        let Some((_, newest)) = values.first() else { return };
+        let entries: Vec<Live<'_>> = values.iter().map(|(entry, _)| *entry).collect();
+        let is_register = seen.iter().all(|cell| cell.kind.is_register());
+        let decode = |base| Value::decode(base).map(Value::into_json).map_err(|_| NoBase::NotRecorded);
+        let base = (is_register && entries.iter().any(|entry| based::has_ancestry(entry.value)))
+            .then(|| based::base(&entries).and_then(decode));
+        // Equal values compete only if a resolver may add up their changes.
+        let may_add_up =
+            base.as_ref().is_some_and(|base| base.as_ref().map_or_else(|why| why.is_unknown(), |it| it != newest));
+        if !may_add_up && values.iter().all(|(_, value)| value == newest) {
             return;
         }
-        let Some(state) = reading::cell_of(seen, FieldKind::Contested) else { return };
-        if used.kind == FieldKind::Contested && state.live.len() > 1 {
-            let value = |entry: &Live<'_>| Value::decode(entry.value).map_or(Json::Null, Value::into_json);
-            let siblings = register::siblings(&state.live);
-            let mut siblings: Vec<_> =
-                siblings.iter().map(|entry| sibling(entry, value(entry), replica_table)).collect();
-            if state.live.iter().any(|entry| based::has_ancestry(entry.value)) {
-                let decode = |base| Value::decode(base).map(Value::into_json).map_err(|_| NoBase::NotRecorded);
-                let base = based::base(&state.live).and_then(decode);
-                for sibling in &mut siblings {
-                    (sibling.base, sibling.no_base) = (base.clone().ok(), base.as_ref().err().copied());
-                }
-            }
-            self.siblings.insert(name.to_owned(), siblings);
+        let (base, no_base) = (base.clone().and_then(Result::ok), base.and_then(Result::err));
+        let describe =
+            |(entry, value)| Sibling { base: base.clone(), no_base, ..sibling(&entry, value, replica_table) };
+        self.siblings.insert(name.to_owned(), values.into_iter().map(describe).collect());
+        if reading::is_assigned(seen, used) {
+            self.assigned.push(name.to_owned());
         }
     }
 }
@@ -256,7 +262,10 @@ pub fn etag(document: &Document, replica_table: &ReplicaTable) -> u64 {
         bytes[48..].copy_from_slice(&dot.seq().to_le_bytes());
         xxh3_64(&bytes)
     };
-    let cells = document.live_cells().filter(|cell| !super::cell::is_removed_shares(cell.key));
+    // Copies of removed shares count only if the value depends on them. So freeing them changes no tag.
+    let is_needless =
+        |cell: &CellRef<'_>| is_removed_shares(cell.key) && removed_shares::is_needless(document, *cell, replica_table);
+    let cells = document.live_cells().filter(|cell| !is_needless(cell));
     let dots = cells.flat_map(|cell| cell.valued()).map(|entry| entry.dot);
     dots.fold(0, |sum: u64, dot| sum.wrapping_add(hash(dot)))
 }
@@ -265,21 +274,16 @@ pub fn etag(document: &Document, replica_table: &ReplicaTable) -> u64 {
 pub(super) fn for_each_field<'a>(
     document: &'a Document,
     replica_table: &ReplicaTable,
-    mut each: impl FnMut(&'a str, &[Seen<'a>]),
+    mut each: impl FnMut(&'a str, Vec<Seen<'a>>),
 ) {
-    let mut current: Option<(&str, Vec<Seen<'_>>)> = None;
-    for (name, cell) in document.live_cells().filter_map(|cell: CellRef<'a>| see(cell, replica_table)) {
-        match &mut current {
-            _ if cell.kind == FieldKind::Existence => {}
-            Some((open, cells)) if *open == name => cells.push(cell),
-            _ => {
-                if let Some((open, cells)) = current.replace((name, vec![cell])) {
-                    each(open, &cells);
-                }
-            }
-        }
-    }
-    if let Some((open, cells)) = current {
-        each(open, &cells);
+    let mut cells = document.live_cells().peekable();
+    while let Some(cell) = cells.next() {
+        let Some(name) = CellKey::decode(cell.key).map(|key| key.field).filter(|name| !name.is_empty()) else {
+            continue;
+        };
+        let is_of_field = |next: &CellRef<'_>| next.key.starts_with(&cell.key[..=name.len()]);
+        let (of_field, mut seen) = (std::iter::from_fn(|| cells.next_if(is_of_field)), Vec::new());
+        reading::collect(std::iter::once(cell).chain(of_field), replica_table, &mut seen);
+        each(name, seen);
     }
 }

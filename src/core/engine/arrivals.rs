@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 
 use crate::clock::{Clock, Dot, HybridTime, Slot};
+use crate::document::cell::is_removed_shares;
 use crate::document::{CellRef, Document};
 use crate::engine::{Mutant, Now, Replica};
 
@@ -106,7 +107,7 @@ fn thin(arrivals: &mut Vec<Arrival>, now_us: u64) {
 impl Replica {
     /// Returns the age of a field's newest write in ms, as this node measures it. `None` if the field has no value.
     pub fn age_ms(&self, document: &Document, field: &str, now: Now) -> Option<u64> {
-        let entries = document.cells_of(field).flat_map(|cell| cell.valued());
+        let entries = document.cells_of(field).filter(|cell| !is_removed_shares(cell.key)).flat_map(|it| it.valued());
         entries.map(|entry| self.op_age_ms(entry.dot, entry.at, now)).min()
     }
 

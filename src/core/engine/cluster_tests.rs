@@ -90,11 +90,11 @@ fn a_concurrent_write_survives_the_deletion_of_a_large_document() {
     world.write(0, "disks/1", Write::Delete);
     let mut fields = world.get(1, "disks/1").as_object().unwrap().clone();
     fields.insert("note".into(), json!("kept"));
-    world.write(1, "disks/1", Write::Put(fields));
+    world.write(1, "disks/1", Write::Put(fields.clone()));
     world.heal();
     world.settle();
     assert!(world.agree());
-    assert_eq!(world.get(0, "disks/1"), json!({"note": "kept"}));
+    assert!(world.get(0, "disks/1") == json!(fields), "the whole document that was put");
 }
 
 #[test]

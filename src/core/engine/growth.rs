@@ -4,6 +4,7 @@
 
 use super::Replica;
 use super::write::WriteError;
+use crate::document::cell::is_removed_shares;
 use crate::document::collections::{self, Property};
 use crate::document::{Address, PlannedOp};
 
@@ -22,7 +23,9 @@ impl Replica {
         if planned.iter().map(added).sum::<usize>() <= room {
             return Ok(());
         }
-        let counted = || planned.iter().filter(|(address, _)| !self.is_essential(address));
+        // A removal must always work, and its copies of shares are freed soon.
+        let counted =
+            || planned.iter().filter(|(address, op)| !self.is_essential(address) && !is_removed_shares(&op.key));
         let freed: usize = counted().map(|(address, op)| self.freed_by(address, op)).sum();
         if counted().map(added).sum::<usize>() <= room + freed { Ok(()) } else { Err(WriteError::MemoryFull) }
     }

@@ -160,6 +160,9 @@ mutants! {
     StaleTimers, "stale-timers", "timers run although the node lacks the writes of its peers";
     AwayAwaited, "away-awaited", "the voters free no register while a member is away";
     PutRevivesTask, "put-revives-task", "a put wins over the concurrent deletion of a document with decided fields";
+    PutLeavesHalf, "put-leaves-half", "a put beside a deletion brings back only the fields that it changed";
+    ShownValueDropped, "shown-value-dropped", "a write of the value that the node shows stores nothing";
+    CounterSetByDifference, "counter-set-by-difference", "to set a counter adds the difference from the shown count";
     TokenGoesBack, "token-goes-back", "after the voters free the register of a lock, its tokens start at 1 again";
     ReplacedAlone, "replaced-alone", "a node replaces an unreachable voter alone, without a majority";
     SetBackUnheeded, "set-back-unheeded", "a voter continues although its disk lacks ops that it reported as durable";

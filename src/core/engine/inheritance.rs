@@ -22,7 +22,7 @@ use super::{Mutant, Now, Replica};
 use crate::clock::{Dot, Slot};
 use crate::crdt::{Value, counter};
 use crate::document::codec::encode_serde;
-use crate::document::{Address, PlannedOp};
+use crate::document::{Address, CellRef, PlannedOp, removed_shares};
 
 /// The key of the estate's row.
 pub(super) const ESTATE: &[u8] = b"estate";
@@ -156,7 +156,12 @@ impl Replica {
         // Only the last op on a cell may take them, because the plans of later ops would not know of it.
         for (address, op) in planned.iter_mut().rev() {
             let Some(share) = op.value.as_mut().filter(|value| Value::is_count(value)) else { continue };
-            let Some(cell) = self.state.document(address.as_str()).and_then(|it| it.cell(&op.key)) else { continue };
+            let Some(document) = self.state.document(address.as_str()) else { continue };
+            // The copies of removed shares name their replicas. They would not count against the heir's share.
+            let is_free = |cell: &CellRef<'_>| {
+                cell.valued().any(|entry| is_inherited(&entry.dot)) && !removed_shares::exist_for(document, &op.key)
+            };
+            let Some(cell) = document.cell(&op.key).filter(is_free) else { continue };
             for entry in cell.valued().filter(|entry| is_inherited(&entry.dot) && replaced.insert(entry.dot)) {
                 if let Some(sum) = entry.value.and_then(|inherited| counter::add_shares(share, inherited)) {
                     *share = sum;

@@ -86,6 +86,7 @@ pub struct WriteSnapshot {
     tips: Arc<Tips>,
     next_seq: u64,
     awaits_creation: bool,
+    is_gate_open: bool,
     /// See [`Replica::rule_changes`].
     rule_changes: u64,
 }
@@ -113,6 +114,7 @@ impl WriteSnapshot {
             tips: &self.tips,
             next_seq: self.next_seq,
             awaits_creation: self.awaits_creation,
+            is_gate_open: self.is_gate_open,
         };
         let ops = basis.plan_all(writes, &drafts)?;
         Ok(Planned { snapshot: self, ops, drafts: drafts.recorded() })
@@ -158,12 +160,29 @@ struct Basis<'a> {
     next_seq: u64,
     /// False only if a test has planted the bug `CreationNotAwaited`.
     awaits_creation: bool,
+    is_gate_open: bool,
 }
 
 impl Basis<'_> {
     /// Plans every write before any is applied. A write sees earlier writes to the same document. Returns each op with
     /// the index of its write.
     fn plan_all(&self, writes: &[(Address, Write)], drafts: &Drafts) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
+        let ops = self.plan_each(writes, drafts, false)?;
+        match check_size(ops.iter().map(|(n, op)| (&writes[*n].0, op))) {
+            Err(_) if writes.iter().any(|(address, _)| (self.document)(address).is_some()) => {
+                self.plan_each(writes, drafts, true)
+            }
+            _ => Ok(ops),
+        }
+    }
+
+    fn plan_each(
+        &self,
+        writes: &[(Address, Write)],
+        drafts: &Drafts,
+        saves_room: bool,
+    ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
+        let Self { replica_table, me, is_gate_open, .. } = *self;
         let mut all = Vec::with_capacity(writes.len());
         let mut ops = Vec::new();
         let mut ahead: BTreeMap<&str, Document> = BTreeMap::new();
@@ -173,7 +192,7 @@ impl Basis<'_> {
         for (n, (address, write)) in writes.iter().enumerate() {
             let schema = (self.schema)(address);
             let versioning = Versioning { tips: self.tips, next_seq: self.next_seq, document: address.as_str() };
-            let planner = Planner { schema, replica_table: self.replica_table, me: self.me, versioning, drafts };
+            let planner = Planner { schema, replica_table, me, versioning, drafts, is_gate_open, saves_room };
             let document = ahead.get(address.as_str()).or_else(|| (self.document)(address));
             plan(document, planner, write, &mut ops)
                 .map_err(|cause| WriteError::Plan { address: address.clone(), cause })?;
@@ -280,6 +299,7 @@ impl Replica {
             tips: self.tips.clone(),
             next_seq: self.own_seq() + 1,
             awaits_creation: self.awaits_creation(),
+            is_gate_open: self.is_gate_open(),
             rule_changes: self.rule_changes(),
         }
     }
@@ -291,18 +311,12 @@ impl Replica {
         awaited: Awaited,
         now: Now,
     ) -> Result<u64, WriteError> {
-        let op_bytes = |(address, op): &(&Address, PlannedOp)| {
-            let value = op.value.as_ref().map_or(0, Vec::len);
-            address.as_str().len() + op.key.len() + value + 16 + op.supersedes.len() * 60
-        };
-        // The limits apply only to ops that set a value. So a removal is never too large.
-        let sets = || planned.iter().filter(|(_, op)| op.value.is_some());
-        let (values, bytes): (usize, usize) = (sets().count(), sets().map(op_bytes).sum());
-        if values > OPS_MAX || bytes > BATCH_BYTES_MAX {
-            return Err(WriteError::TooLarge { values, bytes });
+        let ops = || planned.iter().map(|(address, op)| (*address, op));
+        let is_large =
+            planned.len() > self.config.limits.batch_ops || ops().map(op_bytes).sum::<usize>() > BATCH_BYTES_MAX;
+        if is_large {
+            check_size(ops())?;
         }
-        let is_large = planned.len() > self.config.limits.batch_ops
-            || planned.iter().map(op_bytes).sum::<usize>() > BATCH_BYTES_MAX;
         self.check_fence(planned.len())?;
         let at = self.hybrid.stamp_after(self.latest_replaced(planned), now.wall_ms);
         self.check_own_clock(now);
@@ -394,9 +408,16 @@ impl Replica {
             tips: &self.tips,
             next_seq: self.own_seq() + 1,
             awaits_creation: self.awaits_creation(),
+            is_gate_open: self.is_gate_open() && !self.config.hooks.planted(Mutant::CounterSetByDifference),
         };
-        let mut ops = basis.plan_all(writes, drafts)?;
-        if self.config.hooks.planted(Mutant::PutRevivesTask)
+        let planted = |mutant| self.config.hooks.planted(mutant);
+        let mut ops = match planted(Mutant::ShownValueDropped) || planted(Mutant::PutLeavesHalf) {
+            true => {
+                basis.plan_all(&Vec::from_iter(writes.iter().cloned().map(|(at, write)| (at, write.diff()))), drafts)?
+            }
+            false => basis.plan_all(writes, drafts)?,
+        };
+        if (planted(Mutant::PutRevivesTask) || planted(Mutant::PutLeavesHalf))
             && matches!(writes, [(_, Write::Put(_))])
             && ops.iter().all(|(_, op)| op.key != EXISTENCE_KEY)
         {
@@ -415,6 +436,18 @@ impl Replica {
             build_on_existence(document, self.slot, &self.overviews.own.stable, supersedes);
         }
     }
+}
+
+/// The approximate size of an op in a batch.
+fn op_bytes((address, op): (&Address, &PlannedOp)) -> usize {
+    address.as_str().len() + op.key.len() + op.value.as_ref().map_or(0, Vec::len) + 16 + op.supersedes.len() * 60
+}
+
+/// The limits apply only to ops that set a value. So a removal is never too large.
+fn check_size<'a>(ops: impl Iterator<Item = (&'a Address, &'a PlannedOp)>) -> Result<(), WriteError> {
+    let sets = ops.filter(|(_, op)| op.value.is_some());
+    let (values, bytes) = sets.fold((0, 0), |(values, bytes), op| (values + 1, bytes + op_bytes(op)));
+    if values > OPS_MAX || bytes > BATCH_BYTES_MAX { Err(WriteError::TooLarge { values, bytes }) } else { Ok(()) }
 }
 
 /// Makes a write of the replica `me` depend on the creation of the document, by adding the creation's dots to

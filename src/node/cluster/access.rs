@@ -174,7 +174,7 @@ impl AccessTokens<'_> {
             ))
         };
         let writes = named.iter().filter_map(write).collect();
-        self.0.write(writes, Durability::Local).await?;
+        self.0.keep_up(writes, Durability::Local).await?;
         let revoked: Vec<String> = named.into_iter().map(|token| token.id).collect();
         tracing::info!(name_or_id, tokens = revoked.len(), by, "revoked tokens");
         Ok(RevokedTokens { revoked, missing: self.spread().await })

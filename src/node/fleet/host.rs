@@ -45,7 +45,7 @@ pub(crate) async fn report(node: Node) {
         let arrives = if is_first { arrive(known.as_ref()) } else { None };
         let edits = edits.chain(arrives).collect();
         let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(address.clone(), edits) };
-        match node.write(vec![write], Durability::Memory).await {
+        match node.keep_up(vec![write], Durability::Memory).await {
             Ok(_) => starting = false,
             Err(error) => tracing::debug!(%error, "cannot write the report of this host"),
         }

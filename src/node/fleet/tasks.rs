@@ -90,7 +90,7 @@ impl Queue {
     pub async fn set_retention(&self, change: RetentionChange) -> Result<Receipt, TasksError> {
         check_queue(&self.name)?;
         let edit = DocumentWrite::edit(Address::new(retention::COLLECTION, &self.name)?, change.edits()?);
-        Ok(self.host.write(vec![DocumentWrite { missing: Missing::Create, ..edit }], Durability::Local).await?)
+        Ok(self.host.keep_up(vec![DocumentWrite { missing: Missing::Create, ..edit }], Durability::Local).await?)
     }
 
     /// Retries up to 256 failed tasks, in the order of their ids. Pass the `next` of the result as `after`, until it is
@@ -185,7 +185,7 @@ impl Tasks {
     pub async fn progress(&self, id: &str, progress: Json) -> Result<Receipt, TasksError> {
         self.get(id)?;
         let write = DocumentWrite::edit(address(id)?, vec![Task::progress(progress)]);
-        Ok(self.host.write(vec![write], Durability::Local).await?)
+        Ok(self.host.keep_up(vec![write], Durability::Local).await?)
     }
 
     /// Requeues a task if this voter saw that its worker's lease ended. Also cancels an unclaimed task if somebody

@@ -101,7 +101,7 @@ impl Vms {
     }
 
     async fn edit(&self, id: &str, edits: Vec<Edit>) -> Result<Receipt, VmsError> {
-        Ok(self.host.write(vec![DocumentWrite::edit(address(id)?, edits)], Durability::Local).await?)
+        Ok(self.host.keep_up(vec![DocumentWrite::edit(address(id)?, edits)], Durability::Local).await?)
     }
 }
 

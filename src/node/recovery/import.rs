@@ -165,6 +165,7 @@ pub(crate) async fn write_back(
             create_only: etag.is_none(),
             if_match: etag.map(|etag| IfMatch::Tags(vec![etag])),
             missing: Missing::Create,
+            diff: true,
         };
         match node.apply(&[write], Durability::Memory).await {
             Ok(_) => return Ok(()),

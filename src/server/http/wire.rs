@@ -76,7 +76,7 @@ pub(crate) fn edits<const MAX: usize>(ops: Indexed<Op, MAX>) -> Vec<Edit> {
 
 pub(crate) type Batch = folkmoot_contract::Batch<BatchWrite>;
 
-/// A validated write of a batch. If `upsert` is `None`, the request's `upsert` parameter applies.
+/// A validated write of a batch. If `upsert` or `diff` is `None`, the request's parameter applies.
 #[derive(Debug, Deserialize)]
 #[serde(try_from = "folkmoot_contract::BatchWrite<Op>")]
 pub(crate) struct BatchWrite {
@@ -84,13 +84,14 @@ pub(crate) struct BatchWrite {
     body: WriteBody,
     if_match: Option<IfMatch>,
     upsert: Option<bool>,
+    diff: Option<bool>,
 }
 
 impl BatchWrite {
-    pub fn write(self, upsert: bool) -> DocumentWrite {
+    pub fn write(self, upsert: bool, diff: bool) -> DocumentWrite {
         let missing = if self.upsert.unwrap_or(upsert) { Missing::Create } else { Missing::Refuse };
         let Self { address, body, if_match, .. } = self;
-        DocumentWrite { address, body, if_match, create_only: false, missing }
+        DocumentWrite { address, body, if_match, create_only: false, missing, diff: self.diff.unwrap_or(diff) }
     }
 }
 
@@ -109,7 +110,7 @@ impl TryFrom<folkmoot_contract::BatchWrite<Op>> for BatchWrite {
             (Verb::Delete, ..) => return Err(format!("the delete of {address} can have neither `fields` nor `ops`")),
         };
         let if_match = wire.if_match.as_deref().map(of_batch);
-        Ok(Self { address, body, if_match, upsert: wire.upsert })
+        Ok(Self { address, body, if_match, upsert: wire.upsert, diff: wire.diff })
     }
 }
 

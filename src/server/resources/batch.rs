@@ -3,7 +3,7 @@
 use folkmoot_contract::{Batch, Role};
 use folkmoot_node::{Receipt, WriteError};
 
-use super::docs::{DURABILITY, UPSERT};
+use super::docs::{DIFF, DURABILITY, UPSERT};
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
@@ -17,7 +17,7 @@ pub(crate) fn operations(api: &mut Operations) {
             "Writes up to 1,000 documents, all or none. No reader sees a part of the batch. If a write fails, the \
              error gives its `index`.",
         )
-        .takes(&[&DURABILITY, &UPSERT])
+        .takes(&[&DURABILITY, &UPSERT, &DIFF])
         .body::<Batch>()
         .problems(&[
             Kind::NotFound,
@@ -32,8 +32,8 @@ pub(crate) fn operations(api: &mut Operations) {
 
 async fn write(req: ApiRequest) -> HandlerResult<Receipt> {
     let batch: wire::Batch = req.json()?;
-    let upsert = req.params.flag(&UPSERT);
-    let writes: Vec<_> = batch.writes.0.into_iter().map(|write| write.write(upsert)).collect();
+    let (upsert, diff) = (req.params.flag(&UPSERT), req.params.flag(&DIFF));
+    let writes: Vec<_> = batch.writes.0.into_iter().map(|write| write.write(upsert, diff)).collect();
     if writes.is_empty() {
         return Err(Problem::new(Kind::BadJson, "the batch holds no writes: give at least one"));
     }

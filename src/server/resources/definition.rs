@@ -13,7 +13,7 @@ use crate::http::problem::{Kind, Problem};
 pub(crate) async fn define(req: &ApiRequest, address: Address, definition: Value) -> HandlerResult<Receipt> {
     let (if_match, create_only) = condition::of_write(&req.headers)?;
     let body = WriteBody::Put(Map::from_iter([(DEFINITION.to_owned(), definition)]));
-    let write = DocumentWrite { address, body, if_match, create_only, missing: Missing::Create };
+    let write = DocumentWrite { address, body, if_match, create_only, missing: Missing::Create, diff: false };
     Ok(req.node.write(vec![write], req.durability()).await?)
 }
 

@@ -47,6 +47,10 @@ static READ_CONSISTENCY: Parameter = Parameter::one_of(
 );
 pub(crate) static UPSERT: Parameter =
     Parameter::flag("upsert", "Create the document if it is missing. Without this, the answer is 404.");
+pub(crate) static DIFF: Parameter = Parameter::flag(
+    "diff",
+    "Write only the values that differ from those that this node shows. A put then merges like a patch.",
+);
 pub(crate) static PREFIX: Parameter = Parameter::text("prefix", ID_BYTES_MAX, "Only ids that start with this text.");
 
 /// The maximum size of one page of a list. A page that reaches this size says where to continue. Pages are smaller
@@ -87,14 +91,14 @@ pub(crate) fn operations(api: &mut Operations) {
             "Creates or replaces a document. Fields that are not in the body are removed. For a counter, the node \
              writes an increment: the new value minus the current one. Unchanged values are not written.",
         )
-        .takes(&[&DURABILITY])
+        .takes(&[&DURABILITY, &DIFF])
         .headers(&[IF_MATCH, IF_NONE_MATCH])
         .problems(&[Kind::Frozen, Kind::DoesNotFit, Kind::BadSchema, Kind::BadPolicy, Kind::BadModel]);
     api.on("PATCH /v1/docs/{collection}/{*id}", "patchDocument", patch)
         .needs(Role::Write, Subject::Document)
         .honours_key()
         .says("Changes fields of a document. A body of the type `application/json` is a merge patch.")
-        .takes(&[&DURABILITY, &UPSERT, &TOKEN])
+        .takes(&[&DURABILITY, &UPSERT, &DIFF, &TOKEN])
         .headers(&[IF_MATCH, IF_NONE_MATCH])
         .accepts(&[
             (OPS, openapi::of::<Indexed<Op, PATCH_OPS_MAX>>()),
@@ -218,7 +222,8 @@ async fn delete(req: ApiRequest) -> HandlerResult<Receipt> {
 async fn write(req: ApiRequest, body: WriteBody) -> HandlerResult<Receipt> {
     let (if_match, create_only) = condition::of_write(&req.headers)?;
     let missing = if req.params.flag(&UPSERT) { Missing::Create } else { Missing::Refuse };
-    let write = DocumentWrite { address: req.address()?, body, if_match, create_only, missing };
+    let write =
+        DocumentWrite { address: req.address()?, body, if_match, create_only, missing, diff: req.params.flag(&DIFF) };
     let token = req.params.integer(&TOKEN);
     if req.durability() == Durability::Quorum {
         return decide(&req, &write, token).await;

@@ -2,92 +2,134 @@
 
 use super::*;
 
+/// A list that a set continues from: the mark that hides its elements, and its encoded elements.
+type List = (set::ListId, BTreeSet<Vec<u8>>);
+
 impl FieldPlan<'_> {
-    pub fn add(&mut self, document: &Document, value: &Json) -> Result<(), PlanError> {
-        let live = kinds_of(document, self.name);
-        let (kind, cell_key) = self.element(document, &live, value, "add")?;
-        if let Some(default) = self.shown_default(live.is_empty()).filter(|default| default.get(0).is_some()) {
-            self.continue_from(Value::encode_json(default));
-        }
-        let state = self.state_at(document, &cell_key);
-        let change = if kind == FieldKind::GSet { set::ensure(&state) } else { Some(set::add(&state)) };
-        self.mark(document, kind);
-        self.push_at(cell_key, change);
+    pub fn add(&mut self, value: &Json, intent: Intent<'_>) -> Result<(), PlanError> {
+        let live = kinds_of(self.document, self.name);
+        let (kind, element) = self.element(&live, value, "add")?;
+        self.start_from_default(live.is_empty());
+        self.mark(kind);
+        let cell_key = self.element_key(kind, &element);
+        let state = self.state_at(&cell_key);
+        let is_needless = intent == Intent::Update && set::has(&state);
+        self.push_at(cell_key, (!is_needless).then(|| set::add(&state)));
         Ok(())
     }
 
-    pub fn remove(&mut self, document: &Document, value: &Json) -> Result<(), PlanError> {
-        let live = kinds_of(document, self.name);
-        let (kind, cell_key) = self.element(document, &live, value, "remove")?;
+    pub fn remove(&mut self, value: &Json) -> Result<(), PlanError> {
+        let live = kinds_of(self.document, self.name);
+        let (kind, element) = self.element(&live, value, "remove")?;
         if kind == FieldKind::GSet {
             return Err(PlanError::GrowOnly { field: self.path() });
         }
-        let state = self.state_at(document, &cell_key);
-        let has_value = |default: &&Json| default.as_array().is_some_and(|items| items.contains(value));
-        if let Some(default) = self.shown_default(live.is_empty()).filter(has_value).map(Value::encode_json) {
-            self.mark(document, kind);
-            self.push_at(cell_key, Some(set::remove_from(&state, std::iter::once(&default[..]))));
-            self.continue_from(default);
-            return Ok(());
-        }
-        let register = self.register(document, &live);
-        let lists = register.as_ref().and_then(reading::lists).unwrap_or_default();
-        let listed: Vec<_> = lists.iter().filter(|(_, items)| items.contains(value)).map(|(list, _)| list).collect();
-        let grown_key =
-            CellKey { field: self.name, tag: FieldKind::GSet.tag(), sub: &Value::encode_json(value) }.encode();
-        let grown =
-            if live.contains(&FieldKind::GSet) { self.state_at(document, &grown_key) } else { State::default() };
-        let is_listed = listed.iter().any(|list| !set::is_hidden(&state, list));
-        if is_listed || set::has(&state) || !grown.live.is_empty() {
-            self.mark(document, kind);
-            self.push_at(grown_key, set::remove(&grown));
-            let change = match listed.is_empty() {
-                true => set::remove(&state),
-                false => Some(set::remove_from(&state, listed.iter().map(|list| list.value))),
-            };
-            self.push_at(cell_key, change);
+        let before = self.out.len();
+        let lists = self.lists(self.register(&live).as_ref());
+        self.drop_element(kind, &element, &lists, live.contains(&FieldKind::GSet));
+        if self.out.len() > before {
+            self.start_from_default(live.is_empty());
+            self.mark(kind);
         }
         Ok(())
     }
 
-    pub(super) fn set_elements(&mut self, seen: &[Seen<'_>], field: &Field, value: &Json) -> Result<(), PlanError> {
+    /// Writes the whole set. If the write names only some elements, the set still continues from its older values.
+    pub(super) fn set_elements(
+        &mut self,
+        seen: &[Seen<'_>],
+        kind: FieldKind,
+        value: &Json,
+        intent: Intent<'_>,
+    ) -> Result<(), PlanError> {
         let wanted = encoded(value);
-        for element in &wanted {
-            self.check_len("an element", element.len(), SUB_BYTES_MAX)?;
+        wanted.iter().try_for_each(|element| self.check_len("an element", element.len(), SUB_BYTES_MAX))?;
+        let mut shown = self.shown(seen).as_ref().map(encoded).unwrap_or_default();
+        if kind == FieldKind::GSet && !shown.is_subset(&wanted) {
+            return Err(PlanError::GrowOnly { field: self.path() });
         }
-        self.push(field.kind, set::ensure(&state_of(seen, field.kind, b"")));
-        let of_kind = || seen.iter().filter(|cell| cell.kind == field.kind && !cell.sub.is_empty());
-        for cell in of_kind().filter(|cell| !cell.state.live.is_empty() && !wanted.contains(cell.sub)) {
-            if field.kind == FieldKind::GSet {
-                return Err(PlanError::GrowOnly { field: self.path() });
+        let register = cell_of(seen, FieldKind::Contested);
+        let continues = !intent.names_all() && seen.iter().all(|cell| continues_from(kind, cell.kind, register));
+        let mut named = BTreeSet::new();
+        if continues {
+            shown.extend(self.shown_default(is_missing(seen)).map(encoded).unwrap_or_default());
+            self.start_from_default(is_missing(seen));
+            self.mark(kind);
+            if let Intent::Revise(revised) = intent {
+                named.extend(revised.named_elements().map(Value::encode_json));
             }
-            self.push_at(cell.key.to_vec(), set::remove(&cell.state));
+        } else {
+            self.remove_cells(seen.iter().filter(|cell| cell.kind != kind));
+            self.push(kind, Some(set::add(&state_of(seen, kind, b""))));
         }
-        let present: Vec<_> = of_kind().collect();
-        for element in wanted {
-            // Cells are sorted by key, so the cells of one kind are sorted by element.
-            let found = present.binary_search_by(|cell| cell.sub.cmp(&element));
-            let change = match found {
-                Ok(at) => set::ensure(&present[at].state),
-                Err(_) => Some(set::add(&State::default())),
-            };
-            let cell_key = CellKey { field: self.name, tag: field.kind.tag(), sub: &element }.encode();
-            self.push_at(cell_key, change);
+        let lists = self.lists(register.filter(|_| continues));
+        let has_other_kind = continues && seen.iter().any(|cell| cell.kind.is_set() && cell.kind != kind);
+        let stored = seen.iter().filter(|cell| cell.kind == kind || has_other_kind && cell.kind.is_set());
+        let listed = lists.iter().flat_map(|(_, elements)| elements).map(Vec::as_slice);
+        let old: BTreeSet<&[u8]> = stored.map(|cell| cell.sub).chain(listed).collect();
+        for element in old.into_iter().filter(|element| !element.is_empty() && !wanted.contains(*element)) {
+            self.drop_element(kind, element, &lists, has_other_kind);
+        }
+        for element in wanted.iter().filter(|it| !continues || !shown.contains(*it) || named.contains(*it)) {
+            let cell_key = self.element_key(kind, element);
+            let change = set::add(&self.state_at(&cell_key));
+            self.push_at(cell_key, Some(change));
         }
         Ok(())
     }
 
-    /// Prepares an edit of one element. Returns the type of the set and the cell key of the element. Such an edit turns
-    /// an undeclared list or gset into an orset.
+    /// Removes an element from the cells of the set, and hides it in the lists that have it.
+    fn drop_element(&mut self, kind: FieldKind, element: &[u8], lists: &[List], has_other_kind: bool) {
+        if has_other_kind {
+            let other = if kind == FieldKind::GSet { FieldKind::OrSet } else { FieldKind::GSet };
+            let cell_key = self.element_key(other, element);
+            let state = self.state_at(&cell_key);
+            self.push_at(cell_key, set::has(&state).then(|| state.remove()).flatten());
+        }
+        let cell_key = self.element_key(kind, element);
+        let lists: Vec<_> = lists.iter().filter(|(_, elements)| elements.contains(element)).map(|it| it.0).collect();
+        // A longer element has no cell.
+        if element.len() <= SUB_BYTES_MAX {
+            let change = set::remove(&self.state_at(&cell_key), &lists);
+            self.push_at(cell_key, change);
+        }
+    }
+
+    /// The lists in the register, and the default. Another node may be storing the default right now.
+    fn lists(&self, register: Option<&State<'_>>) -> Vec<List> {
+        let default = self.planner.schema.default_of(self.name).map(|list| (Value::encode_json(list), encoded(list)));
+        let mut lists = Vec::new();
+        for (entry, items) in register.and_then(reading::lists).unwrap_or_default() {
+            let is_provisional =
+                entry.dot.slot() == self.planner.me && entry.dot.seq() >= self.planner.versioning.next_seq;
+            let id = match self.planner.is_gate_open && !is_provisional {
+                true => set::ListId::of_entry(&entry),
+                false => set::ListId::of_value(entry.value),
+            };
+            if default.as_ref().is_none_or(|(default, _)| default != entry.value) {
+                lists.push((id, items.iter().map(Value::encode_json).collect()));
+            }
+        }
+        lists.extend(default.map(|(default, elements)| (set::ListId::of_value(&default), elements)));
+        lists
+    }
+
+    fn start_from_default(&mut self, is_missing: bool) {
+        if let Some(default) = self.shown_default(is_missing).filter(|default| default.get(0).is_some()) {
+            self.continue_from(Value::encode_json(default));
+        }
+    }
+
+    /// Prepares an edit of one element. Returns the type of the set and the encoded element. Such an edit turns an
+    /// undeclared list or gset into an orset.
     fn element(
         &mut self,
-        document: &Document,
         live: &[FieldKind],
         value: &Json,
         edit: &'static str,
     ) -> Result<(FieldKind, Vec<u8>), PlanError> {
-        let mut kind = self.kind_for(document, live, FieldKind::OrSet);
-        let register = self.register(document, live);
+        let mut kind = self.kind_for(live, FieldKind::OrSet);
+        let register = self.register(live);
         if self.declared.is_none() && continues_from(FieldKind::OrSet, kind, register.as_ref()) {
             kind = FieldKind::OrSet;
         }
@@ -95,20 +137,26 @@ impl FieldPlan<'_> {
             return Err(self.wrong_edit(kind, edit, "a gset or an orset"));
         }
         self.check_depth(value)?;
-        let sub = Value::encode_json(value);
-        self.check_len("an element", sub.len(), SUB_BYTES_MAX)?;
-        self.remove_other_kinds(document, live, kind, register.as_ref());
-        Ok((kind, CellKey { field: self.name, tag: kind.tag(), sub: &sub }.encode()))
+        let element = Value::encode_json(value);
+        self.check_len("an element", element.len(), SUB_BYTES_MAX)?;
+        self.remove_other_kinds(live, kind, register.as_ref());
+        Ok((kind, element))
     }
 
+    fn element_key(&self, kind: FieldKind, element: &[u8]) -> Vec<u8> {
+        CellKey { field: self.name, tag: kind.tag(), sub: element }.encode()
+    }
+}
+
+impl<'p> FieldPlan<'p> {
     /// The field's contested cell. Checks `live` first, because a search for a missing cell reads a whole page.
-    fn register<'d>(&self, document: &'d Document, live: &[FieldKind]) -> Option<State<'d>> {
-        let find = || contested_cell(document, self.name, None, self.planner.replica_table);
+    fn register(&self, live: &[FieldKind]) -> Option<State<'p>> {
+        let find = || contested_cell(self.document, self.name, None, self.planner.replica_table);
         live.contains(&FieldKind::Contested).then(find).flatten()
     }
 }
 
 /// The encoded elements of a list.
-pub(super) fn encoded(list: &Json) -> BTreeSet<Vec<u8>> {
+fn encoded(list: &Json) -> BTreeSet<Vec<u8>> {
     list.as_array().into_iter().flatten().map(Value::encode_json).collect()
 }

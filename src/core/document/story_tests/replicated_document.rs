@@ -64,6 +64,7 @@ pub struct ReplicatedDocument {
     pub replicas: Vec<Replica>,
     pub log: Vec<Op>,
     pub now_ms: u64,
+    pub is_gate_open: bool,
 }
 
 pub struct Replica {
@@ -92,7 +93,13 @@ impl ReplicatedDocument {
             Replica { replica_table, document: Document::default(), has: Vec::new(), seq: 0 }
         };
         let replicas = (0..replicas).map(replica).collect();
-        Self { schema: Schema::parse(schema).unwrap(), replicas, log: Vec::new(), now_ms: 1_000_000 }
+        Self {
+            schema: Schema::parse(schema).unwrap(),
+            replicas,
+            log: Vec::new(),
+            now_ms: 1_000_000,
+            is_gate_open: true,
+        }
     }
 
     /// Gives the document these fields at every replica.
@@ -119,6 +126,8 @@ impl ReplicatedDocument {
             me,
             versioning: Versioning { tips: &Tips::default(), next_seq: replica.seq + 1, document: "a/1" },
             drafts: &Drafts::inline(),
+            is_gate_open: self.is_gate_open,
+            saves_room: false,
         };
         let mut ops = Vec::new();
         plan(Some(&replica.document), planner, &write, &mut ops)?;
@@ -168,6 +177,14 @@ impl ReplicatedDocument {
 
     pub fn put(&mut self, at: usize, fields: Json) -> Result<usize, PlanError> {
         self.write(at, Write::Put(object(fields)))
+    }
+
+    pub fn put_diff(&mut self, at: usize, fields: Json) -> Result<usize, PlanError> {
+        self.write(at, Write::Put(object(fields)).diff())
+    }
+
+    pub fn patch(&mut self, at: usize, patch: Patch) -> Result<usize, PlanError> {
+        self.write(at, Write::Revision(Revision::new(patch, self.view(at), &self.schema, false).unwrap()))
     }
 
     pub fn edit(&mut self, at: usize, edit: Edit) -> Result<usize, PlanError> {

@@ -120,7 +120,7 @@ fn a_partial_edit_is_refused_if_the_value_does_not_fit_its_new_type() {
     world.put(0, json!({"n": "five", "owner": "bob"})).unwrap();
     world.write(0, Write::Delete).unwrap();
     assert!(world.put(0, json!({"n": "five"})).is_err());
-    world.write(0, Write::Restore(object(json!({"n": "five", "owner": "bob"})))).unwrap();
+    world.patch(0, Patch::Restore(object(json!({"n": "five", "owner": "bob"})))).unwrap();
     assert_eq!(world.fields(0), json!({"n": "five", "owner": "bob"}));
 }
 
@@ -202,7 +202,7 @@ fn the_latest_write_says_whether_an_undeclared_array_is_a_list_or_a_set() {
     assert_eq!(world.fields(0), json!({"command": ["-f", "-v", "-x", "a.tar", "tar"]}));
     world.edit(0, remove("command", json!("tar"))).unwrap();
     let shown = world.fields(0);
-    assert_eq!(world.put(0, shown), Ok(0), "writing back the value that was read changes nothing");
+    assert_eq!(world.put_diff(0, shown), Ok(0), "writing back the value that was read changes nothing");
     world.put(0, command.clone()).unwrap();
     assert_eq!(world.fields(0), command);
     world.edit(0, remove("command", json!("-x"))).unwrap();

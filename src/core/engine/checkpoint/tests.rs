@@ -153,7 +153,7 @@ fn a_small_change_of_a_large_document_costs_few_pages_and_merged_changes_keep_ea
     let (mut chain, mut versions) = (vec![take(&mut net, None, None)], Vec::new());
     for n in 0..4 {
         fields[format!("f{}", 30 * n)] = json!("y".repeat(3_000));
-        net.put(0, "notes/large", fields.clone());
+        net.write(0, "notes/large", crate::document::Write::Put(fields.as_object().unwrap().clone()).diff());
         net.run(100);
         chain.push(take(&mut net, Some(&chain[n].mark()), None));
         versions.push(json!({ "notes/large": fields }));

@@ -11,14 +11,22 @@ use crate::conflict::dispute::COLLECTION as DISPUTES;
 use crate::crdt::collaborative::Cells;
 use crate::crdt::{FieldKind, Live, State, Value, json, map};
 use crate::document::view::print_dot;
-use crate::document::{CellKey, EntryRef, path};
+use crate::document::{CellKey, EntryRef, path, reading};
 use crate::engine::state::NewSibling;
 use crate::engine::{Mutant, Now, Replica};
 use crate::history::ledger::Entry;
 
+/// The rule in the ledger for an edit that lost against a removal.
+const REMOVED: &str = "removed";
+
 impl Replica {
     /// Records new concurrent values in the ledger.
     pub(super) fn record_siblings(&mut self, now: Now) {
+        if !self.state.anchored.is_empty() {
+            std::mem::take(&mut self.state.anchored)
+                .iter()
+                .for_each(|(name, field)| self.enter_edits(name, field, now));
+        }
         let mut siblings = std::mem::take(&mut self.state.siblings);
         // Readers of these collections use all concurrent values. So no value is overruled. Listing them would flood
         // the ledger.
@@ -59,6 +67,31 @@ impl Replica {
         let registers: Vec<Box<str>> = listed.map(Box::from).collect();
         self.enter_mixed(name, &registers, now);
         if self.conflicts.rows.put.len() > rows {
+            self.persistence.touch();
+        }
+    }
+
+    /// Records the edits of a `text` or `json` field that lost against its removal.
+    fn enter_edits(&mut self, name: &str, field: &str, now: Now) {
+        let (schema, replica_table) = (self.schemas.of(collection_of(name)).0, &self.state.replica_table);
+        let Some(document) = self.state.document(name).map(|document| schema.gather(document)) else { return };
+        let seen = reading::cells(&document, schema.names(field).next().unwrap_or(field), replica_table);
+        let field = &*path::join(schema.current_name(field), None);
+        let is_new = |tie: &Live<'_>| !self.is_recorded(name, &print_dot(tie.dot, replica_table), field);
+        let entry = |(tie, value): (Live<'_>, Json)| Entry {
+            document: name.to_owned(),
+            field: field.to_owned(),
+            dot: print_dot(tie.dot, replica_table),
+            at_ms: tie.at.ms(),
+            value: value.to_string(),
+            seen_ms: now.wall_ms,
+            winner: None,
+            rule: REMOVED.to_owned(),
+            policy: None,
+        };
+        let entries: Vec<Entry> = reading::overruled_edits(&seen, is_new).into_iter().map(entry).collect();
+        for entry in entries {
+            self.conflicts.ledger.enter(entry, &mut self.conflicts.rows);
             self.persistence.touch();
         }
     }

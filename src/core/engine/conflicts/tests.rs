@@ -165,10 +165,10 @@ fn values_of_a_type_that_the_schema_does_not_declare_are_listed_beside_the_decla
     world.set(2, "k/1", "f", 12);
     world.heal();
     world.settle();
-    assert_eq!(world.get(0, "k/1")["f"], 10, "the value of the declared type is shown");
+    assert_eq!(world.get(0, "k/1")["f"], 12, "the last writer wins, whatever type it wrote");
     let [conflict]: &[Arc<Conflict>] = world.replica(0).conflicts().of("k/1") else { panic!("one conflict") };
     let values: Vec<_> = conflict.siblings.iter().map(|sibling| sibling.value.clone()).collect();
-    assert_eq!((values, &conflict.value), (vec![json!(12), json!(11), json!(10)], &Some(json!(10))));
+    assert_eq!((values, &conflict.value), (vec![json!(12), json!(11), json!(10)], &Some(json!(12))));
     assert!(conflict.cause.as_deref().is_some_and(|cause| cause.contains("lww")), "{:?}", conflict.cause);
     assert!((1..3).all(|node| listed(&world, node) == listed(&world, 0)));
     world.write(0, "schemas/k", Write::Delete);
@@ -176,4 +176,39 @@ fn values_of_a_type_that_the_schema_does_not_declare_are_listed_beside_the_decla
     assert_eq!(world.get(0, "k/1")["f"], 12, "without a schema the newest type shows");
     assert_eq!(listed(&world, 0).len(), 1);
     assert!((1..3).all(|node| listed(&world, node) == listed(&world, 0)));
+}
+
+#[test]
+fn an_edit_of_a_removed_text_goes_to_the_ledger_and_equal_values_do_not() {
+    let mut world = TestCluster::new(2);
+    world.put(0, "schemas/notes", json!({ "definition": { "fields": { "body": { "type": "text" } } } }));
+    world.put(0, "notes/1", json!({ "body": "old secret" }));
+    world.settle();
+    world.partition(&[0], &[1]);
+    world.write(0, "notes/1", Write::Delete);
+    world.put(0, "notes/1", json!({ "body": "new note" }));
+    world.edit(1, "notes/1", Edit::Splice { field: "body".into(), at: 0, delete: 0, insert: "!".into() });
+    (0..2).for_each(|node| world.put(node, "notes/2", json!({ "state": "open" })));
+    world.heal();
+    world.settle();
+    for node in 0..2 {
+        assert_eq!(world.get(node, "notes/1"), json!({ "body": "new note" }));
+        let ledger = world.replica(node).conflicts().ledger().iter();
+        let entries: Vec<_> = ledger.map(|(_, entry)| (entry.document.as_str(), entry.value.as_str())).collect();
+        assert_eq!(entries, [("notes/1", "\"!old secret\"")]);
+        assert_eq!(listed(&world, node), []);
+    }
+}
+
+#[test]
+fn a_document_that_is_too_large_for_one_write_can_be_put_back() {
+    let mut world = TestCluster::new(1);
+    let mut fields = serde_json::Map::new();
+    for n in 0..17 {
+        fields.insert(format!("f{n}"), "x".repeat(1_000_000).into());
+        world.set(0, "files/1", &format!("f{n}"), fields[&format!("f{n}")].clone());
+    }
+    fields.insert("note".into(), "new".into());
+    world.write(0, "files/1", Write::Put(fields.clone()));
+    assert!(world.get(0, "files/1") == Json::Object(fields));
 }

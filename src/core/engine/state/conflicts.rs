@@ -7,10 +7,10 @@ use std::sync::Arc;
 
 use super::State;
 use crate::clock::{Dot, HybridTime};
-use crate::crdt::{FieldKind, map};
+use crate::crdt::{FieldKind, based, map};
 use crate::document::kinds::{KindRelation, kind_relation};
 use crate::document::view::EXISTENCE_KEY;
-use crate::document::{CellKey, CellRef, Document, path};
+use crate::document::{CellKey, CellRef, Document, anchors, path};
 
 /// A value of a register that had several values at once.
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ pub(in crate::engine) struct NewSibling {
 impl NewSibling {
     /// All values of a cell, if they compete.
     pub fn all_of(document: &Arc<str>, cell: CellRef<'_>) -> Vec<Self> {
-        if cell.valued().nth(1).is_none() || CellKey::decode(cell.key).and_then(|key| register_kind(&key)).is_none() {
+        if !competes(cell) || CellKey::decode(cell.key).and_then(|key| register_kind(&key)).is_none() {
             return Vec::new();
         }
         let siblings = cell.entries().filter_map(|entry| {
@@ -54,12 +54,14 @@ impl State {
     /// Counts the contested registers with siblings, and records the competing values.
     pub(super) fn note_siblings(&mut self, at: u32, old: CellRef<'_>, new: CellRef<'_>, (had, has): (bool, bool)) {
         let Some(kind) = CellKey::decode(new.key).and_then(|key| register_kind(&key)) else { return };
-        if kind == FieldKind::Contested {
-            self.count_contested(at, had, has);
+        // A schema can declare any register as contested later.
+        if kind != FieldKind::Json {
+            self.count_contested(at, had && !is_unanimous(old), has && !is_unanimous(new));
         }
-        if has {
+        if has && competes(new) {
             let stored = &self.stored[at as usize];
             // Entries that had siblings before are listed already.
+            let had = had && competes(old);
             let told = |dot: Dot| had && old.entries().any(|entry| entry.dot == dot);
             let siblings = new.entries().filter(|entry| !told(entry.dot)).filter_map(|entry| {
                 let value = entry.value?.to_vec();
@@ -140,6 +142,17 @@ impl State {
         changed.into_iter().filter_map(registers).collect()
     }
 
+    /// Notes the field if a change of this cell may have overruled an edit of a text: see [`anchors`].
+    pub(super) fn note_anchors(&mut self, at: u32, key: &[u8], is_removal: bool) {
+        let stored = &self.stored[at as usize];
+        let is_anchor = key.ends_with(anchors::ANCHORS) || key.ends_with(anchors::TIES);
+        // An older value of another type can be the anchor, too.
+        if is_anchor || stored.conflict.mixed && is_removal {
+            let field = CellKey::decode(key).map(|key| (stored.name.clone(), Box::from(key.field)));
+            self.anchored.extend(field);
+        }
+    }
+
     /// Notes that a cell of the document changed, so its last check is outdated.
     pub(super) fn queue_for_detection(&mut self, at: u32) {
         let stored = &mut self.stored[at as usize];
@@ -191,6 +204,18 @@ impl State {
         let names = self.contested.range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded));
         names.take_while(move |name| name.starts_with(&prefix))
     }
+}
+
+/// True if all entries with a value have the same bytes.
+fn is_unanimous(cell: CellRef<'_>) -> bool {
+    let mut values = cell.entries().filter_map(|entry| entry.value);
+    values.next().is_none_or(|first| values.all(|value| value == first))
+}
+
+/// True if the cell has different values. Plain puts often write equal ones, and then nothing is overruled.
+fn competes(cell: CellRef<'_>) -> bool {
+    let mut values = cell.entries().filter_map(|entry| entry.value).map(based::value);
+    values.next().is_some_and(|first| values.any(|value| value != first))
 }
 
 /// Returns the kind of the cell if one of its values can overrule the others. Such a cell is a register, one key of a

@@ -118,6 +118,8 @@ pub struct State {
     contested: BTreeSet<Arc<str>>,
     /// Entries that became siblings and are not in the ledger yet. An entry may be listed more than once.
     pub(super) siblings: Vec<NewSibling>,
+    /// The documents and fields in which an edit of a text may have lost against a removal.
+    pub(super) anchored: BTreeSet<(Arc<str>, Box<str>)>,
     /// Registers that have values of several types, by document.
     mixed: BTreeMap<Arc<str>, BTreeSet<Box<str>>>,
     /// The documents in `mixed` that changed since the last [`State::take_mixed`].
@@ -343,6 +345,7 @@ impl State {
             let gained = self.account(at, key, &old, &new);
             self.put_cell(at, position, key, &new);
             self.note_kinds(at, key, gained);
+            self.note_anchors(at, key, new.len() < old.len());
             self.queue_for_detection(at);
         }
         (self.scratch_old, self.scratch) = (old, new);

@@ -207,7 +207,7 @@ impl Partitions {
         };
         let (create_only, if_match) = (etag.is_none(), etag.map(|tag| IfMatch::Tags(vec![tag])));
         let missing = if found.clash.register.is_none() { Missing::Create } else { Missing::Refuse };
-        DocumentWrite { address: found.address.clone(), body, if_match, create_only, missing }
+        DocumentWrite { address: found.address.clone(), body, if_match, create_only, missing, diff: false }
     }
 
     /// Returns the cause if this write was refused. Fails if the node refuses all writes.

@@ -9,9 +9,10 @@
 use std::cell::Cell;
 use std::ops::Bound;
 
-use folkmoot_core::clock::{Clock, ReplicaTable};
+use folkmoot_core::clock::Clock;
 use folkmoot_core::document::cell::is_removed_shares;
-use folkmoot_core::document::{CellKey, CellRef, Document, EntryRef, leftovers};
+use folkmoot_core::document::removed_shares::is_needless;
+use folkmoot_core::document::{CellRef, Document, EntryRef, leftovers};
 use folkmoot_core::engine::state::Deleted;
 use folkmoot_core::engine::{Now, Replica};
 
@@ -123,9 +124,4 @@ impl Rules<'_> {
         let held_ms = replica.op_age_ms(entry.dot, entry.at, Now { wall_ms: 0, ..self.now });
         held_ms.max(self.ages.of_entry(replica, entry, self.now))
     }
-}
-
-/// True if no value depends on this record of removed increments.
-fn is_needless(document: &Document, cell: CellRef<'_>, _: &ReplicaTable) -> bool {
-    CellKey::decode(cell.key).is_some_and(|key| document.cells_of(key.field).all(|it| is_removed_shares(it.key)))
 }

@@ -325,3 +325,33 @@ async fn without_the_history_an_undo_writes_nothing_and_shows_the_edit() {
         node.shutdown().await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_copies_of_removed_shares_wait_for_an_absent_member_and_are_freed_silently() {
+    let dir = tempfile::tempdir().unwrap();
+    let [oak, elm] = delete_beside_an_edit(listening("oak").data_dir(dir.path()), listening("elm")).await;
+    put(&oak, "c/b", json!({ "kept": 1 })).await;
+    for edit in [Edit::Incr { field: "n".into(), by: 5 }, Edit::Unset { field: "n".into() }] {
+        write(&oak, "c/b", WriteBody::Edits(vec![edit])).await;
+    }
+    let has_copies = || oak.inner.replica.read().state().document("c/b").unwrap().cells_of("n").next().is_some();
+    let etag = || oak.read(&address("c/b")).unwrap().document.unwrap().etag;
+    let versions = async || oak.history().versions(&address("c/b"), None, 10).await.unwrap().items.len();
+    let (tag, before, changes) = (etag(), versions().await, oak.watch("c/b", None).unwrap());
+    let mut cleanup = Cleanup::default();
+    for hours in [0, 2, 4] {
+        run_rounds(&oak, &mut cleanup, hours * HOUR_MS).await;
+    }
+    assert!(has_copies(), "the absent member may still increment");
+    heal([&oak, &elm]).await;
+    let mut cleanup = Cleanup::default();
+    for _ in 0..2 {
+        run_rounds(&oak, &mut cleanup, 0).await;
+    }
+    assert_eq!((has_copies(), etag(), versions().await), (false, tag, before));
+    put(&oak, "c/b-last", json!({})).await;
+    assert_eq!(changes.map(|change| change.address).take(1).collect::<Vec<_>>().await, [address("c/b-last")]);
+    for node in [oak, elm] {
+        node.shutdown().await;
+    }
+}

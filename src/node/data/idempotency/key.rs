@@ -7,12 +7,13 @@ use crate::data::write::{DocumentWrite, IfMatch, Missing, WriteBody};
 
 /// Describes writes as text, for their fingerprint. Records outlive an upgrade, so do not change this format.
 pub(super) fn describe(writes: &[DocumentWrite]) -> String {
-    let describe = |DocumentWrite { address, body, if_match, create_only, missing }: &DocumentWrite| {
+    let describe = |DocumentWrite { address, body, if_match, create_only, missing, diff }: &DocumentWrite| {
         let if_match = if_match.as_ref().map(|condition| match condition {
             IfMatch::Any => json!("*"),
             IfMatch::Tags(tags) => json!(tags),
         });
-        json!([address.as_str(), describe_body(body), if_match, create_only, *missing == Missing::Create])
+        let parts = json!([address.as_str(), describe_body(body), if_match, create_only, *missing == Missing::Create]);
+        if *diff { json!([parts, "diff"]) } else { parts }
     };
     writes.iter().map(describe).collect::<Json>().to_string()
 }

@@ -1,7 +1,7 @@
 //! Checks, plans and applies a transaction. A small one is planned under the replica's lock. A large one is planned on
 //! copies of its documents, so that other requests do not wait.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use folkmoot_core::clock::Clock;
 use folkmoot_core::crdt::FieldKind;
@@ -13,7 +13,7 @@ use folkmoot_core::engine::{Awaited, Now, Replica};
 
 use super::{DocumentWrite, Durability, WriteBody, WriteError};
 use crate::Node;
-use crate::data::plan::{Before, refuse_frozen, resolve};
+use crate::data::plan::{Before, Earlier, refuse_frozen, resolve};
 use crate::data::read::Copied;
 use crate::runtime::shared::block_in_place;
 
@@ -134,7 +134,7 @@ impl Node {
         let _turn = self.inner.drafting.turn(writes[0].body.bytes(), stored, has_texts).await?;
         self.check_writable()?;
         block_in_place(|| {
-            let plain = [(address.clone(), Write::Upsert(edits.to_vec()))];
+            let plain = [(address.clone(), Write::Upsert(edits.to_vec()).diff())];
             let snapshot = self.inner.replica.read().write_snapshot(std::iter::once(address));
             let planned = snapshot.plan(&plain).map_err(|error| WriteError::of(&plain, error))?;
             let current = |replica: &Replica| replica.state().document(address.as_str()).cloned().unwrap_or_default();
@@ -160,10 +160,10 @@ impl Node {
         self.check_writable()?;
         self.inner.with_replica(|replica, now| {
             self.refuse_if_stopping()?;
-            let writes = [DocumentWrite::edit(address.clone(), edits(replica))];
+            let writes = [DocumentWrite::edit(address.clone(), edits(replica)).of_upkeep()];
             refuse_frozen(replica, 0, &writes[0], &writes)?;
             let (write, body) = (&writes[0], writes[0].body.clone());
-            let write = resolve(&Before::here(replica, address.as_str(), now), 0, write, body, false)?;
+            let write = resolve(&Before::here(replica, address.as_str(), now), 0, write, body, Earlier::Nothing)?;
             let plain = [(address.clone(), write)];
             replica.write(&plain, Awaited::Here, now).map(drop).map_err(|error| WriteError::of(&plain, error))
         })?
@@ -174,7 +174,8 @@ impl Node {
         self.check_writable()?;
         self.inner.with_replica(|replica, now| {
             self.refuse_if_stopping()?;
-            let writes = writes(replica);
+            let writes: Vec<_> =
+                writes(replica).into_iter().map(|(address, write)| (address, write.of_upkeep())).collect();
             replica.write(&writes, Awaited::Here, now).map(drop).map_err(|error| WriteError::of(&writes, error))
         })?
     }
@@ -301,13 +302,14 @@ fn resolve_all<'a>(
     bodies: Vec<WriteBody>,
     before: impl Fn(usize) -> Before<'a>,
 ) -> Result<Vec<(Address, Write)>, WriteError> {
-    let mut created = BTreeSet::new();
+    let mut done = BTreeMap::new();
     let mut plain = Vec::with_capacity(writes.len());
     for (index, (write, body)) in writes.iter().zip(bodies).enumerate() {
-        let is_created = created.contains(&write.address);
-        plain.push((write.address.clone(), resolve(&before(index), index, write, body, is_created)?));
-        if !matches!(write.body, WriteBody::Delete) {
-            created.insert(&write.address);
+        let earlier = done.get(&write.address).copied().unwrap_or_default();
+        plain.push((write.address.clone(), resolve(&before(index), index, write, body, earlier)?));
+        if index + 1 < writes.len() {
+            let is_deleted = matches!(write.body, WriteBody::Delete);
+            done.insert(&write.address, if is_deleted { Earlier::Deleted } else { Earlier::Written });
         }
     }
     Ok(plain)

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::patch::text_bytes;
-use folkmoot_core::document::{Address, Document, Edit, PlanError, Schema};
+use folkmoot_core::document::{Address, Document, Edit, Schema};
 use folkmoot_fleet::vms;
 use json_patch::PatchOperation;
-use json_patch::jsonptr::PointerBuf;
 use serde_json::{Map, Value as Json};
 
 /// The write of one document. [`Node::write`](crate::Node::write) applies several as one transaction.
@@ -22,12 +22,15 @@ pub struct DocumentWrite {
     pub create_only: bool,
     /// What an edit does if the document does not exist.
     pub missing: Missing,
+    /// Write only the values that differ from those that this node shows. A put is then an edit: a concurrent deletion
+    /// wins. So is a put with `if_match`.
+    pub diff: bool,
 }
 
 impl DocumentWrite {
     /// A write without preconditions. Only a `Put` creates a document that does not exist.
     pub fn new(address: Address, body: WriteBody) -> Self {
-        Self { address, body, if_match: None, create_only: false, missing: Missing::Refuse }
+        Self { address, body, if_match: None, create_only: false, missing: Missing::Refuse, diff: false }
     }
 
     /// Edits a document that exists.
@@ -35,10 +38,21 @@ impl DocumentWrite {
         Self::new(address, WriteBody::Edits(edits))
     }
 
+    /// Returns this write with [`DocumentWrite::diff`] set, if it is a list of edits. The nodes repeat their own edits,
+    /// and must stay silent if nothing has changed.
+    pub(crate) fn of_upkeep(self) -> Self {
+        Self { diff: self.diff || matches!(self.body, WriteBody::Edits(_)), ..self }
+    }
+
+    /// True if a put writes only what differs from the shown document. The put of a schema also ends its conflict.
+    pub(crate) fn is_edit(&self) -> bool {
+        self.diff || self.if_match.is_some() && !Property::System.holds_for(self.address.collection())
+    }
+
     /// True if the write depends on the current content of the document.
     pub(super) fn reads_the_document(&self) -> bool {
         let reads = match &self.body {
-            WriteBody::Put(_) => self.address.collection() == vms::COLLECTION,
+            WriteBody::Put(_) => self.is_edit() || self.address.collection() == vms::COLLECTION,
             WriteBody::Edits(_) | WriteBody::Delete => false,
             _ => true,
         };
@@ -70,11 +84,12 @@ impl DocumentWrite {
 /// The change that a write makes to its document.
 #[derive(Debug, Clone)]
 pub enum WriteBody {
-    /// Creates the document, or replaces all its fields.
+    /// Creates the document, or replaces all its fields. It writes unchanged values too, and wins over a concurrent
+    /// deletion.
     Put(Map<String, Json>),
     /// Replaces the fields. Only differences are written, and a concurrent deletion wins.
     Replace(Map<String, Json>),
-    /// Restores the document from a backup. See [`Write::Restore`](folkmoot_core::document::Write::Restore).
+    /// Restores the document from a backup. See [`Patch::Restore`](folkmoot_core::document::Patch::Restore).
     Restore(Map<String, Json>),
     /// Changes single fields.
     Edits(Vec<Edit>),
@@ -106,23 +121,6 @@ pub enum IfMatch {
 }
 
 impl WriteBody {
-    /// Replaces the former names in a body that is applied to the fields that readers see.
-    pub(crate) fn with_current_names(mut self, schema: &Schema) -> Result<Self, PlanError> {
-        match &mut self {
-            Self::Replace(fields) | Self::Restore(fields) | Self::MergePatch(Json::Object(fields)) => {
-                *fields = schema.with_current_names(std::mem::take(fields))?;
-            }
-            Self::JsonPatch(patch) => {
-                for pointer in patch.0.iter_mut().flat_map(pointers) {
-                    let Some(name) = pointer.pop_front() else { continue };
-                    pointer.push_front(schema.current_name(&name.decoded()));
-                }
-            }
-            Self::Put(_) | Self::Edits(_) | Self::MergePatch(_) | Self::Delete => {}
-        }
-        Ok(self)
-    }
-
     /// The factor by which this body can multiply the size of a document. Each `copy` of a JSON Patch can double it.
     pub(super) fn growth_max(&self) -> usize {
         let Self::JsonPatch(patch) = self else { return 1 };
@@ -139,17 +137,6 @@ impl WriteBody {
             Self::JsonPatch(patch) => patch.0.iter().map(step_bytes).sum(),
             Self::Delete => 0,
         }
-    }
-}
-
-fn pointers(step: &mut PatchOperation) -> Vec<&mut PointerBuf> {
-    match step {
-        PatchOperation::Add(step) => vec![&mut step.path],
-        PatchOperation::Remove(step) => vec![&mut step.path],
-        PatchOperation::Replace(step) => vec![&mut step.path],
-        PatchOperation::Test(step) => vec![&mut step.path],
-        PatchOperation::Move(step) => vec![&mut step.from, &mut step.path],
-        PatchOperation::Copy(step) => vec![&mut step.from, &mut step.path],
     }
 }
 

@@ -44,11 +44,28 @@ impl Node {
             let decided = self.quorum().decide(&write.address, &write.decision()?).await?;
             return Ok(decided_receipt(self, &decided));
         }
-        self.write_as_owner(writes, durability).await
+        self.write_unchecked(writes, durability).await
     }
 
-    /// Like [`Node::write`], for the code that owns a built-in collection. It asks no quorum.
+    /// Like [`Node::write`], for the edits of applications. They write only differences.
+    pub(crate) async fn keep_up(
+        &self,
+        writes: Vec<DocumentWrite>,
+        durability: Durability,
+    ) -> Result<Receipt, WriteError> {
+        self.write(writes.into_iter().map(DocumentWrite::of_upkeep).collect(), durability).await
+    }
+
+    /// Like [`Node::keep_up`], for the code that owns a built-in collection. It asks no quorum.
     pub(crate) async fn write_as_owner(
+        &self,
+        writes: Vec<DocumentWrite>,
+        durability: Durability,
+    ) -> Result<Receipt, WriteError> {
+        self.write_unchecked(writes.into_iter().map(DocumentWrite::of_upkeep).collect(), durability).await
+    }
+
+    async fn write_unchecked(
         &self,
         mut writes: Vec<DocumentWrite>,
         durability: Durability,
@@ -71,7 +88,8 @@ impl Node {
         }
         self.check_writable()?;
         let step = self.inner.with_replica(|replica, now| {
-            let (mut writes, planned) = plan(replica, now)?;
+            let (writes, planned) = plan(replica, now)?;
+            let mut writes: Vec<_> = writes.into_iter().map(DocumentWrite::of_upkeep).collect();
             writes.extend(self.keyed.as_ref().map(|keyed| keyed.record(now.wall_ms)));
             Ok::<_, E>((planned, self.apply_locked(replica, &writes, durability, now), writes))
         });
@@ -147,7 +165,7 @@ impl Node {
             let shown = self.read(address).map_err(WriteError::from)?.document;
             let if_match = shown.as_ref().map(|shown| IfMatch::Tags(vec![shown.etag.clone()]));
             let (create_only, body) = (shown.is_none(), change(shown)?);
-            let write = DocumentWrite { address: address.clone(), body, if_match, create_only, missing };
+            let write = DocumentWrite { address: address.clone(), body, if_match, create_only, missing, diff: true };
             match self.write(vec![write], durability).await {
                 Err(WriteError::Precondition { .. }) => {}
                 written => return Ok(written?),

@@ -70,7 +70,7 @@ pub(super) async fn check(node: &Node, name: &str) -> Vec<Finding> {
     node.keyed = None;
     if !is_up_to_date(&node) {
         known.checks.add(name, RETRY);
-    } else if let Err(error) = node.write(writes, Durability::Memory).await {
+    } else if let Err(error) = node.keep_up(writes, Durability::Memory).await {
         tracing::debug!(%error, name, "cannot update the conflicts in knowledge yet");
         known.checks.add(name, 30 * RETRY);
     }

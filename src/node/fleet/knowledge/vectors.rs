@@ -216,7 +216,7 @@ async fn embed(node: &Node, embedder: &Embedder, jobs: &[Job]) -> bool {
         let vector = Vector { embedding, model: Some(embedder.model().to_owned()) };
         if remaining.contains(job)
             && let Some(write) = write_vector(job, &vector)
-            && let Err(error) = node.write(vec![write], Durability::Memory).await
+            && let Err(error) = node.keep_up(vec![write], Durability::Memory).await
         {
             tracing::warn!(%error, name = job.name, "cannot store a vector; the node will try again");
             node.inner.apps.known.vectors.add(&job.name, REFUSED_RETRY);

@@ -71,7 +71,7 @@ impl Services {
         let (address, now) = (address(name)?, self.node.now());
         let edit = self.node.look(|replica| define(replica, &address, spec, now))?;
         let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(address, vec![edit]) };
-        Ok(self.node.write(vec![write], Durability::Local).await?)
+        Ok(self.node.keep_up(vec![write], Durability::Local).await?)
     }
 
     /// Deletes the document of a service. This ends its checks.

@@ -24,6 +24,31 @@ async fn a_field_that_expired_is_named_in_documents_and_lists() {
 }
 
 #[tokio::test]
+async fn a_repeated_write_makes_a_new_version_unless_it_is_a_diff() {
+    let server = Server::start().await;
+    let fields = json!({"state": "open", "env": {"zone": "eu"}});
+    let writes = async |method: &str, path: &str, headers: &[(&str, &str)], body: &serde_json::Value| {
+        let answer = server.ask(method, path, headers, body.to_string().as_bytes()).await;
+        assert_eq!(answer.status, 200, "{method} {path}");
+        !answer.value()["dot"].is_null()
+    };
+    let put = [("content-type", "application/json")];
+    assert!(writes("PUT", "/v1/docs/doors/1?diff=true", &put, &fields).await);
+    for (method, media, body) in [
+        ("PUT", "application/json", fields.clone()),
+        ("PATCH", "application/merge-patch+json", fields.clone()),
+        ("PATCH", "application/json-patch+json", json!([{"op": "replace", "path": "/env/zone", "value": "eu"}])),
+        ("PATCH", "application/vnd.folkmoot.ops+json", json!([{"field": "env", "set": {"zone": "eu"}}])),
+    ] {
+        assert!(writes(method, "/v1/docs/doors/1", &[("content-type", media)], &body).await, "{media}");
+        assert!(!writes(method, "/v1/docs/doors/1?diff=true", &[("content-type", media)], &body).await, "{media}");
+    }
+    assert!(!writes("PUT", "/v1/docs/doors/1", &[put[0], ("if-match", "*")], &fields).await);
+    let write = json!({"op": "put", "collection": "doors", "id": "1", "fields": fields, "diff": true});
+    assert!(!writes("POST", "/v1/batch", &put, &json!({ "writes": [write] })).await);
+}
+
+#[tokio::test]
 async fn ids_may_hold_slashes_and_any_utf8_but_no_control_characters() {
     let server = Server::start().await;
     for (path, id) in

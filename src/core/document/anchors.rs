@@ -1,0 +1,77 @@
+//! Keeps a removed `text` or `json` value from returning with a concurrent edit.
+//!
+//! An edit often stores the whole value, so it would survive the removal with all the old content. Therefore each value
+//! has an *anchor*: an entry with an id, which only a creation and a plain put write. Each other writer stores a
+//! *tie*: an entry with the ids of the anchors that it saw. If none of them is left, readers ignore all entries of that
+//! writer. Entries without a tie always count: version 0.2 writes them, and so do the writers of anchors.
+//!
+//! The first edit of a value from before the schema leaves that value in place, as the anchor. Its id is a hash of the
+//! dots, and is odd. Other ids are even.
+//!
+//! ```text
+//! anchor, tie   the kind `bytes` u8 | id u64…
+//! ```
+
+use std::collections::BTreeSet;
+
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::reading::{Seen, state_of};
+use crate::crdt::{FieldKind, Live, Value};
+
+/// The `sub` of the cell with the anchors.
+pub const ANCHORS: &[u8] = b"@";
+/// The `sub` of the cell with the ties.
+pub const TIES: &[u8] = b"&";
+/// An entry has at most this many ids. Each concurrent creation adds one. Edits that know only dropped ids are
+/// overruled, and go to the ledger.
+const IDS_MAX: usize = 256;
+
+pub(super) fn encode(ids: &BTreeSet<u64>) -> Vec<u8> {
+    Value::Bytes(ids.iter().take(IDS_MAX).copied().flat_map(u64::to_le_bytes).collect()).encode()
+}
+
+fn ids<'a>(entry: &Live<'a>) -> impl Iterator<Item = u64> + use<'a> {
+    entry.value.get(1..).unwrap_or_default().as_chunks().0.iter().copied().map(u64::from_le_bytes)
+}
+
+fn is_of_older_value(id: u64) -> bool {
+    id % 2 == 1
+}
+
+/// The ids that a new edit depends on.
+pub(super) fn known(seen: &[Seen<'_>], kind: FieldKind) -> BTreeSet<u64> {
+    let (anchors, ties) = (state_of(seen, kind, ANCHORS), state_of(seen, kind, TIES));
+    anchors
+        .live
+        .iter()
+        .flat_map(ids)
+        .chain(ties.live.iter().flat_map(ids).filter(|id| is_of_older_value(*id)))
+        .collect()
+}
+
+/// The id of the value that the field has in other types than `kind`.
+pub(super) fn of_older_value(seen: &[Seen<'_>], kind: FieldKind) -> Option<u64> {
+    let entries = seen.iter().filter(|cell| cell.kind != kind).flat_map(|cell| &cell.state.live);
+    let hashes = entries.map(|entry| xxh3_64_with_seed(&entry.replica.to_bytes(), entry.dot.seq()));
+    hashes.reduce(u64::wrapping_add).map(|id| id | 1)
+}
+
+/// Hides the edits whose anchors were removed, and an older value that the edits contain.
+pub(super) fn hide(seen: &mut [Seen<'_>], kind: FieldKind) {
+    let ties = state_of(seen, kind, TIES).live;
+    let anchors: BTreeSet<u64> = state_of(seen, kind, ANCHORS).live.iter().flat_map(ids).collect();
+    let older = of_older_value(seen, kind);
+    let is_contained = ties.iter().flat_map(ids).any(|id| Some(id) == older);
+    // If a node without the schema has changed the older value, the edits stay, and its value is their sibling.
+    let is_changed = older.is_some() && !is_contained;
+    let holds = |id: u64| anchors.contains(&id) || Some(id) == older || is_changed && is_of_older_value(id);
+    let loose: Vec<_> = ties.iter().filter(|tie| !ids(tie).any(holds)).map(|tie| tie.replica).collect();
+    for cell in
+        seen.iter_mut().filter(|cell| cell.kind == kind && cell.sub != ANCHORS || cell.kind != kind && is_contained)
+    {
+        let hides = |entry: &Live<'_>| cell.kind != kind || loose.contains(&entry.replica);
+        cell.hidden.extend(cell.state.live.iter().filter(|entry| hides(entry)));
+        cell.state.live.retain(|entry| !hides(entry));
+    }
+}

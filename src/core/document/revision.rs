@@ -1,0 +1,217 @@
+//! Turns a patch, or a whole document that is meant as an edit, into the changes of single fields.
+//!
+//! These writes refer to the document as readers see it: after defaults and resolvers. The planner knows neither, so a
+//! [`Revision`] tells it the old and the new value of each field, and which parts the writer named.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use json_patch::PatchOperation;
+use json_patch::jsonptr::PointerBuf;
+use serde_json::{Map, Value as Json};
+
+use super::edit::PlanError;
+use super::patch::apply_patch;
+use super::schema::Schema;
+use super::view::DocumentView;
+use crate::crdt::json::JsonEdit;
+
+/// The maximum size of a document's JSON text after a JSON Patch. A request has the same limit.
+const PATCHED_BYTES_MAX: usize = 8 << 20;
+
+type Fields = Map<String, Json>;
+
+/// A change that refers to the document as readers see it.
+#[derive(Clone, Debug)]
+pub enum Patch {
+    /// A JSON Merge Patch (RFC 7396).
+    Merge(Json),
+    /// A JSON Patch (RFC 6902).
+    Json(json_patch::Patch),
+    /// The whole document, from a put that writes only differences. It renews the fields with a time to live, and may
+    /// leave out the fields that a quorum decides.
+    Put(Fields),
+    /// The whole document, after a program has changed it.
+    Update(Fields),
+    /// The whole document, from a backup. A value that does not fit its declared type is written as if no type were
+    /// declared.
+    Restore(Fields),
+}
+
+/// The changes of a [`Patch`], field by field.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Revision {
+    pub(super) fields: Vec<Revised>,
+    pub(super) creates: bool,
+    pub(super) is_restore: bool,
+}
+
+/// A field that a patch changes or names.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Revised {
+    pub name: String,
+    pub old: Option<Json>,
+    pub new: Option<Json>,
+    pub named: Named,
+    /// The operations of a JSON Patch that lead from `old` to `new`, if they are all inside the field.
+    pub steps: Vec<JsonEdit>,
+}
+
+/// The parts of a field that are written even if they are unchanged.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Named {
+    pub is_whole: bool,
+    /// The first name of each path into the field.
+    pub parts: BTreeSet<String>,
+}
+
+/// The reason why a patch does not apply. Nothing was changed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PatchError {
+    /// The names of its fields are not valid.
+    #[error(transparent)]
+    Names(#[from] PlanError),
+    /// It does not fit the document.
+    #[error("{0}")]
+    Conflict(String),
+}
+
+impl Revision {
+    /// Applies `patch` to the document `shown`. If that is `None`, the revision creates the document. With `is_diff`,
+    /// a named value is written only if it differs, has siblings, or has a time to live.
+    pub fn new(patch: Patch, shown: Option<DocumentView>, schema: &Schema, is_diff: bool) -> Result<Self, PatchError> {
+        let (creates, is_restore) = (shown.is_none(), matches!(patch, Patch::Restore(_)));
+        let mut shown = shown.unwrap_or_default();
+        let mut old = std::mem::take(&mut shown.fields);
+        if creates && matches!(patch, Patch::Merge(_) | Patch::Json(_)) {
+            old.extend(schema.defaults.clone());
+        }
+        let mut fields = match patch {
+            Patch::Merge(Json::Object(patch)) => merged(old, schema.with_current_names(patch)?),
+            Patch::Merge(_) => return Err(not_an_object()),
+            Patch::Json(patch) => patched(old, with_current_names(patch, schema))?,
+            Patch::Put(new) => {
+                let new = schema.with_current_names(new)?;
+                old.retain(|name, _| new.contains_key(name) || !shown.decided.contains(name));
+                compared(old, new, |name| shown.ttl_ms.contains_key(name))
+            }
+            Patch::Update(new) | Patch::Restore(new) => compared(old, schema.with_current_names(new)?, |_| false),
+        };
+        // A client may send back the decided value that it read.
+        fields.retain(|field| field.old != field.new || field.new.is_some() && !shown.decided.contains(&field.name));
+        if is_diff && !creates {
+            fields.retain_mut(|field| field.keep_differences(&shown));
+        }
+        Ok(Self { fields, creates, is_restore })
+    }
+
+    /// The new value of each field that it writes, and `null` for each field that it removes.
+    pub fn into_values(self) -> Fields {
+        self.fields.into_iter().map(|field| (field.name, field.new.unwrap_or_default())).collect()
+    }
+
+    pub(super) fn renamed(&self, to: impl Fn(&str) -> String) -> Self {
+        let fields = self.fields.iter().map(|field| Revised { name: to(&field.name), ..field.clone() });
+        Self { fields: fields.collect(), ..*self }
+    }
+}
+
+impl Revised {
+    /// Returns false if nothing is left to write.
+    fn keep_differences(&mut self, shown: &DocumentView) -> bool {
+        let is_contested = shown.has_siblings(&self.name, None);
+        if self.named.is_whole && !is_contested {
+            let keys = self.new.iter().filter_map(Json::as_object).flat_map(|new| new.keys().cloned());
+            self.named = Named { is_whole: false, parts: keys.collect() };
+        }
+        self.named.parts.retain(|key| is_contested || shown.has_siblings(&self.name, Some(key)));
+        self.old != self.new || self.named != Named::default() || shown.ttl_ms.contains_key(&self.name)
+    }
+
+    /// True if this key of a map must be written.
+    pub fn writes_key(&self, key: &str, new: &Json) -> bool {
+        self.named.parts.contains(key) || self.old.as_ref().and_then(|old| old.get(key)) != Some(new)
+    }
+
+    /// The elements of a set that the patch names.
+    pub fn named_elements(&self) -> impl Iterator<Item = &Json> {
+        let steps = self.steps.iter().filter(|step| step.path.len() == 1 && !self.named.parts.is_empty());
+        steps.filter_map(|step| step.value.as_ref())
+    }
+}
+
+fn merged(mut old: Fields, patch: Fields) -> Vec<Revised> {
+    let revise = |(name, patch): (String, Json)| {
+        let old = old.remove(&name);
+        let is_whole = !(patch.is_object() && old.as_ref().is_some_and(Json::is_object));
+        let members = patch.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null());
+        let named = Named { is_whole, parts: members.map(|(key, _)| key.clone()).collect() };
+        let new = match patch {
+            Json::Null => None,
+            Json::Object(_) => {
+                let mut new = old.clone().unwrap_or_default();
+                json_patch::merge(&mut new, &patch);
+                Some(new)
+            }
+            value => Some(value),
+        };
+        (old != new || named != Named::default()).then_some(Revised { name, old, new, named, steps: Vec::new() })
+    };
+    patch.into_iter().filter_map(revise).collect()
+}
+
+fn patched(old: Fields, patch: json_patch::Patch) -> Result<Vec<Revised>, PatchError> {
+    let mut document = Json::Object(old.clone());
+    let steps = apply_patch(&mut document, &patch, PATCHED_BYTES_MAX).map_err(PatchError::Conflict)?;
+    let Json::Object(new) = document else { return Err(not_an_object()) };
+    let names_all = steps.iter().any(|step| step.path.is_empty());
+    let mut touched: BTreeMap<String, (Named, Vec<JsonEdit>)> = BTreeMap::new();
+    for mut step in steps.into_iter().filter(|_| !names_all) {
+        let (named, steps) = touched.entry(step.path.remove(0)).or_default();
+        named.is_whole |= step.path.is_empty();
+        // To remove an element or a key names nothing.
+        named.parts.extend(step.path.first().filter(|_| step.value.is_some() || step.path.len() > 1).cloned());
+        steps.push(step);
+    }
+    let mut fields = compared(old, new, |name| names_all || touched.contains_key(name));
+    for field in &mut fields {
+        let (named, steps) = touched.remove(&field.name).unwrap_or_default();
+        field.steps = if named.is_whole { Vec::new() } else { steps };
+        field.named = Named { is_whole: named.is_whole || names_all, ..named };
+    }
+    Ok(fields)
+}
+
+/// The fields that differ, and those for which `is_wanted` is true.
+fn compared(mut old: Fields, new: Fields, is_wanted: impl Fn(&str) -> bool) -> Vec<Revised> {
+    let revised = |name, old, new| Revised { name, old, new, named: Named::default(), steps: Vec::new() };
+    let written = new.into_iter().map(|(name, new)| {
+        let old = old.remove(&name);
+        revised(name, old, Some(new))
+    });
+    let mut fields: Vec<_> = written.filter(|field| field.old != field.new || is_wanted(&field.name)).collect();
+    fields.extend(old.into_iter().map(|(name, old)| revised(name, Some(old), None)));
+    fields
+}
+
+fn not_an_object() -> PatchError {
+    PatchError::Conflict("the result of the patch is not a JSON object".to_owned())
+}
+
+fn with_current_names(mut patch: json_patch::Patch, schema: &Schema) -> json_patch::Patch {
+    for pointer in patch.0.iter_mut().flat_map(pointers).filter(|_| schema.has_renames()) {
+        let Some(name) = pointer.pop_front() else { continue };
+        pointer.push_front(schema.current_name(&name.decoded()));
+    }
+    patch
+}
+
+fn pointers(step: &mut PatchOperation) -> Vec<&mut PointerBuf> {
+    match step {
+        PatchOperation::Add(step) => vec![&mut step.path],
+        PatchOperation::Remove(step) => vec![&mut step.path],
+        PatchOperation::Replace(step) => vec![&mut step.path],
+        PatchOperation::Test(step) => vec![&mut step.path],
+        PatchOperation::Move(step) => vec![&mut step.from, &mut step.path],
+        PatchOperation::Copy(step) => vec![&mut step.from, &mut step.path],
+    }
+}
