@@ -251,9 +251,11 @@ async fn a_simulation_that_is_stopped_sums_up_the_seeds_that_it_ran() {
     command.stdout(std::fs::File::create(&path).unwrap()).stderr(Stdio::null());
     let mut child = Reaped(command.spawn().unwrap());
     let read = || std::fs::read_to_string(&path).unwrap();
-    until("the first seed", LIMIT, async || if read().is_empty() { Err(read()) } else { Ok(()) }).await;
+    // Without optimization, one seed takes several seconds of CPU time.
+    let limit = 6 * LIMIT;
+    until("the first seed", limit, async || if read().is_empty() { Err(read()) } else { Ok(()) }).await;
     kill_process(Pid::from_child(&child.0), Signal::INT).unwrap();
-    let status = until("the end", LIMIT, async || child.0.try_wait().unwrap().ok_or_else(read)).await;
+    let status = until("the end", limit, async || child.0.try_wait().unwrap().ok_or_else(read)).await;
     assert!(status.code() == Some(1) && read().contains(" seeds, 0 failed, in "), "{status}: {}", read());
 }
 
