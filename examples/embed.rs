@@ -19,15 +19,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 /// An item of the board. Fields get their types from the collection's schema, or from the way they are written: an
-/// increment makes `attempts` a counter, and an added element makes `marks` a set. If you write the whole value, both
-/// are plain values.
+/// increment makes `attempts` a counter, and an added element makes `marks` a set.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 struct Chore {
     title: String,
     state: String,
-    #[serde(default, skip_serializing_if = "is_zero")]
     attempts: i64,
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     marks: BTreeSet<String>,
 }
 
@@ -115,11 +112,6 @@ async fn until_all_are_done<E>(mut changes: impl StreamExt<Item = (String, Resul
             println!("{id} is done");
         }
     }
-}
-
-/// A chore starts without this field, so that the first increment makes it a counter.
-fn is_zero(count: &i64) -> bool {
-    *count == 0
 }
 
 /// A free port. Real hosts use fixed ports.

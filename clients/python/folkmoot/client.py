@@ -112,12 +112,14 @@ class AsyncClient:
         name: str,
         fields: Mapping[str, Any],
         *,
+        diff: bool = False,
         if_match: str | None = None,
         durability: str | None = None,
         priority: Priority = "normal",
     ) -> Future[Receipt]:
-        """Creates or replaces a document."""
-        return self._change("PUT", name, dict(fields), "json", if_match, priority, durability=durability)
+        """Creates or replaces a document. With `diff`, it writes only the values that differ from those of the node."""
+        params = {"durability": durability, "diff": diff or None}
+        return self._change("PUT", name, dict(fields), "json", if_match, priority, **params)
 
     def patch(
         self,
@@ -125,13 +127,14 @@ class AsyncClient:
         patch: Mapping[str, Any] | Sequence[Mapping[str, Any]],
         *,
         upsert: bool = False,
+        diff: bool = False,
         if_match: str | None = None,
         durability: str | None = None,
         priority: Priority = "normal",
     ) -> Future[Receipt]:
         """Changes some fields, as in `{"owner": "ada"}`. A list has operations, as in `[{"field": "n", "incr": 1}]`."""
         media = "merge-patch+json" if isinstance(patch, Mapping) else "vnd.folkmoot.ops+json"
-        params = {"durability": durability, "upsert": upsert or None}
+        params = {"durability": durability, "upsert": upsert or None, "diff": diff or None}
         return self._change("PATCH", name, patch, media, if_match, priority, **params)
 
     def delete(
@@ -252,6 +255,7 @@ class AsyncClient:
         headers |= {} if if_match is None else {"if-match": if_match}
         request, (collection, _, id) = Request.of(method, path_of(name), body, params, headers), name.partition("/")
         write = {"op": method.lower(), "collection": collection, "id": id, "upsert": params.get("upsert")}
+        write |= given(diff=params.get("diff"))
         write["fields" if isinstance(body, Mapping) else "ops"] = body
         # A conditional write often fails, and the others would then have to travel again.
         part = Part.of([write], params["durability"]) if if_match is None else None

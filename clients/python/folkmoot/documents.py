@@ -39,8 +39,8 @@ class Neighbour:
 
 @dataclass(frozen=True)
 class Receipt:
-    dot: str
-    """The id of the write. Writes that have travelled together have the same one."""
+    dot: str | None
+    """The id of the write, or None if nothing had to change. Writes that have travelled together have the same one."""
     clock: str
     durability: str
 

@@ -25,3 +25,16 @@ def test_a_refused_write_harms_no_other(nodes: list[str]) -> None:
             assert {it.id: it.fields["n"] async for it in client.find("refused")} == dict.fromkeys("1235678", 1)
 
     asyncio.run(main())
+
+
+def test_a_write_with_diff_skips_equal_values_alone_and_in_a_shared_request(nodes: list[str]) -> None:
+    async def main() -> None:
+        async with folkmoot.connect(nodes[0]) as client:
+            names = ["equal/a", "equal/b"]
+            await asyncio.gather(*(client.put(name, {"n": 1}) for name in names))
+            for write in (client.put, client.patch):
+                shared = await asyncio.gather(*(write(name, {"n": 1}, diff=True) for name in names))
+                assert not any(it.dot for it in [*shared, await write("equal/a", {"n": 1}, diff=True)])
+                assert (await write("equal/a", {"n": 1})).dot
+
+    asyncio.run(main())

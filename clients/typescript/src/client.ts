@@ -108,25 +108,25 @@ export class Client {
     return items.map(({ score, ...item }: any) => ({ score, document: { ...item, collection } }));
   }
 
-  /** Creates or replaces a document. */
-  async put(name: string, fields: object, options: WriteOptions = {}): Promise<Receipt> {
-    checkOptions("put", options, ["ifMatch", "durability", "priority"]);
-    const { ifMatch, durability, priority } = options;
+  /** Creates or replaces a document. With `diff`, it writes only the values that differ from those of the node. */
+  async put(name: string, fields: object, options: WriteOptions & { diff?: boolean } = {}): Promise<Receipt> {
+    checkOptions("put", options, ["ifMatch", "durability", "priority", "diff"]);
+    const { ifMatch, durability, priority, diff } = options;
     const headers = { "if-match": ifMatch };
-    return this.write("PUT", pathOf(name), { body: fields, params: { durability }, headers, priority });
+    return this.write("PUT", pathOf(name), { body: fields, params: { durability, diff }, headers, priority });
   }
 
   /** Changes some fields, as in `{ owner: "ada" }`. An array has operations, as in `[{ field: "n", incr: 1 }]`. */
   async patch(
     name: string,
     patch: Fields | Operation[],
-    options: WriteOptions & { upsert?: boolean } = {},
+    options: WriteOptions & { upsert?: boolean; diff?: boolean } = {},
   ): Promise<Receipt> {
-    checkOptions("patch", options, ["ifMatch", "durability", "priority", "upsert"]);
-    const { ifMatch, durability, priority, upsert } = options;
+    checkOptions("patch", options, ["ifMatch", "durability", "priority", "upsert", "diff"]);
+    const { ifMatch, durability, priority, upsert, diff } = options;
     const media = Array.isArray(patch) ? "application/vnd.folkmoot.ops+json" : "application/merge-patch+json";
     const headers = { "content-type": media, "if-match": ifMatch };
-    return this.write("PATCH", pathOf(name), { body: patch, params: { durability, upsert }, headers, priority });
+    return this.write("PATCH", pathOf(name), { body: patch, params: { durability, upsert, diff }, headers, priority });
   }
 
   async delete(name: string, options: WriteOptions = {}): Promise<Receipt> {

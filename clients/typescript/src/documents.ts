@@ -30,8 +30,8 @@ export interface NearestOptions {
 }
 
 export interface Receipt {
-  /** The id of the write. */
-  dot: string;
+  /** The id of the write, or null if nothing had to change. */
+  dot: string | null;
   clock: string;
   durability: string;
 }

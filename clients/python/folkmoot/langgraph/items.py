@@ -98,12 +98,11 @@ class Items:
         return [it for it in await self._list(prefix, where, len(ids), after) if it["id"] in ids]
 
     def _writes(self, op: PutOp, embeddings: list[str]) -> list[dict[str, Any]]:
-        # The first write empties the document. A put alone would skip unchanged fields, so concurrent puts could
-        # combine the value of one with the embedding of the other. A delete alone would fail for a missing item.
-        empty = {"op": "put", "collection": self._collection, "id": layout.id_of(op.namespace, op.key), "fields": {}}
+        put = {"op": "put", "collection": self._collection, "id": layout.id_of(op.namespace, op.key)}
         if op.value is None:
-            return [empty, {**empty, "op": "delete", "fields": None}]
-        return [empty, {**empty, "fields": layout.fields_of(op, embeddings)}]
+            # A delete alone would fail for a missing item.
+            return [{**put, "fields": {}}, {**put, "op": "delete"}]
+        return [{**put, "fields": layout.fields_of(op, embeddings)}]
 
     async def _renew(self, found: list[Found]) -> None:
         expiring = [it for it in found if it["fields"][SELECT]["ttl"] is not None]
