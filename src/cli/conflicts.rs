@@ -28,13 +28,13 @@ use crate::shared_args::RemoteArgs;
 #[command(after_long_help = "\
 Examples:
   folkmoot conflicts ls --status open
-  folkmoot conflicts show vms/vm-1                        # each value, with its number, host and time
+  folkmoot conflicts show vms/vm-1                        # the values, with hosts and times
   folkmoot conflicts resolve vms/vm-1 --choose 2          # choose a value by its number
   folkmoot conflicts resolve ID --choose oak              # choose the value of the host oak
   folkmoot conflicts resolve ID --value '\"h2\"'            # write another value
   folkmoot conflicts resolve ID --resolver max --dry-run  # show the result of a resolver
   folkmoot conflicts reopen ID                            # undo the decision
-  folkmoot conflicts undo ID                              # restore the overruled value, or the deleted document
+  folkmoot conflicts undo ID                              # restore the overruled value or document
   folkmoot conflicts ledger vms/vm-1                      # list concurrent values of a document
   folkmoot conflicts undo REPLICA:SEQ                     # restore one of them
 

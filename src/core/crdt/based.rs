@@ -182,9 +182,11 @@ impl Versioning<'_> {
     /// the value `old` together. They count as one version, which is the same for all writers that saw them.
     pub fn converted(&self, me: ReplicaId, cell: &[u8], replaced: &[Live<'_>], old: &[u8], value: &[u8]) -> Vec<u8> {
         let ids = replaced.iter().map(|entry| chain_id(entry.replica, entry.dot.seq(), &[]));
-        let origin = xxh3_64_with_seed(old, ids.fold(0, u64::wrapping_add));
+        let chain = xxh3_64_with_seed(old, ids.fold(0, u64::wrapping_add));
+        // A default has no ancestors that could be missing.
+        let origin = if replaced.is_empty() { 0 } else { chain };
         let own = Version { chain: self.new_id(me, cell), depth: 2, value };
-        let ancestors = vec![Version { chain: origin, depth: 1, value: old }];
+        let ancestors = vec![Version { chain, depth: 1, value: old }];
         Ancestry { own, origin, merged: 0, dropped: 0, ancestors }.encode()
     }
 }

@@ -149,14 +149,14 @@ fn fill_list(document: &mut AutoCommit, list: &ObjId, old: &[Json], new: &[Json]
     input.update_after(new.iter());
     for hunk in Diff::compute(Algorithm::Myers, &input).hunks() {
         let mut rest = &old[hunk.before.start as usize..hunk.before.end as usize];
-        for index in hunk.after.start as usize..hunk.after.end as usize {
-            match rest.iter().take(CANDIDATES_MAX).position(|old| is_same_element(old, &new[index])) {
+        for (index, new) in new[..hunk.after.end as usize].iter().enumerate().skip(hunk.after.start as usize) {
+            match rest.iter().take(CANDIDATES_MAX).position(|old| is_same_element(old, new)) {
                 Some(skipped) => {
                     (0..skipped).try_for_each(|_| document.delete(list, index))?;
-                    write(document, list, index.into(), Some(&rest[skipped]), &new[index])?;
+                    write(document, list, index.into(), Some(&rest[skipped]), new)?;
                     rest = &rest[skipped + 1..];
                 }
-                None => insert(document, list, index, &new[index])?,
+                None => insert(document, list, index, new)?,
             }
         }
         rest.iter().try_for_each(|_| document.delete(list, hunk.after.end as usize))?;

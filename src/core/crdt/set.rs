@@ -54,5 +54,10 @@ pub fn remove(state: &State<'_>, lists: &[ListId]) -> Option<Change> {
         return state.remove();
     }
     let is_shown = has(state) || lists.iter().any(|list| !is_hidden(state, *list));
-    is_shown.then(|| state.replace(lists.iter().flat_map(|list| list.0).collect()))
+    is_shown.then(|| hide(state, lists))
+}
+
+/// Like [`remove`], also if the element is hidden already. `lists` must not be empty.
+pub fn hide(state: &State<'_>, lists: &[ListId]) -> Change {
+    state.replace(lists.iter().flat_map(|list| list.0).collect())
 }

@@ -84,6 +84,11 @@ impl Value {
         bytes.first() == Some(&COUNT)
     }
 
+    /// True if these bytes encode an array.
+    pub(crate) fn is_list(bytes: &[u8]) -> bool {
+        based::value(bytes).starts_with(&[JSON, b'['])
+    }
+
     /// The bytes that are stored and sent.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();

@@ -86,6 +86,10 @@ impl Schema {
             if own.is_empty() && is_needed && self.fields.len() < FIELDS_MAX {
                 self.fields.insert(name.clone(), *field);
                 self.settings.extend(loser.settings.get(name).map(|settings| (name.clone(), settings.clone())));
+                if let Some(former) = loser.renamed_from.get(name) {
+                    self.renamed_to.extend(former.iter().map(|former| (former.clone(), name.clone())));
+                    self.renamed_from.insert(name.clone(), former.clone());
+                }
                 own.insert(name.clone());
             }
             // If this schema has two fields with these names, they stay apart.

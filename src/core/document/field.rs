@@ -248,7 +248,9 @@ impl<'p> FieldPlan<'p> {
         self.remove_cells(seen.iter().filter(|cell| cell.kind != field.kind));
         let (state, mut value) = (state_of(seen, field.kind, b""), Value::encode_json(value));
         if field.kind == FieldKind::Contested && field.keeps_base {
-            value = self.converted(seen, &value).unwrap_or_else(|| self.version(&state.live, &value));
+            value = self
+                .converted(seen, &value)
+                .unwrap_or_else(|| self.version(&reading::values(seen, field.kind), &value));
         }
         self.push_checked(field.kind, Some(state.replace(value)))
     }
@@ -328,12 +330,22 @@ impl<'p> FieldPlan<'p> {
         }
     }
 
-    /// Removes the cells of other kinds, unless their values still count for a field of type `kind` (see
-    /// [`continues_from`]). `register` is the contested cell, if it is live.
+    /// Like [`Self::keep_only`]. It reads all cells only if the kinds `live` or the contested cell `register` need it.
     fn remove_other_kinds(&mut self, live: &[FieldKind], kind: FieldKind, register: Option<&State<'_>>) {
-        if live.iter().any(|other| !continues_from(kind, *other, register)) {
-            let cells = self.cells();
-            self.remove_cells(cells.iter().filter(|cell| !continues_from(kind, cell.kind, register)));
+        let has_rival = register.is_some_and(|it| it.live.iter().any(|entry| !reading::builds_on(kind, entry)));
+        if has_rival || live.iter().any(|other| !continues_from(kind, *other, register)) {
+            self.keep_only(&self.cells(), kind);
+        }
+    }
+
+    /// Removes the values that do not count for a field of type `kind`.
+    fn keep_only(&mut self, seen: &[Seen<'_>], kind: FieldKind) {
+        let is_other = |cell: &&Seen<'_>| cell.kind != FieldKind::Contested && !continues_from(kind, cell.kind, None);
+        self.remove_cells(seen.iter().filter(is_other));
+        let register = cell_of(seen, FieldKind::Contested).into_iter().flat_map(|register| &register.live);
+        let supersedes: Vec<_> = register.filter(|it| !reading::builds_on(kind, it)).map(|it| it.dot).collect();
+        if !supersedes.is_empty() {
+            self.push(FieldKind::Contested, Some(Change { value: None, supersedes }));
         }
     }
 

@@ -240,7 +240,9 @@ impl DocumentPlan<'_> {
             check_field_name(&revised.name)?;
             let mut field = self.field(document, &revised.name);
             let seen = field.cells();
-            let is_whole = revised.named.is_whole || revised.old.is_none();
+            let is_new_map = |old: &Json| !old.is_object() && revised.new.as_ref().is_some_and(Json::is_object);
+            let is_whole =
+                revised.named.is_whole || revised.old.as_ref().is_none_or(is_new_map) && revised.steps.is_empty();
             let intent = if is_whole { Intent::Set } else { Intent::Revise(revised) };
             match &revised.new {
                 Some(new) => field.write(&seen, |field| field.set(&seen, new, intent))?,

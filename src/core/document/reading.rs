@@ -67,7 +67,7 @@ pub fn cells<'a>(document: &'a Document, field: &str, replica_table: &ReplicaTab
 
 /// Fills the empty list `seen` with the cells of one field. They must be sorted by key.
 pub fn collect<'a>(cells: impl Iterator<Item = CellRef<'a>>, replica_table: &ReplicaTable, seen: &mut Vec<Seen<'a>>) {
-    let (mut removed, mut tied) = (BTreeMap::new(), SmallVec::<[FieldKind; 2]>::new());
+    let (mut removed, mut tied) = (Vec::new(), SmallVec::<[FieldKind; 2]>::new());
     for cell in cells {
         match see(cell, replica_table) {
             Some(cell) if cell.kind == FieldKind::Existence => {}
@@ -77,13 +77,14 @@ pub fn collect<'a>(cells: impl Iterator<Item = CellRef<'a>>, replica_table: &Rep
                 }
                 seen.push(cell);
             }
-            None => drop(removed.insert(cell.key, cell.packed)),
+            None => removed.push(cell),
         }
     }
     if !removed.is_empty() {
         for cell in seen.iter_mut() {
-            let beside = removed_shares::beside(cell.key).and_then(|(_, key)| removed.get(&key[..]));
-            cell.removed = beside.copied().unwrap_or_default();
+            let beside = removed_shares::beside(cell.key);
+            let at = beside.and_then(|(_, key)| removed.binary_search_by(|other| other.key.cmp(&key)).ok());
+            cell.removed = at.map_or(&[], |at| removed[at].packed);
         }
     }
     tied.into_iter().for_each(|kind| anchors::hide(seen, kind));
@@ -123,6 +124,9 @@ pub fn state<'a>(cell: CellRef<'a>, replica_table: &ReplicaTable) -> State<'a> {
 /// is a counter or a set that continues from all other kinds. The last choice is the newest kind. An undeclared kind
 /// uses its default rules. Returns `None` if there are no live entries.
 pub fn in_use(seen: &[Seen<'_>], declared: Option<&Field>) -> Option<Field> {
+    if seen.is_empty() {
+        return None;
+    }
     let kinds = live_kinds(seen);
     match (&kinds[..], declared) {
         ([], _) => return None,
@@ -141,6 +145,7 @@ pub fn in_use(seen: &[Seen<'_>], declared: Option<&Field>) -> Option<Field> {
         {
             false
         }
+        kind if register.is_some_and(|register| register.live.iter().any(|entry| builds_on(kind, entry))) => true,
         kind => kinds.iter().all(|other| continues_from(kind, *other, register)),
     };
     let newest = || {
@@ -197,8 +202,7 @@ pub fn continued(kinds: &[FieldKind], register: Option<&State<'_>>) -> Option<Fi
 pub fn continues_from(kind: FieldKind, other: FieldKind, register: Option<&State<'_>>) -> bool {
     match other {
         _ if other == kind => true,
-        FieldKind::Contested if kind.is_counter() => register.is_some_and(|register| has_count(register, kind)),
-        FieldKind::Contested if kind.is_set() => register.is_some_and(|register| lists(register).is_some()),
+        FieldKind::Contested => register.and_then(last_written).is_some_and(|last| builds_on(kind, last)),
         _ => kind.is_counter() && other.is_counter() || kind.is_set() && other.is_set(),
     }
 }
@@ -207,20 +211,29 @@ fn newest(cell: &Seen<'_>) -> Option<(HybridTime, ReplicaId, u64)> {
     cell.state.live.iter().map(Live::rank).max()
 }
 
-/// True if the last written value can be the count of this kind of counter.
-fn has_count(register: &State<'_>, kind: FieldKind) -> bool {
-    let last = register.live.iter().max_by_key(|entry| (!Value::is_count(entry.value), entry.rank()));
-    let value = last.and_then(|last| Assignment::decode(last.value)).map(|assignment| assignment.value);
-    value.is_some_and(|value| kind == FieldKind::GCounter || i64::try_from(value).is_ok())
+/// A stored default has the form of a share, and loses even against an earlier value.
+fn last_written<'s, 'a>(register: &'s State<'a>) -> Option<&'s Live<'a>> {
+    register.live.iter().max_by_key(|entry| (!Value::is_count(entry.value), entry.rank()))
 }
 
-/// The lists in a contested register, each with its entry. `None` if the register has any other value.
-pub fn lists<'a>(register: &State<'a>) -> Option<Vec<(Live<'a>, Vec<Json>)>> {
+/// True if a counter or a set of this kind can continue from this entry of a register.
+pub fn builds_on(kind: FieldKind, entry: &Live<'_>) -> bool {
+    let count = || Assignment::decode(entry.value).map(|assignment| assignment.value);
+    match kind {
+        FieldKind::GCounter => count().is_some(),
+        FieldKind::PnCounter => count().is_some_and(|count| i64::try_from(count).is_ok()),
+        FieldKind::GSet | FieldKind::OrSet => Value::is_list(entry.value),
+        _ => false,
+    }
+}
+
+/// The lists in a contested register, each with its entry.
+pub fn lists<'a>(register: &State<'a>) -> Vec<(Live<'a>, Vec<Json>)> {
     let list = |entry: &Live<'a>| match Value::decode(entry.value).map(Value::into_json) {
         Ok(Json::Array(items)) => Some((*entry, items)),
         _ => None,
     };
-    register.live.iter().map(list).collect::<Option<Vec<_>>>().filter(|lists| !lists.is_empty())
+    register.live.iter().filter_map(list).collect()
 }
 
 /// Returns the state of the cell that holds a whole value of type `kind`. Cells of set elements and map keys are
@@ -310,9 +323,24 @@ fn settled(live: &[Live<'_>], resolver: Resolver) -> Option<Json> {
 /// values of several types, of a contested register, or the assignments of a counter. They may all be equal.
 pub fn siblings<'a>(seen: &[Seen<'a>], used: &Field) -> Vec<(Live<'a>, Json)> {
     let (kinds, register) = (live_kinds(seen), cell_of(seen, FieldKind::Contested));
-    let mut siblings: Vec<_> = if kinds.len() > 1 && continued(&kinds, register).is_none() {
-        kinds.into_iter().flat_map(|kind| values_of(seen, kind, used)).collect()
-    } else if used.kind == FieldKind::Contested || register.is_some() && !used.kind.is_set() {
+    let has_set = kinds.iter().any(|kind| kind.is_set());
+    let has_rival = || register.is_some_and(|register| register.live.iter().any(|it| !Value::is_list(it.value)));
+    let mut siblings: Vec<_> = if kinds.len() > 1 && (continued(&kinds, register).is_none() || has_set && has_rival()) {
+        // A set contains the lists, and a counter its last assignment. So these are no siblings of their own.
+        let last = register.and_then(last_written);
+        let contains =
+            |kind: FieldKind, entry: &Live<'_>| builds_on(kind, entry) && (kind.is_set() || last == Some(entry));
+        let mut siblings = Vec::new();
+        for kind in &kinds {
+            for (entry, value) in values_of(seen, *kind, used) {
+                let parts = register.into_iter().flat_map(|it| &it.live).filter(|it| contains(*kind, it));
+                if *kind != FieldKind::Contested || !kinds.iter().any(|kind| contains(*kind, &entry)) {
+                    siblings.push((parts.copied().chain([entry]).max_by_key(Live::rank).unwrap_or(entry), value));
+                }
+            }
+        }
+        siblings
+    } else if used.kind == FieldKind::Contested || register.is_some() && (!used.kind.is_set() || has_rival()) {
         let kinds = kinds.into_iter().filter(|kind| kind.is_register());
         let is_contested = |kind: &FieldKind| cell_of(seen, *kind).is_some_and(|cell| cell.live.len() > 1);
         kinds.filter(is_contested).flat_map(|kind| values_of(seen, kind, used)).collect()
@@ -347,22 +375,23 @@ fn values_of<'a>(seen: &[Seen<'a>], kind: FieldKind, used: &Field) -> Vec<(Live<
 
 /// The count of a counter of this kind, without its limit. See [`assignment`](crate::crdt::assignment).
 pub fn count(seen: &[Seen<'_>], kind: FieldKind) -> i128 {
-    let counters = || seen.iter().filter(|cell| cell.kind.is_counter() && cell.sub.is_empty());
-    let removed = counters().next().map(|cell| removed_shares::read(cell.removed)).unwrap_or_default();
-    let count = |assignment: &Assignment| {
-        if assignment.seen.is_empty() && removed.is_empty() {
-            return assignment.value + counters().map(|cell| counter::sum(&cell.state.live)).sum::<i128>();
-        }
-        let live = counters().flat_map(|cell| cell.state.live.iter().map(|entry| Share::of(cell.kind, entry)));
-        assignment.count(&live.collect::<Vec<_>>(), &removed)
-    };
-    // A stored default has the form of a share, and loses even against an earlier value.
     let rank = |entry: &Live<'_>| {
-        let count = count(&Assignment::decode(entry.value)?);
+        let count = count_from(seen, &Assignment::decode(entry.value)?);
         Some((!Value::is_count(entry.value), (kind == FieldKind::GCounter).then_some(count), entry.rank(), count))
     };
     let winner = cell_of(seen, FieldKind::Contested).and_then(|register| register.live.iter().filter_map(rank).max());
-    winner.map_or_else(|| count(&Assignment::default()), |(.., count)| count)
+    winner.map_or_else(|| count_from(seen, &Assignment::default()), |(.., count)| count)
+}
+
+/// The count that a counter has if this assignment wins.
+pub fn count_from(seen: &[Seen<'_>], assignment: &Assignment) -> i128 {
+    let counters = || seen.iter().filter(|cell| cell.kind.is_counter() && cell.sub.is_empty());
+    let removed = counters().next().map(|cell| removed_shares::read(cell.removed)).unwrap_or_default();
+    if assignment.seen.is_empty() && removed.is_empty() {
+        return assignment.value + counters().map(|cell| counter::sum(&cell.state.live)).sum::<i128>();
+    }
+    let live = counters().flat_map(|cell| cell.state.live.iter().map(|entry| Share::of(cell.kind, entry)));
+    assignment.count(&live.collect::<Vec<_>>(), &removed)
 }
 
 /// The edits of a `text` or `json` field that lost against a removal. Each comes with its newest entry, and with the
@@ -393,7 +422,7 @@ fn elements(seen: &[Seen<'_>]) -> Json {
     let cells = || seen.iter().filter(|cell| cell.kind.is_set() && !cell.sub.is_empty());
     let mut values: Vec<_> =
         cells().filter(|cell| set::has(&cell.state)).filter_map(|cell| Value::decode(cell.sub).ok()).collect();
-    let lists = cell_of(seen, FieldKind::Contested).and_then(lists).unwrap_or_default();
+    let lists = cell_of(seen, FieldKind::Contested).map(lists).unwrap_or_default();
     if !lists.is_empty() {
         let mut own: BTreeMap<&[u8], SmallVec<[&State<'_>; 2]>> = BTreeMap::new();
         cells().for_each(|cell| own.entry(cell.sub).or_default().push(&cell.state));

@@ -304,7 +304,8 @@ pub fn check_field_name(name: &str) -> Result<(), FieldNameError> {
     if name.is_empty() || name.len() > FIELD_BYTES_MAX {
         return Err(FieldNameError::Length(name.len()));
     }
-    if name.chars().any(char::is_control) {
+    // Each write checks each name, and nearly all are printable ASCII.
+    if name.bytes().any(|byte| !(b' '..=b'~').contains(&byte)) && name.chars().any(char::is_control) {
         return Err(FieldNameError::Control(name.to_owned()));
     }
     Ok(())

@@ -274,6 +274,14 @@ fn an_increment_beside_a_removal_brings_back_only_itself() {
 }
 
 #[test]
+fn the_siblings_of_a_counter_include_the_later_increments() {
+    let mut world = ReplicatedDocument::new(2).holding(json!({"restarts": 100}));
+    world.meet(&[set("restarts", json!(12))], &[set("restarts", json!(15))]);
+    world.edit(0, incr("restarts", -5)).unwrap();
+    assert_eq!((world.fields(0), world.siblings(0, "restarts")), (json!({"restarts": 10}), vec![json!(10), json!(7)]));
+}
+
+#[test]
 fn a_closed_gate_admits_only_entries_that_the_previous_version_reads() {
     let mut world = ReplicatedDocument::new(2);
     world.is_gate_open = false;

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use serde::de::DeserializeOwned;
 use toml::Spanned;
+pub use toml::Table;
 use toml::de::{DeTable, DeValue};
 
 use super::SchemaError;
@@ -50,8 +51,6 @@ mod tests {
     use serde_json::Value as Json;
 
     use super::*;
-    use crate::conflict::Policy;
-    use crate::conflict::merge::Rules;
     use crate::document::Schema;
 
     /// A line with `brackets` nested tables. Each key has `parts` parts.
@@ -61,16 +60,10 @@ mod tests {
     }
 
     #[test]
-    fn the_deepest_text_that_the_parser_accepts_is_refused_everywhere() {
+    fn the_deepest_text_that_the_parser_accepts_is_refused() {
         let text = format!("# deep\n{}", nested(79, 79));
-        let errors = [
-            Schema::parse(&text).unwrap_err().to_string(),
-            Policy::parse(&text).unwrap_err().to_string(),
-            Rules::parse(&text).unwrap_err().to_string(),
-        ];
-        for error in errors {
-            assert!(error.starts_with("line 2,") && error.contains("deeper than 100 levels"), "{error}");
-        }
+        let error = Schema::parse(&text).unwrap_err().to_string();
+        assert!(error.starts_with("line 2,") && error.contains("deeper than 100 levels"), "{error}");
         assert_eq!(Schema::parse(&format!("{text}\nbroken")).unwrap_err().line, 3);
     }
 

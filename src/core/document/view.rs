@@ -14,6 +14,8 @@ use super::reading::{self, Seen, in_use, keys};
 use super::removed_shares;
 use super::schema::{Field, Schema};
 use crate::clock::{Dot, ReplicaTable};
+use crate::crdt::assignment::Assignment;
+use crate::crdt::value::integer_to_json;
 use crate::crdt::{FieldKind, Live, NoBase, Value, based};
 
 /// A read reserves room for this many fields at its start.
@@ -147,8 +149,8 @@ impl DocumentView {
     }
 
     fn add_siblings(&mut self, name: &str, seen: &[Seen<'_>], used: &Field, replica_table: &ReplicaTable) {
-        let values = reading::siblings(seen, used);
-        if values.is_empty() && used.kind == FieldKind::Map {
+        let mut values = reading::siblings(seen, used);
+        if used.kind == FieldKind::Map {
             for (key, seen) in keys(seen) {
                 if let Some(used) = in_use(&seen, used.of_key().as_ref()) {
                     self.add_siblings(&format!("{name}.{key}"), &seen, &used, replica_table);
@@ -167,13 +169,18 @@ impl DocumentView {
         if !may_add_up && values.iter().all(|(_, value)| value == newest) {
             return;
         }
+        if reading::is_assigned(seen, used) {
+            self.assigned.push(name.to_owned());
+            // Each sibling shows its count. So whoever chooses one keeps the increments since then.
+            for (entry, value) in &mut values {
+                let count = Assignment::decode(entry.value).map(|it| reading::count_from(seen, &it));
+                *value = count.map_or(value.take(), integer_to_json);
+            }
+        }
         let (base, no_base) = (base.clone().and_then(Result::ok), base.and_then(Result::err));
         let describe =
             |(entry, value)| Sibling { base: base.clone(), no_base, ..sibling(&entry, value, replica_table) };
         self.siblings.insert(name.to_owned(), values.into_iter().map(describe).collect());
-        if reading::is_assigned(seen, used) {
-            self.assigned.push(name.to_owned());
-        }
     }
 }
 

@@ -187,8 +187,8 @@ impl Basis<'_> {
         let mut ops = Vec::new();
         let mut ahead: BTreeMap<&str, Document> = BTreeMap::new();
         // The first write follows no other. So a single write needs no entry here.
-        let last: BTreeMap<&Address, usize> =
-            writes.iter().enumerate().skip(1).map(|(n, (address, _))| (address, n)).collect();
+        let mut last = BTreeMap::new();
+        last.extend(writes.iter().enumerate().skip(1).map(|(n, (address, _))| (address, n)));
         for (n, (address, write)) in writes.iter().enumerate() {
             let schema = (self.schema)(address);
             let versioning = Versioning { tips: self.tips, next_seq: self.next_seq, document: address.as_str() };

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use folkmoot_contract::{CollectionSchema, CollectionSchemas, SchemaDefinition};
 use folkmoot_core::document::address::check_collection;
 use folkmoot_core::document::builtin::builtins;
-use folkmoot_core::document::toml::check_toml;
+use folkmoot_core::document::toml::{Table, from_toml};
 use folkmoot_core::document::{Address, Schema, SchemaError};
 use folkmoot_core::engine::schemas::{COLLECTION, Origin};
 use folkmoot_node::Receipt;
@@ -89,7 +89,7 @@ fn parse(collection: &str, received: &Received) -> Result<Schema, Problem> {
         received.json::<serde::de::IgnoredAny>()?;
         Schema::from_json(text)
     } else {
-        if let Err(SchemaError { line, cause, .. }) = check_toml(text) {
+        if let Err(SchemaError { line, cause, .. }) = from_toml::<Table>(text) {
             let detail = format!("the body is not valid TOML, at line {line}: {cause}");
             return Err(Problem::new(Kind::BadJson, detail).with("line", line));
         }

@@ -132,13 +132,12 @@ async fn the_ledger_marks_a_value_as_overruled_only_if_readers_did_not_see_it() 
         let expected = match (item["field"].as_str().unwrap(), item["value"].as_u64()) {
             ("all" | "many", Some(1)) => says == "kept with the other values",
             ("each", _) => says == "merged with others",
-            ("same", _) => says.starts_with("stood"),
             ("last", Some(1)) => overruled && says.starts_with("overruled by "),
             _ => says == "stood" || says == "kept with the other values",
         };
         assert!(expected && (overruled == says.starts_with("overruled")), "{item}");
     }
-    assert!(items.as_array().unwrap().iter().any(|item| item["field"] == "same"), "{items}");
+    assert!(items.as_array().unwrap().iter().all(|item| item["field"] != "same"), "equal values overrule nothing");
     let table = world.cli(&["conflicts", "ledger", "things/1"]).await;
     assert!(table.ok().contains(" kept ") && table.stdout.contains(" merged "), "{table:?}");
     let shown = world.cli(&["get", "things/1"]).await;

@@ -271,3 +271,12 @@ fn equal_siblings_are_a_conflict_if_their_changes_add_up() {
     assert_eq!(listed(sum, Err(NoBase::Independent), &values), []);
     assert_eq!(listed("'three_way'", Ok(json!(100)), &values), []);
 }
+
+#[test]
+fn policies_and_merge_rules_refuse_toml_that_nests_too_deeply() {
+    let key = vec!["a"; 79].join(".");
+    let text = format!("{}{key}=1{}", format!("{key}={{").repeat(79), "}".repeat(79));
+    let errors =
+        [crate::conflict::Policy::parse(&text).unwrap_err().to_string(), Rules::parse(&text).unwrap_err().to_string()];
+    assert!(errors.iter().all(|error| error.contains("deeper than 100 levels")), "{errors:?}");
+}

@@ -25,7 +25,7 @@ impl FieldPlan<'_> {
         if let Some(used) = used.filter(|used| !continues_from(field.kind, used.kind, register)) {
             return Err(self.misfit(field.kind, &reading::read(seen, &used).unwrap_or_default()));
         }
-        self.remove_cells(seen.iter().filter(|cell| !continues_from(field.kind, cell.kind, register)));
+        self.keep_only(seen, field.kind);
         self.count(seen, &field, self.shown_default(is_missing(seen)).and_then(Json::as_i64).unwrap_or(0), by.into())
     }
 
@@ -36,11 +36,10 @@ impl FieldPlan<'_> {
         if let Some(by) = old.map(|old| wanted - integer_of(&old)).filter(|by| *by < 0) {
             return Err(PlanError::Count { field: self.path(), cause: CountError::Shrinks(by) });
         }
-        let (register, counters) =
-            (cell_of(seen, FieldKind::Contested), || seen.iter().filter(|it| it.kind.is_counter()));
+        let counters = || seen.iter().filter(|it| it.kind.is_counter());
         let shares = || counters().flat_map(|cell| cell.state.live.iter().map(|entry| (cell.kind, entry)));
         if !self.planner.is_gate_open && shares().next().is_some() {
-            self.remove_cells(seen.iter().filter(|cell| !continues_from(field.kind, cell.kind, register)));
+            self.keep_only(seen, field.kind);
             let sum = reading::count(seen, field.kind);
             // With the policy `reset`, a sum past the bound reads as 0. So count from 0, not from the stored sum.
             let restarts = field.overflow == Overflow::Reset && counter_of(field, sum).read(sum) != sum;

@@ -24,9 +24,18 @@ impl FieldPlan<'_> {
         if kind == FieldKind::GSet {
             return Err(PlanError::GrowOnly { field: self.path() });
         }
-        let before = self.out.len();
-        let lists = self.lists(self.register(&live).as_ref());
-        self.drop_element(kind, &element, &lists, live.contains(&FieldKind::GSet));
+        let register = self.register(&live);
+        let is_added = |kind: &FieldKind| kind.is_set() && set::has(&self.state_at(&self.element_key(*kind, &element)));
+        let is_listed = || {
+            let lists = register.iter().flat_map(reading::lists).map(|(_, items)| items);
+            let default = self.shown_default(live.is_empty()).and_then(Json::as_array);
+            lists.chain(default.cloned()).any(|items| items.contains(value))
+        };
+        if !live.iter().any(is_added) && !is_listed() {
+            return Ok(());
+        }
+        let (before, lists) = (self.out.len(), self.lists(register.as_ref()));
+        self.drop_element(kind, &element, &lists, live.contains(&FieldKind::GSet), false);
         if self.out.len() > before {
             self.start_from_default(live.is_empty());
             self.mark(kind);
@@ -49,9 +58,12 @@ impl FieldPlan<'_> {
             return Err(PlanError::GrowOnly { field: self.path() });
         }
         let register = cell_of(seen, FieldKind::Contested);
-        let continues = !intent.names_all() && seen.iter().all(|cell| continues_from(kind, cell.kind, register));
+        let is_in_use =
+            in_use(seen, self.declared.as_ref()).is_none_or(|used| continues_from(kind, used.kind, register));
+        let continues = !intent.names_all() && is_in_use;
         let mut named = BTreeSet::new();
         if continues {
+            self.keep_only(seen, kind);
             shown.extend(self.shown_default(is_missing(seen)).map(encoded).unwrap_or_default());
             self.start_from_default(is_missing(seen));
             self.mark(kind);
@@ -67,8 +79,9 @@ impl FieldPlan<'_> {
         let stored = seen.iter().filter(|cell| cell.kind == kind || has_other_kind && cell.kind.is_set());
         let listed = lists.iter().flat_map(|(_, elements)| elements).map(Vec::as_slice);
         let old: BTreeSet<&[u8]> = stored.map(|cell| cell.sub).chain(listed).collect();
-        for element in old.into_iter().filter(|element| !element.is_empty() && !wanted.contains(*element)) {
-            self.drop_element(kind, element, &lists, has_other_kind);
+        let goes = |element: &&[u8]| !wanted.contains(*element) && (!continues || shown.contains(*element));
+        for element in old.into_iter().filter(|element| !element.is_empty()).filter(goes) {
+            self.drop_element(kind, element, &lists, has_other_kind, !continues);
         }
         for element in wanted.iter().filter(|it| !continues || !shown.contains(*it) || named.contains(*it)) {
             let cell_key = self.element_key(kind, element);
@@ -78,8 +91,9 @@ impl FieldPlan<'_> {
         Ok(())
     }
 
-    /// Removes an element from the cells of the set, and hides it in the lists that have it.
-    fn drop_element(&mut self, kind: FieldKind, element: &[u8], lists: &[List], has_other_kind: bool) {
+    /// Removes an element from the cells of the set, and hides it in the lists that have it. With `rewrites`, it
+    /// is hidden again, so that it stays hidden after a concurrent removal of the set.
+    fn drop_element(&mut self, kind: FieldKind, element: &[u8], lists: &[List], has_other_kind: bool, rewrites: bool) {
         if has_other_kind {
             let other = if kind == FieldKind::GSet { FieldKind::OrSet } else { FieldKind::GSet };
             let cell_key = self.element_key(other, element);
@@ -90,7 +104,12 @@ impl FieldPlan<'_> {
         let lists: Vec<_> = lists.iter().filter(|(_, elements)| elements.contains(element)).map(|it| it.0).collect();
         // A longer element has no cell.
         if element.len() <= SUB_BYTES_MAX {
-            let change = set::remove(&self.state_at(&cell_key), &lists);
+            let state = self.state_at(&cell_key);
+            let change = if rewrites && !lists.is_empty() {
+                Some(set::hide(&state, &lists))
+            } else {
+                set::remove(&state, &lists)
+            };
             self.push_at(cell_key, change);
         }
     }
@@ -99,7 +118,7 @@ impl FieldPlan<'_> {
     fn lists(&self, register: Option<&State<'_>>) -> Vec<List> {
         let default = self.planner.schema.default_of(self.name).map(|list| (Value::encode_json(list), encoded(list)));
         let mut lists = Vec::new();
-        for (entry, items) in register.and_then(reading::lists).unwrap_or_default() {
+        for (entry, items) in register.map(reading::lists).unwrap_or_default() {
             let is_provisional =
                 entry.dot.slot() == self.planner.me && entry.dot.seq() >= self.planner.versioning.next_seq;
             let id = match self.planner.is_gate_open && !is_provisional {

@@ -114,3 +114,11 @@ fn one_file_may_hold_several_collections() {
     let error = parse_file("[collections.Vms.fields.host]\ntype = \"lww\"\n").unwrap_err();
     assert!(error.cause.contains("`Vms`"), "{error}");
 }
+
+#[test]
+fn a_renamed_field_that_only_the_losing_schema_has_keeps_its_names() {
+    let loser = Schema::parse("[fields.v]\ntype = \"lww\"\nrenamed_from = [\"u\"]").unwrap();
+    let mut winner = Schema::default();
+    winner.absorb(&loser);
+    assert_eq!(winner, loser);
+}

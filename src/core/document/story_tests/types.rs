@@ -215,3 +215,21 @@ fn the_latest_write_says_whether_an_undeclared_array_is_a_list_or_a_set() {
     world.sync();
     assert_eq!(world.fields(1), json!({"l": [1, 2, 3, 4]}));
 }
+
+#[test]
+fn a_value_of_another_type_takes_nothing_away_from_a_set_or_a_counter() {
+    for (whole, edit, next, shown, after) in [
+        (json!(["v"]), add("f", json!("z")), add("f", json!("y")), json!(["v", "z"]), json!(["v", "y", "z"])),
+        (json!(150), incr("f", 4), incr("f", 1), json!(154), json!(155)),
+    ] {
+        let mut world = ReplicatedDocument::with_schema(2, "").holding(json!({}));
+        world.edit(0, set("f", whole)).unwrap();
+        world.edit(1, set("f", json!("w"))).unwrap();
+        world.edit(0, edit).unwrap();
+        world.sync();
+        assert_eq!(world.fields(1), json!({ "f": shown }));
+        assert!(world.siblings(1, "f").contains(&json!("w")));
+        world.edit(1, next).unwrap();
+        assert_eq!((world.fields(1), world.siblings(1, "f")), (json!({ "f": after }), Vec::new()));
+    }
+}

@@ -196,6 +196,8 @@ impl Replica {
         let by_value = |a: &EntryRef<'_>, b: &EntryRef<'_>| Value::compare(&value(a), &value(b));
         let entries = cells.flat_map(|cell| cell.valued());
         let shown = match kind {
+            // Readers see a merge of the versions, and the ledger has only those that the merge lacks.
+            FieldKind::Json => None,
             FieldKind::Fww => entries.min_by_key(rank),
             FieldKind::Max => entries.max_by(by_value),
             FieldKind::Min => entries.min_by(by_value),

@@ -212,3 +212,24 @@ fn a_document_that_is_too_large_for_one_write_can_be_put_back() {
     world.write(0, "files/1", Write::Put(fields.clone()));
     assert!(world.get(0, "files/1") == Json::Object(fields));
 }
+
+#[test]
+fn the_ledger_marks_the_hidden_value_of_a_json_field_as_overruled() {
+    for values in [["aaa", "zzz"], ["zzz", "aaa"]] {
+        let mut world = TestCluster::new(2);
+        world.put(0, "schemas/c", json!({ "definition": { "fields": { "j": { "type": "json" } } } }));
+        world.put(0, "c/1", json!({ "j": { "role": "dev" } }));
+        world.settle();
+        world.partition(&[0], &[1]);
+        for (node, role) in values.into_iter().enumerate() {
+            world.pass(10);
+            world.set(node, "c/1", "j", json!({ "role": role }));
+        }
+        world.heal();
+        world.settle();
+        let lost = values.into_iter().find(|role| world.get(0, "c/1")["j"]["role"] != *role).unwrap();
+        let ledger = world.replica(0).conflicts().ledger();
+        let entries: Vec<_> = ledger.iter().map(|(_, entry)| (entry.value.clone(), ledger.outcome(entry).0)).collect();
+        assert_eq!(entries, [(json!({ "role": lost }).to_string(), crate::history::ledger::LedgerOutcome::Overruled)]);
+    }
+}

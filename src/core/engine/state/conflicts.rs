@@ -61,7 +61,8 @@ impl State {
         if has && competes(new) {
             let stored = &self.stored[at as usize];
             // Entries that had siblings before are listed already.
-            let had = had && competes(old);
+            // A version of a JSON value is listed only if the merge lacks a part of it. Each new one can change that.
+            let had = had && competes(old) && kind != FieldKind::Json;
             let told = |dot: Dot| had && old.entries().any(|entry| entry.dot == dot);
             let siblings = new.entries().filter(|entry| !told(entry.dot)).filter_map(|entry| {
                 let value = entry.value?.to_vec();
@@ -145,7 +146,7 @@ impl State {
     /// Notes the field if a change of this cell may have overruled an edit of a text: see [`anchors`].
     pub(super) fn note_anchors(&mut self, at: u32, key: &[u8], is_removal: bool) {
         let stored = &self.stored[at as usize];
-        let is_anchor = key.ends_with(anchors::ANCHORS) || key.ends_with(anchors::TIES);
+        let is_anchor = key.last() == anchors::ANCHORS.last() || key.last() == anchors::TIES.last();
         // An older value of another type can be the anchor, too.
         if is_anchor || stored.conflict.mixed && is_removal {
             let field = CellKey::decode(key).map(|key| (stored.name.clone(), Box::from(key.field)));

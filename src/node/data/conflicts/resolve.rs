@@ -163,7 +163,9 @@ impl Conflicts {
         durability: Durability,
     ) -> Result<Resolved, ResolveError> {
         if let Some(conflict) = self.get(id)?.filter(|conflict| conflict.class == Class::Deletion && dot.is_none()) {
-            return self.undo_deletion(conflict, by, durability).await;
+            let undone = self.undo_deletion(conflict, by, durability).await?;
+            self.node.inner.apps.conflicts.on_recovered(Recovery::Undo);
+            return Ok(undone);
         }
         let Overruled { conflict, dot, value, note: mut fields } = self.overruled(id, dot)?;
         let field = conflict.field.clone().unwrap_or_default();
