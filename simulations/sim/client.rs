@@ -76,6 +76,7 @@ impl World {
             Some(Kind::Cache) => self.cache_client_acts(home),
             Some(Kind::Metric) => self.metrics_client_acts(home, &mut transaction),
             Some(Kind::Message) => self.message_client_acts(home, client, transaction.durability),
+            Some(Kind::Model) => self.model_client_acts(home, client, transaction.durability),
             Some(Kind::Repeat) => self.repeater_acts(home, client),
             Some(Kind::Service) => self.service_client_acts(home, &mut transaction),
             Some(Kind::Vm) => self.operator_acts(home, &mut transaction),

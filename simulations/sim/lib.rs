@@ -44,6 +44,7 @@
 //! | `inject`, `evictions`, `hostile` | faults; members that are evicted and come back; a hostile member |
 //! | [`workload`], `conflicting_writes`, `locks`, `decisions`, `tasks`, `placements`, `vms`, `fences` | clients |
 //! | `cache`, `metrics` | clients of the cache; workers that publish metrics, and get work by them |
+//! | `laws` | clients that make the writes of the reference model |
 //! | `messages` | senders and receivers of messages |
 //! | `repeats` | clients that number their writes, and repeat them |
 //! | `services` | mock services that the nodes check |
@@ -81,6 +82,7 @@ mod host;
 mod hostile;
 mod inject;
 mod keys;
+mod laws;
 mod links;
 mod locks;
 mod merges;

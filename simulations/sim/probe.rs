@@ -136,6 +136,7 @@ probes! {
     VmLapsed, "a VM is freed after the lease of its host ran out";
     VmWriteRefused, "a disk refuses a write of a VM with an old token";
     VmMigrated, "a VM starts at the target of its migration";
+    MergeJudged, "the reference model judges a document that had concurrent writes";
     MessageReceived, "a receiver acknowledges a message";
     MessageRepeated, "a node recognises a repeated message by its id";
     MessageCopied, "a node writes a repeated message again, because it lacks the first copy";

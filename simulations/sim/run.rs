@@ -214,6 +214,7 @@ impl World {
         }
         let in_use: Vec<_> = stayers.iter().map(|host| self.disk_epoch(*host)).collect();
         self.check_repeats_at_end(&in_use);
+        self.check_laws_at_end();
         for host in stayers {
             self.collect_probes(host);
             let Some(process) = &self.hosts[host].process else { continue };

@@ -177,6 +177,24 @@ fn check_found(name: &str, mutant: Mutant, oracle: &str) {
 
 #[test]
 #[ignore = "slow: tries many seeds"]
+fn nodes_show_what_the_reference_model_allows() {
+    for seed in 1..=8 {
+        let outcome = run(&scenario("merge-laws"), seed, RunOptions::default());
+        assert!(outcome.finding.is_none(), "seed {seed}: {}", outcome.finding.unwrap());
+        assert!(outcome.probes.count(Probe::MergeJudged) > 50, "seed {seed}: the model judged too little");
+    }
+}
+
+#[test]
+#[ignore = "slow: tries many seeds"]
+fn the_reference_model_finds_three_wrong_merges() {
+    for mutant in [Mutant::PutLeavesHalf, Mutant::ShownValueDropped, Mutant::CounterSetByDifference] {
+        check_found("merge-laws", mutant, "laws");
+    }
+}
+
+#[test]
+#[ignore = "slow: tries many seeds"]
 fn merges_are_right_and_a_stable_value_as_the_base_is_found() {
     let (scenario, mut probes) = (scenario("merges-find-their-base"), Probes::default());
     for seed in 1..=4 {

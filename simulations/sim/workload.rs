@@ -13,7 +13,7 @@ use serde_json::{Map, Value as Json, json};
 use super::fault::name_of;
 use super::rng::Rng;
 use super::scenario::Workload;
-use super::{conflicting_writes, merges};
+use super::{conflicting_writes, laws, merges};
 
 /// A kind of write in the `mix` of a scenario. Keep the names in alphabetical order: a seed draws from the kinds in
 /// this order.
@@ -73,6 +73,8 @@ pub enum Kind {
     Metric,
     /// Writes a field that keeps the minimum.
     Min,
+    /// Makes a random write of the reference model of merges.
+    Model,
     /// Reserves or releases capacity on a worker, or reclaims the share of a replica that seems lost.
     Place,
     /// Writes a policy, or deletes it.
@@ -305,7 +307,7 @@ impl WorkloadGenerator {
                 return;
             }
             Kind::Cache | Kind::Metric | Kind::Service => return transaction.asks = Some(kind),
-            Kind::Message | Kind::Repeat => return transaction.asks = Some(kind),
+            Kind::Message | Kind::Model | Kind::Repeat => return transaction.asks = Some(kind),
             Kind::Settle => return transaction.conflict_action = Some(ConflictAction::Settle),
             Kind::Reopen => return transaction.conflict_action = Some(ConflictAction::Reopen),
             Kind::Lock | Kind::Decide | Kind::Task | Kind::Place | Kind::Fence | Kind::Vm => {
@@ -371,7 +373,9 @@ fn push(transaction: &mut Transaction, collection: &str, id: &str, write: Write)
 /// The documents that declare the schemas, written once by the first node.
 pub fn schemas(workload: &Workload) -> Vec<(Address, Write)> {
     let of_merges = workload.mix.contains_key(&Kind::Merge).then(merges::schema);
-    let all = [(COLLECTION, serde_json::from_str(SCHEMA).ok()), (merges::COLLECTION, of_merges)];
+    let of_laws = workload.mix.contains_key(&Kind::Model).then(|| laws::schema().to_json());
+    let all =
+        [(COLLECTION, serde_json::from_str(SCHEMA).ok()), (merges::COLLECTION, of_merges), (laws::COLLECTION, of_laws)];
     let write = |(name, schema): (&str, Option<Json>)| {
         Some((Address::new(schemas::COLLECTION, name).ok()?, definition(schema?)))
     };

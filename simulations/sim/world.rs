@@ -23,6 +23,7 @@ use super::evictions::Evictions;
 use super::fences::Fences;
 use super::flows::Flows;
 use super::host::Host;
+use super::laws::Laws;
 use super::locks::Locks;
 use super::messages::Messages;
 use super::metrics::Metrics;
@@ -128,6 +129,7 @@ pub struct World {
     pub(super) metrics: Metrics,
     pub(super) messages: Messages,
     pub(super) repeats: Repeats,
+    pub(super) laws: Laws,
     pub(super) fences: Fences,
     pub(super) flows: Flows,
     pub(super) vms: Vms,
@@ -208,6 +210,7 @@ impl World {
             metrics: Metrics::new(seed),
             messages: Messages::new(seed),
             repeats: Repeats::new(seed),
+            laws: Laws::new(seed),
             fences: Fences::new(seed),
             vms: Vms::new(seed),
             services: Services::new(seed, scenario.cluster.nodes),

@@ -149,7 +149,9 @@ impl Timeline {
             (!limits.is_empty(), "limits: the limits of a real node cannot be changed"),
         ];
         settings.iter().filter(|(is_set, _)| *is_set).for_each(|(_, why)| self.skip(why));
-        for kind in [Kind::Message, Kind::Repeat, Kind::Task, Kind::Place, Kind::Vm, Kind::Fence, Kind::Service] {
+        for kind in
+            [Kind::Message, Kind::Model, Kind::Repeat, Kind::Task, Kind::Place, Kind::Vm, Kind::Fence, Kind::Service]
+        {
             if scenario.workload.mix.contains_key(&kind) {
                 self.skip(&format!(
                     "mix {kind}: instead, the clients write a field that a quorum decides, as with `decide`"

@@ -12,6 +12,7 @@
 //! | a counter is the sum of the increments that the clock covers | [`counter`] |
 //! | conflicts follow from the state, and every overruled value is in the node's `history::ledger` | [`conflicts`] |
 //! | each merge has the base and the result that the full history gives | [`merges`] |
+//! | a node shows what the reference model of merges allows | [`laws`] |
 //! | at every step, each index equals a full scan | [`indexes`] |
 //! | a past state is the join of the ops that are stamped up to its time | [`past`] |
 //! | the audit on a disk matches its anchors | [`audit`] |
@@ -50,6 +51,7 @@ pub mod durability;
 pub mod evictions;
 pub mod fence;
 pub mod indexes;
+pub mod laws;
 pub mod ledger;
 pub mod locks;
 pub mod members;

@@ -1,0 +1,445 @@
+//! "What a write names": turns a write into facts, and ends the facts that it replaces or removes.
+
+use serde_json::Value as Json;
+
+use crate::history::{Fact, History, Origin, Shape, Version, WRITES_MAX, What, Writes};
+use crate::judge::{Document, Outcome, Pattern};
+use crate::read::{Reader, fits, is_missing};
+use crate::resolve::compare;
+use crate::schema::{Field, Kind, Schema};
+use crate::tree::{Comparison, Edit, Tree, hash};
+use crate::write::{Fields, PatchStep, Verb, Write, merged, spliced};
+
+/// Why a write is not in the history.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rejection {
+    /// The node must refuse it.
+    Refused,
+    /// The manual does not say what it does, or the history is full. Do not send it.
+    Unspecified,
+}
+
+use Rejection::{Refused, Unspecified};
+
+type Done = Result<(), Rejection>;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Naming {
+    /// A plain put, or a write that creates the document.
+    Put,
+    /// A patch or an operation with a whole value.
+    Whole,
+    /// Only what differs from the shown value.
+    Differences,
+    /// A splice, or a step of a JSON Patch inside a `json` field.
+    Part { in_place: bool },
+}
+
+impl History {
+    /// Adds a write, and returns its number. Its node has this schema, and shows this document.
+    pub fn record(
+        &mut self,
+        schema: &Schema,
+        origin: Origin,
+        shown: Option<&Document>,
+        write: &Write,
+    ) -> Result<usize, Rejection> {
+        let number = self.next();
+        require(number < WRITES_MAX, Unspecified)?;
+        self.origins.push(origin);
+        let (seen, exists) = (origin.seen.with(number), shown.is_some());
+        let shown = shown.map(|shown| shown.fields.clone()).unwrap_or_default();
+        let done = Writer { history: self, schema, number, origin, seen, exists, shown }.write(write);
+        done.map(|()| number).inspect_err(|_| self.truncate(number))
+    }
+}
+
+fn require(condition: bool, otherwise: Rejection) -> Done {
+    if condition { Ok(()) } else { Err(otherwise) }
+}
+
+struct Writer<'a> {
+    history: &'a mut History,
+    schema: &'a Schema,
+    number: usize,
+    origin: Origin,
+    /// Includes this write.
+    seen: Writes,
+    /// True if the document existed before this write.
+    exists: bool,
+    shown: Fields,
+}
+
+impl<'a> Writer<'a> {
+    fn write(&mut self, write: &Write) -> Done {
+        if !self.exists {
+            require(matches!(write, Write::Put(_) | Write::Import(_) | Write::Operations(_)), Refused)?;
+            self.end(|_| true);
+            self.state("", None, What::Document);
+            self.shown.extend(self.schema.0.iter().filter_map(|it| Some((it.name.to_owned(), it.default.clone()?))));
+        }
+        match write {
+            Write::Put(fields) => self.put(fields, Naming::Put),
+            Write::ConditionalPut(fields) => self.put(fields, Naming::Differences),
+            // An import may write values that a client cannot.
+            Write::Import(fields) if self.exists => self.put(fields, Naming::Differences).or(Err(Unspecified)),
+            Write::Import(fields) => self.put(fields, Naming::Put).or(Err(Unspecified)),
+            Write::MergePatch(patch) => patch.iter().try_for_each(|(name, patch)| self.merge(self.field(name)?, patch)),
+            Write::JsonPatch(steps) => steps.iter().try_for_each(|step| self.patch(step)),
+            Write::Operations(all) => {
+                all.iter().try_for_each(|it| self.operate(self.field(it.field)?, it.key, &it.verb))
+            }
+            Write::Delete => {
+                self.end(|_| true);
+                self.state("", None, What::Removal);
+                Ok(())
+            }
+        }
+    }
+
+    fn put(&mut self, fields: &Fields, naming: Naming) -> Done {
+        fields.keys().try_for_each(|name| self.field(name).map(drop))?;
+        if naming == Naming::Put {
+            self.end(|fact| matches!(fact.what, What::Document));
+            self.state("", None, What::Document);
+        }
+        for field in &self.schema.0 {
+            match fields.iter().find(|(name, _)| field.is_named(name)) {
+                Some((_, value)) => self.assign(field, None, value, naming)?,
+                None if self.exists => self.unset(field)?,
+                None => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn merge(&mut self, field: &Field, patch: &Json) -> Done {
+        match patch {
+            Json::Null => self.operate(field, None, &Verb::Unset),
+            Json::Object(keys) if self.shows_map(field) => keys.iter().try_for_each(|(key, patch)| {
+                let value = merged(self.shown(field, Some(key)), patch);
+                self.operate(field, Some(key), &if patch.is_null() { Verb::Unset } else { Verb::Set(value) })
+            }),
+            // The manual does not say whether an empty patch of an object has a path.
+            Json::Object(keys) if keys.is_empty() && self.shown(field, None).is_some_and(Json::is_object) => {
+                Err(Unspecified)
+            }
+            _ => self.operate(field, None, &Verb::Set(merged(self.shown(field, None), patch))),
+        }
+    }
+
+    fn patch(&mut self, step: &PatchStep) -> Done {
+        let mut names = step.path().split('/').skip(1);
+        let (name, key) = (names.next().ok_or(Unspecified)?, names.next());
+        let field = self.field(name)?;
+        let old = self.shown(field, None).cloned();
+        let mut root = Json::from_iter(old.clone().map(|value| (name, value)));
+        if let PatchStep::Move { from, to } = step {
+            let value = root.pointer(from).ok_or(Refused)?.clone();
+            self.patch(&PatchStep::Remove(from.clone()))?;
+            return self.patch(&PatchStep::Add(to.clone(), value));
+        }
+        step.apply(&mut root).ok_or(Refused)?;
+        let verb = |value: Option<&Json>| value.cloned().map_or(Verb::Unset, Verb::Set);
+        match (key, field.kind, step) {
+            (Some(key), ..) if self.shows_map(field) => self.operate(field, Some(key), &verb(root[name].get(key))),
+            (Some(_), Kind::Json, _) => {
+                self.edit_tree(field, &root[name], Naming::Part { in_place: matches!(step, PatchStep::Replace(..)) })
+            }
+            (Some(_), Kind::Orset | Kind::Gset, PatchStep::Add(_, element)) => {
+                self.operate(field, None, &Verb::Add(element.clone()))
+            }
+            (Some(at), Kind::Orset | Kind::Gset, PatchStep::Remove(_)) => {
+                require(field.kind == Kind::Orset || !self.is_missing(field), Unspecified)?;
+                let element = old.as_ref().and_then(|old| old.pointer(&format!("/{at}"))).ok_or(Refused)?;
+                self.operate(field, None, &Verb::Remove(element.clone()))
+            }
+            (Some(_), Kind::Orset | Kind::Gset | Kind::Mv, _) => Err(Unspecified),
+            _ => self.operate(field, None, &verb(root.get(name))),
+        }
+    }
+
+    fn operate(&mut self, field: &Field, key: Option<&str>, verb: &Verb) -> Done {
+        let (kind, shown) = (kind_at(field, key), self.shown(field, key).cloned());
+        let takes = |kinds: &[Kind], is_right: fn(&Json) -> bool| {
+            require((kind == Kind::Undeclared || kinds.contains(&kind)) && shown.as_ref().is_none_or(is_right), Refused)
+        };
+        if key.is_some() {
+            let is_map = matches!(field.kind, Kind::Map | Kind::Undeclared);
+            require(is_map && self.shown(field, None).is_none_or(Json::is_object), Refused)?;
+        }
+        match (verb, key) {
+            (Verb::Set(value), None) => self.assign(field, None, value, Naming::Whole)?,
+            (Verb::Set(value), Some(_)) => {
+                self.begin_edit(field, Shape::Map);
+                self.assign(field, key, value, Naming::Whole)?;
+            }
+            (Verb::Unset, None) => self.unset(field)?,
+            (Verb::Unset, Some(key)) if shown.is_some() => self.unset_key(field, key),
+            // The manual does not say whether the removal of nothing creates the field, or ends its conflict.
+            (Verb::Unset, Some(_)) => require(self.is_only(field, Shape::Map), Unspecified)?,
+            (Verb::Incr(by), _) => {
+                takes(&[Kind::Pncounter, Kind::Gcounter], Json::is_i64)?;
+                require(kind != Kind::Gcounter || *by >= 0, Refused)?;
+                // The manual does not say whether an increment ends a conflict with a value of another type.
+                let is_other = |fact: &&Fact| is_at(fact, field, key) && fact.shape(key.is_some()) != Shape::Counter;
+                require(self.is_missing(field) || !self.reader(field).live().iter().any(is_other), Unspecified)?;
+                self.begin_edit(field, if key.is_some() { Shape::Map } else { Shape::Counter });
+                self.state(field.name, key, What::Increment(*by));
+            }
+            (Verb::Add(element), None) => {
+                takes(&[Kind::Orset, Kind::Gset], Json::is_array)?;
+                self.edit_set(field, element, true);
+            }
+            (Verb::Remove(element), None) => {
+                takes(&[Kind::Orset, Kind::Gset], Json::is_array)?;
+                let is_there = items(shown.as_ref()).contains(element);
+                require(is_there || (kind == Kind::Orset && self.is_only(field, Shape::Set)), Unspecified)?;
+                require(kind != Kind::Gset, Refused)?;
+                if is_there {
+                    self.edit_set(field, element, false);
+                }
+            }
+            (Verb::Splice { at, delete, insert }, None) if kind == Kind::Text => {
+                let text = shown.as_ref().map_or(Some(""), Json::as_str).ok_or(Refused)?;
+                let text = spliced(text, *at, *delete, insert).ok_or(Refused)?;
+                self.edit_tree(field, &text, Naming::Part { in_place: false })?;
+            }
+            (Verb::Splice { .. }, None) if kind == Kind::Undeclared && shown.is_none() => return Err(Unspecified),
+            _ => return Err(Refused),
+        }
+        // The next operation of this write starts from the result.
+        if !matches!(field.kind, Kind::Text | Kind::Json) || *verb == Verb::Unset {
+            let value = self.reader(field).field().first().and_then(Outcome::example);
+            match value.or_else(|| field.default.clone()) {
+                Some(value) => self.shown.insert(field.name.to_owned(), value),
+                None => self.shown.remove(field.name),
+            };
+        }
+        Ok(())
+    }
+
+    /// Writes the whole value of a field or a key.
+    fn assign(&mut self, field: &Field, key: Option<&str>, value: &Json, naming: Naming) -> Done {
+        let (kind, shown) = (kind_at(field, key), self.shown(field, key).cloned());
+        let is_shown = shown.as_ref() == Some(value);
+        if naming == Naming::Differences && is_shown {
+            return Ok(());
+        }
+        // "A document that was read can always be written back", but the manual does not say how a misfit then merges.
+        require(kind.accepts(value), if is_shown { Unspecified } else { Refused })?;
+        // "A default is no limit."
+        let is_default = field.default.is_some() && self.is_missing(field);
+        let limit = shown.as_ref().filter(|shown| kind.accepts(shown) && !is_default);
+        let loses = |order| limit.is_some_and(|limit| compare(value, limit) == order);
+        let (is_less, is_more) = (loses(std::cmp::Ordering::Less), loses(std::cmp::Ordering::Greater));
+        match kind {
+            Kind::Text | Kind::Json => return self.edit_tree(field, value, naming),
+            Kind::Map | Kind::Undeclared if key.is_none() && value.is_object() => {
+                return self.assign_map(field, value, naming);
+            }
+            Kind::Fww if limit.is_some() && !is_shown => return Err(Refused),
+            Kind::Gcounter if is_less => return Err(Refused),
+            Kind::Gset if items(limit).iter().any(|it| !items(Some(value)).contains(it)) => return Err(Refused),
+            Kind::Max | Kind::Min if if kind == Kind::Max { is_less } else { is_more } => {
+                if let (Naming::Put, Some(limit)) = (naming, limit) {
+                    self.write_value(field, key, limit);
+                } else if key.is_some() {
+                    self.state(field.name, None, What::Touch(Shape::Map));
+                }
+            }
+            Kind::Orset | Kind::Gset if naming == Naming::Differences && shown.as_ref().is_some_and(Json::is_array) => {
+                let (old, new) = (items(shown.as_ref()), items(Some(value)));
+                // The manual does not say whether another order of the same elements is a difference.
+                require(old.len() != new.len() || new.iter().any(|it| !old.contains(it)), Unspecified)?;
+                old.iter().filter(|it| !new.contains(it)).for_each(|it| self.edit_set(field, it, false));
+                new.iter().filter(|it| !old.contains(it)).for_each(|it| self.edit_set(field, it, true));
+            }
+            _ => {
+                let is_set = |fact: &&Fact| matches!(fact.what, What::Touch(Shape::Set));
+                let keeps_set = naming == Naming::Put && is_shown && key.is_none() && value.is_array();
+                let keeps_set = keeps_set && self.reader(field).live().iter().any(is_set);
+                self.write_value(field, key, value);
+                if keeps_set {
+                    self.state(field.name, None, What::Touch(Shape::Set));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn write_value(&mut self, field: &Field, key: Option<&str>, value: &Json) {
+        let (kind, in_key) = (kind_at(field, key), key.is_some());
+        let live = Vec::from_iter(self.reader(field).live().into_iter().filter(|fact| is_at(fact, field, key)));
+        let versions = live.iter().filter(|fact| fact.key.is_some() == in_key && fact.value().is_some());
+        let parents = Vec::from_iter(versions.map(|fact| fact.id));
+        let first_base = self.shown(field, key).filter(|_| self.exists && parents.is_empty()).cloned();
+        // The earliest value of `fww` keeps its time. An assignment leaves the increments for a concurrent winner.
+        let earliest = live.iter().rfind(|fact| kind == Kind::Fww && fits(kind, fact, in_key)).map(|fact| fact.id);
+        let is_assignment =
+            value.is_i64() && (kind != Kind::Undeclared || self.shown(field, key).is_some_and(Json::is_i64));
+        let stays = |fact: &Fact| {
+            let is_increment = matches!(fact.what, What::Increment(_)) && fact.key.is_some() == in_key;
+            Some(fact.id) == earliest || (is_increment && is_assignment)
+        };
+        self.end(|fact| is_at(fact, field, key) && !stays(fact));
+        let knows_default = field.default.is_some();
+        let version = Version { value: value.clone(), parents, first_base, kind, knows_default };
+        self.state(field.name, key, What::Value(version));
+        if !in_key && matches!(kind, Kind::Undeclared | Kind::Orset | Kind::Gset) {
+            items(Some(value)).iter().for_each(|it| self.state(field.name, None, What::Element(it.clone())));
+        }
+    }
+
+    fn assign_map(&mut self, field: &Field, value: &Json, naming: Naming) -> Done {
+        if !self.shows_map(field) {
+            self.end(|fact| field.is_named(fact.field));
+            self.shown.remove(field.name);
+        }
+        if naming == Naming::Differences && self.shows_map(field) {
+            self.begin_edit(field, Shape::Map);
+        } else {
+            self.end(|fact| field.is_named(fact.field) && fact.key.is_none());
+            self.state(field.name, None, What::Map);
+        }
+        let old = self.shown(field, None).and_then(Json::as_object).cloned().unwrap_or_default();
+        old.keys().filter(|key| value.get(key).is_none()).for_each(|key| self.unset_key(field, key));
+        value.as_object().into_iter().flatten().try_for_each(|(key, it)| self.assign(field, Some(key), it, naming))
+    }
+
+    fn edit_set(&mut self, field: &Field, element: &Json, adds: bool) {
+        self.begin_edit(field, Shape::Set);
+        self.end(|fact| field.is_named(fact.field) && matches!(&fact.what, What::Element(old) if old == element));
+        self.state(field.name, None, What::Touch(Shape::Set));
+        if adds {
+            self.state(field.name, None, What::Element(element.clone()));
+        } else if items(field.default.as_ref()).contains(element) {
+            self.state(field.name, None, What::Without(element.clone()));
+        }
+    }
+
+    fn edit_tree(&mut self, field: &Field, new: &Json, naming: Naming) -> Done {
+        let is_text = field.kind == Kind::Text;
+        let is_tree = |value: &&Json| if is_text { value.is_string() } else { value.is_object() };
+        require(is_tree(&new), Unspecified)?;
+        let reader = self.reader(field);
+        let old = self.shown(field, None).filter(is_tree);
+        let outcomes = reader.field();
+        let mut found = outcomes.iter().filter_map(|outcome| match &outcome.pattern {
+            Pattern::Tree(tree) => Some((tree, tree.find(old?)?)),
+            _ => None,
+        });
+        let mut edit = Edit::default();
+        let older = Vec::from_iter(reader.live().into_iter().filter(|fact| fact.shape(false) != Shape::Tree));
+        let part = if let Some((tree, part)) = found.next() {
+            // The model must know which edits the node shows.
+            require(!part.is_ambiguous && found.all(|(other, _)| other.ids == tree.ids), Unspecified)?;
+            require(older.iter().all(|fact| tree.has_converted(fact)), Unspecified)?;
+            edit.builds_on.clone_from(&tree.ids);
+            Some(part)
+        } else if let Some(old) = old {
+            // A default or an older value has the same ids on all nodes, so it counts once.
+            Comparison { edit: &mut edit, salt: 0, in_place: false }.compare(None, old).ok_or(Unspecified)?;
+            edit.converts = (!older.is_empty()).then(|| (old.clone(), older.iter().map(|fact| fact.id).collect()));
+            Some(Tree::of(is_text, Vec::new(), vec![&edit]).find(old).ok_or(Unspecified)?)
+        } else {
+            None
+        };
+        edit.names_field = naming == Naming::Put || (edit.builds_on.is_empty() && edit.converts.is_none());
+        if old == Some(new) && !edit.names_field && edit.converts.is_none() {
+            return Ok(());
+        }
+        edit.creates = old.is_none().then(|| new.clone());
+        let is_repeated = |fact: &Fact| matches!(&fact.what, What::Edit(it) if it.creates.as_ref() == Some(new));
+        // The manual's exception: a field that is created again with its first value counts as the same creation.
+        require(edit.creates.is_none() || !reader.all().any(is_repeated), Unspecified)?;
+        let is_overruled = |fact: &&Fact| fact.shape(false) == Shape::Tree && !edit.builds_on.contains(&fact.id);
+        let overruled = Vec::from_iter(reader.live().into_iter().filter(is_overruled).map(|fact| fact.id));
+        // "Two equal whole values, written over the same state, count once."
+        let (salt, in_place) = match naming {
+            Naming::Part { in_place } => (hash(self.history.facts.len()), in_place),
+            _ => (hash((old, Vec::from_iter(reader.all().map(|fact| fact.id)))), false),
+        };
+        Comparison { edit: &mut edit, salt, in_place }.compare(part.as_ref().zip(old), new).ok_or(Unspecified)?;
+        self.end(|fact| overruled.contains(&fact.id) || edit.names_field && field.is_named(fact.field));
+        self.state(field.name, None, What::Edit(edit));
+        self.shown.insert(field.name.to_owned(), new.clone());
+        Ok(())
+    }
+
+    fn unset(&mut self, field: &Field) -> Done {
+        let only_grows = field.kind == Kind::Gset && !self.is_missing(field);
+        require(!only_grows || items(self.shown(field, None)).is_empty(), Refused)?;
+        self.end(|fact| field.is_named(fact.field));
+        self.state(field.name, None, What::Removal);
+        Ok(())
+    }
+
+    fn unset_key(&mut self, field: &Field, key: &str) {
+        self.begin_edit(field, Shape::Map);
+        self.end(|fact| is_at(fact, field, Some(key)));
+        self.state(field.name, None, What::Touch(Shape::Map));
+    }
+
+    /// An edit starts a missing field. It ends a conflict with values of other types.
+    fn begin_edit(&mut self, field: &Field, shape: Shape) {
+        if self.is_missing(field) {
+            self.end(|fact| field.is_named(fact.field));
+            self.state(field.name, None, What::Start { shape, from_default: field.default.is_some() });
+        }
+        self.end(|fact| field.is_named(fact.field) && fact.shape(false) != shape);
+    }
+
+    fn field(&self, name: &str) -> Result<&'a Field, Rejection> {
+        self.schema.field(name).ok_or(Unspecified)
+    }
+
+    fn reader<'b>(&'b self, field: &'b Field) -> Reader<'b> {
+        Reader { history: self.history, field, seen: self.seen }
+    }
+
+    fn shown(&self, field: &Field, key: Option<&str>) -> Option<&Json> {
+        self.shown.get(field.name).and_then(|value| key.map_or(Some(value), |key| value.get(key)))
+    }
+
+    fn shows_map(&self, field: &Field) -> bool {
+        matches!(field.kind, Kind::Map | Kind::Undeclared) && self.shown(field, None).is_some_and(Json::is_object)
+    }
+
+    /// True if the node shows nothing, or the default in place of nothing.
+    fn is_missing(&self, field: &Field) -> bool {
+        let is_started = |fact: &&Fact| fact.write == self.number && fact.is_live(self.seen);
+        self.shown(field, None) == field.default.as_ref()
+            && !self.reader(field).all().any(|fact| is_started(&fact))
+            && self.reader(field).field().iter().any(is_missing)
+    }
+
+    /// True if the field has a value, and no sibling of another shape.
+    fn is_only(&self, field: &Field, shape: Shape) -> bool {
+        !self.is_missing(field) && self.reader(field).live().iter().all(|fact| fact.shape(false) == shape)
+    }
+
+    fn state(&mut self, field: &'static str, key: Option<&str>, what: What) {
+        let (id, write, origin, key) = (self.history.facts.len(), self.number, self.origin, key.map(str::to_owned));
+        self.history.facts.push(Fact { id, write, origin, field, key, what, ended_by: Writes::default() });
+    }
+
+    /// "A removal takes away only what its node had seen."
+    fn end(&mut self, is_meant: impl Fn(&Fact) -> bool) {
+        for fact in self.history.facts.iter_mut().filter(|fact| fact.is_live(self.seen) && is_meant(fact)) {
+            fact.ended_by = fact.ended_by.with(self.number);
+        }
+    }
+}
+
+fn kind_at(field: &Field, key: Option<&str>) -> Kind {
+    if key.is_some() { field.inner } else { field.kind }
+}
+
+fn is_at(fact: &Fact, field: &Field, key: Option<&str>) -> bool {
+    field.is_named(fact.field) && key.is_none_or(|key| fact.key.as_deref() == Some(key))
+}
+
+fn items(value: Option<&Json>) -> &[Json] {
+    value.and_then(Json::as_array).map_or(&[], Vec::as_slice)
+}

@@ -1,0 +1,163 @@
+//! The product's side of the comparison. No other file of these tests uses the product.
+
+use std::sync::Arc;
+
+use folkmoot_core::clock::{Dot, HybridTime, Incarnation, NodeId, ReplicaId, ReplicaTable, Slot};
+use folkmoot_core::conflict::detector::InForce;
+use folkmoot_core::conflict::{ConflictDetector, CustomResolvers, Policies};
+use folkmoot_core::crdt::based::{self, Tips, Versioning};
+use folkmoot_core::document::cell::apply_op;
+use folkmoot_core::document::draft::Drafts;
+use folkmoot_core::document::{self, Document, DocumentView, Edit, EntryRef, PlannedOp, Planner, Write, plan};
+use folkmoot_core::document::{Patch, Revision};
+use folkmoot_model::{self as model, Fields, Operation, PatchStep, Verb};
+use serde_json::Value as Json;
+
+const NAME: &str = "things/1";
+
+pub struct Schema {
+    schema: Arc<document::Schema>,
+    detector: ConflictDetector,
+}
+
+impl Schema {
+    pub fn of(schema: &model::Schema) -> Self {
+        let text = schema.to_json().to_string();
+        let schema = Arc::new(document::Schema::parse(&text).unwrap_or_else(|error| panic!("{text}: {error}")));
+        Self { detector: ConflictDetector::of(&schema), schema }
+    }
+}
+
+/// The ops of one write.
+pub struct Ops {
+    first: Dot,
+    time: u64,
+    ops: Vec<PlannedOp>,
+}
+
+#[derive(Clone)]
+pub struct Replica {
+    table: Arc<ReplicaTable>,
+    me: Slot,
+    document: Document,
+    seq: u64,
+    /// The last seq and the tips before the current transaction.
+    committed: (u64, Arc<Tips>),
+}
+
+impl Replica {
+    pub fn all(count: usize) -> Vec<Self> {
+        let mut table = ReplicaTable::default();
+        let id = |n: usize| ReplicaId { node: NodeId([n as u8 + 1; 32]), incarnation: Incarnation([7; 16]) };
+        let slots = Vec::from_iter((0..count).map(|n| table.intern(id(n)).unwrap()));
+        let table = Arc::new(table);
+        let replica = |me| Self {
+            table: table.clone(),
+            me,
+            document: Document::default(),
+            seq: 0,
+            committed: Default::default(),
+        };
+        slots.into_iter().map(replica).collect()
+    }
+
+    /// Makes one write of a transaction.
+    pub fn write(
+        &mut self,
+        schema: &Schema,
+        write: &model::Write,
+        _shown: Option<&Fields>,
+        time: u64,
+    ) -> Result<Ops, String> {
+        let write = translate(write, || self.view(schema), &schema.schema)?;
+        let versioning = Versioning { tips: &self.committed.1, next_seq: self.committed.0 + 1, document: NAME };
+        let drafts = &Drafts::inline();
+        let planner = Planner {
+            schema: &schema.schema,
+            replica_table: &self.table,
+            me: self.me,
+            versioning,
+            drafts,
+            is_gate_open: true,
+            saves_room: false,
+        };
+        let mut ops = Ops { first: Dot::new(self.me, self.seq + 1), time, ops: Vec::new() };
+        plan(Some(&self.document), planner, &write, &mut ops.ops).map_err(|error| error.to_string())?;
+        self.seq += ops.ops.len() as u64;
+        self.apply(&ops);
+        Ok(ops)
+    }
+
+    /// Ends the transaction that has these writes.
+    pub fn commit(&mut self, writes: &[Arc<Ops>]) {
+        self.committed.0 = self.seq;
+        let values = writes.iter().flat_map(|write| &write.ops).filter_map(|op| op.value.as_deref());
+        values.filter(|value| based::has_ancestry(value)).for_each(|it| Arc::make_mut(&mut self.committed.1).note(it));
+    }
+
+    pub fn apply(&mut self, Ops { first, time, ops }: &Ops) {
+        for (op, seq) in ops.iter().zip(first.seq()..) {
+            let (dot, at) = (Dot::new(first.slot(), seq), HybridTime::from_ms(1_000_000 + time));
+            let (entry, mut packed) = (EntryRef { dot, at, value: op.value.as_deref() }, Vec::new());
+            apply_op(self.document.entries_of(&op.key), &op.supersedes, entry, &mut packed);
+            self.document.put(&op.key, &packed);
+        }
+    }
+
+    fn view(&self, schema: &Schema) -> Option<DocumentView> {
+        let mut view = DocumentView::of(&self.document, &schema.schema, &self.table)?;
+        let (policies, custom_resolvers) = (&Policies::default(), &CustomResolvers::default());
+        schema.detector.settle(
+            NAME,
+            &mut view,
+            InForce { policies, custom_resolvers, advisor: None, spent: None, escalations: None },
+        );
+        Some(view)
+    }
+
+    pub fn read(&self, schema: &Schema) -> Option<model::Document> {
+        let view = self.view(schema)?;
+        let siblings = view.siblings.into_iter().map(|(place, siblings)| {
+            let (field, key) = place.split_once('.').map_or((&*place, None), |(field, key)| (field, Some(key)));
+            ((field.to_owned(), key.map(str::to_owned)), siblings.into_iter().map(|it| it.value).collect())
+        });
+        Some(model::Document { siblings: siblings.collect(), fields: view.fields })
+    }
+}
+
+/// Does what the node does with a request before it plans the write.
+fn translate(
+    write: &model::Write,
+    shown: impl Fn() -> Option<DocumentView>,
+    schema: &document::Schema,
+) -> Result<Write, String> {
+    let existing = || shown().ok_or("the document does not exist");
+    let (patch, shown) = match write {
+        model::Write::Put(fields) => return Ok(Write::Put(fields.clone())),
+        model::Write::Operations(all) => return Ok(Write::Upsert(all.iter().map(edit).collect())),
+        model::Write::Delete => return Ok(existing().map(|_| Write::Delete)?),
+        model::Write::ConditionalPut(fields) => (Patch::Put(fields.clone()), Some(existing()?)),
+        model::Write::Import(fields) => (Patch::Restore(fields.clone()), shown()),
+        model::Write::MergePatch(patch) => (Patch::Merge(Json::Object(patch.clone())), Some(existing()?)),
+        model::Write::JsonPatch(steps) => {
+            let patch = serde_json::from_value(steps.iter().map(PatchStep::to_json).collect()).unwrap();
+            (Patch::Json(patch), Some(existing()?))
+        }
+    };
+    Revision::new(patch, shown, schema, false).map(Write::Revision).map_err(|error| error.to_string())
+}
+
+fn edit(operation: &Operation) -> Edit {
+    let field = operation.field.to_owned();
+    match (operation.verb.clone(), operation.key.map(str::to_owned)) {
+        (Verb::Set(value), None) => Edit::Set { field, value },
+        (Verb::Set(value), Some(key)) => Edit::SetKey { field, key, value },
+        (Verb::Unset, None) => Edit::Unset { field },
+        (Verb::Unset, Some(key)) => Edit::UnsetKey { field, key },
+        (Verb::Incr(by), None) => Edit::Incr { field, by },
+        (Verb::Incr(by), Some(key)) => Edit::IncrKey { field, key, by },
+        (Verb::Add(value), _) => Edit::Add { field, value },
+        (Verb::Remove(value), _) => Edit::Remove { field, value },
+        (Verb::Splice { at, delete, insert }, _) => Edit::Splice { field, at, delete, insert },
+    }
+}

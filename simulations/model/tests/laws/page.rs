@@ -1,0 +1,135 @@
+//! Tests the model itself, without the product. It must allow the examples of the manual, and refuse wrong answers.
+
+use folkmoot_model::{Document, Field, History, Judged, Kind, Operation, Origin, PatchStep, Resolver, Schema};
+use folkmoot_model::{Verb, Write, Writes};
+use serde_json::{Value as Json, json};
+
+/// A field `f`, and the writes of two sides. `Null` stands for a missing field.
+struct Story {
+    schema: Schema,
+    history: History,
+    sides: [(Writes, Option<Document>); 2],
+}
+
+fn document(value: &Json) -> Document {
+    let fields = (!value.is_null()).then(|| ("f".to_owned(), value.clone())).into_iter().collect();
+    Document { fields, ..Document::default() }
+}
+
+fn op(verb: Verb) -> Write {
+    Write::Operations(vec![Operation { field: "f", key: None, verb }])
+}
+
+impl Story {
+    fn new(field: Field, before: Write, shown: Json) -> Self {
+        let story = Self { schema: Schema(vec![field]), history: History::default(), sides: Default::default() };
+        let mut story = story.write(0, before, shown);
+        story.sides[1] = story.sides[0].clone();
+        story
+    }
+
+    fn of(kind: Kind, before: Json) -> Self {
+        Self::new(Field::new("f", kind, Kind::Undeclared), Write::Put(document(&before).fields), before)
+    }
+
+    /// The side makes the write, and then shows this value.
+    fn write(mut self, node: usize, write: Write, shown: Json) -> Self {
+        let (seen, before) = &self.sides[node];
+        let origin = Origin { node, run: 0, time: self.history.next() as u64, seen: *seen };
+        let number = self.history.record(&self.schema, origin, before.as_ref(), &write).unwrap();
+        self.sides[node] = (seen.with(number), (write != Write::Delete).then(|| document(&shown)));
+        self
+    }
+
+    fn set(self, node: usize, value: Json) -> Self {
+        self.write(node, op(Verb::Set(value.clone())), value)
+    }
+
+    #[track_caller]
+    fn gives(self, right: Json, siblings: &[Json], wrong: Json) {
+        let judge = |value: &Json| {
+            let mut shown = document(value);
+            shown.siblings.extend((!siblings.is_empty()).then(|| (("f".to_owned(), None), siblings.to_vec())));
+            self.history.judge(&self.schema, self.sides[0].0.union(self.sides[1].0), Some(&shown))
+        };
+        assert_eq!(judge(&right), Ok(Judged::Right));
+        assert_eq!(judge(&wrong).map_err(|fault| fault.kind), Err("wrong value"));
+    }
+}
+
+#[test]
+fn the_model_gives_the_results_in_the_tables_of_types_and_resolvers() {
+    use Resolver::*;
+    for (kind, row) in [
+        (Kind::Lww, json!(["x", "a", "x", "x"])),
+        (Kind::Mv, json!(["x", "a", "b", ["b", "a"]])),
+        (Kind::Fww, json!([null, "a", "b", "a"])),
+        (Kind::Max, json!([5, 9, 7, 9])),
+        (Kind::Flag { disable_wins: false }, json!([true, true, false, true])),
+        (Kind::Orset, json!([["x"], [], ["x"], ["x"]])),
+        (Kind::Map, json!([{}, {"a": 1}, {"b": 2}, {"a": 1, "b": 2}])),
+        (Kind::Text, json!(["a b", "A b", "a B", "A B"])),
+        (Kind::Contested(LastWriter), json!(["x", "a", "b", "b"])),
+        (Kind::Contested(FirstWriter), json!(["x", "a", "b", "a"])),
+        (Kind::Contested(KeepAll), json!(["x", "a", "b", ["b", "a"]])),
+        (Kind::Contested(Max), json!([1, 9, 3, 9])),
+        (Kind::Contested(Union), json!([["x"], ["x", "a"], ["b"], ["a", "b", "x"]])),
+        (Kind::Contested(DeepMerge), json!([{}, {"a": 1}, {"b": 2}, {"a": 1, "b": 2}])),
+        (Kind::Contested(Priority), json!(["x", "b", "a", "b"])),
+        (Kind::Contested(Discard), json!(["x", "a", "b", "x"])),
+        (Kind::Contested(ThreeWay), json!([{"a": 1, "b": 1}, {"a": 2, "b": 1}, {"a": 1, "b": 3}, {"a": 2, "b": 3}])),
+        (Kind::Contested(SumOfChanges), json!([100, 99, 99, 98])),
+        (Kind::Contested(Text), json!(["one two", "ONE two", "one TWO", "ONE TWO"])),
+        (Kind::Contested(Rollback), json!([5, 8, 20, 8])),
+        (Kind::Contested(Expr), json!([0, 1, 2, 3])),
+    ] {
+        let [before, earlier, later, result] = [0, 1, 2, 3].map(|n| row[n].clone());
+        let siblings = if matches!(kind, Kind::Contested(_)) { vec![earlier.clone(), later.clone()] } else { vec![] };
+        let wrong = if result == later { earlier.clone() } else { later.clone() };
+        Story::of(kind, before).set(0, earlier).set(1, later).gives(result, &siblings, wrong);
+    }
+}
+
+#[test]
+fn the_model_gives_the_results_in_the_table_of_counters() {
+    let hundred = || Story::of(Kind::Pncounter, json!(100));
+    let add = |story: Story, node| story.write(node, op(Verb::Incr(4)), json!(104));
+    hundred().set(0, json!(0)).set(1, json!(0)).gives(json!(0), &[], json!(-100));
+    hundred().set(0, json!(12)).set(1, json!(15)).gives(json!(15), &[json!(12), json!(15)], json!(-73));
+    add(hundred(), 0).set(0, json!(50)).set(1, json!(0)).gives(json!(4), &[json!(50), json!(4)], json!(0));
+    add(hundred(), 1).write(0, op(Verb::Unset), Json::Null).gives(json!(4), &[], json!(104));
+}
+
+#[test]
+fn the_model_refuses_the_wrong_answers_of_version_0_2() {
+    let put = |value: Json| Write::Put(document(&value).fields);
+    let deleted = |kind, value| Story::of(kind, value).write(0, Write::Delete, Json::Null);
+    deleted(Kind::Pncounter, json!(100)).write(1, put(json!(99)), json!(99)).gives(json!(99), &[], json!(-1));
+    deleted(Kind::Lww, json!("x")).write(1, put(json!("x")), json!("x")).gives(json!("x"), &[], Json::Null);
+
+    let splice = op(Verb::Splice { at: 2, delete: 0, insert: "c".to_owned() });
+    let created = deleted(Kind::Text, json!("ab")).write(0, put(json!("z")), json!("z"));
+    created.write(1, splice, json!("abc")).gives(json!("z"), &[], json!("zabc"));
+
+    let users =
+        |all: &[(&str, bool)]| json!({"u": Json::from_iter(all.iter().map(|it| json!({"name": it.0, "admin": it.1})))});
+    let promote = Write::JsonPatch(vec![PatchStep::Replace("/f/u/1/admin".to_owned(), json!(true))]);
+    Story::of(Kind::Json, users(&[("ann", false), ("bob", false), ("cy", false)]))
+        .set(0, users(&[("bob", false), ("cy", false)]))
+        .write(1, promote, users(&[("ann", false), ("bob", true), ("cy", false)]))
+        .gives(users(&[("bob", true), ("cy", false)]), &[], users(&[("bob", false), ("cy", true)]));
+
+    for kind in [Kind::Pncounter, Kind::Contested(Resolver::SumOfChanges)] {
+        let field = Field { default: Some(json!(100)), ..Field::new("f", kind, Kind::Undeclared) };
+        let lower = || op(if kind == Kind::Pncounter { Verb::Incr(-1) } else { Verb::Set(json!(99)) });
+        let story = Story::new(field, put(Json::Null), json!(100));
+        story.write(0, lower(), json!(99)).write(1, lower(), json!(99)).gives(json!(98), &[], json!(99));
+    }
+}
+
+#[test]
+fn letters_must_keep_the_order_that_their_writers_saw() {
+    let story = || Story::of(Kind::Text, json!("ab")).set(0, json!("axb")).set(1, json!("ayb"));
+    story().gives(json!("axyb"), &[], json!("abxy"));
+    story().gives(json!("ayxb"), &[], json!("axb"));
+}
