@@ -82,6 +82,11 @@ soak *args:
 mutants *args:
     cargo run --profile checked -- sim mutants --out simulations/MUTANTS.md {{args}}
 
+# Compare the core with the reference model, in all pairs of concurrent writes and in random programs.
+merges programs="1000000" seed="1":
+    FOLKMOOT_PROGRAMS={{programs}} FOLKMOOT_SEED={{seed}} \
+        cargo test --locked --profile checked --test laws -- --ignored --nocapture
+
 # Simulate a thousand nodes in 19 regions. Takes minutes, and 16 GB of memory.
 scale:
     cargo run --release -- sim run simulations/scale --seeds 1..1 --jobs 1 --figures
@@ -240,6 +245,6 @@ package-test:
     packaging/test
 
 # Before a release: everything of `just check`, and the tests that it leaves out.
-release-check: check s3 timed fuzz-api
+release-check: check s3 timed fuzz-api merges
     .ci/run readme quic
     cargo run --locked --profile checked -- sim mutants
