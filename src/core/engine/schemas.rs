@@ -79,7 +79,7 @@ pub struct Schemas {
     /// `None`: no model was trained, and the advisor is off.
     pub(super) advisor: Option<Arc<TrainedModel>>,
     /// See [`Replica::rule_changes`].
-    changes: u64,
+    pub(super) changes: u64,
 }
 
 impl Default for Schemas {
@@ -200,8 +200,8 @@ impl Replica {
         &self.schemas.policies
     }
 
-    /// The number of times that a schema, a policy or the advisor's model changed since the start. Such a change can
-    /// affect the values that readers see, even if nobody wrote to the document.
+    /// The number of times that a schema, a policy or the advisor's model changed since the start, or a vote timed
+    /// out. Such a change can affect the values that readers see, even if nobody wrote to the document.
     pub fn rule_changes(&self) -> u64 {
         self.schemas.changes
     }

@@ -38,6 +38,7 @@ impl Replica {
             let name: Arc<str> = conflict.document.as_str().into();
             if conflict.escalate.is_some_and(Escalate::is_timeout) {
                 // It also changes what readers see, like a new policy.
+                self.schemas.changes += 1;
                 self.state.set_stale(&name);
                 self.note_due(collection_of(&name));
                 self.conflicts.waiting.insert(name);
@@ -66,7 +67,7 @@ impl Replica {
     }
 
     /// The state counts the siblings within each cell. It does not see those between two names of a renamed field.
-    fn has_strays(&self, name: &str) -> bool {
+    pub(super) fn has_strays(&self, name: &str) -> bool {
         let has = |document: &Document| self.schemas.of(collection_of(name)).0.strays(document).next().is_some();
         !self.schemas.with_renames.is_empty()
             && self.schemas.with_renames.contains(collection_of(name))
@@ -181,8 +182,8 @@ impl Replica {
         let difference = self.conflicts.put_within(name, detection);
         self.record_within(&difference, now);
         self.tell_difference(difference);
-        if self.has_strays(name) {
-            self.record_strays(name, now);
+        if self.has_unnoted_siblings(name) {
+            self.record_unnoted_siblings(name, now);
             self.conflicts.ledger.count_overruled();
         }
         steps

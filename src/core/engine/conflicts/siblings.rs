@@ -11,7 +11,7 @@ use crate::conflict::dispute::COLLECTION as DISPUTES;
 use crate::crdt::collaborative::Cells;
 use crate::crdt::{FieldKind, Live, State, Value, json, map};
 use crate::document::view::print_dot;
-use crate::document::{CellKey, EntryRef, path, reading};
+use crate::document::{CellKey, EntryRef, Sibling, path, reading};
 use crate::engine::state::NewSibling;
 use crate::engine::{Mutant, Now, Replica};
 use crate::history::ledger::Entry;
@@ -52,8 +52,18 @@ impl Replica {
         self.persistence.touch();
     }
 
-    /// Records the concurrent values that were written under different names of a renamed field.
-    pub(super) fn record_strays(&mut self, name: &Arc<str>, now: Now) {
+    /// The state notes different values within one cell. Only a check finds these siblings: values under two names of a
+    /// renamed field, a set or a counter that continues from one of several values, and equal values that add up.
+    pub(super) fn has_unnoted_siblings(&self, name: &str) -> bool {
+        let listed = self.conflicts.of(name);
+        let are_equal = |all: &[Sibling]| all.len() > 1 && all.iter().all(|it| it.value == all[0].value);
+        self.has_strays(name)
+            || listed.iter().any(|conflict| are_equal(&conflict.siblings))
+            || !listed.is_empty() && self.state.had_mixed_types(name)
+    }
+
+    /// See [`Replica::has_unnoted_siblings`].
+    pub(super) fn record_unnoted_siblings(&mut self, name: &Arc<str>, now: Now) {
         let schema = self.schemas.of(collection_of(name)).0.clone();
         let Some(document) = self.state.document(name).cloned() else { return };
         let (gathered, rows) = (schema.gather(&document), self.conflicts.rows.put.len());
@@ -112,7 +122,7 @@ impl Replica {
             let conflict =
                 self.conflicts.of(name).iter().find(|conflict| conflict.field.as_deref() == Some(&**register)).cloned();
             let shown = conflict.as_ref().and_then(|conflict| conflict.value.as_ref());
-            let winner = siblings.iter().find(|sibling| Some(&sibling.value) == shown).or(siblings.first());
+            let winner = siblings.iter().find(|sibling| shown.is_none_or(|shown| sibling.value == *shown));
             for sibling in siblings {
                 if self.is_recorded(name, &sibling.dot, register) {
                     continue;

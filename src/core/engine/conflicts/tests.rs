@@ -8,6 +8,7 @@ use crate::conflict::Conflict;
 use crate::document::{Edit, Write};
 use crate::engine::test_cluster::TestCluster;
 use crate::engine::{Awaited, Input};
+use crate::history::ledger::LedgerOutcome;
 
 /// Activates a policy on both nodes.
 fn policy(world: &mut TestCluster, rules: Json) {
@@ -198,6 +199,23 @@ fn an_edit_of_a_removed_text_goes_to_the_ledger_and_equal_values_do_not() {
         assert_eq!(entries, [("notes/1", "\"!old secret\"")]);
         assert_eq!(listed(&world, node), []);
     }
+}
+
+#[test]
+fn equal_values_that_add_up_are_in_the_ledger_as_merged() {
+    let mut world = TestCluster::new(2);
+    let stock = json!({ "type": "contested", "resolver": "three_way", "merge": { "default": "sum_of_changes" } });
+    world.put(0, "schemas/items", json!({ "definition": { "fields": { "stock": stock } } }));
+    world.put(0, "items/1", json!({ "stock": 100 }));
+    world.settle();
+    world.partition(&[0], &[1]);
+    (0..2).for_each(|node| world.set(node, "items/1", "stock", 99));
+    world.heal();
+    world.settle();
+    assert_eq!(world.get(0, "items/1"), json!({ "stock": 98 }));
+    let ledger = world.replica(0).conflicts().ledger();
+    let entries: Vec<_> = ledger.iter().map(|(_, entry)| (entry.value.as_str(), ledger.outcome(entry).0)).collect();
+    assert_eq!(entries, [("99", LedgerOutcome::Merged); 2]);
 }
 
 #[test]

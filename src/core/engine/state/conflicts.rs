@@ -143,6 +143,11 @@ impl State {
         changed.into_iter().filter_map(registers).collect()
     }
 
+    /// True if a register of the document has had values of several types at once.
+    pub(in crate::engine) fn had_mixed_types(&self, name: &str) -> bool {
+        self.find(name).is_some_and(|at| self.stored[at as usize].conflict.mixed)
+    }
+
     /// Notes the field if a change of this cell may have overruled an edit of a text: see [`anchors`].
     pub(super) fn note_anchors(&mut self, at: u32, key: &[u8], is_removal: bool) {
         let stored = &self.stored[at as usize];

@@ -165,8 +165,10 @@ fn after_its_timeout_a_vote_ends_and_all_nodes_show_the_fallback() {
     let mut world = stalled_vote("max");
     world.run(19_000);
     assert!((0..3).all(|node| shown(&world, node) == ("no_quorum", json!(4))));
+    let rule_changes = world.replica(0).rule_changes();
     world.run(4_000);
     assert!((0..3).all(|node| shown(&world, node) == ("settled", json!(9))));
+    assert!(world.replica(0).rule_changes() > rule_changes, "whoever keeps a read of the document must read again");
     assert_eq!(world.replica(0).audit().counts().took["max"].count(), 1);
     assert!((20_000_000..23_100_000).contains(&world.replica(0).audit().counts().took["max"].sum_us()));
     world.heal();
