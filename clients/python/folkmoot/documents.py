@@ -40,7 +40,7 @@ class Neighbour:
 @dataclass(frozen=True)
 class Receipt:
     dot: str | None
-    """The id of the write, or None if nothing had to change. Writes that have travelled together have the same one."""
+    """The id of the write. It may be None if nothing had to change. Writes that travelled together share one."""
     clock: str
     durability: str
 

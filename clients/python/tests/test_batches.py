@@ -31,10 +31,17 @@ def test_a_write_with_diff_skips_equal_values_alone_and_in_a_shared_request(node
     async def main() -> None:
         async with folkmoot.connect(nodes[0]) as client:
             names = ["equal/a", "equal/b"]
+
+            async def etags() -> list[str | None]:
+                return [document and document.etag for document in [await client.get(name) for name in names]]
+
             await asyncio.gather(*(client.put(name, {"n": 1}) for name in names))
             for write in (client.put, client.patch):
-                shared = await asyncio.gather(*(write(name, {"n": 1}, diff=True) for name in names))
-                assert not any(it.dot for it in [*shared, await write("equal/a", {"n": 1}, diff=True)])
-                assert (await write("equal/a", {"n": 1})).dot
+                before = await etags()
+                await asyncio.gather(*(write(name, {"n": 1}, diff=True) for name in names))
+                await write("equal/a", {"n": 1}, diff=True)
+                assert await etags() == before
+                await write("equal/a", {"n": 1})
+                assert await etags() != before
 
     asyncio.run(main())

@@ -30,7 +30,7 @@ export interface NearestOptions {
 }
 
 export interface Receipt {
-  /** The id of the write, or null if nothing had to change. */
+  /** The id of the write. It may be null if nothing had to change. */
   dot: string | null;
   clock: string;
   durability: string;

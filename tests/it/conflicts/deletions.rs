@@ -33,6 +33,7 @@ async fn a_lost_edit_is_listed_and_an_undo_brings_the_document_back_with_it() {
     assert_eq!([&conflict["class"], &conflict["status"]], ["deletion", "settled"]);
     assert_eq!(values(&conflict["siblings"]), [&json!({ "owner": "bob", "hits": null, "body": "one two end" })]);
     assert_eq!(conflict["siblings"][0]["replica"], world.http(EAST).cluster().await["replica"]);
+    world.0[1].stop().await;
     world.0.restart(1).await;
     assert_eq!(listed(world.http(1), "").await, std::slice::from_ref(&conflict), "a heartbeat is not listed");
 

@@ -177,7 +177,9 @@ async fn one_rule_resolves_all_conflicts_of_a_partition_and_later_writes_stay() 
     let again = resolve(&["majority"]).await;
     assert_eq!(having(&again, "outcome", json!("resolved")), json!([]));
     assert_eq!(having(&again, "outcome", json!("written_since")), json!(["notes/again"]));
-    // The first rule needed no write for this field, so another rule can still remove it.
-    assert_eq!(having(&resolve(&["2"]).await, "outcome", json!("resolved")), json!(["notes/unset"]));
+    // A put wins over a deletion, and a value over its removal. So the first rule wrote neither, and another rule can
+    // still remove them.
+    assert_eq!(having(&resolve(&["2"]).await, "outcome", json!("resolved")), json!(["notes/replaced", "notes/unset"]));
+    assert!(node.http.list("notes").await.iter().all(|(id, _)| id != "replaced"));
     assert_eq!(node.http.fields("notes/unset").await, json!({ "count": 5 }));
 }

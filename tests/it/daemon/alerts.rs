@@ -149,6 +149,7 @@ async fn an_overdue_conflict_is_sent_once_to_the_webhook_and_to_its_mailboxes() 
         world.http(EAST).shows(inbox, |page| overdue(page) == 1).await;
     }
     for node in 0..3 {
+        world.0[node].stop().await;
         world.0.restart(node).await;
     }
     // The second member takes its turn 4 s after its start.
