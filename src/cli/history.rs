@@ -296,7 +296,7 @@ impl Warnings {
             self.say_once(format!(
                 "this node does not reach {}, or the clock there is behind: check with `folkmoot doctor`. If a clock \
                  is behind, a restore may not undo the writes of that host. In a partition, restore on one side only: \
-                 a second restore would change counters and texts twice",
+                 a second restore may repeat the changes",
                 report.unreached_members.join(", ")
             ));
         }

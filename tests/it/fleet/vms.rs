@@ -176,8 +176,6 @@ async fn every_node_lists_an_expired_lease_and_a_restarted_node_lists_a_lease_as
     let assign = ["worker", "assign", "--cpus", "2", "--memory-mb", "512"];
     run(&cluster[0].http, "ash", 1_000, 0).await.ok();
     cluster.agree().await;
-    assert_eq!(cluster[1].cli(&["vm", "ls"]).await.rows(), "7\trunning\tash\t-\n");
-    assert!(cluster[1].cli(&assign).await.failed(4).contains("1 full"));
     for node in 0..3 {
         until("an expired VM", LIMIT, async || {
             let (vms, locks) = (cluster[node].cli(&["vm", "ls"]).await, cluster[node].cli(&["lock", "ls"]).await);
@@ -190,8 +188,10 @@ async fn every_node_lists_an_expired_lease_and_a_restarted_node_lists_a_lease_as
         .await;
         assert!(cluster[node].cli(&assign).await.rows().starts_with("ash\t1\t"), "its room is free");
     }
-    let token = run(&cluster[1].http, "oak", 60_000, 0).await.ok()["token"].as_u64().unwrap();
+    let token = run(&cluster[1].http, "ash", 60_000, 0).await.ok()["token"].as_u64().unwrap();
     cluster.agree().await;
+    assert_eq!(cluster[2].cli(&["vm", "ls"]).await.rows(), "7\trunning\tash\t-\n");
+    assert!(cluster[2].cli(&assign).await.failed(4).contains("1 full"));
 
     // A restarted node has seen no renewal.
     cluster[0].stop().await;

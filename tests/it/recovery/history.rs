@@ -225,12 +225,15 @@ async fn an_answer_names_the_members_that_are_cut_off_until_their_writes_arrive(
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn only_the_larger_side_of_a_partition_restores_a_counter() {
+async fn both_sides_of_a_partition_restore_a_counter_and_only_the_larger_side_a_text() {
     let cluster = Cluster::start(3).await;
     let http = &cluster[0].http;
+    http.ask("PUT", "/v1/schemas/notes", &[], json!({ "fields": { "body": { "type": "text" } } })).await.ok();
+    http.put("notes/text", json!({ "body": "one two" })).await.ok();
     http.incr("notes/count", "n", 100).await.ok();
     http.put("notes/plain", json!({ "n": 1 })).await.ok();
     let at = now(http).await;
+    http.put("notes/text", json!({ "body": "one" })).await.ok();
     http.incr("notes/count", "n", 900).await.ok();
     http.put("notes/plain", json!({ "n": 2 })).await.ok();
     cluster.agree().await;
@@ -238,7 +241,7 @@ async fn only_the_larger_side_of_a_partition_restores_a_counter() {
         node.http.shows(&format!("/v1/docs/notes?at={at}"), |page| page["coverage"]["complete"] == true).await;
     }
     cluster.partition(&[&[0, 1], &[2]]).await;
-    for (node, other, changed) in [(2, 0, "1 changed"), (0, 2, "2 changed")] {
+    for (node, other, changed) in [(2, 0, "2 changed"), (0, 2, "3 changed")] {
         let restored = cluster[node].cli(&["restore", "notes/", "--at", &at]).await;
         let warning = format!("does not reach {}", cluster[other].launch.name);
         assert!(restored.ok().contains(changed) && restored.stderr.contains(&warning), "{restored:?}");
@@ -247,6 +250,7 @@ async fn only_the_larger_side_of_a_partition_restores_a_counter() {
     cluster.heal().await;
     cluster.agree().await;
     assert_eq!(cluster[2].http.fields("notes/count").await, json!({ "n": 100 }));
+    assert_eq!(cluster[2].http.fields("notes/text").await, json!({ "body": "one two" }));
 }
 
 #[tokio::test]
