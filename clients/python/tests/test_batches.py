@@ -33,7 +33,7 @@ def test_a_write_with_diff_skips_equal_values_alone_and_in_a_shared_request(node
             names = ["equal/a", "equal/b"]
 
             async def etags() -> list[str | None]:
-                return [document and document.etag for document in [await client.get(name) for name in names]]
+                return [it.etag for it in [await client.get(name) for name in names] if it]
 
             await asyncio.gather(*(client.put(name, {"n": 1}) for name in names))
             for write in (client.put, client.patch):
