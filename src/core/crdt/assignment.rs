@@ -1,4 +1,4 @@
-//! Sets and removes a [counter](super::counter), without counting an increment twice.
+//! Sets and removes a [counter], without counting an increment twice.
 //!
 //! An *assignment* is an entry of the field's register. It has the assigned value, and a copy of each share that its
 //! writer saw. It leaves the shares alone. The count is the value of the winning assignment, plus the growth of each

@@ -1,4 +1,4 @@
-//! Stores the copies of removed shares: see [`assignment`](crate::crdt::assignment). Each counter has its own cell for
+//! Stores the copies of removed shares: see [`assignment`]. Each counter has its own cell for
 //! them, with the tag [`REMOVED_SHARES`]. For a key of a map, the `sub` of that cell is the byte 1 and the key.
 
 use std::collections::BTreeMap;

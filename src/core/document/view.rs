@@ -27,7 +27,7 @@ pub struct DocumentView {
     /// The fields, sorted by name.
     pub fields: Map<String, Json>,
     /// The concurrent values of each field, newest first. They come from contested registers, from assignments of
-    /// counters, or from writes of different types. They are listed by [path](path).
+    /// counters, or from writes of different types. They are listed by [path].
     pub siblings: BTreeMap<String, Vec<Sibling>>,
     /// The names of the undeclared fields, sorted.
     pub inferred: Vec<String>,

@@ -1,5 +1,5 @@
 //! Tracks the documents with cells that readers do not see, and that a sweep must free: the
-//! [leftovers](crate::document::leftovers) of a deletion, and the records of removed increments.
+//! [leftovers] of a deletion, and the records of removed increments.
 //!
 //! A deletion removes one cell after the other. So a change only queues its document. The queue is *sifted* once, when
 //! the transaction or the catch-up is complete.

@@ -1,6 +1,6 @@
 //! Frees cells that readers do not see.
 //!
-//! - The [leftovers](folkmoot_core::document::leftovers) of a deletion stay for the retention. So does their conflict.
+//! - The [leftovers] of a deletion stay for the retention. So does their conflict.
 //! - A record of removed increments is needed until each concurrent increment has arrived. The rounds of the
 //!   [cleanup](super::cleanup) show this. While a member is away, the record stays for the retention.
 //!
