@@ -277,7 +277,7 @@ impl Comparison<'_> {
     }
 }
 
-/// What identifies an element of a list.
+/// The value that identifies an element of a list.
 fn label(value: &Json) -> &Json {
     value.get("name").unwrap_or(value)
 }

@@ -42,7 +42,7 @@ pub(super) enum Intent<'r> {
     Revise(&'r Revised),
 }
 
-/// What a write means for all its fields.
+/// The properties of a write that apply to all its fields.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Occasion {
     /// The write creates the document. So no reader has seen its defaults.

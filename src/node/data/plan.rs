@@ -81,7 +81,7 @@ impl<'a> Before<'a> {
     }
 }
 
-/// What the earlier writes of a transaction have done to a document.
+/// The effect of the earlier writes of a transaction on a document.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Earlier {
     #[default]

@@ -60,7 +60,7 @@ pub enum ResolveError {
     StaysDeleted {
         /// The name of the document.
         document: String,
-        /// What went wrong, and what to do instead.
+        /// The cause, and the next step.
         cause: String,
         /// The edits, as JSON.
         edits: String,

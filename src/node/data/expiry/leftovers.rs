@@ -27,7 +27,7 @@ const PAUSE_MS: u64 = HOUR_MS;
 /// Each member waits two pauses longer than the previous member, but only for this many members.
 const TURNS_MAX: u64 = 4;
 
-/// What the rounds of the cleanup have shown.
+/// The findings of the rounds of the cleanup.
 pub(super) struct Rounds {
     /// A round has just ended.
     pub has_ended: bool,
