@@ -132,8 +132,8 @@ lab *args:
 
 # Run 40 real nodes for an hour, with faults. `traces` has the files of the openb trace. Needs root and an idle machine.
 trial traces out="target/trial" *args:
-    cargo run --release -- cluster trial --workers {{traces}}/openb_nodes.csv --tasks {{traces}}/openb_pods.csv \
-        --out {{out}} {{args}}
+    cargo run --release --bin folkmoot-bench -- trial --workers {{traces}}/openb_nodes.csv \
+        --tasks {{traces}}/openb_pods.csv --out {{out}} {{args}}
 
 # Join a cluster over a link of 128 kbit/s that breaks every minute. Needs root, and about ten minutes.
 thin kilobytes="5000":

@@ -12,7 +12,8 @@ use tokio::runtime::Runtime;
 
 use crate::measurement::{Measurement, table};
 use crate::{
-    cache, cluster, core, find, growth, history, load, locks, nearest, part, peers, queues, sockets, sustained, writes,
+    cache, cluster, core, find, growth, history, load, locks, nearest, part, peers, queues, replay, sockets, sustained,
+    trial, writes,
 };
 
 /// Measure this build on this machine.
@@ -45,6 +46,8 @@ Examples:
   folkmoot-bench metrics
   folkmoot-bench load --out load
   folkmoot-bench soak --out soak
+  folkmoot-bench replay --workers openb_nodes.csv --tasks openb_pods.csv
+  folkmoot-bench trial --workers openb_nodes.csv --tasks openb_pods.csv --out hour
   folkmoot-bench --store redb --json > figures.json"
 )]
 struct BenchArgs {
@@ -82,6 +85,8 @@ enum What {
     Metrics(crate::metrics::MetricsArgs),
     Load(load::LoadArgs),
     Soak(load::SoakArgs),
+    Replay(replay::ReplayArgs),
+    Trial(trial::TrialArgs),
 }
 
 /// Parses the command line, runs the benchmark, and prints errors to stderr.
@@ -122,6 +127,8 @@ async fn bench(args: BenchArgs, output: Output) -> Result<(), Error> {
         Some(What::Sockets(args)) => return sockets::sockets(args, output).await,
         Some(What::Load(args)) => return Box::pin(load::load(args, output)).await,
         Some(What::Soak(args)) => return Box::pin(load::soak(args, output)).await,
+        Some(What::Replay(args)) => return until_signal(replay::replay(args, output)).await,
+        Some(What::Trial(args)) => return Box::pin(trial::trial(args, output)).await,
         Some(What::Cache(args)) => return cache::cache(args, output).await,
         Some(What::Metrics(args)) => return crate::metrics::metrics(args, output).await,
         None => {}
@@ -175,7 +182,7 @@ mod tests {
     fn each_example_of_the_help_is_valid() {
         let program = BenchArgs::command();
         for command in program.get_subcommands().chain([&program]).filter(|command| !command.is_hide_set()) {
-            for example in command.get_after_long_help().unwrap().to_string().lines().skip(1) {
+            for example in command.get_after_long_help().unwrap().to_string().replace("\\\n", "").lines().skip(1) {
                 let parsed = BenchArgs::try_parse_from(example.split_whitespace().take_while(|word| *word != ">"));
                 assert!(parsed.is_ok(), "{example}: {parsed:?}");
             }

@@ -11,6 +11,7 @@
 //! parts, `page` to write the results, and `plot` to draw them. `part` takes one measurement in a new process.
 //! `metrics` measures the cost of metrics and alerts. `queues` compares claims from long and short queues.
 //! `sustained` compares long runs of writes with etcd and Redis. `scratch` removes the data of a run.
+//! `replay` feeds a production trace to a cluster. `trial` runs a large fleet for an hour, with the trace and faults.
 
 #[path = "../../src/allocator.rs"]
 pub mod allocator;
@@ -26,18 +27,20 @@ mod locks;
 mod measurement;
 mod metrics;
 mod nearest;
+mod page;
 mod part;
 mod peers;
+mod plot;
 mod queues;
+mod replay;
 mod run;
 mod scratch;
 mod sockets;
 mod sustained;
 mod sync;
 mod systems;
+mod trial;
 mod writes;
-
-use folkmoot_lab::{page, plot};
 
 pub use crate::command::main;
 pub use crate::core::{BATCH_LEN_MAX, Harness, hot_paths};

@@ -3,17 +3,15 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::Args;
 use folkmoot_client::view::{ClusterView, short_digest};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, Table};
-use folkmoot_terminal::signals::{Signals, end_at_signal_in_container};
+use folkmoot_terminal::signals::Signals;
 use serde_json::{Value, json};
 use tokio::time::{interval, timeout};
 
 use crate::processes::{LocalCluster, Plan, Process};
-use crate::replay::{ReplayArgs, replay};
-use crate::trial::{TrialArgs, trial};
 
 /// Run a cluster of node processes on this machine.
 ///
@@ -24,17 +22,12 @@ use crate::trial::{TrialArgs, trial};
 ///
 /// Each node serves a dashboard. To see it, open the address in the column API in a browser.
 #[derive(Debug, Clone, Args)]
-#[command(
-    args_conflicts_with_subcommands = true,
-    after_long_help = "\
+#[command(after_long_help = "\
 Examples:
   folkmoot cluster --nodes 3
   folkmoot cluster --nodes 5 --dir ./five --base-port 7200 --chaos
-  folkmoot --json cluster --nodes 3  # one line of JSON with the nodes' URLs, then one per change"
-)]
+  folkmoot --json cluster --nodes 3  # one line of JSON with the nodes' URLs, then one per change")]
 pub struct ClusterArgs {
-    #[command(subcommand)]
-    command: Option<ClusterCommand>,
     /// The number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=32))]
     nodes: u8,
@@ -52,21 +45,7 @@ pub struct ClusterArgs {
     chaos: bool,
 }
 
-#[derive(Debug, Clone, Subcommand)]
-enum ClusterCommand {
-    Replay(ReplayArgs),
-    Trial(TrialArgs),
-}
-
 pub async fn cluster(args: ClusterArgs, output: Output) -> Result<(), Error> {
-    match args.command {
-        Some(ClusterCommand::Replay(args)) => {
-            end_at_signal_in_container()?;
-            return replay(args, output).await;
-        }
-        Some(ClusterCommand::Trial(args)) => return Box::pin(trial(args, output)).await,
-        None => {}
-    }
     let (dir, _temporary) = directory(args.dir)?;
     let plan = Plan {
         names: (1..=args.nodes).map(|n| format!("node-{n}")).collect(),

@@ -6,8 +6,8 @@
 //! `compatibility` uses the transport, the store and the encodings.
 //!
 //! Every test has its own cluster, and six run at the same time. Tests that measure time run alone.
-//! Longer variants: `FOLKMOOT_KILL_ROUNDS=200`, `FOLKMOOT_LONG=1`, `FOLKMOOT_TRACES=<folder>`,
-//! `FOLKMOOT_REPLAY_NODES=40`. `FOLKMOOT_PROGRAM=<absolute path>` runs another build, such as a release build.
+//! Longer variants: `FOLKMOOT_KILL_ROUNDS=200`, `FOLKMOOT_LONG=1`, `FOLKMOOT_TRACES=<folder>`.
+//! `FOLKMOOT_PROGRAM=<absolute path>` runs another build, such as a release build.
 
 mod clients;
 mod cluster;

@@ -2,5 +2,9 @@
 
 mod harness;
 mod load;
+#[path = "../../../tests/it/lab/openb.rs"]
+mod openb;
 mod pages;
+mod replay;
 mod tables;
+mod trial;

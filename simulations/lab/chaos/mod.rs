@@ -24,7 +24,7 @@ mod deciders;
 mod fence;
 pub mod history;
 mod lockers;
-pub(crate) mod namespace;
+pub mod namespace;
 mod report;
 mod stage;
 mod switch;

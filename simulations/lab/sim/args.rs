@@ -10,8 +10,8 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use folkmoot_terminal::signals::Signals;
 
-use crate::replay::TraceFiles;
 use crate::sim::{many, one};
+use crate::trace::TraceFiles;
 
 /// Run the deterministic simulator.
 ///

@@ -1,7 +1,7 @@
-//! The demo, and scenarios and traces on real processes.
+//! The demo, scenarios on real processes, and traces in the simulator.
 
 pub mod chaos;
 pub mod demo;
 pub mod linearizability;
-pub mod replay;
-pub mod trial;
+mod openb;
+pub mod trace;

@@ -8,12 +8,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use folkmoot_lab::cluster::directory;
 use folkmoot_terminal::exit::Error;
 
 use super::fault::{Roles, host_of, name};
 use super::fleet::{Fleet, Job};
 use super::journal::{Journal, Oracle};
-use crate::cluster::directory;
 
 const STAND_IN: &str = r#"cd "$(dirname "$0")" || exit
 exec 9>> "$FOLKMOOT_VM.disk"

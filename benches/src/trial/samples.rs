@@ -7,6 +7,7 @@ use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
+use folkmoot_lab::processes::{allocated_bytes, disk_bytes, processor_s};
 use folkmoot_terminal::exit::Error;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
@@ -14,7 +15,6 @@ use tokio::time::{Instant, sleep};
 use super::fleet::Fleet;
 use super::journal::{Journal, create};
 use super::network::sent_bytes;
-use crate::processes::{allocated_bytes, disk_bytes, processor_s};
 
 #[derive(Debug, Clone, Copy)]
 pub struct Measure {

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use folkmoot_lab::cluster::directory;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Table, word};
 
-use crate::cluster::directory;
 use crate::plot::{Bars, Lines};
 
 const LINE_CHARS_MAX: usize = 120;

@@ -3,13 +3,12 @@
 use std::iter::once;
 
 use folkmoot_client::Client;
+use folkmoot_lab::documents;
+use folkmoot_lab::trace::{Counts, Plan};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Table;
 use serde::Serialize;
 use serde_json::Value;
-
-use crate::documents;
-use crate::replay::plan::{Counts, Plan};
 
 /// The counts of one node.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]

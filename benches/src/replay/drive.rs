@@ -1,16 +1,15 @@
 //! Sends the planned writes to the nodes, and waits until all nodes have the same data. Then compares this data with
 //! the trace.
 
-use std::fs::File;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Args;
 use folkmoot_client::Client;
 use folkmoot_client::view::{all_equal, read_all};
-use folkmoot_core::document::{self, Address};
-use folkmoot_sim::workload::Recording;
+use folkmoot_core::document::Address;
+use folkmoot_lab::processes::{spawn_all, until};
+use folkmoot_lab::trace::{TraceFiles, Write};
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output};
@@ -18,13 +17,12 @@ use futures::future::try_join_all;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 
-use crate::processes::{spawn_all, until};
 use crate::replay::lane::{Lane, Sent};
-use crate::replay::plan::{Plan, Write};
-use crate::replay::trace;
 use crate::replay::verdict::{NodeCounts, table};
 
 /// Replay a cluster trace as writes, at full speed.
+///
+/// The files have the columns of the openb traces. An empty scheduled_time or deletion_time means never.
 ///
 /// Each machine becomes a document workers/ID with its capacity, two counters (tasks_started, tasks_finished) and a set
 /// (running_tasks). The creation, scheduling and deletion of a task become writes to pods/ID, in this order. A deletion
@@ -40,12 +38,9 @@ use crate::replay::verdict::{NodeCounts, table};
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot cluster replay --workers openb_nodes.csv --tasks openb_pods.csv
-  folkmoot cluster replay --workers openb_nodes.csv --tasks openb_pods.csv \\
-                          --api 127.0.0.1:7200 --api 127.0.0.1:7202 --api 127.0.0.1:7204
-
-The files have the columns of the openb traces. An empty scheduled_time or deletion_time means
-never.")]
+  folkmoot-bench replay --workers openb_nodes.csv --tasks openb_pods.csv
+  folkmoot-bench replay --workers openb_nodes.csv --tasks openb_pods.csv \\
+                        --api 127.0.0.1:7200 --api 127.0.0.1:7202 --api 127.0.0.1:7204")]
 pub struct ReplayArgs {
     #[command(flatten)]
     files: TraceFiles,
@@ -54,22 +49,11 @@ pub struct ReplayArgs {
     api: Vec<String>,
 }
 
-/// The files of a trace.
-#[derive(Debug, Clone, Args)]
-pub struct TraceFiles {
-    /// The machines of the trace
-    #[arg(long, value_name = "CSV")]
-    workers: PathBuf,
-    /// The tasks of the trace
-    #[arg(long, value_name = "CSV")]
-    tasks: PathBuf,
-}
-
 /// The number of concurrent writers (lanes) per node. Each lane writes a different set of documents.
 const LANES_PER_NODE: usize = 4;
 const EQUAL_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub async fn replay(args: ReplayArgs, output: Output) -> Result<(), Error> {
+pub async fn replay(args: &ReplayArgs, output: Output) -> Result<(), Error> {
     let clients = match args.api.is_empty() {
         true => vec![ApiArg::default().client()?],
         false => args
@@ -121,29 +105,6 @@ pub async fn replay(args: ReplayArgs, output: Output) -> Result<(), Error> {
     }
 }
 
-impl TraceFiles {
-    fn plan(&self) -> Result<Plan, Error> {
-        let name = |path: &Path| path.display().to_string();
-        let workers = trace::workers(&name(&self.workers), open(&self.workers)?)?;
-        Ok(Plan::new(workers, trace::tasks(&name(&self.tasks), open(&self.tasks)?)?))
-    }
-
-    /// Converts the trace to writes for simulated clients. Each step is one transaction.
-    pub fn recording(workers: PathBuf, tasks: PathBuf) -> Result<Recording, Error> {
-        Ok(Recording(Self { workers, tasks }.steps()?.into()))
-    }
-
-    /// The writes of each event, in the order of the trace.
-    pub(crate) fn steps(&self) -> Result<Vec<Vec<(Address, document::Write)>>, Error> {
-        let step = |writes: Vec<Write>| writes.into_iter().map(|write| (write.address, write.write)).collect();
-        Ok(self.plan()?.steps.into_iter().map(step).collect())
-    }
-}
-
-fn open(path: &Path) -> Result<File, Error> {
-    File::open(path).map_err(|error| Error::Usage(format!("cannot open {}: {error}", path.display())))
-}
-
 fn progress_bar(steps: usize) -> ProgressBar {
     // The progress bar is hidden if stderr is not a terminal.
     let bar = ProgressBar::new(steps as u64);
@@ -168,7 +129,7 @@ async fn feed(steps: Vec<Vec<Write>>, clients: &[Client], bar: &ProgressBar) -> 
     Ok(sum)
 }
 
-pub(crate) fn lane_of(address: &Address, lanes: usize) -> usize {
+pub fn lane_of(address: &Address, lanes: usize) -> usize {
     let mut hasher = DefaultHasher::new();
     address.hash(&mut hasher);
     usize::try_from(hasher.finish() % lanes.max(1) as u64).unwrap_or(0)
@@ -176,8 +137,9 @@ pub(crate) fn lane_of(address: &Address, lanes: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_lab::documents::address;
+
     use super::*;
-    use crate::documents::address;
 
     #[test]
     fn a_document_keeps_its_lane_and_the_lanes_share_the_work() {

@@ -1,14 +1,14 @@
 //! Converts a trace to writes in time order, and chooses a worker for each task.
 //!
-//! [`ReplayArgs`](super::ReplayArgs) explains how a worker is chosen for a task. A share of a GPU is never split across
-//! several GPUs.
+//! A task goes to the first worker, by id, that has enough free CPU, memory and GPU capacity. A share of a GPU is never
+//! split across several GPUs.
 
 use folkmoot_core::document;
 use folkmoot_core::document::{Address, Edit};
 use serde_json::{Value, json};
 
+use super::rows::{Task, Worker};
 use crate::documents::{address, put};
-use crate::replay::trace::{Task, Worker};
 
 /// A trace and its writes.
 #[derive(Debug, Clone)]

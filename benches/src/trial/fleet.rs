@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::process::Stdio;
 
 use folkmoot_client::Client;
+use folkmoot_lab::processes::{self, LocalCluster, Plan, Process, wait_for_voters};
 use folkmoot_terminal::exit::Error;
 use tokio::process::{Child, Command};
 
 use super::fault::{Roles, host_of, name};
 use super::journal::{Journal, Oracle};
 use super::network::Network;
-use crate::processes::{self, LocalCluster, Plan, Process, wait_for_voters};
 
 /// A command of `folkmoot` that runs as long as its host.
 #[derive(Debug, Clone)]

@@ -1,4 +1,4 @@
-//! `folkmoot cluster trial`: a fleet of real nodes does its work for an hour, with faults.
+//! `folkmoot-bench trial`: a fleet of real nodes does its work for an hour, with faults.
 //!
 //! | | |
 //! |---|---|

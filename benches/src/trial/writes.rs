@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_client::Terms;
 use folkmoot_core::document::{Address, Edit, Write};
+use folkmoot_lab::documents;
 use folkmoot_terminal::exit::Error;
 use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;
@@ -15,7 +16,6 @@ use tokio::sync::Mutex;
 use super::fault::{Roles, name};
 use super::fleet::Fleet;
 use super::journal::{Journal, Oracle};
-use crate::documents;
 use crate::replay::lane_of;
 
 const BATCH_WRITES_MAX: usize = 500;

@@ -19,7 +19,7 @@ pub fn write(trial: &Trial, state: &str) -> Result<Page, Error> {
     let Trial { args, journal, samples, .. } = trial;
     let (roles, verdicts) = (trial.fleet.roles, journal.verdicts());
     let mut page = Page::new(&args.out, "trial", &format!("A trial of {} real nodes", args.nodes))?;
-    page.paragraph(&format!("`folkmoot cluster trial` wrote this page after {:.1} minutes.", journal.minutes()));
+    page.paragraph(&format!("`folkmoot-bench trial` wrote this page after {:.1} minutes.", journal.minutes()));
     let (off, private, thin) = (name(roles.off()), names(&roles.behind_nat()), name(roles.thin()));
     let reports = if args.no_host_reports { "off" } else { "on" };
     page.list(&[

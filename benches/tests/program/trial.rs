@@ -1,16 +1,14 @@
-//! The smallest form of `folkmoot cluster trial`. `just trial` runs the whole hour.
+//! The smallest form of `folkmoot-bench trial`. `just trial` runs the whole hour.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::process::Stdio;
 
 use rustix::process::{Pid, Signal, kill_process};
+use tokio::process::Command;
 
-use crate::harness::{Cluster, Reaped, program, run};
-
-const LIMIT: Duration = Duration::from_secs(300);
+use crate::harness::{RUNNING, program, run};
 
 /// Writes a small trace to `dir`, and returns the arguments of a trial with it.
 fn arguments(dir: &Path) -> Vec<String> {
@@ -21,16 +19,15 @@ fn arguments(dir: &Path) -> Vec<String> {
     fs::write(dir.join("tasks"), tasks).unwrap();
     fs::write(dir.join("workers"), "sn,cpu_milli,memory_mib,gpu,model\nw1,2000,512,0,\nw2,8000,512,0,\n").unwrap();
     let paths = ["tasks", "workers", "out"].map(|name| format!("--{name}={}", dir.join(name).display()));
-    ["cluster", "trial", "--nodes=6", "--round-seconds=6"].map(String::from).into_iter().chain(paths).collect()
+    ["trial", "--nodes=6", "--round-seconds=6"].map(String::from).into_iter().chain(paths).collect()
 }
 
 #[tokio::test]
 #[ignore = "needs root, `ip` and `nft`"]
 async fn a_tiny_trial_holds() {
-    let _room = Cluster::busy().await;
     let dir = tempfile::tempdir().unwrap();
     let arguments = arguments(dir.path());
-    let ended = run(&arguments.iter().map(String::as_str).chain(["--rounds=1"]).collect::<Vec<_>>(), LIMIT).await;
+    let ended = run(&arguments.iter().map(String::as_str).chain(["--rounds=1"]).collect::<Vec<_>>(), &[]).await;
     assert_eq!(ended.code, Some(0), "{}\n{}", ended.stdout, ended.stderr);
     let page = fs::read_to_string(dir.path().join("out/trial.md")).unwrap();
     assert_eq!(page.matches("| held |").count(), 7, "{page}");
@@ -43,13 +40,15 @@ async fn a_tiny_trial_holds() {
 #[tokio::test]
 #[ignore = "needs root, `ip` and `nft`"]
 async fn a_trial_reports_each_sabotage_and_keeps_its_page_after_ctrl_c() {
-    let _room = Cluster::busy().await;
+    let _room = RUNNING.acquire().await.unwrap();
     let dir = tempfile::tempdir().unwrap();
+    let (messages, writer) = std::io::pipe().unwrap();
     let mut command = program();
     command.args(arguments(dir.path())).args(["--rounds=8", "--settle-seconds=2"]);
-    let mut trial = Reaped(command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap());
-    let id = Pid::from_child(&trial.0);
-    let lines = BufReader::new(trial.0.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let mut trial = command.stdout(Stdio::null()).stderr(writer).spawn().unwrap();
+    drop(command);
+    let id = Pid::from_raw(trial.id().unwrap().cast_signed()).unwrap();
+    let lines = BufReader::new(messages).lines().map(Result::unwrap);
     let mut lines = lines.inspect(|line| println!("{line}"));
     let api = lines.find_map(|line| Some(line.split_once("n1 serves ")?.1.to_owned())).unwrap();
 
@@ -58,7 +57,7 @@ async fn a_trial_reports_each_sabotage_and_keeps_its_page_after_ctrl_c() {
     let copies = ["vm0", "vm1"].map(|vm| {
         let mut copy = Command::new("sh");
         copy.arg(dir.path().join("out/vms/stand-in.sh")).envs([("FOLKMOOT_VM", vm), ("FOLKMOOT_WORKER", "n99")]);
-        Reaped(copy.spawn().unwrap())
+        copy.kill_on_drop(true).spawn().unwrap()
     });
     let schema = dir.path().join("schema.toml");
     fs::write(&schema, "[fields.left]\ntype = 'contested'\nresolver = 'three_way'\nmerge.default = 'max'\n").unwrap();
@@ -67,8 +66,8 @@ async fn a_trial_reports_each_sabotage_and_keeps_its_page_after_ctrl_c() {
         &format!("schema put stock {}", schema.display()),
         "service add stray --port 1 --ttl 1s",
     ] {
-        let ended = run(&["--api", &api].into_iter().chain(sabotage.split(' ')).collect::<Vec<_>>(), LIMIT).await;
-        assert_eq!(ended.code, Some(0), "{sabotage}: {}", ended.stderr);
+        let ended = program().args(["--api", &api]).args(sabotage.split(' ')).output().await.unwrap();
+        assert!(ended.status.success(), "{sabotage}: {}", String::from_utf8_lossy(&ended.stderr));
     }
     kill_process(id, Signal::CONT).unwrap();
 
@@ -86,11 +85,11 @@ async fn a_trial_reports_each_sabotage_and_keeps_its_page_after_ctrl_c() {
     drop(copies);
     kill_process(id, Signal::INT).unwrap();
     lines.for_each(drop);
-    assert!(!trial.0.wait().unwrap().success());
+    assert!(!trial.wait().await.unwrap().success());
     let page = fs::read_to_string(dir.path().join("out/trial.md")).unwrap();
     assert!(page.contains("The trial ended early"), "{page}");
     for (claim, _) in expected {
         assert!(page.contains(&format!("| VIOLATED | {claim} |")), "{page}");
     }
-    assert!(!Path::new(&format!("/run/netns/fm{}n0", trial.0.id())).exists());
+    assert!(!Path::new(&format!("/run/netns/fm{}n0", id.as_raw_nonzero())).exists());
 }

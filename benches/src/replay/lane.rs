@@ -10,12 +10,11 @@ use folkmoot_client::Client;
 use folkmoot_client::address::encode;
 use folkmoot_core::document;
 use folkmoot_core::document::Address;
+use folkmoot_lab::documents;
+use folkmoot_lab::trace::Write;
 use folkmoot_terminal::exit::Error;
 use indicatif::ProgressBar;
 use serde_json::Value;
-
-use crate::documents;
-use crate::replay::plan::Write;
 
 /// The maximum number of writes in a batch. They share one fsync and one round trip. A write has about 300 bytes, so
 /// the batch stays far below a node's size limit.
@@ -162,12 +161,11 @@ mod tests {
     use axum::http::StatusCode;
     use axum::routing::{get, post};
     use folkmoot_core::document::Edit;
+    use folkmoot_lab::trace::{Plan, Task, Worker};
     use serde_json::json;
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::replay::plan::Plan;
-    use crate::replay::trace::{Task, Worker};
 
     /// A fake node that stores one worker's counter. It answers the first batch with a timeout error. If `applies` is
     /// true, it still applies that batch.

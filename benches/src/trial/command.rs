@@ -4,6 +4,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, value_parser};
+use folkmoot_lab::cluster::directory;
+use folkmoot_lab::processes::{Plan, program, until_signal};
+use folkmoot_lab::trace::TraceFiles;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 
@@ -18,9 +21,6 @@ use super::tasks::Tasks;
 use super::vms::Vms;
 use super::writes::Writes;
 use super::{report, tasks};
-use crate::cluster::directory;
-use crate::processes::{Plan, program, until_signal};
-use crate::replay::TraceFiles;
 
 /// Run a fleet of 40 real nodes for an hour, with faults, and check it
 ///
@@ -32,9 +32,9 @@ use crate::replay::TraceFiles;
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
-  folkmoot cluster trial --workers openb_nodes.csv --tasks openb_pods.csv --out hour
-  folkmoot cluster trial --workers openb_nodes.csv --tasks openb_pods.csv --out short \\
-                         --nodes 8 --rounds 3 --round-seconds 40")]
+  folkmoot-bench trial --workers openb_nodes.csv --tasks openb_pods.csv --out hour
+  folkmoot-bench trial --workers openb_nodes.csv --tasks openb_pods.csv --out short \\
+                       --nodes 8 --rounds 3 --round-seconds 40")]
 pub struct TrialArgs {
     #[command(flatten)]
     trace: TraceFiles,
@@ -83,8 +83,8 @@ impl TrialArgs {
     }
 }
 
-pub async fn trial(args: TrialArgs, output: Output) -> Result<(), Error> {
-    let trial = build(&args, output)?;
+pub async fn trial(args: &TrialArgs, output: Output) -> Result<(), Error> {
+    let trial = build(args, output)?;
     let ended = until_signal(trial.run()).await;
     let state = ended.as_ref().map_or_else(|error| format!("ended early: {error}"), |()| "is complete".to_owned());
     trial.vms.read_starts(&trial.journal);

@@ -1,0 +1,46 @@
+//! Opens the files of a trace.
+
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use clap::Args;
+use folkmoot_core::document::{self, Address};
+use folkmoot_sim::workload::Recording;
+use folkmoot_terminal::exit::Error;
+
+use super::plan::{Plan, Write};
+use super::rows;
+
+/// The files of a trace.
+#[derive(Debug, Clone, Args)]
+pub struct TraceFiles {
+    /// The machines of the trace
+    #[arg(long, value_name = "CSV")]
+    workers: PathBuf,
+    /// The tasks of the trace
+    #[arg(long, value_name = "CSV")]
+    tasks: PathBuf,
+}
+
+impl TraceFiles {
+    pub fn plan(&self) -> Result<Plan, Error> {
+        let name = |path: &Path| path.display().to_string();
+        let workers = rows::workers(&name(&self.workers), open(&self.workers)?)?;
+        Ok(Plan::new(workers, rows::tasks(&name(&self.tasks), open(&self.tasks)?)?))
+    }
+
+    /// Converts the trace to writes for simulated clients. Each step is one transaction.
+    pub fn recording(workers: PathBuf, tasks: PathBuf) -> Result<Recording, Error> {
+        Ok(Recording(Self { workers, tasks }.steps()?.into()))
+    }
+
+    /// The writes of each event, in the order of the trace.
+    pub fn steps(&self) -> Result<Vec<Vec<(Address, document::Write)>>, Error> {
+        let step = |writes: Vec<Write>| writes.into_iter().map(|write| (write.address, write.write)).collect();
+        Ok(self.plan()?.steps.into_iter().map(step).collect())
+    }
+}
+
+fn open(path: &Path) -> Result<File, Error> {
+    File::open(path).map_err(|error| Error::Usage(format!("cannot open {}: {error}", path.display())))
+}
