@@ -13,6 +13,7 @@ pub mod chaos;
 pub mod cluster;
 pub mod demo;
 pub mod documents;
+pub mod driver;
 mod percentile;
 pub mod processes;
 pub mod sim;

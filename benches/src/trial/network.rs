@@ -4,7 +4,7 @@
 //! process, and the nodes need that processor time. A bridge would need an ARP entry for each pair of hosts, and all
 //! namespaces together may have only 1,024.
 
-use folkmoot_lab::chaos::namespace::{OUTSIDE, Spaces, ip};
+use folkmoot_lab::driver::namespace::{OUTSIDE, Spaces, ip};
 use folkmoot_lab::processes::HostNetwork;
 use folkmoot_terminal::exit::Error;
 use rustix::process::{Pid, Signal, geteuid, kill_process};

@@ -18,13 +18,14 @@ use tokio::time::{Instant, interval, sleep_until};
 
 use crate::chaos::clients::Clients;
 use crate::chaos::contest::Contest;
-use crate::chaos::namespace::Hosts;
 use crate::chaos::report::{Report, Series};
 use crate::chaos::stage::Stage;
 use crate::chaos::timeline::{Act, Timeline, entry};
 use crate::chaos::verdict::Verdict;
-use crate::chaos::{deciders, namespace, verdict};
+use crate::chaos::{deciders, verdict};
 use crate::cluster::directory;
+use crate::driver::namespace;
+use crate::driver::namespace::Hosts;
 use crate::processes;
 use crate::processes::{until_signal, wait_for_voters};
 use crate::sim::file;

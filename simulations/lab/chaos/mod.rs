@@ -4,9 +4,6 @@
 //! |---|---|
 //! | [`command`] | the command: it runs a scenario and checks the result |
 //! | [`timeline`] | the faults of a scenario as steps in real time |
-//! | [`namespace`] | hosts: network namespaces on one switch |
-//! | [`switch`] | the rules for packets between hosts: losses, cuts and delays |
-//! | [`wire`] | the thread that moves packets between the hosts' devices |
 //! | [`stage`] | the node processes, and the faults that hit them |
 //! | [`clients`] | the workload over HTTP, and the answers that clients got |
 //! | [`lockers`], [`deciders`] | the workloads `lock` and `decide`, and their oracles |
@@ -24,15 +21,11 @@ mod deciders;
 mod fence;
 pub mod history;
 mod lockers;
-pub mod namespace;
 mod report;
 mod stage;
-mod switch;
 mod timeline;
 mod verdict;
-mod wire;
 mod worker;
 
 pub use command::{ChaosArgs, chaos};
-pub use namespace::{Hosts, obstacle};
 pub use worker::{WorkerArgs, worker};

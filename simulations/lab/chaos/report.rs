@@ -9,9 +9,9 @@ use serde_json::{Value as Json, json};
 
 use crate::chaos::clients::History;
 use crate::chaos::contest_record::ContestMetrics;
-use crate::chaos::switch::Tally;
 use crate::chaos::timeline::{Timeline, entry};
 use crate::chaos::verdict::Verdict;
+use crate::driver::switch::Tally;
 use crate::percentile_ms;
 use crate::sim::page;
 

@@ -13,9 +13,9 @@ use folkmoot_terminal::exit::Error;
 use rustix::process::Signal;
 use tokio::time::{Instant, timeout};
 
-use crate::chaos::namespace::Hosts;
 use crate::chaos::timeline::{Act, entry};
 use crate::chaos::verdict::Verdict;
+use crate::driver::namespace::Hosts;
 use crate::processes::{Plan, Process, all_met, until};
 
 // The names of the oracles that check single nodes.

@@ -1,7 +1,7 @@
 //! Hosts that can only dial out, advertised addresses, and nodes that do not vote.
 
 use folkmoot_contract::ClientString;
-use folkmoot_lab::chaos::{Hosts, obstacle};
+use folkmoot_lab::driver::{Hosts, obstacle};
 use folkmoot_lab::processes::{Plan, Process};
 use folkmoot_sim::scenario::Network;
 use rustix::process::Signal;

@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use folkmoot_lab::chaos::{Hosts, obstacle};
+use folkmoot_lab::driver::{Hosts, obstacle};
 use folkmoot_sim::scenario::Network;
 use serde_json::{Value, json};
 

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use folkmoot_lab::chaos::{Hosts, obstacle};
+use folkmoot_lab::driver::{Hosts, obstacle};
 use folkmoot_sim::scenario::Network;
 
 use super::secret_part;

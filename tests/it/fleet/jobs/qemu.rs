@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use folkmoot_lab::chaos::{Hosts, obstacle};
+use folkmoot_lab::driver::{Hosts, obstacle};
 use folkmoot_sim::scenario::Network;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;

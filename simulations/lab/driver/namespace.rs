@@ -11,8 +11,8 @@ use folkmoot_sim::scenario::Network as Settings;
 use folkmoot_terminal::exit::Error;
 use parking_lot::MutexGuard;
 
-use crate::chaos::switch::Switch;
-use crate::chaos::wire::{Wire, device};
+use crate::driver::switch::Switch;
+use crate::driver::wire::{Wire, device};
 use crate::processes::HostNetwork;
 
 /// The prefix of all names. The name of an interface has room for 15 characters.

@@ -16,7 +16,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use tappers::{Interface, Tap};
 
-use crate::chaos::switch::Switch;
+use crate::driver::switch::Switch;
 
 /// The maximum time between two checks of the stop flag.
 const SLEEP_MAX: Duration = Duration::from_millis(50);

@@ -5,7 +5,7 @@
 //! two separate mechanisms, and many kernels cannot delay packets. For a given seed, each pair of hosts has the same
 //! delay as in the simulator.
 //!
-//! Nothing here reads a clock or a device. [`super::wire`] does.
+//! Nothing here reads a clock or a device. The module `wire` does.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
