@@ -233,7 +233,7 @@ pub mod partitions {
     pub use folkmoot_core::engine::partition::{ConflictRef, Lost, Moved};
     pub use folkmoot_fleet::partitions::{Counted, ObservationSummary, OneWay, Partition, PartitionConflict, Side};
     #[cfg(feature = "node")]
-    pub use folkmoot_node::{Chaos, PartitionError, Partitions};
+    pub use folkmoot_node::{Chaos, LinkFaults, PartitionError, Partitions};
 }
 
 /// Locks and decided fields. They need a majority of the voters. See also `examples/fenced_resource.rs`.

@@ -33,6 +33,10 @@ const READY_LINE_BYTES_MAX: u64 = 64 << 10;
 const LOG_TAIL_BYTES_MAX: u64 = 8 << 10;
 const LOG_TAIL_LINES_MAX: usize = 12;
 
+/// Names the file with the faults of a node's links. A node of an older version would refuse an unknown flag, and an
+/// unknown variable with the prefix `FOLKMOOT_`.
+pub const FAULTS_FILE_VARIABLE: &str = "CHAOS_FAULTS_FILE";
+
 /// The settings for starting the node processes.
 #[derive(Debug, Clone, Default)]
 pub struct Plan {
@@ -60,6 +64,15 @@ pub struct Plan {
 pub struct HostNetwork {
     pub namespace: String,
     pub address: String,
+}
+
+/// What differs between the starts of a node.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Launch {
+    pub join: Option<String>,
+    /// The ports for the API and for peers. They replace those of the plan.
+    pub ports: Option<[u16; 2]>,
+    pub faults_file: Option<PathBuf>,
 }
 
 /// A running node process.
@@ -102,7 +115,7 @@ impl LocalCluster {
     pub async fn split(&self, left: &[usize], right: &[usize]) -> Result<(), Error> {
         let block = |here: usize, there: &[usize]| {
             let peers = there.iter().map(|index| self.processes[*index].ready.node.clone()).collect();
-            self.processes[here].client.post("/v1/chaos/block", json!(Block::<Vec<String>> { peers }))
+            self.processes[here].client.post("/v1/chaos/block", json!(Block { peers, ..Block::default() }))
         };
         let sides = left.iter().map(|here| block(*here, right)).chain(right.iter().map(|here| block(*here, left)));
         try_join_all(sides).await?;
@@ -148,12 +161,18 @@ impl LocalCluster {
     }
 
     /// Stops all nodes. Fails if a node had to be killed.
-    pub async fn stop(mut self) -> Result<(), Error> {
-        let killed = stop(self.processes.iter_mut().map(|process| &mut process.child).collect()).await;
-        match killed.iter().map(|index| self.processes[*index].name.as_str()).collect::<Vec<_>>() {
-            killed if killed.is_empty() => Ok(()),
-            killed => Err(Error::Failed(format!("did not stop within 10 s and were killed: {}", killed.join(", ")))),
-        }
+    pub async fn stop(self) -> Result<(), Error> {
+        stop_nodes(self.processes).await
+    }
+}
+
+/// Stops nodes with SIGTERM, also paused ones. Fails if a node had to be killed.
+pub async fn stop_nodes(mut nodes: Vec<Process>) -> Result<(), Error> {
+    nodes.iter().for_each(|node| node.signal(Signal::CONT));
+    let killed = stop(nodes.iter_mut().map(|node| &mut node.child).collect()).await;
+    match killed.iter().map(|index| nodes[*index].name.as_str()).collect::<Vec<_>>() {
+        killed if killed.is_empty() => Ok(()),
+        killed => Err(Error::Failed(format!("did not stop within 10 s and were killed: {}", killed.join(", ")))),
     }
 }
 
@@ -176,7 +195,7 @@ async fn start_first(plan: &Plan) -> Result<(usize, Process), Error> {
 }
 
 /// The metric that counts the message bytes that a node has sent to its peers.
-const SENT: &str = "folkmoot_net_out_bytes_total";
+pub(crate) const SENT: &str = "folkmoot_net_out_bytes_total";
 
 /// Adds up all the series of one counter in a Prometheus text page.
 pub fn sum_of(page: &str, counter: &str) -> Option<u64> {
@@ -191,7 +210,7 @@ pub fn all_met(views: &[ClusterView], nodes: usize) -> bool {
 }
 
 /// The polling interval. It is short enough to measure how fast nodes converge, but puts little load on them.
-const POLL: Duration = Duration::from_millis(10);
+pub(crate) const POLL: Duration = Duration::from_millis(10);
 
 /// Calls `ask` until it returns an answer. `what` describes the expected state, for the timeout error.
 pub async fn until<T>(
@@ -255,6 +274,10 @@ pub async fn wait_for_voters(clients: &[Client]) -> Result<(), Error> {
 impl Process {
     /// Starts node `index` and waits until it is ready.
     pub async fn start(plan: &Plan, index: usize, join: Option<&str>) -> Result<Self, Error> {
+        Self::launch(plan, index, Launch { join: join.map(String::from), ..Launch::default() }).await
+    }
+
+    pub(crate) async fn launch(plan: &Plan, index: usize, launch: Launch) -> Result<Self, Error> {
         let name = plan.names[index].clone();
         let log = plan.dir.join(format!("{name}.log"));
         let program = plan.program.clone().map_or_else(program, Ok)?;
@@ -267,7 +290,8 @@ impl Process {
                 inside
             }
         };
-        command.args(arguments(plan, index, join)?).stdout(Stdio::piped());
+        command.args(arguments(plan, index, &launch)?).stdout(Stdio::piped());
+        command.envs(launch.faults_file.map(|file| (FAULTS_FILE_VARIABLE, file)));
         let mut child = spawn(command, "FOLKMOOT_", &log)?;
         let stdout = child.stdout.take();
         let died = |cause: &str| Error::Failed(format!("{name} {cause}. The end of its log:\n{}", log_tail(&log)));
@@ -389,7 +413,7 @@ pub async fn stop(children: Vec<&mut Child>) -> Vec<usize> {
     killed
 }
 
-fn arguments(plan: &Plan, index: usize, join: Option<&str>) -> Result<Vec<String>, Error> {
+fn arguments(plan: &Plan, index: usize, launch: &Launch) -> Result<Vec<String>, Error> {
     let name = &plan.names[index];
     let (address, api, peers) = match (plan.seats.get(index), plan.base_port) {
         (Some(seat), _) => (seat.address.as_str(), 7117, 7118),
@@ -400,6 +424,7 @@ fn arguments(plan: &Plan, index: usize, join: Option<&str>) -> Result<Vec<String
             ("127.0.0.1", peers - 1, peers)
         }
     };
+    let [api, peers] = launch.ports.unwrap_or([api, peers]);
     let mut arguments =
         ["run", "--json", "--exit-with-parent", "--mdns=off", "--config=/dev/null"].map(String::from).to_vec();
     arguments.extend([
@@ -412,7 +437,7 @@ fn arguments(plan: &Plan, index: usize, join: Option<&str>) -> Result<Vec<String
     arguments.extend(plan.store.iter().map(|store| format!("--store={store}")));
     arguments.extend(plan.flags.iter().cloned());
     arguments.extend(plan.node_flags.iter().filter(|(node, _)| *node == index).map(|(_, flag)| flag.clone()));
-    arguments.extend(join.map(|join| format!("--join={join}")));
+    arguments.extend(launch.join.iter().map(|join| format!("--join={join}")));
     arguments.extend(plan.chaos.then(|| String::from("--chaos")));
     // Clients are outside of the namespace, so the API cannot listen on loopback. Only this machine reaches its
     // address.
@@ -462,7 +487,8 @@ mod tests {
 
     #[test]
     fn a_node_gets_its_own_ports_and_the_join_address() {
-        let arguments = arguments(&plan(Some(7200)), 1, Some("/ip4/127.0.0.1/tcp/7201")).unwrap();
+        let launch = Launch { join: Some("/ip4/127.0.0.1/tcp/7201".into()), ..Launch::default() };
+        let arguments = arguments(&plan(Some(7200)), 1, &launch).unwrap();
         for argument in [
             "--api=127.0.0.1:7202",
             "--listen=/ip4/127.0.0.1/tcp/7203",
@@ -473,7 +499,7 @@ mod tests {
         ] {
             assert!(arguments.iter().any(|given| given == argument), "{argument} is missing in {arguments:?}");
         }
-        assert!(super::arguments(&plan(Some(65534)), 1, None).is_err());
+        assert!(super::arguments(&plan(Some(65534)), 1, &launch).is_err());
     }
 
     #[test]

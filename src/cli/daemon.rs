@@ -5,6 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
+use folkmoot_lab::processes::FAULTS_FILE_VARIABLE;
 use folkmoot_node::net::is_open;
 use folkmoot_node::runtime::supervisor::Supervisor;
 use folkmoot_node::secret::Secret;
@@ -59,7 +60,8 @@ pub async fn run(
         tracing::warn!("DNS has no tokens: everybody who reaches {at} can look up services. Keep it off the internet");
     }
     let address = listener.local_addr().map_err(|error| RunError::Failed(error.to_string()))?;
-    let builder = setup.into_builder()?;
+    let faults_file = std::env::var_os(FAULTS_FILE_VARIABLE).filter(|_| settings.chaos).map(Into::into);
+    let builder = setup.into_builder()?.faults_file(faults_file);
     let builder = encryption_key.as_deref().into_iter().fold(builder, Builder::encryption_key);
     let node = restore.into_iter().fold(builder, Builder::restore).start().await?;
     if encryption_key.is_some() {

@@ -292,15 +292,26 @@ pub struct Left {
 
 // This type is generic, because the API parses the ids into its own list type.
 // The errors of that list type contain the index of the invalid id.
-/// A request to cut a node off from these peers. The list replaces any earlier list.
-#[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
+/// The faults of a node's links. They replace all earlier ones.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-#[schemars(rename = "Block")]
-pub struct Block<P = Vec<String>> {
-    /// Node ids.
-    #[schemars(length(max = 1_000))]
-    pub peers: P,
+pub struct Block {
+    /// Node ids. The node closes and refuses the connections with these peers.
+    #[schemars(length(max = BLOCKED_MAX))]
+    pub peers: Vec<String>,
+    /// Node ids. The node drops the messages from these peers, but still sends to them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = BLOCKED_MAX))]
+    pub muted: Vec<String>,
+    /// For each node id, the milliseconds by which the messages from that peer are late. At most 60,000.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub delays_ms: BTreeMap<String, u64>,
 }
+
+/// The most peers in each list of a [`Block`].
+pub const BLOCKED_MAX: usize = 1_000;
+/// The longest delay of a link.
+pub const DELAY_MS_MAX: u64 = 60_000;
 
 /// The difference between a node's wall clock and the clock of its host.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]

@@ -67,6 +67,7 @@ pub use fleet::workers::{WorkerFilter, Workers, WorkersError, note_worker};
 pub use folkmoot_core::engine::schemas::Origin as SchemaOrigin;
 pub use folkmoot_core::engine::session::{Dropped, ParseTokenError, SessionToken};
 pub use folkmoot_fleet::write::{Broken, DefinitionError, Reserved};
+pub use net::LinkFaults;
 pub use recovery::audit::{Audit, AuditError};
 pub use recovery::checkpoints::{
     Checkpoints, CheckpointsError, Export as CheckpointExport, Schedule, Source as CheckpointSource,

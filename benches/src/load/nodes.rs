@@ -117,7 +117,7 @@ impl Nodes {
         for (here, client) in self.clients.iter().enumerate() {
             let blocked = (0..NODES).filter(|there| is_cut_off && (here == node) != (*there == node));
             let peers = blocked.map(|there| self.ids[there].clone()).collect();
-            client.post("/v1/chaos/block", json!(Block::<Vec<String>> { peers })).await?;
+            client.post("/v1/chaos/block", json!(Block { peers, ..Block::default() })).await?;
         }
         Ok(())
     }

@@ -1,13 +1,30 @@
-//! Hosts with faults between them.
+//! The driver of faults: it starts node processes, hurts them, and waits until they have recovered. Every tool that
+//! runs real nodes with faults uses [`Driver`]. A node is an index into the names of the plan.
+//!
+//! On loopback, the nodes carry out the faults of their links themselves, so the driver needs no root. With
+//! [`Packets`], the network drops the packets of a cut.
 //!
 //! | | |
 //! |---|---|
+//! | `fault` | the faults, and what they mean for each link |
+//! | `nodes` | the driver: it owns the processes, and applies the faults |
+//! | `waits` | waits for a quorum, for equal nodes, and for checked rules |
 //! | [`namespace`] | hosts: network namespaces on one switch |
 //! | [`switch`] | the rules for packets between hosts: losses, cuts and delays |
 //! | `wire` | the thread that moves packets between the hosts' devices |
 
+mod fault;
 pub mod namespace;
+mod nodes;
 pub mod switch;
+mod waits;
 mod wire;
 
+pub use fault::{Fault, Links, Packets};
 pub use namespace::{Hosts, obstacle};
+pub use nodes::{Driver, Ended, NodeInfo, NodeState};
+
+/// The name of a node in all tools: `node-1` for the index 0.
+pub fn node_name(node: usize) -> String {
+    format!("node-{}", node + 1)
+}

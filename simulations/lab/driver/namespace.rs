@@ -4,6 +4,7 @@
 //! All names contain this process's id, so that several runs on one machine do not collide. Dropping [`Hosts`] removes
 //! everything.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::process::Command;
 
@@ -11,6 +12,7 @@ use folkmoot_sim::scenario::Network as Settings;
 use folkmoot_terminal::exit::Error;
 use parking_lot::MutexGuard;
 
+use crate::driver::Packets;
 use crate::driver::switch::Switch;
 use crate::driver::wire::{Wire, device};
 use crate::processes::HostNetwork;
@@ -87,6 +89,29 @@ impl Hosts {
     /// The switch between the hosts. It forwards nothing while the guard is held.
     pub fn switch(&self) -> MutexGuard<'_, Switch> {
         self.wire.switch()
+    }
+}
+
+impl Packets for Hosts {
+    fn seats(&self) -> Vec<HostNetwork> {
+        Hosts::seats(self)
+    }
+
+    fn set_cuts(&self, cuts: &BTreeSet<(usize, usize)>) -> Result<(), Error> {
+        let mut switch = self.switch();
+        let (faults, hosts) = (&mut switch.network.faults, 0..self.spaces.count);
+        for (from, to) in hosts.clone().flat_map(|from| hosts.clone().map(move |to| (from, to))) {
+            match (faults.is_cut(from, to), cuts.contains(&(from, to))) {
+                (false, true) => faults.cut(from, to),
+                (true, false) => faults.heal(from, to),
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn is_behind_nat(&self, host: usize) -> bool {
+        self.switch().network.is_behind_nat(host)
     }
 }
 

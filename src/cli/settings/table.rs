@@ -247,7 +247,7 @@ settings! {
     region: String = one("NAME", parse::region).default("").default_help("none")
         => ToBuilder(Builder::region);
 
-    /// Let tests cut this node's connections and shift its clock, through /v1/chaos.
+    /// Let tests cut or delay this node's links and shift its clock, through /v1/chaos.
     chaos: bool = switch()
         => ToBuilder(Builder::chaos);
 

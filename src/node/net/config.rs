@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use folkmoot_core::clock::NodeId;
@@ -38,6 +39,8 @@ pub struct Config {
     pub limits: Limits,
     /// The protocol versions that the user of this transport speaks.
     pub protocols: Protocols,
+    /// A file in which a test keeps the faults of the links.
+    pub faults_file: Option<PathBuf>,
 }
 
 impl Config {
@@ -54,6 +57,7 @@ impl Config {
             kademlia: false,
             limits: Limits::default(),
             protocols: Protocols::SUPPORTED,
+            faults_file: None,
         }
     }
 }

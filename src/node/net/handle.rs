@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use super::address;
 use super::claim::Claimed;
 use super::event::{LinkId, PeerInfo, PeerState};
+use super::faults::LinkFaults;
 use super::link_sender::{Closing, ask_to_close};
 use super::nat::routes::RelayRank;
 use super::network_keys::{NetworkKeys, SharedKeys};
@@ -123,13 +124,12 @@ impl Handle {
     /// Replaces the set of blocked peers. Their connections are closed at once, and new connections are refused in both
     /// directions. A peer that leaves the set is dialled at once.
     pub fn set_blocked(&self, peers: BTreeSet<NodeId>) {
-        for peer in &peers {
-            if let Some(sender) = self.shared.sender(peer) {
-                ask_to_close(&sender.closing, Closing::Now("blocked by this node".to_owned()));
-            }
-        }
-        self.shared.planner.lock().set_blocked(peers, self.shared.now_ms());
-        self.shared.wake.notify_one();
+        self.shared.faults.change(&self.shared, |faults| faults.blocked = peers);
+    }
+
+    /// Replaces all faults of the links. No message that is read after this call escapes them.
+    pub fn set_faults(&self, new: LinkFaults) {
+        self.shared.faults.change(&self.shared, |faults| *faults = new);
     }
 
     /// Replaces the list of nodes that may connect, and disconnects all others. Returns false and changes nothing if

@@ -19,9 +19,10 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
 
 use super::event::{Event, LinkId};
+use super::faults::{BLOCKED, Delayed, Fate, UNMUTED};
 use super::frame::{self, HEADER_BYTES, Header, Kind, write_frame};
 use super::hello::{GREETING_MAX, Hello};
-use super::inbox::Inbox;
+use super::inbox::{Closed, Inbox};
 use super::link_sender::{Closing, LinkSender, Queued};
 use super::outbox::Outbox;
 use super::shared::Shared;
@@ -187,12 +188,21 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
     let max = run.shared.config.limits.message_bytes_max;
     let mut reader = BufReader::with_capacity(READ_BYTES, reader);
     let (mut whole, mut pieces, mut scratch) = (Vec::new(), Vec::new(), Vec::new());
-    let on_backlog = || _ = run.inbox.try_push(Event::Backlog { peer, link: sender.link });
+    let (mut delayed, mut has_dropped) = (Delayed::default(), false);
+    let fate = || run.shared.faults.fate(&run.shared, &peer);
+    let on_backlog = || {
+        if matches!(fate(), Fate::Delivered(_)) {
+            run.inbox.try_push(Event::Backlog { peer, link: sender.link });
+        }
+    };
     let lie = |error: frame::Malformed| {
         run.shared.counters.malformed.add(1);
         End { reason: format!("the peer sent {error}"), hostile: true }
     };
     loop {
+        if deliver_delayed(&mut delayed, &mut reader, &run.inbox).await.is_err() {
+            return End::plain("the node no longer listens");
+        }
         let mut head = [0; HEADER_BYTES];
         match read_head(&mut reader, &mut head).await {
             Ok(true) => {}
@@ -236,17 +246,48 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
         counters.frames_in.add(1);
         counters.bytes_in.add(HEADER_BYTES + body.len());
         counters.payload_bytes_in.add(payload.len());
+        let delay = match fate() {
+            Fate::Blocked => return End::plain(BLOCKED),
+            Fate::Muted => None,
+            // The messages of a link have no gaps.
+            Fate::Delivered(_) if has_dropped => return End::plain(UNMUTED),
+            Fate::Delivered(delay) => Some(delay),
+        };
+        has_dropped = delay.is_none();
         for message in frame::messages(payload, max) {
+            let Some(delay) = delay else { break };
             counters.messages_in.add(1);
             sender.traffic.bytes_in.add(message.len());
             let event = Event::Message { peer, link: sender.link, bytes: message.to_vec() };
-            if run.inbox.push(event).await.is_err() {
+            if !delay.is_zero() || delayed.next_due().is_some() {
+                delayed.push(event, message.len(), delay);
+            } else if run.inbox.push(event).await.is_err() {
                 return End::plain("the node no longer listens");
             }
         }
         reset(buffer);
         reset(&mut scratch);
     }
+}
+
+/// Delivers each delayed message at its time. Returns when none is left, or when there is more to read.
+async fn deliver_delayed(
+    delayed: &mut Delayed,
+    reader: &mut BufReader<ReadHalf<Stream>>,
+    inbox: &Inbox,
+) -> Result<(), Closed> {
+    while let Some(due) = delayed.next_due() {
+        if due > Instant::now() {
+            tokio::select! {
+                () = sleep_until(due) => {}
+                _ = reader.fill_buf(), if !delayed.is_full() => break,
+            }
+        }
+        if let Some(event) = delayed.pop() {
+            inbox.push(event).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Empties a buffer, and frees it if a huge message has enlarged it.

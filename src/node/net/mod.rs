@@ -14,7 +14,7 @@
 //! [`names`] (host names in addresses), [`private`] (the pre-shared key), [`handshakes`] (their limit), [`claim`] (a
 //! message without a key), [`swarm`] (the loop that owns everything), [`supervisor`] (restarts that loop).
 //! [`nat`] and [`own_addresses`] serve hosts that cannot be dialled, or not at the address that they bind.
-//! [`protocol`] chooses the version of a link.
+//! [`protocol`] chooses the version of a link. [`faults`] cuts and delays links for tests.
 
 mod address;
 mod backoff;
@@ -23,6 +23,7 @@ mod compress;
 mod config;
 mod dial;
 mod event;
+mod faults;
 mod frame;
 mod handle;
 mod handshakes;
@@ -57,6 +58,7 @@ pub use claim::{Claim, Claimed};
 pub(crate) use config::CONNECTIONS_MAX;
 pub use config::{Config, Error, Limits};
 pub use event::{Event, LinkId, PeerInfo, PeerState};
+pub use faults::{FAULTS_FILE_AGE_MAX, LinkFaults};
 pub use handle::{Handle, SendError};
 pub use inbox::Events;
 pub use key::{SwarmKeyError, parse_swarm_key};

@@ -18,6 +18,7 @@ use super::claim::Claimed;
 use super::config::{Config, PEERS_KNOWN_MAX};
 use super::dial::Planner;
 use super::event::LinkId;
+use super::faults::Injected;
 use super::link_sender::{LinkSender, Traffic};
 use super::nat::dial_back::Token;
 use super::nat::reach::Reach;
@@ -46,6 +47,7 @@ pub(super) struct Shared {
     pub reachability: watch::Sender<Reachability>,
     pub relays: Mutex<BTreeMap<NodeId, RelayRank>>,
     pub counters: Counters,
+    pub faults: Injected,
     pub claimed: watch::Sender<Claimed>,
     /// Wakes the loop after a setting here has changed.
     pub wake: Notify,
@@ -80,6 +82,7 @@ impl Shared {
     ) -> Self {
         Self {
             keys: config.keys.clone().map(SharedKeys::new),
+            faults: Injected::new(config.faults_file.clone()),
             config,
             local,
             planner: Mutex::new(planner),

@@ -42,6 +42,8 @@ pub fn start(config: Config) -> Result<(Handle, Events), Error> {
     let (inbox, events) = Inbox::new(INBOX_EVENTS_MAX, config.limits.inbox_bytes_max);
     check_free(&listen)?;
     let (shared, inbox) = (Arc::new(Shared::new(config, listen, advertised, local, planner)), Arc::new(inbox));
+    // The faults in the file hold from the first link on.
+    shared.faults.change(&shared, |_| {});
     let first = TransportRun::new(&shared, &inbox)?;
     let (stopped, stopped_seen) = watch::channel(false);
     tokio::spawn(supervise(shared.clone(), inbox, first, stopped));

@@ -10,7 +10,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use super::{Config, Error, Event, Events, Handle, Limits, LinkId, NetworkKeys, PeerState, SendError, start};
+use super::{
+    Config, Error, Event, Events, Handle, Limits, LinkFaults, LinkId, NetworkKeys, PeerState, SendError, start,
+};
 use crate::secret::Secret;
 
 /// The time limit for each wait. It is long enough for a busy machine. Each wait ends as soon as its condition holds.
@@ -228,6 +230,54 @@ async fn blocking_cuts_both_ways_at_once_and_unblocking_heals_within_a_second() 
         blocker.handle.send(other.id, a, vec![7]).unwrap();
         assert_eq!(other.message().await, (b, vec![7]));
     }
+}
+
+#[tokio::test]
+async fn a_muted_peer_still_receives_and_gets_a_new_link_afterwards() {
+    let (mut alice, to_bob, mut bob, to_alice) = pair().await;
+    let frames = alice.handle.statistics().frames_in;
+    alice.handle.set_faults(LinkFaults { muted: [bob.id].into(), ..LinkFaults::default() });
+    bob.handle.send(alice.id, to_alice, vec![1]).unwrap();
+    wait_until(|| alice.handle.statistics().frames_in > frames).await;
+    alice.handle.send(bob.id, to_bob, vec![2]).unwrap();
+    assert_eq!(bob.message().await, (to_alice, vec![2]));
+    alice.handle.set_faults(LinkFaults::default());
+    let new = bob.link_up(alice.id).await;
+    bob.handle.send(alice.id, new, vec![3]).unwrap();
+    let (link, first) = alice.message().await;
+    assert!(link != to_bob && first == [3], "{first:?}");
+}
+
+#[tokio::test]
+async fn delayed_messages_come_late_and_keep_their_order_when_the_delay_ends() {
+    let (mut alice, _, bob, to_alice) = pair().await;
+    let (delay, sent, before) = (Duration::from_millis(500), Instant::now(), alice.handle.statistics().messages_in);
+    alice.handle.set_faults(LinkFaults { delays: [(bob.id, delay)].into(), ..LinkFaults::default() });
+    bob.handle.send(alice.id, to_alice, vec![1]).unwrap();
+    wait_until(|| alice.handle.statistics().messages_in > before).await;
+    alice.handle.set_faults(LinkFaults::default());
+    bob.handle.send(alice.id, to_alice, vec![2]).unwrap();
+    assert_eq!(alice.message().await.1, [1]);
+    assert!(sent.elapsed() >= delay);
+    assert_eq!(alice.message().await.1, [2]);
+}
+
+#[tokio::test]
+async fn the_file_of_faults_holds_from_the_start_and_before_the_next_message() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let block = |peer: NodeId| std::fs::write(&file, format!(r#"{{"peers":["{peer}"]}}"#)).unwrap();
+    let mut bob = Node::start(config(2)).await;
+    block(bob.id);
+    let mut alice = Node::start(Config { faults_file: Some(file.path().into()), ..with_seed(1, &bob) }).await;
+    assert!(alice.handle.peers()[0].blocked);
+    std::fs::write(&file, r#"{"peers":[]}"#).unwrap();
+    alice.handle.set_faults(LinkFaults::default());
+    let (_, link) = tokio::join!(alice.link_up(bob.id), bob.link_up(alice.id));
+    block(bob.id);
+    tokio::time::sleep(super::FAULTS_FILE_AGE_MAX).await;
+    bob.handle.send(alice.id, link, vec![1]).unwrap();
+    assert!(alice.link_down(bob.id).await.1.contains("blocked"));
+    assert_eq!(alice.handle.statistics().messages_in, 0);
 }
 
 #[tokio::test]

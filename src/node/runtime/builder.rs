@@ -224,9 +224,16 @@ impl Builder {
         self
     }
 
-    /// Allows [`Chaos::set_blocked`](crate::Chaos::set_blocked) over the API.
+    /// Allows the faults of [`Chaos`](crate::Chaos) over the API.
     pub fn chaos(mut self, on: bool) -> Self {
         self.chaos = on;
+        self
+    }
+
+    /// Names the file in which the driver of a local cluster keeps the faults of this node's links.
+    #[doc(hidden)]
+    pub fn faults_file(mut self, path: Option<PathBuf>) -> Self {
+        self.network.faults_file = path;
         self
     }
 

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use folkmoot_core::clock::NodeId;
 
-use crate::Node;
+use crate::{LinkFaults, Node};
 
 /// Injects faults into one node, for tests.
 #[derive(Clone, Debug)]
@@ -13,7 +13,7 @@ pub struct Chaos {
 }
 
 impl Node {
-    /// Cuts links and shifts the clock, for tests.
+    /// Cuts and delays links, and shifts the clock, for tests.
     pub fn chaos(&self) -> Chaos {
         Chaos { node: self.clone() }
     }
@@ -29,6 +29,13 @@ impl Chaos {
     pub fn set_blocked(&self, peers: impl IntoIterator<Item = NodeId>) {
         if let Some(net) = &self.node.inner.effects.net {
             net.set_blocked(peers.into_iter().collect());
+        }
+    }
+
+    /// Replaces all faults of this node's links: cuts in both directions or in one, and delays.
+    pub fn set_link_faults(&self, faults: LinkFaults) {
+        if let Some(net) = &self.node.inner.effects.net {
+            net.set_faults(faults);
         }
     }
 

@@ -1,25 +1,18 @@
 //! `/v1/cluster`, `/v1/peers`, `/v1/leave` and `/v1/chaos`: operations for the operator of a node. They do not
 //! wait for a session's clock, because they must answer while the node is cut off.
 
-use std::collections::BTreeSet;
-
 use folkmoot_contract::{
     Block, Blocked, CLOCK_OFFSET_MS_MAX, ClockOffset, ClusterView, Evicted, GateView, Lag, Left, Peers, Role, Trends,
 };
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::members::eviction::NotLost;
-use folkmoot_node::{EvictError, GateError};
-use serde::Deserialize;
+use folkmoot_node::{EvictError, GateError, LinkFaults};
 
 use super::conflicts::{BY, by};
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, Problem};
 use crate::http::query::Parameter;
-use crate::http::wire::Indexed;
-
-/// The maximum number of peers that can be blocked at once.
-const BLOCKED_MAX: usize = 1_000;
 
 static KEEP_KEY: Parameter =
     Parameter::flag("keep_key", "Do not rotate the cluster key. If the member comes back, it joins like a new one.");
@@ -74,12 +67,12 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::Storage, Kind::Fenced, Kind::NoQuorum, Kind::ShuttingDown]);
     api.on("POST /v1/chaos/block", "block", block)
         .for_admins()
-        .says("Blocks the connections to exactly these peers, and unblocks all others. Needs `--chaos`.")
+        .says("Blocks, mutes and delays exactly these peers, and ends the faults of all others. Needs `--chaos`.")
         .body::<Block>()
         .problems(&[Kind::ChaosDisabled]);
     api.on("DELETE /v1/chaos/block", "unblock", unblock)
         .for_admins()
-        .says("Unblocks all peers. Needs `--chaos`.")
+        .says("Ends all faults of the links. Needs `--chaos`.")
         .problems(&[Kind::ChaosDisabled]);
     api.on("POST /v1/chaos/clock", "shiftClock", shift_clock)
         .for_admins()
@@ -163,28 +156,15 @@ async fn leave(req: ApiRequest) -> HandlerResult<Left> {
     Ok(Left { left: true, node: req.node.id().to_string() })
 }
 
-/// A node id in a request.
-#[derive(Deserialize)]
-#[serde(try_from = "String")]
-struct Peer(NodeId);
-
-impl TryFrom<String> for Peer {
-    type Error = folkmoot_core::clock::id::ParseIdError;
-
-    fn try_from(text: String) -> Result<Self, Self::Error> {
-        text.parse().map(Self)
-    }
-}
-
 async fn block(req: ApiRequest) -> HandlerResult<Blocked> {
     chaos_enabled(&req)?;
-    let block: Block<Indexed<Peer, BLOCKED_MAX>> = req.json()?;
-    Ok(set_blocked(&req, block.peers.0.into_iter().map(|Peer(id)| id).collect()))
+    let faults = LinkFaults::try_from(req.json::<Block>()?).map_err(|error| Problem::new(Kind::BadJson, error))?;
+    Ok(set_faults(&req, faults))
 }
 
 async fn unblock(req: ApiRequest) -> HandlerResult<Blocked> {
     chaos_enabled(&req)?;
-    Ok(set_blocked(&req, BTreeSet::new()))
+    Ok(set_faults(&req, LinkFaults::default()))
 }
 
 async fn shift_clock(req: ApiRequest, offset: ClockOffset) -> HandlerResult<ClockOffset> {
@@ -196,9 +176,9 @@ async fn shift_clock(req: ApiRequest, offset: ClockOffset) -> HandlerResult<Cloc
     Ok(offset)
 }
 
-fn set_blocked(req: &ApiRequest, peers: BTreeSet<NodeId>) -> Blocked {
-    let blocked = peers.iter().map(NodeId::to_string).collect();
-    req.node.chaos().set_blocked(peers);
+fn set_faults(req: &ApiRequest, faults: LinkFaults) -> Blocked {
+    let blocked = faults.blocked.iter().map(NodeId::to_string).collect();
+    req.node.chaos().set_link_faults(faults);
     Blocked { blocked }
 }
 
@@ -238,6 +218,10 @@ mod tests {
         assert_eq!(blocked.value(), json!({ "blocked": [peer] }));
         let wrong = server.json("POST", CHAOS, json!({"peers": [peer, "nonsense"]})).await;
         assert!(wrong.problem("bad-json").contains("item 1: `nonsense` is not a node id"));
+        let wrong = server.json("POST", CHAOS, json!({"peers": [], "muted": ["nonsense"]})).await;
+        assert!(wrong.problem("bad-json").contains("`muted`, item 0"));
+        let wrong = server.json("POST", CHAOS, json!({"peers": [], "delays_ms": {&peer: 60_001}})).await;
+        assert!(wrong.problem("bad-json").contains("above 60000 ms"));
         server.json("POST", CHAOS, json!({"peers": [], "more": 1})).await.problem("bad-json");
         assert_eq!(server.ask("DELETE", CHAOS, &[], b"").await.value(), json!({"blocked": []}));
     }

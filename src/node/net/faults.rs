@@ -1,0 +1,178 @@
+//! Faults that a test injects into links. They act where messages arrive.
+//!
+//! A node that is down or paused cannot be told about a fault. So a test can also keep the faults in a file. The node
+//! reads that file before it opens a link, and again before it delivers the first message after a pause.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use folkmoot_contract::{BLOCKED_MAX, Block, DELAY_MS_MAX};
+use folkmoot_core::clock::NodeId;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::event::Event;
+use super::link_sender::{Closing, ask_to_close};
+use super::shared::Shared;
+
+/// When a message arrives, the node reads its file of faults again if the last read is at least this old.
+pub const FAULTS_FILE_AGE_MAX: Duration = Duration::from_millis(20);
+/// While this many bytes are delayed, the link stops reading, so the peer must wait.
+const DELAYED_BYTES_MAX: usize = 32 << 20;
+
+pub(super) const BLOCKED: &str = "blocked by this node";
+pub(super) const UNMUTED: &str = "a test has dropped messages of this link";
+
+/// What a test does to the links of one node. The default has no faults.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LinkFaults {
+    /// The connections with these peers are closed and refused, also through a relay.
+    pub blocked: BTreeSet<NodeId>,
+    /// The messages from these peers are dropped. The messages to them still arrive, as long as the link lasts. As with
+    /// TCP, no new link gets ready. When a peer leaves the set, its link is replaced, and the node catches up.
+    pub muted: BTreeSet<NodeId>,
+    /// The messages from these peers arrive so much later, in their order. A delay above one minute counts as one
+    /// minute.
+    pub delays: BTreeMap<NodeId, Duration>,
+}
+
+impl TryFrom<Block> for LinkFaults {
+    type Error = String;
+
+    fn try_from(block: Block) -> Result<Self, String> {
+        if block.delays_ms.values().any(|ms| *ms > DELAY_MS_MAX) {
+            return Err(format!("`delays_ms` has a delay above {DELAY_MS_MAX} ms: choose a shorter one"));
+        }
+        let delays = block.delays_ms.values().copied().map(Duration::from_millis);
+        Ok(Self {
+            blocked: ids("peers", block.peers.iter())?.into_iter().collect(),
+            muted: ids("muted", block.muted.iter())?.into_iter().collect(),
+            delays: ids("delays_ms", block.delays_ms.keys())?.into_iter().zip(delays).collect(),
+        })
+    }
+}
+
+fn ids<'a>(field: &str, texts: impl ExactSizeIterator<Item = &'a String>) -> Result<Vec<NodeId>, String> {
+    if texts.len() > BLOCKED_MAX {
+        return Err(format!("`{field}` has more than {BLOCKED_MAX} items"));
+    }
+    let parse = |(at, text): (usize, &String)| text.parse().map_err(|error| format!("`{field}`, item {at}: {error}"));
+    texts.enumerate().map(parse).collect()
+}
+
+/// What happens to the messages that arrive from a peer now.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Fate {
+    Blocked,
+    Muted,
+    /// The delay is zero if the peer has no fault.
+    Delivered(Duration),
+}
+
+/// The current faults of a transport.
+#[derive(Debug)]
+pub(super) struct Injected {
+    /// False if there is neither a fault nor a file. The links then take no lock.
+    is_active: AtomicBool,
+    state: Mutex<(LinkFaults, Option<FaultsFile>)>,
+}
+
+impl Injected {
+    pub fn new(path: Option<PathBuf>) -> Self {
+        let file = path.map(|path| FaultsFile { path, bytes: Vec::new(), read_at: Instant::now() });
+        Self { is_active: AtomicBool::new(file.is_some()), state: Mutex::new((LinkFaults::default(), file)) }
+    }
+
+    /// Reads the file, if there is one, and then changes the faults.
+    pub fn change(&self, shared: &Shared, change: impl FnOnce(&mut LinkFaults)) {
+        let (faults, file) = &mut *self.state.lock();
+        let mut new = file.as_mut().and_then(FaultsFile::read_if_changed).unwrap_or_else(|| faults.clone());
+        change(&mut new);
+        self.is_active.store(file.is_some() || new != LinkFaults::default(), Ordering::SeqCst);
+        replace(faults, new, shared);
+    }
+
+    pub fn fate(&self, shared: &Shared, peer: &NodeId) -> Fate {
+        if !self.is_active.load(Ordering::SeqCst) {
+            return Fate::Delivered(Duration::ZERO);
+        }
+        let (faults, file) = &mut *self.state.lock();
+        let due = file.as_mut().filter(|file| file.read_at.elapsed() >= FAULTS_FILE_AGE_MAX);
+        if let Some(new) = due.and_then(FaultsFile::read_if_changed) {
+            replace(faults, new, shared);
+        }
+        if faults.blocked.contains(peer) {
+            Fate::Blocked
+        } else if faults.muted.contains(peer) {
+            Fate::Muted
+        } else {
+            let delay = faults.delays.get(peer).copied().unwrap_or_default();
+            Fate::Delivered(delay.min(Duration::from_millis(DELAY_MS_MAX)))
+        }
+    }
+}
+
+fn replace(faults: &mut LinkFaults, new: LinkFaults, shared: &Shared) {
+    let blocked = new.blocked.iter().map(|peer| (peer, BLOCKED));
+    for (peer, reason) in blocked.chain(faults.muted.difference(&new.muted).map(|peer| (peer, UNMUTED))) {
+        if let Some(sender) = shared.sender(peer) {
+            ask_to_close(&sender.closing, Closing::Now(reason.to_owned()));
+        }
+    }
+    if new.blocked != faults.blocked {
+        shared.planner.lock().set_blocked(new.blocked.clone(), shared.now_ms());
+        shared.wake.notify_one();
+    }
+    *faults = new;
+}
+
+/// A file with a [`Block`] as JSON.
+#[derive(Debug)]
+struct FaultsFile {
+    path: PathBuf,
+    bytes: Vec<u8>,
+    read_at: Instant,
+}
+
+impl FaultsFile {
+    fn read_if_changed(&mut self) -> Option<LinkFaults> {
+        self.read_at = Instant::now();
+        self.bytes = std::fs::read(&self.path).ok().filter(|bytes| *bytes != self.bytes)?;
+        let block = serde_json::from_slice::<Block>(&self.bytes).map_err(|error| error.to_string());
+        let warn = |error: &String| tracing::warn!(path = %self.path.display(), error, "ignored a file of faults");
+        block.and_then(LinkFaults::try_from).inspect_err(warn).ok()
+    }
+}
+
+/// The messages of one link that have arrived, but are not due yet.
+#[derive(Debug, Default)]
+pub(super) struct Delayed {
+    /// Each event has its time and its size.
+    events: VecDeque<(Instant, usize, Event)>,
+    bytes: usize,
+}
+
+impl Delayed {
+    pub fn push(&mut self, event: Event, message_bytes: usize, delay: Duration) {
+        let bytes = message_bytes + size_of::<(Instant, usize, Event)>();
+        self.bytes += bytes;
+        self.events.push_back((Instant::now() + delay, bytes, event));
+    }
+
+    /// The time of the oldest message. No later message overtakes it, also if the delay has become shorter.
+    pub fn next_due(&self) -> Option<Instant> {
+        self.events.front().map(|(due, ..)| *due)
+    }
+
+    pub fn pop(&mut self) -> Option<Event> {
+        let (_, bytes, event) = self.events.pop_front()?;
+        self.bytes -= bytes;
+        Some(event)
+    }
+
+    pub fn is_full(&self) -> bool {
+        self.bytes >= DELAYED_BYTES_MAX
+    }
+}
