@@ -89,7 +89,7 @@ async fn measure(args: &CacheArgs) -> Measured<Vec<Measurement>> {
     workload.requests = args.requests.unwrap_or(workload.requests);
     let (dir, _temporary) = directory(None)?;
     let cluster = cluster::start(None, 1, dir).await?;
-    let mut figures = over_http(&workload, &cluster.processes[0].client).await?;
+    let mut figures = over_http(&workload, &cluster.node(0)?.client).await?;
     let _ = cluster.stop().await;
     for exponent in &workload.compared_exponents {
         figures.push(in_process(&workload, *exponent).await?);

@@ -8,7 +8,8 @@ use folkmoot_client::{Answer, Body, Client, Terms};
 use folkmoot_lab::cluster::directory;
 use folkmoot_lab::documents;
 use folkmoot_lab::documents::send;
-use folkmoot_lab::processes::{LocalCluster, Plan, spawn_all};
+use folkmoot_lab::driver::{Driver, Fault};
+use folkmoot_lab::processes::{Plan, spawn_all};
 use folkmoot_sim::rng::Rng;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
@@ -42,11 +43,11 @@ pub async fn measure(store: Option<&String>, quick: bool, output: Output) -> Res
 
 const MEET_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Starts a cluster that allows chaos requests. Waits until all nodes have joined and have the same state.
-pub async fn start(store: Option<&String>, nodes: usize, dir: PathBuf) -> Result<LocalCluster, Error> {
+/// Starts a cluster. Waits until all nodes have joined and have the same state.
+pub async fn start(store: Option<&String>, nodes: usize, dir: PathBuf) -> Result<Driver, Error> {
     let names = (1..=nodes).map(|n| format!("node-{n}")).collect();
-    let plan = Plan { names, dir, store: store.cloned(), chaos: true, ..Plan::default() };
-    let cluster = LocalCluster::start(&plan).await?;
+    let plan = Plan { names, dir, store: store.cloned(), ..Plan::default() };
+    let cluster = Driver::start(plan).await?;
     cluster.wait_joined(MEET_TIMEOUT).await?;
     cluster.wait_equal(MEET_TIMEOUT).await?;
     Ok(cluster)
@@ -62,7 +63,7 @@ async fn put(client: &Client, path: &str, fields: Value) -> Result<Answer, folkm
 /// A client writes to the first node. It then reads from all other nodes at once, with the clock of the receipt. Each
 /// node answers as soon as it has the write. The first figure starts at the receipt, and includes one HTTP round trip.
 /// The second figure starts at the write request, and includes two round trips.
-pub async fn visible(cluster: &LocalCluster, samples: u32) -> Result<[Measurement; 2], Error> {
+pub async fn visible(cluster: &Driver, samples: u32) -> Result<[Measurement; 2], Error> {
     let clients = cluster.clients();
     let (mut commit, mut sent) = (Vec::new(), Vec::new());
     // The first 20 writes are not measured, because they also open the connections.
@@ -100,9 +101,10 @@ async fn read_visible(client: &Client, terms: &Terms, expected: u32) -> Result<(
 const DOCUMENTS_PER_CLIENT: u64 = 100;
 
 /// Measures durable writes of 100 bytes to one node. `clients` is the number of concurrent writers.
-async fn durable(cluster: &LocalCluster, clients: u64, length: Duration) -> Result<[Measurement; 2], Error> {
+async fn durable(cluster: &Driver, clients: u64, length: Duration) -> Result<[Measurement; 2], Error> {
     let start = Instant::now();
-    let write = |index| write_durably(cluster.processes[0].client.clone(), index, start + length);
+    let client = cluster.node(0)?.client;
+    let write = |index| write_durably(client.clone(), index, start + length);
     let times = spawn_all((0..clients).map(write)).await?.concat();
     let took = start.elapsed();
     Ok([
@@ -124,7 +126,7 @@ async fn write_durably(client: Client, index: u64, until: Instant) -> Result<Vec
 }
 
 /// Measures the bytes that all nodes send for one write of 100 bytes. The result includes heartbeats.
-pub async fn wire_bytes(cluster: &LocalCluster, writes: u64) -> Result<Option<Measurement>, Error> {
+pub async fn wire_bytes(cluster: &Driver, writes: u64) -> Result<Option<Measurement>, Error> {
     let clients = cluster.clients();
     let before = cluster.bytes_sent(0).await?.unwrap_or(0);
     for n in 0..writes {
@@ -148,10 +150,10 @@ const HEAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Splits five nodes into groups of two and three. Measures how fast they detect the split, and how fast they catch up
 /// after it ends.
-pub async fn heal(cluster: &LocalCluster, documents_per_side: u64, cut: Duration) -> Result<Vec<Measurement>, Error> {
+pub async fn heal(cluster: &Driver, documents_per_side: u64, cut: Duration) -> Result<Vec<Measurement>, Error> {
     let clients = cluster.clients();
     let cut_at = Instant::now();
-    cluster.split(&[0, 1], &[2, 3, 4]).await?;
+    cluster.apply(&Fault::partition(&[vec![0, 1], vec![2, 3, 4]])).await?;
     let noticed = |views: &[ClusterView]| views.iter().all(|view| view.partitioned);
     cluster.wait_until("all nodes detect the partition", NOTICE_TIMEOUT, noticed).await?;
     let noticed = cut_at.elapsed();
@@ -160,7 +162,7 @@ pub async fn heal(cluster: &LocalCluster, documents_per_side: u64, cut: Duration
     tokio::time::sleep(cut.saturating_sub(cut_at.elapsed())).await;
     let before = cluster.bytes_sent(0).await?.unwrap_or(0);
     let start = Instant::now();
-    cluster.rejoin().await?;
+    cluster.apply(&Fault::Heal).await?;
     cluster.wait_equal(HEAL_TIMEOUT).await?;
     let took = start.elapsed();
     let sent = cluster.bytes_sent(before).await?;

@@ -8,7 +8,8 @@ use folkmoot_contract::{QueueClaim, QueueClaimRequest, TaskResult};
 use folkmoot_fleet::tasks::{QUEUE_DEFAULT, TaskSpec};
 use folkmoot_lab::cluster::directory;
 use folkmoot_lab::documents::{put, send};
-use folkmoot_lab::processes::{LocalCluster, until_signal, wait_for_voters};
+use folkmoot_lab::driver::Driver;
+use folkmoot_lab::processes::{until_signal, wait_for_voters};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use serde_json::json;
@@ -52,8 +53,8 @@ async fn measure(args: &QueuesArgs) -> Result<Vec<Measurement>, Error> {
     fill(&long, args.tasks).await?;
     let (mut short_times, mut long_times) = (Vec::new(), Vec::new());
     for _ in 0..args.claims {
-        short_times.push(claim(&short.processes[0].client).await?);
-        long_times.push(claim(&long.processes[0].client).await?);
+        short_times.push(claim(&short.node(0)?.client).await?);
+        long_times.push(claim(&long.node(0)?.client).await?);
     }
     let _ = (short.stop().await, long.stop().await);
     let short = Measurement::times(format!("a claim from {SHORT_LEN} tasks"), &short_times);
@@ -62,13 +63,13 @@ async fn measure(args: &QueuesArgs) -> Result<Vec<Measurement>, Error> {
     Ok(vec![short, long, ratio.with_target(Target::AtMost(2.0))])
 }
 
-async fn fill(cluster: &LocalCluster, tasks: u64) -> Result<(), Error> {
+async fn fill(cluster: &Driver, tasks: u64) -> Result<(), Error> {
     wait_for_voters(&cluster.clients()).await?;
     let task =
         |n: u64| put(&format!("tasks/{n:032x}"), json!({ "queue": QUEUE_DEFAULT, "payload": n, "created_ms": n }));
     for first in (0..tasks).step_by(BATCH_LEN as usize) {
         let batch: Vec<_> = (first..tasks.min(first + BATCH_LEN)).map(task).collect();
-        send(&cluster.processes[0].client, &batch, "local").await?;
+        send(&cluster.node(0)?.client, &batch, "local").await?;
     }
     cluster.wait_equal(FILL_TIMEOUT).await.map(drop)
 }

@@ -2,7 +2,8 @@
 //!
 //! | | |
 //! |---|---|
-//! | `cluster`, `processes` | a local cluster |
+//! | `driver`, `processes` | starts node processes, and applies faults to them |
+//! | `cluster` | a local cluster, with faults by hand |
 //! | `documents` | reads collections and writes batches over HTTP |
 //! | `demo` | a partition and how it heals, in 10 s |
 //! | `sim` | the deterministic simulator |

@@ -1,5 +1,5 @@
-//! Starts nodes as child processes of this executable. `cluster`, `demo` and the benchmarks run them on the loopback
-//! interface. `chaos` runs them in network namespaces.
+//! Starts nodes as child processes of this executable. They run on the loopback interface, or in network
+//! namespaces. [`crate::driver`] makes a cluster of them.
 //!
 //! Each node watches its stdin. When this process ends, the kernel closes that pipe, and the node ends too. Each node
 //! has its own process group. So Ctrl-C reaches only this process, which then shuts the nodes down cleanly.
@@ -12,15 +12,13 @@ use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use folkmoot_client::Client;
-use folkmoot_client::view::{ClusterView, all_equal, read_all};
-use folkmoot_contract::Block;
+use folkmoot_client::view::ClusterView;
 use folkmoot_node::runtime::huge_pages;
 use folkmoot_node::runtime::settings::Ready;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::signals::{Signals, stopped};
 use futures::future::{join_all, try_join_all};
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::json;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::task::JoinSet;
@@ -111,55 +109,6 @@ impl LocalCluster {
         self.processes.iter().map(|process| process.client.clone()).collect()
     }
 
-    /// Cuts every connection between the two groups, on both sides. Requires `Plan::chaos`.
-    pub async fn split(&self, left: &[usize], right: &[usize]) -> Result<(), Error> {
-        let block = |here: usize, there: &[usize]| {
-            let peers = there.iter().map(|index| self.processes[*index].ready.node.clone()).collect();
-            self.processes[here].client.post("/v1/chaos/block", json!(Block { peers, ..Block::default() }))
-        };
-        let sides = left.iter().map(|here| block(*here, right)).chain(right.iter().map(|here| block(*here, left)));
-        try_join_all(sides).await?;
-        Ok(())
-    }
-
-    /// Lets all connections through again.
-    pub async fn rejoin(&self) -> Result<(), Error> {
-        try_join_all(self.processes.iter().map(|process| process.client.delete("/v1/chaos/block"))).await?;
-        Ok(())
-    }
-
-    /// Waits until `good` accepts the views of the nodes. Returns the elapsed time and the accepted views.
-    pub async fn wait_until(
-        &self,
-        what: &str,
-        limit: Duration,
-        good: impl Fn(&[ClusterView]) -> bool,
-    ) -> Result<(Duration, Vec<ClusterView>), Error> {
-        let (start, clients) = (Instant::now(), self.clients());
-        let views =
-            until(what, limit, async || Ok(Some(read_all(&clients).await?).filter(|views| good(views)))).await?;
-        Ok((start.elapsed(), views))
-    }
-
-    /// Waits until every node holds the same history and state.
-    pub async fn wait_equal(&self, limit: Duration) -> Result<(Duration, Vec<ClusterView>), Error> {
-        self.wait_until("equal digests on all nodes", limit, all_equal).await
-    }
-
-    /// Waits until every node reports that all other nodes are alive.
-    pub async fn wait_joined(&self, limit: Duration) -> Result<(), Error> {
-        let nodes = self.processes.len();
-        self.wait_until("all nodes are connected", limit, |views| all_met(views, nodes)).await.map(drop)
-    }
-
-    /// The total number of bytes that the nodes have sent to their peers, minus `earlier`. Returns `None` if a node
-    /// lacks this metric.
-    pub async fn bytes_sent(&self, earlier: u64) -> Result<Option<u64>, Error> {
-        let pages = try_join_all(self.processes.iter().map(|process| process.client.get("/metrics"))).await?;
-        let sent: Option<u64> = pages.iter().map(|page| sum_of(&String::from_utf8_lossy(&page.body), SENT)).sum();
-        Ok(sent.map(|sent| sent.saturating_sub(earlier)))
-    }
-
     /// Stops all nodes. Fails if a node had to be killed.
     pub async fn stop(self) -> Result<(), Error> {
         stop_nodes(self.processes).await
@@ -193,9 +142,6 @@ async fn start_first(plan: &Plan) -> Result<(usize, Process), Error> {
         None => Ok((0, Process::start(plan, 0, None).await?)),
     }
 }
-
-/// The metric that counts the message bytes that a node has sent to its peers.
-pub(crate) const SENT: &str = "folkmoot_net_out_bytes_total";
 
 /// Adds up all the series of one counter in a Prometheus text page.
 pub fn sum_of(page: &str, counter: &str) -> Option<u64> {
@@ -260,12 +206,17 @@ const VOTERS_TIMEOUT: Duration = Duration::from_secs(60);
 /// Waits until the cluster has chosen all its voters, and every node knows them. With fewer voters, the smaller side of
 /// a partition could have a quorum.
 pub async fn wait_for_voters(clients: &[Client]) -> Result<(), Error> {
+    wait_for_voters_with(clients, |voters, expected| voters == expected).await
+}
+
+/// `is_enough` gets the number of voters, and the number that so many nodes choose.
+pub(crate) async fn wait_for_voters_with(clients: &[Client], is_enough: fn(usize, usize) -> bool) -> Result<(), Error> {
     let nodes = clients.len().min(VOTERS_MAX);
-    let expected = nodes - usize::from(nodes.is_multiple_of(2));
+    let expected = nodes.saturating_sub(usize::from(nodes.is_multiple_of(2)));
     until(&format!("{expected} voters that all nodes know"), VOTERS_TIMEOUT, async || {
         let known = join_all(clients.iter().map(|client| client.members().voters())).await;
         let ready =
-            known.iter().flatten().filter(|known| known.voters.len() == expected && !known.changing && known.quorum);
+            known.iter().flatten().filter(|it| is_enough(it.voters.len(), expected) && !it.changing && it.quorum);
         Ok((ready.count() == clients.len()).then_some(()))
     })
     .await

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use folkmoot_lab::processes::{LocalCluster, Plan, Process};
+use folkmoot_lab::processes::{Plan, Process, stop_nodes};
 use folkmoot_terminal::output::Output;
 
 use super::Measured;
@@ -40,7 +40,7 @@ pub async fn measure(dir: &Path, rounds: u64, writes: u64, output: Output) -> Me
             Measurement::once(format!("{name}: slower with history"), 100.0 * (1.0 - on.value / off.value), "%");
         figures.extend([off, on, slower.with_target(Target::AtMost(10.0))]);
     }
-    LocalCluster { processes }.stop().await?;
+    stop_nodes(processes).await?;
     figures.push(archive_size("puts of 100 bytes", &dir.join("on"), servers[1].written * OPS_PER_WRITE)?);
     Ok(figures)
 }

@@ -5,11 +5,11 @@ use std::time::{Duration, Instant};
 
 use folkmoot_client::Client;
 use folkmoot_lab::documents::{put, send};
-use folkmoot_lab::processes::{LocalCluster, wait_for_voters};
+use folkmoot_lab::driver::{Driver, Fault};
+use folkmoot_lab::processes::wait_for_voters;
 use folkmoot_terminal::exit::Error;
 use futures::future::try_join_all;
 use reqwest::Method;
-use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::CLIENTS;
@@ -19,7 +19,7 @@ use crate::measurement::Measurement;
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// Measures one round.
-pub async fn measure(cluster: &LocalCluster, round: u64, length: Duration) -> Result<Vec<Measurement>, Error> {
+pub async fn measure(cluster: &Driver, round: u64, length: Duration) -> Result<Vec<Measurement>, Error> {
     let mut figures = voted(cluster, round).await?;
     for workers in [1, CLIENTS] {
         figures.push(claimed(cluster, round, workers, length).await?);
@@ -38,16 +38,16 @@ const CONFLICTS: u64 = 8;
 /// The pause between two reads of the documents.
 const LOOK: Duration = Duration::from_millis(1);
 
-pub async fn declare_votes(cluster: &LocalCluster) -> Result<(), Error> {
+pub async fn declare_votes(cluster: &Driver) -> Result<(), Error> {
     let schema = json!({ "fields": { "f": { "type": "contested", "resolver": "vote", "fallback": ["max"] } } });
     let path = format!("/v1/schemas/{VOTED}");
-    cluster.processes[0].client.call::<Value>(Method::PUT, &path, &schema).await?;
+    cluster.node(0)?.client.call::<Value>(Method::PUT, &path, &schema).await?;
     cluster.wait_equal(LIMIT).await.map(drop)
 }
 
 /// Creates conflicts: cuts the first node off, and writes the same documents on both sides. Then reconnects the node,
 /// and measures how long the voters take to resolve the conflicts.
-async fn voted(cluster: &LocalCluster, round: u64) -> Result<Vec<Measurement>, Error> {
+async fn voted(cluster: &Driver, round: u64) -> Result<Vec<Measurement>, Error> {
     let clients = cluster.clients();
     let paths: Vec<String> = (0..CONFLICTS).map(|n| format!("/v1/docs/{VOTED}/{round}-{n}")).collect();
     let write = async |client: &Client, method: Method, value: u64| {
@@ -59,11 +59,11 @@ async fn voted(cluster: &LocalCluster, round: u64) -> Result<Vec<Measurement>, E
     write(&clients[0], Method::PUT, 0).await?;
     cluster.wait_equal(LIMIT).await?;
     let others: Vec<usize> = (1..clients.len()).collect();
-    cluster.split(&[0], &others).await?;
+    cluster.apply(&Fault::partition(&[vec![0], others])).await?;
     write(&clients[0], Method::PATCH, 4).await?;
     write(&clients[1], Method::PATCH, 9).await?;
     let healed = Instant::now();
-    cluster.rejoin().await?;
+    cluster.apply(&Fault::Heal).await?;
     let (after_seen, after_heal) = watch(&clients[0], paths, healed).await?;
     cluster.wait_equal(LIMIT).await?;
     let seen = Measurement::times("vote: both values seen → outcome", &after_seen);
@@ -106,7 +106,7 @@ const BATCH_LEN: usize = 500;
 const TASKS_PER_S: u64 = 2_000;
 
 /// The rate at which workers claim and complete the tasks of one queue. The workers are spread over the nodes.
-async fn claimed(cluster: &LocalCluster, round: u64, workers: u64, length: Duration) -> Result<Measurement, Error> {
+async fn claimed(cluster: &Driver, round: u64, workers: u64, length: Duration) -> Result<Measurement, Error> {
     let (clients, queue) = (cluster.clients(), format!("bench-{workers}-{round}"));
     let task = |n: u64| put(&format!("tasks/{queue}-{n:06}"), json!({ "queue": queue }));
     let tasks: Vec<_> = (0..length.as_secs().max(1) * TASKS_PER_S).map(task).collect();
@@ -137,21 +137,20 @@ async fn work(client: &Client, queue: &str, worker: u64, until: Instant) -> Resu
 /// Measures the time until the minority side of a partition learns that it has no quorum. If `silent` is false, the
 /// connections are cut, and both sides notice the cut. If `silent` is true, the majority's processes are paused, and
 /// their connections stay open.
-async fn told(cluster: &LocalCluster, silent: bool) -> Result<Duration, Error> {
-    let nodes = cluster.processes.len();
+async fn told(cluster: &Driver, silent: bool) -> Result<Duration, Error> {
+    let nodes = cluster.nodes().len();
     // `few` is the largest possible minority. `many` contains the other nodes.
     let (few, many): (Vec<usize>, Vec<usize>) = (0..nodes).partition(|index| *index < nodes.div_ceil(2) - 1);
-    let signal = |signal| many.iter().for_each(|index| cluster.processes[*index].signal(signal));
+    let faults = match silent {
+        true => many.into_iter().map(Fault::Pause).collect(),
+        false => vec![Fault::partition(&[few, many])],
+    };
     let start = Instant::now();
-    match silent {
-        true => signal(Signal::STOP),
-        false => cluster.split(&few, &many).await?,
+    for fault in &faults {
+        cluster.apply(fault).await?;
     }
-    let took = refused(&cluster.processes[0].client, start).await;
-    match silent {
-        true => signal(Signal::CONT),
-        false => cluster.rejoin().await?,
-    }
+    let took = refused(&cluster.node(0)?.client, start).await;
+    cluster.apply(&Fault::Heal).await?;
     wait_for_voters(&cluster.clients()).await?;
     cluster.wait_equal(LIMIT).await?;
     took

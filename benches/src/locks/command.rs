@@ -68,7 +68,7 @@ async fn measure(args: &LocksArgs, count: u64, beside: bool, output: Output) -> 
         wait_for_voters(&cluster.clients()).await?;
         alone::declare_votes(&cluster).await?;
         let etcd = if beside { Some(Servers::start(Protocol::Etcd, nodes, &dir).await?) } else { None };
-        let mut services = vec![Service::folkmoot(cluster.processes[0].client.clone())];
+        let mut services = vec![Service::folkmoot(cluster.node(0)?.client)];
         if let Some(etcd) = &etcd {
             services.extend(Service::etcd(etcd)?);
         }

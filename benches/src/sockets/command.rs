@@ -5,8 +5,9 @@ use std::time::Duration;
 use clap::Args;
 use folkmoot_contract::SocketSummary;
 use folkmoot_lab::cluster::directory;
+use folkmoot_lab::driver::{Driver, NodeInfo};
 use folkmoot_lab::percentile_ms;
-use folkmoot_lab::processes::{LocalCluster, Process, until_signal};
+use folkmoot_lab::processes::until_signal;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use futures::StreamExt;
@@ -71,13 +72,13 @@ async fn measure(args: &SocketsArgs, output: Output) -> Measured<Vec<Measurement
     let cluster = cluster::start(None, 3, dir).await?;
     output.say(format!("{} subscribers beside {idle} idle connections…", args.subscribers));
     let mut figures = beside_idle(&cluster, args.subscribers.into(), idle, changes).await?;
-    hostile::load(&cluster.processes[0].client, args.documents as usize / part).await?;
+    hostile::load(&cluster.node(0)?.client, args.documents as usize / part).await?;
     cluster.wait_equal(AGREE_TIME_MAX).await?;
     let mut audience = Audience::gather(&cluster.clients(), args.subscribers.into()).await?;
     for (kind, name, count) in Hostile::ALL {
         output.say(format!("beside {name}…"));
         let alone = audience.delays(changes).await?;
-        let mut clients = kind.start(cluster.processes[0].client.api(), count).await;
+        let mut clients = kind.start(cluster.node(0)?.client.api(), count).await;
         let beside = audience.delays(changes).await?;
         clients.try_join_next().transpose()?.transpose()?;
         clients.shutdown().await;
@@ -93,13 +94,8 @@ async fn measure(args: &SocketsArgs, output: Output) -> Measured<Vec<Measurement
     Ok(figures)
 }
 
-async fn beside_idle(
-    cluster: &LocalCluster,
-    subscribers: usize,
-    idle: usize,
-    changes: u64,
-) -> Measured<Vec<Measurement>> {
-    let (node, mut readers) = (&cluster.processes[0], JoinSet::new());
+async fn beside_idle(cluster: &Driver, subscribers: usize, idle: usize, changes: u64) -> Measured<Vec<Measurement>> {
+    let (node, mut readers) = (&cluster.node(0)?, JoinSet::new());
     let before = resident_bytes(node)?;
     for n in 0..idle {
         // The client must read, or it does not answer the node's pings.
@@ -121,6 +117,6 @@ async fn beside_idle(
     ])
 }
 
-fn resident_bytes(node: &Process) -> Measured<u64> {
-    Ok(node.id().and_then(folkmoot_lab::processes::resident_bytes).ok_or("the node has ended")?)
+fn resident_bytes(node: &NodeInfo) -> Measured<u64> {
+    Ok(node.pid.and_then(folkmoot_lab::processes::resident_bytes).ok_or("the node has ended")?)
 }

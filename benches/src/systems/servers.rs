@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use folkmoot_lab::cluster::directory;
-use folkmoot_lab::processes::{LocalCluster, Plan, Process, wait_for_voters};
+use folkmoot_lab::driver::{Driver, Fault, NodeInfo};
+use folkmoot_lab::processes::{Plan, wait_for_voters};
 use folkmoot_terminal::exit::Error;
 use tokio::process::{Child, Command};
 
@@ -22,7 +23,7 @@ pub struct Servers {
     pub addresses: Vec<String>,
     /// The processes, if the system is not Folkmoot.
     children: Vec<Child>,
-    nodes: Vec<Process>,
+    nodes: Option<Driver>,
 }
 
 impl Servers {
@@ -35,19 +36,19 @@ impl Servers {
             Protocol::Redis => redis::start(nodes, &dir).await?,
             Protocol::Nats => nats::start(nodes, &dir).await?,
         };
-        Ok(Self { system, addresses, children, nodes: Vec::new() })
+        Ok(Self { system, addresses, children, nodes: None })
     }
 
     async fn folkmoot(nodes: usize, dir: &Path) -> Result<Self, Error> {
         let names = (1..=nodes).map(|n| format!("node-{n}")).collect();
         let plan = Plan { names, dir: dir.into(), host_report: true, ..Plan::default() };
-        let cluster = LocalCluster::start(&plan).await?;
+        let cluster = Driver::start(plan).await?;
         if nodes > 1 {
             wait_for_voters(&cluster.clients()).await?;
         }
-        let address = |node: &Process| node.ready.api.trim_start_matches("http://").to_owned();
-        let addresses = cluster.processes.iter().map(address).collect();
-        Ok(Self { system: Protocol::Folkmoot, addresses, children: Vec::new(), nodes: cluster.processes })
+        let address = |node: &NodeInfo| node.ready.api.trim_start_matches("http://").to_owned();
+        let addresses = cluster.nodes().iter().map(address).collect();
+        Ok(Self { system: Protocol::Folkmoot, addresses, children: Vec::new(), nodes: Some(cluster) })
     }
 
     /// A client that writes to the leader.
@@ -57,7 +58,8 @@ impl Servers {
 
     /// The memory of all processes. `bytes_of` measures the process with a given id.
     pub fn memory(&self, bytes_of: fn(u32) -> Option<u64>) -> Result<u64, Error> {
-        let ids = self.children.iter().map(Child::id).chain(self.nodes.iter().map(Process::id));
+        let ids =
+            self.children.iter().map(Child::id).chain(self.nodes.iter().flat_map(Driver::nodes).map(|node| node.pid));
         let bytes: Option<u64> = ids.map(|id| bytes_of(id?)).sum();
         bytes.ok_or_else(|| Error::Failed(format!("{} has ended", self.system.name())))
     }
@@ -67,8 +69,10 @@ impl Servers {
         for mut child in self.children {
             let _ = child.kill().await;
         }
-        for node in self.nodes {
-            node.kill().await;
+        if let Some(driver) = self.nodes {
+            for node in driver.nodes() {
+                let _ = driver.apply(&Fault::Kill(node.index)).await;
+            }
         }
     }
 }

@@ -5,19 +5,19 @@ use std::path::{Path, PathBuf};
 
 use folkmoot_client::view::{ClusterView, read_all};
 use folkmoot_lab::documents::read;
-use folkmoot_lab::processes::{LocalCluster, Plan};
+use folkmoot_lab::driver::{Driver, Fault};
+use folkmoot_lab::processes::Plan;
 use serde_json::{Value, json};
 use tempfile::{TempDir, tempdir};
 
 use crate::harness::{Ended, LIMIT, run};
 use crate::openb::{Trace, files, generate};
 
-async fn start(nodes: usize) -> (TempDir, LocalCluster) {
+async fn start(nodes: usize) -> (TempDir, Driver) {
     let dir = tempdir().unwrap();
     let names = (1..=nodes).map(|n| format!("node-{n}")).collect();
     let program = Some(env!("CARGO_BIN_EXE_folkmoot-bench").into());
-    let cluster =
-        LocalCluster::start(&Plan { names, dir: dir.path().into(), program, ..Plan::default() }).await.unwrap();
+    let cluster = Driver::start(Plan { names, dir: dir.path().into(), program, ..Plan::default() }).await.unwrap();
     cluster.wait_until("all nodes know all members", LIMIT, |views| know_all(views, nodes)).await.unwrap();
     (dir, cluster)
 }
@@ -27,10 +27,11 @@ fn know_all(views: &[ClusterView], members: usize) -> bool {
     views.iter().all(|view| view.members.len() == members)
 }
 
-async fn replay(cluster: &LocalCluster, workers: &Path, tasks: &Path) -> Ended {
+async fn replay(cluster: &Driver, workers: &Path, tasks: &Path) -> Ended {
     let (workers, tasks) = (workers.display().to_string(), tasks.display().to_string());
     let mut args = vec!["replay", "--json", "--workers", &workers, "--tasks", &tasks];
-    for node in &cluster.processes {
+    let nodes = cluster.running();
+    for node in &nodes {
         args.extend(["--api", &node.ready.api]);
     }
     run(&args, &[]).await
@@ -106,8 +107,8 @@ async fn the_openb_trace_gives_equal_digests_and_correct_counts_on_three_nodes()
 #[tokio::test]
 async fn a_trace_gives_correct_counts_on_every_running_node_while_a_member_is_off() {
     let size: usize = std::env::var("FOLKMOOT_REPLAY_NODES").map_or(3, |size| size.parse().unwrap());
-    let (dir, mut cluster) = start(size).await;
-    cluster.processes.remove(1).kill().await;
+    let (dir, cluster) = start(size).await;
+    cluster.apply(&Fault::Kill(1)).await.unwrap();
     let (workers, tasks) = files(dir.path());
     let summary = replay(&cluster, &workers, &tasks).await.json();
     eprintln!("{summary}");
@@ -119,5 +120,6 @@ async fn a_trace_gives_correct_counts_on_every_running_node_while_a_member_is_of
         let counts = ["workers", "tasks", "tasks_started", "tasks_finished", "running"].map(|key| number(&node[key]));
         assert_eq!(counts, [rows(&workers), rows(&tasks), started, finished, started - finished], "{node}");
     }
-    assert!(know_all(&read_all(&cluster.clients()).await.unwrap(), size));
+    let clients: Vec<_> = cluster.running().into_iter().map(|node| node.client).collect();
+    assert!(know_all(&read_all(&clients).await.unwrap(), size));
 }

@@ -13,7 +13,8 @@ use serde_json::{Map, Value, json};
 
 use crate::demo::report::Check;
 use crate::demo::script::{ASH, CONTESTED, ELM, OAK};
-use crate::processes::{LocalCluster, until, wait_for_voters};
+use crate::driver::{Driver, Fault};
+use crate::processes::{until, wait_for_voters};
 
 pub const EQUAL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -27,7 +28,7 @@ const RULE: &str = "stopped wins";
 
 /// Resolves a conflict with a policy, finds the decision in the ledger, and restores the overruled value. Each step
 /// uses a different node, to show that any node can handle conflicts.
-pub async fn settle_conflict(cluster: &LocalCluster) -> Result<Vec<Check>, Error> {
+pub async fn settle_conflict(cluster: &Driver) -> Result<Vec<Check>, Error> {
     let clients = cluster.clients();
     let mut checks = Vec::new();
     let listed = list(&clients).await?;
@@ -106,7 +107,7 @@ const VM: &str = "web";
 
 /// The node elm runs a VM and is cut off. Before its lease ends, elm learns that it cannot renew. After the end of the
 /// lease, oak takes over the VM. When the network heals, all nodes see the VM on two hosts until elm stops it.
-pub async fn move_vm(cluster: &LocalCluster) -> Result<Vec<Check>, Error> {
+pub async fn move_vm(cluster: &Driver) -> Result<Vec<Check>, Error> {
     let clients = cluster.clients();
     let (oak, elm) = (&clients[OAK], &clients[ELM]);
     wait_for_voters(&clients).await?;
@@ -115,7 +116,7 @@ pub async fn move_vm(cluster: &LocalCluster) -> Result<Vec<Check>, Error> {
     let asked = Instant::now();
     let token = run(elm, "elm", Duration::ZERO).await?;
     cluster.wait_equal(EQUAL_TIMEOUT).await?;
-    cluster.split(&[OAK, ASH], &[ELM]).await?;
+    cluster.apply(&Fault::partition(&[vec![OAK, ASH], vec![ELM]])).await?;
 
     let told = refused(elm, token).await?;
     let early = LEASE.as_secs_f64() - told.duration_since(asked).as_secs_f64();
@@ -128,7 +129,7 @@ pub async fn move_vm(cluster: &LocalCluster) -> Result<Vec<Check>, Error> {
     let claim = format!("oak takes over the VM {after:.1} s after the end of that lease, with a higher token");
     checks.push(Check::new(claim, asked.elapsed() >= LEASE && taken > token));
 
-    cluster.rejoin().await?;
+    cluster.apply(&Fault::Heal).await?;
     cluster.wait_equal(EQUAL_TIMEOUT).await?;
     let critical = "/v1/conflicts?severity=critical&collection=vms";
     let lists = |count: usize| move |page: &Value| page["items"].as_array().is_some_and(|items| items.len() == count);

@@ -12,9 +12,10 @@ use crate::demo::report::Check;
 use crate::demo::script::{ASH, ELM, OAK};
 use crate::documents;
 use crate::documents::{address, put};
-use crate::processes::{LocalCluster, until};
+use crate::driver::Driver;
+use crate::processes::until;
 
-pub async fn undo_bulk_update(cluster: &LocalCluster) -> Result<Vec<Check>, Error> {
+pub async fn undo_bulk_update(cluster: &Driver) -> Result<Vec<Check>, Error> {
     let clients = cluster.clients();
     let (before, history) = (documents::read(&clients[OAK], "vms").await?, clients[ELM].history());
     let at = history.diff("vms/", NOW, NOW, None).await?.to.at.to_string();

@@ -15,7 +15,8 @@ use crate::cluster::directory;
 use crate::demo::report::Report;
 use crate::demo::script::{ASH, ELM, NAMES, OAK, Step};
 use crate::demo::{acts, checks, mistake, script};
-use crate::processes::{LocalCluster, Plan, until};
+use crate::driver::{Driver, Fault};
+use crate::processes::{Plan, until};
 
 /// Start three nodes, split their network, and watch them heal.
 ///
@@ -69,18 +70,17 @@ pub async fn demo(args: DemoArgs, output: Output) -> Result<(), Error> {
 }
 
 /// Returns the cluster, and `true` if all checks passed.
-async fn play(args: &DemoArgs, dir: PathBuf, output: Output) -> Result<(LocalCluster, bool), Error> {
+async fn play(args: &DemoArgs, dir: PathBuf, output: Output) -> Result<(Driver, bool), Error> {
     let begin = Instant::now();
     let plan = Plan {
         names: NAMES.map(String::from).to_vec(),
         dir,
         store: args.store.clone(),
-        chaos: true,
         host_report: true,
         ..Plan::default()
     };
     output.say("Starting oak, ash and elm: three processes, each with its own data…");
-    let cluster = LocalCluster::start(&plan).await?;
+    let cluster = Driver::start(plan).await?;
     let mut report = Report::new(output);
     meet(&cluster, begin, &mut report).await?;
     write_together(&cluster, &mut report).await?;
@@ -98,11 +98,11 @@ async fn play(args: &DemoArgs, dir: PathBuf, output: Output) -> Result<(LocalClu
 }
 
 /// Waits until all nodes are connected, and every node has the metrics of every host.
-async fn meet(cluster: &LocalCluster, begin: Instant, report: &mut Report) -> Result<(), Error> {
+async fn meet(cluster: &Driver, begin: Instant, report: &mut Report) -> Result<(), Error> {
     cluster.wait_joined(START_TIMEOUT).await?;
     let (mut nodes, mut lines) = (Vec::new(), String::new());
-    for process in &cluster.processes {
-        let (name, node, api) = (&process.name, &process.ready.node, &process.ready.api);
+    for member in cluster.nodes() {
+        let (name, node, api) = (&member.name, &member.ready.node, &member.ready.api);
         let mut figures = Map::new();
         for client in cluster.clients() {
             figures = figures_of(&client, name).await?;
@@ -138,7 +138,7 @@ fn in_words(figures: &Map<String, Value>) -> String {
     words.join(", ")
 }
 
-async fn write_together(cluster: &LocalCluster, report: &mut Report) -> Result<(), Error> {
+async fn write_together(cluster: &Driver, report: &mut Report) -> Result<(), Error> {
     let steps = script::together();
     let (act, _) = write(cluster, &steps, "all nodes", all_equal).await?;
     let mut lines = format!(
@@ -157,14 +157,14 @@ const STEP_PAUSE: Duration = Duration::from_millis(5);
 /// Runs the steps in order, and waits until the connected nodes have the same data. Returns the JSON for the report,
 /// and the views of the nodes.
 async fn write(
-    cluster: &LocalCluster,
+    cluster: &Driver,
     steps: &[Step],
     on: &str,
     settled: fn(&[ClusterView]) -> bool,
 ) -> Result<(Value, Vec<ClusterView>), Error> {
     let start = Instant::now();
     for step in steps {
-        step.play(&cluster.processes[step.node].client).await?;
+        step.play(&cluster.node(step.node)?.client).await?;
         tokio::time::sleep(STEP_PAUSE).await;
     }
     let write_ms = millis(start.elapsed());
@@ -175,9 +175,9 @@ async fn write(
 }
 
 /// Cuts elm off, and waits until all nodes have noticed.
-async fn split(cluster: &LocalCluster, report: &mut Report) -> Result<(), Error> {
+async fn split(cluster: &Driver, report: &mut Report) -> Result<(), Error> {
     let start = Instant::now();
-    cluster.split(&[OAK, ASH], &[ELM]).await?;
+    cluster.apply(&Fault::partition(&[vec![OAK, ASH], vec![ELM]])).await?;
     let all_say_so = |views: &[ClusterView]| views.iter().all(|view| view.partitioned);
     cluster.wait_until("all nodes detect the partition", NOTICE_TIMEOUT, all_say_so).await?;
     let noticed = json!({ "noticed_ms": millis(start.elapsed()) });
@@ -189,7 +189,7 @@ async fn split(cluster: &LocalCluster, report: &mut Report) -> Result<(), Error>
 /// The width of the column for oak and ash, in characters.
 const LEFT_WIDTH: usize = 54;
 
-async fn write_apart(cluster: &LocalCluster, report: &mut Report) -> Result<(), Error> {
+async fn write_apart(cluster: &Driver, report: &mut Report) -> Result<(), Error> {
     let steps = script::apart();
     let settled = |views: &[ClusterView]| views[OAK].equals(&views[ASH]);
     let (act, views) = write(cluster, &steps, "oak and ash", settled).await?;
@@ -210,10 +210,10 @@ async fn write_apart(cluster: &LocalCluster, report: &mut Report) -> Result<(), 
     report.tell(json!({ "apart": act, "digests_apart": digests }), lines)
 }
 
-async fn heal(cluster: &LocalCluster, report: &mut Report) -> Result<(), Error> {
+async fn heal(cluster: &Driver, report: &mut Report) -> Result<(), Error> {
     let before = cluster.bytes_sent(0).await?.unwrap_or(0);
     let start = Instant::now();
-    cluster.rejoin().await?;
+    cluster.apply(&Fault::Heal).await?;
     let (_, views) = cluster.wait_equal(HEAL_TIMEOUT).await?;
     let healed = json!({
         "healed_ms": millis(start.elapsed()),
@@ -233,12 +233,12 @@ async fn heal(cluster: &LocalCluster, report: &mut Report) -> Result<(), Error> 
     cluster.wait_until("all nodes reach each other again", HEAL_TIMEOUT, whole).await.map(drop)
 }
 
-fn keep_up(cluster: &LocalCluster, output: Output) {
+fn keep_up(cluster: &Driver, output: Output) {
     output.say(Block("\nThe nodes stay up; Ctrl-C stops them. Try:".to_owned()));
-    for process in &cluster.processes {
-        output.say(format!("  folkmoot status --api {}", process.ready.api));
+    for member in cluster.nodes() {
+        output.say(format!("  folkmoot status --api {}", member.ready.api));
     }
-    let first = cluster.processes.first().map(|process| process.ready.api.as_str()).unwrap_or_default();
+    let first = cluster.node(OAK).map(|node| node.ready.api).unwrap_or_default();
     output.say(format!("  folkmoot get vms/vm-07 --api {first}"));
     output.say(format!("  folkmoot watch --api {first}"));
 }

@@ -10,16 +10,22 @@ use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::nodes::{Driver, NodeInfo, NodeState};
-use crate::processes::{POLL, SENT, all_met, sum_of, until, wait_for_voters};
+use crate::processes::{POLL, all_met, sum_of, until, wait_for_voters_with};
 
+/// The metric that counts the message bytes that a node has sent to its peers.
+const SENT: &str = "folkmoot_net_out_bytes_total";
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const VIEW_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Driver {
     /// Waits until the running nodes reach each other, and have chosen all voters. All of them must be able to vote.
     pub async fn wait_for_quorum(&self) -> Result<(), Error> {
-        wait_for_voters(&self.running_clients()).await?;
         let running = self.running();
+        if running.is_empty() {
+            return Err(Error::Failed(String::from("there is no quorum, because no node runs")));
+        }
+        // The nodes that are down can be voters, too.
+        wait_for_voters_with(&self.running_clients(), |voters, expected| voters >= expected).await?;
         let linked = |views: &[ClusterView]| check_linked(&running, views).is_ok();
         self.wait_until("all nodes are connected", JOIN_TIMEOUT, linked).await.map(drop)
     }
@@ -61,7 +67,11 @@ impl Driver {
             }
             if Instant::now() >= deadline {
                 let within = Millis(within.as_millis() as u64);
-                return Err(Error::Failed(format!("the nodes did not settle within {within}: {obstacle}")));
+                // The nodes write their own metrics, so behind a long delay a write is always on its way.
+                let slow = running.iter().find(|node| !self.links().delay(node.index).is_zero());
+                let hint = slow.map(|node| format!("\n{} is slow: heal the cluster first", node.name));
+                let hint = hint.unwrap_or_default();
+                return Err(Error::Failed(format!("the nodes did not settle within {within}: {obstacle}{hint}")));
             }
             sleep(POLL).await;
         }

@@ -272,7 +272,8 @@ async fn the_file_of_faults_holds_from_the_start_and_before_the_next_message() {
     assert!(alice.handle.peers()[0].blocked);
     std::fs::write(&file, r#"{"peers":[]}"#).unwrap();
     alice.handle.set_faults(LinkFaults::default());
-    let (_, link) = tokio::join!(alice.link_up(bob.id), bob.link_up(alice.id));
+    alice.link_up(bob.id).await;
+    let link = bob.link_up(alice.id).await;
     block(bob.id);
     tokio::time::sleep(super::FAULTS_FILE_AGE_MAX).await;
     bob.handle.send(alice.id, link, vec![1]).unwrap();
