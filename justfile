@@ -44,7 +44,7 @@ demo *args:
 
 # Start a local cluster whose connections you can cut. Ctrl-C stops it.
 cluster nodes="3":
-    cargo run --release -- cluster --nodes {{nodes}} --chaos
+    cargo run --release -- cluster --nodes {{nodes}}
 
 # Measure the core and local clusters, and show the targets. `cargo bench` times the hot paths with criterion.
 bench *args:

@@ -15,6 +15,7 @@ import time
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from tempfile import TemporaryDirectory
 from typing import Any
 
 PROGRAM = sys.argv[1] if len(sys.argv) > 1 else "folkmoot"
@@ -23,7 +24,7 @@ WAIT_MAX = 60
 HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def story(ada: "Agent", bob: "Agent", nodes: list[Any]) -> None:
+def story(ada: "Agent", bob: "Agent", nodes: list[Any], cause: Callable[..., None]) -> None:
     print("Ada and Bob look into an outage. Each uses the node on its own host")
     ada.call("create_entities", entities=[{"name": "outage", "entityType": "incident", "observations": []}])
     ada.remember("it began at 09:00")
@@ -32,9 +33,7 @@ def story(ada: "Agent", bob: "Agent", nodes: list[Any]) -> None:
     bobs_task = bob.claim()
     until("Bob gets the fact", lambda: bob.facts() == ada.facts())
 
-    for node in nodes[:2]:
-        ask("POST", node, "chaos/block", {"peers": [nodes[2]["node"]]})
-    ask("POST", nodes[2], "chaos/block", {"peers": [node["node"] for node in nodes[:2]]})
+    cause("cut", "node-3")
     until("Bob's node notices the partition", lambda: ask("GET", nodes[2], "cluster")["partitioned"])
     print("\nThe network breaks. Bob's host is cut off")
     bob.remember("the logs show a full disk")
@@ -47,8 +46,7 @@ def story(ada: "Agent", bob: "Agent", nodes: list[Any]) -> None:
     check("Ada does not get the task that Bob holds", ada.claim(wait_seconds=0) is None)
     check("each agent lacks the new fact of the other", len(ada.facts() ^ bob.facts()) == 2)
 
-    for node in nodes:
-        ask("DELETE", node, "chaos/block")
+    cause("heal")
     until("the nodes merge", lambda: ada.facts() == bob.facts() and ada.conflicts() and bob.conflicts())
     print("\nThe network is back")
     check("both agents know all three facts", len(ada.facts()) == len(bob.facts()) == 3)
@@ -164,7 +162,7 @@ def until(event: str, has_happened: Callable[[], Any]) -> None:
 
 
 def ask(method: str, node: Any, path: str, body: Any = None) -> Any:
-    """Calls the HTTP API of a node. The agents do not need it: it only cuts the network and checks the result."""
+    """Calls the HTTP API of a node. The agents do not need it: it only checks the result."""
     data, headers = None if body is None else json.dumps(body).encode(), {"content-type": "application/json"}
     return json.load(HTTP.open(urllib.request.Request(f"{node['api']}/v1/{path}", data, headers, method=method)))
 
@@ -183,17 +181,15 @@ def running(*arguments: str) -> Iterator["subprocess.Popen[str]"]:
 
 
 def main() -> None:
-    with running("--json", "cluster", "--nodes=3", "--chaos") as cluster:
+    with TemporaryDirectory() as data, running("--json", "cluster", "--nodes=3", f"--dir={data}") as cluster:
         line = next(cluster.stdout or iter(()), "") or sys.exit("the cluster did not start: see its message above")
         nodes = json.loads(line)["nodes"]
 
-        def has_voters(node: Any) -> bool:
-            view = ask("GET", node, "voters")
-            return len(view["voters"]) == 3 and not view["changing"]
+        def cause(*fault: str) -> None:
+            subprocess.run([PROGRAM, "cluster", *fault, f"--dir={data}"], check=True, stdout=subprocess.DEVNULL)
 
-        until("all three nodes become voters", lambda: all(map(has_voters, nodes)))
         with running("mcp", f"--api={nodes[0]['api']}") as adas, running("mcp", f"--api={nodes[2]['api']}") as bobs:
-            story(Agent("Ada", adas), Agent("Bob", bobs), nodes)
+            story(Agent("Ada", adas), Agent("Bob", bobs), nodes, cause)
 
 
 if __name__ == "__main__":

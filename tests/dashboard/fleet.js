@@ -17,7 +17,7 @@ const SUBPATH = '/ops/folkmoot';
 
 /** Runs `test` with `{ nodes, page, proxy, open }`. Fails if a page throws an error or breaks its security policy. */
 export async function withFleet(count, test) {
-  const flags = ['--json', 'cluster', '--chaos', '--nodes', count];
+  const flags = ['--json', 'cluster', '--nodes', count];
   const cluster = spawn(process.argv[2], flags, { stdio: ['ignore', 'pipe', 'ignore'] });
   const ended = once(cluster, 'exit');
   const starting = nodesOf(cluster, count);

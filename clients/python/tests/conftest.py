@@ -15,7 +15,7 @@ from folkmoot.nodes import Answer, Nodes, Request
 @pytest.fixture(scope="session")
 def nodes() -> Iterator[list[str]]:
     """The URLs of two nodes of one cluster."""
-    command = [os.getenv("FOLKMOOT_PROGRAM", "folkmoot"), "--json", "cluster", "--nodes=2", "--chaos"]
+    command = [os.getenv("FOLKMOOT_PROGRAM", "folkmoot"), "--json", "cluster", "--nodes=2"]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as cluster:
         assert cluster.stdout
         try:

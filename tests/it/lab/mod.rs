@@ -1,6 +1,7 @@
 //! The demo, scenarios on real processes, and traces in the simulator.
 
 pub mod chaos;
+pub mod cluster;
 pub mod demo;
 pub mod linearizability;
 mod openb;

@@ -143,6 +143,8 @@ impl Page {
         shell.env("PATH", path).env("FAILED", &failed).env("USER", "ada");
         shell.env("FOLKMOOT_API", format!("http://127.0.0.1:{}", self.ports[0]));
         shell.env("FOLKMOOT_LISTEN", format!("/ip4/127.0.0.1/tcp/{}", self.ports[1]));
+        // `folkmoot cluster cut` then finds only the cluster of this page.
+        shell.env("XDG_RUNTIME_DIR", self.dir.path());
         shell.env("FOLKMOOT_DATA_DIR", file("data"));
         let output = shell.output().unwrap();
         let failed = fs::read_to_string(failed).unwrap();

@@ -1,0 +1,140 @@
+//! Starts the nodes, and watches them until Ctrl-C.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::Args;
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
+use folkmoot_terminal::signals::{Signals, end_at_signal_in_container};
+use serde_json::json;
+use tokio::time::sleep;
+
+use super::control::{self, Control};
+use super::request::Request;
+use super::screen::Screen;
+use crate::driver::{Driver, NodeState, node_name};
+use crate::processes::Plan;
+
+/// Run a cluster on this machine, and cause faults in it.
+///
+/// The first node creates the cluster, and the others join it. The table appears when the nodes have a quorum. In
+/// another terminal, the commands below then cut, kill or slow the nodes. None of them needs root.
+///
+/// Ctrl-C stops all nodes. They also stop when this command is killed. If a node ends by itself, the others continue.
+/// The command prints the last messages of that node. If the node failed, the command later exits with code 1. The data
+/// stays in --dir. To reuse the data, start the cluster with the same --dir. The nodes ignore the FOLKMOOT_ variables.
+/// For nodes with your own settings, use `folkmoot run`.
+///
+/// Each node serves a dashboard. To see it, open the address in the column API in a browser.
+#[derive(Debug, Clone, Args)]
+#[command(after_long_help = "\
+Examples:
+  folkmoot cluster --nodes 3
+  folkmoot cluster --nodes 5 --dir ./five --base-port 7200
+  folkmoot --json cluster --nodes 3  # one line of JSON with the nodes' URLs, then one per change
+  folkmoot cluster cut node-3        # in another terminal
+  folkmoot cluster heal")]
+pub struct ClusterArgs {
+    #[command(subcommand)]
+    request: Option<Request>,
+    /// The number of nodes [default: 3]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(1..=32))]
+    nodes: Option<u8>,
+    /// The directory for data and logs. If several clusters run, it chooses the one for a fault [default: a temporary
+    /// directory, removed at the end]
+    #[arg(long, global = true)]
+    dir: Option<PathBuf>,
+    /// Node i (from 0) serves its API on P + 2i and listens for peers on P + 2i + 1 [default: free ports]
+    #[arg(long, value_name = "P")]
+    base_port: Option<u16>,
+    /// The store of the nodes
+    #[arg(long, value_parser = ["sled", "redb", "memory"])]
+    store: Option<String>,
+}
+
+pub async fn cluster(args: ClusterArgs, output: Output) -> Result<(), Error> {
+    let Some(request) = &args.request else { return run(args, output).await };
+    let command = request.name();
+    if args.nodes.is_some() || args.base_port.is_some() || args.store.is_some() {
+        let advice = "leave out --nodes, --base-port and --store, and choose the cluster with --dir";
+        return Err(Error::Usage(format!("`cluster {command}` acts on a running cluster: {advice}")));
+    }
+    end_at_signal_in_container()?;
+    let message = control::send(args.dir.as_deref(), request).await?;
+    output.either(&json!({ "command": command, "message": message }), || message.clone())
+}
+
+async fn run(args: ClusterArgs, output: Output) -> Result<(), Error> {
+    let (dir, _temporary) = directory(args.dir)?;
+    // A request that comes during the start waits in the socket.
+    let control = Control::bind(&dir).await?;
+    let names: Vec<String> = (0..args.nodes.unwrap_or(3).into()).map(node_name).collect();
+    output.say(format!("starting {} nodes, data in {}", names.len(), dir.display()));
+    let plan = Plan { names, dir, base_port: args.base_port, store: args.store, host_report: true, ..Plan::default() };
+    let mut signals = Signals::listen()?;
+    let driver = tokio::select! {
+        started = start(plan) => started?,
+        // Dropping the other future kills the nodes that already run.
+        () = signals.end() => return Err(Error::Failed(String::from("stopped before all nodes were up"))),
+    };
+    output.say(format!("dashboard: {0}/ (in a terminal: folkmoot top --api {0})", driver.node(0)?.ready.api));
+    let mut failed = Vec::new();
+    let watched = tokio::select! {
+        watched = watch(&driver, output, &mut failed) => watched,
+        never = control.serve(&driver) => match never {},
+        () = signals.end() => Ok(()),
+    };
+    output.say("stopping the nodes; press Ctrl-C again to kill them");
+    let stopped = tokio::select! {
+        stopped = driver.stop() => stopped,
+        () = signals.second_interrupt() => Err(Error::Failed(String::from("killed the nodes that had not stopped yet"))),
+    };
+    watched?;
+    match failed.is_empty() {
+        true => stopped,
+        false => Err(Error::Failed(format!("ended unexpectedly: {}", failed.join(", ")))),
+    }
+}
+
+async fn start(plan: Plan) -> Result<Driver, Error> {
+    let driver = Driver::start(plan).await?;
+    let advice =
+        "If --dir has the data of an earlier cluster, start as many nodes as it had, or use an empty directory";
+    driver.wait_for_quorum().await.map_err(|error| Error::Failed(format!("{error}\n{advice}")))?;
+    Ok(driver)
+}
+
+/// Creates the named directory, or a temporary one. Dropping the returned `TempDir` removes the temporary directory.
+pub fn directory(named: Option<PathBuf>) -> Result<(PathBuf, Option<tempfile::TempDir>), Error> {
+    if let Some(dir) = named {
+        std::fs::create_dir_all(&dir)
+            .map_err(|error| Error::Failed(format!("cannot create {}: {error}", dir.display())))?;
+        return Ok((dir, None));
+    }
+    let temporary = tempfile::Builder::new().prefix("folkmoot-").tempdir();
+    let temporary =
+        temporary.map_err(|error| Error::Failed(format!("cannot create a temporary directory: {error}")))?;
+    Ok((temporary.path().to_owned(), Some(temporary)))
+}
+
+/// The pause between two updates of the table.
+const REFRESH: Duration = Duration::from_millis(500);
+
+/// Shows the cluster until all nodes have ended by themselves. Adds each node that ended with an error to `failed`.
+async fn watch(driver: &Driver, output: Output, failed: &mut Vec<String>) -> Result<(), Error> {
+    let mut screen = Screen::new(output);
+    loop {
+        let rows = driver.views().await;
+        for ended in driver.take_ended() {
+            let (name, status, log) = (ended.name, ended.status, ended.log);
+            screen.say(format!("{name} ended ({status}); the other nodes continue. The end of its log:\n{log}"));
+            failed.extend((!status.success()).then(|| format!("{name} ({status})")));
+        }
+        if rows.iter().all(|(node, _)| node.state == NodeState::Ended) {
+            return Ok(());
+        }
+        screen.show(&rows, &driver.links())?;
+        sleep(REFRESH).await;
+    }
+}

@@ -1,0 +1,218 @@
+//! The socket that carries a request to a running cluster: one line of JSON in each direction.
+//!
+//! It is an abstract Unix socket. Such a socket has no file, so it cannot become stale, and the length of `--dir` does
+//! not matter. It has no permissions either, so both ends check that the other belongs to the same user.
+//!
+//! The name is `folkmoot-cluster-UID-SESSION-DIR-RANDOM`. `SESSION` and `DIR` are hashes of `$XDG_RUNTIME_DIR` and of the
+//! cluster's directory. Because of the random part, no other user can take the name first.
+
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use folkmoot_terminal::exit::Error;
+use futures::future::join_all;
+use futures::{StreamExt, stream};
+use rustix::process::geteuid;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::time::{sleep, timeout};
+
+use super::request::Request;
+use crate::driver::Driver;
+
+const LINE_BYTES_MAX: u64 = 64 << 10;
+/// Further requests wait in the socket.
+const REQUESTS_MAX: usize = 64;
+/// A running cluster reads a request, or names its directory, within this time.
+const LINE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The cluster may still be starting, and other faults may come first. `settle` adds its own time.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(180);
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Question {
+    Dir,
+    Request(Request),
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Answer {
+    Done(String),
+    Usage(String),
+    Failed(String),
+}
+
+/// The end of the running cluster.
+#[derive(Debug)]
+pub(super) struct Control {
+    listener: UnixListener,
+    dir: PathBuf,
+}
+
+impl Control {
+    /// Fails if a cluster already runs in `dir`.
+    pub async fn bind(dir: &Path) -> Result<Self, Error> {
+        let failed = |error: io::Error| Error::Failed(format!("cannot open the socket of the cluster: {error}"));
+        let dir = dir.canonicalize().map_err(failed)?;
+        if running().await.unwrap_or_default().iter().any(|other| other.dir == hash(&dir)) {
+            let advice = "stop it with Ctrl-C, or choose another --dir";
+            return Err(Error::Failed(format!("a cluster already runs in {}: {advice}", dir.display())));
+        }
+        let name = format!("\0{}{}-{}-{:x}", prefix(), session(), hash(&dir), RandomState::new().hash_one(()));
+        Ok(Self { listener: UnixListener::bind(name).map_err(failed)?, dir })
+    }
+
+    /// Answers requests. Dropping the future closes the socket.
+    pub async fn serve(self, driver: &Driver) -> Infallible {
+        loop {
+            let streams = stream::repeat(()).then(|()| self.accept());
+            streams.for_each_concurrent(REQUESTS_MAX, |stream| self.answer(stream, driver)).await;
+        }
+    }
+
+    async fn accept(&self) -> UnixStream {
+        loop {
+            match self.listener.accept().await {
+                Ok((stream, _)) if is_same_user(&stream) => return stream,
+                Ok(_) => {}
+                // The process has no file descriptor left. Without the pause, it would spin.
+                Err(_) => sleep(Duration::from_millis(100)).await,
+            }
+        }
+    }
+
+    async fn answer(&self, mut stream: UnixStream, driver: &Driver) {
+        let answer = match timeout(LINE_TIMEOUT, read(&mut stream)).await {
+            Ok(Ok(Question::Dir)) => Answer::Done(self.dir.display().to_string()),
+            Ok(Ok(Question::Request(request))) => match request.carry_out(driver).await {
+                Ok(line) => Answer::Done(line),
+                Err(Error::Usage(text)) => Answer::Usage(text),
+                Err(error) => Answer::Failed(error.to_string()),
+            },
+            _ => Answer::Failed(String::from("the cluster cannot read the request: use the program that started it")),
+        };
+        // An error means that the command has gone.
+        let _ = write(&mut stream, &answer).await;
+    }
+}
+
+/// Sends a request to the cluster in `dir`, or to the only one. Returns the line for the user.
+pub(super) async fn send(dir: Option<&Path>, request: &Request) -> Result<String, Error> {
+    let mut cluster = choose(dir).await?;
+    let limit = match request {
+        Request::Settle { within } => ANSWER_TIMEOUT + Duration::from_millis(within.0),
+        _ => ANSWER_TIMEOUT,
+    };
+    let advice = "Look at the terminal of `folkmoot cluster`";
+    match timeout(limit, cluster.ask(&Question::Request(request.clone()))).await {
+        Ok(Ok(Answer::Done(line))) => Ok(line),
+        Ok(Ok(Answer::Usage(text))) => Err(Error::Usage(text)),
+        Ok(Ok(Answer::Failed(text))) => Err(Error::Failed(text)),
+        Ok(Err(_)) => Err(Error::Failed(format!("the cluster ended before it answered. {advice}"))),
+        Err(_) => Err(Error::Failed(format!("the cluster did not answer within {} s. {advice}", limit.as_secs()))),
+    }
+}
+
+async fn choose(dir: Option<&Path>) -> Result<Running, Error> {
+    let all = running().await.map_err(|error| Error::Failed(format!("cannot read {SOCKETS}: {error}")))?;
+    let (wanted, session) = (dir.map(|dir| hash(&dir.canonicalize().unwrap_or_default())), session());
+    let fits = |cluster: &Running| wanted.as_ref().map_or(cluster.session == session, |dir| cluster.dir == *dir);
+    let (mut fitting, others): (Vec<_>, Vec<_>) = all.into_iter().partition(fits);
+    match (fitting.len(), dir) {
+        (1, _) => Ok(fitting.remove(0)),
+        (0, Some(dir)) => {
+            let dir = dir.display();
+            Err(Error::Failed(format!("no cluster runs in {dir}. Start one with `folkmoot cluster --dir {dir}`")))
+        }
+        (0, None) => {
+            let choice = if others.is_empty() { "" } else { ", or choose one of another login:" };
+            let list = list(others).await;
+            Err(Error::Failed(format!("no local cluster runs. Start one with `folkmoot cluster`{choice}{list}")))
+        }
+        (count, _) => Err(Error::Usage(format!("{count} local clusters run. Choose one:{}", list(fitting).await))),
+    }
+}
+
+async fn list(clusters: Vec<Running>) -> String {
+    let line = |mut cluster: Running| async move {
+        match timeout(LINE_TIMEOUT, cluster.ask(&Question::Dir)).await {
+            Ok(Ok(Answer::Done(dir))) => format!("\n--dir {dir}"),
+            _ => String::from("\n(a cluster that does not answer yet)"),
+        }
+    };
+    join_all(clusters.into_iter().map(line)).await.concat()
+}
+
+/// A connection to a cluster of this user, with the hashes from its name.
+struct Running {
+    stream: UnixStream,
+    session: String,
+    dir: String,
+}
+
+impl Running {
+    async fn connect(name: &str) -> Option<Self> {
+        let mut parts = name.strip_prefix(&prefix())?.split('-').map(String::from);
+        let (session, dir) = (parts.next()?, parts.next()?);
+        let stream = UnixStream::connect(format!("\0{name}")).await.ok().filter(is_same_user)?;
+        Some(Self { stream, session, dir })
+    }
+
+    async fn ask(&mut self, question: &Question) -> io::Result<Answer> {
+        write(&mut self.stream, question).await?;
+        read(&mut self.stream).await
+    }
+}
+
+/// Lists the Unix sockets of this network namespace. The name of an abstract one follows ` @`.
+const SOCKETS: &str = "/proc/net/unix";
+
+async fn running() -> io::Result<Vec<Running>> {
+    let mut names = BTreeSet::new();
+    // The kernel can skip a line if another socket is closed during the read.
+    for _ in 0..3 {
+        let table = std::fs::read(SOCKETS)?;
+        names.extend(
+            String::from_utf8_lossy(&table).lines().filter_map(|line| Some(line.split_once(" @")?.1.to_owned())),
+        );
+    }
+    let mut clusters = Vec::new();
+    for name in names {
+        clusters.extend(Running::connect(&name).await);
+    }
+    Ok(clusters)
+}
+
+fn is_same_user(stream: &UnixStream) -> bool {
+    stream.peer_cred().is_ok_and(|peer| peer.uid() == geteuid().as_raw())
+}
+
+fn prefix() -> String {
+    format!("folkmoot-cluster-{}-", geteuid().as_raw())
+}
+
+/// Tests that run side by side each set their own `XDG_RUNTIME_DIR`.
+fn session() -> String {
+    hash(Path::new(&std::env::var_os("XDG_RUNTIME_DIR").unwrap_or_default()))
+}
+
+fn hash(path: &Path) -> String {
+    let mut hasher = DefaultHasher::new();
+    path.as_os_str().hash(&mut hasher);
+    format!("{:x}", hasher.finish())
+}
+
+async fn read<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result<T> {
+    let mut line = String::new();
+    BufReader::new(stream.take(LINE_BYTES_MAX)).read_line(&mut line).await?;
+    Ok(serde_json::from_str(&line)?)
+}
+
+async fn write(stream: &mut UnixStream, value: &impl Serialize) -> io::Result<()> {
+    stream.write_all(format!("{}\n", serde_json::to_string(value)?).as_bytes()).await
+}

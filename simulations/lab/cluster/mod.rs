@@ -1,0 +1,15 @@
+//! `folkmoot cluster`: runs node processes on this machine, and applies the faults that the user types.
+//!
+//! | | |
+//! |---|---|
+//! | `command` | starts the nodes, and watches them until Ctrl-C |
+//! | `request` | `cut`, `heal` and the other subcommands, as faults of the driver |
+//! | `control` | the socket that carries a subcommand to the running cluster |
+//! | `screen` | the live table, and the lines of JSON |
+
+mod command;
+mod control;
+mod request;
+mod screen;
+
+pub use command::{ClusterArgs, cluster, directory};

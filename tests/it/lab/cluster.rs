@@ -1,0 +1,180 @@
+//! `folkmoot cluster`, and its commands for faults.
+
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::{Value, json};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+use crate::harness::{Cluster, Ended, Http, Reaped, program, run_with_input, stays, until};
+
+const PATIENCE: Duration = Duration::from_secs(90);
+/// Without a cut, a write reaches the other nodes within milliseconds.
+const QUIET: Duration = Duration::from_secs(1);
+
+/// A running `folkmoot --json cluster`.
+struct Local {
+    child: Reaped,
+    lines: mpsc::Receiver<Value>,
+    /// The nodes of the first line.
+    nodes: Vec<Value>,
+    /// Stands for the login of a user.
+    login: PathBuf,
+}
+
+impl Local {
+    async fn start(login: &Path, dir: &Path, nodes: usize) -> Self {
+        let mut command = program();
+        command.args(["--json", "cluster", &format!("--nodes={nodes}"), "--dir"]).arg(dir);
+        command.env("XDG_RUNTIME_DIR", login).stdout(Stdio::piped()).stderr(Stdio::null());
+        let mut child = Reaped(command.spawn().unwrap());
+        let (sender, lines) = mpsc::channel(1_000);
+        let stdout = BufReader::new(child.0.stdout.take().unwrap()).lines().map_while(Result::ok);
+        std::thread::spawn(move || {
+            stdout.for_each(|line| _ = sender.blocking_send(serde_json::from_str(&line).unwrap()))
+        });
+        let mut local = Self { child, lines, nodes: Vec::new(), login: login.to_owned() };
+        local.nodes = local.shows(|_| true).await;
+        local
+    }
+
+    /// Waits for a line whose nodes are `good`.
+    async fn shows(&mut self, good: impl Fn(&[Value]) -> bool) -> Vec<Value> {
+        loop {
+            let line = timeout(PATIENCE, self.lines.recv()).await.unwrap().expect("the cluster runs");
+            let nodes = line["nodes"].as_array().unwrap();
+            assert!(nodes.iter().all(|node| node["state"] != "ended"), "{line}");
+            if good(nodes) {
+                return nodes.clone();
+            }
+        }
+    }
+
+    fn http(&self, node: usize) -> Http {
+        Http::new(self.nodes[node]["api"].as_str().unwrap())
+    }
+
+    async fn says(&self, request: &str, line: &str) {
+        let ended = ask(&self.login, request).await;
+        assert!(ended.ok().starts_with(line) && ended.ok().lines().count() == 1, "{request}: {}", ended.ok());
+    }
+
+    async fn has(&self, node: usize, document: &str) -> bool {
+        self.http(node).get(&format!("/v1/docs/{document}")).await.status == 200
+    }
+
+    async fn gets(&self, node: usize, document: &str) {
+        until(document, PATIENCE, async || self.has(node, document).await.then_some(()).ok_or(String::new())).await;
+    }
+
+    async fn never_gets(&self, node: usize, document: &str) {
+        stays(QUIET, async || assert!(!self.has(node, document).await, "{document} has passed the cut")).await;
+    }
+
+    async fn end(mut self, signal: Signal) -> Option<i32> {
+        kill_process(Pid::from_child(&self.child.0), signal).unwrap();
+        until("the end", PATIENCE, async || self.child.0.try_wait().unwrap().ok_or(String::new())).await.code()
+    }
+}
+
+async fn ask(login: &Path, request: &str) -> Ended {
+    let args: Vec<&str> = ["cluster"].into_iter().chain(request.split(' ')).collect();
+    run_with_input(&args, &[("XDG_RUNTIME_DIR", login.to_str().unwrap())], "", PATIENCE).await
+}
+
+/// The state of a node's process in `/proc`. `None` if the process has ended.
+fn process_state(node: &Value) -> Option<char> {
+    let stat = std::fs::read_to_string(format!("/proc/{}/stat", node["pid"].as_u64().unwrap())).ok()?;
+    stat.rsplit_once(") ")?.1.chars().next().filter(|state| *state != 'Z')
+}
+
+#[tokio::test]
+#[ignore = "slow: three nodes go through every fault"]
+async fn each_command_causes_its_fault() {
+    let (_room, dir) = (Cluster::busy().await, tempfile::tempdir().unwrap());
+    let mut local = Local::start(dir.path(), dir.path(), 3).await;
+    let voters = local.http(2).get("/v1/voters").await.ok();
+    assert!(voters["quorum"] == true && voters["voters"].as_array().unwrap().len() == 3, "{voters}");
+
+    local.says("cut node-3", "cut node-3 from node-1,node-2").await;
+    local.http(0).put("notes/west", json!({ "n": 1 })).await.ok();
+    local.http(2).put("notes/east", json!({ "n": 1 })).await.ok();
+    local.gets(1, "notes/west").await;
+    local.shows(|nodes| nodes[2]["cut_from"] == json!(["node-1", "node-2"])).await;
+    assert!(ask(dir.path(), "settle").await.failed(1).contains("node-1 is cut from node-3"));
+
+    // The cut holds when both of its ends start again.
+    for request in ["kill node-1", "kill node-3"] {
+        local.says(request, "killed node-").await;
+    }
+    assert_eq!(process_state(&local.nodes[2]), None);
+    assert!(ask(dir.path(), "pause node-3").await.failed(1).contains("cluster start node-3"));
+    for request in ["start node-1", "start node-3"] {
+        local.says(request, "started node-").await;
+    }
+    assert!(local.has(2, "notes/east").await, "the node has its port and its data");
+    tokio::join!(local.never_gets(0, "notes/east"), local.never_gets(2, "notes/west"));
+    local.says("heal", "ended all cuts").await;
+    local.says("settle --within 80s", "settled after").await;
+    assert!(local.has(0, "notes/east").await && local.has(2, "notes/west").await);
+
+    // The cut begins while its only enforcing end is paused, and a write waits in that node's socket.
+    local.says("pause node-3", "paused node-3").await;
+    assert_eq!(process_state(&local.shows(|nodes| nodes[2]["state"] == "paused").await[2]), Some('T'));
+    assert!(ask(dir.path(), "settle").await.failed(1).contains("node-3 is paused"));
+    local.says("cut node-1,node-2 node-3 --one-way", "cut the messages from node-1,node-2 to node-3").await;
+    local.http(0).put("notes/dropped", json!({ "n": 1 })).await.ok();
+    local.gets(1, "notes/dropped").await;
+    local.says("start node-3", "resumed node-3").await;
+    local.never_gets(2, "notes/dropped").await;
+    local.says("heal", "ended all cuts").await;
+    local.says("settle --within 80s", "settled after").await;
+    assert!(local.has(2, "notes/dropped").await);
+
+    local.says("cut node-1 --one-way", "cut the messages from node-1 to node-2,node-3").await;
+    local.http(1).put("notes/back", json!({ "n": 1 })).await.ok();
+    local.gets(0, "notes/back").await;
+    local.says("heal", "ended all cuts").await;
+    local.says("settle --within 80s", "settled after").await;
+
+    local.says("slow node-2 400ms", "each message to and from node-2 is delayed by 400ms").await;
+    for (from, to, document) in [(0, 1, "notes/in"), (1, 0, "notes/out")] {
+        let start = Instant::now();
+        local.http(from).put(document, json!({ "n": 1 })).await.ok();
+        local.gets(to, document).await;
+        assert!(start.elapsed() >= Duration::from_millis(400), "{document}");
+    }
+
+    local.says("kill node-1", "killed node-1").await;
+    local.says("pause node-2", "paused node-2").await;
+    assert_eq!(local.end(Signal::INT).await, Some(0), "a killed or paused node is no failure");
+}
+
+#[tokio::test]
+async fn a_command_finds_its_cluster_and_kill_9_leaves_nothing() {
+    let (_room, home) = (Cluster::busy().await, tempfile::tempdir().unwrap());
+    // The path of a socket can have only 107 bytes.
+    let (login, short, long) = (home.path(), home.path().join("a"), home.path().join("b".repeat(150)));
+    assert!(ask(login, "heal").await.failed(1).contains("no local cluster runs"));
+    let (first, second) = tokio::join!(Local::start(login, &short, 1), Local::start(login, &long, 1));
+    let [short, long] = [&short, &long].map(|dir| format!("--dir {}", dir.display()));
+    let both = ask(login, "heal").await;
+    assert!(both.failed(2).contains(&short) && both.failed(2).contains(&long), "{}", both.stderr);
+    assert!(ask(login, &long).await.failed(1).contains("already runs"));
+    assert!(ask(login, &format!("kill node-7 {long}")).await.failed(2).contains("It has node-1"));
+    assert!(ask(login, &format!("cut node-1 {long}")).await.failed(2).contains("nothing to cut"));
+
+    let paused = ask(login, &format!("pause node-1 {long} --json")).await.json();
+    assert_eq!(paused, json!({ "command": "pause", "message": "paused node-1" }));
+    let node = second.nodes[0].clone();
+    assert_eq!(process_state(&node), Some('T'));
+    second.end(Signal::KILL).await;
+    until("the paused node ends", PATIENCE, async || process_state(&node).map_or(Ok(()), |it| Err(it.into()))).await;
+    assert!(ask(login, &format!("heal {long}")).await.failed(1).contains("no cluster runs in"));
+    first.says("settle", "settled after").await;
+    assert_eq!(first.end(Signal::INT).await, Some(0));
+}
