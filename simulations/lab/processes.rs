@@ -17,7 +17,7 @@ use folkmoot_node::runtime::huge_pages;
 use folkmoot_node::runtime::settings::Ready;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::signals::{Signals, stopped};
-use futures::future::{join_all, try_join_all};
+use futures::future::join_all;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
@@ -83,38 +83,6 @@ pub struct Process {
     log: PathBuf,
 }
 
-/// Node processes that form one cluster.
-#[derive(Debug)]
-pub struct LocalCluster {
-    pub processes: Vec<Process>,
-}
-
-impl LocalCluster {
-    /// Starts the nodes and waits until all are ready. The first node starts alone, and the others join it.
-    pub async fn start(plan: &Plan) -> Result<Self, Error> {
-        for name in &plan.names {
-            // Remove any log that an earlier cluster left in this directory.
-            let _ = std::fs::remove_file(plan.dir.join(format!("{name}.log")));
-        }
-        let (index, first) = start_first(plan).await?;
-        let join = first.ready.listen.first().cloned();
-        let others = (0..plan.names.len()).filter(|other| *other != index);
-        // If one node fails to start, the others are dropped here, which kills them.
-        let mut processes = try_join_all(others.map(|other| Process::start(plan, other, join.as_deref()))).await?;
-        processes.insert(index, first);
-        Ok(Self { processes })
-    }
-
-    pub fn clients(&self) -> Vec<Client> {
-        self.processes.iter().map(|process| process.client.clone()).collect()
-    }
-
-    /// Stops all nodes. Fails if a node had to be killed.
-    pub async fn stop(self) -> Result<(), Error> {
-        stop_nodes(self.processes).await
-    }
-}
-
 /// Stops nodes with SIGTERM, also paused ones. Fails if a node had to be killed.
 pub async fn stop_nodes(mut nodes: Vec<Process>) -> Result<(), Error> {
     nodes.iter().for_each(|node| node.signal(Signal::CONT));
@@ -122,24 +90,6 @@ pub async fn stop_nodes(mut nodes: Vec<Process>) -> Result<(), Error> {
     match killed.iter().map(|index| nodes[*index].name.as_str()).collect::<Vec<_>>() {
         killed if killed.is_empty() => Ok(()),
         killed => Err(Error::Failed(format!("did not stop within 10 s and were killed: {}", killed.join(", ")))),
-    }
-}
-
-/// Starts the node that the others join. If an earlier cluster left its data, the first node must be one that has data.
-/// A node without data would create another cluster. A node that has left the cluster, or whose store is damaged, does
-/// not start alone.
-async fn start_first(plan: &Plan) -> Result<(usize, Process), Error> {
-    let has_data = |index: &usize| plan.dir.join(&plan.names[*index]).join("store").exists();
-    let mut failed = None;
-    for index in (0..plan.names.len()).filter(has_data) {
-        match Process::start(plan, index, None).await {
-            Ok(process) => return Ok((index, process)),
-            Err(error) => failed = failed.or(Some(error)),
-        }
-    }
-    match failed {
-        Some(error) => Err(error),
-        None => Ok((0, Process::start(plan, 0, None).await?)),
     }
 }
 

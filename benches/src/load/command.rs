@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use folkmoot_lab::driver::Fault;
 use folkmoot_lab::processes::until_signal;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
@@ -241,10 +242,10 @@ impl Run<'_> {
         criteria.push(nodes.check_equal("the nodes become equal").await);
         criteria.push(ledger.check("no acknowledged write is lost", &nodes.clients).await);
         for node in 0..NODES {
-            nodes.kill(node).await;
+            nodes.driver.apply(&Fault::Kill(node)).await?;
         }
         for node in 0..NODES {
-            nodes.restart(node).await?;
+            nodes.driver.apply(&Fault::Start(node)).await?;
         }
         criteria.push(nodes.check_equal("the nodes become equal after kill -9 of all").await);
         criteria.push(ledger.check("no acknowledged write is lost after kill -9 of all", &nodes.clients).await);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use folkmoot_contract::Lag;
+use folkmoot_lab::driver::node_name;
 use folkmoot_lab::processes::{allocated_bytes, disk_bytes, processor_s, sum_of};
 use folkmoot_terminal::exit::Error;
 use futures::future::join_all;
@@ -16,7 +17,7 @@ use serde::Serialize;
 use tokio::time::{sleep, timeout};
 
 use super::latency::Recent;
-use super::nodes::{NODES, Nodes, name};
+use super::nodes::{NODES, Nodes};
 use super::report::{Criterion, JSON_FILE, TEXT_FILE, cannot_write};
 use crate::measurement::{Measurement, median, round};
 use crate::plot::{Axis, Lines};
@@ -142,19 +143,19 @@ impl Sampler {
         sample.set(CPU, "clients", self.cpu_percent(std::process::id(), seconds));
         for (node, pid) in (0..NODES).filter_map(|node| Some((node, nodes.pid(node)?))) {
             let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok().map(|open| open.count() as f64);
-            sample.set(DESCRIPTORS, &name(node), descriptors);
-            sample.set(MEMORY, &name(node), allocated_bytes(pid).map(|bytes| bytes as f64 / 1e6));
-            sample.set(DISK, &name(node), Some(disk_bytes(&nodes.data_dir(node)) as f64 / 1e6));
-            sample.set(CPU, &name(node), self.cpu_percent(pid, seconds));
+            sample.set(DESCRIPTORS, &node_name(node), descriptors);
+            sample.set(MEMORY, &node_name(node), allocated_bytes(pid).map(|bytes| bytes as f64 / 1e6));
+            sample.set(DISK, &node_name(node), Some(disk_bytes(&nodes.driver.data_dir(node)) as f64 / 1e6));
+            sample.set(CPU, &node_name(node), self.cpu_percent(pid, seconds));
         }
         for part in ["store", "history", "checkpoints"] {
-            sample.set(DISK_PARTS, part, Some(disk_bytes(&nodes.data_dir(0).join(part)) as f64 / 1e6));
+            sample.set(DISK_PARTS, part, Some(disk_bytes(&nodes.driver.data_dir(0).join(part)) as f64 / 1e6));
         }
         let pages = join_all(nodes.clients.iter().map(|client| timeout(ANSWER_TIMEOUT, client.get("/metrics")))).await;
         for (node, page) in pages.into_iter().enumerate() {
             let Ok(Ok(page)) = page else { continue };
             let bytes = sum_of(&String::from_utf8_lossy(&page.body), "folkmoot_log_bytes");
-            sample.set(LOG, &name(node), bytes.map(|bytes| bytes as f64 / 1e6));
+            sample.set(LOG, &node_name(node), bytes.map(|bytes| bytes as f64 / 1e6));
         }
         if let Ok(Ok(lag)) = timeout(ANSWER_TIMEOUT, nodes.clients[0].read::<Lag>("/v1/lag")).await {
             for member in lag.members {

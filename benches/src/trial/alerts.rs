@@ -148,14 +148,14 @@ mod tests {
             explains(&fault(), ROLES, host, &Alert { kind: kind.into(), subject: subject.into(), ..Alert::default() })
         };
         assert!(explained(0, "no_quorum", "") && !explained(1, "no_quorum", ""));
-        assert!(explained(1, "voter_lost", "n0") && !explained(1, "voter_lost", "n2"));
-        assert!(!explained(0, "diverged", "n1"));
+        assert!(explained(1, "voter_lost", "node-1") && !explained(1, "voter_lost", "node-3"));
+        assert!(!explained(0, "diverged", "node-2"));
     }
 
     #[test]
     fn the_member_that_is_off_does_not_excuse_a_partition_that_stays() {
         let alerts = Alerts { faults: RefCell::new(vec![(0..1_000, fault())]), ..Alerts::default() };
-        let alert = Alert { state: "firing".into(), hosts: vec!["n0".into(), "n7".into()], ..Alert::default() };
+        let alert = Alert { state: "firing".into(), hosts: vec!["node-1".into(), "node-8".into()], ..Alert::default() };
         let explained = [500, 2_000, 12_000].map(|at_ms| alerts.explains_partition(ROLES, 1, &alert, at_ms));
         assert_eq!(explained, [true, true, false]);
     }

@@ -114,7 +114,6 @@ fn build(args: &TrialArgs, output: Output) -> Result<Trial<'_>, Error> {
         flags: [args.retention(), vec!["--check-targets=198.18.0.0/15".to_owned()]].concat(),
         // A member that has been off for long has lost its vote.
         node_flags: vec![(roles.off(), "--vote=off".to_owned())],
-        seats: network.seats(),
         ..Plan::default()
     };
     let vms = Vms::new(&out, roles)?;

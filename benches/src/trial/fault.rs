@@ -4,12 +4,10 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 /// The name of a host, of its member and of its worker.
-pub fn name(host: usize) -> String {
-    format!("n{host}")
-}
+pub use folkmoot_lab::driver::node_name as name;
 
 pub fn host_of(name: &str) -> Option<usize> {
-    name.strip_prefix('n')?.parse().ok()
+    name.strip_prefix("node-")?.parse::<usize>().ok()?.checked_sub(1)
 }
 
 pub fn names<'a>(hosts: impl IntoIterator<Item = &'a usize>) -> String {

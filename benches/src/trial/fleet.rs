@@ -1,13 +1,15 @@
-//! The processes of the hosts: a node on each, and supervisors and workers on some.
+//! The hosts. The driver runs their nodes and applies the faults. This file adds the supervisors and workers.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::process::Stdio;
+use std::sync::Arc;
 
 use folkmoot_client::Client;
-use folkmoot_lab::processes::{self, LocalCluster, Plan, Process, wait_for_voters};
+use folkmoot_lab::driver::{Driver, Fault};
+use folkmoot_lab::processes::{self, Plan, wait_for_voters};
 use folkmoot_terminal::exit::Error;
 use tokio::process::{Child, Command};
 
@@ -27,32 +29,29 @@ pub struct Fleet {
     pub roles: Roles,
     /// A client of each host. A host keeps its address, also when it is replaced.
     pub clients: Vec<Client>,
-    running: RefCell<BTreeMap<usize, Host>>,
+    /// The jobs of each host that is on.
+    running: RefCell<BTreeMap<usize, Vec<Child>>>,
     /// The name of each node that has ever run, by its id.
     names: RefCell<BTreeMap<String, String>>,
-    pub network: Network,
-    plan: Plan,
+    driver: Driver,
+    network: Arc<Network>,
     program: PathBuf,
     jobs: Vec<Job>,
 }
 
-#[derive(Debug)]
-struct Host {
-    node: Process,
-    jobs: Vec<Child>,
-}
-
 impl Fleet {
     pub fn new(roles: Roles, network: Network, plan: Plan, program: PathBuf, jobs: Vec<Job>) -> Result<Self, Error> {
-        let clients = plan.seats.iter().map(|seat| Client::new(&format!("http://{}:7117", seat.address)));
+        let network = Arc::new(network);
+        let driver = Driver::new(plan, Some(network.clone()));
+        let clients = driver.plan().seats.iter().map(|seat| Client::new(&format!("http://{}:7117", seat.address)));
         let clients = clients.collect::<Result<_, _>>()?;
         Ok(Self {
             roles,
             clients,
             running: RefCell::default(),
             names: RefCell::default(),
+            driver,
             network,
-            plan,
             program,
             jobs,
         })
@@ -84,17 +83,16 @@ impl Fleet {
     }
 
     pub async fn start_node(&self, host: usize) -> Result<(), Error> {
-        let join = self.running.borrow().values().find_map(|other| other.node.ready.listen.first().cloned());
-        let node = Process::start(&self.plan, host, join.as_deref()).await?;
-        self.names.borrow_mut().insert(node.ready.node.clone(), name(host));
-        self.running.borrow_mut().insert(host, Host { node, jobs: Vec::new() });
+        self.driver.apply(&Fault::Start(host)).await?;
+        self.names.borrow_mut().insert(self.driver.node(host)?.ready.node, name(host));
+        self.running.borrow_mut().insert(host, Vec::new());
         Ok(())
     }
 
     pub fn start_jobs(&self, host: usize) -> Result<(), Error> {
         let jobs = self.jobs.iter().filter(|job| job.host == host).map(|job| self.spawn(host, &job.arguments));
         let jobs = jobs.collect::<Result<_, _>>()?;
-        self.running.borrow_mut().entry(host).and_modify(|running| running.jobs = jobs);
+        self.running.borrow_mut().entry(host).and_modify(|running| *running = jobs);
         Ok(())
     }
 
@@ -110,24 +108,33 @@ impl Fleet {
     fn spawn(&self, host: usize, arguments: &[String]) -> Result<Child, Error> {
         // A job does not watch its parent, so the kernel must end it if this process is killed.
         let mut command = Command::new("setpriv");
-        command.args(["--pdeathsig=KILL", "ip", "netns", "exec", &self.plan.seats[host].namespace]).arg(&self.program);
+        command
+            .args(["--pdeathsig=KILL", "ip", "netns", "exec", &self.driver.plan().seats[host].namespace])
+            .arg(&self.program);
         command.args(["--api", self.clients[host].api()]).args(arguments).stdout(Stdio::null());
         processes::spawn(command, "FOLKMOOT_", &self.jobs_log(host))
     }
 
-    pub async fn kill(&self, host: usize) {
-        let running = self.running.borrow_mut().remove(&host);
-        if let Some(running) = running {
-            running.node.kill().await;
-        }
+    /// Cuts each group, and the member that is off, from all other hosts. Then ends the earlier cuts.
+    pub async fn isolate(&self, groups: &[&[usize]]) -> Result<(), Error> {
+        let (earlier, off) = (self.driver.links().cuts(), [self.roles.off()]);
+        let rest = Vec::from_iter(self.roles.active().filter(|host| !groups.iter().any(|it| it.contains(host))));
+        self.driver.apply(&Fault::partition(&[groups, &[&off[..], &rest[..]]].concat())).await?;
+        self.driver.apply(&Fault::Mend(earlier.into_iter().collect())).await
+    }
+
+    pub async fn kill(&self, host: usize) -> Result<(), Error> {
+        let _jobs = self.running.borrow_mut().remove(&host);
+        let killed = self.driver.apply(&Fault::Kill(host)).await;
         self.network.kill_processes(host);
+        killed
     }
 
     /// Stops the jobs and then the node, as a shutdown of the host does.
     pub async fn stop(&self, host: usize) -> Result<(), Error> {
-        let Some(Host { node, mut jobs }) = self.running.borrow_mut().remove(&host) else { return Ok(()) };
+        let Some(mut jobs) = self.running.borrow_mut().remove(&host) else { return Ok(()) };
         let killed = processes::stop(jobs.iter_mut().collect()).await;
-        LocalCluster { processes: vec![node] }.stop().await?;
+        self.driver.apply(&Fault::Stop(host)).await?;
         match killed.is_empty() {
             true => Ok(()),
             false => Err(Error::Failed(format!("a job of {} did not stop within 10 s", name(host)))),
@@ -142,7 +149,7 @@ impl Fleet {
     }
 
     pub fn data(&self, host: usize) -> PathBuf {
-        self.plan.dir.join(name(host))
+        self.driver.data_dir(host)
     }
 
     fn jobs_log(&self, host: usize) -> PathBuf {
@@ -159,7 +166,7 @@ impl Fleet {
 
     /// The process id of each running node.
     pub fn process_ids(&self) -> BTreeMap<usize, u32> {
-        self.running.borrow().iter().filter_map(|(host, running)| Some((*host, running.node.id()?))).collect()
+        self.driver.running().into_iter().filter_map(|node| Some((node.index, node.pid?))).collect()
     }
 
     pub async fn voters(&self) -> Result<Vec<usize>, Error> {
@@ -171,14 +178,16 @@ impl Fleet {
     }
 
     /// Reports each process that has ended by itself, and turns its host off. The round starts that host again.
-    pub fn check_processes(&self, journal: &Journal) {
-        self.running.borrow_mut().retain(|host, Host { node, jobs }| {
-            let job = jobs.iter_mut().find_map(|job| job.try_wait().ok()?);
-            let ended = node.ended().or(job.map(|status| (status, processes::log_tail(&self.jobs_log(*host)))));
-            let Some((status, log)) = ended else { return true };
-            journal.violation(Oracle::Operation, &format!("a process of {} ended ({status}): {log}", node.name));
-            false
-        });
+    pub async fn check_processes(&self, journal: &Journal) {
+        let mut ended = Vec::from_iter(self.driver.take_ended().into_iter().map(|it| (it.node, it.status, it.log)));
+        ended.extend(self.running.borrow_mut().iter_mut().filter_map(|(host, jobs)| {
+            let status = jobs.iter_mut().find_map(|job| job.try_wait().ok()?)?;
+            Some((*host, status, processes::log_tail(&self.jobs_log(*host))))
+        }));
+        for (host, status, log) in ended {
+            journal.violation(Oracle::Operation, &format!("a process of {} ended ({status}): {log}", name(host)));
+            journal.step(self.kill(host).await);
+        }
     }
 
     pub fn check_logs(&self, journal: &Journal) {

@@ -5,7 +5,7 @@
 //! | `command` | the arguments, the start and the end |
 //! | `round` | the order of faults, load and checks. Start reading here |
 //! | `fault` | the roles of the hosts, and the fault of each round |
-//! | `network`, `fleet` | the hosts, and their processes |
+//! | `network`, `fleet` | the router that the driver of faults uses, and the jobs of the hosts |
 //! | `writes`, `merges`, `vms`, `tasks`, `discovery` | one kind of load each, with its oracle |
 //! | `alerts` | the oracle that finds the cause of each alert |
 //! | `journal`, `samples`, `report` | events and violations, measurements, and the page |

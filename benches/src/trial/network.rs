@@ -4,6 +4,9 @@
 //! process, and the nodes need that processor time. A bridge would need an ARP entry for each pair of hosts, and all
 //! namespaces together may have only 1,024.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use folkmoot_lab::driver::Packets;
 use folkmoot_lab::driver::namespace::{OUTSIDE, Spaces, ip};
 use folkmoot_lab::processes::HostNetwork;
 use folkmoot_terminal::exit::Error;
@@ -74,22 +77,6 @@ impl Network {
         ip(&format!("netns exec {namespace} sysctl {filter} {setting}")).map(drop)
     }
 
-    pub fn seats(&self) -> Vec<HostNetwork> {
-        let seat = |host| HostNetwork { namespace: self.spaces.name(host), address: self.spaces.address(host) };
-        (0..self.roles.members).map(seat).collect()
-    }
-
-    /// Cuts each group, and the member that is off, from all other hosts. This replaces the earlier cuts in one step.
-    pub fn isolate(&self, groups: &[&[usize]]) -> Result<(), Error> {
-        let outside = self.spaces.address(OUTSIDE);
-        let mut rules = vec![format!("ip saddr {outside} accept"), format!("ip daddr {outside} accept")];
-        for group in groups.iter().map(|group| self.set(group)).chain([self.set(&[self.roles.off()])]) {
-            rules.push(format!("ip saddr {group} ip daddr != {group} drop"));
-            rules.push(format!("ip daddr {group} ip saddr != {group} drop"));
-        }
-        self.nft(&format!("flush chain lab cuts; add rule lab cuts {}", rules.join("; add rule lab cuts ")))
-    }
-
     /// Kills all processes of a host, including those that its jobs have started.
     pub fn kill_processes(&self, host: usize) {
         let ids = ip(&format!("netns pids {}", self.spaces.name(host))).unwrap_or_default();
@@ -109,6 +96,29 @@ impl Network {
 
     fn nft(&self, commands: &str) -> Result<(), Error> {
         ip(&format!("netns exec {} nft {commands}", self.router())).map(drop)
+    }
+}
+
+impl Packets for Network {
+    fn seats(&self) -> Vec<HostNetwork> {
+        let seat = |host| HostNetwork { namespace: self.spaces.name(host), address: self.spaces.address(host) };
+        (0..self.roles.members).map(seat).collect()
+    }
+
+    /// Senders with the same cuts share one rule. The new rules replace the old ones in one step.
+    fn set_cuts(&self, cuts: &BTreeSet<(usize, usize)>) -> Result<(), Error> {
+        let mut senders: BTreeMap<Vec<usize>, Vec<usize>> = BTreeMap::new();
+        for of_sender in Vec::from_iter(cuts).chunk_by(|a, b| a.0 == b.0) {
+            senders.entry(of_sender.iter().map(|(_, to)| *to).collect()).or_default().push(of_sender[0].0);
+        }
+        let rules = senders.iter().map(|(to, from)| {
+            format!("; add rule lab cuts ip saddr {} ip daddr {} drop", self.set(from), self.set(to))
+        });
+        self.nft(&format!("flush chain lab cuts{}", String::from_iter(rules)))
+    }
+
+    fn is_behind_nat(&self, host: usize) -> bool {
+        self.roles.behind_nat().contains(&host)
     }
 }
 

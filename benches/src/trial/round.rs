@@ -86,10 +86,10 @@ impl Trial<'_> {
             fleet.start_jobs(host)?;
         }
         self.alerts.start_ms.set(wall_ms());
-        fleet.kill(fleet.roles.off()).await;
-        fleet.network.isolate(&[])?;
+        fleet.kill(fleet.roles.off()).await?;
+        fleet.isolate(&[]).await?;
         journal.wait_for(async || vms.check_running(|_| true, journal)).await?;
-        journal.note(&format!("the fleet is ready; n1 serves {}", fleet.clients[1].api()));
+        journal.note(&format!("the fleet is ready; node-2 serves {}", fleet.clients[1].api()));
         Ok(())
     }
 
@@ -102,7 +102,7 @@ impl Trial<'_> {
 
     async fn inspect(&self) {
         let Self { fleet, journal, .. } = self;
-        fleet.check_processes(journal);
+        fleet.check_processes(journal).await;
         self.vms.read_starts(journal);
         self.samples.measure_sizes(fleet, journal);
         for host in fleet.roles.active().filter(|host| fleet.runs(*host)) {
@@ -175,16 +175,15 @@ impl Trial<'_> {
         match fault.outage {
             Outage::Replacement => {
                 writes.send(fleet, host, "replicas:2", journal).await;
-                fleet.network.isolate(&[&[host]])?;
-                fleet.kill(host).await;
+                fleet.isolate(&[&[host]]).await?;
+                fleet.kill(host).await?;
                 fleet.replace_disk(host, round + 1)
             }
             Outage::Crash => {
                 // The cut comes first, so that only the host's own disk has the batch.
-                fleet.network.isolate(&[&[host]])?;
+                fleet.isolate(&[&[host]]).await?;
                 writes.send(fleet, host, "local", journal).await;
-                fleet.kill(host).await;
-                Ok(())
+                fleet.kill(host).await
             }
             Outage::Restart => {
                 writes.send(fleet, host, "local", journal).await;
@@ -196,7 +195,7 @@ impl Trial<'_> {
     /// The partition lasts at least until `end`, and until discovery and the VMs have followed it.
     async fn split(&self, fault: &Fault, merges: &mut [Merge], end: Instant) {
         let Self { fleet, journal, vms, .. } = self;
-        journal.step(fleet.network.isolate(&[&[fault.down], &fault.sides[0]]));
+        journal.step(fleet.isolate(&[&[fault.down], &fault.sides[0]]).await);
         journal.note(&format!("a partition cuts off {}", names(&fault.sides[0])));
         journal.count("faults: partition", 1);
         // Meanwhile, each side finds new paths for its gossip.
@@ -215,14 +214,14 @@ impl Trial<'_> {
             join_all(fault.sides.concat().into_iter().map(discover)),
             journal.settle(Oracle::Operation, async || vms.check_running(|host| fault.has_quorum(host), journal)),
         );
-        journal.step(fleet.network.isolate(&[&[fault.down]]));
+        journal.step(fleet.isolate(&[&[fault.down]]).await);
         journal.note("the partition ends");
     }
 
     /// Starts the host that went down, and any host whose processes have failed.
     async fn bring_back(&self) {
         let Self { fleet, journal, .. } = self;
-        journal.step(fleet.network.isolate(&[]));
+        journal.step(fleet.isolate(&[]).await);
         for host in fleet.roles.active().filter(|host| !fleet.runs(*host)) {
             journal.note(&format!("{} starts", name(host)));
             journal.step(fleet.start_node(host).await.and_then(|()| fleet.start_jobs(host)));

@@ -50,19 +50,19 @@ async fn a_trial_reports_each_sabotage_and_keeps_its_page_after_ctrl_c() {
     let id = Pid::from_raw(trial.id().unwrap().cast_signed()).unwrap();
     let lines = BufReader::new(messages).lines().map(Result::unwrap);
     let mut lines = lines.inspect(|line| println!("{line}"));
-    let api = lines.find_map(|line| Some(line.split_once("n1 serves ")?.1.to_owned())).unwrap();
+    let api = lines.find_map(|line| Some(line.split_once("node-2 serves ")?.1.to_owned())).unwrap();
 
     // The trial is paused, so that it takes no VM and no node away meanwhile.
     kill_process(id, Signal::STOP).unwrap();
     let copies = ["vm0", "vm1"].map(|vm| {
         let mut copy = Command::new("sh");
-        copy.arg(dir.path().join("out/vms/stand-in.sh")).envs([("FOLKMOOT_VM", vm), ("FOLKMOOT_WORKER", "n99")]);
+        copy.arg(dir.path().join("out/vms/stand-in.sh")).envs([("FOLKMOOT_VM", vm), ("FOLKMOOT_WORKER", "node-99")]);
         copy.kill_on_drop(true).spawn().unwrap()
     });
     let schema = dir.path().join("schema.toml");
     fs::write(&schema, "[fields.left]\ntype = 'contested'\nresolver = 'three_way'\nmerge.default = 'max'\n").unwrap();
     for sabotage in [
-        "incr batches/n1 count -1",
+        "incr batches/node-2 count -1",
         &format!("schema put stock {}", schema.display()),
         "service add stray --port 1 --ttl 1s",
     ] {
@@ -72,7 +72,7 @@ async fn a_trial_reports_each_sabotage_and_keeps_its_page_after_ctrl_c() {
     kill_process(id, Signal::CONT).unwrap();
 
     let expected = [
-        ("nothing acknowledged is lost", "batches/n1 has count"),
+        ("nothing acknowledged is lost", "batches/node-2 has count"),
         ("each merge is right", "\"base\":"),
         ("no VM runs twice", " twice"),
         ("each alert has a cause", "stray"),

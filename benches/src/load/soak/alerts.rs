@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use folkmoot_client::Client;
 use folkmoot_contract::{AlertList, AlertState};
+use folkmoot_lab::driver::node_name;
 use tokio::time::{Instant, sleep};
 
 use super::faults::{Fault, Kind, RECOVERY};
-use crate::load::nodes::{NODES, name};
+use crate::load::nodes::NODES;
 use crate::load::report::Criterion;
 
 /// A node checks its rules at this interval, too.
@@ -67,7 +68,7 @@ impl Seen {
                     .iter()
                     .any(|it| (it.node, it.kind.as_str()) == (node, *kind) && it.is_in(fault, RECOVERY))
                 {
-                    missing.push(format!("{} did not fire {kind} for the {fault}", name(node)));
+                    missing.push(format!("{} did not fire {kind} for the {fault}", node_name(node)));
                 }
             }
         }
@@ -79,7 +80,7 @@ impl Seen {
         let (mut unexpected, mut named) = (Vec::new(), BTreeSet::new());
         for alert in self.firing.iter().filter(|alert| !faults.iter().any(|fault| alert.is_caused_by(fault))) {
             if named.insert((alert.node, &alert.kind)) {
-                unexpected.push(format!("{} fired {} at {} s", name(alert.node), alert.kind, alert.at.as_secs()));
+                unexpected.push(format!("{} fired {} at {} s", node_name(alert.node), alert.kind, alert.at.as_secs()));
             }
         }
         unexpected

@@ -1,14 +1,15 @@
-//! Causes a partition, a crash and a clock step in turn.
+//! Gives the driver a partition, a crash and a clock step in turn, and notes their times.
 
 use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
+use folkmoot_lab::driver::{Fault as Step, node_name};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::load::nodes::{NODES, Nodes, name};
+use crate::load::nodes::{NODES, Nodes};
 
 /// After a fault, the cluster must work again and its alerts must end within this time.
 pub const RECOVERY: Duration = Duration::from_secs(30);
@@ -44,7 +45,7 @@ impl fmt::Display for Fault {
             Kind::Crash => "crash",
             Kind::ClockStep => "clock step",
         };
-        write!(f, "{kind} of {} at {} s", name(self.node), self.time.start.as_secs())
+        write!(f, "{kind} of {} at {} s", node_name(self.node), self.time.start.as_secs())
     }
 }
 
@@ -60,25 +61,26 @@ pub async fn run(
     for n in 0..count {
         sleep_until(start + every * n + every / 3).await;
         let round = n as usize / 3;
-        let (kind, node) = match n % 3 {
-            0 => (Kind::Partition, round % NODES),
-            // The first node never crashes, because a restart would hide a leak.
-            1 => (Kind::Crash, 1 + round % (NODES - 1)),
-            _ => (Kind::ClockStep, (round + 2) % NODES),
+        let (kind, node, [begin, end]) = match n % 3 {
+            0 => {
+                let (node, others) = (round % NODES, (1..NODES).map(|next| (round + next) % NODES).collect());
+                (Kind::Partition, node, [Step::partition(&[vec![node], others]), Step::Heal])
+            }
+            1 => {
+                // The first node never crashes, because a restart would hide a leak.
+                let node = 1 + round % (NODES - 1);
+                (Kind::Crash, node, [Step::Kill(node), Step::Start(node)])
+            }
+            _ => {
+                let (node, step_ms) = ((round + 2) % NODES, CLOCK_STEP.min(every / 3).as_millis() as i64);
+                (Kind::ClockStep, node, [Step::Clock(node, step_ms), Step::Clock(node, 0)])
+            }
         };
         let mut fault = Fault { kind, node, time: start.elapsed()..start.elapsed() };
         output.say(format!("fault {} of {count}: {fault}", n + 1));
-        match kind {
-            Kind::Partition => nodes.set_cut_off(node, true).await?,
-            Kind::Crash => nodes.kill(node).await,
-            Kind::ClockStep => nodes.set_clock(node, CLOCK_STEP.min(every / 3).as_millis() as i64).await?,
-        }
+        nodes.driver.apply(&begin).await?;
         sleep(every / 3).await;
-        match kind {
-            Kind::Partition => nodes.set_cut_off(node, false).await?,
-            Kind::Crash => nodes.restart(node).await?,
-            Kind::ClockStep => nodes.set_clock(node, 0).await?,
-        }
+        nodes.driver.apply(&end).await?;
         fault.time.end = start.elapsed();
         faults.push(fault);
     }
