@@ -7,11 +7,11 @@
 
 use std::collections::BTreeMap;
 use std::error::Error;
-use std::net::TcpListener;
 use std::time::Duration;
 
 use folkmoot::agents::AgentChange;
 use folkmoot::messages::{Delivery, Inbox, InboxEvent, Message, OutgoingMessage, Position};
+use folkmoot::testing::TestCluster;
 use folkmoot::{Durability, Node, SessionToken};
 use futures::StreamExt;
 use futures::stream::BoxStream;
@@ -24,11 +24,10 @@ const PATIENCE: Duration = Duration::from_secs(10);
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let address = free_address()?;
-    let hall = Node::builder().name("hall").listen(&address).start().await?;
-    let field = Node::builder().name("field").listen("/ip4/127.0.0.1/tcp/0").join(&address).start().await?;
+    let cluster = TestCluster::start(2).await?;
+    let [hall, field] = cluster.nodes() else { unreachable!() };
 
-    let (ada, bob) = tokio::join!(lead(&hall), work(&field));
+    let (ada, bob) = tokio::join!(lead(hall), work(field));
     let (written_here, written_there) = (ada?, bob?);
     hall.wait_for(&written_there, PATIENCE).await?;
     field.wait_for(&written_here, PATIENCE).await?;
@@ -37,7 +36,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let page = node.messages().read_task(TASK, &Position::default(), 100);
         page.map(|page| page.messages().cloned().collect::<Vec<_>>())
     };
-    let (here, there) = (read(&hall)?, read(&field)?);
+    let (here, there) = (read(hall)?, read(field)?);
     for Message { outgoing, .. } in &here {
         println!("{} -> {}: {}", outgoing.from, outgoing.to, outgoing.body);
     }
@@ -48,8 +47,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     for agent in field.agents(TASK).list()? {
         println!("{}, the {}, is {}", agent.agent, agent.role.unwrap_or_default(), agent.state.unwrap_or_default());
     }
-    field.shutdown().await;
-    hall.shutdown().await;
+    cluster.shutdown().await;
     Ok(())
 }
 
@@ -103,12 +101,6 @@ async fn next_body(inbox: &mut BoxStream<'static, InboxEvent>) -> Result<Value, 
             InboxEvent::Synced(_) => {}
         }
     }
-}
-
-/// A free port. Real hosts use fixed ports.
-fn free_address() -> std::io::Result<String> {
-    let port = TcpListener::bind(("127.0.0.1", 0))?.local_addr()?.port();
-    Ok(format!("/ip4/127.0.0.1/tcp/{port}"))
 }
 
 #[cfg(test)]

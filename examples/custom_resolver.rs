@@ -8,15 +8,13 @@
 //! cargo run --example custom_resolver
 //! ```
 
-use std::collections::BTreeSet;
 use std::error::Error;
-use std::net::TcpListener;
-use std::time::Duration;
 
 use folkmoot::conflicts::{Case, ConflictFilter, Resolution};
 use folkmoot::document::Edit;
 use folkmoot::schemas::Schema;
-use folkmoot::{Builder, Durability, Node};
+use folkmoot::testing::TestCluster;
+use folkmoot::{Durability, Node};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -24,9 +22,6 @@ use serde_json::{Value, json};
 struct Shelf {
     left: i64,
 }
-
-/// Much longer than any step of this example takes.
-const PATIENCE: Duration = Duration::from_secs(10);
 
 /// Subtracts the sales of both sides from the old stock. Every node calls this function itself, and can call it again
 /// at any read. So the result must depend only on `case`: the siblings, the value before them, and the other fields.
@@ -39,35 +34,27 @@ fn sold_on_both_sides(case: &Case<'_>) -> Result<Value, String> {
     Ok(json!((before - sold).max(0)))
 }
 
-/// Every node of the cluster must register the resolver. If a node does not, its list of conflicts reports this.
-fn node(name: &str) -> Builder {
-    Node::builder().name(name).resolver("sold_on_both_sides", sold_on_both_sides)
-}
-
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let address = free_address()?;
-    let front = node("front").listen(&address).start().await?;
-    let back = node("back").listen("/ip4/127.0.0.1/tcp/0").join(&address).start().await?;
+    // Every node of the cluster must register the resolver. If a node does not, its list of conflicts reports this.
+    let cluster = TestCluster::start_with(2, |_, node| node.resolver("sold_on_both_sides", sold_on_both_sides)).await?;
+    let [front, back] = cluster.nodes() else { unreachable!() };
 
     // With `keeps_base`, each write also stores the value that it replaces.
-    declare(&front).await?;
+    declare(front).await?;
     let (here, there) = (front.collection::<Shelf>("shelves")?, back.collection::<Shelf>("shelves")?);
-    let stocked = here.put("apples", &Shelf { left: 10 }).await?;
-    back.wait_for(&stocked.token, PATIENCE).await?;
+    here.put("apples", &Shelf { left: 10 }).await?;
+    cluster.settle().await?;
 
     // Cut the network. Both sides sell apples.
-    front.chaos().set_blocked(BTreeSet::from([back.id()]));
-    back.chaos().set_blocked(BTreeSet::from([front.id()]));
+    let cut = cluster.partition(&[&[front], &[back]]);
     let sold = |left: i64| vec![Edit::Set { field: "left".into(), value: json!(left) }];
-    let first = here.edit("apples", sold(7)).await?;
-    let second = there.edit("apples", sold(6)).await?;
+    here.edit("apples", sold(7)).await?;
+    there.edit("apples", sold(6)).await?;
     println!("front has {:?}, back has {:?}", here.get("apples")?, there.get("apples")?);
 
-    front.chaos().set_blocked(BTreeSet::new());
-    back.chaos().set_blocked(BTreeSet::new());
-    front.wait_for(&second.token, PATIENCE).await?;
-    back.wait_for(&first.token, PATIENCE).await?;
+    drop(cut);
+    cluster.settle().await?;
     // This side sold 3 of 10, and the other side sold 4.
     assert_eq!(here.get("apples")?, Some(Shelf { left: 3 }));
     assert_eq!(there.get("apples")?, Some(Shelf { left: 3 }));
@@ -80,15 +67,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     // Somebody counts the apples, and resolves the conflict.
     let counted = Resolution::Value(json!(2));
-    let resolved = front.conflicts().resolve(&conflict.id, &counted, "ada", false, Durability::Local).await?;
-    let receipt = resolved.receipt.ok_or("the decision was not written")?;
-    back.wait_for(&receipt.token, PATIENCE).await?;
+    front.conflicts().resolve(&conflict.id, &counted, "ada", false, Durability::Local).await?;
+    cluster.settle().await?;
     assert_eq!(there.get("apples")?, Some(Shelf { left: 2 }));
     assert!(back.conflicts().get(&conflict.id)?.is_none());
     println!("ada counted 2, and both nodes say so");
 
-    back.shutdown().await;
-    front.shutdown().await;
+    cluster.shutdown().await;
     Ok(())
 }
 
@@ -98,12 +83,6 @@ async fn declare(node: &Node) -> Result<(), Box<dyn Error>> {
     let definition = json!({ "fields": { "left": left } });
     node.schemas().set("shelves", &Schema::from_json(&definition.to_string())?).await?;
     Ok(())
-}
-
-/// A free port. Real hosts use fixed ports.
-fn free_address() -> std::io::Result<String> {
-    let port = TcpListener::bind(("127.0.0.1", 0))?.local_addr()?.port();
-    Ok(format!("/ip4/127.0.0.1/tcp/{port}"))
 }
 
 #[test]

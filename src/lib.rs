@@ -216,7 +216,7 @@ pub mod cluster {
     };
 }
 
-/// Reports on network partitions, and faults for tests. `examples/embed.rs` cuts and heals a cluster.
+/// Reports on network partitions, and faults for tests. The module `testing` has a whole cluster.
 ///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -234,6 +234,25 @@ pub mod partitions {
     pub use folkmoot_fleet::partitions::{Counted, ObservationSummary, OneWay, Partition, PartitionConflict, Side};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{Chaos, LinkFaults, PartitionError, Partitions};
+}
+
+/// A cluster inside one process, with partitions, for the tests of your program.
+///
+/// ```
+/// use folkmoot::testing::TestCluster;
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let cluster = TestCluster::start(3).await?;
+/// let [a, b, c] = cluster.nodes() else { unreachable!() };
+/// let cut = cluster.partition(&[&[a, b], &[c]]);
+/// a.collection("apps")?.put("app-1", &serde_json::json!({ "host": "ash" })).await?;
+/// drop(cut);
+/// cluster.assert_no_conflicts().await;
+/// # Ok(()) }
+/// ```
+#[cfg(feature = "node")]
+pub mod testing {
+    pub use folkmoot_node::testing::{PartitionGuard, TestCluster, TestClusterError};
 }
 
 /// Locks and decided fields. They need a majority of the voters. See also `examples/fenced_resource.rs`.

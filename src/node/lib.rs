@@ -11,6 +11,7 @@
 //! | [`cluster`] | members and voters | [`Cluster`], [`Quorum`], [`Lock`], [`Keys`], [`Replicas`], [`AccessTokens`] |
 //! | [`recovery`] | ways to go back | [`History`], [`Audit`], [`Checkpoints`] |
 //! | [`fleet`] | the built-in applications | [`Tasks`], [`Vms`], [`Workers`], [`Messages`] and others |
+//! | [`testing`] | a cluster inside one process, for tests | |
 //! | [`store`], [`net`] | disks and links. They know nothing about the other folders | |
 //!
 //! The crate `folkmoot` exports these types with all their public methods, and has their examples. So an operation
@@ -29,6 +30,7 @@ pub mod recovery;
 pub mod runtime;
 pub mod secret;
 pub mod store;
+pub mod testing;
 
 pub use cluster::access::{AccessTokens, Issued, TokenRefusal, TokensError};
 pub use cluster::ballots::Quorum;

@@ -54,7 +54,7 @@ pub struct Builder {
     host_report: bool,
     embeddings: Option<EmbeddingsEndpoint>,
     region: String,
-    vote: bool,
+    pub(crate) vote: bool,
     max_clock_skew_ms: u64,
     replace_voters_after: Duration,
     checkpoints: Schedule,

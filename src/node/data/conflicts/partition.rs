@@ -305,8 +305,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::Node;
     use crate::recovery::past::tests::{jump, put};
+    use crate::testing::TestCluster;
 
     async fn until(what: &str, holds: impl Fn() -> bool) {
         let poll = async {
@@ -319,30 +319,23 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_conflict_with_a_stamp_after_the_partition_is_refused_and_not_skipped() {
-        let start = |name: &str| Node::builder().name(name).listen("/ip4/127.0.0.1/tcp/0");
-        let a = start("a").start().await.unwrap();
-        let b = start("b").join(&a.listen_addresses()[0]).start().await.unwrap();
-        let both = |holds: fn(&folkmoot_core::engine::Replica) -> bool| {
-            [&a, &b].iter().all(|it| holds(&it.inner.replica.read()))
-        };
-        until("the join", || both(|replica| replica.has_caught_up() && replica.members().present().count() == 2)).await;
-        a.chaos().set_blocked([b.id()]);
-        b.chaos().set_blocked([a.id()]);
-        until("the partition", || both(|replica| !replica.unreachable().is_empty())).await;
-        put(&a, "c/plain", json!({ "v": "a" })).await;
-        put(&b, "c/plain", json!({ "v": "b" })).await;
-        jump(&b);
-        put(&a, "c/ahead", json!({ "v": "a" })).await;
-        put(&b, "c/ahead", json!({ "v": "b" })).await;
-        a.chaos().set_blocked([]);
-        b.chaos().set_blocked([]);
+        let cluster = TestCluster::start(2).await.unwrap();
+        let [a, b] = cluster.nodes() else { unreachable!() };
+        let _cut = cluster.partition(&[&[a]]);
+        until("the partition", || [a, b].iter().all(|it| !it.inner.replica.read().unreachable().is_empty())).await;
+        put(a, "c/plain", json!({ "v": "a" })).await;
+        put(b, "c/plain", json!({ "v": "b" })).await;
+        jump(b);
+        put(a, "c/ahead", json!({ "v": "a" })).await;
+        put(b, "c/ahead", json!({ "v": "b" })).await;
+        cluster.heal();
         let report = || {
             folkmoot_fleet::partitions::partitions(&a.inner.replica.read())
                 .into_iter()
                 .find(|it| it.complete && it.conflict_count == 2)
         };
         until("the report", || report().is_some()).await;
-        let request = PartitionResolution { keep: "a".to_owned(), dry_run: false, after: None, by: None };
+        let request = PartitionResolution { keep: "node-1".to_owned(), dry_run: false, after: None, by: None };
         let items = a.partitions().resolve(&report().unwrap().id, &request).await.unwrap().items;
         let outcomes = Vec::from_iter(items.iter().map(|item| (item.document.as_str(), item.outcome)));
         assert_eq!(outcomes, [("c/plain", ClashOutcome::Resolved), ("c/ahead", ClashOutcome::Refused)]);
