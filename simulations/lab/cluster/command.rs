@@ -7,6 +7,7 @@ use clap::Args;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use folkmoot_terminal::signals::{Signals, end_at_signal_in_container};
+use rustix::process::{Signal, getpid, kill_process};
 use serde_json::json;
 use tokio::time::sleep;
 
@@ -51,6 +52,9 @@ pub struct ClusterArgs {
     /// The store of the nodes
     #[arg(long, value_parser = ["sled", "redb", "memory"])]
     store: Option<String>,
+    /// Stop when stdin is closed, so that the cluster ends with its parent
+    #[arg(long, hide = true)]
+    exit_with_parent: bool,
 }
 
 pub async fn cluster(args: ClusterArgs, output: Output) -> Result<(), Error> {
@@ -73,6 +77,13 @@ async fn run(args: ClusterArgs, output: Output) -> Result<(), Error> {
     output.say(format!("starting {} nodes, data in {}", names.len(), dir.display()));
     let plan = Plan { names, dir, base_port: args.base_port, store: args.store, host_report: true, ..Plan::default() };
     let mut signals = Signals::listen()?;
+    if args.exit_with_parent {
+        // A blocking read of stdin inside the runtime would keep the runtime from ending.
+        std::thread::spawn(|| {
+            let _ = std::io::copy(&mut std::io::stdin().lock(), &mut std::io::sink());
+            kill_process(getpid(), Signal::TERM)
+        });
+    }
     let driver = tokio::select! {
         started = start(plan) => started?,
         // Dropping the other future kills the nodes that already run.

@@ -29,6 +29,9 @@ Examples:
         /// Drop only the messages from the first group to the second, or to all others
         #[arg(long)]
         one_way: bool,
+        /// End an earlier cut with the same arguments, and leave all other faults
+        #[arg(long)]
+        undo: bool,
     },
     /// End all cuts, pauses and delays. A killed node stays down
     Heal,
@@ -79,7 +82,10 @@ impl Request {
     pub async fn carry_out(&self, driver: &Driver) -> Result<String, Error> {
         let find = |name: &str| driver.node(driver.index_of(name)?);
         let (fault, line) = match self {
-            Self::Cut { groups, one_way } => cut(driver, groups, *one_way)?,
+            Self::Cut { groups, one_way, undo } => match cut(driver, groups, *one_way)? {
+                (Fault::Cut(pairs), _) if *undo => mend(driver, pairs)?,
+                cut => cut,
+            },
             Self::Heal => heal(driver),
             Self::Kill { node } => (Fault::Kill(alive(find(node)?)?), format!("killed {node}")),
             Self::Start { node } => start(&find(node)?),
@@ -133,6 +139,15 @@ fn cut(driver: &Driver, typed: &[String], one_way: bool) -> Result<(Fault, Strin
         line += &format!("; writes can still pass through {}", list(&others));
     }
     Ok((fault, line))
+}
+
+fn mend(driver: &Driver, pairs: Vec<(usize, usize)>) -> Result<(Fault, String), Error> {
+    let (links, names) = (driver.links(), &driver.plan().names);
+    if let Some((from, to)) = pairs.iter().find(|(from, to)| !links.is_cut(*from, *to)) {
+        let advice = "give the groups of an earlier cut, or end all faults with `folkmoot cluster heal`";
+        return Err(Error::Failed(format!("{} is not cut from {}: {advice}", names[*from], names[*to])));
+    }
+    Ok((Fault::Mend(pairs), String::from("ended this cut")))
 }
 
 fn heal(driver: &Driver) -> (Fault, String) {
