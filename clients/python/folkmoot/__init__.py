@@ -1,4 +1,7 @@
-"""Folkmoot for Python. `start` runs a node, and `connect` uses a running one. The manual is docs/data/clients.md."""
+"""Folkmoot for Python. `start` runs a node, and `connect` uses a running one. The manual is docs/data/clients.md.
+
+Without the word PYTEST_DONT_REWRITE, pytest warns if a program has imported this package before it starts the tests.
+"""
 
 from .backlog import Priority
 from .blocking import Cache, Client, Conflicts, History, Inbox, Knowledge, Lock, Queue, Task, connect

@@ -100,7 +100,7 @@ class Process:
 
     def _start(self, join: Sequence[str], given: dict[str, Any]) -> None:
         if not (path := program.find()):
-            raise ValueError("the program `folkmoot` is missing: install the wheel for Linux, or set FOLKMOOT_PROGRAM")
+            raise ValueError(program.MISSING)
         if given.get("socket") in ("off", False):
             raise ValueError("the client needs the node's socket: leave out `socket`")
         self.directory.mkdir(0o700, parents=True, exist_ok=True)

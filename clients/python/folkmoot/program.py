@@ -9,6 +9,8 @@ from contextlib import suppress
 from importlib import metadata
 from typing import Any
 
+MISSING = "the program `folkmoot` is missing: install the wheel for Linux, or set FOLKMOOT_PROGRAM"
+
 
 def find() -> str | None:
     """Prefers the program of this package to the `PATH`. A notebook often runs without an activated environment."""
@@ -22,7 +24,7 @@ def find() -> str | None:
 
 
 def ask(program: str, *arguments: str, variables: Mapping[str, str]) -> Any:
-    """Returns the JSON output of a command that needs no node. Raises `ValueError` with the command's advice."""
+    """Returns the JSON output of a command. Raises `ValueError` with the command's advice."""
     command = [program, "--json", *arguments]
     done = subprocess.run(command, env=variables, stdin=subprocess.DEVNULL, capture_output=True)
     if done.returncode:

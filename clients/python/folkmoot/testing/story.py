@@ -1,0 +1,133 @@
+"""Explains conflicts: the documents, the writes with their nodes and times, and the faults between them.
+
+`src/node/testing/story.rs` writes the same text.
+"""
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from itertools import islice, product
+from typing import Any, NamedTuple
+
+from ..blocking import Client
+from ..errors import Refused
+from ..nodes import segment
+
+# A story shows at most this many conflicts, and this many documents of each. It counts the others.
+SHOWN_MAX = 10
+# For a broken rule or a deletion, it shows this many writes of each document.
+VERSIONS_MAX = 4
+VALUE_CHARS_MAX = 160
+
+
+class Written(NamedTuple):
+    at_ms: int
+    node: str
+    document: str
+    value: str
+
+
+@dataclass
+class Fault:
+    text: str
+    # The directions (from, to) in which it hinders messages.
+    links: set[tuple[str, str]]
+    from_ms: int
+    until_ms: int | None = None
+
+    def separates(self, first: Written, second: Written) -> bool:
+        """True if the fault could keep the first write from the node of the second."""
+        in_time = max(self.from_ms, first.at_ms) <= second.at_ms and first.at_ms <= (self.until_ms or first.at_ms)
+        return in_time and (first.node, second.node) in self.links
+
+
+@dataclass
+class Story:
+    client: Client
+    # The name of each node, by its id.
+    names: Mapping[str, str]
+    started_ms: int
+    faults: Sequence[Fault]
+
+    def tell(self, conflicts: Sequence[Mapping[str, Any]]) -> str:
+        count = len(conflicts)
+        ordered = sorted(conflicts, key=lambda it: (it["document"], it.get("field", ""), it.get("rule", "")))
+        parts = [f"the cluster has {count} conflict{'' if count == 1 else 's'}"]
+        parts += map(self._explain, ordered[:SHOWN_MAX])
+        return "\n\n".join(parts + ([f"and {count - SHOWN_MAX} more"] if count > SHOWN_MAX else []))
+
+    def _explain(self, conflict: Mapping[str, Any]) -> str:
+        lines = [_headline(conflict)]
+        # A broken rule has no siblings, and a deletion is not among them.
+        has_all = len(conflict.get("siblings", [])) > 1 and conflict["class"] != "deletion"
+        writes = self._siblings(conflict) if has_all else self._last_writes(conflict, lines)
+        writes.sort(key=lambda it: (it.at_ms, it.node))
+        lines.append("  The writes:" if has_all else "  The last writes:")
+        lines += [f"    {self._seconds(it.at_ms)}  {it.node}  {it.document}  {it.value}" for it in writes]
+        faults = [fault for fault in self.faults if any(fault.separates(*pair) for pair in product(writes, writes))]
+        lines.append("  What separated them:" if faults else "  No fault separated them.")
+        for fault in faults:
+            until = self._seconds(fault.until_ms) if fault.until_ms else "now"
+            lines.append(f"    {self._seconds(fault.from_ms)} to {until}  {fault.text}")
+        return "\n".join(lines)
+
+    def _siblings(self, conflict: Mapping[str, Any]) -> list[Written]:
+        def written(sibling: Mapping[str, Any]) -> Written:
+            id = sibling["replica"].partition("/")[0]
+            return Written(sibling["at"], self.names.get(id, id), conflict["document"], _short(sibling["value"]))
+
+        return [written(sibling) for sibling in conflict["siblings"]]
+
+    def _last_writes(self, conflict: Mapping[str, Any], notes: list[str]) -> list[Written]:
+        """Adds a line to `notes` for what it leaves out."""
+        writes, documents = [], [conflict["document"], *conflict.get("others", [])]
+        documents += [name for name in self._counted(conflict, notes) if name != conflict["document"]]
+        for document in documents[:SHOWN_MAX]:
+            try:
+                for version in reversed(list(islice(self.client.history.versions(document), VERSIONS_MAX))):
+                    at_ms = round(datetime.fromisoformat(version["at"]).timestamp() * 1000)
+                    fields = version.get("written", version["fields"])
+                    value = "deleted" if fields is None else _short(fields)
+                    writes.append(Written(at_ms, ", ".join(version["by"]), document, value))
+            except Refused as error:
+                notes.append(f"  The writes of {document} are unknown: {error.detail}")
+        if len(documents) > SHOWN_MAX:
+            notes.append(f"  {len(documents) - SHOWN_MAX} more documents are involved.")
+        return writes
+
+    def _counted(self, conflict: Mapping[str, Any], notes: list[str]) -> list[str]:
+        """The documents that a rule with `over` counts. If its `where` is no simple join, it returns all candidates."""
+        if "rule" not in conflict or not (own := self.client.get(conflict["document"])):
+            return []
+        rules = self.client.request("GET", f"/v1/schemas/{segment(own.collection)}").get("rules", [])
+        if not (over := next((rule.get("over") for rule in rules if rule["name"] == conflict["rule"]), None)):
+            return []
+        items = self.client.find(over["collection"])
+        if not (join := re.fullmatch(r"\s*item\.(\w+)\s*==\s*(?:id|doc\.(\w+))\s*", over["where"])):
+            notes.append(f"  The rule counts only the items where {over['where']}")
+            return [item.name for item in items]
+        wanted = own.fields.get(join[2]) if join[2] else own.id
+        return [item.name for item in items if wanted is not None and item.fields.get(join[1]) == wanted]
+
+    def _seconds(self, at_ms: int) -> str:
+        """The time since the start of the cluster."""
+        return f"{(at_ms - self.started_ms) / 1000:.3f} s"
+
+
+def _headline(conflict: Mapping[str, Any]) -> str:
+    if "rule" in conflict:
+        what = f"the rule `{conflict['rule']}` is broken"
+    elif "field" in conflict:
+        what = f"the field `{conflict['field']}` has concurrent values"
+    else:
+        what = f"a conflict of the class {conflict['class']}"
+    cause = f": {conflict['cause']}" if "cause" in conflict else ""
+    seen = f". Readers see {_short(conflict['value'])}" if "field" in conflict and "value" in conflict else ""
+    return f"{conflict['document']}: {what} ({conflict['status']}){cause}{seen}"
+
+
+def _short(value: Any) -> str:
+    text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return text if len(text) <= VALUE_CHARS_MAX else f"{text[:VALUE_CHARS_MAX]}…"
