@@ -82,19 +82,25 @@ impl Watched {
         let facts = HostFacts { checkpoint: Some(age), ..HostFacts::default() };
         let sample = watcher.sampler.sample(&process.replica, &facts, now);
         for alert in watcher.evaluator.evaluate(sample.conditions, now) {
-            println!("{} s, n{index}, {}: {}", self.world.now_us / 1_000_000, alert.state, alert.condition.text);
+            println!(
+                "{} s, {}, {}: {}",
+                self.world.now_us / 1_000_000,
+                crate::node_name(index),
+                alert.state,
+                alert.condition.text
+            );
             let list = if alert.state == State::Firing { &mut self.fired } else { &mut self.resolved };
             list.insert((alert.condition.kind, index));
         }
     }
 
-    /// The alerts that fire now in the running processes, like `n0 lag n2`.
+    /// The alerts that fire now in the running processes, like `n0 lag node-3`.
     fn firing(&self) -> Vec<String> {
         let runs = |(host, generation): &(usize, u64)| self.world.hosts[*host].generation == *generation;
         let mut lines = Vec::new();
         for ((host, _), watcher) in self.watchers.iter().filter(|(process, _)| runs(process)) {
             for alert in watcher.evaluator.active().iter().filter(|alert| alert.state == State::Firing) {
-                let line = format!("n{host} {} {}", alert.condition.kind, alert.condition.subject);
+                let line = format!("{} {} {}", crate::node_name(*host), alert.condition.kind, alert.condition.subject);
                 lines.push(line.trim_end().to_owned());
             }
         }
@@ -132,14 +138,14 @@ fn file(name: &str) -> Scenario {
 fn a_partition_fires_on_both_sides_and_no_quorum_only_on_the_small_side() {
     let cut = "fault = [{ at = '3s', kind = 'isolate', node = 2, heal = '25s' }]\nworkload.rate = 5";
     let firing = [
-        "n0 partition",
-        "n0 voter_lost n2",
-        "n1 partition",
-        "n1 voter_lost n2",
-        "n2 no_quorum",
-        "n2 partition",
-        "n2 voter_lost n0",
-        "n2 voter_lost n1",
+        "node-1 partition",
+        "node-1 voter_lost node-3",
+        "node-2 partition",
+        "node-2 voter_lost node-3",
+        "node-3 no_quorum",
+        "node-3 partition",
+        "node-3 voter_lost node-1",
+        "node-3 voter_lost node-2",
     ];
     Watched::of(cut).expect(3, &[]).expect(20, &firing).expect_over(30, &["partition", "no_quorum", "voter_lost"]);
 }
@@ -152,7 +158,7 @@ fn a_dead_voter_fires_but_a_quick_restart_does_not() {
          workload.rate = 5",
     );
     assert!(cluster.run_until(9).fired.is_empty(), "{:?}", cluster.fired);
-    cluster.expect(15, &["n0 voter_lost n1", "n2 voter_lost n1"]).expect_over(19, &["voter_lost"]);
+    cluster.expect(15, &["node-1 voter_lost node-2", "node-3 voter_lost node-2"]).expect_over(19, &["voter_lost"]);
 }
 
 #[test]
@@ -182,13 +188,15 @@ fn among_forty_members_all_nodes_report_the_one_that_is_off_and_no_other() {
 fn a_node_that_cannot_join_says_so() {
     let cut = "fault = [{ at = '0s', kind = 'isolate', node = 1, heal = '65s' }]
                cluster.nodes = 2\nworkload.rate = 0";
-    Watched::of(cut).expect(55, &[]).expect(64, &["n1 not_joined"]).expect_over(68, &["not_joined"]);
+    Watched::of(cut).expect(55, &[]).expect(64, &["node-2 not_joined"]).expect_over(68, &["not_joined"]);
 }
 
 #[test]
 fn a_wrong_clock_fires_although_nobody_writes() {
     let skew = "fault = [{ at = '3s', kind = 'skew', node = 1, ms = 8000, heal = '21s' }]\nworkload.rate = 0";
-    Watched::of(skew).expect(20, &["n0 skewed n1", "n2 skewed n1"]).expect_over(36, &["skewed", "clock_behind"]);
+    Watched::of(skew)
+        .expect(20, &["node-1 skewed node-2", "node-3 skewed node-2"])
+        .expect_over(36, &["skewed", "clock_behind"]);
 }
 
 #[test]
@@ -196,8 +204,8 @@ fn a_full_disk_fires_on_its_node_and_the_others_see_it_lag() {
     let full = "fault = [{ at = '3s', kind = 'disk-full', node = 2, heal = '50s' }]
                 workload = { rate = 2, until = '50s' }";
     Watched::of(full)
-        .expect(30, &["n2 storage_failed"])
-        .expect(49, &["n0 lag n2", "n1 lag n2", "n2 storage_failed"])
+        .expect(30, &["node-3 storage_failed"])
+        .expect(49, &["node-1 lag node-3", "node-2 lag node-3", "node-3 storage_failed"])
         .expect_over(60, &["lag", "storage_failed"]);
 }
 
@@ -210,7 +218,7 @@ fn a_link_that_breaks_again_and_again_does_not_hide_the_lag() {
                   { at = '45s', kind = 'isolate', node = 2, heal = '50s' }]
          workload = { rate = 2, until = '60s' }",
     );
-    cluster.expect(58, &["n0 lag n2", "n1 lag n2", "n2 storage_failed"]);
+    cluster.expect(58, &["node-1 lag node-3", "node-2 lag node-3", "node-3 storage_failed"]);
     assert!(!cluster.resolved.contains(&("lag".to_owned(), 0)), "the alert must not flap");
     cluster.expect_over(70, &["lag", "voter_lost"]);
 }
@@ -220,7 +228,7 @@ fn checkpoints_become_stale_while_they_cannot_be_written() {
     let full = "fault = [{ at = '400s', kind = 'disk-full', node = 0, heal = '1270s' }]
                 cluster.nodes = 1\nworkload.rate = 0";
     let mut cluster = Watched::new(&scenario(full), 1, "storage_failed.enabled = false", None);
-    cluster.expect(1_255, &[]).expect(1_265, &["n0 checkpoint_stale"]).expect_over(1_275, &["checkpoint_stale"]);
+    cluster.expect(1_255, &[]).expect(1_265, &["node-1 checkpoint_stale"]).expect_over(1_275, &["checkpoint_stale"]);
 }
 
 #[test]
@@ -229,7 +237,7 @@ fn conflicts_of_a_partition_are_a_backlog_until_somebody_resolves_them() {
         "fault = [{ at = '2s', kind = 'isolate', node = 1, heal = '5s' }]
          cluster.nodes = 2\nworkload = { mix = { contested = 1 }, rate = 100, keys = 48, from = '2s', until = '4s' }",
     );
-    cluster.expect(300, &[]).expect(315, &["n0 conflict_backlog", "n1 conflict_backlog"]);
+    cluster.expect(300, &[]).expect(315, &["node-1 conflict_backlog", "node-2 conflict_backlog"]);
     while let Some(action) = cluster.world.plan_conflict_action(0, ConflictAction::Settle) {
         cluster.world.write(0, &[action.write]);
     }

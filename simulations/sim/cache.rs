@@ -14,6 +14,7 @@ use super::flows::SimHost;
 use super::oracle::cache::{History, ProcessId, check_bounds};
 use super::oracle::state::Shadow;
 use super::oracle::{Verdict, wrong};
+use super::plain::plain;
 use super::probe::Probe;
 use super::rng::Rng;
 use super::trace::What;
@@ -138,7 +139,9 @@ fn ended(host: &SimHost, value: u64) {
 
 fn returned(host: &SimHost, key: Key, value: Option<u64>) {
     let index = host.index();
-    host.report(move |world| world.happened(index, None, What::Write, value.unwrap_or(0), || format!("hit {value:?}")));
+    host.report(move |world| {
+        world.happened(index, None, What::Write, value.unwrap_or(0), || plain(&format!("hit {value:?}")))
+    });
     observe(host, move |history, at, node, now_ms| match value {
         Some(value) => history.returned(at, &key, value, node, now_ms),
         None => wrong("cache", format!("{key:?} has a value that is not a number")),

@@ -5,6 +5,7 @@ use folkmoot_core::engine::session::Dropped;
 use folkmoot_core::engine::write::WriteError;
 use folkmoot_core::engine::{Awaited, Now, Replica};
 
+use super::evidence::describe;
 use super::flows::SimHost;
 use super::host::{Host, Lent, Waiting};
 use super::oracle::counter::CounterIncrements;
@@ -123,6 +124,9 @@ impl World {
         };
         let Some(seq) = seq else { return false };
         self.tally.writes += 1;
+        for (address, write) in &transaction.writes {
+            self.record_write(home, address.to_string(), describe(write));
+        }
         let Some(process) = &mut self.hosts[home].process else { return true };
         let dot = (self.ledger.number(&process.replica.id()), seq);
         let verdict = self.clients.sessions[client].wrote(dot, &process.replica, &process.shadow);
@@ -161,7 +165,10 @@ impl World {
         }
         let me = self.ledger.number(&process.replica.id());
         let digest = self.ledger.digest_from(me, from);
-        self.happened(host, None, What::Write, digest, || documents.join(", "));
+        self.trace.step(self.now_us, host, What::Write, digest);
+        if self.hosts[host].replica().is_some_and(|replica| replica.own_seq() > from) {
+            self.note(host, None, What::Write, || documents.join(", "));
+        }
         self.record_verdict(host, verdict);
         self.receive_reports(host);
         self.flush(host);

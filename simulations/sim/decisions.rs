@@ -10,6 +10,7 @@ use folkmoot_core::engine::consensus::{FieldsChange, FieldsOutcome, FieldsVerdic
 use serde_json::json;
 
 use super::oracle::decisions::Asked;
+use super::plain::plain;
 use super::probe::Probe;
 use super::quorum_requests::Question;
 use super::rng::Rng;
@@ -88,7 +89,9 @@ impl World {
 
     fn have_decided(&mut self, home: usize, client: usize, document: usize, change: FieldsChange) {
         let (name, asked) = (name(document), self.decided.asks(&name(document), change.clone()).into());
-        self.note(home, None, What::Write, || format!("client {client} asks a quorum to decide {name}: {change:?}"));
+        self.note(home, None, What::Write, || {
+            plain(&format!("client {client} asks a quorum to decide {name}: {change:?}"))
+        });
         self.ask_fields(home, &name, change, Question::Decision { client, document, asked });
     }
 

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use folkmoot_core::conflict::Conflict;
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::engine::Event;
 use folkmoot_core::engine::incident::Incident;
@@ -10,14 +11,48 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::fences::RESTART_US;
 use super::oracle::{conflicts, merges};
+use super::plain::plain;
 use super::probe::Probe;
 use super::trace::What;
 use super::world::{Due, World};
 
+/// An event as a step of a run.
+fn describe(event: &Event) -> String {
+    let of = |conflict: &Conflict, what: &str| {
+        let part = conflict.field.as_deref().or(conflict.rule.as_deref()).unwrap_or("the whole document");
+        format!("the conflict of {} ({part}) {what}", conflict.document)
+    };
+    match event {
+        Event::Changed(names) => format!("changed {}", names.join(", ")),
+        Event::Durable { seq } => format!("its ops up to {seq} are on the disk"),
+        Event::StorageFailed { reason } => format!("the store failed: {reason}"),
+        Event::StorageRecovered => "the store works again".to_owned(),
+        Event::Reported { peer } => format!("report of {peer}"),
+        Event::Liveness { peer, liveness } => plain(&format!("{peer} is {liveness:?}")),
+        Event::Partitioned(members) if members.is_empty() => "reaches all members".to_owned(),
+        Event::Partitioned(members) => {
+            format!("cannot reach {}", members.iter().map(ToString::to_string).collect::<Vec<_>>().join(", "))
+        }
+        Event::Neighbours => "needs other links".to_owned(),
+        Event::ClusterKnown(_) => "knows its cluster".to_owned(),
+        Event::Refused { peer, refusal } => plain(&format!("{peer} refuses this node: {refusal:?}")),
+        Event::CaughtUp { peer, cells, took_ms, .. } => format!("caught up with {peer}: {cells} cells in {took_ms} ms"),
+        Event::Incident(incident) => format!("raises the alert {}", incident.kind()),
+        Event::ConflictDetected(conflict) => of(conflict, "is detected"),
+        Event::ConflictTurned(conflict) => of(conflict, "has changed"),
+        Event::ConflictEscalated(conflict) => of(conflict, "is escalated"),
+        Event::ConflictOverdue(conflict) => of(conflict, "is overdue"),
+        Event::ConflictEnded(conflict) => of(conflict, "has ended"),
+        Event::Answered { id, outcome: Err(error) } => format!("request {} to the voters failed: {error}", id.0),
+        Event::Answered { id, .. } => format!("the voters answered request {}", id.0),
+        Event::LockPassed(_) => "a lock passes to a waiting request".to_owned(),
+        Event::VotersChanged(voters) => format!("the voters changed to version {}", voters.version),
+    }
+}
+
 impl World {
     pub(super) fn on_event(&mut self, host: usize, event: Event) {
-        let text = format!("{event:?}");
-        self.happened(host, None, What::Event, xxh3_64(text.as_bytes()), || text);
+        self.happened(host, None, What::Event, xxh3_64(format!("{event:?}").as_bytes()), || describe(&event));
         let is_large = self.is_large();
         let probes = &mut self.probes;
         match event {
@@ -35,6 +70,7 @@ impl World {
                 self.check_departures(host, &names);
                 self.check_vms(host, &names);
                 self.check_service_events(host, &names);
+                self.check_invariants(host, &names);
             }
             Event::Durable { .. } | Event::Reported { .. } => self.acknowledge(host),
             Event::StorageFailed { .. } => probes.reached(Probe::StorageFailed),
@@ -65,6 +101,7 @@ impl World {
                 let by_advisor = conflict.resolver == Some(Resolver::Advisor.name()) && !conflict.status.waits();
                 probes.reached_if(Probe::ByAdvisor, by_advisor);
                 probes.reached_if(Probe::ByPolicy, conflict.policy.is_some());
+                self.on_conflict(host, &conflict);
             }
             Event::ConflictTurned(_) => probes.reached(Probe::ConflictTurned),
             Event::ConflictEscalated(_) | Event::ConflictOverdue(_) => probes.reached(Probe::Escalated),

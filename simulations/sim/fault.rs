@@ -1,9 +1,13 @@
 //! The faults of a scenario. Each one is a table `[[fault]]`.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use folkmoot_core::clock::Millis;
 use serde::{Deserialize, Serialize};
+
+use super::names::{self, node_name};
+use super::validation::{Checked, at, check_nodes, require};
 
 /// The longest time from the loss of a host until its replacement starts, ms.
 pub(super) const REPLACE_MS_MAX: u64 = 3_000;
@@ -122,13 +126,13 @@ pub struct Fault {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub heal: Option<Millis>,
     /// The node that has the fault. The default is a random node.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "names")]
     pub node: Option<usize>,
     /// The index of the node at the other end of the link.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "names")]
     pub peer: Option<usize>,
     /// The sides of a partition, as indexes of nodes.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none", with = "names")]
     pub groups: Option<Vec<Vec<usize>>>,
     /// The interval of a fault that repeats.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -175,8 +179,13 @@ impl FaultKind {
 }
 
 impl Fault {
+    /// True if the fault ends by itself at once. A crashed node without `heal` restarts.
+    pub(super) fn is_momentary(&self) -> bool {
+        self.kind.is_instant() || matches!(self.kind, FaultKind::Crash | FaultKind::Kill) && self.heal.is_none()
+    }
+
     /// Checks the fault for a cluster of `nodes`. The error says what is wrong.
-    pub fn check(&self, nodes: usize) -> Result<(), String> {
+    pub(super) fn check(&self, nodes: usize) -> Checked {
         let given = [
             (NODE, self.node.is_some()),
             ("peer", self.peer.is_some()),
@@ -191,31 +200,52 @@ impl Fault {
         for (name, is_given) in given {
             let known = takes.iter().find(|takes| takes.trim_end_matches('!') == name);
             match (known, is_given) {
-                (None, true) => return Err(format!("a fault of kind `{}` cannot have `{name}`", self.kind)),
+                (None, true) => return Err(at(name, format!("a fault of kind `{}` cannot have `{name}`", self.kind))),
                 (Some(takes), false) if takes.ends_with('!') => {
-                    return Err(format!("a fault of kind `{}` needs `{name}`", self.kind));
+                    return Err(at("", format!("a fault of kind `{}` needs `{name}`", self.kind)));
                 }
                 _ => {}
             }
         }
-        let named = self.groups.iter().flatten().flatten().chain(&self.node).chain(&self.peer);
-        if let Some(node) = named.copied().find(|node| *node >= nodes) {
-            return Err(format!("there is no node {node}: nodes are numbered from 0 to {}", nodes.saturating_sub(1)));
-        }
-        if self.heal.is_some_and(|heal| heal <= self.at) {
-            return Err("`heal` must be later than `at`".into());
-        }
-        if self.heal.is_some() && self.kind.is_instant() {
-            return Err(format!("a fault of kind `{}` ends at once, so it cannot have `heal`", self.kind));
-        }
-        match (self.p, self.factor) {
-            (Some(p), _) if !(0.0..=1.0).contains(&p) => Err("`p` must be a probability from 0 to 1".into()),
-            (_, Some(factor)) if !(0.0..=1000.0).contains(&factor) => {
-                Err("`factor` must be a number from 0 to 1000".into())
-            }
-            _ => Ok(()),
-        }
+        check_nodes(self.node.as_slice(), nodes, NODE)?;
+        check_nodes(self.peer.as_slice(), nodes, "peer")?;
+        check_nodes(&self.groups.as_deref().unwrap_or_default().concat(), nodes, "groups")?;
+        require(self.heal.is_none_or(|heal| heal > self.at), "heal", "`heal` must be later than `at`")?;
+        let cause = format!("a fault of kind `{}` ends at once, so it cannot have `heal`", self.kind);
+        require(self.heal.is_none() || !self.kind.is_instant(), "heal", cause)?;
+        self.check_effect(nodes)
     }
+
+    /// Refuses a fault that changes nothing.
+    fn check_effect(&self, nodes: usize) -> Checked {
+        use FaultKind::*;
+        require(self.p.is_none_or(|p| p > 0.0 && p <= 1.0), "p", "`p` must be a probability above 0, and at most 1")?;
+        let is_slower = self.factor.is_none_or(|factor| factor > 1.0 && factor <= 1000.0);
+        require(is_slower, "factor", "`factor` must be above 1, and at most 1000")?;
+        require(self.ms != Some(0), "ms", "`ms` must not be 0")?;
+        require(self.period != Some(Millis(0)), "period", "`period` must be above 0")?;
+        require(self.peer.is_none() || self.peer != self.node, "peer", "`peer` must differ from `node`")?;
+        if let Some(groups) = &self.groups {
+            let (all, sides) = (groups.concat(), groups.iter().filter(|group| !group.is_empty()).count());
+            let cause = "a partition needs at least two groups, such as [[\"node-1\"], [\"node-2\", \"node-3\"]]";
+            require(sides >= 2, "groups", cause)?;
+            require(BTreeSet::from_iter(&all).len() == all.len(), "groups", "a node can be in only one group")?;
+        }
+        let needed = match self.kind {
+            Ring => 4,
+            // The first half of three nodes is the first node alone.
+            Bridge if self.node == Some(0) => 4,
+            Bridge => 3,
+            Split | Isolate | OneWay | Flap | Swizzle | Loss | Slow | Replace | Evict | Hostile => 2,
+            _ => 1,
+        };
+        require(nodes >= needed, "kind", format!("this `{}` has no effect with fewer than {needed} nodes", self.kind))
+    }
+}
+
+pub(super) fn check_node(node: usize, nodes: usize) -> Result<(), String> {
+    let cause = || format!("there is no {}: the last node is {}", node_name(node), node_name(nodes.saturating_sub(1)));
+    (node < nodes).then_some(()).ok_or_else(cause)
 }
 
 impl fmt::Display for Fault {
@@ -225,13 +255,13 @@ impl fmt::Display for Fault {
             write!(f, " ({})", name_of(does))?;
         }
         if let Some(node) = self.node {
-            write!(f, " n{node}")?;
+            write!(f, " {}", node_name(node))?;
         }
         if let Some(peer) = self.peer {
-            write!(f, " -> n{peer}")?;
+            write!(f, " -> {}", node_name(peer))?;
         }
         if let Some(groups) = &self.groups {
-            let names = |group: &Vec<usize>| group.iter().map(|n| format!("n{n}")).collect::<Vec<_>>().join(" ");
+            let names = |group: &Vec<usize>| group.iter().copied().map(node_name).collect::<Vec<_>>().join(" ");
             let groups: Vec<String> = groups.iter().map(names).collect();
             write!(f, " {}", groups.join(" | "))?;
         }

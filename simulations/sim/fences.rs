@@ -12,6 +12,7 @@ use folkmoot_core::engine::members::fence::{FIELD, Fence, FenceState};
 use serde_json::json;
 
 use super::oracle::replicas::FencedWrites;
+use super::plain::plain;
 use super::probe::Probe;
 use super::quorum_requests::Question;
 use super::rng::Rng;
@@ -109,7 +110,7 @@ impl World {
         self.fences.requests += 1;
         let change = Fence::change(RequestId(self.fences.requests), known, &next);
         self.note(home, None, What::Write, || {
-            format!("asks to set the fence of {} to {:?} after op {}", next.replica, next.state, next.seq)
+            plain(&format!("asks to set the fence of {} to {:?} after op {}", next.replica, next.state, next.seq))
         });
         self.ask_quorum(home, replica, change, Some(next.state));
     }

@@ -135,9 +135,16 @@ impl SimHost {
     pub(super) fn reached(&self, probe: Probe) {
         let host = self.index();
         self.report(move |world| {
-            world.note(host, None, What::Write, || format!("{probe:?}"));
+            world.note(host, None, What::Write, || probe.name().to_owned());
             world.probes.reached(probe);
         });
+    }
+
+    /// Writes as a client does: also the values that are unchanged.
+    pub(super) fn write(&self, writes: &[(Address, Write)]) -> Result<(), WriteError> {
+        let mut lent = locked(&self.0.lent);
+        let replica = lent.as_deref_mut().expect("a workflow writes only while it is polled");
+        replica.write(writes, Awaited::Here, self.now()).map(drop).map_err(|error| WriteError::of(writes, error))
     }
 
     /// Reserves the VM for one workflow of this host, until `releases_vm`. Returns false if another workflow has it.
@@ -263,10 +270,8 @@ impl Host for SimHost {
     }
 
     fn write_by(&self, writes: impl FnOnce(&Replica) -> Vec<(Address, Write)>) -> Result<(), WriteError> {
-        let mut lent = locked(&self.0.lent);
-        let replica = lent.as_deref_mut().expect("a workflow writes only while it is polled");
-        let writes: Vec<_> = writes(replica).into_iter().map(|(address, write)| (address, write.of_upkeep())).collect();
-        replica.write(&writes, Awaited::Here, self.now()).map(drop).map_err(|error| WriteError::of(&writes, error))
+        let writes = self.look(writes).into_iter().map(|(address, write)| (address, write.of_upkeep()));
+        self.write(&writes.collect::<Vec<_>>())
     }
 
     async fn durable(&self) -> Result<(), WriteError> {

@@ -10,6 +10,7 @@ use super::disk::Disk;
 use super::fault::Attack;
 use super::flows::SimHost;
 use super::keys::SimKeys;
+use super::names::node_name;
 use super::oracle::removal::RemovedEntries;
 use super::oracle::state::Shadow;
 use super::oracle::timers::Thaw;
@@ -138,7 +139,7 @@ impl Host {
     pub fn new(index: usize, node: NodeId) -> Self {
         Self {
             node,
-            name: format!("n{index}"),
+            name: node_name(index),
             keys: Arc::new(SimKeys(node)),
             disk: Disk::default(),
             clock: WallClock::default(),

@@ -13,6 +13,7 @@ use super::host::{Fork, Host};
 use super::keys::SimKeys;
 use super::oracle::timers::{FREEZE_US, Thaw};
 use super::probe::Probe;
+use super::story::Outage;
 use super::trace::What;
 use super::world::{Next, World};
 
@@ -72,6 +73,8 @@ impl World {
         self.happened(node, fault.peer, What::Fault, index as u64, || fault.to_string());
         self.faults.lasting.insert(index);
         use FaultKind::*;
+        let until_us = fault.is_momentary().then_some(self.now_us);
+        self.evidence.outages.insert(index, Outage { fault: fault.clone(), from_us: self.now_us, until_us });
         match fault.kind {
             Partition | Split => {
                 // Hosts in no group reach everyone.
@@ -139,6 +142,9 @@ impl World {
         }
         let fault = self.fault(index);
         let node = fault.node.unwrap_or(0);
+        if let Some(outage) = self.evidence.outages.get_mut(&index) {
+            outage.until_us.get_or_insert(self.now_us);
+        }
         self.happened(node, None, What::Healed, index as u64, || fault.to_string());
         for (from, to) in self.faults.cuts.remove(&index).unwrap_or_default() {
             self.heal(from, to);

@@ -12,7 +12,7 @@
 //!     [[fault]]
 //!     at = "1s"
 //!     kind = "partition"
-//!     groups = [[0], [1, 2]]
+//!     groups = [["node-1"], ["node-2", "node-3"]]
 //!     heal = "3s"
 //!     "#,
 //! )?;
@@ -27,13 +27,44 @@
 //! plan and returns the [`RunOutcome`], with a [`Finding`] if an invariant broke. [`shrink()`] reduces a failing plan,
 //! and [`report`] formats results as JSON or JUnit XML.
 //!
+//! # Test your own logic
+//!
+//! Actors and invariants are CEL in a scenario file, or closures:
+//!
+//! ```
+//! use folkmoot_sim::actor::{Action, Actor, Change};
+//! use folkmoot_sim::invariant::Invariant;
+//! use folkmoot_sim::{RunOptions, Scenario, run};
+//! use serde_json::json;
+//!
+//! let mut scenario = Scenario::parse(
+//!     r#"
+//!     version = 1
+//!     name = "election"
+//!     fault = [{ at = "900ms", kind = "isolate", node = "node-1", heal = "2s" }]
+//!     "#,
+//! )?;
+//! scenario.actors.push(Actor::new("candidate", |turn| {
+//!     let (document, changes) = (format!("leaders/{}", turn.node), vec![Change::Put(json!({}))]);
+//!     turn.documents.is_empty().then(|| Action { document, changes, ..Action::default() })
+//! }));
+//! scenario.invariants.push(Invariant::new("one leader", &["leaders"], |leaders| leaders.len() <= 1));
+//! let story = run(&scenario, 1, RunOptions::default()).story.expect("both sides choose a leader");
+//! assert!(story.collided);
+//! println!("{story}");
+//! # Ok::<(), folkmoot_sim::ScenarioError>(())
+//! ```
+//!
 //! # A map of the source
 //!
 //! The hidden modules are public only for the lab, the benchmarks and the fuzzer.
 //!
 //! | | |
 //! |---|---|
-//! | [`scenario`], [`fault`] | the scenario file |
+//! | [`scenario`], [`fault`], `validation`, `names` | the scenario file, and its rules |
+//! | [`actor`], [`invariant`], [`expression`], `acting` | the user's own program, and what must hold for it |
+//! | `expectations` | the tables `[[expect]]` |
+//! | [`story`], `evidence`, `plain` | the story of a failure |
 //! | `plan` | the choices that a seed makes |
 //! | `run` | the phases of a run (faults, then healing) and its result |
 //! | `world`, `events` | the event queue; the events that replicas emit |
@@ -58,6 +89,8 @@
 
 #![warn(missing_docs)]
 
+mod acting;
+pub mod actor;
 mod ageing;
 #[cfg(test)]
 mod alert_tests;
@@ -72,6 +105,9 @@ pub mod decisions;
 mod disk;
 mod events;
 mod evictions;
+mod evidence;
+mod expectations;
+pub mod expression;
 pub mod fault;
 mod fences;
 mod flows;
@@ -81,6 +117,7 @@ mod history;
 mod host;
 mod hostile;
 mod inject;
+pub mod invariant;
 mod keys;
 mod laws;
 mod links;
@@ -88,11 +125,15 @@ mod locks;
 mod merges;
 mod messages;
 mod metrics;
+mod names;
 mod nat;
 #[doc(hidden)]
 pub mod network;
 mod oracle;
+#[cfg(test)]
+mod own_program_tests;
 mod placements;
+mod plain;
 mod plan;
 mod preset_members;
 pub mod probe;
@@ -107,15 +148,18 @@ mod run_metrics;
 pub mod scenario;
 mod services;
 mod shrink;
+pub mod story;
 mod tasks;
 #[cfg(test)]
 mod tests;
 pub mod trace;
+mod validation;
 mod vms;
 pub mod workload;
 mod world;
 
 pub use folkmoot_core::engine::Mutant;
+pub use names::node_name;
 pub use oracle::Finding;
 pub use plan::Plan;
 pub use run::{RunOptions, RunOutcome, run, run_plan};

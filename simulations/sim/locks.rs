@@ -8,6 +8,7 @@ use folkmoot_core::engine::consensus::{QuorumError, QuorumReply, QuorumResult};
 use super::oracle::fence::Resources;
 use super::oracle::locks::{History, Place};
 use super::oracle::wrong;
+use super::plain::plain;
 use super::probe::Probe;
 use super::quorum_requests::Question;
 use super::rng::Rng;
@@ -95,7 +96,9 @@ impl World {
 
     fn ask_about(&mut self, home: usize, lock: usize, change: LockChange, asked: Asked) {
         let now = self.now(home);
-        self.note(home, None, What::Write, || format!("client {} asks {change:?} of {}", asked.client, name(lock)));
+        self.note(home, None, What::Write, || {
+            plain(&format!("client {} asks {change:?} of {}", asked.client, name(lock)))
+        });
         let Some(process) = &mut self.hosts[home].process else { return };
         let id = process.replica.ask_lock(&name(lock), change, now);
         self.trace.step(self.now_us, home, What::Write, id.0);

@@ -8,6 +8,7 @@ use folkmoot_fleet::workers::metrics::Ranking;
 use folkmoot_fleet::workers::{Assignment, COLLECTION, Needs, Worker, WorkerSpec, metrics};
 
 use super::oracle::metrics::{History, check_spread};
+use super::plain::plain;
 use super::probe::Probe;
 use super::rng::Rng;
 use super::trace::What;
@@ -75,7 +76,7 @@ impl World {
         self.probes.reached_if(Probe::AssignedByMetric, is_burst && assignment.candidates.len() > 1);
         let chosen = assignment.candidates.first().and_then(|candidate| candidate.metric);
         let detail = chosen.map_or(0, |metric| metric.value.to_bits());
-        self.happened(home, None, What::Write, detail, || format!("assigns work by {chosen:?}"));
+        self.happened(home, None, What::Write, detail, || plain(&format!("assigns work by {chosen:?}")));
         let at = (home, self.hosts[home].generation);
         let mut verdict = self.metrics.history.assigned(at, &assignment, MAX_AGE_MS, self.now_us / 1_000);
         if is_burst {

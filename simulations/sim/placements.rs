@@ -237,7 +237,9 @@ impl World {
     }
 
     fn capacity_at(&self, host: usize, at: usize) -> Option<Capacity> {
-        let view = self.hosts[host].replica()?.view(&name(at))?;
+        // The oracle knows nothing of the reservations of actors.
+        let replica = self.hosts[host].replica().filter(|_| !self.plan.scenario.capacity.contains_key(&worker(at)))?;
+        let view = replica.view(&name(at))?;
         Capacity::of(&worker(at), &view.fields, false).ok()
     }
 

@@ -32,11 +32,14 @@ impl Plan {
         builder.draw_swarm();
         builder.draw_storm();
         // A scenario that comes from a saved plan already has these choices.
-        if builder.scenario.extra_faults.replace(false) != Some(false) {
+        if builder.scenario.extra_faults.replace(false).unwrap_or(!scenario.is_about_own_program()) {
             builder.draw_hosts(&mut Rng::of(seed, "hosts"));
             builder.draw_fleet(&mut Rng::of(seed, "fleet"));
         }
         builder.draw_fault_parameters();
+        for actor in &mut builder.scenario.actors {
+            actor.until = Some(Millis(actor.until_ms(scenario.healed_ms())));
+        }
         Self { scenario: builder.scenario, seed, drawn: builder.drawn }
     }
 
@@ -58,22 +61,31 @@ impl Plan {
     }
 }
 
-/// Sets a limit by its name. Returns `None` if there is no such limit.
-pub fn set_limit(limits: &mut Limits, name: &str, value: u64) -> Option<()> {
-    macro_rules! set {
-        ($($bound:ident)*) => {
+macro_rules! limits {
+    ($($limit:ident)*) => {
+        /// The limits that a scenario can set.
+        pub const LIMITS: &[&str] = &[$(stringify!($limit)),*];
+
+        fn set_one(limits: &mut Limits, name: &str, value: u64) -> Option<()> {
             match name {
-                $(stringify!($bound) => limits.$bound = value as _,)*
+                $(stringify!($limit) => limits.$limit = value as _,)*
                 _ => return None,
             }
-        };
-    }
-    set!(
-        group_us group_bytes batch_ops live_window_bytes report_bytes parked_batches parked_bytes missing_ms
-        chunk_bytes chunks_unacked staged_bytes serves session_stall_ms session_resume_ms removal_records
-        mesh_members group_members self_check_ms collect_ms checked_at_once incidents registers registers_max
-        flush_bytes flush_ms record_bytes kept_log_bytes token_replicas away_ms voters whole_clock_rows
-    );
+            Some(())
+        }
+    };
+}
+
+limits!(
+    group_us group_bytes batch_ops live_window_bytes report_bytes parked_batches parked_bytes missing_ms
+    chunk_bytes chunks_unacked staged_bytes serves session_stall_ms session_resume_ms removal_records
+    mesh_members group_members self_check_ms collect_ms checked_at_once incidents registers registers_max
+    flush_bytes flush_ms record_bytes kept_log_bytes token_replicas away_ms voters whole_clock_rows
+);
+
+/// Sets a limit by its name. Returns `None` if there is no such limit.
+pub fn set_limit(limits: &mut Limits, name: &str, value: u64) -> Option<()> {
+    set_one(limits, name, value)?;
     // Keep reports frequent enough for the window. A scenario can still set `report_bytes`.
     if name == "live_window_bytes" {
         limits.report_bytes = limits.live_window_bytes / 4;
@@ -129,8 +141,10 @@ impl PlanBuilder {
         self.rng = rng;
         let Some(swarm) = self.scenario.swarm.take() else { return };
         let p = swarm.disable_p;
-        self.thin_out("write", p, |scenario| &mut scenario.workload.mix);
-        self.thin_out("durability", p, |scenario| &mut scenario.workload.durability);
+        if self.scenario.has_workload() {
+            self.thin_out("write", p, |scenario| &mut scenario.workload.mix);
+            self.thin_out("durability", p, |scenario| &mut scenario.workload.durability);
+        }
         let network = &mut self.scenario.network;
         for (name, odds) in [
             ("loss", &mut network.loss),
@@ -192,7 +206,7 @@ impl PlanBuilder {
     /// limit of registers, so that the voters must free some.
     fn draw_hosts(&mut self, rng: &mut Rng) {
         let scenario = &mut self.scenario;
-        let at = Millis(rng.between(1_000, scenario.workload.until.0.max(1_001)));
+        let at = Millis(rng.between(1_000, scenario.writes_end_ms().max(1_001)));
         let kind = match rng.below(8) {
             0 => Some(FaultKind::Jump),
             1 => Some(FaultKind::Replace),

@@ -68,6 +68,7 @@ impl World {
         }
         self.hosts[host].generation += 1;
         self.tally.starts += 1;
+        self.note_id(host);
         let now = self.now(host);
         let config = self.config(host, &loaded);
         let keys = self.hosts[host].keys.clone();
@@ -104,6 +105,7 @@ impl World {
         self.begin_work(host);
         self.worker_starts(host);
         self.placer_starts(host);
+        self.tender_starts(host);
         self.monitor_starts(host);
         self.cache_starts(host);
     }
@@ -113,7 +115,10 @@ impl World {
         self.flush(host);
         self.announce(host);
         if host == 0 && self.hosts[0].generation == 1 {
-            self.write(0, &super::workload::schemas(&self.plan.scenario.workload));
+            if self.plan.scenario.has_workload() {
+                self.write(0, &super::workload::schemas(&self.plan.scenario.workload));
+            }
+            self.write_setup();
         }
     }
 

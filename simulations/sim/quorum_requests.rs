@@ -48,11 +48,16 @@ impl World {
         let Some(question) = self.asked.remove(&(host, self.hosts[host].generation, id)) else { return };
         match &outcome {
             _ if matches!(question, Question::Eviction(_)) => {}
-            Err(QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters) => {
-                self.probes.reached(Probe::NoQuorum)
+            Err(error @ (QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters)) => {
+                self.probes.reached(Probe::NoQuorum);
+                self.on_undecided(host, error);
             }
-            Err(QuorumError::Unknown) => self.probes.reached(Probe::Undecided),
-            _ => {}
+            Err(error @ QuorumError::Unknown) => {
+                self.probes.reached(Probe::Undecided);
+                self.on_undecided(host, error);
+            }
+            Ok(_) => self.expectations.answers += 1,
+            Err(_) => {}
         }
         match question {
             Question::Lock(asked) => self.lock_told(host, asked, outcome),

@@ -14,17 +14,14 @@ use super::oracle::{Finding, Verdict, ages, agreement, audit, conflicts, locks, 
 use super::plan::Plan;
 use super::probe::{Probe, Probes};
 use super::run_metrics::RunMetrics;
-use super::scenario::{Expectation, Scenario};
+use super::scenario::Scenario;
+use super::story::Story;
 use super::trace::{Entry, Trace};
 use super::workload::COUNTER;
 use super::world::{HookChoice, Tally, World};
 
-/// The nodes must agree within this time, unless the scenario sets `within`.
-const CONVERGED_WITHIN_MS: u64 = 30_000;
 /// After the nodes agree, they must know the state of all members within this time.
 const MEMBERS_KNOWN_WITHIN_MS: u64 = 8_000;
-/// The maximum number of nodes that the report of a disagreement lists.
-const SHOWN_MAX: usize = 16;
 /// After the faults are healed, the simulator checks at this interval whether the nodes agree.
 const LOOK_MS: u64 = 20;
 
@@ -44,6 +41,8 @@ pub struct RunOutcome {
     pub hash: u64,
     /// The first broken invariant. `None` if the run passed.
     pub finding: Option<Finding>,
+    /// Why the run failed. `None` if it passed.
+    pub story: Option<Story>,
     /// The duration of the run in virtual time.
     pub took_us: u64,
     /// The time that the nodes needed to agree after all faults and writes had ended.
@@ -72,9 +71,19 @@ pub struct RunOptions {
     pub hooks: HookChoice,
 }
 
-/// Runs one seed of a scenario.
+/// Runs one seed of a scenario. A scenario that the simulator cannot run or judge is reported as a finding.
 pub fn run(scenario: &Scenario, seed: u64, options: RunOptions) -> RunOutcome {
-    run_plan(Plan::new(scenario, seed), options)
+    match scenario.check_simulated() {
+        Ok(()) => run_plan(Plan::new(scenario, seed), options),
+        Err(mistake) => failed("scenario", mistake.cause, Plan { scenario: scenario.clone(), seed, drawn: Vec::new() }),
+    }
+}
+
+/// The outcome of a run of which only the plan is left.
+fn failed(oracle: &'static str, text: String, plan: Plan) -> RunOutcome {
+    let story = Some(Story { text: text.clone(), ..Story::default() });
+    let finding = Some(Finding { oracle, node: 0, at_us: 0, text });
+    RunOutcome { seed: plan.seed, finding, story, plan, ..RunOutcome::default() }
 }
 
 /// Runs the plan of a seed, or a changed copy of it. A panic in the code under test is reported as a finding.
@@ -83,20 +92,20 @@ pub fn run_plan(plan: Plan, options: RunOptions) -> RunOutcome {
     catch_unwind(AssertUnwindSafe(|| run_acts(plan, options))).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned())).unwrap_or_default();
-        // The panic destroyed the world. Only the plan is left.
-        let finding = Some(Finding { oracle: "panic", node: 0, at_us: 0, text });
-        RunOutcome { seed: again.seed, finding, plan: again, ..RunOutcome::default() }
+        failed("panic", format!("the run ended with a panic: {text}"), again)
     })
 }
 
 fn run_acts(plan: Plan, options: RunOptions) -> RunOutcome {
     let trace = if options.record { Trace::recording() } else { Trace::default() };
     let mut world = World::new(plan, options.hooks, trace);
-    let scenario = &world.plan.scenario;
-    let hurt_ms = scenario.healed_ms().max(scenario.workload.until.0);
+    let hurt_ms = world.plan.scenario.calm_ms();
     world.run_until(hurt_ms * 1_000);
-    let had_joined = world.staying_replicas().all(Replica::has_data);
-    world.had_joined = had_joined;
+    let lacks_data = |host: &usize| world.hosts[*host].replica().is_some_and(|replica| !replica.has_data());
+    world.expectations.not_joined = world.stayers().into_iter().filter(lacks_data).collect();
+    if world.finding.is_some() {
+        return world.outcome(None);
+    }
     world.heal_all();
     let converged_us = world.second_act(hurt_ms * 1_000);
     world.outcome(converged_us)
@@ -105,16 +114,13 @@ fn run_acts(plan: Plan, options: RunOptions) -> RunOutcome {
 impl World {
     /// Waits until all remaining nodes agree, then checks that they still agree later.
     fn second_act(&mut self, healed_us: u64) -> Option<u64> {
-        let within = self.plan.scenario.expects.iter().filter(|expect| expect.oracle == Expectation::Converged);
-        let within_ms = within.filter_map(|expect| expect.within).map(|ms| ms.0).max().unwrap_or(CONVERGED_WITHIN_MS);
-        let deadline_us = healed_us + within_ms * 1_000;
+        let deadline_us = healed_us.saturating_add(self.plan.scenario.converged_within().us());
         if !self.lift_fences(deadline_us) {
             // A replica stays fenced, so the nodes cannot agree.
             return None;
         }
         if !self.pursue(deadline_us, LOOK_MS * 1_000, Self::agreed, |_| ()) {
-            let text = self.disagreement(within_ms);
-            self.record_verdict(0, wrong("liveness", text));
+            self.fail_to_converge();
         }
         if self.finding.is_some() {
             return None;
@@ -137,7 +143,8 @@ impl World {
         // flight. Its arrival changes the clocks.
         let is_settled = |world: &Self| {
             let may_differ = world.faults.divergence_is_planned() || Some(world.clocks()) != agreed;
-            !world.disks_write() && (!may_differ || world.agreed()) && !world.has_unreported_partitions()
+            let is_busy = world.disks_write() || world.actors_are_busy();
+            !is_busy && (!may_differ || world.agreed()) && !world.has_unreported_partitions()
         };
         self.pursue(self.now_us + 10_000_000, LOOK_MS * 1_000, is_settled, |_| ());
         self.check_end();
@@ -167,27 +174,6 @@ impl World {
         // If one node has the data of the cluster, all nodes must get it.
         let data_spread = replicas.clone().all(Replica::has_data) || !replicas.clone().any(Replica::has_data);
         up && members && data_spread && agreement::agree(replicas)
-    }
-
-    fn disagreement(&self, within_ms: u64) -> String {
-        let mut text = format!("the nodes are not equal {within_ms} ms after the last fault and the last write:");
-        let stayers = self.stayers();
-        for host in stayers.iter().copied().take(SHOWN_MAX) {
-            let shown = match self.hosts[host].replica() {
-                None => "down".to_owned(),
-                Some(replica) if replica.cluster().is_none() => "without a cluster".to_owned(),
-                Some(replica) => {
-                    let digests = replica.digests();
-                    let lack = if replica.has_data() { "" } else { ", no data" };
-                    format!("clock {:08x} state {:08x}{lack}", digests.clock as u32, digests.state as u32)
-                }
-            };
-            text.push_str(&format!(" n{host} {shown};"));
-        }
-        if stayers.len() > SHOWN_MAX {
-            text.push_str(&format!(" and {} more", stayers.len() - SHOWN_MAX));
-        }
-        text
     }
 
     fn check_end(&mut self) {
@@ -222,6 +208,7 @@ impl World {
             self.record_verdict(host, verdict);
             self.check_disk(host);
         }
+        self.check_own_program_at_end();
         self.check_expectations();
         self.check_disaster();
     }
@@ -302,37 +289,15 @@ impl World {
         self.staying_replicas().flat_map(|replica| replica.state().clock.iter()).map(|(_, seq)| seq).sum()
     }
 
-    fn check_expectations(&mut self) {
-        for expect in self.plan.scenario.expects.clone() {
-            let met = match expect.oracle {
-                // The second act has checked these two.
-                Expectation::Converged | Expectation::Voters => true,
-                Expectation::Alert => self
-                    .incidents
-                    .iter()
-                    .any(|(_, incident)| expect.kind.as_ref().is_some_and(|kind| incident.kind() == kind)),
-                Expectation::FullReconcile => self.tally.full_paths > 0,
-                Expectation::NoConflicts => self.probes.count(Probe::Conflict) == 0,
-                Expectation::Rebuilt => self.tally.rebuilt > 0,
-                Expectation::Decided => self.probes.count(Probe::NoQuorum) + self.probes.count(Probe::Undecided) == 0,
-                Expectation::Joined => self.had_joined,
-                Expectation::Quorum => self.has_quorum(),
-            };
-            if !met {
-                let what = serde_json::to_string(&expect).unwrap_or_default();
-                self.record_verdict(0, wrong("expectation", format!("expected, but did not happen: {what}")));
-            }
-        }
-    }
-
     fn outcome(mut self, converged_us: Option<u64>) -> RunOutcome {
         self.probes.reached_if(Probe::AckUnknown, self.promises.unknown > 0);
-        let (hash, metrics) = (self.trace.hash(), self.metrics());
+        let (hash, metrics, story) = (self.trace.hash(), self.metrics(), self.story());
         let (entries, dropped) = self.trace.into_entries();
         RunOutcome {
             seed: self.plan.seed,
             hash,
             finding: self.finding,
+            story,
             took_us: self.now_us,
             converged_us,
             tally: self.tally,

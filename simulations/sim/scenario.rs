@@ -1,18 +1,23 @@
 //! A scenario describes a simulation in a TOML file. The scenarios are in `simulations/`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use folkmoot_core::clock::Millis;
+use folkmoot_core::document::Schema;
+use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::toml::check_toml;
-use folkmoot_core::engine::Limits;
-use serde::{Deserialize, Serialize};
-use toml::Spanned;
+use folkmoot_fleet::capacity::Amounts;
+use serde::{Deserialize, Serialize, Serializer};
+use toml::de::{DeTable, DeValue};
 
+use super::actor::Actor;
 pub use super::ageing::Ageing;
 use super::fault::{Fault, FaultKind, REPLACE_MS_MAX};
-use super::plan::set_limit;
-use super::workload::{Durability, Kind, Recording};
+use super::invariant::{Documents, Invariant};
+use super::names;
+use super::validation::{Checked, Mistake};
+use super::workload::{Kind, Recording};
 
 /// The description of a simulation. [`Scenario::parse`] reads and validates it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -29,6 +34,7 @@ pub struct Scenario {
     #[serde(default = "default_seeds")]
     pub seeds: String,
     /// If false, the seed adds no faults to those of the scenario, and no bystander, relay trees or earlier starts.
+    /// The default is true, unless the scenario has the user's data, actors or invariants.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub extra_faults: Option<bool>,
     /// The simulated nodes and their settings.
@@ -41,8 +47,23 @@ pub struct Scenario {
     #[serde(default)]
     pub disk: DiskTimes,
     /// What the clients do.
-    #[serde(default)]
+    #[serde(default, skip_serializing_if = "Workload::is_default")]
     pub workload: Workload,
+    /// The user's schemas, as in the configuration of a node.
+    #[serde(default, serialize_with = "write_schemas", skip_serializing_if = "BTreeMap::is_empty")]
+    pub collections: BTreeMap<String, Schema>,
+    /// The documents with which the cluster begins.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub documents: Documents,
+    /// The limits of each worker, on which actors can reserve capacity.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub capacity: BTreeMap<String, Amounts>,
+    /// The user's own clients.
+    #[serde(default, rename = "actor", skip_serializing_if = "Vec::is_empty")]
+    pub actors: Vec<Actor>,
+    /// What must hold for the user's documents.
+    #[serde(default, rename = "invariant", skip_serializing_if = "Vec::is_empty")]
+    pub invariants: Vec<Invariant>,
     /// Limits of the engine that differ from the defaults, see `engine/limits.rs`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub limits: BTreeMap<String, u64>,
@@ -84,7 +105,7 @@ pub struct Cluster {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ageing: Option<Ageing>,
     /// The nodes that have the setting `vote = off`.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty", with = "names")]
     pub non_voting: Vec<usize>,
 }
 
@@ -111,7 +132,7 @@ pub struct Network {
     /// The shortest and the longest time until a node notices a dead connection.
     pub notice_ms: [u64; 2],
     /// The nodes that can only dial out. Two of them need a third node as their relay.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty", with = "names")]
     pub behind_nat: Vec<usize>,
     /// The names of the regions. The nodes are assigned to the regions round-robin.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -152,6 +173,9 @@ pub struct Workload {
     /// The recorded writes for the kind `trace` in `mix`. The caller sets this field. It is not in the TOML file.
     #[serde(skip)]
     pub recording: Option<Recording>,
+    /// True if the file has this table. See [`Scenario::has_workload`].
+    #[serde(skip, default = "yes")]
+    pub is_in_file: bool,
 }
 
 /// Faults drawn at random, one after another.
@@ -176,10 +200,10 @@ pub struct Storm {
 pub struct Expect {
     /// What is checked.
     pub oracle: Expectation,
-    /// The time limit.
+    /// The time limit. Only for `converged`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub within: Option<Millis>,
-    /// Only informs the reader: the time limit always counts from the end of both the faults and the writes.
+    /// The time limit counts from this event. The default is the later of the two.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub after: Option<After>,
     /// The kind of the alert, like `rolled_back`. Only for `alert`.
@@ -211,7 +235,7 @@ pub enum Expectation {
     Voters,
 }
 
-/// The event after which an expectation should hold.
+/// The event from which a time limit counts. Each node must get all earlier writes within that time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum After {
@@ -232,6 +256,7 @@ pub struct Contest {
     pub lease: Millis,
     /// For each worker, the node that it uses. A worker is paused together with its node. The first worker in the list
     /// is the first holder.
+    #[serde(with = "names")]
     pub workers: Vec<usize>,
 }
 
@@ -305,12 +330,14 @@ impl Default for Workload {
             durability: [("memory", 1), ("local", 3), ("replicas:2", 1)].map(|(k, v)| (k.to_owned(), v)).into(),
             read: 0.3,
             recording: None,
+            is_in_file: false,
         }
     }
 }
 
-/// The shortest lease in a contest. A shorter lease could expire just because the machine is busy.
-const CONTEST_LEASE_MIN: Millis = Millis(1_000);
+fn yes() -> bool {
+    true
+}
 
 fn default_seeds() -> String {
     "1..100".into()
@@ -332,6 +359,15 @@ impl Scenario {
 
     /// Reads a scenario from TOML, and validates it.
     pub fn parse(text: &str) -> Result<Self, ScenarioError> {
+        Self::parse_with(text, Self::check)
+    }
+
+    /// Like [`Scenario::parse`], and also refuses the parts that the simulator cannot run or judge.
+    pub fn parse_simulated(text: &str) -> Result<Self, ScenarioError> {
+        Self::parse_with(text, Self::check_simulated)
+    }
+
+    fn parse_with(text: &str, check: fn(&Self) -> Checked) -> Result<Self, ScenarioError> {
         let line_of = |at: usize| text[..at.min(text.len())].matches('\n').count() + 1;
         let syntax = |error: toml::de::Error| ScenarioError {
             line: error.span().map_or(1, |span| line_of(span.start)),
@@ -339,9 +375,8 @@ impl Scenario {
         };
         check_toml(text).map_err(|error| ScenarioError { line: error.line, cause: error.cause })?;
         let scenario: Scenario = toml::from_str(text).map_err(syntax)?;
-        let places = toml::from_str(text).map_err(syntax)?;
-        let tables = toml::from_str(text).map_err(syntax)?;
-        scenario.check(&places, &tables).map_err(|(at, cause)| ScenarioError { line: line_of(at), cause })?;
+        let placed = |Mistake { path, cause }| ScenarioError { line: line_of(offset_of(text, &path)), cause };
+        check(&scenario).map_err(placed)?;
         Ok(scenario)
     }
 
@@ -363,11 +398,11 @@ impl Scenario {
     /// The time at which the last fault ends.
     pub fn healed_ms(&self) -> u64 {
         let end_ms = |fault: &Fault| match fault.kind {
-            FaultKind::Replace => fault.at.0 + REPLACE_MS_MAX,
+            FaultKind::Replace => fault.at.0.saturating_add(REPLACE_MS_MAX),
             _ => fault.heal.unwrap_or(fault.at).0,
         };
         let faults = self.faults.iter().map(end_ms).max().unwrap_or(0);
-        let storm = self.storm.as_ref().map_or(0, |storm| storm.until.0 + storm.hold[1].0);
+        let storm = self.storm.as_ref().map_or(0, |storm| storm.until.0.saturating_add(storm.hold[1].0));
         faults.max(storm)
     }
 
@@ -377,98 +412,35 @@ impl Scenario {
         self.cluster.nodes + self.faults.iter().filter(|fault| come(fault.kind)).count()
     }
 
-    /// Checks the rules that the types do not express. An error contains its offset in the text.
-    fn check(&self, places: &BTreeMap<String, Place>, tables: &Tables) -> Result<(), (usize, String)> {
-        let top = |name: &str| places.get(name).map_or(0, |place| place.span().start);
-        if self.version != Self::VERSION {
-            let cause = format!("version {} is unknown: this program reads version {}", self.version, Self::VERSION);
-            return Err((top("version"), cause));
-        }
-        if self.name.is_empty() || !self.name.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-')
-        {
-            return Err((top("name"), "a name can only have a-z, 0-9 and `-`".into()));
-        }
-        parse_seeds(&self.seeds).map_err(|cause| (top("seeds"), cause))?;
-        if !(1..=4096).contains(&self.cluster.nodes) {
-            return Err((top("cluster"), "a cluster has 1 to 4096 nodes".into()));
-        }
-        if let Some(node) = self.cluster.non_voting.iter().find(|node| **node >= self.nodes_ever()) {
-            return Err((top("cluster"), format!("`non_voting` names the node {node}, which does not exist")));
-        }
-        self.check_network().map_err(|cause| (top("network"), cause))?;
-        self.check_workload().map_err(|cause| (top("workload"), cause))?;
-        if let Some(name) = self.limits.keys().find(|name| set_limit(&mut Limits::default(), name, 1).is_none()) {
-            return Err((top("limits"), format!("there is no limit `{name}`: engine/limits.rs lists the limits")));
-        }
-        for (fault, place) in self.faults.iter().zip(&tables.fault) {
-            fault.check(self.nodes_ever()).map_err(|cause| (place.span().start, cause))?;
-        }
-        if let Some(storm) = &self.storm
-            && (storm.kinds.is_empty()
-                || storm.every.0 == 0
-                || storm.hold[0] > storm.hold[1]
-                || storm.until <= storm.from)
-        {
-            let cause =
-                "a storm needs `kinds`, `every` above 0, `hold` as [least, most], and `until` later than `from`";
-            return Err((top("storm"), cause.into()));
-        }
-        for (expect, place) in self.expects.iter().zip(&tables.expect) {
-            let cause = match expect.oracle {
-                Expectation::Converged if expect.within.is_none() => "`converged` needs `within`",
-                Expectation::Alert if expect.kind.is_none() => "`alert` needs `kind`",
-                _ => continue,
-            };
-            return Err((place.span().start, cause.into()));
-        }
-        if let Some(contest) = &self.contest
-            && (contest.workers.is_empty()
-                || contest.workers.iter().any(|node| *node >= self.cluster.nodes)
-                || contest.lease < CONTEST_LEASE_MIN)
-        {
-            let cause =
-                format!("the workers of a contest need existing nodes, and a lease of at least {CONTEST_LEASE_MIN}");
-            return Err((top("contest"), cause));
-        }
-        match self.swarm {
-            Some(swarm) if !(0.0..=1.0).contains(&swarm.disable_p) => {
-                Err((top("swarm"), "`disable_p` must be a probability from 0 to 1".into()))
-            }
-            _ => Ok(()),
-        }
+    /// False if the scenario has the user's data, actors or invariants, and no table `workload`.
+    pub fn has_workload(&self) -> bool {
+        !self.is_about_own_program() || !self.workload.is_default()
     }
 
-    fn check_network(&self) -> Result<(), String> {
-        let network = &self.network;
-        let odds = [network.loss, network.drop, network.duplicate, network.reorder];
-        if odds.iter().any(|p| !(0.0..=1.0).contains(p)) {
-            return Err("`loss`, `drop`, `duplicate` and `reorder` must be probabilities from 0 to 1".into());
-        }
-        let [low, high] = network.delay_ms;
-        if !(0.0..=60_000.0).contains(&low) || !(low..=60_000.0).contains(&high) {
-            return Err("`delay_ms` must be [least, most], and at most 60000".into());
-        }
-        if network.notice_ms[0] > network.notice_ms[1] {
-            return Err("`notice_ms` must be [least, most]".into());
-        }
-        if network.behind_nat.iter().any(|node| !(1..self.nodes_ever()).contains(node)) {
-            return Err("`behind_nat` must name existing nodes, and not node 0, which the others join".into());
-        }
-        let regions = network.regions.len();
-        let square = network.region_delay_ms.len() == regions
-            && network.region_delay_ms.iter().all(|row| row.len() == regions && row.iter().all(|ms| *ms >= 0.0));
-        if square { Ok(()) } else { Err(format!("`region_delay_ms` must be {regions} rows of {regions} delays")) }
+    /// True if the scenario has actors, invariants, schemas or first documents.
+    pub(super) fn is_about_own_program(&self) -> bool {
+        let has_data = !self.collections.is_empty() || !self.documents.is_empty();
+        has_data || !self.actors.is_empty() || !self.invariants.is_empty()
     }
 
-    fn check_workload(&self) -> Result<(), String> {
-        let workload = &self.workload;
-        if let Some(level) = workload.durability.keys().find(|level| Durability::named(level).is_none()) {
-            return Err(format!("`{level}` is not a durability: use memory, local or replicas:N"));
-        }
-        if !(0.0..=1e6).contains(&workload.rate) || workload.keys == 0 || workload.clients == 0 {
-            return Err("`rate` must be from 0 to a million, and `keys` and `clients` at least 1".into());
-        }
-        Ok(())
+    /// The time at which the workload and all actors have stopped.
+    pub fn writes_end_ms(&self) -> u64 {
+        let actors = self.actors.iter().map(|actor| actor.until_ms(self.healed_ms()));
+        actors.chain(self.has_workload().then_some(self.workload.until.0)).max().unwrap_or(0)
+    }
+
+    /// The collections that the scenario names. Each is a variable of its expressions.
+    pub fn known_collections(&self) -> BTreeSet<String> {
+        let declared = self.collections.keys().chain(self.invariants.iter().flat_map(Invariant::named_collections));
+        let filled = self.documents.keys().map(|name| collection_of(name));
+        let written = self.actors.iter().filter_map(Actor::collection);
+        declared.map(String::as_str).chain(filled).chain(written).map(str::to_owned).collect()
+    }
+}
+
+impl Workload {
+    fn is_default(&self) -> bool {
+        *self == Self::default()
     }
 }
 
@@ -484,13 +456,28 @@ pub fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>, String> {
     if seeds.is_empty() { Err(wrong()) } else { Ok(seeds) }
 }
 
-/// A value with its position in the file. Error messages take their line number from this position.
-type Place = Spanned<toml::Value>;
+/// The offset of the last key of `path` that the text has.
+fn offset_of(text: &str, path: &[String]) -> usize {
+    let Ok(root) = DeTable::parse(text) else { return 0 };
+    let root = DeValue::Table(root.into_inner());
+    let (mut value, mut offset) = (&root, 0);
+    for key in path {
+        let next = match value {
+            DeValue::Table(table) => {
+                let entry = table.iter().find(|(name, _)| name.get_ref() == key.as_str());
+                entry.map(|(name, value)| (name.span().start, value))
+            }
+            DeValue::Array(items) => {
+                key.parse::<usize>().ok().and_then(|at| items.get(at)).map(|item| (item.span().start, item))
+            }
+            _ => None,
+        };
+        let Some((start, next)) = next else { break };
+        (value, offset) = (next.get_ref(), start);
+    }
+    offset
+}
 
-#[derive(Deserialize)]
-struct Tables {
-    #[serde(default)]
-    fault: Vec<Place>,
-    #[serde(default)]
-    expect: Vec<Place>,
+fn write_schemas<S: Serializer>(schemas: &BTreeMap<String, Schema>, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(schemas.iter().map(|(name, schema)| (name, schema.to_json())))
 }

@@ -60,7 +60,7 @@ pub(super) enum Mode {
 impl Services {
     pub fn new(seed: u64, nodes: usize) -> Self {
         let mut rng = Rng::of(seed, "services");
-        let (name, url) = (|host: usize| format!("n{}", host % nodes), |host| Check::Http(format!("http://{host}/")));
+        let (name, url) = (|host: usize| crate::node_name(host % nodes), |host| Check::Http(format!("http://{host}/")));
         let mut mocks = Vec::new();
         for id in ["beside-owner", "elsewhere", "loopback", "command", "firewalled"] {
             let owner = if id == "beside-owner" { 0 } else { rng.index(nodes) };

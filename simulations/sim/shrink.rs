@@ -7,6 +7,7 @@
 
 use folkmoot_core::clock::Millis;
 
+use super::oracle::Finding;
 use super::plan::Plan;
 use super::run::{RunOptions, run_plan};
 use super::scenario::Scenario;
@@ -22,30 +23,44 @@ pub struct Shrunk {
     pub scenario: Scenario,
     /// The number of runs that the search took.
     pub runs: usize,
+    /// The number of writes of clients and actors in the reduced run.
+    pub writes: u64,
 }
 
-/// Makes `plan` smaller for as long as the same `oracle` still finds something wrong.
-pub fn shrink(plan: &Plan, oracle: &str, options: RunOptions) -> Shrunk {
-    let mut shrinker =
-        Shrinker { best: plan.clone(), oracle, options: RunOptions { record: false, ..options }, runs: 0 };
+/// Makes `plan` smaller for as long as the check of `finding` still fails.
+pub fn shrink(plan: &Plan, finding: &Finding, options: RunOptions) -> Shrunk {
+    let mut shrinker = Shrinker {
+        best: plan.clone(),
+        check: check_of(finding),
+        options: RunOptions { record: false, ..options },
+        runs: 0,
+    };
     loop {
         let before = shrinker.best.clone();
         shrinker.fewer_faults();
         shrinker.fewer_writes();
+        shrinker.fewer_actors();
         shrinker.fewer_odds();
         shrinker.fewer_nodes();
         if shrinker.best == before || shrinker.runs >= RUNS_MAX {
             break;
         }
     }
+    let writes = run_plan(shrinker.best.clone(), shrinker.options).tally.writes;
     let mut scenario = shrinker.best.scenario;
     scenario.seeds = format!("{0}..{0}", plan.seed);
-    Shrunk { scenario, runs: shrinker.runs }
+    Shrunk { scenario, runs: shrinker.runs, writes }
+}
+
+/// The oracle, and the name of the user's invariant, rule, actor or expectation.
+fn check_of(finding: &Finding) -> (&'static str, Option<&str>) {
+    let is_named = ["invariant", "expression", "rule", "actor", "expectation", "unchecked"].contains(&finding.oracle);
+    (finding.oracle, finding.text.split('`').nth(1).filter(|_| is_named))
 }
 
 struct Shrinker<'a> {
     best: Plan,
-    oracle: &'a str,
+    check: (&'static str, Option<&'a str>),
     options: RunOptions,
     runs: usize,
 }
@@ -58,14 +73,16 @@ impl Shrinker<'_> {
         }
         let mut changed = self.best.clone();
         change(&mut changed.scenario);
-        if changed == self.best {
+        // The result must be a scenario that the user can run.
+        let is_refused = changed.scenario.check_simulated().is_err() && self.best.scenario.check_simulated().is_ok();
+        if changed == self.best || is_refused {
             return false;
         }
         self.runs += 1;
         // A smaller run may fail the scenario's expectations instead. Such a failure does not count, because a
         // different oracle reports it.
         let found = run_plan(changed.clone(), self.options).finding;
-        let fails = found.is_some_and(|finding| finding.oracle == self.oracle);
+        let fails = found.is_some_and(|finding| check_of(&finding) == self.check);
         if fails {
             self.best = changed;
         }
@@ -74,6 +91,8 @@ impl Shrinker<'_> {
 
     /// Removes halves of the faults, then quarters, and so on down to single faults.
     fn fewer_faults(&mut self) {
+        // Without a fault, `after = "heal"` names no event.
+        self.try_change(|scenario| scenario.expects.iter_mut().for_each(|expect| expect.after = None));
         let mut piece = self.best.scenario.faults.len().div_ceil(2);
         while piece > 0 {
             let mut at = 0;
@@ -87,7 +106,28 @@ impl Shrinker<'_> {
         }
     }
 
+    /// Removes actors and their copies, and lets the others stop early.
+    fn fewer_actors(&mut self) {
+        for at in (0..self.best.scenario.actors.len()).rev() {
+            if self.try_change(|scenario| _ = scenario.actors.remove(at)) {
+                continue;
+            }
+            let turns = self.best.scenario.actors[at].turns.unwrap_or(u64::MAX);
+            let mut fewer = [1, 2, 3, 4, 6, 8, 12, 16, 32, 64].into_iter().filter(|fewer| *fewer < turns);
+            fewer.any(|fewer| self.try_change(|scenario| scenario.actors[at].turns = Some(fewer)));
+            for node in self.best.scenario.actors[at].homes(self.best.scenario.cluster.nodes).into_iter().rev() {
+                self.try_change(|scenario| {
+                    let homes = scenario.actors[at].homes(scenario.cluster.nodes);
+                    scenario.actors[at].nodes = Some(homes.into_iter().filter(|home| *home != node).collect());
+                });
+            }
+        }
+    }
+
     fn fewer_writes(&mut self) {
+        if !self.best.scenario.has_workload() {
+            return;
+        }
         for part in [4, 2, 1] {
             let until = self.best.scenario.workload.until.0;
             while self.try_change(|scenario| {
@@ -135,6 +175,9 @@ impl Shrinker<'_> {
                 for group in scenario.faults.iter_mut().filter_map(|fault| fault.groups.as_mut()).flatten() {
                     group.retain(|node| *node < gone);
                 }
+                for nodes in scenario.actors.iter_mut().filter_map(|actor| actor.nodes.as_mut()) {
+                    nodes.retain(|node| *node < gone);
+                }
             })
         {}
     }
@@ -158,13 +201,13 @@ mod tests {
             RunOptions { hooks: HookChoice { mutant: Some(Mutant::PrunedTooEarly), rare: 0 }, ..RunOptions::default() };
         let failing =
             (1..200).map(|seed| run(&scenario, seed, options)).find(|outcome| outcome.finding.is_some()).unwrap();
-        let oracle = failing.finding.unwrap().oracle;
-        let shrunk = shrink(&failing.plan, oracle, options);
+        let finding = failing.finding.unwrap();
+        let shrunk = shrink(&failing.plan, &finding, options);
         let (many, few) = (failing.plan.scenario.faults.len(), shrunk.scenario.faults.len());
         assert!(few <= many && shrunk.scenario.workload.mix.len() <= failing.plan.scenario.workload.mix.len());
         let read_back = Scenario::parse(&shrunk.scenario.to_toml()).unwrap();
         let again = run(&read_back, failing.seed, options).finding.unwrap();
-        assert_eq!(again.oracle, oracle);
+        assert_eq!(again.oracle, finding.oracle);
     }
 
     #[test]

@@ -33,7 +33,7 @@ fn scenarios() -> Vec<Scenario> {
     files.sort();
     let read = |path: &PathBuf| {
         let text = fs::read_to_string(path).unwrap();
-        Scenario::parse(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
+        Scenario::parse_simulated(&text).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
     };
     files.iter().map(read).collect()
 }
@@ -397,7 +397,7 @@ fn a_scenario_error_gives_the_cause_and_the_line() {
     assert!(
         error("[[fault]]\nat = \"1s\"\nkind = \"jump\"\n").starts_with("line 3: a fault of kind `jump` needs `ms`")
     );
-    assert!(error("[[fault]]\nat = \"1s\"\nkind = \"crash\"\nnode = 9\n").contains("there is no node 9"));
+    assert!(error("[[fault]]\nat = \"1s\"\nkind = \"crash\"\nnode = 9\n").contains("there is no node-10"));
     assert!(error("\n\n[[fault]]\nat = \"soon\"\n").starts_with("line 6:"));
     assert!(error("[workload]\nmix = { sett = 1 }\n").contains("unknown variant `sett`"));
     assert!(error("speed = 9\n").starts_with("line 3: unknown field `speed`"));

@@ -3,15 +3,18 @@
 use serde::Serialize;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::names;
+
 /// A step of a recorded run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Entry {
     /// Virtual time since the start, µs.
     pub at_us: u64,
     /// The node at which the step happened.
+    #[serde(with = "names")]
     pub node: usize,
     /// The other node of a message or a link.
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none", with = "names")]
     pub peer: Option<usize>,
     /// The kind of a step.
     pub what: What,
@@ -75,6 +78,10 @@ impl Trace {
     /// A trace that keeps its steps, and not only their hash.
     pub fn recording() -> Self {
         Self { entries: Some(Vec::new()), ..Self::default() }
+    }
+
+    pub(super) fn is_recording(&self) -> bool {
+        self.entries.is_some()
     }
 
     /// A digest of all steps so far.

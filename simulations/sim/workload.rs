@@ -383,6 +383,6 @@ pub fn schemas(workload: &Workload) -> Vec<(Address, Write)> {
 }
 
 /// The content of a document that defines a schema, a policy or a model.
-fn definition(definition: Json) -> Write {
+pub(super) fn definition(definition: Json) -> Write {
     Write::Put(Map::from_iter([(schemas::DEFINITION.to_owned(), definition)]))
 }

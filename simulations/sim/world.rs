@@ -15,11 +15,14 @@ use folkmoot_core::engine::message::Message;
 use folkmoot_core::engine::own::OwnWrite;
 use folkmoot_core::engine::{Input, Limits, Now, Output, Replica, Ticket};
 
+use super::acting::Acting;
 use super::cache::Caches;
 use super::checkpoints::Checkpoints;
 use super::client::Clients;
 use super::decisions::Decisions;
 use super::evictions::Evictions;
+use super::evidence::Evidence;
+use super::expectations::Expectations;
 use super::fences::Fences;
 use super::flows::Flows;
 use super::host::Host;
@@ -32,6 +35,7 @@ use super::oracle::durability::Promises;
 use super::oracle::ledger::Ledger;
 use super::oracle::{Finding, Verdict, bounds, decisions};
 use super::placements::Placements;
+use super::plain::plain;
 use super::plan::Plan;
 use super::probe::{Probe, Probes};
 use super::quorum_requests::Question;
@@ -62,6 +66,9 @@ pub(super) enum Next {
     // An end of a link learns that the other end closed it.
     Closed { link: u64, host: usize },
     Client,
+    Turn { copy: usize },
+    // The time limit of an expectation begins or ends.
+    Deadline { expect: usize },
     Fault { fault: usize },
     Heal { fault: usize },
     // The next step of a multi-step fault.
@@ -140,8 +147,9 @@ pub struct World {
     pub(super) asked: BTreeMap<(usize, u64, QuorumRequestId), Question>,
     /// The quorum decisions about fields. A decision is recorded when any client learns of it.
     pub(super) decided: decisions::History,
-    /// Every node had the data when the faults ended.
-    pub(super) had_joined: bool,
+    pub(super) acting: Acting,
+    pub(super) evidence: Evidence,
+    pub(super) expectations: Expectations,
     /// The first violation that an oracle found.
     pub finding: Option<Finding>,
     pub(super) hooks: HookChoice,
@@ -245,8 +253,12 @@ impl World {
             self.preset_members();
         }
         self.preset_age();
-        self.at(self.plan.scenario.workload.from.us(), Next::Client);
+        if self.plan.scenario.has_workload() {
+            self.at(self.plan.scenario.workload.from.us(), Next::Client);
+        }
         self.plan_faults();
+        self.plan_actors();
+        self.plan_deadlines();
     }
 
     pub(super) fn at(&mut self, at_us: u64, next: Next) {
@@ -260,7 +272,7 @@ impl World {
     }
 
     pub(super) fn after(&mut self, us: u64, next: Next) {
-        self.at(self.now_us + us, next);
+        self.at(self.now_us.saturating_add(us), next);
     }
 
     /// Runs until `until_us`, or until an oracle finds a violation.
@@ -309,6 +321,8 @@ impl World {
             Next::Notice { link, host } => self.notice(link, host),
             Next::Closed { link, host } => self.close_end(link, host, "the other end closed"),
             Next::Client => self.client_acts(),
+            Next::Turn { copy } => self.take_turn(copy),
+            Next::Deadline { expect } => self.on_deadline(expect),
             Next::Fault { fault } => self.fault_begins(fault),
             Next::Heal { fault } => self.fault_ends(fault),
             Next::Step { fault, step } => self.fault_steps(fault, step),
@@ -536,10 +550,7 @@ impl World {
 
     pub(super) fn record_verdict(&mut self, host: usize, verdict: Verdict) {
         let Err(wrong) = verdict else { return };
-        if self.finding.is_none() {
-            self.note(host, None, What::Finding, || format!("{}: {}", wrong.oracle, wrong.text));
-            self.finding = Some(Finding { oracle: wrong.oracle, node: host, at_us: self.now_us, text: wrong.text });
-        }
+        self.fail(wrong.oracle, Some(host), plain(&wrong.text));
     }
 
     /// Adds an event to the hash of the run. A recorded run also keeps it as an entry.
@@ -557,7 +568,9 @@ impl World {
 
     /// Keeps an entry, if the run is recorded.
     pub(super) fn note(&mut self, node: usize, peer: Option<usize>, what: What, text: impl FnOnce() -> String) {
-        let at_us = self.now_us;
-        self.trace.keep(|| Entry { at_us, node, peer, what, text: text() });
+        if self.trace.is_recording() {
+            let (at_us, text) = (self.now_us, self.with_names(&text()));
+            self.trace.keep(|| Entry { at_us, node, peer, what, text });
+        }
     }
 }

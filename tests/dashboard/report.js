@@ -1,7 +1,7 @@
 // Opens the report of a simulation from a file. Usage: node report.js PROGRAM
 
 import assert from 'node:assert/strict';
-import { execFileSync } from 'node:child_process';
+import { execFileSync, spawnSync } from 'node:child_process';
 import { mkdtempSync, rmSync, writeFileSync } from 'node:fs';
 import { tmpdir } from 'node:os';
 import { checkAccess, launch } from './fleet.js';
@@ -16,7 +16,7 @@ until = "2s"
 [[fault]]
 at = "500ms"
 kind = "crash"
-node = 1
+node = "node-2"
 heal = "1500ms"
 `;
 
@@ -44,6 +44,25 @@ try {
   assert.notEqual(await picture(), before, 'the legend hides the writes');
   await page.keyboard.press('ArrowRight');
   await page.waitForFunction(() => document.querySelector('.slider input').value > 0);
+
+  const faulty = new URL('../../examples/overbooking/faulty.toml', import.meta.url).pathname;
+  const failed = spawnSync(process.argv[2], ['sim', 'report', faulty, '--seed', '1', '--out', `${dir}/run.html`]);
+  assert.equal(failed.status, 9);
+  await page.reload();
+  await page.getByText('a worker is never overbooked` does not hold').first().waitFor();
+  await page.getByText('The writes that collided').waitFor();
+  await page.getByText('partition node-1 | node-2 node-3, from').waitFor();
+  await checkAccess(page);
+  const [view, { writes }] = await page.evaluate(async () =>
+    [(await import('lanes.js')).view.value, (await import('run.js')).story]);
+  assert.equal(view.cursor, writes[0].at_us, 'the page opens at the first write that collided');
+  assert.ok(writes.every(({ at_us }) => at_us > view.from && at_us < view.from + view.span));
+  for (const width of [375, 800, 1280]) {
+    await page.setViewportSize({ width, height: 720 });
+    const tooWide = await page.locator('.legend li').evaluateAll((items) =>
+      items.filter((item) => item.scrollWidth > item.clientWidth).map((item) => item.textContent));
+    assert.deepEqual(tooWide, [], 'no text of the legend reaches into the next one');
+  }
   assert.deepEqual(errors, []);
 } finally {
   await browser.close();

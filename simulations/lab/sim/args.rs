@@ -10,14 +10,15 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use folkmoot_terminal::signals::Signals;
 
+use crate::sim::file::Read;
 use crate::sim::{many, one};
 use crate::trace::TraceFiles;
 
 /// Run the deterministic simulator.
 ///
-/// A scenario file describes the nodes, the network, the workload, the faults and the expected result. The seed decides
-/// everything else. The simulator runs the same replica code as a real node, in virtual time, and checks the invariants
-/// after every step.
+/// A scenario file describes the nodes, the faults, the clients or your own actors, and what must hold. The seed
+/// decides everything else. The simulator runs the same replica code as a real node, in virtual time, and checks the
+/// invariants after every step.
 #[derive(Debug, Clone, Args)]
 #[command(after_long_help = "\
 Examples:
@@ -67,12 +68,22 @@ impl Planted {
     }
 
     /// The command that runs the seed again.
-    pub fn replay(&self, scenario: &Path, seed: u64) -> String {
-        let mut command = format!("folkmoot sim replay {} --seed {seed}", scenario.display());
+    pub fn replay(&self, scenario: &Path, seed: u64, recorded: &Recorded) -> String {
+        let mut command = format!("folkmoot sim replay {} --seed {seed}", quoted(scenario));
+        if let (Some(workers), Some(tasks)) = (&recorded.workers, &recorded.tasks) {
+            command += &format!(" --workers {} --tasks {}", quoted(workers), quoted(tasks));
+        }
         command.extend(self.mutant.iter().map(|mutant| format!(" --mutant {}", mutant.name())));
         command.extend(Some(self.rare).filter(|rare| *rare > 0).map(|rare| format!(" --rare {rare}")));
         command
     }
+}
+
+/// A path as a word of a shell command.
+fn quoted(path: &Path) -> String {
+    let text = path.display().to_string();
+    let is_plain = text.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c));
+    if is_plain { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }
 
 /// A scenario and the seed to run it with.
@@ -105,6 +116,14 @@ impl Recorded {
     pub fn read(&self) -> Result<Option<Recording>, Error> {
         let (Some(workers), Some(tasks)) = (&self.workers, &self.tasks) else { return Ok(None) };
         TraceFiles::recording(workers.clone(), tasks.clone()).map(Some)
+    }
+
+    /// Refuses a trace that none of the scenarios would replay.
+    pub fn check_use(&self, scenarios: &[Read]) -> Result<(), Error> {
+        if self.workers.is_some() && !scenarios.iter().any(|read| read.scenario.lacks_recording()) {
+            return Err(Error::Usage("no scenario has `trace` in its `mix`: leave out --workers and --tasks".into()));
+        }
+        Ok(())
     }
 }
 

@@ -1,10 +1,11 @@
 //! Reads scenario files and the list of seeds that have failed in the past.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use folkmoot_sim::Scenario;
 use folkmoot_sim::workload::Recording;
+use folkmoot_sim::{Scenario, ScenarioError};
 use folkmoot_terminal::exit::Error;
 
 /// A scenario and the path of its file.
@@ -32,7 +33,7 @@ impl Read {
 /// Reads a scenario, or every scenario of a directory, sorted by file name.
 pub fn read(path: &Path) -> Result<Vec<Read>, Error> {
     if !path.is_dir() {
-        return Ok(vec![read_one(path)?]);
+        return Ok(vec![read_simulated(path)?]);
     }
     let listed = fs::read_dir(path).map_err(|error| unreadable(path, &error))?;
     let mut paths: Vec<PathBuf> = listed.filter_map(|entry| entry.ok().map(|entry| entry.path())).collect();
@@ -41,29 +42,43 @@ pub fn read(path: &Path) -> Result<Vec<Read>, Error> {
     if paths.is_empty() {
         return Err(Error::Usage(format!("there are no scenarios (*.toml) in {}", path.display())));
     }
-    paths.iter().map(|path| read_one(path)).collect()
+    paths.iter().map(|path| read_simulated(path)).collect()
 }
 
 pub fn read_one(path: &Path) -> Result<Read, Error> {
+    read_with(path, Scenario::parse)
+}
+
+/// Reads a scenario that the simulator can run.
+pub(super) fn read_simulated(path: &Path) -> Result<Read, Error> {
+    read_with(path, Scenario::parse_simulated)
+}
+
+fn read_with(path: &Path, parse: fn(&str) -> Result<Scenario, ScenarioError>) -> Result<Read, Error> {
     let text = fs::read_to_string(path).map_err(|error| unreadable(path, &error))?;
-    let scenario = Scenario::parse(&text)
-        .map_err(|error| Error::Usage(format!("{}:{}: {}", path.display(), error.line, error.cause)))?;
+    let scenario =
+        parse(&text).map_err(|error| Error::Usage(format!("{}:{}: {}", path.display(), error.line, error.cause)))?;
     Ok(Read { path: path.to_owned(), scenario })
 }
 
 /// The seeds for which this scenario has failed in the past. They are listed in `seeds.txt`, in the directory of the
 /// scenario. Each line has the form `scenario seed`.
-pub fn seeds_that_failed(read: &Read) -> Vec<u64> {
+pub fn seeds_that_failed(read: &Read) -> Result<Vec<u64>, Error> {
     let beside = read.path.parent().unwrap_or(Path::new(".")).join("seeds.txt");
-    let text = fs::read_to_string(beside).unwrap_or_default();
+    let text = match fs::read_to_string(&beside) {
+        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
+        text => text.map_err(|error| unreadable(&beside, &error))?,
+    };
     let mut seeds = Vec::new();
-    for line in text.lines().map(|line| line.split('#').next().unwrap_or_default()) {
-        let mut words = line.split_whitespace();
-        if words.next() == Some(&read.scenario.name) {
-            seeds.extend(words.next().and_then(|seed| seed.parse::<u64>().ok()));
+    for (index, line) in text.lines().map(|line| line.split('#').next().unwrap_or_default().trim()).enumerate() {
+        let (name, seed) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
+        if name == read.scenario.name {
+            let wrong =
+                |_| Error::Usage(format!("{}:{}: write one seed, as in `{name} 7`", beside.display(), index + 1));
+            seeds.push(seed.trim().parse().map_err(wrong)?);
         }
     }
-    seeds
+    Ok(seeds)
 }
 
 pub fn write(path: &Path, text: &str) -> Result<(), Error> {

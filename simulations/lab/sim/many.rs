@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::sync_channel;
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Instant;
 
@@ -13,6 +13,7 @@ use clap::Args;
 use folkmoot_sim::probe::{Probe, Probes};
 use folkmoot_sim::report::{Case, junit};
 use folkmoot_sim::scenario::parse_seeds;
+use folkmoot_sim::story::Story;
 use folkmoot_sim::{RunMetrics, RunOptions, RunOutcome, run as run_seed};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, word};
@@ -117,13 +118,12 @@ impl Sum {
 
 pub fn run(args: &RunArgs, output: Output) -> Result<(), Error> {
     let mut scenarios = Vec::new();
-    let recording = args.recorded.read()?;
     for path in &args.scenarios {
-        for mut read in file::read(path)? {
-            read.attach_recording(recording.as_ref())?;
-            scenarios.push(read);
-        }
+        scenarios.extend(file::read(path)?);
     }
+    args.recorded.check_use(&scenarios)?;
+    let recording = args.recorded.read()?;
+    scenarios.iter_mut().try_for_each(|read| read.attach_recording(recording.as_ref()))?;
     let options = args.planted.options();
     let jobs = args.jobs.unwrap_or_else(|| thread::available_parallelism().map_or(1, usize::from)).clamp(1, 1024);
     let (mut sum, mut cases, started) = (Sum::default(), Vec::new(), Instant::now());
@@ -133,8 +133,8 @@ pub fn run(args: &RunArgs, output: Output) -> Result<(), Error> {
         }
         for read in scenarios.iter().take_while(|_| !args.is_stopped()) {
             let seeds = args.seeds.clone().unwrap_or_else(|| read.scenario.seeds());
-            let width = seeds.end() - seeds.start() + 1;
-            let seeds = seeds.start() + round * width..=seeds.end() + round * width;
+            let shift = round.saturating_mul((seeds.end() - seeds.start()).saturating_add(1));
+            let seeds = seeds.start().saturating_add(shift)..=seeds.end().saturating_add(shift);
             cases.extend(run_scenario(args, read, seeds, options, jobs, &mut sum, output)?);
         }
     }
@@ -157,26 +157,32 @@ fn run_scenario(
 ) -> Result<Option<Case>, Error> {
     let (scenario, name) = (&read.scenario, &read.scenario.name);
     let (first, last, started) = (*seeds.start(), *seeds.end(), Instant::now());
-    let earlier: Vec<u64> = file::seeds_that_failed(read).into_iter().filter(|seed| !seeds.contains(seed)).collect();
+    let earlier: Vec<u64> = file::seeds_that_failed(read)?.into_iter().filter(|seed| !seeds.contains(seed)).collect();
     let style = ProgressStyle::with_template("{prefix:36} {wide_bar} {pos}/{len} seeds {per_sec} {msg}");
-    let bar = ProgressBar::new(last - first + 1 + earlier.len() as u64).with_prefix(name.clone());
+    let bar = ProgressBar::new((last - first).saturating_add(1 + earlier.len() as u64)).with_prefix(name.clone());
     bar.set_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
-    // For each failure: the seed, the finding, and the command that reproduces it.
-    let mut failures: Vec<(u64, String, String)> = Vec::new();
+    let mut failures: Vec<(u64, Story)> = Vec::new();
     let mut take = |outcome: RunOutcome| {
         sum.add(&outcome);
         bar.inc(1);
         if args.figures {
             bar.suspend(|| tell_figures(&outcome, output));
         }
-        let Some(finding) = &outcome.finding else { return };
-        let (found, again) = (finding.to_string(), args.planted.replay(&read.path, outcome.seed));
+        let Some(mut story) = outcome.story else { return };
+        let (seed, again) = (outcome.seed, args.planted.replay(&read.path, outcome.seed, &args.recorded));
+        story.repeat = Some(again.clone());
         if failures.len() < TOLD_MAX {
-            let drawn = if outcome.plan.drawn.is_empty() { "-".into() } else { outcome.plan.drawn.join(", ") };
-            let told = format!("{name} seed {}: {}\n  drawn: {drawn}\n  {again}", outcome.seed, word(&found));
+            // The first story is told in full. The others are mostly like it.
+            let mut told = match failures.is_empty() {
+                true => format!("{name} seed {seed}: {story}"),
+                false => format!("{name} seed {seed}: {}\n  {again}", word(&story.text)),
+            };
+            if !outcome.plan.drawn.is_empty() {
+                told += &format!("\n  The seed chose: {}", outcome.plan.drawn.join(", "));
+            }
             bar.suspend(|| output.say(Block(told)));
         }
-        failures.push((outcome.seed, found, again));
+        failures.push((seed, story));
         bar.set_message(format!("{} failed", failures.len()));
     };
     if !earlier.is_empty() {
@@ -195,7 +201,10 @@ fn run_scenario(
         output.say(format!("{name}: and {} more seeds failed", failures.len() - TOLD_MAX));
     }
     let (seconds, seeds) = (started.elapsed().as_secs_f64(), format!("{first}..{last}"));
-    let told = failures.iter().take(TOLD_MAX).map(|(seed, found, _)| json!({ "seed": seed, "found": found }));
+    let told = failures
+        .iter()
+        .take(TOLD_MAX)
+        .map(|(seed, story)| json!({ "seed": seed, "found": story.text, "story": story }));
     let line = json!({
         "scenario": name, "seeds": seeds, "failed": failures.len(), "seconds": seconds,
         "failures": told.collect::<Vec<_>>(),
@@ -257,26 +266,26 @@ fn in_order<T: Send>(
     work: impl Fn(u64) -> T + Sync,
     mut take: impl FnMut(T),
 ) {
-    let next = AtomicU64::new(*range.start());
+    let (first, left) = (*range.start(), Mutex::new(range));
     let (sender, receiver) = sync_channel(jobs * AHEAD_MAX);
     thread::scope(|scope| {
         for _ in 0..jobs {
-            let (sender, next, work, last) = (sender.clone(), &next, &work, *range.end());
+            let (sender, left, work) = (sender.clone(), &left, &work);
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
-                    let at = next.fetch_add(1, Ordering::Relaxed);
-                    if at > last || sender.send((at, work(at))).is_err() {
+                    let Some(at) = left.lock().ok().and_then(|mut left| left.next()) else { return };
+                    if sender.send((at, work(at))).is_err() {
                         return;
                     }
                 }
             });
         }
         drop(sender);
-        let (mut due, mut early) = (*range.start(), BTreeMap::new());
+        let (mut due, mut early) = (first, BTreeMap::new());
         for (at, result) in receiver {
             early.insert(at, result);
             while let Some(result) = early.remove(&due) {
-                due += 1;
+                due = due.wrapping_add(1);
                 take(result);
             }
         }

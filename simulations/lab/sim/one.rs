@@ -3,10 +3,11 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use folkmoot_sim::report::json;
-use folkmoot_sim::{Finding, RunOptions, RunOutcome};
+use folkmoot_sim::fault::name_of;
+use folkmoot_sim::{RunOptions, RunOutcome, node_name};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output};
+use serde_json::json;
 
 use crate::sim::args::OneRun;
 use crate::sim::{file, page};
@@ -34,18 +35,22 @@ pub struct ReportArgs {
     out: Option<PathBuf>,
 }
 
-/// Fails if an oracle found an error.
-fn end(finding: Option<Finding>) -> Result<(), Error> {
-    finding.map_or(Ok(()), |finding| {
-        let Finding { oracle, node, at_us, text } = finding;
-        Err(Error::Oracle(format!("the check `{oracle}` failed at {} ms on n{node}: {text}", at_us / 1_000)))
-    })
+/// Tells the story of a run that failed, and fails.
+fn end(outcome: &RunOutcome, output: Output) -> Result<(), Error> {
+    let Some((finding, story)) = outcome.finding.as_ref().zip(outcome.story.as_ref()) else { return Ok(()) };
+    output.either(&json!({ "story": story }), || Block(story.to_string()))?;
+    Err(Error::Oracle(format!("the check `{}` failed with seed {}", finding.oracle, outcome.seed)))
 }
 
 fn run_one(run: &OneRun, record: bool) -> Result<RunOutcome, Error> {
-    let mut read = file::read_one(&run.scenario)?;
+    let mut read = file::read_simulated(&run.scenario)?;
+    run.recorded.check_use(std::slice::from_ref(&read))?;
     read.attach_recording(run.recorded.read()?.as_ref())?;
-    Ok(folkmoot_sim::run(&read.scenario, run.seed, RunOptions { record, ..run.planted.options() }))
+    let mut outcome = folkmoot_sim::run(&read.scenario, run.seed, RunOptions { record, ..run.planted.options() });
+    if let Some(story) = &mut outcome.story {
+        story.repeat = Some(run.planted.replay(&run.scenario, run.seed, &run.recorded));
+    }
+    Ok(outcome)
 }
 
 pub fn replay(run: &OneRun, output: Output) -> Result<(), Error> {
@@ -55,34 +60,39 @@ pub fn replay(run: &OneRun, output: Output) -> Result<(), Error> {
     }
     for entry in &outcome.entries {
         output.either(entry, || {
-            let peer = entry.peer.map_or(String::new(), |peer| format!(" n{peer}"));
-            let what = format!("{:?}", entry.what).to_lowercase();
-            format!("{:>12.3} ms  n{:<3} {what:<13}{peer:<4} {}", entry.at_us as f64 / 1_000.0, entry.node, entry.text)
+            let (node, what, peer) = (node_name(entry.node), name_of(entry.what), entry.peer.map(node_name));
+            let (ms, peer) = (entry.at_us as f64 / 1_000.0, peer.unwrap_or_default());
+            format!("{ms:>12.3} ms  {node:<7} {what:<12} {peer:<7} {}", entry.text)
         })?;
     }
+    if outcome.dropped > 0 {
+        output.say(format!("{} further steps are left out", outcome.dropped));
+    }
     output.say(format!("trace {:016x}, {} events", outcome.hash, outcome.tally.events));
-    end(outcome.finding)
+    end(&outcome, output)
 }
 
 pub fn shrink(args: &ShrinkArgs, output: Output) -> Result<(), Error> {
     let outcome = run_one(&args.run, false)?;
-    let Some(finding) = outcome.finding else {
-        output.say("This run does not fail, so there is nothing to shrink.");
-        return Ok(());
+    let Some(finding) = &outcome.finding else {
+        let cause = "this seed does not fail, so there is nothing to shrink: find one with `folkmoot sim run`";
+        return Err(Error::Failed(cause.into()));
     };
     let options = args.run.planted.options();
-    let shrunk = folkmoot_sim::shrink(&outcome.plan, finding.oracle, options);
+    let shrunk = folkmoot_sim::shrink(&outcome.plan, finding, options);
     let text = shrunk.scenario.to_toml();
     let name = format!("{}-seed-{}.toml", shrunk.scenario.name, args.run.seed);
     let path = args.out.clone().unwrap_or_else(|| name.into());
     file::write(&path, &text)?;
     output.line(Block(text))?;
     output.say(Block(format!(
-        "{} runs. {} of {} faults are left. It still fails:\n  {}",
+        "{} runs. {} of {} faults and {} of {} writes are left. It still fails:\n  {}",
         shrunk.runs,
         shrunk.scenario.faults.len(),
         outcome.plan.scenario.faults.len(),
-        args.run.planted.replay(&path, args.run.seed),
+        shrunk.writes,
+        outcome.tally.writes,
+        args.run.planted.replay(&path, args.run.seed, &args.run.recorded),
     )));
     Ok(())
 }
@@ -91,7 +101,7 @@ pub fn report(args: &ReportArgs, output: Output) -> Result<(), Error> {
     let outcome = run_one(&args.run, true)?;
     let name = format!("{}-seed-{}.html", outcome.plan.scenario.name, args.run.seed);
     let path = args.out.clone().unwrap_or_else(|| name.into());
-    file::write(&path, &page(&json(&outcome)))?;
+    file::write(&path, &page(&folkmoot_sim::report::json(&outcome)))?;
     output.say(format!("wrote {}", path.display()));
-    end(outcome.finding)
+    end(&outcome, output)
 }

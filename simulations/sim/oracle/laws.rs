@@ -101,7 +101,7 @@ impl History {
     pub fn describe(&self, finding: &str) -> String {
         let line = |(n, (_, origin, write)): (usize, &(GlobalDot, Origin, Write))| {
             let unseen = Vec::from_iter((0..n).filter(|earlier| !origin.seen.contains(*earlier)));
-            format!("\n  {n}. n{} (replica {}, without {unseen:?}): {write}", origin.node, origin.run)
+            format!("\n  {n}. {} (replica {}, without {unseen:?}): {write}", crate::node_name(origin.node), origin.run)
         };
         format!("{}: {finding}{}", self.name, String::from_iter(self.writes.iter().enumerate().map(line)))
     }

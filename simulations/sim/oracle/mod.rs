@@ -81,6 +81,7 @@ pub struct Finding {
     /// The name of the check that failed.
     pub oracle: &'static str,
     /// The index of the node at which it failed.
+    #[serde(with = "crate::names")]
     pub node: usize,
     /// The virtual time of the failure, in microseconds.
     pub at_us: u64,

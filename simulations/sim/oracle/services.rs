@@ -181,7 +181,7 @@ impl World {
         if !is_right {
             let (mode, for_ms) = (mock.mode, (self.now_us - mock.changed_us) / 1_000);
             let truth = format!("{} is {mode:?} since {for_ms} ms, for the hosts {group:?}", mock.address);
-            return Err(format!("{truth}, but n{host} shows {shown:?}"));
+            return Err(format!("{truth}, but {} shows {shown:?}", crate::node_name(host)));
         }
         Ok(Some(match (is_checked, has_owner) {
             (true, true) => Probe::ServiceShown,

@@ -14,6 +14,7 @@ pub fn json(outcome: &RunOutcome) -> Json {
         "seed": outcome.seed,
         "trace_hash": format!("{:016x}", outcome.hash),
         "finding": outcome.finding,
+        "story": outcome.story,
         "took_us": outcome.took_us,
         "converged_us": outcome.converged_us,
         "tally": outcome.tally,

@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use crate::story::Story;
+
 /// A scenario and the seeds that it ran with.
 #[derive(Clone, Debug)]
 pub struct Case {
@@ -11,8 +13,8 @@ pub struct Case {
     pub seeds: String,
     /// The real time that the runs took.
     pub seconds: f64,
-    /// For each failure: the seed, the finding, and the command that reproduces it.
-    pub failures: Vec<(u64, String, String)>,
+    /// For each failure: the seed and the story.
+    pub failures: Vec<(u64, Story)>,
 }
 
 /// Formats results as JUnit XML, which CI systems can show.
@@ -24,9 +26,9 @@ pub fn junit(cases: &[Case]) -> String {
     for case in cases {
         let (name, seeds) = (escape(&case.scenario), escape(&case.seeds));
         let _ = writeln!(xml, "  <testcase classname=\"{name}\" name=\"seeds {seeds}\" time=\"{:.3}\">", case.seconds);
-        for (seed, found, again) in &case.failures {
-            let (found, again) = (escape(found), escape(again));
-            let _ = writeln!(xml, "    <failure message=\"seed {seed}: {found}\">{again}</failure>");
+        for (seed, story) in &case.failures {
+            let (found, story) = (escape(&story.text), escape(&story.to_string()));
+            let _ = writeln!(xml, "    <failure message=\"seed {seed}: {found}\">{story}</failure>");
         }
         xml.push_str("  </testcase>\n");
     }
@@ -55,10 +57,13 @@ mod tests {
 
     #[test]
     fn failures_are_reported_and_escaped() {
-        let failure = (7, "state: a < b & \"c\"\u{1}".to_owned(), "folkmoot sim replay x --seed 7".to_owned());
+        let (text, repeat) =
+            ("state: a < b & \"c\"\u{1}".to_owned(), Some("folkmoot sim replay x --seed 7".to_owned()));
+        let failure = (7, Story { text, repeat, ..Story::default() });
         let case = Case { scenario: "x".into(), seeds: "1..9".into(), seconds: 1.5, failures: vec![failure] };
         let xml = junit(&[case]);
         assert!(xml.contains("tests=\"1\" failures=\"1\""));
         assert!(xml.contains("seed 7: state: a &lt; b &amp; &quot;c&quot;\">"));
+        assert!(xml.contains("folkmoot sim replay x --seed 7</failure>"));
     }
 }

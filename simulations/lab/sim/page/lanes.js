@@ -3,15 +3,16 @@
 import { useLayoutEffect, useRef } from 'hooks.js';
 import { signal } from 'signals.js';
 import { html } from 'view.js';
-import { endUs, entries, faults, finding, firstAt, lab, messages, nodes } from './run.js';
+import { endUs, entries, faults, firstAt, indexOf, lab, messages, nameOf, nodes, story, storyWrites } from './run.js';
 import { FIXED, MARKS, MESSAGES, penOf } from './symbols.js';
 
-const [LABEL, TOP, LANE] = [36, 26, 62];
+const [LABEL, TOP, LANE] = [nodes < 100 ? 64 : 80, 26, 62];
 const HEIGHT = TOP + nodes * LANE;
 const SPAN_US_MIN = 2_000;
 /** A message can take a few seconds. So drawing begins this long before the view. */
 const FLIGHT_US_MAX = 5e6;
 
+const WRITES = story?.collided ? 'collided' : 'related';
 const marks = entries.filter(({ what }) => MARKS[what]);
 const hidden = signal(Object.fromEntries(Object.entries(MESSAGES).map(([kind, { isHidden }]) => [kind, isHidden])));
 /** Changes when the size or the colours of the page change. */
@@ -20,9 +21,16 @@ addEventListener('resize', () => look.value++);
 matchMedia('(prefers-color-scheme: dark)').addEventListener('change', () => look.value++);
 
 /** The visible time is `from` to `from + span`. All values are in µs. */
-export const view = signal(finding?.at_us
-  ? { from: Math.max(0, finding.at_us - 1.5e6), span: 2e6, cursor: finding.at_us }
-  : { from: 0, span: lab ? endUs * 1.02 : Math.min(endUs, 4e6), cursor: 0 });
+export const view = signal(firstView());
+
+/** A failed run opens at the first write of its story. The view reaches to the failure. */
+function firstView() {
+  if (!story?.at_us) return { from: 0, span: lab ? endUs * 1.02 : Math.min(endUs, 4e6), cursor: 0 };
+  const cursor = storyWrites[0]?.at_us ?? story.at_us;
+  const margin = Math.max(7e5, (story.at_us - cursor) / 4);
+  const from = Math.max(0, cursor - margin);
+  return { from, span: story.at_us + margin / 2 - from, cursor };
+}
 
 export function go(us) {
   const [{ from, span }, cursor] = [view.value, Math.min(endUs, Math.max(0, us))];
@@ -68,7 +76,8 @@ const OCCURRING = new Set([
   ...messages.flatMap(({ kind, until_us, isLost }) => [kind, isLost ? 'lost' : !until_us && 'unfinished']),
   ...marks.map(({ what }) => what),
   faults.length > 0 && 'fault',
-  finding?.at_us && 'finding',
+  story?.at_us && 'finding',
+  storyWrites.length > 0 && WRITES,
   'cursor',
 ]);
 
@@ -80,7 +89,7 @@ export function Legend() {
     ${symbols.map(([name, symbol]) => html`<li><label>
       <input type="checkbox" checked=${!hidden.value[name]} onChange=${() => toggle(name)}
         style=${{ visibility: FIXED[name] && 'hidden' }} disabled=${name in FIXED} />
-      <${Sample} symbol=${symbol} />${symbol.says}
+      <${Sample} symbol=${symbol} /><span>${symbol.says}</span>
     </label></li>`)}
   </ul>`;
 }
@@ -112,10 +121,9 @@ function draw(canvas) {
   pen.lineWidth = 2;
   pen.use(FIXED.cursor.colour);
   stroke(pen, x(cursor), TOP - 4, x(cursor), HEIGHT);
-  if (finding?.at_us) {
-    pen.mark(FIXED.finding, x(finding.at_us), y(finding.node));
-    pen.font = '700 13px system-ui';
-    pen.fillText(finding.oracle, x(finding.at_us) + 15, y(finding.node) - 12);
+  for (const { at_us, node } of storyWrites) pen.mark(FIXED[WRITES], x(at_us), y(node));
+  for (let node = 0; story?.at_us && node < nodes; node++) {
+    if ((story.node ?? node) === node) pen.mark(FIXED.finding, x(story.at_us), y(node));
   }
 }
 
@@ -134,14 +142,14 @@ function drawAxes(pen, x, width) {
     pen.use('--muted');
     stroke(pen, LABEL, y(node), width, y(node));
     pen.use('--text');
-    pen.fillText(`n${node}`, 0, y(node) + 4);
+    pen.fillText(nameOf(node), 0, y(node) + 4);
   }
 }
 
 /** A fault shades the lanes that its text names. If it names none, it shades all lanes. */
 function drawFault(pen, { text }, left, right) {
   if (right < LABEL) return;
-  const lanes = new Set(text.match(/\bn\d+/g)?.map((name) => Number(name.slice(1))) ?? Array(nodes).keys());
+  const lanes = new Set(text.match(/\bnode-\d+/g)?.map(indexOf) ?? Array(nodes).keys());
   pen.use(FIXED.fault.colour);
   pen.globalAlpha = 0.1;
   for (const lane of lanes) pen.fillRect(left, TOP + lane * LANE + 3, Math.max(2, right - left), LANE - 6);

@@ -4,7 +4,9 @@ import { render } from 'preact.js';
 import { many, number } from 'text.js';
 import { badge, Card, empty, html, Table } from 'view.js';
 import { go, Lanes, Legend, view, zoom } from './lanes.js';
-import { endUs, entries, faults, finding, firstAt, lab, ms, nodes, run, seed, steps } from './run.js';
+import {
+  endUs, entries, faults, firstAt, lab, ms, nameOf, nodes, run, seed, steps, story, storyWrites,
+} from './run.js';
 
 const LINES_MAX = 30;
 const TROUBLE = ['finding', 'alert', 'fault', 'failed'];
@@ -16,6 +18,7 @@ function Report() {
     <div class="top"><h1>${TITLE}</h1></div>
     ${run.about && html`<p class="muted">${run.about}</p>`}
     <${Verdict} />
+    ${story && html`<${Story} />`}
     <${Card} title="Timeline">
       ${lab && html`<p class="muted">
         The lanes show the faults, and the answers to clients. A run of real processes records no messages.
@@ -23,7 +26,7 @@ function Report() {
       <${Lanes} /><${Cursor} />
       <p class="muted">
         <kbd>←</kbd> <kbd>→</kbd> step, <kbd>+</kbd> <kbd>−</kbd> zoom
-        ${finding && html`, <kbd>f</kbd> go to the failed check`}. Drag to move, and click to set the cursor.
+        ${story && html`, <kbd>f</kbd> go to the failed check`}. Drag to move, and click to set the cursor.
       </p>
       <h3>Legend</h3><${Legend} />
     <//>
@@ -43,13 +46,33 @@ function Report() {
 
 function Verdict() {
   const failed = lab?.checks.filter(({ wrong }) => wrong.length) ?? [];
-  const place = finding?.at_us ? ` at ${ms(finding.at_us)} on n${finding.node}` : '';
+  const place = story?.at_us ? ` at ${ms(story.at_us)}${story.node === null ? '' : ` on ${nameOf(story.node)}`}` : '';
   const equal = run.converged_us !== null &&
     `All nodes were equal ${ms(run.converged_us)} after the last fault and the last write.`;
-  const [tone, title, text] = finding ? ['bad', `The check “${finding.oracle}” failed${place}`, finding.text]
+  const [tone, title, text] = story ? ['bad', `A check failed${place}`, story.text]
     : failed.length ? ['bad', `${failed.length} of ${lab.checks.length} checks failed`, failed[0].wrong[0]]
     : ['good', 'All checks passed', equal];
   return html`<div class="verdict ${tone}"><h2>${title}</h2><p>${text}</p><p class="muted">${facts()}</p></div>`;
+}
+
+/** The documents of the failure, the writes that led to it, and the faults between them. */
+function Story() {
+  const { documents, collided, late, separated, repeat } = story;
+  const more = (count) => count > 0 && html`<p class="muted">and ${number(count)} more</p>`;
+  const shown = Object.entries(documents);
+  return html`<div class="columns story">
+    <${Card} title=${collided ? 'The writes that collided' : late ? 'The writes that were late' : 'The last writes'}>
+      ${list(storyWrites, 'The failure names no write.', view.value.cursor)}${more(story.more_writes)}
+      ${collided && !separated && html`<p>No fault separated them: a write takes time to reach the other nodes.</p>`}
+      ${story.faults.length > 0 && html`<h3>${separated ? 'What separated them' : 'The faults until then'}</h3>`}
+      ${story.faults.map((text) => html`<p>${text}</p>`)}${more(story.more_faults)}
+    <//>
+    <${Card} title="The documents">
+      ${shown.map(([name, fields]) => html`<p><code><b>${name}</b> ${JSON.stringify(fields)}</code></p>`)}
+      ${shown.length ? more(story.more_documents) : empty('The failure names no document.')}
+      ${repeat && html`<h3>Repeat the run</h3><p><code>${repeat}</code></p>`}
+    <//>
+  </div>`;
 }
 
 function facts() {
@@ -99,12 +122,12 @@ function NearCursor() {
 
 /** Lists the last steps of the node whose check failed. Without a failed check, lists the alerts. */
 function Trouble() {
-  if (!finding?.at_us) {
+  if (!story?.at_us || story.node === null) {
     const alerts = entries.filter(({ what }) => what === 'alert' || what === 'finding');
     return html`<${Card} title="Alerts">${list(alerts.slice(0, LINES_MAX), 'No node raised an alert.')}<//>`;
   }
-  const matters = ({ node, peer, what }) => [node, peer].includes(finding.node) || ['fault', 'healed'].includes(what);
-  const before = steps.slice(0, firstAt(steps, finding.at_us + 1)).filter(matters).slice(-LINES_MAX);
+  const matters = ({ node, peer, what }) => [node, peer].includes(story.node) || ['fault', 'healed'].includes(what);
+  const before = steps.slice(0, firstAt(steps, story.at_us + 1)).filter(matters).slice(-LINES_MAX);
   return html`<${Card} title="Before the failed check">${list(before, 'No step came before it.')}<//>`;
 }
 
@@ -112,7 +135,8 @@ function list(some, none, cursor) {
   if (!some.length) return empty(none);
   return html`<ul class="steps">${some.map(({ at_us, node, peer, what, text }) => html`<li>
     <button class=${TROUBLE.includes(what) ? 'bad' : ''} aria-current=${at_us === cursor} onClick=${() => go(at_us)}>
-      <span>${ms(at_us)}</span> <b>n${node}${peer != null && `${what === 'arrive' ? '←' : '→'}n${peer}`}</b>
+      <span>${ms(at_us)} </span>
+      <b>${nameOf(node)}${peer != null && ` ${what === 'arrive' ? '←' : '→'} ${nameOf(peer)}`}</b>
       ${` ${what} ${text}`}
     </button>
   </li>`)}</ul>`;
@@ -125,7 +149,7 @@ const KEYS = {
   '+': () => zoom(0.7),
   '=': () => zoom(0.7),
   '-': () => zoom(1.4),
-  f: () => goTo(finding),
+  f: () => goTo(story),
 };
 addEventListener('keydown', (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || !Object.hasOwn(KEYS, event.key)) return;

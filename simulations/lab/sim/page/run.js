@@ -5,15 +5,23 @@ export const run = JSON.parse(data);
 /** The seed as text. JavaScript would round a seed above 2^53, and the reader could not repeat the run. */
 export const seed = /"seed":(\d+)/.exec(data)[1];
 /** Present in a run of real processes. Such a run records the answers to clients, but no messages between nodes. */
-export const { lab, entries, finding } = run;
-export const endUs = Math.max(run.took_us, entries.at(-1)?.at_us ?? 0, 1);
+export const { lab } = run;
+export const nameOf = (node) => `node-${node + 1}`;
+export const indexOf = (name) => (name ? Number(name.slice('node-'.length)) - 1 : null);
+export const entries = run.entries.map((it) => ({ ...it, node: indexOf(it.node), peer: indexOf(it.peer) }));
+/** Why the run failed. Its `node` is null if the failure is about the whole cluster. */
+export const story = run.story && { ...run.story, node: indexOf(run.story.node) };
+/** The writes of the story, as steps. */
+export const storyWrites = (story?.writes ?? [])
+  .map((it) => ({ ...it, node: indexOf(it.node), what: it.document, text: it.change }));
+export const endUs = Math.max(run.took_us, entries.at(-1)?.at_us ?? 0, story?.at_us ?? 0, 1);
 export const nodes = entries.reduce((count, { node, peer }) => Math.max(count, node + 1, (peer ?? 0) + 1), run.nodes);
 /** `{ from, to, at_us, until_us, kind, isLost }`. A message that never arrived has no `until_us`. */
 export const messages = findMessages();
 /** The entries of the faults. A fault that has ended has `until_us`. */
 export const faults = findFaults();
 /** The entries without the periodic messages. */
-export const steps = entries.filter(({ text }) => !/^(heartbeat|report|Reported)/.test(text));
+export const steps = entries.filter(({ text }) => !/^(heartbeat|report)/.test(text));
 
 export const ms = (us) => `${(us / 1e3).toFixed(us < 1e4 ? 2 : 0)} ms`;
 

@@ -4,6 +4,8 @@ const box = (width, height) => (pen, x, y) => pen.fillRect(x - width / 2, y - he
 const dot = (pen, x, y) => [pen.arc(x, y, 3.5, 0, 7), pen.fill()];
 const ring = (radius) => (pen, x, y) => [pen.arc(x, y, radius, 0, 7), pen.stroke()];
 const play = (pen, x, y) => [pen.moveTo(x - 3, y - 7), pen.lineTo(x + 6, y), pen.lineTo(x - 3, y + 7), pen.fill()];
+const diamond = (pen, x, y) =>
+  [pen.moveTo(x - 8, y), pen.lineTo(x, y - 8), pen.lineTo(x + 8, y), pen.lineTo(x, y + 8), pen.fill()];
 const line = (pen, x, y) => [pen.moveTo(x - 9, y - 7), pen.lineTo(x + 9, y + 7), pen.stroke()];
 const bar = (pen, x, y) => pen.fillRect(x - 1, y - 10, 2, 20);
 const dashes = (pen, x, y) => [pen.setLineDash([2, 3]), line(pen, x, y), pen.setLineDash([])];
@@ -37,6 +39,8 @@ export const FIXED = {
   unfinished: { says: 'A message that never arrived', colour: '--muted', shape: dashes },
   lost: { says: 'The network dropped it, or a cut delayed it', colour: '--bad', shape: letter('×') },
   fault: { says: 'A fault affects this node', colour: '--bad', shape: shade },
+  collided: { says: 'A write that collided', colour: '--bad', shape: diamond },
+  related: { says: 'A write before the failure', colour: '--bad', shape: diamond },
   finding: { says: 'A check failed here', colour: '--bad', shape: ring(9) },
   cursor: { says: 'The cursor', colour: '--warn', shape: bar },
 };
