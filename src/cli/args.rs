@@ -6,6 +6,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use folkmoot_lab::{chaos, cluster, demo, sim};
 use folkmoot_node::runtime::huge_pages;
 use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::children::guard;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output};
 use folkmoot_terminal::signals::end_at_signal_in_container;
@@ -124,7 +125,7 @@ enum Command {
     #[command(hide = true)]
     ChaosWorker(chaos::WorkerArgs),
     #[command(hide = true)]
-    Guard(job::GuardArgs),
+    Guard(guard::GuardArgs),
     #[command(subcommand)]
     Config(groups::Config),
     /// Print the version
@@ -241,7 +242,7 @@ fn start(command: Command, output: Output) -> LocalBoxFuture<'static, Result<(),
         Command::Import(args) => transfer::import(args, output).boxed_local(),
         Command::Chaos(args) => chaos::chaos(args, output).boxed_local(),
         Command::ChaosWorker(args) => chaos::worker(args).boxed_local(),
-        Command::Guard(args) => job::guard(args).boxed_local(),
+        Command::Guard(args) => guard::guard(args).boxed_local(),
         Command::Sim(args) => sim::sim(args, output).boxed_local(),
         Command::Config(command) => async move { groups::config(command, output) }.boxed_local(),
         Command::Version => async move { about::version(output) }.boxed_local(),

@@ -1,5 +1,9 @@
 //! Starts the commands of users.
 
+pub mod guard;
+pub mod processes;
+pub mod protocol;
+
 use std::ffi::OsStr;
 use std::io::{self, ErrorKind};
 

@@ -12,17 +12,15 @@ use folkmoot_core::clock::Millis;
 use folkmoot_core::engine::consensus::lock::LEASE_MS_MAX;
 use folkmoot_fleet::leases::Lost;
 use folkmoot_node::runtime::huge_pages;
+use folkmoot_terminal::children::guard::{self, FENCING_TOKEN, KILL_AGAIN};
+use folkmoot_terminal::children::processes::{adopt_orphans, signal_descendants};
+use folkmoot_terminal::children::protocol::{Assignment, Channel, Ending, Order, Report};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use futures::{Stream, StreamExt};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 
-use super::guard::{self, KILL_AGAIN};
-use super::processes::{adopt_orphans, signal_descendants};
-use super::protocol::{Assignment, Channel, Ending, Order, Report};
-
-pub const FENCING_TOKEN: &str = "FOLKMOOT_FENCING_TOKEN";
 pub const LOCK: &str = "FOLKMOOT_LOCK";
 pub const PERIOD: &str = "FOLKMOOT_PERIOD";
 pub const QUEUE: &str = "FOLKMOOT_QUEUE";

@@ -11,6 +11,8 @@ use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{LockRequest, WAIT_MS_MAX};
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::runs::{RunState, parse_period};
+use folkmoot_terminal::children::processes::{has_terminal, is_in_foreground};
+use folkmoot_terminal::children::protocol::{Ending, Order};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use folkmoot_terminal::signals::Relay;
@@ -19,8 +21,6 @@ use rustix::process::Signal;
 
 use super::holder::{Job, JobOutcome, LOCK, PERIOD, cannot_start, parse_lease};
 use super::once::{Once, Start};
-use super::processes::{has_terminal, is_in_foreground};
-use super::protocol::{Ending, Order};
 use crate::config::host_name;
 
 // The exit codes of `lock run` and `vm run`. They are high, because commands use the low codes, as with `timeout`.

@@ -9,6 +9,7 @@ use folkmoot_client::{Client, DECISION_TIME, Failover, Holding, Leased};
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{QueueClaim, QueueClaimRequest, TaskClaim, TaskFailure, TaskGivenBack, TaskResult};
 use folkmoot_fleet::tasks::{Ended, Task, TaskState};
+use folkmoot_terminal::children::protocol::{Ending, Order};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use folkmoot_terminal::signals::Relay;
@@ -18,7 +19,6 @@ use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
 use super::holder::{ATTEMPT, Job, JobOutcome, QUEUE, REPORT_TIME, TASK, cannot_start, parse_lease};
-use super::protocol::{Ending, Order};
 use super::result::{Captured, payload_file};
 use crate::config::host_name;
 use crate::task::line;

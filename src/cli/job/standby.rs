@@ -10,11 +10,12 @@ use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{Vm, VmRunRequest, VmStopRequest};
 use folkmoot_core::engine::consensus::LeaseState;
 use folkmoot_fleet::vms::VmsError;
+use folkmoot_terminal::children::guard::FENCING_TOKEN;
+use folkmoot_terminal::children::processes::with_variables;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 
-use super::holder::{FENCING_TOKEN, VM, WORKER};
-use super::processes::with_variables;
+use super::holder::{VM, WORKER};
 use crate::config::host_name;
 
 /// The pause between two reads of the VM. A migration waits for two reads. 500 supervisors cause 1,000 reads a second.

@@ -12,6 +12,8 @@ use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{Vm, VmStopRequest};
 use folkmoot_core::clock::Millis;
 use folkmoot_terminal::api::ApiArg;
+use folkmoot_terminal::children::processes::{has_terminal, reap_orphans};
+use folkmoot_terminal::children::protocol::{Ending, Order};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use folkmoot_terminal::signals::Relay;
@@ -19,8 +21,6 @@ use tokio::time::sleep;
 
 use super::holder::{Job, REPORT_TIME, cannot_start, check_lease};
 use super::lock::{NOT_STARTED, STOPPED, UNKNOWN, exit_with};
-use super::processes::{has_terminal, reap_orphans};
-use super::protocol::{Ending, Order};
 use super::standby::{LOOK, Standby, look, marks};
 use crate::config::host_name;
 

@@ -12,16 +12,17 @@ use std::time::Duration;
 use clap::Args;
 use folkmoot_contract::boot_clock::{boot_time, sleep_until};
 use folkmoot_node::runtime::huge_pages;
-use folkmoot_terminal::children::cannot_run;
-use folkmoot_terminal::exit::Error;
-use folkmoot_terminal::signals::Relay;
 use rustix::process::{Pid, Signal, WaitOptions, WaitStatus, kill_process, setpgid, wait};
 use tokio::signal::unix::{self, SignalKind};
 
-use super::holder::FENCING_TOKEN;
+use super::cannot_run;
 use super::processes::{adopt_orphans, signal_descendants};
 use super::protocol::{Assignment, Channel, Ending, Order, Report};
+use crate::exit::Error;
+use crate::signals::Relay;
 
+/// The variable that gives a command the token of its lease.
+pub const FENCING_TOKEN: &str = "FOLKMOOT_FENCING_TOKEN";
 /// The name of the guard in the list of processes. `pkill folkmoot` must not match it.
 pub const NAME: &str = "lease-guard";
 /// The pause between two rounds of SIGKILL. A process may have started another one during the last round.
