@@ -123,11 +123,11 @@ total-losses rounds="20":
     FOLKMOOT_LOSSES={{rounds}} cargo test --release -p folkmoot --features s3 --test it -- \
         --include-ignored --nocapture --test-threads 1 total_losses
 
-# Run scenarios with real processes in network namespaces. Needs root.
+# Run scenarios with real processes. Most of them drop packets, which needs root.
 lab *args:
     cargo build --release
-    for scenario in simulations/locks-are-fenced.toml simulations/split-brain-heals.toml simulations/networks-of-all-shapes.toml simulations/restored-disk.toml \
-        simulations/crashes-lose-nothing-acknowledged.toml simulations/members-come-and-go.toml simulations/hosts-behind-nat.toml simulations/thin-links-*.toml simulations/chaos/*.toml; do \
+    for scenario in simulations/split-brain-heals.toml simulations/networks-of-all-shapes.toml simulations/restored-disk.toml \
+        simulations/hosts-behind-nat.toml simulations/thin-links-decide.toml simulations/chaos/*.toml; do \
         cargo run --release -- chaos "$scenario" {{args}} || exit 1; done
 
 # Run 40 real nodes for an hour, with faults. `traces` has the files of the openb trace. Needs root and an idle machine.

@@ -161,6 +161,8 @@ mod world;
 pub use folkmoot_core::engine::Mutant;
 pub use names::node_name;
 pub use oracle::Finding;
+#[doc(hidden)]
+pub use oracle::voters;
 pub use plan::Plan;
 pub use run::{RunOptions, RunOutcome, run, run_plan};
 pub use run_metrics::RunMetrics;

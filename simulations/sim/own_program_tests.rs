@@ -45,7 +45,7 @@ fn the_overbooking_is_found_told_and_shrunk() {
     assert_eq!((story.documents.len(), story.writes.len()), (4, 3), "{story}");
     assert!(story.writes.iter().any(|it| it.node == 0) && story.writes.iter().any(|it| it.node > 0), "{story}");
     assert!(story.collided && story.separated);
-    assert_eq!(story.faults, ["partition node-1 | node-2 node-3, from 1.000 s to 3.000 s"]);
+    assert_eq!(story.faults, ["partition node-1 | node-2 node-3, from 1.000 s to 10.000 s"]);
     assert!(failed.plan.drawn.is_empty() && failed.plan.scenario.faults.len() == 1);
 
     let shrunk = shrink(&failed.plan, &failed.finding.unwrap(), RunOptions::default());

@@ -353,6 +353,14 @@ pub struct ScenarioError {
     pub cause: String,
 }
 
+impl ScenarioError {
+    /// An error about the part of a scenario that `keys` lead to, such as `fault.0.kind`.
+    pub fn at(text: &str, keys: &str, cause: String) -> Self {
+        let offset = offset_of(text, &Vec::from_iter(keys.split('.').map(str::to_owned)));
+        Self { line: text[..offset].matches('\n').count() + 1, cause }
+    }
+}
+
 impl Scenario {
     /// The version of the file format that this program reads.
     pub const VERSION: u32 = 1;

@@ -209,6 +209,8 @@ impl fmt::Display for Story {
         let title = match self.collided {
             _ if self.late => "These writes had not reached all nodes",
             true => "These writes collided. A node made each of them without knowing one of the others",
+            // Without origins, only the collisions across a fault are known.
+            false if self.writes.iter().all(|write| write.origin.is_none()) => "The last writes to these documents",
             false => "No writes collided. The last writes to these documents",
         };
         let line = |write: &Written| {

@@ -15,7 +15,7 @@ use futures::future::LocalBoxFuture;
 
 use crate::shared_args::RemoteArgs;
 use crate::{
-    about, cache, checkpoint, flags, groups, history, job, keys, lock, ls, mcp, members, message, nearest, overview,
+    about, cache, checkpoint, flags, groups, history, keys, lock, ls, mcp, members, message, nearest, overview,
     partition, read, run as node, schema, secrets, service, status, task, template, token, top, transfer, usage, vm,
     watch, write,
 };

@@ -20,7 +20,7 @@ use crate::settings::{Given, Layer, NodeSettings, SETTINGS, Setting, Shape, keys
 
 const VARIABLE_PREFIX: &str = "FOLKMOOT_";
 /// This program uses these environment variables, but they are not settings of a node.
-const OTHER_VARIABLES: [&str; 7] = [
+const OTHER_VARIABLES: [&str; 8] = [
     "FOLKMOOT_CONFIG",
     "FOLKMOOT_PROGRAM",
     "FOLKMOOT_TRACES",
@@ -28,6 +28,7 @@ const OTHER_VARIABLES: [&str; 7] = [
     "FOLKMOOT_TOKEN",
     "FOLKMOOT_CA_FILE",
     KEY_VARIABLE,
+    folkmoot_lab::chaos::NODE_VARIABLE,
 ];
 /// Kubernetes sets these variables in every pod if a service is called `folkmoot`.
 const FOREIGN_PREFIXES: [&str; 2] = ["FOLKMOOT_SERVICE_", "FOLKMOOT_PORT"];

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_client::{Answer, Client, Terms};
-use folkmoot_sim::Plan;
 use folkmoot_sim::rng::Rng;
 use folkmoot_sim::trace::{Entry, Trace, What};
 use folkmoot_sim::workload::{Durability, Kind, Transaction, WorkloadGenerator};
+use folkmoot_sim::{Plan, node_name};
 use folkmoot_terminal::output::Output;
 use parking_lot::Mutex;
 use serde_json::json;
@@ -123,8 +123,8 @@ impl Clients {
 
     /// Adds the voters to the history, as the first running node knows them.
     pub async fn record_voters(&self, stage: &Stage) {
-        if let Some(node) = stage.clients().first() {
-            let _ = self.recorder.send(node, "", Request::ReadVoters).await;
+        if let Ok(node) = stage.first() {
+            let _ = self.recorder.send(&node.client, "", Request::ReadVoters).await;
         }
     }
 
@@ -167,7 +167,7 @@ impl Clients {
         let (id, Transaction { writes, durability, increments, .. }) = (&job.id, &job.transaction);
         let level = level(*durability);
         self.note(job.node, What::Write, format!("{id}: {} writes, {level}", writes.len() + 1));
-        let marker = put(&format!("{MARKERS}/{id}"), json!({ "by": format!("n{}", job.node) }));
+        let marker = put(&format!("{MARKERS}/{id}"), json!({ "by": node_name(job.node) }));
         let answer = documents::send(node, &[&writes[..], &[marker]].concat(), &level).await;
         let outcome = outcome(&answer);
         self.note_outcome(job.node, outcome, id, began);
@@ -220,9 +220,10 @@ impl Clients {
         let mut history = self.history.lock();
         history.reads += 1;
         if what == What::Alert {
+            let (node, elsewhere) = (node_name(*node), node_name(*elsewhere));
             history
                 .stale
-                .push(format!("{id} was written at n{node}, but is missing at n{elsewhere} in the same session"));
+                .push(format!("{id} was written at {node}, but is missing at {elsewhere} in the same session"));
         }
     }
 }
@@ -238,7 +239,7 @@ fn outcome(answer: &Result<Answer, folkmoot_client::Error>) -> What {
 }
 
 /// The API's name of a durability.
-fn level(durability: Durability) -> String {
+pub fn level(durability: Durability) -> String {
     match durability {
         Durability::Memory => "memory".to_owned(),
         Durability::Local => "local".to_owned(),

@@ -31,6 +31,7 @@ use crate::chaos::fence::{Fence, Message};
 use crate::chaos::stage::Stage;
 use crate::chaos::timeline::Act;
 use crate::chaos::worker::WRITE_PAUSE;
+use crate::driver::NodeInfo;
 use crate::processes::{program, signal, spawn};
 
 /// The lock and the VM of the contest.
@@ -181,14 +182,16 @@ fn router(shared: Arc<Shared>) -> Router {
 /// Every node must report the last holder as the only host of the VM. Returns a message for each node that does not.
 async fn check_vm_host(stage: &Stage, holder: Option<String>) -> Vec<String> {
     let mut wrong = Vec::new();
-    for (node, process) in stage.running() {
-        match process.client.read::<Value>(&format!("/v1/vms/{VM}")).await {
+    for NodeInfo { name, client, .. } in stage.driver.running() {
+        match client.read::<Value>(&format!("/v1/vms/{VM}")).await {
             Ok(vm) if vm["host"] == json!(holder) && vm["running_on"] == json!([holder]) => {}
             Ok(vm) => wrong.push(format!(
-                "n{node} says that the host is {} and that the VM runs on {}, but {holder:?} got it last",
-                vm["host"], vm["running_on"]
+                "{name} says that the host is {} and that the VM runs on {}, but {} got it last",
+                vm["host"],
+                vm["running_on"],
+                json!(holder)
             )),
-            Err(error) => wrong.push(format!("n{node} does not say which worker runs the VM: {error}")),
+            Err(error) => wrong.push(format!("{name} does not say which worker runs the VM: {error}")),
         }
     }
     wrong

@@ -184,7 +184,7 @@ mod tests {
     }
 
     /// Changes the record, and returns the oracles that then fail.
-    fn wrong(change: impl FnOnce(&mut ContestRecord)) -> Vec<&'static str> {
+    fn wrong(change: impl FnOnce(&mut ContestRecord)) -> Vec<String> {
         let mut record = record();
         change(&mut record);
         record
@@ -259,6 +259,6 @@ mod tests {
     fn a_decreasing_token_is_found() {
         let later = period(2, 3, 6_500_000, 6_500_000, None);
         let wrong = wrong(|record| drop(record.fence.lease_periods.insert(3, later)));
-        assert!(wrong.contains(&"tokens grow with each holder"));
+        assert!(wrong.contains(&"tokens grow with each holder".to_owned()));
     }
 }

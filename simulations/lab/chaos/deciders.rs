@@ -68,7 +68,7 @@ impl Deciders {
         let (at, set, known) = self.0.lock().next_request(client);
         let (did, done) = match &set {
             None => (format!("asks a quorum for {}", name(at)), read(recorder, node, at).await),
-            Some(set) => (format!("has {} decided: {set:?}", name(at)), write(recorder, node, at, set).await),
+            Some(set) => (format!("has {} decided as {}", name(at), set.value), write(recorder, node, at, set).await),
         };
         let is_done = done.is_ok();
         self.0.lock().told(client, at, set, known, done);
@@ -83,13 +83,13 @@ impl Deciders {
         }
         for at in 0..DOCUMENTS {
             let known = self.0.lock().told[at];
-            for (node, process) in stage.running() {
-                let answer = read(recorder, &process.client, at).await;
+            for node in stage.driver.running() {
+                let answer = read(recorder, &node.client, at).await;
                 let mut state = self.0.lock();
                 match answer {
                     Ok((value, _)) => state.read(at, known, value.as_deref()),
                     Err(error) => {
-                        state.wrong.push(format!("n{node} cannot read the decision on {}: {error}", name(at)));
+                        state.wrong.push(format!("{} cannot read the decision on {}: {error}", node.name, name(at)));
                     }
                 }
             }
@@ -113,7 +113,7 @@ type Decided = (Option<String>, Option<u64>);
 async fn read(recorder: &Recorder, node: &Client, document: usize) -> Result<Decided, Error> {
     match recorder.send(node, &name(document), Request::Read { consistency: "quorum".to_owned() }).await? {
         Answer::Value { value } => Ok((value, None)),
-        answer => Err(Error::Failed(format!("a read has no value: {answer:?}"))),
+        answer => Err(Error::Failed(format!("a read has no value: {}", json!(answer)))),
     }
 }
 
@@ -121,7 +121,7 @@ async fn write(recorder: &Recorder, node: &Client, document: usize, set: &Set) -
     let request = Request::Write { value: set.value.clone(), test: set.test.clone() };
     match recorder.send(node, &name(document), request).await? {
         Answer::Written { version: Some(version) } => Ok((Some(set.value.clone()), Some(version))),
-        answer => Err(Error::Failed(format!("a decision has no version: {answer:?}"))),
+        answer => Err(Error::Failed(format!("a decision has no version: {}", json!(answer)))),
     }
 }
 

@@ -88,12 +88,14 @@ pub enum Answer {
 pub struct Recorder {
     start: Instant,
     records: Mutex<Vec<Record>>,
+    /// The requests that had no quorum, or whose outcome is unknown.
+    undecided: Mutex<Vec<String>>,
 }
 
 impl Recorder {
     /// All times count from `start`.
     pub fn new(start: Instant) -> Self {
-        Self { start, records: Mutex::default() }
+        Self { start, records: Mutex::default(), undecided: Mutex::default() }
     }
 
     /// The time since the start.
@@ -105,10 +107,19 @@ impl Recorder {
     pub async fn send(&self, node: &Client, object: &str, request: Request) -> Result<Answer, Error> {
         let call_us = self.now_us();
         let result = request.send(node, object).await;
+        if let Some(error) = result.as_ref().err().filter(|error| error.status() == Some(503) || error.is_unknown()) {
+            self.undecided.lock().push(format!("a request for {object} was not decided: {error}"));
+        }
         let answer = result.as_ref().map_or_else(|error| Answer::of_error(&request, error), Answer::clone);
         let record = Record { object: object.to_owned(), call_us, return_us: self.now_us() + 1, request, answer };
         self.records.lock().push(record);
         result
+    }
+
+    /// The number of requests for locks and fields, and a line for each that the voters did not decide.
+    pub fn undecided(&self) -> (usize, Vec<String>) {
+        let asked = self.records.lock().iter().filter(|it| !matches!(it.request, Request::ReadVoters)).count();
+        (asked, self.undecided.lock().clone())
     }
 
     /// One line of JSON for each record, in the order of the answers.

@@ -103,7 +103,13 @@ impl Lockers {
             Ok(grant) => self.0.lock().done(asked, grant, recorder.now_us()),
             Err(error) => self.0.lock().failed(asked, &error),
         }
-        (format!("{:?} of {name}", asked.pending), done)
+        let did = match asked.pending {
+            PendingRequest::Acquire { .. } => "asks for",
+            PendingRequest::Renew { .. } => "renews",
+            PendingRequest::Release { .. } => "releases",
+            PendingRequest::Read | PendingRequest::Write { .. } => "reads",
+        };
+        (format!("{did} {name}"), done)
     }
 
     /// Returns the verdicts and a summary, or `None` if no client asked for a lock.

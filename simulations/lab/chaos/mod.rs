@@ -1,31 +1,45 @@
-//! `folkmoot chaos`: the simulator's scenarios on real processes.
+//! `folkmoot chaos`: runs a scenario on real processes, with the user's command or with the workload of the scenario.
 //!
 //! | | |
 //! |---|---|
-//! | [`command`] | the command: it runs a scenario and checks the result |
+//! | [`command`] | the command line |
+//! | [`input`] | the built-in scenarios, and the parts of a scenario that are refused |
+//! | [`run`] | one run, from the first node to the verdicts. Start reading here |
 //! | [`timeline`] | the faults of a scenario as steps in real time |
-//! | [`stage`] | the node processes, and the faults that hit them |
+//! | [`stage`] | the nodes: it passes the steps to the driver |
+//! | [`program`] | the user's command |
+//! | [`observer`] | looks at the nodes during the run |
+//! | [`invariants`], [`expectations`] | the checks that the scenario asks for |
+//! | [`evidence`] | the documents and writes for the story of a failure |
 //! | [`clients`] | the workload over HTTP, and the answers that clients got |
 //! | [`lockers`], [`deciders`] | the workloads `lock` and `decide`, and their oracles |
 //! | [`history`] | their requests and answers, for a checker of linearizability |
 //! | [`contest`], [`worker`](mod@worker) | worker processes that want the same lock or VM |
 //! | [`fence`], [`contest_record`] | the resource that workers write to, and the oracles that check their leases |
-//! | [`verdict`] | the oracles that check documents |
-//! | [`report`] | the results: text, JSON, the simulator's page |
+//! | [`verdict`] | the oracles that check the documents of the workload |
+//! | [`report`] | the results: text, JSON, JUnit XML, the simulator's page |
 
 mod clients;
 mod command;
 mod contest;
 mod contest_record;
 mod deciders;
+mod evidence;
+mod expectations;
 mod fence;
 pub mod history;
+mod input;
+mod invariants;
 mod lockers;
+mod observer;
+mod program;
 mod report;
+mod run;
 mod stage;
 mod timeline;
 mod verdict;
 mod worker;
 
 pub use command::{ChaosArgs, chaos};
+pub use program::NODE_VARIABLE;
 pub use worker::{WorkerArgs, worker};

@@ -3,7 +3,10 @@
 use std::path::Path;
 
 use folkmoot_sim::Plan;
+use folkmoot_sim::report::{Case, junit};
+use folkmoot_sim::story::Story;
 use folkmoot_sim::trace::{Entry, What};
+use folkmoot_terminal::output::many;
 use serde::Serialize;
 use serde_json::{Value as Json, json};
 
@@ -22,10 +25,14 @@ pub struct Report {
     pub nodes: usize,
     /// A description of the links between the hosts.
     pub links: String,
-    pub skipped: Vec<String>,
     pub faults: usize,
     /// The steps that were taken, with their times in ms.
     pub done: Vec<(u64, String)>,
+    /// The writes of all clients that the nodes accepted.
+    pub writes: u64,
+    /// The conflicts that the nodes list at the end.
+    pub conflicts: usize,
+    /// The next five fields are about the workload of the scenario.
     pub acknowledged: usize,
     pub refused: u64,
     pub unknown: usize,
@@ -34,9 +41,12 @@ pub struct Report {
     /// The time until all nodes had the same data. It is measured from the last fault or the last write.
     pub equal_after_ms: Option<u64>,
     pub memory_mib_max: u64,
-    /// The packets between nodes. Packets of clients are not counted.
-    pub packets: Tally,
+    /// The packets between nodes. Packets of clients are not counted. `None` on loopback.
+    pub packets: Option<Tally>,
     pub verdicts: Vec<Verdict>,
+    /// Explains one failure. `None` if all checks passed.
+    pub story: Option<Story>,
+    pub took_us: u64,
     /// The measurements of the contest, if the scenario has one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub contest: Option<ContestMetrics>,
@@ -46,6 +56,11 @@ pub struct Report {
     /// The number of entries that were not kept.
     #[serde(skip)]
     pub entries_dropped: u64,
+    /// The text for `--history`.
+    #[serde(skip)]
+    pub history: String,
+    #[serde(skip)]
+    plan: Plan,
 }
 
 impl Report {
@@ -56,7 +71,7 @@ impl Report {
             seed: plan.seed,
             nodes: plan.scenario.cluster.nodes,
             links: timeline.network.clone(),
-            skipped: timeline.skipped.clone(),
+            plan: plan.clone(),
             ..Self::default()
         }
     }
@@ -81,31 +96,32 @@ impl Report {
         }
         self.entries.push(entry(end_us, 0, What::Event, "the run is over, and all nodes were checked"));
         self.entries.sort_by_key(|entry| entry.at_us);
-        self.verdicts = verdicts;
+        (self.verdicts, self.took_us) = (verdicts, end_us);
     }
 
     pub fn wrong(&self) -> impl Iterator<Item = &Verdict> {
         self.verdicts.iter().filter(|verdict| !verdict.wrong.is_empty())
     }
 
-    /// Renders the report as HTML if `path` ends in `.html`, and as JSON for any other path.
-    pub fn for_file(&self, path: &Path, plan: &Plan) -> String {
-        match path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("html")) {
-            true => page(&self.page_data(plan)),
-            false => serde_json::to_string_pretty(self).unwrap_or_default(),
-        }
+    pub fn has_failed(&self) -> bool {
+        self.wrong().next().is_some()
+    }
+
+    pub fn page(&self) -> String {
+        page(&self.page_data())
     }
 
     /// The data for the HTML report, in the simulator's format. The extra field `lab` holds the lab's own results.
-    fn page_data(&self, plan: &Plan) -> Json {
-        let mut lab = json!(self);
-        (lab["checks"], lab["left_out"]) = (lab["verdicts"].take(), lab["skipped"].take());
+    fn page_data(&self) -> Json {
+        let (mut lab, plan) = (json!(self), &self.plan);
+        lab["checks"] = lab["verdicts"].take();
         json!({
             "scenario": self.scenario,
             "about": plan.scenario.about,
             "seed": self.seed,
             "finding": null,
-            "took_us": self.entries.last().map_or(0, |entry| entry.at_us),
+            "story": lab["story"].take(),
+            "took_us": self.took_us,
             "converged_us": self.equal_after_ms.map(|ms| ms * 1_000),
             "tally": {"faults": self.faults},
             "drawn": plan.drawn,
@@ -119,33 +135,58 @@ impl Report {
 
     /// Summarizes this run in one line.
     pub fn line(&self, number: u64) -> String {
-        let wrong: Vec<_> = self.wrong().map(|verdict| verdict.oracle).collect();
+        let wrong: Vec<_> = self.wrong().map(|verdict| verdict.oracle.as_str()).collect();
         let verdict = if wrong.is_empty() { "ok".to_owned() } else { format!("FAILED: {}", wrong.join(", ")) };
         let figures = self.contest.as_ref().map_or(String::new(), |figures| format!(": {}", figures.text()));
         format!("repeat {number:>3}, seed {:>3}: {verdict}{figures}", self.seed)
     }
 
+    /// The figures, a line for each check, and the story of a failure.
     pub fn text(&self) -> String {
+        let mut lines = self.figures();
+        for Verdict { oracle, checked, wrong, .. } in &self.verdicts {
+            let result = match (wrong.is_empty(), checked) {
+                (false, _) => "FAILED",
+                (true, 0) => "unused",
+                (true, _) => "ok",
+            };
+            lines.push(format!("  {result:6}  {oracle} ({checked} checked)"));
+            lines.extend(wrong.iter().flat_map(|text| text.lines()).map(|line| format!("            {line}")));
+        }
+        lines.extend(self.story.iter().map(|story| format!("\n{story}")));
+        lines.join("\n")
+    }
+
+    fn figures(&self) -> Vec<String> {
         let equal = match self.equal_after_ms {
             Some(ms) => format!("all nodes equal after {ms} ms"),
             None => "not all nodes became equal".to_owned(),
         };
-        let Self { scenario, nodes, faults, acknowledged, refused, unknown, memory_mib_max, .. } = self;
-        let (p50_ms, p99_ms) = (self.write_p50_ms, self.write_p99_ms);
-        let Tally { passed, cut, lost, overflowed, .. } = self.packets;
-        let mut text = format!(
-            "{scenario}: {nodes} nodes, {faults} faults; writes: {acknowledged} acknowledged ({p50_ms:.1} / \
-             {p99_ms:.1} ms p50 / p99), {refused} refused, {unknown} unknown; a node used at most {memory_mib_max} MiB \
-             of memory\npackets between nodes: {passed} passed, {cut} cut off, {lost} lost, {overflowed} dropped by a \
-             full link\n{equal}"
-        );
-        text += &self.contest.as_ref().map_or(String::new(), |figures| format!("\n{}", figures.text()));
-        for verdict in &self.verdicts {
-            let said = if verdict.wrong.is_empty() { "ok".to_owned() } else { verdict.wrong.join("\n      ") };
-            text += &format!("\n  {:45} {:>7}  {said}", verdict.oracle, verdict.checked);
+        let Self { scenario, acknowledged, refused, unknown, write_p50_ms, write_p99_ms, memory_mib_max, .. } = self;
+        let counts = [(self.nodes as u64, "node"), (self.faults as u64, "fault"), (self.writes, "write")];
+        let mut lines = vec![format!("{scenario}: {}; {equal}", counts.map(|(n, noun)| many(n, noun)).join(", "))];
+        if acknowledged + unknown > 0 || *refused > 0 {
+            lines.push(format!(
+                "workload: {acknowledged} acknowledged ({write_p50_ms:.1} / {write_p99_ms:.1} ms p50 / p99), {refused} \
+                 refused, {unknown} unknown; a node used at most {memory_mib_max} MiB of memory"
+            ));
+        } else if self.conflicts > 0 && !self.has_failed() {
+            let conflicts = many(self.conflicts as u64, "conflict");
+            lines.push(format!(
+                "the nodes list {conflicts}. To forbid conflicts, add [[expect]] oracle = \"no-conflicts\""
+            ));
         }
-        text
+        lines.extend(self.packets.iter().map(|Tally { passed, cut, lost, overflowed, .. }| {
+            format!("packets between nodes: {passed} passed, {cut} cut off, {lost} lost, {overflowed} dropped by a full link")
+        }));
+        lines.extend(self.contest.iter().map(ContestMetrics::text));
+        lines
     }
+}
+
+/// True if the report at this path is a page, and not JSON.
+pub fn is_page(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("html"))
 }
 
 /// The results of all runs of a scenario.
@@ -177,11 +218,22 @@ const FIGURES: [Metric; 3] = [
 
 impl Series {
     pub fn of(scenario: &str, repeats: Vec<Report>) -> Self {
-        let failed = repeats.iter().filter(|report| report.wrong().next().is_some()).count();
+        let failed = repeats.iter().filter(|report| report.has_failed()).count();
         let all_ms =
             |of: fn(&ContestMetrics) -> _| repeats.iter().filter_map(|report| of(report.contest.as_ref()?)).collect();
         let spread = FIGURES.into_iter().filter_map(|(name, of)| Spread::of(name, all_ms(of))).collect();
         Self { scenario: scenario.to_owned(), failed, spread, repeats }
+    }
+
+    /// Each run is a test case.
+    pub fn junit(&self) -> String {
+        let case = |report: &Report| Case {
+            scenario: report.scenario.clone(),
+            seeds: report.seed.to_string(),
+            seconds: report.took_us as f64 / 1e6,
+            failures: Vec::from_iter(report.story.clone().map(|story| (report.seed, story))),
+        };
+        junit(&Vec::from_iter(self.repeats.iter().map(case)))
     }
 
     pub fn text(&self) -> String {
@@ -205,8 +257,6 @@ impl Spread {
 
 #[cfg(test)]
 mod tests {
-    use folkmoot_sim::Scenario;
-
     use super::*;
 
     fn report() -> Report {
@@ -214,31 +264,27 @@ mod tests {
             scenario: "x".into(),
             seed: 1,
             nodes: 2,
-            skipped: vec!["a <b>fault</b>".into()],
             acknowledged: 1,
-            verdicts: vec![Verdict::new("nothing is lost", 3, vec!["it is".into()])],
+            verdicts: vec![Verdict::new("nothing is lost", 3, vec!["it <b>is</b>".into()])],
+            took_us: 5_000,
             entries: vec![entry(5_000, 2, What::Stop, "killed")],
             ..Report::default()
         }
     }
 
-    fn plan() -> Plan {
-        Plan::new(&Scenario::parse("version = 1\nname = \"x\"\n").unwrap(), 1)
-    }
-
     #[test]
-    fn the_file_extension_chooses_the_format() {
-        let written = |path| report().for_file(Path::new(path), &plan());
-        let page = written("run.HTML");
+    fn the_page_has_the_checks_and_the_json_has_no_steps() {
+        assert!(is_page(Path::new("run.HTML")) && !is_page(Path::new("run.json")));
+        let page = report().page();
         assert!(page.starts_with("<!doctype html>") && page.contains("nothing is lost"));
-        assert!(!page.contains("<b>fault"), "the text of a scenario is escaped");
-        let json: Json = serde_json::from_str(&written("run.json")).unwrap();
+        assert!(!page.contains("<b>is"), "the text of a finding is escaped");
+        let json = json!(report());
         assert_eq!((&json["acknowledged"], &json["entries"]), (&json!(1), &Json::Null));
     }
 
     #[test]
     fn the_page_has_a_lane_for_a_node_that_joined() {
-        let data = report().page_data(&plan());
+        let data = report().page_data();
         assert_eq!((&data["nodes"], &data["took_us"]), (&json!(3), &json!(5_000)));
     }
 

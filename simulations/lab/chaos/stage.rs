@@ -1,239 +1,164 @@
-//! The nodes of a run, and the faults that hit them.
+//! The nodes of a run. Turns each step of the timeline into faults of the driver.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
 use folkmoot_client::Client;
-use folkmoot_client::view::{ClusterView, all_equal};
-use folkmoot_sim::trace::{Entry, What};
+use folkmoot_client::view::ClusterView;
+use folkmoot_core::document::{Address, Write};
+use folkmoot_sim::rng::Rng;
+use folkmoot_sim::workload::{COLLECTION, Kind, SCHEMA};
+use folkmoot_sim::{Plan, Scenario, node_name};
 use folkmoot_terminal::exit::Error;
-use rustix::process::Signal;
-use tokio::time::{Instant, timeout};
 
-use crate::chaos::timeline::{Act, entry};
-use crate::chaos::verdict::Verdict;
-use crate::driver::namespace::Hosts;
-use crate::processes::{Plan, Process, all_met, until};
+use crate::chaos::deciders;
+use crate::chaos::input::{has_clients, has_kind, needs_packets};
+use crate::chaos::timeline::Act;
+use crate::driver::{Driver, Fault, Hosts, NodeInfo, NodeState, Packets};
+use crate::processes::{until, wait_for_voters};
+use crate::{documents, processes};
 
-// The names of the oracles that check single nodes.
-const SPLITS: &str = "a split is noticed";
-const DEATHS: &str = "no process ends by itself";
-const MEET_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time limit for each step before the run.
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
-/// If a node does not answer within this time, the lab assumes that its data differs.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub struct Stage {
-    plan: Plan,
-    pub hosts: Hosts,
-    nodes: Vec<Option<Process>>,
-    /// The address of the first node, which the others join.
-    join: Option<String>,
-    stopped: BTreeSet<usize>,
-    failures: Vec<Failure>,
-    /// The highest memory use of any node, in KiB.
-    pub memory_kib_max: u64,
-}
-
-/// A problem that an oracle found on a node.
-#[derive(Debug)]
-struct Failure {
-    oracle: &'static str,
-    at: Instant,
-    node: usize,
-    text: String,
+    pub driver: Driver,
+    /// `None` if the nodes run on loopback.
+    pub hosts: Option<Arc<Hosts>>,
+    /// On loopback, the delay of a link is the sum of these delays of its two nodes.
+    delays: Vec<Duration>,
 }
 
 impl Stage {
-    /// Starts the first `count` nodes and waits until each of them is connected to all others.
-    pub async fn open(plan: Plan, hosts: Hosts, count: usize) -> Result<Self, Error> {
-        let mut stage = Self {
-            nodes: plan.names.iter().map(|_| None).collect(),
-            join: None,
-            stopped: BTreeSet::new(),
-            failures: Vec::new(),
-            memory_kib_max: 0,
-            plan,
-            hosts,
+    /// Starts the first nodes. Returns when they have a quorum, and all have the first data of the scenario.
+    pub async fn open(plan: &Plan, dir: &Path, store: &str) -> Result<Self, Error> {
+        let (scenario, count) = (&plan.scenario, plan.scenario.nodes_ever());
+        let hosts = needs_packets(scenario).map(|_| Hosts::new(count, scenario.network.clone(), plan.seed));
+        let hosts = hosts.transpose()?.map(Arc::new);
+        let processes = processes::Plan {
+            names: (0..count).map(node_name).collect(),
+            dir: dir.to_owned(),
+            store: Some(store.to_owned()),
+            node_flags: node_flags(scenario),
+            ..processes::Plan::default()
         };
-        for node in 0..count {
-            stage.start(node).await?;
+        let (mut rng, [low, high]) = (Rng::of(plan.seed, "delays"), scenario.network.delay_ms);
+        let delays = (0..count).map(|_| Duration::from_secs_f64((low + rng.unit() * (high - low)) / 2e3)).collect();
+        let driver = Driver::new(processes, hosts.clone().map(|hosts| hosts as Arc<dyn Packets>));
+        let stage = Self { driver, hosts, delays };
+        stage.driver.start_nodes(scenario.cluster.nodes).await?;
+        stage.driver.wait_joined(READY_TIMEOUT).await?;
+        let eligible = stage.eligible(scenario);
+        if !eligible.is_empty() {
+            wait_for_voters(&eligible).await?;
         }
-        until("all nodes are connected", MEET_TIMEOUT, async || {
-            let views = stage.views().await;
-            Ok((views.len() == count && all_met(&views, count)).then_some(()))
-        })
-        .await?;
+        prepare(&stage.client(0)?, scenario).await?;
+        stage.driver.settle(READY_TIMEOUT).await?;
+        stage.act(&Act::Slow(1.0)).await?;
         Ok(stage)
     }
 
-    async fn start(&mut self, node: usize) -> Result<(), Error> {
-        if self.nodes[node].is_some() {
-            return Ok(());
-        }
-        let process = Process::start(&self.plan, node, self.join.as_deref().filter(|_| node > 0)).await?;
-        self.join = self.join.take().or_else(|| process.ready.listen.first().cloned());
-        self.nodes[node] = Some(process);
-        Ok(())
+    /// The clients of the nodes that can become voters. A node behind NAT only breaks the tie between two others.
+    fn eligible(&self, scenario: &Scenario) -> Vec<Client> {
+        let running = self.driver.running().into_iter();
+        let willing = running.filter(|node| !scenario.cluster.non_voting.contains(&node.index));
+        let (behind_nat, reachable): (Vec<_>, Vec<_>) =
+            willing.partition(|node| scenario.network.behind_nat.contains(&node.index));
+        let third = behind_nat.first().filter(|_| reachable.len() == 2);
+        reachable.iter().chain(third).map(|node| node.client.clone()).collect()
     }
 
-    async fn kill(&mut self, node: usize) {
-        if let Some(process) = self.nodes[node].take() {
-            process.kill().await;
-        }
-    }
-
-    pub async fn act(&mut self, act: &Act) -> Result<(), Error> {
-        match act {
-            Act::Cut(pairs) => pairs.iter().for_each(|(from, to)| self.hosts.switch().network.faults.cut(*from, *to)),
-            Act::Heal(pairs) => pairs.iter().for_each(|(from, to)| self.hosts.switch().network.faults.heal(*from, *to)),
-            Act::Lose(p) => self.hosts.switch().network.faults.loss = *p,
-            Act::Slow(factor) => self.hosts.switch().network.faults.factor = *factor,
-            Act::Stop(node) => {
-                self.stopped.insert(*node);
-                self.signal(*node, Signal::STOP);
+    pub async fn act(&self, act: &Act) -> Result<(), Error> {
+        let apply = async |fault| self.driver.apply(&fault).await;
+        match *act {
+            Act::Cut(ref pairs) => apply(Fault::Cut(pairs.clone())).await,
+            Act::Heal(ref pairs) => apply(Fault::Mend(pairs.clone())).await,
+            Act::Lose(p) => {
+                self.hosts.iter().for_each(|hosts| hosts.switch().network.faults.loss = p);
+                Ok(())
             }
-            Act::Continue(node) => {
-                self.stopped.remove(node);
-                self.signal(*node, Signal::CONT);
+            Act::Slow(factor) => self.slow(factor).await,
+            Act::Stop(node) => apply(Fault::Pause(node)).await,
+            Act::Continue(node) => apply(Fault::Resume(node)).await,
+            Act::Kill(node) => apply(Fault::Kill(node)).await,
+            Act::Start(node) | Act::Join(node) => apply(Fault::Start(node)).await,
+            Act::Keep(node) => self.keep(node).await,
+            Act::Restore(node) => {
+                self.change_disk(node, |data| fs::remove_dir_all(data).and_then(|()| fs::rename(kept(data), data)))
+                    .await?;
+                apply(Fault::Start(node)).await
             }
-            Act::Kill(node) => self.kill(*node).await,
-            Act::Start(node) | Act::Join(node) => self.start(*node).await?,
-            Act::Keep(node) => {
-                // A copy of a running store would be inconsistent, so pause the node while copying.
-                self.signal(*node, Signal::STOP);
-                let (data, kept) = self.data_of(*node);
-                let copied = copy(&data, &kept);
-                self.signal(*node, Signal::CONT);
-                copied.map_err(|error| Error::Failed(format!("cannot copy {}: {error}", data.display())))?;
-            }
-            Act::Restore(node) | Act::Flip(node) => {
-                self.kill(*node).await;
-                let (data, kept) = self.data_of(*node);
-                let done = match act {
-                    Act::Flip(_) => flip(&data),
-                    _ => fs::remove_dir_all(&data).and_then(|()| fs::rename(kept, &data)),
-                };
-                done.map_err(|error| Error::Failed(format!("cannot change {}: {error}", data.display())))?;
-                self.start(*node).await?;
+            Act::Flip(node) => {
+                self.change_disk(node, flip).await?;
+                apply(Fault::Start(node)).await
             }
             Act::Replace(node) => {
-                self.kill(*node).await;
-                let (data, _) = self.data_of(*node);
-                let removed = fs::remove_dir_all(&data);
-                removed.map_err(|error| Error::Failed(format!("cannot remove {}: {error}", data.display())))?;
-                let is_reachable = |(other, _): &(usize, &Process)| !self.hosts.switch().network.is_behind_nat(*other);
-                let other =
-                    self.running().filter(is_reachable).find_map(|(_, process)| process.ready.listen.first().cloned());
+                self.change_disk(node, |data| if data.exists() { fs::remove_dir_all(data) } else { Ok(()) }).await?;
                 // The new host has the same name as the old one. So the cluster must first notice that the old host is
                 // down.
-                let process = until("the new host joins", JOIN_TIMEOUT, async || {
-                    Ok(Process::start(&self.plan, *node, other.as_deref()).await.ok())
-                });
-                self.nodes[*node] = Some(process.await?);
-            }
-            Act::Notice(nodes) => {
-                let views = self.views().await;
-                for (node, name) in nodes.iter().map(|node| (*node, &self.plan.names[*node])) {
-                    if views.iter().any(|view| view.name == *name && !view.partitioned) {
-                        let text = format!("{name} reports that it reaches all members");
-                        self.failures.push(Failure { oracle: SPLITS, at: Instant::now(), node, text });
-                    }
-                }
+                until("the new host joins", JOIN_TIMEOUT, async || Ok(apply(Fault::Start(node)).await.ok())).await
             }
             Act::Leave(node) => {
-                if let Some(process) = &self.nodes[*node] {
-                    process.client.members().leave().await?;
-                }
-                self.kill(*node).await;
+                apply(Fault::Start(node)).await?;
+                apply(Fault::Resume(node)).await?;
+                self.client(node)?.members().leave().await?;
+                apply(Fault::Kill(node)).await
             }
+            Act::Notice(_) => Ok(()),
+        }
+    }
+
+    async fn slow(&self, factor: f64) -> Result<(), Error> {
+        if let Some(hosts) = &self.hosts {
+            hosts.switch().network.faults.factor = factor;
+            return Ok(());
+        }
+        for (node, delay) in self.delays.iter().enumerate() {
+            self.driver.apply(&Fault::Slow(node, delay.mul_f64(factor))).await?;
         }
         Ok(())
     }
 
-    fn signal(&self, node: usize, signal: Signal) {
-        if let Some(process) = &self.nodes[node] {
-            process.signal(signal);
-        }
+    /// Copies the data of a node. A copy of a running store would be inconsistent, so the node pauses meanwhile.
+    async fn keep(&self, node: usize) -> Result<(), Error> {
+        let (runs, data) = (self.driver.node(node)?.state == NodeState::Running, self.driver.data_dir(node));
+        self.driver.apply(&Fault::Pause(node)).await?;
+        copy(&data, &kept(&data)).map_err(|error| Error::Failed(format!("cannot copy {}: {error}", data.display())))?;
+        if runs { self.driver.apply(&Fault::Resume(node)).await } else { Ok(()) }
     }
 
-    /// The data directory of a node, and the place for a copy of it.
-    fn data_of(&self, node: usize) -> (PathBuf, PathBuf) {
-        let name = &self.plan.names[node];
-        (self.plan.dir.join(name), self.plan.dir.join(format!("{name}-kept")))
+    /// Kills the node, and changes its data directory.
+    async fn change_disk(&self, node: usize, change: fn(&Path) -> io::Result<()>) -> Result<(), Error> {
+        self.driver.apply(&Fault::Kill(node)).await?;
+        let data = self.driver.data_dir(node);
+        change(&data).map_err(|error| Error::Failed(format!("cannot change {}: {error}", data.display())))
     }
 
-    /// The nodes that are running and not paused.
-    pub fn running(&self) -> impl Iterator<Item = (usize, &Process)> {
-        let nodes = self.nodes.iter().enumerate().filter_map(|(node, process)| Some((node, process.as_ref()?)));
-        nodes.filter(|(node, _)| !self.stopped.contains(node))
+    /// A node keeps its address when it starts again.
+    pub fn client(&self, node: usize) -> Result<Client, Error> {
+        Ok(self.driver.node(node)?.client)
     }
 
-    /// Clients of all running nodes. A node keeps its address when it starts again.
-    pub fn clients(&self) -> Vec<Client> {
-        self.running().map(|(_, process)| process.client.clone()).collect()
+    /// The first node that runs and is not paused.
+    pub fn first(&self) -> Result<NodeInfo, Error> {
+        self.driver.running().into_iter().next().ok_or_else(|| Error::Failed("no node is running".into()))
     }
 
-    /// The client of a running node.
-    pub fn client(&self, node: usize) -> Result<&Client, Error> {
-        let process = self.nodes.get(node).and_then(Option::as_ref);
-        process.map(|process| &process.client).ok_or_else(|| Error::Failed(format!("n{node} does not run")))
-    }
-
-    /// The views of all running nodes that answer.
+    /// The views of the running nodes that answer.
     pub async fn views(&self) -> Vec<ClusterView> {
-        let asked = self.running().map(|(_, process)| timeout(ANSWER_TIMEOUT, process.client.cluster_view()));
-        futures::future::join_all(asked).await.into_iter().flatten().flatten().collect()
+        self.driver.views().await.into_iter().filter_map(|(_, view)| view).collect()
     }
 
-    /// Waits until all running nodes have the same data. Returns `false` if this takes longer than `within`.
-    pub async fn wait_equal(&self, within: Duration) -> bool {
-        let equal = until("equal digests on all nodes", within, async || {
-            let views = self.views().await;
-            Ok((views.len() == self.running().count() && all_equal(&views)).then_some(()))
-        });
-        equal.await.is_ok()
-    }
-
-    /// Records which processes have exited unexpectedly. Also updates the peak memory use.
-    pub fn check_processes(&mut self) {
-        for (node, process) in self.nodes.iter_mut().enumerate() {
-            let Some(process) = process else { continue };
-            if let Some((status, words)) = process.ended() {
-                let text = format!("{} ended unexpectedly ({status}):\n{words}", process.name);
-                if self.failures.iter().all(|known| known.text != text) {
-                    self.failures.push(Failure { oracle: DEATHS, at: Instant::now(), node, text });
-                }
-            }
-            self.memory_kib_max = self.memory_kib_max.max(process.id().and_then(memory_kib).unwrap_or(0));
-        }
-    }
-
-    /// Evaluates the processes themselves, after `steps` steps of the timeline.
-    pub fn verdicts(&self, nodes: usize, steps: usize) -> Vec<Verdict> {
-        let evaluate = |oracle, checked| {
-            let failures = self.failures.iter().filter(|failure| failure.oracle == oracle);
-            Verdict::new(oracle, checked, failures.map(|failure| failure.text.clone()).collect())
-        };
-        vec![evaluate(SPLITS, steps), evaluate(DEATHS, nodes), Verdict::new("nothing panics", nodes, self.panics())]
-    }
-
-    /// Converts the failures to entries for the HTML report. `start` is the start time of the run.
-    pub fn alerts(&self, start: Instant) -> impl Iterator<Item = Entry> {
-        self.failures.iter().map(move |Failure { at, node, text, .. }| {
-            let at_us = at.saturating_duration_since(start).as_micros() as u64;
-            entry(at_us, *node, What::Alert, text.lines().next().unwrap_or_default())
-        })
-    }
-
-    fn panics(&self) -> Vec<String> {
-        let mut lines = Vec::new();
-        for name in &self.plan.names {
-            let log = fs::read_to_string(self.plan.dir.join(format!("{name}.log"))).unwrap_or_default();
+    /// The lines about panics in the logs of the nodes.
+    pub fn panics(&self) -> Vec<String> {
+        let (plan, mut lines) = (self.driver.plan(), Vec::new());
+        for name in &plan.names {
+            let log = fs::read_to_string(plan.dir.join(format!("{name}.log"))).unwrap_or_default();
             let bad = log.lines().filter(|line| line.contains("panicked at")).take(3);
             lines.extend(bad.map(|line| format!("{name}: {line}")));
         }
@@ -241,18 +166,45 @@ impl Stage {
     }
 
     /// Ends all nodes and removes the network.
-    pub async fn close(mut self) {
-        for node in 0..self.nodes.len() {
-            self.signal(node, Signal::CONT);
-            self.kill(node).await;
+    pub async fn close(self) -> Result<(), Error> {
+        for node in self.driver.nodes() {
+            self.driver.apply(&Fault::Kill(node.index)).await?;
         }
+        Ok(())
     }
 }
 
-/// The peak memory of a process.
-fn memory_kib(pid: u32) -> Option<u64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next()?.parse().ok())
+/// Writes the schemas, the first documents and the limits of the workers.
+async fn prepare(node: &Client, scenario: &Scenario) -> Result<(), Error> {
+    if has_clients(scenario) {
+        node.schemas().put(COLLECTION, &serde_json::from_str(SCHEMA).unwrap_or_default()).await?;
+    }
+    if has_kind(scenario, Kind::Decide) {
+        deciders::prepare(node).await?;
+    }
+    for (collection, schema) in &scenario.collections {
+        node.schemas().put(collection, &schema.to_json()).await?;
+    }
+    for (name, fields) in &scenario.documents {
+        let refused = |cause: String| Error::Usage(format!("the first document {name} was refused: {cause}"));
+        let write = (Address::parse(name).map_err(|error| refused(error.to_string()))?, Write::Put(fields.clone()));
+        documents::send(node, &[write], "local").await.map_err(|error| refused(error.to_string()))?;
+    }
+    for (worker, limits) in &scenario.capacity {
+        node.capacity().set(worker, limits).await?;
+    }
+    Ok(())
+}
+
+fn node_flags(scenario: &Scenario) -> Vec<(usize, String)> {
+    let regions = scenario.network.regions.iter().cycle().map(|region| format!("--region={region}"));
+    let non_voting = scenario.cluster.non_voting.iter().map(|node| (*node, "--vote=off".to_owned()));
+    (0..scenario.nodes_ever()).zip(regions).chain(non_voting).collect()
+}
+
+/// The place for the copy of a data directory.
+fn kept(data: &Path) -> PathBuf {
+    data.with_extension("kept")
 }
 
 fn copy(from: &Path, to: &Path) -> io::Result<()> {

@@ -1,12 +1,13 @@
-//! Converts the faults of a scenario to steps in real time. Also lists the faults that the lab cannot inject.
+//! Converts the faults of a scenario to steps in real time.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use folkmoot_sim::fault::{Fault, FaultKind};
-use folkmoot_sim::scenario::{Cluster, DiskTimes, Expectation, Network};
 use folkmoot_sim::trace::{Entry, What};
-use folkmoot_sim::workload::Kind;
 use folkmoot_sim::{Plan, Scenario};
+
+use crate::chaos::input::{has_clients, needs_packets};
 
 /// Directed pairs of hosts: `(from, to)`.
 type Pairs = Vec<(usize, usize)>;
@@ -14,7 +15,7 @@ type Pairs = Vec<(usize, usize)>;
 /// An action on the hosts.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Act {
-    /// Drops all packets from the first host to the second, for each pair. Each cut needs one `Heal`.
+    /// Drops all messages from the first host to the second, for each pair. Each cut needs one `Heal`.
     Cut(Pairs),
     Heal(Pairs),
     /// Loses packets with this probability.
@@ -60,6 +61,8 @@ pub struct Step {
     pub node: usize,
     /// A description of the fault that this step belongs to.
     pub says: String,
+    /// The index of that fault in the plan.
+    pub fault: usize,
 }
 
 impl Step {
@@ -98,16 +101,21 @@ pub fn entry(at_us: u64, node: usize, what: What, text: impl Into<String>) -> En
     Entry { at_us, node, peer: None, what, text: text.into() }
 }
 
+/// A line for the terminal, with the time since the start of the run.
+pub fn progress(at: Duration, text: &str) -> String {
+    format!("{:>6.1} s  {text}", at.as_secs_f64())
+}
+
 #[derive(Debug, Default)]
 pub struct Timeline {
     /// The steps, sorted by time.
     pub steps: Vec<Step>,
     /// A description of the links between the hosts.
     pub network: String,
-    /// The parts of the scenario that are left out, with the reasons.
-    pub skipped: Vec<String>,
+    /// False if all faults end at once, such as a `join`, or a `kill` without `heal`.
+    pub has_lasting_fault: bool,
     /// The number of hosts: the first members, and those that join later.
-    pub hosts: usize,
+    hosts: usize,
     /// Nodes whose disk is rolled back. They can lose writes that only they had acknowledged.
     pub rolled_back: BTreeSet<usize>,
 }
@@ -117,58 +125,26 @@ const NOTICED_MS: u64 = 4_000;
 
 /// The shortest period of a flapping link, in ms. It leaves time for other steps between two changes of the link. A
 /// step that acts on a process can take a few ms.
-const FLAP_MS_MIN: u64 = 100;
-
-const CLOCKS: &str = "clocks: all processes use the clock of this machine";
+pub const FLAP_MS_MIN: u64 = 100;
 
 impl Timeline {
+    /// `input` must have accepted the scenario.
     pub fn of(plan: &Plan) -> Self {
         let scenario = &plan.scenario;
         let mut timeline = Self { hosts: scenario.cluster.nodes, ..Self::default() };
-        let end_ms = scenario.healed_ms().max(scenario.workload.until.0);
-        timeline.network = network_in_words(&scenario.network);
-        timeline.skip_settings(scenario);
-        for fault in &scenario.faults {
+        let end_ms = scenario.healed_ms().max(scenario.writes_end_ms());
+        timeline.network = network_in_words(scenario);
+        for (index, fault) in scenario.faults.iter().enumerate() {
+            let known = timeline.steps.len();
             timeline.add(fault, end_ms);
+            timeline.steps[known..].iter_mut().for_each(|step| step.fault = index);
+            timeline.has_lasting_fault |=
+                fault.heal.is_some() || !fault.kind.is_instant() && fault.kind != FaultKind::Kill;
         }
+        // This check is about Folkmoot itself, and about its speed. It must not fail the test of a user's program.
+        timeline.steps.retain(|step| has_clients(scenario) || !matches!(step.act, Act::Notice(_)));
         timeline.steps.sort_by_key(|step| step.at_ms);
         timeline
-    }
-
-    /// Skips the settings that have no effect on real processes.
-    fn skip_settings(&mut self, scenario: &Scenario) {
-        let Scenario { network, disk, cluster, limits, .. } = scenario;
-        let settings = [
-            (network.drop > 0.0, "drop: real connections lose no messages; use `loss` to lose packets"),
-            (
-                network.notice_ms != Network::default().notice_ms,
-                "notice_ms: the real transport decides when it notices a dead connection",
-            ),
-            (*disk != DiskTimes::default(), "sync_ms: the speed of the real disk cannot be changed"),
-            (cluster.skew_ms != Cluster::default().skew_ms, CLOCKS),
-            (!limits.is_empty(), "limits: the limits of a real node cannot be changed"),
-        ];
-        settings.iter().filter(|(is_set, _)| *is_set).for_each(|(_, why)| self.skip(why));
-        for kind in
-            [Kind::Message, Kind::Model, Kind::Repeat, Kind::Task, Kind::Place, Kind::Vm, Kind::Fence, Kind::Service]
-        {
-            if scenario.workload.mix.contains_key(&kind) {
-                self.skip(&format!(
-                    "mix {kind}: instead, the clients write a field that a quorum decides, as with `decide`"
-                ));
-            }
-        }
-        for expect in &scenario.expects {
-            match (expect.oracle, &expect.kind) {
-                (Expectation::Converged, _) => {}
-                (Expectation::Alert, Some(kind)) => {
-                    self.skip(&format!("expected alert {kind}: alerts are not checked"));
-                }
-                (other, _) => {
-                    self.skip(&format!("expected {other:?}: the paths inside a real node are not visible"));
-                }
-            }
-        }
     }
 
     fn add(&mut self, fault: &Fault, end_ms: u64) {
@@ -184,12 +160,7 @@ impl Timeline {
             Loss => self.during(fault, (at, Act::Lose(fault.p.unwrap_or(0.1))), (heal, Act::Lose(0.0))),
             Slow => self.during(fault, (at, Act::Slow(fault.factor.unwrap_or(10.0))), (heal, Act::Slow(1.0))),
             Pause => self.during(fault, (at, Act::Stop(node)), (heal, Act::Continue(node))),
-            Crash | Kill => {
-                if fault.kind == Crash {
-                    self.skip(
-                        "crash: one process cannot lose power alone; it is killed instead (power cuts: `just crash`)",
-                    );
-                }
+            Kill => {
                 let back = fault.heal.map_or(at + 1, |heal| heal.0);
                 self.during(fault, (at, Act::Kill(node)), (back, Act::Start(node)));
             }
@@ -212,12 +183,8 @@ impl Timeline {
                 self.hosts += 1;
             }
             Leave => self.step(at, Act::Leave(node), Part::Happens, node, &says),
-            Clone => self.skip("clone: two processes under one identity cannot share an address"),
-            DiskFull | DiskError | DiskSlow | Misdirect | LostWrite | Rewind => {
-                self.skip(&format!("{}: this kernel has no device that can simulate it", fault.kind));
-            }
-            Skew | Jump => self.skip(CLOCKS),
-            Evict | Upgrade | Hostile => self.skip(&format!("{}: this command cannot do it", fault.kind)),
+            Crash | Clone | DiskFull | DiskError | DiskSlow | Misdirect | LostWrite | Rewind | Skew | Jump | Evict
+            | Upgrade | Hostile => unreachable!("`input` refuses the fault `{}`", fault.kind),
         }
     }
 
@@ -235,7 +202,7 @@ impl Timeline {
             FaultKind::Ring => pairs(&|a, b| (a + 1) % nodes != b && (b + 1) % nodes != a),
             FaultKind::Bridge => pairs(&|a, b| a != node && b != node && (a < nodes / 2) != (b < nodes / 2)),
             FaultKind::Flap => {
-                let period = fault.period.map_or(1_000, |period| period.0).max(FLAP_MS_MIN);
+                let period = fault.period.map_or(1_000, |period| period.0);
                 let begins = (at..heal).step_by(2 * period as usize);
                 return begins.map(|begin| (begin, (begin + period).min(heal), alone(node))).collect();
             }
@@ -280,24 +247,19 @@ impl Timeline {
     }
 
     fn step(&mut self, at_ms: u64, act: Act, part: Part, node: usize, says: &str) {
-        self.steps.push(Step { at_ms, act, part, node, says: says.to_owned() });
-    }
-
-    fn skip(&mut self, why: &str) {
-        if !self.skipped.iter().any(|known| known == why) {
-            self.skipped.push(why.to_owned());
-        }
+        self.steps.push(Step { at_ms, act, part, node, says: says.to_owned(), fault: 0 });
     }
 }
 
 /// Describes the network settings. All delays are one-way.
-fn network_in_words(network: &Network) -> String {
+fn network_in_words(scenario: &Scenario) -> String {
+    let network = &scenario.network;
     let [low, high] = network.delay_ms;
     let mut words = match network.regions.len() {
         0 => format!("{low} to {high} ms one way"),
         regions => format!("{regions} regions"),
     };
-    if network.jitter_ms > 0.0 {
+    if network.jitter_ms > 0.0 && needs_packets(scenario).is_some() {
         words += &format!(" and up to {} ms of jitter", network.jitter_ms);
     }
     if network.kilobytes_per_s > 0 {
@@ -332,26 +294,15 @@ mod tests {
     #[test]
     fn slow_links_begin_and_end() {
         let timeline = timeline("[[fault]]\nat = \"1s\"\nkind = \"slow\"\nfactor = 4\nheal = \"2s\"\n");
-        assert!(timeline.skipped.is_empty(), "{:?}", timeline.skipped);
         let steps: Vec<_> = timeline.steps.iter().map(|step| (step.at_ms, step.act.clone(), step.part)).collect();
         assert_eq!(steps, [(1_000, Act::Slow(4.0), Part::Begins), (2_000, Act::Slow(1.0), Part::Ends)]);
         assert_eq!(timeline.steps[1].words(), "end of slow x4");
     }
 
     #[test]
-    fn settings_and_faults_without_effect_are_named() {
-        let settings = "[network]\ndrop = 0.1\nloss = 0.02\n[disk]\nsync_ms = [9, 9]\n";
-        let timeline = timeline(&format!("{settings}[[fault]]\nat = \"1s\"\nkind = \"jump\"\nms = 700\n"));
-        let skipped: Vec<_> = timeline.skipped.iter().filter_map(|why| why.split(':').next()).collect();
-        assert_eq!(skipped, ["drop", "sync_ms", "clocks"]);
-        assert!(timeline.steps.is_empty());
-        assert_eq!(timeline.network, "1 to 10 ms one way and up to 1 ms of jitter, 2 % of packets lost");
-    }
-
-    #[test]
     fn the_page_shades_a_fault_from_its_begin_to_its_end() {
         let kinds = |act: Act, part: Part| -> Vec<(u64, What)> {
-            let step = Step { at_ms: 1, act, part, node: 2, says: "a fault n2".into() };
+            let step = Step { at_ms: 1, act, part, node: 2, says: "a fault".into(), fault: 0 };
             step.entries(10, 20).map(|entry| (entry.at_us, entry.what)).collect()
         };
         assert_eq!(kinds(Act::Kill(2), Part::Begins), [(10, What::Fault), (10, What::Stop)]);

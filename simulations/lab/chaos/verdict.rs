@@ -4,38 +4,49 @@
 use std::collections::BTreeMap;
 
 use folkmoot_client::Client;
+use folkmoot_sim::node_name;
 use folkmoot_sim::trace::What;
 use folkmoot_sim::workload::{COLLECTION, COUNTER, COUNTERS, Durability};
 use folkmoot_terminal::exit::Error;
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::chaos::clients::{Acknowledged, History, MARKERS, Marker};
+use crate::chaos::clients::{Acknowledged, History, MARKERS, Marker, level};
+use crate::chaos::evidence::Evidence;
 use crate::chaos::stage::Stage;
 use crate::chaos::timeline::{Act, Timeline};
 use crate::documents;
+use crate::driver::NodeInfo;
 
 /// The result of one oracle.
 #[derive(Debug, Clone, Serialize)]
 pub struct Verdict {
-    pub oracle: &'static str,
+    pub oracle: String,
     /// The number of items that the oracle checked.
     pub checked: usize,
     /// The findings. The list is empty if the check passed.
     pub wrong: Vec<String>,
+    /// The facts of the first finding, if it is about documents.
+    #[serde(skip)]
+    pub evidence: Option<Evidence>,
 }
 
 /// Each oracle reports at most this many findings. The others are only counted.
 const TOLD_MAX: usize = 5;
 
 impl Verdict {
-    pub fn new(oracle: &'static str, checked: usize, mut wrong: Vec<String>) -> Self {
+    pub fn new(oracle: impl Into<String>, checked: usize, mut wrong: Vec<String>) -> Self {
         if wrong.len() > TOLD_MAX {
             let more = wrong.len() - TOLD_MAX;
             wrong.truncate(TOLD_MAX);
             wrong.push(format!("and {more} more"));
         }
-        Self { oracle, checked, wrong }
+        Self { oracle: oracle.into(), checked, wrong, evidence: None }
+    }
+
+    pub fn of_evidence(oracle: impl Into<String>, checked: usize, found: Vec<Evidence>) -> Self {
+        let wrong = found.iter().map(|evidence| evidence.text.clone()).collect();
+        Self { evidence: found.into_iter().next(), ..Self::new(oracle, checked, wrong) }
     }
 }
 
@@ -52,12 +63,12 @@ async fn held(client: &Client) -> Result<StoredDocuments, folkmoot_client::Error
 
 /// Reads all documents of every node, and evaluates them.
 pub async fn evaluate(stage: &Stage, history: &History, timeline: &Timeline) -> Result<Vec<Verdict>, Error> {
-    let mut all: Vec<(usize, StoredDocuments)> = Vec::new();
+    let mut all: Vec<(String, StoredDocuments)> = Vec::new();
     let mut differ = Vec::new();
-    for (node, process) in stage.running() {
-        match held(&process.client).await {
+    for NodeInfo { name: node, client, .. } in stage.driver.running() {
+        match held(&client).await {
             Ok(held) => all.push((node, held)),
-            Err(error) => differ.push(format!("n{node} cannot be read: {error}")),
+            Err(error) => differ.push(format!("{node} cannot be read: {error}")),
         }
     }
     let Some(((first, held), others)) = all.split_first() else {
@@ -69,7 +80,7 @@ pub async fn evaluate(stage: &Stage, history: &History, timeline: &Timeline) -> 
             let changed = documents.keys().filter(|id| known.get(*id) != documents.get(*id));
             let missing = known.keys().filter(|id| !documents.contains_key(*id));
             let ids: Vec<&str> = changed.chain(missing).take(3).map(String::as_str).collect();
-            differ.push(format!("n{first} and n{node} hold different {name}: {}", ids.join(", ")));
+            differ.push(format!("{first} and {node} hold different {name}: {}", ids.join(", ")));
         }
     }
     let documents = held.values().map(BTreeMap::len).sum();
@@ -101,7 +112,11 @@ fn durability(history: &History, held: &StoredDocuments, timeline: &Timeline) ->
     let must: Vec<_> = history.markers.iter().filter(|(_, marker)| stays(marker)).collect();
     let lost = must.iter().filter(|(id, _)| !held[MARKERS].contains_key(*id));
     let lost = lost.map(|(id, Marker { node, acknowledged, .. })| {
-        format!("{id} of n{node} was acknowledged ({:?}) but is missing", acknowledged.unwrap_or_default())
+        format!(
+            "{id} of {} was acknowledged ({}) but is missing",
+            node_name(*node),
+            level(acknowledged.unwrap_or_default())
+        )
     });
     Verdict::new("acknowledged writes survive", must.len(), lost.collect())
 }

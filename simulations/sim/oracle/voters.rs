@@ -5,13 +5,19 @@ use super::{Verdict, wrong};
 /// A running member, as the scenario describes it.
 #[derive(Debug)]
 pub struct Member<'a> {
+    /// Its name.
     pub name: &'a str,
+    /// Empty if the scenario has no regions.
     pub region: &'a str,
+    /// True if it can only dial out.
     pub is_behind_nat: bool,
+    /// True if it has `vote = off`.
     pub abstains: bool,
+    /// True if it is a voter.
     pub votes: bool,
 }
 
+/// `folkmoot chaos` uses this check, too.
 pub fn check(members: &[Member<'_>]) -> Verdict {
     let suitable = || members.iter().filter(|member| !member.is_behind_nat && !member.abstains);
     let voters = || members.iter().filter(|member| member.votes);

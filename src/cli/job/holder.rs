@@ -13,13 +13,13 @@ use folkmoot_core::engine::consensus::lock::LEASE_MS_MAX;
 use folkmoot_fleet::leases::Lost;
 use folkmoot_node::runtime::huge_pages;
 use folkmoot_terminal::children::guard::{self, FENCING_TOKEN, KILL_AGAIN};
-use folkmoot_terminal::children::processes::{adopt_orphans, signal_descendants};
+use folkmoot_terminal::children::processes::signal_descendants;
 use folkmoot_terminal::children::protocol::{Assignment, Channel, Ending, Order, Report};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use futures::{Stream, StreamExt};
 use rustix::process::{Pid, Signal, kill_process};
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 
 pub const LOCK: &str = "FOLKMOOT_LOCK";
 pub const PERIOD: &str = "FOLKMOOT_PERIOD";
@@ -132,17 +132,13 @@ impl Job<'_> {
     }
 
     fn start_guard(self, holding: &Holding<'_>, stop_at: Duration) -> io::Result<(Child, Channel)> {
-        adopt_orphans()?;
         huge_pages::resume();
-        let (channel, socket) = Channel::to_guard(self.stdin)?;
-        let mut command = Command::new(guard::PROGRAM);
-        command.arg0(guard::NAME).arg("guard").arg(format!("--stop-at-ms={}", stop_at.as_millis()));
-        command.arg(format!("--grace-ms={}", (holding.lease() / GRACE_PART).as_millis()));
+        let (mut command, channel) = guard::command(self.stdin, Some(stop_at), holding.lease() / GRACE_PART)?;
         match self.uses_terminal {
             true => command.arg("--terminal"),
             false => command.process_group(0),
         };
-        command.stdin(socket).stdout(self.stdout);
+        command.stdout(self.stdout);
         command.envs(self.variables).env(FENCING_TOKEN, holding.token().to_string());
         Ok((command.spawn()?, channel))
     }

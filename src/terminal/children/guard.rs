@@ -32,7 +32,7 @@ pub const PROGRAM: &str = "/proc/self/exe";
 /// After the end of the command, a holder that works ends the guard within this time.
 const HOLDER_TIME: Duration = Duration::from_millis(500);
 
-/// Run a command until a deadline (started by `lock run`, `queue work` and `vm run`)
+/// Run a command until a deadline (started by `lock run`, `queue work`, `vm run` and `chaos`)
 #[derive(Debug, Args)]
 pub struct GuardArgs {
     /// The first deadline, in milliseconds since the host has started
@@ -44,6 +44,21 @@ pub struct GuardArgs {
     /// Leave the command in the process group of the holder, so that it can use the terminal
     #[arg(long)]
     terminal: bool,
+}
+
+/// Prepares the process of a guard. `stdin` is for the command. `stop_at` is the first deadline, as a boot time.
+pub fn command(
+    stdin: OwnedFd,
+    stop_at: Option<Duration>,
+    grace: Duration,
+) -> io::Result<(tokio::process::Command, Channel)> {
+    adopt_orphans()?;
+    let (channel, socket) = Channel::to_guard(stdin)?;
+    let stop_at_ms = stop_at.map_or(u64::MAX, |at| at.as_millis() as u64);
+    let mut command = tokio::process::Command::new(PROGRAM);
+    command.arg0(NAME).arg("guard").arg(format!("--stop-at-ms={stop_at_ms}"));
+    command.arg(format!("--grace-ms={}", grace.as_millis())).stdin(socket);
+    Ok((command, channel))
 }
 
 pub async fn guard(args: GuardArgs) -> Result<(), Error> {
@@ -172,6 +187,7 @@ impl Guard {
                 Some(signal @ (Signal::TERM | Signal::INT | Signal::QUIT)) => {
                     _ = signal_descendants(&[signal, Signal::CONT])
                 }
+                Some(signal @ (Signal::STOP | Signal::CONT)) => _ = signal_descendants(&[signal]),
                 Some(signal) if self.ended.is_none() => _ = kill_process(self.command, signal),
                 _ => {}
             },

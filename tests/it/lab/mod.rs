@@ -2,7 +2,9 @@
 
 pub mod chaos;
 pub mod cluster;
+pub mod command;
 pub mod demo;
 pub mod linearizability;
 mod openb;
 pub mod trace;
+pub mod tutorial;

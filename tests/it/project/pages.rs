@@ -268,7 +268,9 @@ async fn every_command_of_the_docs_does_what_its_page_says() {
     let read = |path: PathBuf| {
         (path.file_name().unwrap().to_string_lossy().into_owned(), blocks(&fs::read_to_string(&path).unwrap()))
     };
-    let pages: Vec<(String, Vec<Block>)> = pages().into_iter().map(read).collect();
+    // `lab/tutorial.rs` runs the tutorial, as a user who is not root.
+    let pages = pages().into_iter().filter(|path| !path.ends_with("testing/tutorial.md"));
+    let pages: Vec<(String, Vec<Block>)> = pages.map(read).collect();
     // Set this variable to test a single page.
     let only = std::env::var("FOLKMOOT_PAGE").unwrap_or_default();
     let to_run = pages.iter().filter(|(name, blocks)| name.contains(&only) && blocks.iter().any(|it| it.info == "sh"));

@@ -78,10 +78,12 @@ function Story() {
 function facts() {
   const { tally, drawn, entries_dropped: dropped } = run;
   const own = lab ? [
-    `${many(lab.acknowledged, 'write')} acknowledged, ${lab.refused} failed, ${lab.unknown} unknown`,
-    `${lab.write_p50_ms.toFixed(1)} ms p50, ${lab.write_p99_ms.toFixed(1)} ms p99`,
+    lab.acknowledged
+      ? `${many(lab.acknowledged, 'write')} acknowledged, ${lab.refused} failed, ${lab.unknown} unknown`
+      : many(lab.writes, 'write'),
+    lab.acknowledged && `${lab.write_p50_ms.toFixed(1)} ms p50, ${lab.write_p99_ms.toFixed(1)} ms p99`,
     `links: ${lab.links}`,
-    `packets: ${lab.packets.passed} passed, ${lab.packets.cut} cut off, ${lab.packets.lost} lost, ` +
+    lab.packets && `packets: ${lab.packets.passed} passed, ${lab.packets.cut} cut off, ${lab.packets.lost} lost, ` +
       `${lab.packets.overflowed} dropped by a full link`,
     `at most ${lab.memory_mib_max} MiB of memory for a node`,
   ] : [
@@ -103,13 +105,12 @@ function Cursor() {
 function Checks() {
   const columns = {
     Check: ({ oracle }) => oracle,
-    Result: ({ wrong }) => (wrong.length ? badge('failed') : badge('passed', 'good')),
+    Result: ({ wrong, checked }) => (wrong.length ? badge('failed') : checked ? badge('passed', 'good') : 'unused'),
     Checked: ({ checked }) => number(checked),
     Details: ({ wrong }) => wrong.map((text) => html`<p class="long">${text}</p>`),
   };
   return html`<${Card} title="Checks">
     <${Table} label="Checks" columns=${columns} rows=${lab.checks} none="This run has no checks." />
-    ${lab.left_out.map((text) => html`<p class="note">Left out: ${text}</p>`)}
   <//>`;
 }
 

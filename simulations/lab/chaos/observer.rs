@@ -1,0 +1,183 @@
+//! Looks at the nodes during a run: at their processes, their alerts, their conflicts, and the writes that they accept.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use folkmoot_contract::{Conflict, ConflictFilter};
+use folkmoot_sim::Scenario;
+use folkmoot_sim::scenario::Expectation;
+use folkmoot_sim::trace::{Entry, What};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::chaos::stage::Stage;
+use crate::chaos::timeline::entry;
+use crate::chaos::verdict::Verdict;
+use crate::driver::NodeInfo;
+use crate::processes::sum_of;
+
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+/// The observer tries again later if a node does not answer within this time.
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// These requests change nothing, although their method is not GET.
+const QUESTIONS: [&str; 6] = ["/v1/chaos/", "/v1/nearest/", "/similar", "/lookup", "/v1/policies/", "/v1/advisor/"];
+
+#[derive(Debug)]
+pub struct Observer<'a> {
+    stage: &'a Stage,
+    scenario: &'a Scenario,
+    start: Instant,
+    pub seen: Mutex<Seen>,
+}
+
+#[derive(Debug, Default)]
+pub struct Seen {
+    /// The counters of each process.
+    writes: BTreeMap<Option<u32>, u64>,
+    detected: BTreeMap<Option<u32>, u64>,
+    /// The first conflict that a node listed, with that node and the time in µs.
+    pub conflict: Option<(usize, u64, Conflict)>,
+    pub alerts: BTreeSet<String>,
+    notices: usize,
+    unnoticed: Vec<String>,
+    deaths: Vec<String>,
+    pub entries: Vec<Entry>,
+    /// The highest memory use of any node, in KiB.
+    pub memory_kib_max: u64,
+}
+
+impl<'a> Observer<'a> {
+    pub fn new(stage: &'a Stage, scenario: &'a Scenario, start: Instant) -> Self {
+        Self { stage, scenario, start, seen: Mutex::default() }
+    }
+
+    /// Never returns.
+    pub async fn keep_looking(&self) {
+        loop {
+            self.look().await;
+            sleep(LOOK_EVERY).await;
+        }
+    }
+
+    pub async fn look(&self) {
+        let (driver, nodes) = (&self.stage.driver, self.stage.driver.running());
+        for ended in driver.take_ended() {
+            let text = format!("{} ended unexpectedly ({})", ended.name, ended.status);
+            let mut seen = self.seen.lock();
+            seen.deaths.push(format!("{text}:\n{}", ended.log.trim_end()));
+            seen.entries.push(entry(self.now_us(), ended.node, What::Alert, text));
+        }
+        for kib in nodes.iter().filter_map(|node| memory_kib(node.pid?)) {
+            let mut seen = self.seen.lock();
+            seen.memory_kib_max = seen.memory_kib_max.max(kib);
+        }
+        join_all(nodes.iter().map(|node| timeout(ANSWER_TIMEOUT, self.look_at(node)))).await;
+    }
+
+    /// Asks only for what the scenario expects.
+    async fn look_at(&self, node: &NodeInfo) {
+        let expects = |oracle| self.scenario.expects.iter().any(|expect| expect.oracle == oracle);
+        if expects(Expectation::Alert)
+            && let Ok(list) = node.client.alerts().list().await
+        {
+            self.seen.lock().alerts.extend(list.alerts.into_iter().chain(list.resolved).map(|alert| alert.kind));
+        }
+        if expects(Expectation::NoConflicts) && self.seen.lock().conflict.is_none() {
+            self.read_counters(node).await;
+            if let Ok(page) = node.client.conflicts().list(&ConflictFilter::default(), 1).await {
+                let (found, mut seen) = (page.items.into_iter().next(), self.seen.lock());
+                seen.conflict = seen.conflict.take().or(found.map(|it| (node.index, self.now_us(), it)));
+            }
+        }
+    }
+
+    async fn read_counters(&self, node: &NodeInfo) {
+        let Ok(answer) = node.client.get("/metrics").await else { return };
+        let page = String::from_utf8_lossy(&answer.body);
+        let Seen { writes, detected, .. } = &mut *self.seen.lock();
+        let conflicts = sum_of(&page, "folkmoot_conflicts_detected_total").unwrap_or(0);
+        for (counters, count) in [(writes, accepted_writes(&page)), (detected, conflicts)] {
+            // Two answers can overtake each other.
+            let counter = counters.entry(node.pid).or_default();
+            *counter = count.max(*counter);
+        }
+    }
+
+    /// The number of writes that the nodes have accepted from clients. A lock or a reservation is a write, too.
+    pub async fn count_writes(&self) -> u64 {
+        let nodes = self.stage.driver.running();
+        join_all(nodes.iter().map(|node| timeout(ANSWER_TIMEOUT, self.read_counters(node)))).await;
+        self.seen.lock().writes.values().sum()
+    }
+
+    /// True if a node has counted a conflict. The conflict may have ended between two looks.
+    pub fn has_counted_conflicts(&self) -> bool {
+        self.seen.lock().detected.values().any(|count| *count > 0)
+    }
+
+    /// Checks that these nodes have noticed that they are cut off.
+    pub async fn check_noticed(&self, nodes: &[usize]) {
+        for (node, view) in self.stage.driver.views().await {
+            let Some(view) = view.filter(|_| nodes.contains(&node.index)) else { continue };
+            let mut seen = self.seen.lock();
+            seen.notices += 1;
+            if !view.partitioned {
+                let text = format!("{} reports that it reaches all members", node.name);
+                seen.entries.push(entry(self.now_us(), node.index, What::Alert, &text));
+                seen.unnoticed.push(text);
+            }
+        }
+    }
+
+    /// Judges the node processes.
+    pub fn verdicts(&self) -> Vec<Verdict> {
+        let (seen, nodes) = (self.seen.lock(), self.stage.driver.nodes().len());
+        let noticed = Verdict::new("a split is noticed", seen.notices, seen.unnoticed.clone());
+        let others = [
+            Verdict::new("no node ends by itself", nodes, seen.deaths.clone()),
+            Verdict::new("no node panics", nodes, self.stage.panics()),
+        ];
+        (seen.notices > 0).then_some(noticed).into_iter().chain(others).collect()
+    }
+
+    fn now_us(&self) -> u64 {
+        self.start.elapsed().as_micros() as u64
+    }
+}
+
+/// Counts the successful requests that can change something, in the metrics of a node.
+fn accepted_writes(page: &str) -> u64 {
+    let is_write = |line: &&str| {
+        let changes = ["PUT", "POST", "PATCH", "DELETE"].iter().any(|it| line.contains(&format!("method=\"{it}\"")));
+        changes && line.contains("status=\"2") && !QUESTIONS.iter().any(|route| line.contains(route))
+    };
+    page.lines().filter(is_write).filter_map(|line| sum_of(line, "folkmoot_http_requests_total")).sum()
+}
+
+/// The peak memory of a process.
+fn memory_kib(pid: u32) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.split_whitespace().next()?.parse().ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_refused_writes_and_faults_are_no_writes() {
+        let lines = [
+            ("/v1/docs/{collection}/{*id}", "PUT", 200, 1),
+            ("/v1/locks/{*id}", "POST", 200, 2),
+            ("/v1/docs/{collection}/{*id}", "PUT", 400, 4),
+            ("/v1/docs/{collection}/{*id}", "GET", 200, 8),
+            ("/v1/chaos/block", "POST", 200, 16),
+            ("/v1/nearest/{collection}", "POST", 200, 32),
+        ];
+        let page = lines.map(|(route, method, status, count)| {
+            format!("folkmoot_http_requests_total{{route=\"{route}\",method=\"{method}\",status=\"{status}\"}} {count}")
+        });
+        assert_eq!(accepted_writes(&page.join("\n")), 3);
+    }
+}

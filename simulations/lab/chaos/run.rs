@@ -1,0 +1,391 @@
+//! One run: the clients and the command work while the faults come and go. Then the nodes settle, and are judged.
+
+use std::ffi::OsString;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use folkmoot_contract::Time;
+use folkmoot_core::clock::HybridTime;
+use folkmoot_sim::story::Outage;
+use folkmoot_sim::trace::What;
+use folkmoot_sim::{Plan, Scenario};
+use folkmoot_terminal::exit::Error;
+use folkmoot_terminal::output::Output;
+use rustix::process::Signal;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use crate::chaos::clients::Clients;
+use crate::chaos::contest::Contest;
+use crate::chaos::evidence::Evidence;
+use crate::chaos::expectations::{self, End, Moments};
+use crate::chaos::input::has_clients;
+use crate::chaos::invariants::{self, Invariants};
+use crate::chaos::observer::Observer;
+use crate::chaos::program::{Guards, Program};
+use crate::chaos::report::Report;
+use crate::chaos::stage::Stage;
+use crate::chaos::timeline::{Act, Part, Step, Timeline, entry, progress};
+use crate::chaos::verdict::{self, Verdict};
+
+/// The nodes must settle within this time after the last fault and the last write, unless the scenario allows more.
+const SETTLE_TIME: Duration = Duration::from_secs(30);
+/// A command that never ends works this long after the last fault, and at least `WORK_MS_MIN` in all.
+const AFTER_HEAL_MS: u64 = 2_000;
+const WORK_MS_MIN: u64 = 5_000;
+/// The run checks at this interval whether the command has ended.
+const TICK: Duration = Duration::from_millis(20);
+
+/// What the command line says about a run.
+#[derive(Debug)]
+pub struct Options<'a> {
+    /// The user's command. It can be empty.
+    pub command: &'a [OsString],
+    pub wait: Option<Duration>,
+    pub guards: &'a Guards,
+    pub dir: &'a Path,
+    pub store: &'a str,
+    pub output: Output,
+}
+
+/// What the parts of a run share.
+struct Run<'a> {
+    plan: &'a Plan,
+    options: &'a Options<'a>,
+    timeline: &'a Timeline,
+    stage: &'a Stage,
+    clients: Arc<Clients>,
+    observer: Observer<'a>,
+    invariants: Invariants<'a>,
+    moments: watch::Sender<Moments>,
+    start: Instant,
+    /// `start` on the wall clock, which the history of the nodes uses.
+    began: Time,
+}
+
+/// Takes the steps of the timeline, and runs the command.
+struct Director<'a> {
+    run: &'a Run<'a>,
+    program: Program,
+    contest: Option<Contest>,
+    report: Report,
+    /// Each fault that has begun, with its index in the scenario.
+    outages: Vec<(usize, Outage)>,
+    /// The number of accepted writes at the start of the run, and when the current faults began.
+    writes_before: (u64, u64),
+    writes_in_faults: u64,
+    /// True if no writer was left when the first fault was due.
+    has_ended_early: bool,
+    not_joined: Vec<String>,
+}
+
+pub async fn run(plan: &Plan, options: &Options<'_>) -> Result<Report, Error> {
+    let (scenario, timeline) = (&plan.scenario, &Timeline::of(plan));
+    let Scenario { name, cluster, .. } = scenario;
+    options
+        .output
+        .say(format!("{name}, seed {}: starting {} nodes; links: {}", plan.seed, cluster.nodes, timeline.network));
+    let stage = Stage::open(plan, options.dir, options.store).await?;
+    let contest = match &scenario.contest {
+        Some(settings) => Some(Contest::open(settings, plan, &stage, options.dir).await?),
+        None => None,
+    };
+    let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
+    let start = Instant::now();
+    let run = Run {
+        plan,
+        options,
+        timeline,
+        stage: &stage,
+        clients: Arc::new(Clients::new(plan.seed, start, stage.driver.clients())),
+        observer: Observer::new(&stage, scenario, start),
+        invariants: Invariants::new(&stage, scenario, start),
+        moments: watch::Sender::default(),
+        start,
+        began: Time(HybridTime::from_ms(now_ms)),
+    };
+    let report = run.play(contest).await?;
+    drop(run);
+    stage.close().await?;
+    Ok(report)
+}
+
+impl Run<'_> {
+    async fn play(&self, contest: Option<Contest>) -> Result<Report, Error> {
+        let mut director = Director::new(self, contest).await;
+        self.clients.record_voters(self.stage).await;
+        let clients = async {
+            self.clients.run(self.plan).await;
+            self.moments.send_modify(|moments| moments.clients_ended = Some(Instant::now()));
+            Ok(())
+        };
+        let deadlines = async { Ok(expectations::deadlines(self.stage, &self.plan.scenario, &self.moments).await) };
+        let work = async { tokio::try_join!(director.direct(), clients, deadlines, self.settle()) };
+        let ((), (), deadlines, (settled, equal_at)) = tokio::select! {
+            done = work => done?,
+            _ = async { tokio::join!(self.observer.keep_looking(), self.invariants.keep_checking()) } => {
+                unreachable!("both look for ever")
+            }
+        };
+        director.note_equal(equal_at);
+        director.judge(deadlines, settled).await
+    }
+
+    /// Waits for the last fault and the last write, and then for equal nodes that have checked their rules. Also
+    /// returns when the nodes were equal.
+    async fn settle(&self) -> Result<(Verdict, Option<Instant>), Error> {
+        let _ = self.moments.subscribe().wait_for(|moments| moments.of(None).is_some()).await;
+        self.say("waiting until the nodes are equal");
+        let allowed = self.plan.scenario.expects.iter().filter_map(|expect| expect.within);
+        let limit = allowed.map(|ms| Duration::from_millis(ms.0)).fold(SETTLE_TIME, Duration::max);
+        let equal = timeout_at(Instant::now() + limit, expectations::become_equal(self.stage)).await;
+        let equal_at = equal.is_ok().then(Instant::now);
+        let wrong = match equal_at {
+            Some(_) => self.stage.driver.settle(SETTLE_TIME).await.err().map(|error| error.to_string()),
+            None => Some(format!("not all nodes are equal {} s after the last fault and write", limit.as_secs())),
+        };
+        let nodes = self.stage.driver.running().len();
+        Ok((Verdict::new("all nodes become equal", nodes, Vec::from_iter(wrong)), equal_at))
+    }
+
+    fn say(&self, text: &str) {
+        self.options.output.say(progress(self.start.elapsed(), text));
+    }
+
+    fn at(&self, ms: u64) -> Instant {
+        self.start + Duration::from_millis(ms)
+    }
+
+    fn now_us(&self) -> u64 {
+        self.start.elapsed().as_micros() as u64
+    }
+
+    /// True if the lab's own clients or workers write.
+    fn has_own_writers(&self) -> bool {
+        has_clients(&self.plan.scenario) || self.plan.scenario.contest.is_some()
+    }
+}
+
+impl<'a> Director<'a> {
+    async fn new(run: &'a Run<'a>, contest: Option<Contest>) -> Self {
+        Self {
+            run,
+            program: Program::new(run.options.command, run.start, run.options.output),
+            contest,
+            report: Report::new(run.plan, run.timeline),
+            outages: Vec::new(),
+            writes_before: (run.observer.count_writes().await, 0),
+            writes_in_faults: 0,
+            has_ended_early: false,
+            not_joined: Vec::new(),
+        }
+    }
+
+    async fn direct(&mut self) -> Result<(), Error> {
+        let (run, scenario) = (self.run, &self.run.plan.scenario);
+        for node in 0..scenario.cluster.nodes {
+            self.report.entries.push(entry(0, node, What::Start, "serves"));
+            self.start_command(node).await?;
+        }
+        for (index, step) in run.timeline.steps.iter().enumerate() {
+            self.pass_time(run.at(step.at_ms), false).await;
+            if self.outages.is_empty() && !run.options.command.is_empty() && !self.program.runs() {
+                self.has_ended_early = true;
+                if !run.has_own_writers() {
+                    break;
+                }
+            }
+            if index + 1 == run.timeline.steps.len() && step.part == Part::Ends {
+                self.not_joined = expectations::not_joined(run.stage).await;
+            }
+            self.take(step).await?;
+        }
+        let healed = Instant::now();
+        run.moments.send_modify(|moments| moments.healed = Some(healed));
+        let healed_ms = healed.duration_since(run.start).as_millis() as u64;
+        if run.options.wait.is_none() {
+            let end_ms = (healed_ms + AFTER_HEAL_MS).max(WORK_MS_MIN).max(scenario.writes_end_ms());
+            self.pass_time(run.at(end_ms), true).await;
+        }
+        let time_to_end = self.program.time_to_end(run.options.wait);
+        self.pass_time(healed + time_to_end.unwrap_or_default(), true).await;
+        self.program.stop(time_to_end).await;
+        run.moments.send_modify(|moments| _ = moments.command_ended.get_or_insert_with(Instant::now));
+        // If the faults end before the writes, the nodes have until the last write, as in the simulator.
+        let until_ms = scenario.workload.until.0;
+        if run.timeline.steps.last().is_none_or(|last| last.part != Part::Ends || last.at_ms < until_ms) {
+            sleep_until(run.at(until_ms)).await;
+            self.not_joined = expectations::not_joined(run.stage).await;
+        }
+        Ok(())
+    }
+
+    /// Waits until `due`, and notes the end of the command. With `ends_with_command`, that end stops the wait.
+    async fn pass_time(&self, due: Instant, ends_with_command: bool) {
+        while self.program.runs() {
+            if Instant::now() >= due {
+                return;
+            }
+            sleep_until(due.min(Instant::now() + TICK)).await;
+        }
+        self.run.moments.send_modify(|moments| _ = moments.command_ended.get_or_insert_with(Instant::now));
+        if !ends_with_command {
+            sleep_until(due).await;
+        }
+    }
+
+    async fn start_command(&mut self, node: usize) -> Result<(), Error> {
+        if self.run.options.command.is_empty() {
+            return Ok(());
+        }
+        self.run.moments.send_modify(|moments| moments.command_ended = None);
+        self.run.options.guards.add(self.program.start(node, self.run.stage.client(node)?.api()).await?);
+        Ok(())
+    }
+
+    async fn take(&mut self, step: &Step) -> Result<(), Error> {
+        let run = self.run;
+        if let Act::Notice(nodes) = &step.act {
+            run.observer.check_noticed(nodes).await;
+            return Ok(());
+        }
+        if step.part == Part::Ends && self.open_faults() == 1 {
+            self.writes_in_faults += run.observer.count_writes().await - self.writes_before.1;
+        } else if matches!(step.act, Act::Kill(_) | Act::Stop(_)) || step.part == Part::Happens {
+            // Afterwards, this process cannot report its writes.
+            run.observer.count_writes().await;
+        }
+        let from_us = run.now_us();
+        if let Some(contest) = &mut self.contest {
+            contest.before(&step.act).await;
+        }
+        match step.act {
+            Act::Stop(node) => self.program.signal(node, Signal::STOP).await,
+            Act::Leave(node) => self.program.signal(node, Signal::TERM).await,
+            _ => {}
+        }
+        run.stage.act(&step.act).await?;
+        let at_us = run.now_us();
+        run.say(&step.words());
+        match step.act {
+            Act::Continue(node) => self.program.signal(node, Signal::CONT).await,
+            Act::Join(node) => self.start_command(node).await?,
+            _ => {}
+        }
+        self.record(step, from_us, at_us).await;
+        Ok(())
+    }
+
+    async fn record(&mut self, step: &Step, from_us: u64, at_us: u64) {
+        self.report.entries.extend(step.entries(from_us, at_us));
+        self.report.done.push((at_us / 1_000, step.words()));
+        let fault = self.run.plan.scenario.faults[step.fault].clone();
+        match step.part {
+            Part::Begins | Part::Happens => {
+                let is_first = self.outages.is_empty() || step.part == Part::Begins && self.open_faults() == 0;
+                let until_us = (step.part == Part::Happens).then_some(at_us);
+                self.outages.push((step.fault, Outage { fault, from_us, until_us }));
+                if is_first && (self.outages.len() == 1 || self.run.timeline.has_lasting_fault) {
+                    self.writes_before.1 = self.run.observer.count_writes().await;
+                }
+            }
+            Part::Ends => {
+                let open = self.outages.iter_mut().find(|(index, it)| *index == step.fault && it.until_us.is_none());
+                open.into_iter().for_each(|(_, outage)| outage.until_us = Some(at_us));
+            }
+            Part::Auxiliary => {}
+        }
+    }
+
+    fn open_faults(&self) -> usize {
+        self.outages.iter().filter(|(_, outage)| outage.until_us.is_none()).count()
+    }
+
+    fn note_equal(&mut self, equal_at: Option<Instant>) {
+        let run = self.run;
+        let Some(at) = equal_at.map(|at| at.duration_since(run.start)) else { return };
+        let command_ended = run.moments.borrow().command_ended.unwrap_or(run.start).duration_since(run.start);
+        let last_step_ms = self.report.done.last().map_or(0, |(at_ms, _)| *at_ms);
+        let quiet_ms = run.plan.scenario.workload.until.0.max(last_step_ms).max(command_ended.as_millis() as u64);
+        self.report.equal_after_ms = Some((at.as_millis() as u64).saturating_sub(quiet_ms));
+        self.report.entries.push(entry(at.as_micros() as u64, 0, What::Event, "all nodes are equal"));
+    }
+
+    /// A run in which no write met a fault says nothing about faults.
+    async fn check_writes(&mut self) -> Verdict {
+        let (run, total) = (self.run, self.run.observer.count_writes().await);
+        self.report.writes = total - self.writes_before.0;
+        let (name, count, when) = match (run.timeline.steps.is_empty(), run.timeline.has_lasting_fault) {
+            (true, _) => ("clients write", self.report.writes, "in this run"),
+            (false, true) => ("clients write during the faults", self.writes_in_faults, "during a fault"),
+            (false, false) => ("clients write after the first fault", total - self.writes_before.1, "after a fault"),
+        };
+        if self.has_ended_early {
+            let wrong = "the command had ended before the first fault, so nothing was tested. Let it work in a loop";
+            return Verdict::new(name, 0, vec![wrong.to_owned()]);
+        }
+        let advice = match run.options.command.is_empty() {
+            true => "Change `from`, `until` or `rate` of the workload",
+            false => "The command must keep writing to $FOLKMOOT_API. If it only reads, add a [workload]",
+        };
+        let wrong = (count == 0).then(|| format!("no node accepted a write {when}, so nothing was tested. {advice}"));
+        Verdict::new(name, count as usize, Vec::from_iter(wrong))
+    }
+
+    async fn judge(mut self, deadlines: Vec<Verdict>, settled: Verdict) -> Result<Report, Error> {
+        let Run { stage, observer, clients, plan, began, .. } = self.run;
+        let (scenario, first) = (&plan.scenario, stage.first()?);
+        observer.look().await;
+        let mut verdicts = Vec::from_iter((!self.run.options.command.is_empty()).then(|| self.program.verdict()));
+        verdicts.push(self.check_writes().await);
+        verdicts.extend(self.run.invariants.verdicts(*began).await?);
+        let conflicts = invariants::conflicts(&first.client).await?;
+        verdicts.extend(invariants::check_rules(&first, scenario, &conflicts, (*began, self.run.now_us())).await?);
+        self.report.conflicts = conflicts.len();
+        let end = End { stage, scenario, observer, recorder: &clients.recorder, not_joined: &self.not_joined };
+        for expect in &scenario.expects {
+            verdicts.extend(end.check(expect).await);
+        }
+        verdicts.extend(deadlines.into_iter().chain([settled]));
+        verdicts.extend(self.judge_own_writers().await?);
+        verdicts.extend(observer.verdicts());
+        self.close(verdicts).await
+    }
+
+    async fn judge_own_writers(&mut self) -> Result<Vec<Verdict>, Error> {
+        let Run { stage, clients, plan, timeline, options, .. } = self.run;
+        let mut verdicts = Vec::new();
+        if has_clients(&plan.scenario) {
+            let history = std::mem::take(&mut *clients.history.lock());
+            verdicts.extend(verdict::evaluate(stage, &history, timeline).await?);
+            self.report.add_history(history);
+            clients.record_voters(stage).await;
+            verdicts.extend(clients.check_verbs(stage, options.output).await);
+            self.report.history = clients.recorder.lines();
+        }
+        if let Some(contest) = self.contest.take() {
+            let record = contest.close(stage).await;
+            verdicts.extend(record.evaluate());
+            self.report.contest = Some(record.figures());
+        }
+        Ok(verdicts)
+    }
+
+    /// Completes the report. The story is about the first failure with documents, or else about the first failure.
+    async fn close(self, verdicts: Vec<Verdict>) -> Result<Report, Error> {
+        let Self { run, program, mut report, outages, .. } = self;
+        let first_line = verdicts.iter().find_map(|verdict| verdict.wrong.first()?.lines().next());
+        let evidence = verdicts.iter().find_map(|verdict| verdict.evidence.clone());
+        if let Some(evidence) = evidence.or(first_line.map(|text| Evidence::of_text(text.to_owned(), run.now_us()))) {
+            let outages: Vec<Outage> = outages.into_iter().map(|(_, outage)| outage).collect();
+            report.story = Some(evidence.story(&run.stage.driver, run.began, &outages).await);
+        }
+        let seen = std::mem::take(&mut *run.observer.seen.lock());
+        report.entries.extend(seen.entries.into_iter().chain(program.entries()));
+        report.memory_mib_max = seen.memory_kib_max / 1024;
+        report.packets = run.stage.hosts.as_ref().map(|hosts| hosts.switch().tally.clone());
+        report.close(verdicts, run.now_us());
+        Ok(report)
+    }
+}

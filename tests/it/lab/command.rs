@@ -1,0 +1,138 @@
+//! `folkmoot chaos SCENARIO -- COMMAND`: its verdicts, and the processes that it leaves.
+
+use std::fs;
+use std::process::Stdio;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use crate::harness::{Cluster, Ended, Reaped, program, run_with_input, until};
+
+const LIMIT: Duration = Duration::from_secs(120);
+const SPLIT: &str = r#"
+fault = [{ at = "1s", kind = "partition", groups = [["node-1"], ["node-2", "node-3"]], heal = "4s" }]
+"#;
+/// Writes for ever, to a document of its own.
+const WORKER: &str = r#"while sleep 0.2; do "$F" put "seen/$FOLKMOOT_NODE" '{"n":1}' 2> /dev/null; done"#;
+
+/// Runs a shell script under a scenario. Returns the report, and the JUnit XML.
+async fn chaos(scenario: &str, flags: &[&str], script: &str) -> (Ended, Value, String) {
+    let (_room, dir) = (Cluster::busy().await, tempfile::tempdir().unwrap());
+    let [file, junit] = ["x.toml", "junit.xml"].map(|name| dir.path().join(name).display().to_string());
+    fs::write(&file, format!("version = 1\nname = \"x\"\n{scenario}")).unwrap();
+    let command: &[&str] = if script.starts_with("./") { &["--", script] } else { &["--", "sh", "-c", script] };
+    let words = [&["chaos", "--json", &file, "--junit", &junit], flags, command].concat();
+    let folkmoot = program().get_program().display().to_string();
+    // The token of the user's real cluster must not reach the command.
+    let ended = run_with_input(&words, &[("F", &folkmoot), ("FOLKMOOT_TOKEN", "secret")], "", LIMIT).await;
+    let report = serde_json::from_str(&ended.stdout).unwrap_or_else(|_| panic!("{ended:?}"));
+    (ended, report, fs::read_to_string(junit).unwrap())
+}
+
+/// The name and the findings of each check that failed.
+fn failures(report: &Value) -> Vec<String> {
+    let failed = report["verdicts"].as_array().unwrap().iter().filter(|it| it["wrong"] != serde_json::json!([]));
+    failed.map(|verdict| format!("{}: {}", verdict["oracle"].as_str().unwrap(), verdict["wrong"])).collect()
+}
+
+#[track_caller]
+fn assert_failures(report: &Value, expected: &[&str]) {
+    let found = failures(report);
+    assert!(found.len() == expected.len() && found.iter().zip(expected).all(|(a, b)| a.contains(b)), "{found:#?}");
+}
+
+#[tokio::test]
+#[ignore = "slow: runs a scenario in real time"]
+async fn a_worker_that_never_ends_passes_and_its_expectations_are_checked() {
+    let expect = r#"expect = [{ oracle = "no-conflicts" }, { oracle = "quorum" }, { oracle = "joined" },
+        { oracle = "converged", within = "20s", after = "heal" }]"#;
+    let script = format!("echo \"hello from $FOLKMOOT_NODE$FOLKMOOT_TOKEN.\"; {WORKER}");
+    let (ended, report, junit) = chaos(&format!("{expect}{SPLIT}"), &[], &script).await;
+    ended.ok();
+    assert!(ended.stderr.contains("node-3 | hello from node-3.\n"), "{}", ended.stderr);
+    assert!(junit.contains("failures=\"0\"") && report["acknowledged"] == 0, "{junit}{report}");
+    assert_eq!(report.to_string().matches("expected: ").count(), 4, "{report}");
+}
+
+#[tokio::test]
+#[ignore = "slow: runs a scenario in real time"]
+async fn a_conflict_and_a_broken_rule_fail_with_their_story() {
+    let scenario = r#"expect = [{ oracle = "no-conflicts" }, { oracle = "converged", within = "1ms", after = "heal" }]
+        collections.seats.fields.holder = { type = "contested", resolver = "manual" }
+        collections.claims.rules = [{ name = "one claim for each seat", exclusive = "seat" }]"#;
+    let script = r#"for n in $(seq 15); do sleep 0.2; "$F" put seats/$n "{\"holder\":\"$FOLKMOOT_NODE\"}"; done
+        "$F" put "claims/$FOLKMOOT_NODE" '{"seat":"a"}'"#;
+    let (ended, report, junit) = chaos(&format!("{scenario}{SPLIT}"), &[], script).await;
+    ended.failed(9);
+    assert_failures(
+        &report,
+        &["one claim for each seat", "conflict in the field `holder`", "1ms after the last fault"],
+    );
+    for part in ["claims/node-1", "claims/node-3", "partition node-1 | node-2 node-3", "--seed 1 -- sh -c 'for n"] {
+        assert!(junit.contains(part), "{part} is not in {junit}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow: runs three scenarios in real time"]
+async fn a_run_that_tests_nothing_fails() {
+    let late = SPLIT.replace("\"4s\"", "\"61s\"").replace("\"1s\"", "\"3s\"");
+    let (_, report, _) = chaos(&late, &[], "true").await;
+    assert_failures(&report, &["ended before the first fault"]);
+    let (ended, report, _) = chaos(&late, &[], "./missing").await;
+    ended.failed(9);
+    assert_failures(&report, &["cannot run `./missing`", "ended before the first fault"]);
+    let invariant = r#"invariant = [{ name = "small", each = "jobs", check = "doc.cpus < 8" }]"#;
+    let (_, report, _) = chaos(&format!("{invariant}{SPLIT}"), &[], "sleep 600").await;
+    assert_failures(&report, &["no node accepted a write during a fault", "nothing to check"]);
+}
+
+#[tokio::test]
+#[ignore = "slow: runs a scenario in real time"]
+async fn a_command_that_crashes_or_hangs_fails() {
+    let script = format!("case $FOLKMOOT_NODE in node-1) echo oh no; exit 3;; node-2) kill -SEGV $$;; esac; {WORKER}");
+    let (_, report, _) = chaos(SPLIT, &["--wait", "1s"], &script).await;
+    assert_failures(&report, &["the command succeeds"]);
+    for part in ["node-1 ended with exit code 3\\n  | oh no", "node-2 was ended by signal 11", "node-3 hangs"] {
+        assert!(failures(&report)[0].contains(part), "{part} is not in {report}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow: runs two scenarios in real time"]
+async fn no_process_is_left_after_ctrl_c_or_kill_9() {
+    const PAUSE: &str = r#"fault = [{ at = "1s", kind = "pause", node = "node-2", heal = "600s" }]"#;
+    // The grandchild leaves the process group, and ignores SIGTERM.
+    const SCRIPT: &str = r#"setsid sh -c 'trap "" TERM; echo ready; sleep 600' & wait"#;
+    let _room = Cluster::busy().await;
+    for signal in [Signal::INT, Signal::KILL] {
+        let dir = tempfile::tempdir().unwrap();
+        let (file, log) = (dir.path().join("x.toml"), dir.path().join("log"));
+        fs::write(&file, format!("version = 1\nname = \"x\"\n{PAUSE}")).unwrap();
+        let mut lab = program();
+        lab.arg("chaos").arg(&file).args(["--", "sh", "-c", SCRIPT]).env("TMPDIR", dir.path()).stdin(Stdio::null());
+        let mut lab = Reaped(lab.stderr(fs::File::create(&log).unwrap()).spawn().unwrap());
+        until("the pause", LIMIT, async || {
+            let said = fs::read_to_string(&log).unwrap();
+            (said.contains("pause node-2") && said.contains("node-1 | ready")).then_some(()).ok_or(said)
+        })
+        .await;
+        let variable = format!("TMPDIR={}\0", dir.path().display());
+        assert!(processes_with(&variable).len() >= 11, "the lab, 3 nodes, 3 guards, 3 commands and a grandchild");
+        kill_process(Pid::from_child(&lab.0), signal).unwrap();
+        assert!(!lab.0.wait().unwrap().success());
+        until("the end of all processes", Duration::from_secs(30), async || {
+            let left = processes_with(&variable);
+            left.is_empty().then_some(()).ok_or(left.join("\n"))
+        })
+        .await;
+    }
+}
+
+/// The command line of each process that has this variable.
+fn processes_with(variable: &str) -> Vec<String> {
+    let processes = fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path());
+    let read = |path: std::path::PathBuf| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
+    processes.filter(|it| read(it.join("environ")).contains(variable)).map(|it| read(it.join("cmdline"))).collect()
+}
