@@ -388,8 +388,7 @@ fn edit_field(field: &mut FieldPlan<'_>, edit: &Edit, intent: Intent<'_>) -> Res
             field.edit_key(key, "reopen key", |key, seen| key.reopen(seen, values))
         }
         Edit::SetKey { key, value, .. } => field.edit_key(key, "set key", |key, seen| key.set(seen, value, intent)),
-        Edit::UnsetKey { .. } if kinds_of(field.document, field.name).is_empty() => Ok(()),
-        Edit::UnsetKey { key, .. } => field.edit_key(key, "unset key", |key, seen| key.unset(seen)),
+        Edit::UnsetKey { key, .. } => field.unset_key(key),
         Edit::IncrKey { key, by, .. } => field.edit_key(key, "incr key", |key, seen| key.increment(seen, *by)),
     }
 }

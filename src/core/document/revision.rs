@@ -96,8 +96,9 @@ impl Revision {
             }
             Patch::Update(new) | Patch::Restore(new) => compared(old, schema.with_current_names(new)?, |_| false),
         };
-        // A client may send back the decided value that it read.
-        fields.retain(|field| field.old != field.new || field.new.is_some() && !shown.decided.contains(&field.name));
+        // A client may send back the decided value that it read. A missing field can have overruled edits to remove.
+        let is_named = |field: &Revised| field.new.is_some() || field.named.is_whole;
+        fields.retain(|field| field.old != field.new || is_named(field) && !shown.decided.contains(&field.name));
         if is_diff && !creates {
             fields.retain_mut(|field| field.keep_differences(&shown));
         }

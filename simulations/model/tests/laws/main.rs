@@ -52,6 +52,40 @@ fn pairs_that_once_failed_merge_as_the_page_says() {
     });
 }
 
+/// A million random programs found the first two, and they led to the third.
+#[test]
+fn longer_programs_that_once_failed_merge_as_the_page_says() {
+    use Change::{Delete, Edit, Incr, Misfit, Same, Set, Unset};
+    use Route::{JsonPatch, MergePatch, Operations, Put};
+    use Step::Sync;
+    let act = |at, change, route| Step::Act(at, Action::new(change, route));
+    let in_key = |at, key, change, route| Step::Act(at, Action { key: Some(key), ..Action::new(change, route) });
+    let programs = [
+        // The removal of a missing key kept the map.
+        ("Map of Lww, written", {
+            let removed = [in_key(0, "b", Set(1), Operations), act(1, Unset, Operations), Sync(1, 0)];
+            [&removed[..], &[Sync(0, 2), act(2, Unset, Operations), in_key(0, "a", Unset, Operations), Sync(2, 0)]]
+                .concat()
+        }),
+        // A new map kept the counters of a map that its node did not show.
+        ("Undeclared used as Map of Pncounter, written", {
+            let hidden = [in_key(1, "a", Incr(-1), Operations), act(0, Misfit, JsonPatch), Sync(0, 1)];
+            [&hidden[..], &[act(1, Set(1), Operations), act(0, Set(0), Operations), Sync(0, 1)]].concat()
+        }),
+        // A merge patch with `null` did not remove an overruled edit.
+        ("Text, written", {
+            let overruled = [act(1, Edit(0), Operations), act(0, Delete, Operations), act(0, Change::Other, Put)];
+            [&overruled[..], &[Sync(0, 1), act(1, Unset, MergePatch), act(2, Same, Put), Sync(2, 1)]].concat()
+        }),
+    ];
+    for (name, steps) in programs {
+        let mut cases = cases::all();
+        cases.retain(|case| case.name == name);
+        assert_eq!(cases.len(), 1);
+        check(&cases, |case, started, _, faults| faults.run(case, started, &steps));
+    }
+}
+
 /// Each action is tried as the earlier write and as the later one.
 #[test]
 #[ignore = "slow: millions of pairs"]

@@ -14,6 +14,11 @@ impl FieldPlan<'_> {
         let marker = state_of(seen, field.kind, b"");
         self.push(field.kind, if intent.names_all() { Some(set::add(&marker)) } else { set::ensure(&marker) });
         let mut present = reading::keys(seen);
+        // If readers see a sibling of the map, the writer has not seen its counts, and cannot mean to assign them.
+        if !present.is_empty() && self.kind(seen) != Some(FieldKind::Map) {
+            self.remove_cells(present.values().flatten().filter(|cell| cell.kind.is_counter()));
+            present.values_mut().for_each(|cells| cells.retain(|cell| !cell.kind.is_counter()));
+        }
         for (key, value) in value.as_object().into_iter().flatten() {
             let seen = present.remove(key.as_str()).unwrap_or_default();
             match intent {
@@ -36,6 +41,22 @@ impl FieldPlan<'_> {
         let map = self.map(edit)?;
         let seen = reading::key_cells(self.document, self.name, key, self.planner.replica_table);
         plan(&mut self.at_key(&map, key)?, &seen)
+    }
+
+    /// The removal of a missing key writes nothing. A marker would keep the map beside a concurrent removal.
+    pub fn unset_key(&mut self, key: &str) -> Result<(), PlanError> {
+        if kinds_of(self.document, self.name).is_empty() {
+            return Ok(());
+        }
+        let (before, mut is_there) = (self.out.len(), false);
+        self.edit_key(key, "unset key", |key, seen| {
+            is_there = !seen.is_empty();
+            key.unset(seen)
+        })?;
+        if !is_there {
+            self.out.truncate(before);
+        }
+        Ok(())
     }
 
     /// The plan of one key of this map.
