@@ -70,8 +70,21 @@ impl<'a> Reader<'a> {
 
     /// "Without a schema": the type of the latest write is shown, and the values of other types are siblings.
     pub fn undeclared(self, live: &[&'a Fact], in_key: bool) -> Vec<Outcome<'a>> {
+        let edits_set = |fact: &&Fact| matches!(fact.what, What::Touch(Shape::Set));
+        let edits = Vec::from_iter(live.iter().copied().filter(edits_set));
+        // The exception for a whole array beside edits of a set that leave no element.
+        let makes_set = |edit: &Fact| !self.all().filter(edits_set).any(|earlier| earlier.is_live(edit.origin.seen));
+        let has_element =
+            |edit: &Fact| live.iter().any(|it| it.write == edit.write && matches!(it.what, What::Element(_)));
+        let mut outcomes = self.inferred(live, in_key, !edits.is_empty());
+        if !edits.is_empty() && !edits.iter().any(|edit| makes_set(edit) || has_element(edit)) {
+            outcomes.extend(self.inferred(live, in_key, false));
+        }
+        outcomes
+    }
+
+    fn inferred(self, live: &[&'a Fact], in_key: bool, is_set: bool) -> Vec<Outcome<'a>> {
         let is_counter = live.iter().any(|it| matches!(it.what, What::Increment(_)) && it.key.is_some() == in_key);
-        let is_set = live.iter().any(|fact| matches!(fact.what, What::Touch(Shape::Set)));
         let shape = |fact: &Fact| match fact.shape(in_key) {
             Shape::Counter if !is_counter => Shape::Plain,
             Shape::Set if !is_set => Shape::Plain,

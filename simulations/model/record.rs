@@ -106,6 +106,8 @@ impl<'a> Writer<'a> {
         for field in &self.schema.0 {
             match fields.iter().find(|(name, _)| field.is_named(name)) {
                 Some((_, value)) => self.assign(field, None, value, naming)?,
+                // A field that the node does not show is no difference.
+                None if naming == Naming::Differences && self.shown(field, None).is_none() => {}
                 None if self.exists => self.unset(field)?,
                 None => {}
             }
@@ -152,6 +154,8 @@ impl<'a> Writer<'a> {
             (Some(at), Kind::Orset | Kind::Gset, PatchStep::Remove(_)) => {
                 require(field.kind == Kind::Orset || !self.is_missing(field), Unspecified)?;
                 let element = old.as_ref().and_then(|old| old.pointer(&format!("/{at}"))).ok_or(Refused)?;
+                // An array from before the schema can have the element twice. The page does not say if both go.
+                require(!items(root.get(name)).contains(element), Unspecified)?;
                 self.operate(field, None, &Verb::Remove(element.clone()))
             }
             (Some(_), Kind::Orset | Kind::Gset | Kind::Mv, _) => Err(Unspecified),

@@ -52,8 +52,10 @@ impl<'a> Reader<'a> {
         let sides = Vec::from_iter(lines.iter().map(|line| line - &common));
         let is_unrecorded = |ids: &Ids| versions(ids).iter().any(|version| !version.kind.keeps_base());
         let merges = sides.iter().filter(|side| versions(side).iter().any(|it| it.parents.len() > 1)).count();
-        let mut may_be_unknown =
-            merges > 1 || sides.iter().any(is_unrecorded) || (merges > 0 && is_unrecorded(&common));
+        // A map from before the schema "was written without `keeps_base`", too.
+        let follows_map = |ids: &Ids| versions(ids).iter().any(|it| it.first_base.is_some() && !it.knows_default);
+        let has_unrecorded_start = is_unrecorded(&common) || lines.iter().any(follows_map);
+        let mut may_be_unknown = merges > 1 || sides.iter().any(is_unrecorded) || (merges > 0 && has_unrecorded_start);
         let base = if let [base] = last[..] {
             let wrote_again = |side: &Ids| side.iter().any(|id| fact(id).origin.node == base.origin.node);
             may_be_unknown |= sides.iter().all(wrote_again);
