@@ -353,7 +353,7 @@ impl World {
             None => format!("the actor `{}` never wrote: it had no turn on a running node", actor.name),
         });
         let unchecked = scenario.invariants.iter().enumerate().filter_map(|(index, invariant)| {
-            invariant.check_coverage(self.acting.checked.contains(&index), &self.evidence.collections).err()
+            invariant.check_coverage(scenario, self.acting.checked.contains(&index), &self.evidence.collections).err()
         });
         let rules = scenario.collections.iter().flat_map(|(name, it)| it.rules.iter().map(move |rule| (name, rule)));
         let unused = rules.filter_map(|(name, rule)| {

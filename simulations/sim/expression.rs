@@ -74,7 +74,8 @@ impl Expression {
         let known: Vec<String> = own.iter().map(|name| (*name).to_owned()).chain(collections).collect();
         let Some(name) = self.variables.iter().find(|name| !known.contains(name)) else { return Ok(()) };
         let known = if known.is_empty() { "nothing".to_owned() } else { known.join(", ") };
-        Err(format!("`{name}` is unknown: the expression can use {known}. For a collection, add [collections.{name}]"))
+        let advice = format!("If it is a collection, add [collections.{name}]");
+        Err(format!("`{name}` is unknown here: the expression can use {known}. {advice}"))
     }
 
     pub(super) fn evaluate(&self, variables: &Variables) -> Result<Json, String> {

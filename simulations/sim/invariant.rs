@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
 use super::expression::{Expression, Variables, variable_of};
+use super::scenario::Scenario;
 
 /// What one node shows: the fields of each document, by its name `collection/id`.
 pub type Documents = BTreeMap<String, Map<String, Json>>;
@@ -122,17 +123,25 @@ impl Invariant {
                 return Err(self.breach(collections, &read, subject, &result));
             }
         }
-        Ok(!subjects.is_empty() && !read.is_empty())
+        Ok(!subjects.is_empty())
     }
 
     /// Call this at the end of a run. Fails if the run says nothing about the invariant. `was_checked` is true if
     /// [`Invariant::check`] ever returned true. `written` are the collections that changed after the first documents.
-    pub fn check_coverage(&self, was_checked: bool, written: &BTreeSet<String>) -> Result<(), String> {
-        let cause = match &self.each {
-            Some(each) if !was_checked => format!("`{each}` had no document"),
-            None if !was_checked => "its collections had no document".to_owned(),
-            _ if written.iter().any(|collection| self.reads(collection)) => return Ok(()),
-            _ => "nobody wrote to its collections".to_owned(),
+    pub fn check_coverage(
+        &self,
+        scenario: &Scenario,
+        was_checked: bool,
+        written: &BTreeSet<String>,
+    ) -> Result<(), String> {
+        let mut read = scenario.known_collections();
+        read.retain(|collection| self.reads(collection));
+        let has_first = |collection: &str| scenario.documents.keys().any(|name| collection_of(name) == collection);
+        let empty = read.iter().find(|collection| !written.contains(*collection) && !has_first(collection));
+        let cause = match empty.or(self.each.as_ref().filter(|_| !was_checked)) {
+            Some(empty) => format!("`{empty}` had no document"),
+            None if !read.is_disjoint(written) => return Ok(()),
+            None => "nobody wrote to its collections".to_owned(),
         };
         Err(format!("the invariant `{}` had nothing to check: {cause}", self.name))
     }

@@ -235,3 +235,12 @@ fn the_manual_lists_all_fields_of_a_scenario() {
     assert_eq!(names.iter().filter(|name| !is_listed(name)).collect::<Vec<_>>(), [""; 0]);
     assert!(!manual.contains(".rs"));
 }
+
+#[test]
+fn an_invariant_needs_a_document_in_each_collection_but_not_at_the_end() {
+    let consumer = "[[actor]]\nname = 'b'\nfrom = '4s'\nuntil = '6s'\ndocument = 'jobs/{node}'\ndelete = true\n";
+    let invariant = |check: &str| format!("[[invariant]]\nname = 'i'\nwhen = 'healed'\ncheck = '{check}'\n");
+    assert_passes(&outcome(&format!("{CUT}{WRITER}{consumer}{}", invariant("size(jobs) == 0"))));
+    let unused = story(&format!("{CUT}[collections.job]\n{WRITER}{}", invariant("size(job) <= size(jobs)")));
+    assert!(unused.text.contains("`job` had no document"), "{unused}");
+}

@@ -73,6 +73,8 @@ def test_a_broken_rule_is_told_with_the_writes_and_the_kills(cluster: Cluster) -
     cluster.kill(a)
     cluster.start(b)
     b.put("apps/web", {"ip": 7})
+    with pytest.raises(ClusterError, match="node-1 is down"):
+        cluster.assert_no_conflicts()
     cluster.start(a)
     lines = failure(cluster)
     assert lines[2].startswith("apps/db: the rule `one address` is broken (open)")
@@ -132,6 +134,10 @@ def test_the_end_of_a_block_leaves_the_other_faults(cluster: Cluster) -> None:
         cluster.heal()
         cluster.settle()
     assert b.get("c/lost")
+    cluster.partition(a)
+    with pytest.raises(ClusterError, match="is cut from"):
+        cluster.settle()
+    cluster.heal()
     cluster.slow(b, 0.3)
     sent = time.monotonic()
     a.put("c/late", {})

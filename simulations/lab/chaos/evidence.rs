@@ -44,6 +44,13 @@ impl Evidence {
         Self { text, node: Some(node), at_us, documents: Documents::new(), conflict: Some(conflict) }
     }
 
+    /// A conflict that a later write had ended before the lab could list it.
+    pub fn of_ended_conflict(document: String, field: Option<&str>, node: usize, at_us: u64) -> Self {
+        let place = field.map(|field| format!(" in the field `{field}`")).unwrap_or_default();
+        let text = format!("{document} had a conflict{place}, until a later write replaced the values");
+        Self::of_documents(text, node, at_us, [(document, Map::new())].into())
+    }
+
     /// Asks the nodes for the documents and their writes. What they cannot tell is left out. `began` is the start of
     /// the run.
     pub async fn story(mut self, driver: &Driver, began: Time, outages: &[Outage]) -> Story {
@@ -56,7 +63,7 @@ impl Evidence {
         for (index, name) in names.into_iter().enumerate() {
             let fields = self.documents.entry(name.clone()).or_default();
             let (Some(node), Ok(address), ..DOCUMENTS_MAX) = (asked, Address::parse(&name), index) else { continue };
-            if self.conflict.is_some()
+            if (self.conflict.is_some() || fields.is_empty())
                 && let Ok(document) = node.client.documents().get(&address, None, &Terms::default()).await
             {
                 *fields = document.fields;
@@ -96,8 +103,12 @@ fn written(document: &str, version: &DocumentVersion, driver: &Driver, began: Ti
         (Some(diff), _) if diff.change == DiffKind::Deleted => "delete".to_owned(),
         (Some(diff), _) => {
             let values = diff.fields.iter().map(|it| (it.field.clone(), it.after.clone().unwrap_or_default()));
-            let verb = if diff.change == DiffKind::Created { "put" } else { "changes it to" };
-            format!("{verb} {}", Value::Object(Map::from_iter(values)))
+            let values = Value::Object(Map::from_iter(values));
+            // The history has no operations. A count in it includes the increments that its writer had not seen.
+            match diff.change {
+                DiffKind::Created => format!("creates it with {values}"),
+                _ => format!("changes it; merged with all earlier writes, that gives {values}"),
+            }
         }
         (None, None) => "writes, but readers see no change".to_owned(),
     };

@@ -118,6 +118,8 @@ pub struct End<'a> {
     pub recorder: &'a Recorder,
     /// The result of [`not_joined`] at the end of the faults.
     pub not_joined: &'a [String],
+    /// The start of the run.
+    pub began: folkmoot_contract::Time,
 }
 
 impl End<'_> {
@@ -128,8 +130,9 @@ impl End<'_> {
             Expectation::Converged => return None,
             Expectation::NoConflicts => {
                 let listed = self.observer.seen.lock().conflict.clone();
-                if let Some((node, at_us, conflict)) = listed {
-                    return Some(Verdict::of_evidence(name, nodes, vec![Evidence::of_conflict(conflict, node, at_us)]));
+                let listed = listed.map(|(node, at_us, conflict)| Evidence::of_conflict(conflict, node, at_us));
+                if let Some(evidence) = listed.or(self.observer.audited_conflict(self.began).await) {
+                    return Some(Verdict::of_evidence(name, nodes, vec![evidence]));
                 }
                 self.observer.has_counted_conflicts().then(|| "a node had a conflict for a moment".to_owned())
             }

@@ -11,7 +11,8 @@ use folkmoot_sim::invariant::{Documents, When};
 use folkmoot_terminal::exit::Error;
 use futures::future::join_all;
 use parking_lot::Mutex;
-use serde_json::Value;
+use reqwest::Method;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::chaos::evidence::Evidence;
@@ -23,6 +24,8 @@ use crate::driver::NodeInfo;
 
 /// The pause between two checks of the invariants that must always hold.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
+/// A breach in documents that keep changing must show in this many reads in a row.
+const READS_MAX: usize = 10;
 const PAGE_LEN: usize = 1_000;
 
 #[derive(Debug)]
@@ -63,14 +66,31 @@ impl<'a> Invariants<'a> {
         std::future::pending().await
     }
 
-    /// Reading takes several requests. If the node changed meanwhile, it may never have had these documents together.
+    /// Reading takes several requests, so the node may never have had these documents together. Therefore a breach
+    /// counts only if two reads in a row are equal, or if it outlasts [`READS_MAX`] reads.
     async fn sample(&self, node: &NodeInfo) -> Result<(), folkmoot_client::Error> {
-        let before = node.client.cluster_view().await?;
-        let documents = self.read(&node.client).await?;
-        if !before.lacks_data && before.equals(&node.client.cluster_view().await?) {
-            self.check(node.index, &documents, &[When::Always]);
+        if node.client.cluster_view().await?.lacks_data {
+            return Ok(());
         }
+        let mut documents = self.read(&node.client).await?;
+        for _ in 1..READS_MAX {
+            if !self.has_new_breach(&documents) {
+                break;
+            }
+            let again = self.read(&node.client).await?;
+            if std::mem::replace(&mut documents, again) == documents {
+                break;
+            }
+        }
+        self.check(node.index, &documents, &[When::Always]);
         Ok(())
+    }
+
+    fn has_new_breach(&self, documents: &Documents) -> bool {
+        self.scenario.invariants.iter().zip(self.results.lock().iter()).any(|(invariant, checks)| {
+            let is_due = invariant.when == When::Always && checks.breach.is_none();
+            is_due && invariant.check(&self.collections, documents).is_err()
+        })
     }
 
     async fn read(&self, client: &Client) -> Result<Documents, folkmoot_client::Error> {
@@ -108,7 +128,8 @@ impl<'a> Invariants<'a> {
             match breach {
                 Some(breach) => Verdict::of_evidence(name, states, vec![breach]),
                 None => {
-                    Verdict::new(name, states, Vec::from_iter(invariant.check_coverage(states > 0, &written).err()))
+                    let unchecked = invariant.check_coverage(self.scenario, states > 0, &written).err();
+                    Verdict::new(name, states, Vec::from_iter(unchecked))
                 }
             }
         });
@@ -124,9 +145,14 @@ async fn written_since(
 ) -> Result<BTreeSet<String>, Error> {
     let mut written = BTreeSet::new();
     for name in collections {
-        let changes: RecentChanges =
-            client.read(&format!("/v1/changes?documents={name}/&from={began}&limit=1")).await?;
-        written.extend(changes.items.first().map(|_| name.clone()));
+        // A page leaves out the writes that changed nothing, so it can be empty before the end.
+        let mut query = json!({ "documents": format!("{name}/"), "from": began.to_string(), "limit": 100 });
+        loop {
+            let changes: RecentChanges = client.call(Method::GET, "/v1/changes", &query).await?;
+            written.extend(changes.items.first().map(|_| name.clone()));
+            let Some(next) = changes.next.filter(|_| changes.items.is_empty()) else { break };
+            query["after"] = next.into();
+        }
     }
     Ok(written)
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use folkmoot_contract::{Conflict, ConflictFilter};
+use folkmoot_contract::{AuditQuery, Conflict, ConflictFilter, Time};
 use folkmoot_sim::Scenario;
 use folkmoot_sim::scenario::Expectation;
 use folkmoot_sim::trace::{Entry, What};
@@ -11,6 +11,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::chaos::evidence::Evidence;
 use crate::chaos::stage::Stage;
 use crate::chaos::timeline::entry;
 use crate::chaos::verdict::Verdict;
@@ -114,6 +115,19 @@ impl<'a> Observer<'a> {
     /// True if a node has counted a conflict. The conflict may have ended between two looks.
     pub fn has_counted_conflicts(&self) -> bool {
         self.seen.lock().detected.values().any(|count| *count > 0)
+    }
+
+    /// The first conflict in the audit of a node. `began` is the start of the run.
+    pub async fn audited_conflict(&self, began: Time) -> Option<Evidence> {
+        let query = AuditQuery { kind: Some("detected".into()), limit: Some(1), ..AuditQuery::default() };
+        for node in self.stage.driver.running() {
+            let Ok(page) = node.client.audit().records(&query).await else { continue };
+            let Some(record) = page.items.into_iter().next() else { continue };
+            let Some(document) = record.document else { continue };
+            let at_us = record.at_ms.saturating_sub(began.0.ms()) * 1_000;
+            return Some(Evidence::of_ended_conflict(document, record.field.as_deref(), node.index, at_us));
+        }
+        None
     }
 
     /// Checks that these nodes have noticed that they are cut off.

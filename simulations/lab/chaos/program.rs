@@ -120,6 +120,14 @@ impl Program {
         let _ = copy.orders.send(Order::Signal(signal.as_raw())).await;
     }
 
+    /// Stops the copy of a node that leaves. The copy may need its node until it has ended.
+    pub async fn end(&mut self, node: usize) {
+        self.signal(node, Signal::TERM).await;
+        if let Some(copy) = self.copies.get_mut(&node) {
+            let _ = timeout(STOP_TIME, copy.ended.wait_for(Option::is_some)).await;
+        }
+    }
+
     pub fn runs(&self) -> bool {
         self.copies.values().any(Instance::runs)
     }

@@ -257,12 +257,16 @@ impl<'a> Director<'a> {
             run.observer.count_writes().await;
         }
         let from_us = run.now_us();
+        if self.is_prolonged(step) {
+            self.record(step, from_us, from_us).await;
+            return Ok(());
+        }
         if let Some(contest) = &mut self.contest {
             contest.before(&step.act).await;
         }
         match step.act {
             Act::Stop(node) => self.program.signal(node, Signal::STOP).await,
-            Act::Leave(node) => self.program.signal(node, Signal::TERM).await,
+            Act::Leave(node) => self.program.end(node).await,
             _ => {}
         }
         run.stage.act(&step.act).await?;
@@ -275,6 +279,15 @@ impl<'a> Director<'a> {
         }
         self.record(step, from_us, at_us).await;
         Ok(())
+    }
+
+    /// True if the step ends a fault while an equal one goes on. The driver counts only the cuts.
+    fn is_prolonged(&self, step: &Step) -> bool {
+        let own = &self.run.plan.scenario.faults[step.fault];
+        let mut others = self.outages.iter().filter(|(index, it)| *index != step.fault && it.until_us.is_none());
+        step.part == Part::Ends
+            && !matches!(step.act, Act::Heal(_))
+            && others.any(|(_, other)| (other.fault.kind, other.fault.node) == (own.kind, own.node))
     }
 
     async fn record(&mut self, step: &Step, from_us: u64, at_us: u64) {
@@ -343,7 +356,8 @@ impl<'a> Director<'a> {
         let conflicts = invariants::conflicts(&first.client).await?;
         verdicts.extend(invariants::check_rules(&first, scenario, &conflicts, (*began, self.run.now_us())).await?);
         self.report.conflicts = conflicts.len();
-        let end = End { stage, scenario, observer, recorder: &clients.recorder, not_joined: &self.not_joined };
+        let (recorder, not_joined) = (&clients.recorder, &self.not_joined);
+        let end = End { stage, scenario, observer, recorder, not_joined, began: *began };
         for expect in &scenario.expects {
             verdicts.extend(end.check(expect).await);
         }

@@ -90,6 +90,27 @@ async fn a_run_that_tests_nothing_fails() {
 
 #[tokio::test]
 #[ignore = "slow: runs a scenario in real time"]
+async fn a_breach_that_ends_is_found_while_its_documents_keep_changing() {
+    let invariant = r#"invariant = [{ name = "one leader", each = "peers", check = "doc.leaders <= 1" }]"#;
+    let script = r#"trap '"$F" rm peers/$FOLKMOOT_NODE; exit 0' TERM; n=0
+        while true; do n=$((n + 1)); "$F" put peers/$FOLKMOOT_NODE "{\"leaders\":2,\"beat\":$n}" 2> /dev/null; done"#;
+    let (_, report, _) = chaos(&format!("{invariant}{SPLIT}"), &[], script).await;
+    assert_failures(&report, &["`one leader` does not hold"]);
+}
+
+#[tokio::test]
+#[ignore = "slow: runs a scenario in real time"]
+async fn a_right_worker_passes_if_it_repeats_a_value_and_needs_its_node_while_it_stops() {
+    let scenario = r#"invariant = [{ name = "small", each = "seen", check = "doc.n == 1" }]
+        fault = [{ at = "1s", kind = "isolate", node = "node-1", heal = "4s" },
+                 { at = "5s", kind = "leave", node = "node-3" }]"#;
+    let script = format!(r#"trap 'sleep 1; "$F" put seen/last "{{\"n\":1}}"; exit $?' TERM; {WORKER}"#);
+    let (_, report, _) = chaos(scenario, &[], &script).await;
+    assert_failures(&report, &[]);
+}
+
+#[tokio::test]
+#[ignore = "slow: runs a scenario in real time"]
 async fn a_command_that_crashes_or_hangs_fails() {
     let script = format!("case $FOLKMOOT_NODE in node-1) echo oh no; exit 3;; node-2) kill -SEGV $$;; esac; {WORKER}");
     let (_, report, _) = chaos(SPLIT, &["--wait", "1s"], &script).await;

@@ -5,7 +5,7 @@ import os
 import tempfile
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from itertools import combinations, permutations, product
 from pathlib import Path
 from typing import Any, Self
@@ -61,12 +61,11 @@ class Cluster:
             self.nodes = [ClusterNode(it["name"], it["api"], it["node"]) for it in self._process.wait_for_nodes()]
             self._cleanup = stack.pop_all()
 
-    @contextmanager
-    def partition(self, group: Group, *others: Group, one_way: bool = False) -> Iterator[None]:
-        """Cuts the groups from each other during a `with` block. A single group is cut from all other nodes.
+    def partition(self, group: Group, *others: Group, one_way: bool = False) -> AbstractContextManager[None]:
+        """Cuts the groups from each other. A single group is cut from all other nodes.
 
-        With `one_way`, only the messages from the first group to the second are dropped. The end of the block ends this
-        cut, also after an exception. Other faults go on.
+        With `one_way`, only the messages from the first group to the second are dropped. The end of a `with` block ends
+        this cut, also after an exception. Other faults go on. Without `with`, the cut lasts until `heal`.
         """
         groups = [[_name(it)] if isinstance(it, Named) else [_name(node) for node in it] for it in (group, *others)]
         cut = ["cut", *(["--one-way"] if one_way else []), *map(",".join, groups)]
@@ -77,6 +76,10 @@ class Cluster:
         text = "the network is cut: " + (" > " if one_way else " | ").join(map(", ".join, groups))
         fault = Fault(text, {link for pair in sides for link in product(*pair)}, _now_ms())
         self._faults.append(fault)
+        return self._undone(cut, fault)
+
+    @contextmanager
+    def _undone(self, cut: list[str], fault: Fault) -> Iterator[None]:
         try:
             yield
         finally:
@@ -135,6 +138,8 @@ class Cluster:
         """
         __tracebackhide__ = True
         self.settle(within)
+        if killed := [name for command, name in self._open if command == "kill"]:
+            raise ClusterError(f"{killed[0]} is down, and may have writes that the others lack: call `start` first")
         node = self._running()
         if conflicts := list(node.conflicts.find()):
             names = {it.id: it.name for it in self.nodes}
