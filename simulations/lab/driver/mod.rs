@@ -21,10 +21,6 @@ mod waits;
 mod wire;
 
 pub use fault::{Fault, Links, Packets};
+pub use folkmoot_sim::node_name;
 pub use namespace::{Hosts, obstacle};
 pub use nodes::{Driver, Ended, NodeInfo, NodeState};
-
-/// The name of a node in all tools: `node-1` for the index 0.
-pub fn node_name(node: usize) -> String {
-    format!("node-{}", node + 1)
-}
