@@ -356,7 +356,10 @@ impl<'a> Writer<'a> {
         edit.creates = old.is_none().then(|| new.clone());
         let is_repeated = |fact: &Fact| matches!(&fact.what, What::Edit(it) if it.creates.as_ref() == Some(new));
         // The manual's exception: a field that is created again with its first value counts as the same creation.
-        require(edit.creates.is_none() || !reader.all().any(is_repeated), Unspecified)?;
+        // That value can be older than the schema.
+        let first = Vec::from_iter(reader.all().filter(|fact| fact.shape(false) != Shape::Tree && !fact.is_removal()));
+        let is_first = || reader.undeclared(&first, false).iter().any(|it| it.example().as_ref() == Some(new));
+        require(edit.creates.is_none() || !reader.all().any(is_repeated) && !is_first(), Unspecified)?;
         let is_overruled = |fact: &&Fact| fact.shape(false) == Shape::Tree && !edit.builds_on.contains(&fact.id);
         let overruled = Vec::from_iter(reader.live().into_iter().filter(is_overruled).map(|fact| fact.id));
         // "Two equal whole values, written over the same state, count once."
