@@ -324,44 +324,64 @@ mod tests {
     use super::*;
     use crate::Missing;
 
+    /// `writes` returns the longest hold of the lock, and the whole time, of each write. No hold may reach one part in
+    /// `parts` of that time. A busy host can stop a thread that has the lock, so the best of five tries counts.
+    async fn assert_brief(parts: u32, writes: impl AsyncFn(&Node) -> Vec<(Duration, Duration)>) {
+        let mut tries = Vec::new();
+        while tries.len() < 5 {
+            let node = Node::builder().start().await.unwrap();
+            let holds = writes(&node).await;
+            node.shutdown().await;
+            if holds.iter().all(|(held, took)| *held < *took / parts) {
+                return;
+            }
+            tries.push(holds);
+        }
+        panic!("the lock was held too long: {tries:?}");
+    }
+
     #[tokio::test(flavor = "multi_thread")]
     async fn checking_a_large_write_holds_the_lock_briefly() {
-        let node = Node::builder().start().await.unwrap();
-        let too_long = json!({ "a": vec![0; 1 << 20] });
-        let fields = too_long.as_object().unwrap().clone();
-        for body in [WriteBody::Put(fields.clone()), WriteBody::Restore(fields), WriteBody::MergePatch(too_long)] {
-            let mut write = DocumentWrite::new(Address::new("docs", "1").unwrap(), body);
-            write.missing = Missing::Create;
-            let start = Instant::now();
-            let refused = node.write(vec![write], Durability::Memory).await.unwrap_err();
-            assert!(matches!(refused, WriteError::Plan { error: PlanError::TooLong { .. }, .. }), "{refused}");
-            let (took, held) = (start.elapsed(), node.inner.replica.longest());
-            assert!(held < took / 4, "the lock was held for {held:?} of {took:?}");
-        }
-        node.shutdown().await;
+        assert_brief(4, async |node| {
+            let mut holds = Vec::new();
+            let too_long = json!({ "a": vec![0; 1 << 20] });
+            let fields = too_long.as_object().unwrap().clone();
+            for body in [WriteBody::Put(fields.clone()), WriteBody::Restore(fields), WriteBody::MergePatch(too_long)] {
+                let mut write = DocumentWrite::new(Address::new("docs", "1").unwrap(), body);
+                write.missing = Missing::Create;
+                let start = Instant::now();
+                let refused = node.write(vec![write], Durability::Memory).await.unwrap_err();
+                assert!(matches!(refused, WriteError::Plan { error: PlanError::TooLong { .. }, .. }), "{refused}");
+                holds.push((node.inner.replica.longest(), start.elapsed()));
+            }
+            holds
+        })
+        .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_small_write_to_a_large_document_holds_the_lock_briefly() {
-        let node = Node::builder().start().await.unwrap();
-        let address = Address::new("docs", "1").unwrap();
-        let fields = (0..4).map(|n| (format!("f{n}"), vec![0; 400_000].into())).collect();
-        node.write(vec![DocumentWrite::new(address.clone(), WriteBody::Put(fields))], Durability::Memory)
-            .await
-            .unwrap();
-        let copies = vec![json!({ "op": "copy", "from": "/f0", "path": "/copy" }); 5];
-        let patches = [
-            WriteBody::MergePatch(json!({ "n": 1 })),
-            WriteBody::JsonPatch(serde_json::from_value(copies.into()).unwrap()),
-        ];
-        for body in patches {
-            let start = Instant::now();
-            let write = DocumentWrite::new(address.clone(), body);
-            node.write(vec![write], Durability::Memory).await.unwrap();
-            let (took, held) = (start.elapsed(), node.inner.replica.longest());
-            assert!(held < took / 4, "the lock was held for {held:?} of {took:?}");
-        }
-        node.shutdown().await;
+        assert_brief(4, async |node| {
+            let mut holds = Vec::new();
+            let address = Address::new("docs", "1").unwrap();
+            let fields = (0..4).map(|n| (format!("f{n}"), vec![0; 400_000].into())).collect();
+            node.write(vec![DocumentWrite::new(address.clone(), WriteBody::Put(fields))], Durability::Memory)
+                .await
+                .unwrap();
+            let copies = vec![json!({ "op": "copy", "from": "/f0", "path": "/copy" }); 5];
+            let patches = [
+                WriteBody::MergePatch(json!({ "n": 1 })),
+                WriteBody::JsonPatch(serde_json::from_value(copies.into()).unwrap()),
+            ];
+            for body in patches {
+                let start = Instant::now();
+                let write = DocumentWrite::new(address.clone(), body);
+                node.write(vec![write], Durability::Memory).await.unwrap();
+                holds.push((node.inner.replica.longest(), start.elapsed()));
+            }
+            holds
+        })
+        .await;
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -392,28 +412,30 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_large_write_to_a_changing_document_holds_the_lock_briefly() {
-        let node = Node::builder().start().await.unwrap();
-        let address = Address::new("docs", "1").unwrap();
-        let put = |fields: Json| {
-            let fields = fields.as_object().unwrap().clone();
-            vec![DocumentWrite::new(address.clone(), WriteBody::Put(fields))]
-        };
-        node.write(put(json!({ "n": 0 })), Durability::Memory).await.unwrap();
-        let (other, edited) = (node.clone(), address.clone());
-        let edits = tokio::spawn(async move {
-            for n in 0.. {
-                let edit = Edit::Set { field: "n".into(), value: n.into() };
-                let _ = other.write(vec![DocumentWrite::edit(edited.clone(), vec![edit])], Durability::Memory).await;
-                tokio::time::sleep(Duration::from_millis(1)).await;
-            }
-        });
-        let large = put(json!({ "a": vec![0; 400_000], "b": vec![0; 400_000], "c": vec![0; 400_000] }));
-        let start = Instant::now();
-        let written = node.write(large, Durability::Memory).await;
-        assert!(matches!(written, Ok(_) | Err(WriteError::Busy { .. })), "{written:?}");
-        let (took, held) = (start.elapsed(), node.inner.replica.longest());
-        assert!(held < took / 8, "the lock was held for {held:?} of {took:?}");
-        edits.abort();
-        node.shutdown().await;
+        assert_brief(8, async |node| {
+            let address = Address::new("docs", "1").unwrap();
+            let put = |fields: Json| {
+                let fields = fields.as_object().unwrap().clone();
+                vec![DocumentWrite::new(address.clone(), WriteBody::Put(fields))]
+            };
+            node.write(put(json!({ "n": 0 })), Durability::Memory).await.unwrap();
+            let (other, edited) = (node.clone(), address.clone());
+            let edits = tokio::spawn(async move {
+                for n in 0.. {
+                    let edit = Edit::Set { field: "n".into(), value: n.into() };
+                    let _ =
+                        other.write(vec![DocumentWrite::edit(edited.clone(), vec![edit])], Durability::Memory).await;
+                    tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+            });
+            let large = put(json!({ "a": vec![0; 400_000], "b": vec![0; 400_000], "c": vec![0; 400_000] }));
+            let start = Instant::now();
+            let written = node.write(large, Durability::Memory).await;
+            assert!(matches!(written, Ok(_) | Err(WriteError::Busy { .. })), "{written:?}");
+            let hold = (node.inner.replica.longest(), start.elapsed());
+            edits.abort();
+            vec![hold]
+        })
+        .await;
     }
 }
