@@ -206,7 +206,8 @@ fn merges_are_right_and_a_stable_value_as_the_base_is_found() {
         assert!(probes.count(probe) > 0, "never happened: {}", probe.name());
     }
     let mut findings = (1..=16).filter_map(|seed| run(&scenario, seed, with(Mutant::StableBase)).finding);
-    assert!(findings.any(|it| it.oracle == "merges" && it.text.contains("wrong base Ok")));
+    let has_wrong_value = |text: &str| text.contains("wrong base") && !text.contains("wrong base err");
+    assert!(findings.any(|it| it.oracle == "merges" && has_wrong_value(&it.text)));
 }
 
 #[test]

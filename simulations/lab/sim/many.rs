@@ -175,7 +175,9 @@ fn run_scenario(
             // The first story is told in full. The others are mostly like it.
             let mut told = match failures.is_empty() {
                 true => format!("{name} seed {seed}: {story}"),
-                false => format!("{name} seed {seed}: {}\n  {again}", word(&story.text)),
+                false => {
+                    format!("{name} seed {seed}: {}\n  {again}", word(story.text.lines().next().unwrap_or_default()))
+                }
             };
             if !outcome.plan.drawn.is_empty() {
                 told += &format!("\n  The seed chose: {}", outcome.plan.drawn.join(", "));
