@@ -64,7 +64,7 @@ pub struct HostNetwork {
     pub address: String,
 }
 
-/// What differs between the starts of a node.
+/// The settings that differ between the starts of a node.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Launch {
     pub join: Option<String>,

@@ -92,7 +92,7 @@ pub struct Reserve {
     pub amounts: Expression,
 }
 
-/// What an actor knows in one turn.
+/// The facts that an actor knows in one turn.
 #[derive(Debug)]
 pub struct Turn<'a> {
     /// The index of its node. See [`node_name`].
@@ -109,7 +109,7 @@ pub struct Turn<'a> {
     pub documents: &'a Documents,
 }
 
-/// What an actor does in one turn.
+/// The steps of an actor in one turn.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Action {
     /// The document, as `collection/id`.

@@ -13,7 +13,7 @@ use serde_json::{Map, Value as Json};
 use super::expression::{Expression, Variables, variable_of};
 use super::scenario::Scenario;
 
-/// What one node shows: the fields of each document, by its name `collection/id`.
+/// The fields of each document that one node shows, by its name `collection/id`.
 pub type Documents = BTreeMap<String, Map<String, Json>>;
 
 /// The search for the documents that break an invariant evaluates it once for each document, up to this many.

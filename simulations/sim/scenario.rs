@@ -61,7 +61,7 @@ pub struct Scenario {
     /// The user's own clients.
     #[serde(default, rename = "actor", skip_serializing_if = "Vec::is_empty")]
     pub actors: Vec<Actor>,
-    /// What must hold for the user's documents.
+    /// The conditions that the user's documents must meet.
     #[serde(default, rename = "invariant", skip_serializing_if = "Vec::is_empty")]
     pub invariants: Vec<Invariant>,
     /// Limits of the engine that differ from the defaults, see `engine/limits.rs`.

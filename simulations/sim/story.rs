@@ -30,7 +30,7 @@ pub struct Written {
     pub node: usize,
     /// The document, as `collection/id`.
     pub document: String,
-    /// What was written, such as `put {"cpus":3}`.
+    /// The change as text, such as `put {"cpus":3}`.
     pub change: String,
     /// Without this, two writes count as collided if both were made during a fault that separated their nodes.
     #[serde(skip)]

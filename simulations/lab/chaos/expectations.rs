@@ -109,7 +109,7 @@ pub async fn not_joined(stage: &Stage) -> Vec<String> {
         .collect()
 }
 
-/// What the expectations need at the end of a run.
+/// The facts that the expectations need at the end of a run.
 #[derive(Debug)]
 pub struct End<'a> {
     pub stage: &'a Stage,

@@ -49,7 +49,7 @@ pub struct Options<'a> {
     pub output: Output,
 }
 
-/// What the parts of a run share.
+/// The state that the parts of a run share.
 struct Run<'a> {
     plan: &'a Plan,
     options: &'a Options<'a>,

@@ -25,7 +25,7 @@ const DELAYED_BYTES_MAX: usize = 32 << 20;
 pub(super) const BLOCKED: &str = "blocked by this node";
 pub(super) const UNMUTED: &str = "a test has dropped messages of this link";
 
-/// What a test does to the links of one node. The default has no faults.
+/// The faults that a test injects into the links of one node. The default has none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinkFaults {
     /// The connections with these peers are closed and refused, also through a relay.
@@ -62,7 +62,7 @@ fn ids<'a>(field: &str, texts: impl ExactSizeIterator<Item = &'a String>) -> Res
     texts.enumerate().map(parse).collect()
 }
 
-/// What happens to the messages that arrive from a peer now.
+/// The treatment of the messages that arrive from a peer now.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fate {
     Blocked,
