@@ -13,15 +13,18 @@ from types import SimpleNamespace
 from typing import Annotated, Any, TypedDict
 
 import pytest
+from conftest import until
 from langchain_core.runnables import RunnableConfig
 from langgraph.channels.delta import DeltaChannel
 from langgraph.checkpoint.base import id as ids
 from langgraph.checkpoint.conformance import checkpointer_test, validate
 from langgraph.graph import START, StateGraph
-from langgraph.types import Command, interrupt
+from langgraph.types import Command, Send, interrupt
 
 import folkmoot
 from folkmoot.langgraph import FolkmootSaver
+from folkmoot.langgraph import saver as saver_module
+from folkmoot.langgraph import threads
 
 THREAD: RunnableConfig = {"configurable": {"thread_id": ".."}}
 
@@ -91,3 +94,94 @@ def test_a_graph_continues_on_a_host_whose_clock_is_behind(nodes: list[str], mon
         graph(saver).update_state(THREAD, {"steps": ["last"]})
         saver.prune([".."])
         assert graph(saver).get_state(THREAD).values["steps"] == ["plan", "yes", "no", "last"]
+
+
+class Chat(TypedDict, total=False):
+    file: bytes
+    steps: Annotated[list[str], operator.add]
+
+
+def around(inner: Any, checkpointer: Any = None) -> Any:
+    """Calls a subgraph twice in parallel, or once if it keeps its state."""
+    steps = StateGraph(Chat).add_node("inner", lambda _: {"steps": inner.invoke({"steps": []})["steps"][-1:]})
+    steps.add_conditional_edges(START, lambda _: [Send("inner", {})] * (1 if inner.checkpointer else 2))
+    return steps.compile(checkpointer)
+
+
+def step(work: Any, checkpointer: Any = None) -> Any:
+    return StateGraph(Chat).add_node("work", work).add_edge(START, "work").compile(checkpointer)
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+@pytest.mark.parametrize("keeps_state", [None, True])
+def test_a_prune_deletes_the_finished_runs_of_subgraphs(nodes: list[str], durability: str, keeps_state: Any) -> None:
+    with folkmoot.connect(nodes[0]) as client:
+        saver, counts = FolkmootSaver(client, collection=(collection := f"t{uuid.uuid4().hex}")), []
+        chat = around(around(step(lambda _: {"steps": ["done"], "file": random.randbytes(9_000)}), keeps_state), saver)
+        for _ in range(3):
+            chat.invoke({"steps": []}, THREAD, durability=durability)
+            saver.prune([".."])
+            counts.append(len(list(client.find(collection))))
+        assert counts == [2 if keeps_state else 1] * 3
+
+
+@pytest.mark.parametrize("durability", ["async", "exit"])
+def test_a_prune_keeps_the_subgraphs_that_can_continue(nodes: list[str], durability: str) -> None:
+    def count(state: Chat) -> Chat:
+        counted.append(len(counted))
+        return {"steps": [f"call {len(state['steps'])}"]}
+
+    with FolkmootSaver(nodes[0], collection=f"t{uuid.uuid4().hex}") as saver:
+        counted, asking = list[int](), StateGraph(Chat).add_node(count).add_edge(START, "count")
+        asking.add_node("ask", lambda _: {"steps": [interrupt("sure?")]}).add_edge("count", "ask")
+        chat = around(around(asking.compile()), saver)
+        questions = chat.invoke({"steps": []}, THREAD, durability=durability)["__interrupt__"]
+        while questions:
+            saver.prune([".."])
+            state = chat.invoke(Command(resume={it.id: "yes" for it in questions}), THREAD, durability=durability)
+            questions = state.get("__interrupt__")
+        assert (state["steps"], len(counted)) == (["yes", "yes"], 4)
+
+        chat, other = around(step(count, checkpointer=True), saver), {"configurable": {"thread_id": "other"}}
+        for _ in range(3):
+            state = chat.invoke({"steps": []}, other, durability=durability)
+            saver.prune(["other"])
+        assert state["steps"] == ["call 0", "call 1", "call 2"]
+
+
+def test_a_thread_expires_as_a_whole_after_its_last_use(nodes: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    def at(minutes: int) -> None:
+        for module in (threads, saver_module):
+            monkeypatch.setattr(module, "time", SimpleNamespace(time=lambda: 1e9 + minutes * 60, time_ns=time.time_ns))
+
+    def named(name: str) -> RunnableConfig:
+        return {"configurable": {"thread_id": name}}
+
+    with folkmoot.connect(nodes[0]) as client:
+        saver, file = FolkmootSaver(client, collection="expiring", ttl={"default_ttl": 60}), random.randbytes(99_000)
+        chat = step(lambda _: {"steps": ["turn"]}, saver)
+        at(0)
+        client.put("expiring/old/b/=/of/version-0.2", {"chunk": ""})
+        for name in ("idle", "idle-2", "read", "reused", "written"):
+            chat.invoke({"file": file}, named(name))
+        at(59)
+        chat.get_state(named("read"))
+        chat.update_state(named("written"), {"steps": ["more"]})
+        assert saver.sweep_ttl() == 0
+        at(61)
+        assert chat.invoke({"steps": []}, named("reused")) == {"steps": ["turn"]}
+        assert [len(list(saver.list(named(it)))) for it in ("reused", "written")] == [3, 4]
+        assert saver.sweep_ttl() == 2
+        assert {it.id.partition("/")[0] for it in client.find("expiring")} == {"old", "read", "reused", "written"}
+        assert [chat.get_state(named(it)).values["file"] == file for it in ("read", "written")] == [True, True]
+        at(122)
+        assert list(saver.list(None)) == []
+        assert saver.sweep_ttl() == 1 and list(client.find("expiring")) == []
+
+
+def test_expired_threads_are_deleted_without_a_call(nodes: list[str]) -> None:
+    with folkmoot.connect(nodes[0]) as client:
+        graph(FolkmootSaver(client, collection="swept")).invoke({"steps": []}, THREAD)
+        assert list(client.find("swept"))
+        with FolkmootSaver(client, collection="swept", ttl={"default_ttl": 0.002}):
+            until(lambda: not list(client.find("swept")))

@@ -1,7 +1,9 @@
 """The client of a store or a checkpointer. It runs in the loop of `runner`, so any thread and any loop can use it."""
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+import os
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from typing import Any, Self
 
 from .. import batches
@@ -10,6 +12,7 @@ from ..client import AsyncClient
 from ..documents import Receipt
 from ..errors import FolkmootError, QueueFull, Refused
 from ..nodes import encode
+from ..retry import log
 from ..runner import submit
 
 Source = Client | AsyncClient | str | Sequence[str] | None
@@ -21,8 +24,11 @@ BATCH_BYTES_MAX = 4 << 20
 
 
 class Connected:
+    _sweeper: Future[None] | None
+
     def _connect(self, nodes: Source, options: Mapping[str, Any]) -> None:
         """Makes a client of its own, which ends with the given one."""
+        self._given, self._sweeper, self._pid = nodes, None, os.getpid()
         given = nodes._inner() if isinstance(nodes, Client) else nodes
         self._client = Client(given._nodes.target if isinstance(given, AsyncClient) else given, **options)
         if isinstance(given, AsyncClient):
@@ -30,8 +36,27 @@ class Connected:
             self._close_with_given = lambda: submit(own._inner().close)
             given._on_close.add(self._close_with_given)
 
+    def _inner(self) -> AsyncClient:
+        if isinstance(self._given, Client):
+            # After a fork, this makes the child a user of a started node.
+            self._given._inner()
+        return self._client._inner()
+
+    def _sweep_every(self, minutes: float | None, sweep: Callable[[], Awaitable[int]]) -> None:
+        async def repeat(seconds: float) -> None:
+            while not self._client._inner()._nodes.is_closed:
+                await asyncio.sleep(seconds)
+                try:
+                    await sweep()
+                except FolkmootError as error:
+                    log.warning("cannot delete the expired data of LangGraph: %s", error)
+
+        self._sweeper = submit(lambda: repeat(minutes * 60)) if minutes else None
+
     def close(self) -> None:
         """Closes the connections now. Running operations fail. A node that you have passed keeps running."""
+        if self._sweeper and os.getpid() == self._pid:
+            self._sweeper.cancel()
         self._client.close()
 
     def __enter__(self) -> Self:

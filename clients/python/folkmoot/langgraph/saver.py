@@ -21,6 +21,7 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.base import id as ids
 from langgraph.checkpoint.serde.base import SerializerProtocol
+from langgraph.store.base import TTLConfig
 
 from ..runner import PerProcess, arun, iterate, run
 from .connection import Connected, Source
@@ -28,6 +29,8 @@ from .threads import Record, Threads, Values
 
 # The names of a checkpoint's values are `checkpoint`, `metadata`, and the name of each channel after this prefix.
 CHANNEL = "channel:"
+# By default, a saver with a `ttl` sweeps at least this often.
+SWEEP_MINUTES_MAX = 60
 
 Work = Callable[[], Awaitable[None]]
 # A checkpoint and its writes, each with its values.
@@ -42,6 +45,7 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
         collection: The collection for the checkpoints. It must have no other documents.
         durability: With `replicas:2`, each write waits until a second node has saved it.
         serde: The serializer, as for the checkpointers of LangGraph.
+        ttl: Lets a thread expire `default_ttl` minutes after its last use. It has the keys of the store's `ttl`.
         options: The other arguments of `connect`.
     """
 
@@ -52,17 +56,25 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
         collection: str = "langgraph-threads",
         durability: str | None = None,
         serde: SerializerProtocol | None = None,
+        ttl: TTLConfig | None = None,
         **options: Any,
     ) -> None:
         super().__init__(serde=serde)
+        given = ttl or {}
+        minutes = given.get("default_ttl")
+        if ttl and not (minutes and minutes > 0):
+            raise ValueError("`ttl` needs a number of minutes above 0, such as {'default_ttl': 24 * 60}")
+        self._ttl, self._renews = (minutes or 0) * 60, bool(minutes) and given.get("refresh_on_read", True)
         self._connect(nodes, options)
-        self._threads = PerProcess(lambda: Threads(self._client._inner(), collection, durability))
+        self._threads = PerProcess(lambda: Threads(self._inner(), collection, durability))
+        if minutes:
+            self._sweep_every(given.get("sweep_interval_minutes", min(minutes, SWEEP_MINUTES_MAX)), self._sweep)
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        return next(self.list(_config(_key(config)), limit=1), None)
+        return self._decode(loaded) if (loaded := run(lambda: self._get(config))) else None
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        return next(iter([it async for it in self.alist(_config(_key(config)), limit=1)]), None)
+        return self._decode(loaded) if (loaded := await arun(lambda: self._get(config))) else None
 
     def list(
         self,
@@ -125,11 +137,23 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
         await self.aprune([thread_id], strategy="delete")
 
     def prune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
-        """`keep_latest` keeps the newest checkpoint of each namespace, and the ancestors that it needs."""
+        """`keep_latest` keeps the newest checkpoint of the graph, and of each subgraph that can still continue."""
         run(lambda: self._prune(thread_ids, strategy))
 
     async def aprune(self, thread_ids: Sequence[str], *, strategy: str = "keep_latest") -> None:
         await arun(lambda: self._prune(thread_ids, strategy))
+
+    def sweep_ttl(self) -> int:
+        """Deletes the expired threads, and returns their number. Reads never return an expired thread."""
+        return run(self._sweep)
+
+    async def asweep_ttl(self) -> int:
+        return await arun(self._sweep)
+
+    async def _sweep(self) -> int:
+        if not self._ttl:
+            raise ValueError("this saver has no `ttl`: pass one, such as ttl={'default_ttl': 24 * 60}")
+        return await self._threads().sweep(self._ttl)
 
     async def _prune(self, thread_ids: Sequence[str], strategy: str) -> None:
         if isinstance(thread_ids, str):
@@ -137,7 +161,13 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
         if strategy not in ("keep_latest", "delete"):
             raise ValueError(f"{strategy!r} is not a strategy: choose 'keep_latest' or 'delete'")
         for thread in map(str, thread_ids):
-            await (self._threads().delete(thread) if strategy == "delete" else self._threads().prune(thread))
+            if strategy == "delete":
+                await self._threads().delete(thread)
+            else:
+                await self._threads().prune(thread, lambda it: self._metadata(it).get("parents") or {})
+
+    def _metadata(self, values: Values) -> Mapping[str, Any]:
+        return dict(self.serde.loads_typed(values["metadata"]))
 
     def _put(self, config: RunnableConfig, checkpoint: Checkpoint, metadata: CheckpointMetadata) -> Work:
         plain = {CHANNEL + name: value for name, value in checkpoint["channel_values"].items()}
@@ -158,6 +188,13 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
         values = {slot: {"writes": ("json", json.dumps(rows).encode())} for slot, rows in slots.items()}
         return lambda: self._threads().put_writes({**_key(config), "task": task, "path": path}, values)
 
+    async def _get(self, config: RunnableConfig) -> Loaded | None:
+        key = _key(config)
+        found = [it async for it in self._find(_config(key), None, None, 1)]
+        if found and self._renews:
+            await self._threads().renew(key["thread"])
+        return found[0] if found else None
+
     async def _find(
         self,
         config: RunnableConfig | None,
@@ -168,9 +205,15 @@ class FolkmootSaver(Connected, BaseCheckpointSaver[int]):
         threads, count, page = self._threads(), 0, 100 if filter else min(limit or 100, 100)
         if limit is not None and limit <= 0:
             return
+        expired = dict[str, bool]()
         async for record in self._candidates(config, get_checkpoint_id(before) if before else None, page):
+            if self._ttl and (thread := record["thread"]) not in expired:
+                is_recent = record["used_at"] + self._ttl > time.time()
+                expired[thread] = not is_recent and await threads.expire(thread, self._ttl)
+            if expired.get(record["thread"]):
+                continue
             if filter:
-                metadata = self.serde.loads_typed((await threads.values(record, ["metadata"]))["metadata"])
+                metadata = self._metadata(await threads.values(record, ["metadata"]))
                 if any(metadata.get(name) != value for name, value in filter.items()):
                     continue
             yield [(it, await threads.values(it)) for it in [record, *await threads.writes(record)]]

@@ -2,7 +2,6 @@
 
 import asyncio
 import copy
-import os
 from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -23,9 +22,7 @@ from langgraph.store.base import (
 )
 
 from ..documents import pack
-from ..errors import FolkmootError
-from ..retry import log
-from ..runner import PerProcess, arun, run, submit
+from ..runner import PerProcess, arun, run
 from . import layout
 from .connection import Connected, Source
 from .items import Found, Items
@@ -58,11 +55,10 @@ class FolkmootStore(Connected, BaseStore):
         self.index_config, self.ttl_config = index, ttl
         self.embeddings = ensure_embeddings(index.get("embed")) if index else None
         self._connect(nodes, options)
-        self._items = PerProcess(lambda: Items(self._client._inner(), collection))
+        self._items = PerProcess(lambda: Items(self._inner(), collection))
         self._waiting: dict[asyncio.AbstractEventLoop, dict[_Batch, asyncio.Future[Sequence[Result]]]] = {}
         self._senders: set[asyncio.Task[Any]] = set()
-        minutes, self._pid = (ttl or {}).get("sweep_interval_minutes"), os.getpid()
-        self._sweeper = submit(lambda: self._sweep_every(minutes * 60)) if minutes else None
+        self._sweep_every((ttl or {}).get("sweep_interval_minutes"), lambda: self._items().sweep())
 
     def batch(self, ops: Iterable[Op]) -> list[Result]:
         """All reads see the state before the writes. If an item has several writes, the last one counts."""
@@ -90,11 +86,6 @@ class FolkmootStore(Connected, BaseStore):
 
     async def asweep_ttl(self) -> int:
         return await arun(self._items().sweep)
-
-    def close(self) -> None:
-        if self._sweeper and os.getpid() == self._pid:
-            self._sweeper.cancel()
-        super().close()
 
     def _send_waiting(self, loop: asyncio.AbstractEventLoop) -> None:
         calls = {batch: result for batch, result in self._waiting.pop(loop).items() if not result.done()}
@@ -134,14 +125,6 @@ class FolkmootStore(Connected, BaseStore):
         for batch, error in zip(puts, await items.write_each([batch.writes()[0] for batch in puts])):
             batch.error = error
         await others
-
-    async def _sweep_every(self, seconds: float) -> None:
-        while not self._client._inner()._nodes.is_closed:
-            await asyncio.sleep(seconds)
-            try:
-                await self._items().sweep()
-            except FolkmootError as error:
-                log.warning("cannot delete the expired items: %s", error)
 
 
 class _Batch:

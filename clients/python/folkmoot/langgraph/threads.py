@@ -3,6 +3,9 @@
     THREAD/c/NAMESPACE/CHECKPOINT               a checkpoint. Its id is inverted, so that the newest comes first
     THREAD/w/NAMESPACE/CHECKPOINT/TASK/SLOT     writes of a task
     THREAD/b/NAMESPACE/CHECKPOINT/HASH          a chunk of a large value, under the checkpoint that first needed it
+    THREAD/r                                    exists if a read has renewed the thread
+
+All but the chunks have the field `used_at`, in seconds since 1970. A thread expires as a whole, after the latest one.
 
 A record is written after its chunks, and deleted before them. Every node applies writes in this order. A checkpoint
 shares chunks only with its parent. So a prune, which keeps the newest checkpoint, cannot harm a running graph.
@@ -12,15 +15,17 @@ import asyncio
 import base64
 import hashlib
 import json
+import time
 import zlib
-from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 from .. import batches
 from ..client import AsyncClient
-from ..errors import FolkmootError
+from ..errors import FolkmootError, Refused
 from ..nodes import segment
 from ..resources import pages
+from ..retry import log
 from .connection import Writer
 from .layout import part
 
@@ -35,6 +40,8 @@ READS_MAX = 8
 Values = dict[str, tuple[str, bytes]]
 # It has `thread`, `ns`, `id` and `values`. A value is its type, and either its packed bytes or the names of its chunks.
 Record = dict[str, Any]
+# The time of the last use of each document, by its id. Chunks and the records of version 0.2 have None.
+Uses = dict[str, float | None]
 
 
 class Threads:
@@ -53,7 +60,7 @@ class Threads:
 
     async def checkpoint(self, key: Record) -> Record | None:
         document = await self._client.get(f"{self._collection}/{_id('c', key)}")
-        return dict(json.loads(document.fields["checkpoint"])) if document else None
+        return _checkpoint(document.fields) if document else None
 
     async def checkpoints(
         self, thread: str | None, ns: str | None, before: str | None = None, page: int = 100
@@ -62,10 +69,10 @@ class Threads:
         if thread is not None and ns is not None:
             prefix = _folder("c", {"thread": thread, "ns": ns})
             async for it in self._list(prefix, after=prefix + _inverted(before) if before else None, limit=page):
-                yield json.loads(it["fields"]["checkpoint"])
+                yield _checkpoint(it["fields"])
             return
         found = self._list("" if thread is None else f"{_part(thread)}/c/", where='doc["checkpoint"] != null')
-        records = [json.loads(it["fields"]["checkpoint"]) async for it in found]
+        records = [_checkpoint(it["fields"]) async for it in found]
         for record in sorted(records, key=lambda it: it["id"], reverse=True):
             if ns in (None, record["ns"]) and (not before or record["id"] < before):
                 yield record
@@ -83,31 +90,83 @@ class Threads:
         return values
 
     async def delete(self, thread: str) -> None:
-        for kind in "cwb":
-            await self._delete(await self._ids(f"{_part(thread)}/{kind}/"))
+        await self._delete_all(await self._ids(f"{_part(thread)}/"))
 
-    async def prune(self, thread: str) -> None:
-        """Keeps the newest checkpoint of each namespace, and all that it needs."""
+    async def prune(self, thread: str, callers_of: Callable[[Values], Mapping[str, str]]) -> None:
+        """Keeps the newest checkpoint of each namespace that can continue, and all that it needs.
+
+        `callers_of` reads from the metadata of a subgraph the checkpoint of each graph around it, by namespace.
+        """
         by_ns: dict[str, dict[str, Record]] = {}
         async for record in self.checkpoints(thread, None):
             by_ns.setdefault(record["ns"], {})[record["id"]] = record
-        for records in by_ns.values():
-            kept = [newest := records[max(records)]]
-            # A `DeltaChannel` is rebuilt from the writes since its last snapshot.
-            lacking = set(newest["deltas"])
-            while (lacking := lacking - set(kept[-1]["values"])) and kept[-1]["parent"] in records:
-                kept.append(records.pop(kept[-1]["parent"]))
+        newest = {ns: max(records) for ns, records in by_ns.items()}
+        # A running graph may have written parts of a newer checkpoint. So these are the limits of the deletion.
+        limits, needed = dict[str, str](), set[str]()
+        for ns, records in by_ns.items():
+            last = records[newest[ns]]
+            if _has_returned(ns, callers_of(await self.values(last, ["metadata"])), newest):
+                limits[_part(ns)] = ""
+                continue
+            limits[_part(ns)], kept = _inverted(last["id"]), _with_ancestors(last, records)
             writes = [it for record in kept for it in await self.writes(record)]
-            chunks = {name for record in kept + writes for name in _chunks_of(record)}
-            owners, last = {_inverted(it["id"]) for it in kept}, _inverted(newest["id"])
-            for kind in "cwb":
-                folder, unused = _folder(kind, newest), []
-                for id in await self._ids(folder):
-                    owner = (name := id.removeprefix(folder)).partition("/")[0]
-                    # A running graph may have written parts of a newer checkpoint.
-                    if owner > last and owner not in owners and name not in chunks:
-                        unused.append(id)
-                await self._delete(unused)
+            needed |= {f"{_part(ns)}/{name}" for record in kept + writes for name in _chunks_of(record)}
+            needed |= {f"{_part(ns)}/{_inverted(it['id'])}" for it in kept}
+        for kind in "cwb":
+            folder, unused = f"{_part(thread)}/{kind}/", []
+            for id in await self._ids(folder):
+                ns, owner, *_ = (name := id.removeprefix(folder)).split("/")
+                # A namespace without checkpoints has just begun, or a prune was interrupted there.
+                limit = limits.get(ns, _inverted(newest.get("", "")))
+                if owner > limit and name not in needed and f"{ns}/{owner}" not in needed:
+                    unused.append(id)
+            await self._delete(unused)
+
+    async def renew(self, thread: str) -> None:
+        try:
+            await self._renew(_part(thread))
+        except Refused as error:
+            log.warning("cannot renew the thread %s: %s", thread, error)
+
+    async def expire(self, thread: str, ttl: float) -> bool:
+        """Returns True if the thread has expired. Deletes it, so that a new conversation inherits nothing."""
+        async for uses in self._uses(f"{_part(thread)}/"):
+            if _has_expired(uses, ttl):
+                try:
+                    await self._delete_all(uses)
+                except Refused as error:
+                    log.warning("cannot delete the expired thread %s: %s", thread, error)
+                return True
+        return False
+
+    async def sweep(self, ttl: float) -> int:
+        """Deletes the expired threads, and returns their number. The time of a thread of version 0.2 starts now."""
+        count = 0
+        async for uses in self._uses(""):
+            folder = next(iter(uses)).partition("/")[0]
+            if not any(uses.values()):
+                await self._renew(folder)
+            elif _has_expired(uses, ttl):
+                # A graph may have used the thread while this sweep read its pages.
+                async for again in self._uses(f"{folder}/"):
+                    if _has_expired(again, ttl):
+                        await self._delete_all(again)
+                        count += 1
+        return count
+
+    async def _uses(self, prefix: str) -> AsyncIterator[Uses]:
+        """Yields the documents of one thread at a time."""
+        uses, folder = Uses(), ""
+        async for it in self._list(prefix, select="used_at", limit=1_000):
+            if uses and not it["id"].startswith(folder):
+                yield uses
+                uses = {}
+            uses[it["id"]], folder = it["fields"]["used_at"], it["id"].partition("/")[0] + "/"
+        if uses:
+            yield uses
+
+    async def _renew(self, folder: str) -> None:
+        await self._writer.write([[self._write(f"{folder}/r", {"used_at": time.time()})]], self._durability)
 
     async def _put(self, field: str, record: Record, documents: Mapping[str, Values], shared: Iterable[str]) -> None:
         packer = _Packer(_inverted(record["id"]), shared)
@@ -119,7 +178,7 @@ class Threads:
         is_large = sum(len(data) for values in documents.values() for _, data in values.values()) > CHUNK_BYTES
         texts = await asyncio.to_thread(pack) if is_large else pack()
         chunks = [[self._write(_folder("b", record) + name, {"chunk": text})] for name, text in packer.new.items()]
-        records = [self._write(id, {field: text}) for id, text in texts.items()]
+        records = [self._write(id, {field: text, "used_at": time.time()}) for id, text in texts.items()]
         await self._writer.write([*chunks, records], self._durability)
 
     async def _read_chunks(self, record: Record, names: Sequence[str]) -> list[str]:
@@ -134,11 +193,14 @@ class Threads:
                 texts.append(chunk.fields["chunk"])
         return texts
 
+    async def _delete_all(self, ids: Iterable[str]) -> None:
+        await self._delete(sorted(ids, key=lambda id: "cwbr".find(id.split("/")[1])))
+
     async def _delete(self, ids: Iterable[str]) -> None:
         # A delete alone would fail if somebody else has just deleted the document.
         await self._writer.write([[self._write(id, {}), self._write(id, None)] for id in ids], self._durability)
 
-    def _write(self, id: str, fields: Mapping[str, str] | None) -> dict[str, Any]:
+    def _write(self, id: str, fields: Mapping[str, Any] | None) -> dict[str, Any]:
         return {"op": "delete" if fields is None else "put", "collection": self._collection, "id": id, "fields": fields}
 
     async def _ids(self, prefix: str) -> list[str]:
@@ -168,6 +230,34 @@ class _Packer:
             self._names[hash] = f"{self._owner}/{hash}"
             self.new[self._names[hash]] = _pack(chunk)
         return self._names[hash]
+
+
+def _checkpoint(fields: Mapping[str, Any]) -> Record:
+    return {**json.loads(fields["checkpoint"]), "used_at": fields.get("used_at", 0)}
+
+
+def _has_returned(ns: str, callers: Mapping[str, str], newest: Mapping[str, str]) -> bool:
+    """True for a run of a subgraph whose caller has reached a later checkpoint. No graph reads it again.
+
+    The namespace of a run has parts such as `agent:TASK|tool:TASK`. A subgraph with `checkpointer=True` has no `:TASK`.
+    It keeps its state from one call to the next, with the runs that it has not finished.
+    """
+    lasting = ns.partition(":")[0].rpartition("|")[0]
+    around = (it for it in callers if it != ns and ns.startswith(it) and it.startswith(lasting))
+    return ":" in ns and any(newest.get(it, "") > callers[it] for it in around)
+
+
+def _with_ancestors(newest: Record, records: dict[str, Record]) -> list[Record]:
+    """A `DeltaChannel` is rebuilt from the writes since its last snapshot."""
+    kept, lacking = [newest], set(newest["deltas"])
+    while (lacking := lacking - set(kept[-1]["values"])) and kept[-1]["parent"] in records:
+        kept.append(records.pop(kept[-1]["parent"]))
+    return kept
+
+
+def _has_expired(uses: Uses, ttl: float) -> bool:
+    times = [it for it in uses.values() if it]
+    return bool(times) and max(times) + ttl <= time.time()
 
 
 def _chunks_of(record: Record) -> list[str]:
