@@ -1,4 +1,4 @@
-"""A node that belongs to this program."""
+"""A node that belongs to the programs that use its directory."""
 
 import asyncio
 import os
@@ -14,8 +14,10 @@ from .client import AsyncClient
 from .errors import FolkmootError, StartError
 from .process import Process, Setting
 from .retry import log
-from .runner import blocking, loop
+from .runner import PerProcess, blocking, loop
 from .target import Target
+
+Clients = list[tuple[AsyncClient, asyncio.AbstractEventLoop]]
 
 
 def start(
@@ -23,8 +25,8 @@ def start(
 ) -> "Node":
     """Starts a node, and returns its client. Use it as it is, with `with`, or with `async with`.
 
-    The node is a child process, and ends with this program. Unlike a native extension, a child survives a `fork`, and
-    needs no second build. This call blocks until the node is ready, or raises `StartError`.
+    Processes that start the same directory share one node, which ends with the last of them. This call blocks until the
+    node is ready, or raises `StartError`.
 
     Args:
         data_dir: The directory of the node. With a new one, the node creates a cluster or joins one.
@@ -63,7 +65,7 @@ class AsyncNode(AsyncClient):
         await self.close()
 
     async def close(self) -> None:
-        """Closes the client now, and stops the node."""
+        """Closes the client now, and stops the node if it has no other users."""
         await super().close()
         # After the main thread has ended, Python starts no more work on threads. The node then stops at the exit.
         with suppress(RuntimeError):
@@ -80,28 +82,37 @@ class Node(Client):
     """
 
     def __init__(self, process: Process) -> None:
-        self._process, self.id, self.address, self.pid = process, process.id, process.address, process.pid
-        self._open(lambda: AsyncNode(process))
-        self._clients = [(self._inner(), loop())]
-        threading.Thread(target=self._watch, name="folkmoot-node", daemon=True).start()
+        self._process, self._clients = process, PerProcess(self._use)
+        self._open(lambda: self._new_client(loop()))
 
     invite = blocking(AsyncNode.invite)
     leave = blocking(AsyncNode.leave)
 
     async def __aenter__(self) -> AsyncNode:
-        node = self._enter(AsyncNode(self._process))
-        self._clients.append((node, asyncio.get_running_loop()))
-        return node
+        return self._enter(self._new_client(asyncio.get_running_loop()))
 
-    def _watch(self) -> None:
-        """Closes the clients when the node has ended. Otherwise their writes would wait for it forever."""
-        if (code := self._process.wait()) and not self._process.is_stopping:
-            log.error("the node has ended with the code %d: see %s, and call `start` again", code, self._process.log)
-        self._process.stop()
-        for client, its_loop in self._clients:
-            # The loop may be closed.
-            with suppress(RuntimeError):
-                its_loop.call_soon_threadsafe(_close, client)
+    def _new_client(self, its_loop: asyncio.AbstractEventLoop) -> AsyncNode:
+        clients = self._clients()
+        clients.append((client := AsyncNode(self._process), its_loop))
+        return client
+
+    def _use(self) -> Clients:
+        """Runs once in each process."""
+        (process := self._process).use()
+        self.id, self.address, self.pid, clients = process.id, process.address, process.pid, Clients()
+        threading.Thread(target=_watch, args=(process, clients), name="folkmoot-node", daemon=True).start()
+        return clients
+
+
+def _watch(process: Process, clients: Clients) -> None:
+    """Closes the clients when the node has ended. Otherwise their writes would wait for it forever."""
+    if process.wait():
+        log.error("the node has ended: see %s, and call `start` again", process.log)
+    process.stop()
+    for client, its_loop in clients:
+        # The loop may be closed.
+        with suppress(RuntimeError):
+            its_loop.call_soon_threadsafe(_close, client)
 
 
 def _close(client: AsyncClient) -> None:

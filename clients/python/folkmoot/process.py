@@ -1,15 +1,14 @@
-"""The child process of `start`. It stops when its stdin is closed, which the kernel does even after `kill -9`."""
+"""The process of a node that `start` runs. The first user of a directory starts it, and the others share it."""
 
 import atexit
+import hashlib
 import json
 import os
 import secrets
-import shutil
 import socket
 import subprocess
 import tempfile
 import threading
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException
@@ -18,18 +17,26 @@ from typing import Any
 
 from . import program
 from .errors import StartError
+from .retry import log
+from .users import User
 
 Setting = str | int | bool | os.PathLike[str] | Sequence[str] | None
 
 # The file with the settings that must stay the same from one start to the next.
 KEPT_FILE = "python.json"
 KEPT = ("name", "vote", "trust_loopback")
+# The file that describes the running node to its other users.
+RUNNING_FILE = "running.json"
 # These flags take no value.
 SWITCHES = ("chaos", "insecure")
 # Linux limits the length of a socket's path.
 SOCKET_BYTES_MAX = 107
 # A node stops within 10 s.
 STOP_TIME_MAX = 15.0
+# A start reads the whole store, while the other users wait.
+START_TIME_MAX = 600.0
+# The users of a node notice its death after this many seconds.
+WATCH_EVERY = 0.2
 
 _running: set["Process"] = set()
 
@@ -37,22 +44,43 @@ _running: set["Process"] = set()
 class Process:
     def __init__(self, directory: Path, join: Sequence[str], settings: Mapping[str, Setting]) -> None:
         """Returns when the API accepts requests."""
-        self.directory, self.log = directory, directory / "node.log"
-        self.is_stopping, self._stopping = False, threading.RLock()
+        self.directory, self.log, self._log_start = directory, directory / "node.log", 0
+        self._join = join
+        self._given: dict[str, Any] = {name: value for name, value in settings.items() if value is not None}
+        self._user, self._stopping = User(directory), threading.Event()
         self._child: subprocess.Popen[bytes] | None = None
-        self._claim: int | None = None
-        self._scratch: str | None = None
+        self.use()
+
+    @property
+    def is_stopping(self) -> bool:
+        return self._stopping.is_set()
+
+    def use(self) -> None:
+        """Makes this process a user of the node, and starts the node if none runs. A forked child calls it again."""
+        if self in _running or self.is_stopping:
+            return
+        self._lock, self._stopping, self._child = threading.RLock(), threading.Event(), None
         _running.add(self)
         try:
-            self._start(join, {name: value for name, value in settings.items() if value is not None})
+            self.directory.mkdir(0o700, parents=True, exist_ok=True)
+            with self._user.turn(START_TIME_MAX):
+                running = self._share() if self._user.join() else self._start()
         except BaseException as error:
             self.stop()
             if isinstance(error, OSError | ValueError):
-                raise StartError(f"cannot start a node in {directory}: {error}") from None
+                raise StartError(f"cannot start a node in {self.directory}: {error}") from None
             raise
+        self.id: str = running["node"]
+        self.pid: int = running["pid"]
+        self.address = f"unix:{running['socket']}"
 
-    def wait(self) -> int:
-        return self._child.wait() if self._child else 0
+    def wait(self) -> bool:
+        """Returns True when the node fails, and False when it ends in good order or this process stops using it."""
+        while not self._stopping.wait(WATCH_EVERY):
+            with self._lock:
+                if not self._user.has_node():
+                    return not self.is_stopping and not (self._child and self._child.wait() == 0)
+        return False
 
     def unready(self) -> list[str]:
         """The reasons why the node is not ready. The first request of httpx would double the time of a start."""
@@ -70,82 +98,95 @@ class Process:
     def last_error(self) -> str:
         with suppress(OSError):
             # The log is shorter than before if the node has rotated it.
-            return program.advice((log := self.log.read_bytes())[self._log_start :] or log)
+            return program.advice((text := self.log.read_bytes())[self._log_start :] or text)
         return ""
 
     def stop(self) -> None:
-        """Waits until the node has saved its writes. In a forked process, it does nothing."""
+        """Stops using the node. Its last user waits until it has saved its writes."""
         if self not in _running:
             return
-        with self._stopping:
-            self.is_stopping = True
-            if self._child:
-                self._child.terminate()
-                with suppress(subprocess.TimeoutExpired):
-                    self._child.wait(STOP_TIME_MAX)
-                self._child.kill()
-                self._child.wait()
-            if self._scratch:
-                shutil.rmtree(self._scratch, ignore_errors=True)
-            self.disown()
+        with self._lock:
+            if self.is_stopping:
+                return
+            self._stopping.set()
+            # The directory may be gone. The node ends anyway.
+            with suppress(OSError), self._user.turn(STOP_TIME_MAX):
+                if self._user.leave() and not self._clean_up():
+                    log.error("the node has not stopped within %d s: see %s", STOP_TIME_MAX, self.log)
+            self._user.close()
+            _running.discard(self)
+            if self._child and self._child.poll() is None:
+                # The node serves other users, and must not stay as a zombie. After the main thread, no thread starts.
+                with suppress(RuntimeError):
+                    threading.Thread(target=self._child.wait, name="folkmoot-node", daemon=True).start()
 
-    def disown(self) -> None:
-        """A forked process must close its copy of the pipe. Otherwise the node would outlive its parent."""
-        _running.discard(self)
-        if self._child and self._child.stdin:
-            self._child.stdin.close()
-        claim, self._claim = self._claim, None
-        if claim is not None:
-            os.close(claim)
+    def _clean_up(self) -> bool:
+        """Waits for the end of a node without users, and removes its files. Returns False if it does not end."""
+        if self._child:
+            with suppress(subprocess.TimeoutExpired):
+                self._child.wait(STOP_TIME_MAX)
+            self._child.kill()
+            self._child.wait()
+        if not self._user.await_end(STOP_TIME_MAX):
+            return False
+        with suppress(OSError, ValueError):
+            running = json.loads((path := self.directory / RUNNING_FILE).read_bytes())
+            path.unlink()
+            if running["is_scratch"]:
+                Path(running["socket"]).unlink(missing_ok=True)
+                Path(running["socket"]).parent.rmdir()
+        return True
 
-    def _start(self, join: Sequence[str], given: dict[str, Any]) -> None:
+    def _share(self) -> dict[str, Any]:
+        running = dict(json.loads((self.directory / RUNNING_FILE).read_bytes()))
+        if others := [name for name, it in _digests(self._given).items() if running["settings"].get(name) != it]:
+            raise ValueError(
+                f"its node already runs with another `{others[0]}`: pass the same settings in each program, or close "
+                f"the other users first. If you have lost their objects, stop the node with `kill {running['pid']}`"
+            )
+        if self._join and _digests({"join": self._join})["join"] != running["settings"]["join"]:
+            log.warning("the node in %s already runs, so it ignores this `join`", self.directory)
+        return running
+
+    def _start(self) -> dict[str, Any]:
+        join, given = self._join, self._given
         if not (path := program.find()):
             raise ValueError(program.MISSING)
         if given.get("socket") in ("off", False):
             raise ValueError("the client needs the node's socket: leave out `socket`")
-        self.directory.mkdir(0o700, parents=True, exist_ok=True)
-        self._await_predecessor()
+        # After `kill -9` of its last user, the earlier node needs a moment to stop.
+        if not self._clean_up():
+            raise ValueError(f"its earlier node has not stopped: see {self.log}, and try again")
         variables, kept = _variables(join), self._kept()
         own = {} if kept is None else _defaults(path, variables, kept, join)
-        settings = {"api": "127.0.0.1:0", **own, **given, "data_dir": self.directory, "rotate_log": self.log}
-        settings["socket"] = os.path.abspath(given.get("socket") or self._socket())
-        command = [path, "--json", "run", "--exit-with-parent", *_flags(settings)]
-        with open(self.log, "ab", opener=lambda name, flags: os.open(name, flags, 0o600)) as log:
-            self._log_start, pipe = log.tell(), subprocess.PIPE
+        settings: dict[str, Any] = {"api": "127.0.0.1:0", **own, **given}
+        running: dict[str, Any] = {"settings": _digests({**settings, "join": join}), **self._socket()}
+        self._write(RUNNING_FILE, running)
+        settings |= {"data_dir": self.directory, "rotate_log": self.log, "socket": running["socket"]}
+        running |= self._run([path, "--json", "run", "--exit-with-parent", *_flags(settings)], variables)
+        if not os.path.exists(settings["socket"]):
+            raise ValueError(f"the node could not create its socket: see {self.log}, and pass another path as `socket`")
+        if kept is not None:
+            listen = _with_port(given.get("listen") or own["listen"], running["listen"])
+            self._write(KEPT_FILE, {name: settings[name] for name in KEPT} | {"listen": listen})
+        self._write(RUNNING_FILE, running)
+        return running
+
+    def _run(self, command: Sequence[str], variables: Mapping[str, str]) -> dict[str, Any]:
+        with self._user.create() as stdin, open(self.log, "ab", opener=_private) as stderr:
+            self._log_start, pipe = stderr.tell(), subprocess.PIPE
             # In its own session, the node does not get the Ctrl-C that interrupts a notebook or starts a cleanup.
             self._child = child = subprocess.Popen(
-                command, bufsize=0, stdin=pipe, stdout=pipe, stderr=log, env=variables, start_new_session=True
+                command, bufsize=0, stdin=stdin, stdout=pipe, stderr=stderr, env=variables, start_new_session=True
             )
         assert child.stdout
         with child.stdout:
             if not (line := child.stdout.readline()):
                 code = child.wait()
+                self._clean_up()
                 raise ValueError(self.last_error() or f"the program ended with the code {code}")
-        if not os.path.exists(settings["socket"]):
-            raise ValueError(f"the node could not create its socket: see {self.log}, and pass another path as `socket`")
         ready = json.loads(line)
-        self.id: str = ready["node"]
-        self.pid, self.address = child.pid, f"unix:{settings['socket']}"
-        if kept is not None:
-            listen = given.get("listen") or own["listen"]
-            self._keep({name: settings[name] for name in KEPT} | {"listen": _with_port(listen, ready["listen"])})
-
-    def _await_predecessor(self) -> None:
-        """After `kill -9` of a program, its node needs a moment to stop. A running program locks the directory."""
-        self._claim, deadline = os.open(self.directory, os.O_RDONLY), time.monotonic() + STOP_TIME_MAX
-        if not _try_lock(self._claim):
-            for other in list(_running):
-                # A notebook runs its cells again, and may have lost the first result.
-                if other._child and other.directory.resolve() == self.directory.resolve():
-                    raise ValueError(
-                        "this program already runs a node there: keep using it, or call its `close` first. If you "
-                        f"have lost the object, stop the node with `kill {other._child.pid}`"
-                    )
-            raise ValueError("another program already runs a node there: close that node, or choose another directory")
-        if (self.directory / KEPT_FILE).exists():
-            with suppress(FileNotFoundError), open(self.directory / "lock") as lock:
-                while not _try_lock(lock.fileno()) and time.monotonic() < deadline:
-                    time.sleep(0.01)
+        return {"pid": child.pid, "node": ready["node"], "listen": ready["listen"]}
 
     def _kept(self) -> dict[str, Any] | None:
         """Returns None for a directory of `folkmoot run`. Its node keeps the defaults of that command."""
@@ -153,21 +194,32 @@ class Process:
             return dict(json.loads((self.directory / KEPT_FILE).read_bytes()))
         if (self.directory / "lock").exists():
             return None
-        self._keep({})
+        self._write(KEPT_FILE, {})
         return {}
 
-    def _keep(self, settings: Mapping[str, Any]) -> None:
-        with open(new := self.directory / f"{KEPT_FILE}.new", "w") as file:
-            json.dump(settings, file)
+    def _write(self, name: str, content: Mapping[str, Any]) -> None:
+        with open(new := self.directory / f"{name}.new", "w", opener=_private) as file:
+            json.dump(content, file)
             file.flush()
-            os.fsync(file)
-        new.replace(self.directory / KEPT_FILE)
+            if name == KEPT_FILE:
+                os.fsync(file)
+        new.replace(self.directory / name)
 
-    def _socket(self) -> Path:
-        if len(bytes(usual := self.directory / "api.sock")) <= SOCKET_BYTES_MAX:
-            return usual
-        self._scratch = tempfile.mkdtemp(prefix="folkmoot-")
-        return Path(self._scratch, "api.sock")
+    def _socket(self) -> dict[str, Any]:
+        given, usual = self._given.get("socket"), self.directory / "api.sock"
+        if given or len(bytes(usual)) <= SOCKET_BYTES_MAX:
+            return {"socket": os.path.abspath(given or usual), "is_scratch": False}
+        return {"socket": os.path.join(tempfile.mkdtemp(prefix="folkmoot-"), "api.sock"), "is_scratch": True}
+
+
+def _private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
+
+
+def _digests(settings: Mapping[str, Any]) -> dict[str, str]:
+    """A setting can be a secret, so the file has only hashes."""
+    texts = {name: json.dumps(list(_flags({name: value}))) for name, value in settings.items()}
+    return {name: hashlib.sha256(text.encode()).hexdigest() for name, text in texts.items()}
 
 
 def _variables(join: Sequence[str]) -> dict[str, str]:
@@ -218,27 +270,17 @@ def _flags(settings: Mapping[str, Any]) -> Iterator[str]:
             yield from (f"{flag}={item}" for item in (value if isinstance(value, list | tuple) else [value]))
 
 
-def _try_lock(file: int) -> bool:
-    # The client also runs on Windows, which lacks this module.
-    import fcntl
-
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
-
-
 @atexit.register
 def _stop_all() -> None:
     for process in list(_running):
         process.stop()
 
 
-def _disown_all() -> None:
-    for process in list(_running):
-        process.disown()
+def _forget_all() -> None:
+    """A forked child becomes a user only at its first call."""
+    while _running:
+        _running.pop()._user.forget()
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_disown_all)
+    os.register_at_fork(after_in_child=_forget_all)

@@ -1,12 +1,16 @@
 """The life of a node that `start` runs."""
 
 import asyncio
+import json
 import multiprocessing
 import os
 import signal
+import socket
 import subprocess
 import sys
+from http.client import HTTPConnection
 from pathlib import Path
+from typing import Any
 
 import pytest
 from conftest import until
@@ -19,20 +23,100 @@ import folkmoot, os, sys
 node = folkmoot.start(sys.argv[1])
 node.put("notes/a", {"n": 1})
 if not os.fork():
-    print("forked", flush=True)
-sys.stdin.read()
+    print(node.pid, flush=True)
+    for _ in sys.stdin:
+        print(node.get("notes/a").fields["n"], node.pid, flush=True)
+    sys.exit()
+os.wait()
+"""
+COUNTING = """
+import folkmoot, sys
+for _ in range(8):
+    with folkmoot.start(sys.argv[1]) as node:
+        node.patch("visits/all", [{"field": "n", "incr": 1}], upsert=True)
+"""
+WEB = """
+import folkmoot, json, os
+node = folkmoot.start("data")
+
+def app(request, respond):
+    node.patch("visits/all", [{"field": "n", "incr": 1}], upsert=True)
+    respond("200 OK", [])
+    return [json.dumps({"worker": os.getpid(), "node": node.pid, **node.get("visits/all").fields}).encode()]
 """
 
 
-def test_the_node_ends_with_its_killed_parent_although_a_fork_lives_on(tmp_path: Path) -> None:
-    command, pipe = [sys.executable, "-c", FORKING, str(tmp_path)], subprocess.PIPE
-    variables = os.environ | {"PYTHONPATH": str(Path(folkmoot.__file__).parents[1])}
-    with subprocess.Popen(command, stdin=pipe, stdout=pipe, env=variables) as parent:
-        assert parent.stdout and parent.stdout.readline()
+def python(*arguments: str | Path, **options: Any) -> "subprocess.Popen[bytes]":
+    variables = os.environ | {"PYTHONPATH": os.pathsep.join([str(Path(folkmoot.__file__).parents[1]), *sys.path])}
+    return subprocess.Popen([sys.executable, "-B", *arguments], env=variables, **options)
+
+
+def runs(pid: int) -> bool:
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2][0] != "Z"
+    except OSError:
+        return False
+
+
+def test_a_fork_keeps_the_node_of_its_killed_parent_only_once_it_uses_it(tmp_path: Path) -> None:
+    with python("-c", FORKING, tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as parent:
+        assert parent.stdin and parent.stdout
+        first = int(parent.stdout.readline())
         parent.kill()
-        parent.wait()
+        until(lambda: not runs(first))
+        parent.stdin.write(b"read\n")
+        n, second = map(int, parent.stdout.readline().split())
         with folkmoot.start(tmp_path) as node:
-            assert node.get("notes/a")
+            assert (n, node.pid) == (1, second)
+        assert runs(second)
+    until(lambda: not runs(second))
+
+
+def test_programs_that_come_and_go_lose_no_write(tmp_path: Path) -> None:
+    assert [it.wait() for it in [python("-c", COUNTING, tmp_path) for _ in range(4)]] == [0] * 4
+    with folkmoot.start(tmp_path) as node:
+        assert (visits := node.get("visits/all")) and visits.fields == {"n": 32}
+
+
+def test_the_last_user_waits_for_the_end_of_the_node(tmp_path: Path) -> None:
+    with folkmoot.start(tmp_path, name="ash") as first, folkmoot.start(tmp_path, name="ash") as second:
+        first.close()
+        second.put("notes/a", {})
+    assert first.pid == second.pid and not (tmp_path / "api.sock").exists()
+    # A special file would break a copy of the directory.
+    assert [it for it in tmp_path.iterdir() if it.is_fifo()] == []
+
+
+@pytest.mark.parametrize("flags", [[], ["--preload"]])
+def test_gunicorn_survives_the_loss_of_each_worker_and_its_node_ends_with_it(tmp_path: Path, flags: list[str]) -> None:
+    def visit() -> int:
+        (http := HTTPConnection("127.0.0.1", listener.getsockname()[1], timeout=60)).request("GET", "/")
+        answers.append(json.load(http.getresponse()))
+        return answers[-1]["worker"]
+
+    def two_workers() -> list[int]:
+        first = visit()
+        # The other worker must answer while this one is frozen.
+        os.kill(first, signal.SIGSTOP)
+        second = visit()
+        os.kill(first, signal.SIGCONT)
+        return [first, second]
+
+    (tmp_path / "web.py").write_text(WEB)
+    answers = list[dict[str, int]]()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        command = ["-m", "gunicorn", "--workers=2", f"--bind=fd://{listener.fileno()}", *flags, "web:app"]
+        master = python(*command, cwd=tmp_path, pass_fds=[listener.fileno()], start_new_session=True)
+        try:
+            for worker in two_workers():
+                os.kill(worker, signal.SIGKILL)
+                until(lambda: not runs(worker))
+                two_workers()
+        finally:
+            os.killpg(master.pid, signal.SIGKILL)
+            master.wait()
+    assert [(it["n"], it["node"]) for it in answers] == [(n, answers[0]["node"]) for n in range(1, 7)]
+    until(lambda: not runs(answers[0]["node"]))
 
 
 def test_a_forked_child_uses_the_node_and_does_not_stop_it(tmp_path: Path) -> None:
@@ -73,8 +157,8 @@ def test_a_failed_start_has_the_advice_of_the_node(tmp_path: Path) -> None:
         folkmoot.start(tmp_path, "fm1" + "a" * 200)
     with pytest.raises(folkmoot.StartError, match="not ready.*127.0.0.1"):
         folkmoot.start(tmp_path / "lonely", "127.0.0.1:1", wait=0.1)
-    with folkmoot.start(tmp_path) as node, pytest.raises(folkmoot.StartError, match=f"already runs.*kill {node.pid}"):
-        folkmoot.start(tmp_path)
+    with folkmoot.start(tmp_path) as node, pytest.raises(folkmoot.StartError, match=f"`name`.*kill {node.pid}"):
+        folkmoot.start(tmp_path, name="other")
 
 
 def test_connect_finds_the_node_as_the_command_line_does(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,128 @@
+"""Counts the processes that use the node of a directory.
+
+The node's stdin is a named pipe in the directory, and each user holds the end for writing. The kernel closes that end
+even after `kill -9`. So the node sees the end of its stdin when its last user is gone, and stops.
+
+A newcomer must not rely on a node that has seen this end. So each user also holds a shared lock on the pipe. If a
+newcomer opens the pipe and then finds such a lock, the pipe has had a writer all the time.
+"""
+
+import errno
+import os
+import select
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+PIPE = "users.pipe"
+
+
+class User:
+    """One user of a directory. Call `join`, `create` and `leave` only inside a `turn`."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory, self._path = directory, directory / PIPE
+        self._pipe: int | None = None
+        self._turn: int | None = None
+
+    @contextmanager
+    def turn(self, seconds: float) -> Iterator[None]:
+        """Only one process at a time starts, joins or stops the node."""
+        self._turn = turn = os.open(self._directory, os.O_RDONLY)
+        try:
+            if not _wait_for(lambda: _try_lock(turn), seconds):
+                raise TimeoutError(f"another program has locked it for {seconds:.0f} s: see node.log, and try again")
+            yield
+        finally:
+            self._turn = None
+            os.close(turn)
+
+    def join(self) -> bool:
+        """Returns False unless a node runs and has other users."""
+        self._pipe = self._open()
+        if self._pipe is None or _try_lock(self._pipe):
+            self.close()
+            return False
+        return _try_lock(self._pipe, shared=True)
+
+    @contextmanager
+    def create(self) -> Iterator[int]:
+        """Becomes the first user, and yields the stdin for the node."""
+        self._path.unlink(missing_ok=True)
+        os.mkfifo(self._path, 0o600)
+        stdin = os.open(self._path, os.O_RDONLY | os.O_NONBLOCK)
+        try:
+            self._pipe = os.open(self._path, os.O_WRONLY)
+            _try_lock(self._pipe, shared=True)
+            os.set_blocking(stdin, True)
+            yield stdin
+        finally:
+            os.close(stdin)
+
+    def leave(self) -> bool:
+        """Returns True if the node has no users now, so that it stops."""
+        is_last = self._pipe is not None and self.has_node() and _try_lock(self._pipe)
+        self.close()
+        return is_last
+
+    def has_node(self) -> bool:
+        """False once the node of this user has ended."""
+        if self._pipe is None:
+            return False
+        (poll := select.poll()).register(self._pipe, select.POLLERR)
+        return not poll.poll(0)
+
+    def await_end(self, seconds: float) -> bool:
+        """Waits for the end of a node without users, and removes its pipe."""
+
+        def has_ended() -> bool:
+            if (pipe := self._open()) is not None:
+                os.close(pipe)
+            return pipe is None
+
+        if not _wait_for(has_ended, seconds):
+            return False
+        self._path.unlink(missing_ok=True)
+        return True
+
+    def close(self) -> None:
+        pipe, self._pipe = self._pipe, None
+        if pipe is not None:
+            os.close(pipe)
+
+    def forget(self) -> None:
+        """A forked child must close its copies. Otherwise it would keep the node running, or block all turns."""
+        self.close()
+        turn, self._turn = self._turn, None
+        if turn is not None:
+            os.close(turn)
+
+    def _open(self) -> int | None:
+        """Returns None if no node reads the pipe."""
+        try:
+            return os.open(self._path, os.O_WRONLY | os.O_NONBLOCK)
+        except OSError as error:
+            if error.errno in (errno.ENOENT, errno.ENXIO):
+                return None
+            raise
+
+
+def _wait_for(holds: Callable[[], bool], seconds: float) -> bool:
+    deadline = time.monotonic() + seconds
+    while not holds():
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(0.005)
+    return True
+
+
+def _try_lock(file: int, shared: bool = False) -> bool:
+    # The client also runs on Windows, which lacks this module.
+    import fcntl
+
+    try:
+        fcntl.flock(file, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
