@@ -18,6 +18,7 @@ use folkmoot_fleet::write::WriteError;
 use serde_json::{Map, Value as Json};
 
 use super::actor::{Action, Change, Lock, Turn};
+use super::driver::Driver;
 use super::evidence::{describe, has_op};
 use super::flows::SimHost;
 use super::host::EPOCH_MS;
@@ -80,17 +81,21 @@ async fn perform(host: &SimHost, copy: usize, action: Action, is_main: bool) {
     if let Some((worker, amounts)) = &action.reserve
         && let Err(error) = capacities.place(worker, &action.document, amounts).await
     {
-        return host.report(move |world| world.actor_is_stopped(copy, format!("it got no reservation: {error}")));
+        return host.report(move |programs, world| {
+            programs.acting.actor_is_stopped(world, copy, format!("it got no reservation: {error}"))
+        });
     }
     host.sleep(THINKING).await;
     let writes = match host.look(|replica| writes_of(&action, replica)) {
         Ok(writes) => writes,
-        Err(cause) => return host.report(move |world| world.actor_fails(copy, &cause)),
+        Err(cause) => return host.report(move |programs, world| programs.acting.actor_fails(world, copy, &cause)),
     };
     let before = host.look(Replica::own_seq);
     match host.write(&writes) {
         Ok(()) if host.look(Replica::own_seq) == before => {
-            host.report(move |world| world.actor_is_stopped(copy, "its write changed nothing".into()));
+            host.report(move |programs, world| {
+                programs.acting.actor_is_stopped(world, copy, "its write changed nothing".into())
+            });
         }
         Ok(()) => {
             let (document, changes) = (action.document.clone(), action.changes.iter().zip(&writes));
@@ -99,19 +104,24 @@ async fn perform(host: &SimHost, copy: usize, action: Action, is_main: bool) {
                 _ => describe(write),
             });
             let change = changes.collect::<Vec<_>>().join(", ");
-            host.report(move |world| world.actor_wrote(copy, document, change, is_main));
+            host.report(move |programs, world| programs.acting.actor_wrote(world, copy, document, change, is_main));
         }
         Err(WriteError::Plan { error, .. }) => {
             let cause = format!("{} refuses its write: {error}", action.document);
-            return host.report(move |world| world.actor_fails(copy, &cause));
+            return host.report(move |programs, world| programs.acting.actor_fails(world, copy, &cause));
         }
-        Err(error) => return host.report(move |world| world.actor_is_stopped(copy, error.to_string())),
+        Err(error) => {
+            return host
+                .report(move |programs, world| programs.acting.actor_is_stopped(world, copy, error.to_string()));
+        }
     }
     if host.durable().await.is_ok()
         && let Some(worker) = &action.release
         && let Err(error) = capacities.release(worker, &action.document).await
     {
-        host.report(move |world| world.actor_is_stopped(copy, format!("its release failed: {error}")));
+        host.report(move |programs, world| {
+            programs.acting.actor_is_stopped(world, copy, format!("its release failed: {error}"))
+        });
     }
 }
 
@@ -153,24 +163,208 @@ fn capacity_name(worker: &str) -> String {
     format!("{}/{worker}", capacity::COLLECTION)
 }
 
-impl World {
+impl Acting {
     /// Plans the first turn of each copy of each actor.
-    pub(super) fn plan_actors(&mut self) {
-        self.acting.collections = self.plan.scenario.known_collections();
-        for (index, actor) in self.plan.scenario.actors.clone().into_iter().enumerate() {
-            for host in actor.homes(self.plan.scenario.cluster.nodes) {
+    pub(super) fn plan(&mut self, world: &mut World) {
+        self.collections = world.plan.scenario.known_collections();
+        for (index, actor) in world.plan.scenario.actors.clone().into_iter().enumerate() {
+            for host in actor.homes(world.plan.scenario.cluster.nodes) {
                 // Each copy has its own random numbers, so that `shrink` can remove the others.
-                let mut rng = Rng::of(self.plan.seed, &format!("actor {} on {host}", actor.name));
+                let mut rng = Rng::of(world.plan.seed, &format!("actor {} on {host}", actor.name));
                 let at_us = actor.from.us().saturating_add(rng.below(actor.every.us()));
-                self.at(at_us, Next::Turn { copy: self.acting.copies.len() });
-                self.acting.copies.push(ActorCopy { actor: index, host, rng, turns: 0, kept: None });
+                world.at(at_us, Next::Turn { copy: self.copies.len() });
+                self.copies.push(ActorCopy { actor: index, host, rng, turns: 0, kept: None });
             }
         }
     }
 
+    /// Starts the work on the scenario's workers when the process of a host starts.
+    pub(super) fn on_start(world: &mut World, host: usize) {
+        let workers = world.plan.scenario.capacity.clone();
+        if !workers.is_empty() {
+            let documents = workers.keys().map(|worker| capacity_name(worker)).collect();
+            world.begin_flow(host, None, documents, |sim_host| tend(sim_host, workers));
+        }
+    }
+
+    fn has_setup(&self, world: &World, host: usize) -> bool {
+        let replica = world.hosts.get(host).and_then(|host| host.replica());
+        replica.zip(self.setup).is_some_and(|(replica, (writer, seq))| has_op(replica, &writer, seq))
+    }
+
+    pub(super) fn actors_are_busy(world: &World) -> bool {
+        world.flows.is_any_busy(SUBJECT)
+    }
+
+    /// Begins a turn, unless the node is down or the last turn still runs. Plans the next one.
+    pub(super) fn take_turn(&mut self, world: &mut World, copy: usize) {
+        let ActorCopy { actor, host, turns, kept, .. } = self.copies[copy];
+        let actor = &world.plan.scenario.actors[actor];
+        let until_ms = actor.until_ms(world.plan.scenario.healed_ms());
+        if world.now_us / 1_000 >= until_ms || Some(turns) == actor.turns {
+            return;
+        }
+        let (every_us, lock, holder) = (actor.every.us(), actor.lock.clone(), actor.name.clone());
+        let gap_us = every_us / 2 + self.copies[copy].rng.below(every_us);
+        world.after(gap_us, Next::Turn { copy });
+        let subject = format!("{SUBJECT}{copy}");
+        if !self.has_setup(world, host) || !world.hosts[host].is_up() || world.flows.is_busy(host, &subject) {
+            return;
+        }
+        self.copies[copy].turns += 1;
+        let Some(lock) = lock else { return self.actor_decides(world, copy, None) };
+        let kept = kept.filter(|(generation, _)| *generation == world.hosts[host].generation).map(|(_, token)| token);
+        let holder = format!("{holder} on {}", node_name(host));
+        world.begin_flow(host, Some(subject), Vec::new(), |sim_host| async move {
+            // A later answer would leave too little of the lease.
+            let timeout = sim_host.sleep(Duration::from_millis(lock.lease.0 / 2));
+            let taken = match either(take_lock(&sim_host, &lock, holder, kept), timeout).await {
+                Ok(taken) => taken.map_err(|error| error.to_string()),
+                Err(()) => Err("the voters did not answer within half of the lease".to_owned()),
+            };
+            sim_host.report(move |programs, world| {
+                match &taken {
+                    Ok(token) if lock.keep => {
+                        programs.acting.copies[copy].kept = Some((world.hosts[host].generation, *token));
+                    }
+                    Ok(_) => {}
+                    Err(cause) => {
+                        programs.acting.actor_is_stopped(world, copy, format!("it did not get its lock: {cause}"))
+                    }
+                }
+                programs.acting.actor_decides(world, copy, taken.ok());
+            });
+        });
+    }
+
+    fn actor_decides(&mut self, world: &mut World, copy: usize, token: Option<u64>) {
+        let random = self.copies[copy].rng.below(1_000_000);
+        let ActorCopy { actor: index, host, turns, .. } = self.copies[copy];
+        let (actor, collections) = (&world.plan.scenario.actors[index], &self.collections);
+        let documents = &documents_at(world, host, |collection| {
+            collections.contains(collection) || actor.is_closure() && check_writable(collection).is_ok()
+        });
+        let now_ms = world.now(host).wall_ms as i64 - EPOCH_MS as i64;
+        let turn = Turn { node: host, number: turns, now_ms, random, token, documents };
+        let is_main = actor.lock.is_none() || token.is_some();
+        let unlock = actor.lock.as_ref().filter(|lock| !lock.keep).map(|lock| lock.name.clone()).zip(token);
+        let action = match actor.decide(&turn, collections) {
+            Ok(action) => action,
+            Err(cause) => return self.actor_fails(world, copy, &cause),
+        };
+        let mut documents = Vec::from_iter(action.as_ref().map(|action| action.document.clone()));
+        for worker in action.iter().flat_map(|it| it.reserve.iter().map(|(worker, _)| worker).chain(&it.release)) {
+            if let Err(cause) = world.plan.scenario.check_worker(worker) {
+                return self.actor_fails(world, copy, &cause);
+            }
+            documents.push(capacity_name(worker));
+        }
+        if action.is_none() && is_main {
+            self.actor_is_stopped(world, copy, "its condition was false".into());
+        }
+        world.begin_flow(host, Some(format!("{SUBJECT}{copy}")), documents, |sim_host| async move {
+            if let Some(action) = action {
+                perform(&sim_host, copy, action, is_main).await;
+            }
+            if let Some((name, token)) = unlock {
+                // If this fails, the lease ends by itself.
+                let _ = ask_lock(&sim_host, &name, LockChange::Release { token }).await;
+            }
+        });
+    }
+
+    fn actor_wrote(&mut self, world: &mut World, copy: usize, document: String, change: String, is_main: bool) {
+        let ActorCopy { actor, host, .. } = self.copies[copy];
+        self.acted.extend(is_main.then_some(actor));
+        if world.tally.writes == 0 {
+            world.spread_begins();
+        }
+        world.tally.writes += 1;
+        let change = format!("{change} (by {})", world.plan.scenario.actors[actor].name);
+        world.note(host, None, What::Event, || format!("{document}: {change}"));
+        world.record_write(host, document, change);
+    }
+
+    fn actor_is_stopped(&mut self, world: &mut World, copy: usize, cause: String) {
+        let ActorCopy { actor, host, .. } = self.copies[copy];
+        let name = world.plan.scenario.actors[actor].name.clone();
+        world.note(host, None, What::Read, || format!("{name}: {cause}"));
+        self.obstacles.insert(actor, cause);
+    }
+
+    fn actor_fails(&mut self, world: &mut World, copy: usize, cause: &str) {
+        let ActorCopy { actor, host, .. } = self.copies[copy];
+        let text = format!("the actor `{}` failed: {cause}", world.plan.scenario.actors[actor].name);
+        world.fail("actor", Some(host), text);
+    }
+
+    /// Checks the invariants that must always hold, and that read one of the changed documents.
+    pub(super) fn on_changed(&mut self, world: &mut World, host: usize, changed: &[Arc<str>]) {
+        for index in 0..world.plan.scenario.invariants.len() {
+            let invariant = &world.plan.scenario.invariants[index];
+            if invariant.when == When::Always && changed.iter().any(|name| invariant.reads(collection_of(name))) {
+                self.check_invariant(world, host, index);
+            }
+        }
+    }
+
+    fn check_invariant(&mut self, world: &mut World, host: usize, index: usize) {
+        if world.finding.is_some() || !self.has_setup(world, host) {
+            return;
+        }
+        let invariant = &world.plan.scenario.invariants[index];
+        let documents = documents_at(world, host, |collection| invariant.reads(collection));
+        match invariant.check(&self.collections, &documents) {
+            Ok(was_checked) => self.checked.extend(was_checked.then_some(index)),
+            Err(breach) => {
+                let oracle = if breach.is_error { "expression" } else { "invariant" };
+                world.fail_with(oracle, host, breach.text, breach.documents);
+            }
+        }
+    }
+
+    /// Checks all invariants and the rules of the user's schemas on the healed cluster. Fails a run in which an actor
+    /// or an invariant had no part.
+    pub(super) fn check_at_end(&mut self, world: &mut World) {
+        for host in world.stayers() {
+            (0..world.plan.scenario.invariants.len()).for_each(|index| self.check_invariant(world, host, index));
+            Self::check_rules(world, host);
+        }
+        let scenario = &world.plan.scenario;
+        let idle = scenario.actors.iter().enumerate().filter(|(index, _)| !self.acted.contains(index));
+        let idle = idle.map(|(index, actor)| match self.obstacles.get(&index) {
+            Some(cause) => format!("the actor `{}` never wrote. In its last turn, {cause}", actor.name),
+            None => format!("the actor `{}` never wrote: it had no turn on a running node", actor.name),
+        });
+        let unchecked = scenario.invariants.iter().enumerate().filter_map(|(index, invariant)| {
+            invariant.check_coverage(scenario, self.checked.contains(&index), &world.evidence.collections).err()
+        });
+        let rules = scenario.collections.iter().flat_map(|(name, it)| it.rules.iter().map(move |rule| (name, rule)));
+        let unused = rules.filter_map(|(name, rule)| {
+            let mut read = rule.over.iter().map(|over| &over.collection).chain([name]);
+            let is_used = read.any(|collection| world.evidence.collections.contains(collection));
+            (!is_used).then(|| format!("the rule `{}` had nothing to check: nobody wrote to `{name}`", rule.name))
+        });
+        if let Some(text) = idle.chain(unchecked).chain(unused).next() {
+            world.fail("unchecked", None, text);
+        }
+    }
+
+    fn check_rules(world: &mut World, host: usize) {
+        let Some(replica) = world.hosts[host].replica() else { return };
+        let is_own = |name: &str| world.plan.scenario.collections.contains_key(collection_of(name));
+        let broken = replica.conflicts().iter().find(|it| it.rule.is_some() && is_own(&it.document)).cloned();
+        if let Some(conflict) = broken {
+            let (rule, name) = (conflict.rule.as_deref().unwrap_or_default(), &conflict.document);
+            world.fail_at_conflict("rule", host, format!("the rule `{rule}` does not hold for {name}"), &conflict);
+        }
+    }
+}
+
+impl Driver {
     /// Lets the first node write the schemas, and then the first documents.
     pub(super) fn write_setup(&mut self) {
-        let scenario = &self.plan.scenario;
+        let scenario = &self.world.plan.scenario;
         let schemas = scenario.collections.iter();
         let schemas = schemas.map(|(name, it)| (format!("{}/{name}", schemas::COLLECTION), definition(it.to_json())));
         let documents = scenario.documents.iter().map(|(name, fields)| (name.clone(), Write::Put(fields.clone())));
@@ -182,197 +376,17 @@ impl World {
                 refused = replica.write(&[(address, write)], Awaited::Here, now).err();
             });
             if let Some(error) = refused {
-                self.fail("scenario", Some(0), format!("{name} cannot be written: {error}"));
+                self.world.fail("scenario", Some(0), format!("{name} cannot be written: {error}"));
             }
         }
-        self.acting.setup = self.hosts[0].replica().map(|replica| (replica.id(), replica.own_seq()));
+        self.programs.acting.setup = self.world.hosts[0].replica().map(|replica| (replica.id(), replica.own_seq()));
     }
+}
 
-    /// Starts the work on the scenario's workers when the process of a host starts.
-    pub(super) fn tender_starts(&mut self, host: usize) {
-        let workers = self.plan.scenario.capacity.clone();
-        if !workers.is_empty() {
-            let documents = workers.keys().map(|worker| capacity_name(worker)).collect();
-            self.begin_flow(host, None, documents, |sim_host| tend(sim_host, workers));
-        }
-    }
-
-    fn has_setup(&self, host: usize) -> bool {
-        let replica = self.hosts.get(host).and_then(|host| host.replica());
-        replica.zip(self.acting.setup).is_some_and(|(replica, (writer, seq))| has_op(replica, &writer, seq))
-    }
-
-    pub(super) fn actors_are_busy(&self) -> bool {
-        self.flows.is_any_busy(SUBJECT)
-    }
-
-    /// Begins a turn, unless the node is down or the last turn still runs. Plans the next one.
-    pub(super) fn take_turn(&mut self, copy: usize) {
-        let ActorCopy { actor, host, turns, kept, .. } = self.acting.copies[copy];
-        let actor = &self.plan.scenario.actors[actor];
-        let until_ms = actor.until_ms(self.plan.scenario.healed_ms());
-        if self.now_us / 1_000 >= until_ms || Some(turns) == actor.turns {
-            return;
-        }
-        let (every_us, lock, holder) = (actor.every.us(), actor.lock.clone(), actor.name.clone());
-        let gap_us = every_us / 2 + self.acting.copies[copy].rng.below(every_us);
-        self.after(gap_us, Next::Turn { copy });
-        let subject = format!("{SUBJECT}{copy}");
-        if !self.has_setup(host) || !self.hosts[host].is_up() || self.flows.is_busy(host, &subject) {
-            return;
-        }
-        self.acting.copies[copy].turns += 1;
-        let Some(lock) = lock else { return self.actor_decides(copy, None) };
-        let kept = kept.filter(|(generation, _)| *generation == self.hosts[host].generation).map(|(_, token)| token);
-        let holder = format!("{holder} on {}", node_name(host));
-        self.begin_flow(host, Some(subject), Vec::new(), |sim_host| async move {
-            // A later answer would leave too little of the lease.
-            let timeout = sim_host.sleep(Duration::from_millis(lock.lease.0 / 2));
-            let taken = match either(take_lock(&sim_host, &lock, holder, kept), timeout).await {
-                Ok(taken) => taken.map_err(|error| error.to_string()),
-                Err(()) => Err("the voters did not answer within half of the lease".to_owned()),
-            };
-            sim_host.report(move |world| {
-                match &taken {
-                    Ok(token) if lock.keep => {
-                        world.acting.copies[copy].kept = Some((world.hosts[host].generation, *token));
-                    }
-                    Ok(_) => {}
-                    Err(cause) => world.actor_is_stopped(copy, format!("it did not get its lock: {cause}")),
-                }
-                world.actor_decides(copy, taken.ok());
-            });
-        });
-    }
-
-    fn actor_decides(&mut self, copy: usize, token: Option<u64>) {
-        let random = self.acting.copies[copy].rng.below(1_000_000);
-        let ActorCopy { actor: index, host, turns, .. } = self.acting.copies[copy];
-        let (actor, collections) = (&self.plan.scenario.actors[index], &self.acting.collections);
-        let documents = &self.documents_at(host, |collection| {
-            collections.contains(collection) || actor.is_closure() && check_writable(collection).is_ok()
-        });
-        let now_ms = self.now(host).wall_ms as i64 - EPOCH_MS as i64;
-        let turn = Turn { node: host, number: turns, now_ms, random, token, documents };
-        let is_main = actor.lock.is_none() || token.is_some();
-        let unlock = actor.lock.as_ref().filter(|lock| !lock.keep).map(|lock| lock.name.clone()).zip(token);
-        let action = match actor.decide(&turn, collections) {
-            Ok(action) => action,
-            Err(cause) => return self.actor_fails(copy, &cause),
-        };
-        let mut documents = Vec::from_iter(action.as_ref().map(|action| action.document.clone()));
-        for worker in action.iter().flat_map(|it| it.reserve.iter().map(|(worker, _)| worker).chain(&it.release)) {
-            if let Err(cause) = self.plan.scenario.check_worker(worker) {
-                return self.actor_fails(copy, &cause);
-            }
-            documents.push(capacity_name(worker));
-        }
-        if action.is_none() && is_main {
-            self.actor_is_stopped(copy, "its condition was false".into());
-        }
-        self.begin_flow(host, Some(format!("{SUBJECT}{copy}")), documents, |sim_host| async move {
-            if let Some(action) = action {
-                perform(&sim_host, copy, action, is_main).await;
-            }
-            if let Some((name, token)) = unlock {
-                // If this fails, the lease ends by itself.
-                let _ = ask_lock(&sim_host, &name, LockChange::Release { token }).await;
-            }
-        });
-    }
-
-    fn actor_wrote(&mut self, copy: usize, document: String, change: String, is_main: bool) {
-        let ActorCopy { actor, host, .. } = self.acting.copies[copy];
-        self.acting.acted.extend(is_main.then_some(actor));
-        if self.tally.writes == 0 {
-            self.spread_begins();
-        }
-        self.tally.writes += 1;
-        let change = format!("{change} (by {})", self.plan.scenario.actors[actor].name);
-        self.note(host, None, What::Event, || format!("{document}: {change}"));
-        self.record_write(host, document, change);
-    }
-
-    fn actor_is_stopped(&mut self, copy: usize, cause: String) {
-        let ActorCopy { actor, host, .. } = self.acting.copies[copy];
-        let name = self.plan.scenario.actors[actor].name.clone();
-        self.note(host, None, What::Read, || format!("{name}: {cause}"));
-        self.acting.obstacles.insert(actor, cause);
-    }
-
-    fn actor_fails(&mut self, copy: usize, cause: &str) {
-        let ActorCopy { actor, host, .. } = self.acting.copies[copy];
-        let text = format!("the actor `{}` failed: {cause}", self.plan.scenario.actors[actor].name);
-        self.fail("actor", Some(host), text);
-    }
-
-    /// The documents that a node shows in the chosen collections.
-    fn documents_at(&self, host: usize, is_chosen: impl Fn(&str) -> bool) -> Documents {
-        let Some(replica) = self.hosts[host].replica() else { return Documents::new() };
-        let collections = replica.state().collections().filter(|(collection, _)| is_chosen(collection));
-        let stored = collections.flat_map(|(collection, _)| replica.state().collection(collection));
-        stored.filter_map(|(name, stored)| Some((name.to_string(), replica.show(name, stored)?.fields))).collect()
-    }
-
-    /// Checks the invariants that must always hold, and that read one of the changed documents.
-    pub(super) fn check_invariants(&mut self, host: usize, changed: &[Arc<str>]) {
-        for index in 0..self.plan.scenario.invariants.len() {
-            let invariant = &self.plan.scenario.invariants[index];
-            if invariant.when == When::Always && changed.iter().any(|name| invariant.reads(collection_of(name))) {
-                self.check_invariant(host, index);
-            }
-        }
-    }
-
-    fn check_invariant(&mut self, host: usize, index: usize) {
-        if self.finding.is_some() || !self.has_setup(host) {
-            return;
-        }
-        let invariant = &self.plan.scenario.invariants[index];
-        let documents = self.documents_at(host, |collection| invariant.reads(collection));
-        match invariant.check(&self.acting.collections, &documents) {
-            Ok(was_checked) => self.acting.checked.extend(was_checked.then_some(index)),
-            Err(breach) => {
-                let oracle = if breach.is_error { "expression" } else { "invariant" };
-                self.fail_with(oracle, host, breach.text, breach.documents);
-            }
-        }
-    }
-
-    /// Checks all invariants and the rules of the user's schemas on the healed cluster. Fails a run in which an actor
-    /// or an invariant had no part.
-    pub(super) fn check_own_program_at_end(&mut self) {
-        for host in self.stayers() {
-            (0..self.plan.scenario.invariants.len()).for_each(|index| self.check_invariant(host, index));
-            self.check_rules(host);
-        }
-        let scenario = &self.plan.scenario;
-        let idle = scenario.actors.iter().enumerate().filter(|(index, _)| !self.acting.acted.contains(index));
-        let idle = idle.map(|(index, actor)| match self.acting.obstacles.get(&index) {
-            Some(cause) => format!("the actor `{}` never wrote. In its last turn, {cause}", actor.name),
-            None => format!("the actor `{}` never wrote: it had no turn on a running node", actor.name),
-        });
-        let unchecked = scenario.invariants.iter().enumerate().filter_map(|(index, invariant)| {
-            invariant.check_coverage(scenario, self.acting.checked.contains(&index), &self.evidence.collections).err()
-        });
-        let rules = scenario.collections.iter().flat_map(|(name, it)| it.rules.iter().map(move |rule| (name, rule)));
-        let unused = rules.filter_map(|(name, rule)| {
-            let mut read = rule.over.iter().map(|over| &over.collection).chain([name]);
-            let is_used = read.any(|collection| self.evidence.collections.contains(collection));
-            (!is_used).then(|| format!("the rule `{}` had nothing to check: nobody wrote to `{name}`", rule.name))
-        });
-        if let Some(text) = idle.chain(unchecked).chain(unused).next() {
-            self.fail("unchecked", None, text);
-        }
-    }
-
-    fn check_rules(&mut self, host: usize) {
-        let Some(replica) = self.hosts[host].replica() else { return };
-        let is_own = |name: &str| self.plan.scenario.collections.contains_key(collection_of(name));
-        let broken = replica.conflicts().iter().find(|it| it.rule.is_some() && is_own(&it.document)).cloned();
-        if let Some(conflict) = broken {
-            let (rule, name) = (conflict.rule.as_deref().unwrap_or_default(), &conflict.document);
-            self.fail_at_conflict("rule", host, format!("the rule `{rule}` does not hold for {name}"), &conflict);
-        }
-    }
+/// The documents that a node shows in the chosen collections.
+fn documents_at(world: &World, host: usize, is_chosen: impl Fn(&str) -> bool) -> Documents {
+    let Some(replica) = world.hosts[host].replica() else { return Documents::new() };
+    let collections = replica.state().collections().filter(|(collection, _)| is_chosen(collection));
+    let stored = collections.flat_map(|(collection, _)| replica.state().collection(collection));
+    stored.filter_map(|(name, stored)| Some((name.to_string(), replica.show(name, stored)?.fields))).collect()
 }

@@ -16,6 +16,7 @@ use folkmoot_core::engine::{Awaited, Loaded, Now, Replica};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value as Json, json};
 
+use super::driver::Driver;
 use super::keys::SimKeys;
 use super::oracle::ledger::copies;
 use super::oracle::{Verdict, wrong};
@@ -49,33 +50,6 @@ impl World {
         cluster.ageing.map(|_| cluster.nodes - 1).filter(|host| *host > 0)
     }
 
-    pub(super) fn preset_age(&mut self) {
-        let (Some(ageing), Some(sleeper)) = (self.plan.scenario.cluster.ageing, self.sleeper()) else { return };
-        self.record_members();
-        let first_day = self.hosts[0].disk.image().shared();
-        self.hosts[sleeper].disk.restore(first_day);
-        let mut old = self.load(0).unwrap_or_default();
-        self.live_first_day(sleeper, &mut old.state);
-        for start in 0..ageing.generated_starts {
-            let is_replaced = ageing.generated_starts - start <= ageing.replaced_members;
-            self.generate_start(start, sleeper, is_replaced, &mut old.state);
-        }
-        // These removal records are long gone.
-        let clock = old.state.clock.clone();
-        old.state.raise_floor(&clock);
-        let (config, now) = (self.config(0, &old), self.now(0));
-        let mut replica = Replica::new(config, self.hosts[0].keys.clone(), old, now);
-        self.write_earlier(&mut replica, DELETED, Write::Delete, now);
-        replica.flush_store(now);
-        self.persist(0, &mut replica);
-        let image = self.hosts[0].disk.image().shared();
-        self.hosts[1..sleeper].iter_mut().for_each(|host| host.disk.restore(image.clone()));
-        for restart in 1..=u64::from(ageing.restarts) {
-            let host = self.rng.index(sleeper);
-            self.at(ageing.every.us().saturating_mul(restart), Next::Restart { host });
-        }
-    }
-
     /// One replica writes twice, but only its first write reaches `others`.
     fn live_first_day(&mut self, sleeper: usize, others: &mut State) {
         let loaded = self.load(sleeper).unwrap_or_default();
@@ -88,25 +62,6 @@ impl World {
         self.persist(sleeper, &mut replica);
     }
 
-    /// A real start loads the whole state. This one has an empty state, so its cost does not grow with the age.
-    fn generate_start(&mut self, start: u32, hosts: usize, is_replaced: bool, into: &mut State) {
-        let (host, name) = (start as usize % hosts, format!("former-{start}"));
-        let node = if is_replaced { self.node_id(&name) } else { self.hosts[host].node };
-        let (config, mut now) = (self.config(host, &Loaded::default()), self.now(host));
-        now.wall_ms -= 2 * WHOLE_MS;
-        let mut replica = Replica::new(config, Arc::new(SimKeys(node)), Loaded::default(), now);
-        if is_replaced {
-            self.evictions.history.leaves(node);
-            let fields = json!({ "name": name, "status": "left", "software": "simulated", "api": "gone" });
-            self.write_earlier(&mut replica, &format!("members/{node}"), put(fields), now);
-        } else {
-            for write in [put(json!({})), Write::Delete] {
-                self.write_earlier(&mut replica, &format!("starts/{name}"), write, now);
-            }
-        }
-        deliver(&replica, into);
-    }
-
     fn write_earlier(&mut self, replica: &mut Replica, name: &str, write: Write, now: Now) {
         let (before, from) = (copies(replica, &[name.to_owned()]), replica.own_seq());
         let address = Address::parse(name).expect("the name is valid");
@@ -114,25 +69,79 @@ impl World {
         let verdict = self.ledger.record(replica, from, &before, 0);
         self.record_verdict(0, verdict);
     }
+}
+
+impl Driver {
+    pub(super) fn preset_age(&mut self) {
+        let world = &mut self.world;
+        let (Some(ageing), Some(sleeper)) = (world.plan.scenario.cluster.ageing, world.sleeper()) else {
+            return;
+        };
+        world.record_members();
+        let first_day = world.hosts[0].disk.image().shared();
+        world.hosts[sleeper].disk.restore(first_day);
+        let mut old = world.load(0).unwrap_or_default();
+        world.live_first_day(sleeper, &mut old.state);
+        for start in 0..ageing.generated_starts {
+            let is_replaced = ageing.generated_starts - start <= ageing.replaced_members;
+            self.generate_start(start, sleeper, is_replaced, &mut old.state);
+        }
+        // These removal records are long gone.
+        let clock = old.state.clock.clone();
+        old.state.raise_floor(&clock);
+        let world = &mut self.world;
+        let (config, now) = (world.config(0, &old), world.now(0));
+        let mut replica = Replica::new(config, world.hosts[0].keys.clone(), old, now);
+        world.write_earlier(&mut replica, DELETED, Write::Delete, now);
+        replica.flush_store(now);
+        world.persist(0, &mut replica);
+        let image = world.hosts[0].disk.image().shared();
+        world.hosts[1..sleeper].iter_mut().for_each(|host| host.disk.restore(image.clone()));
+        for restart in 1..=u64::from(ageing.restarts) {
+            let host = world.rng.index(sleeper);
+            world.at(ageing.every.us().saturating_mul(restart), Next::Restart { host });
+        }
+    }
+
+    /// A real start loads the whole state. This one has an empty state, so its cost does not grow with the age.
+    fn generate_start(&mut self, start: u32, hosts: usize, is_replaced: bool, into: &mut State) {
+        let (host, name) = (start as usize % hosts, format!("former-{start}"));
+        let world = &mut self.world;
+        let node = if is_replaced { world.node_id(&name) } else { world.hosts[host].node };
+        let (config, mut now) = (world.config(host, &Loaded::default()), world.now(host));
+        now.wall_ms -= 2 * WHOLE_MS;
+        let mut replica = Replica::new(config, Arc::new(SimKeys(node)), Loaded::default(), now);
+        if is_replaced {
+            self.programs.evictions.history.leaves(node);
+            let fields = json!({ "name": name, "status": "left", "software": "simulated", "api": "gone" });
+            world.write_earlier(&mut replica, &format!("members/{node}"), put(fields), now);
+        } else {
+            for write in [put(json!({})), Write::Delete] {
+                world.write_earlier(&mut replica, &format!("starts/{name}"), write, now);
+            }
+        }
+        deliver(&replica, into);
+    }
 
     pub(super) fn begin_restart(&mut self, host: usize) {
-        let (now, is_up) = (self.now(host), self.hosts[host].is_up());
-        let Some(process) = self.hosts[host].process.as_mut().filter(|_| is_up) else { return };
-        if self.rng.happens(CRASH_P) {
+        let world = &mut self.world;
+        let (now, is_up) = (world.now(host), world.hosts[host].is_up());
+        let Some(process) = world.hosts[host].process.as_mut().filter(|_| is_up) else { return };
+        if world.rng.happens(CRASH_P) {
             self.stop(host, true);
             return self.start(host);
         }
         process.replica.stop_counting(now);
         self.flush(host);
-        self.due_at(host, self.now_us + STOP_US, Due::Stopped);
+        self.world.due_at(host, self.world.now_us + STOP_US, Due::Stopped);
     }
+}
 
-    pub(super) fn check_first_day(&self, replica: &Replica) -> Verdict {
-        match [UNSENT, DELETED].map(|name| replica.state().is_visible(name)) {
-            [false, _] if self.sleeper().is_some() => wrong("durability", "a write of the first day never arrived"),
-            [_, true] => wrong("state", "a document that was deleted after the first day is back"),
-            _ => Ok(()),
-        }
+pub(super) fn check_first_day(world: &World, replica: &Replica) -> Verdict {
+    match [UNSENT, DELETED].map(|name| replica.state().is_visible(name)) {
+        [false, _] if world.sleeper().is_some() => wrong("durability", "a write of the first day never arrived"),
+        [_, true] => wrong("state", "a document that was deleted after the first day is back"),
+        _ => Ok(()),
     }
 }
 

@@ -8,10 +8,12 @@ use folkmoot_core::clock::Millis;
 use folkmoot_core::engine::Mutant;
 use folkmoot_fleet::alerts::{CheckpointAge, Evaluator, HostFacts, Rules, Sampler, State};
 
+use super::conflict_actions::ConflictActions;
 use super::disk::DiskFault;
 use super::plan::Plan;
 use super::probe::Probe;
 use super::scenario::Scenario;
+use super::simulation::Simulation;
 use super::trace::Trace;
 use super::workload::ConflictAction;
 use super::world::{HookChoice, World};
@@ -23,7 +25,7 @@ const SHORT_EVENTS: &str = "diverged.keep = '3s'\nmended.keep = '3s'\nforked.kee
                             cloned.keep = '3s'\nrolled_back.keep = '3s'\nset_back.keep = '3s'\n";
 
 struct Watched {
-    world: World,
+    simulation: Simulation,
     rules: Rules,
     /// By host and generation.
     watchers: BTreeMap<(usize, u64), Watcher>,
@@ -42,10 +44,10 @@ struct Watcher {
 
 impl Watched {
     fn new(scenario: &Scenario, seed: u64, tuning: &str, mutant: Option<Mutant>) -> Self {
-        let world = World::new(Plan::new(scenario, seed), HookChoice { mutant, rare: 0 }, Trace::default());
+        let simulation = Simulation::new(Plan::new(scenario, seed), HookChoice { mutant, rare: 0 }, Trace::default());
         let rules = Rules::new(&toml::from_str(tuning).unwrap(), None).unwrap();
         let (fired, resolved) = Default::default();
-        Self { world, rules, watchers: BTreeMap::new(), fired, resolved, checkpoints: 0 }
+        Self { simulation, rules, watchers: BTreeMap::new(), fired, resolved, checkpoints: 0 }
     }
 
     /// `tables` are the tables of a scenario.
@@ -53,18 +55,22 @@ impl Watched {
         Self::new(&scenario(tables), 1, SHORT_EVENTS, None)
     }
 
+    fn world(&self) -> &World {
+        &self.simulation.driver.world
+    }
+
     fn run_until(&mut self, second: u64) -> &mut Self {
-        while self.world.now_us < second * 1_000_000 {
-            self.world.run_until(self.world.now_us + 1_000_000);
-            assert_eq!(self.world.finding, None);
-            (0..self.world.hosts.len()).for_each(|host| self.evaluate(host));
+        while self.world().now_us < second * 1_000_000 {
+            self.simulation.run_until(self.world().now_us + 1_000_000);
+            assert_eq!(self.world().finding, None);
+            (0..self.world().hosts.len()).for_each(|host| self.evaluate(host));
         }
         self
     }
 
     fn evaluate(&mut self, index: usize) {
-        let now = self.world.now(index);
-        let host = &mut self.world.hosts[index];
+        let now = self.world().now(index);
+        let host = &mut self.simulation.driver.world.hosts[index];
         let Some(process) = &mut host.process else { return };
         // The oracle of the past visits all ops every few seconds. A day would take too long with it.
         process.history = None;
@@ -84,7 +90,7 @@ impl Watched {
         for alert in watcher.evaluator.evaluate(sample.conditions, now) {
             println!(
                 "{} s, {}, {}: {}",
-                self.world.now_us / 1_000_000,
+                self.world().now_us / 1_000_000,
                 crate::node_name(index),
                 alert.state,
                 alert.condition.text
@@ -96,7 +102,7 @@ impl Watched {
 
     /// The alerts that fire now in the running processes, like `n0 lag node-3`.
     fn firing(&self) -> Vec<String> {
-        let runs = |(host, generation): &(usize, u64)| self.world.hosts[*host].generation == *generation;
+        let runs = |(host, generation): &(usize, u64)| self.world().hosts[*host].generation == *generation;
         let mut lines = Vec::new();
         for ((host, _), watcher) in self.watchers.iter().filter(|(process, _)| runs(process)) {
             for alert in watcher.evaluator.active().iter().filter(|alert| alert.state == State::Firing) {
@@ -167,20 +173,20 @@ fn among_forty_members_all_nodes_report_the_one_that_is_off_and_no_other() {
     let mut cluster = Watched::of("cluster.nodes = 40\nworkload.rate = 1");
     assert!(cluster.run_until(30).fired.is_empty(), "{:?}", cluster.fired);
     // A gateway has the most links. Its loss changes the relay trees.
-    let replica = |host: &usize| cluster.world.hosts[*host].replica().unwrap();
+    let replica = |host: &usize| cluster.world().hosts[*host].replica().unwrap();
     let others = (0..40).filter(|host| !replica(host).ballots().is_voter(&replica(host).id().node));
     let off = others.max_by_key(|host| replica(host).wanted_links().len()).unwrap();
-    cluster.world.stop(off, true);
+    cluster.simulation.driver.stop(off, true);
     let wanted = (0..40).filter(|host| *host != off).map(|host| ("partition".to_owned(), host));
     assert_eq!(cluster.run_until(50).fired, wanted.collect());
     for second in 51..75 {
-        let world = &cluster.run_until(second).world;
+        let world = cluster.run_until(second).world();
         assert!(
             world.other_replicas(off).all(|replica| replica.unreachable() == [world.hosts[off].node]),
             "{second} s"
         );
     }
-    cluster.world.start(off);
+    cluster.simulation.driver.start(off);
     cluster.expect_over(85, &["partition"]);
 }
 
@@ -238,8 +244,10 @@ fn conflicts_of_a_partition_are_a_backlog_until_somebody_resolves_them() {
          cluster.nodes = 2\nworkload = { mix = { contested = 1 }, rate = 100, keys = 48, from = '2s', until = '4s' }",
     );
     cluster.expect(300, &[]).expect(315, &["node-1 conflict_backlog", "node-2 conflict_backlog"]);
-    while let Some(action) = cluster.world.plan_conflict_action(0, ConflictAction::Settle) {
-        cluster.world.write(0, &[action.write]);
+    while let Some(action) =
+        ConflictActions::default().plan(&mut cluster.simulation.driver.world, 0, ConflictAction::Settle)
+    {
+        cluster.simulation.driver.write(0, &[action.write]);
     }
     cluster.expect_over(322, &["conflict_backlog"]);
 }
@@ -284,7 +292,7 @@ fn a_restored_voter_that_is_alone_is_not_voting() {
 fn a_fence_fires_until_it_is_lifted() {
     let fences = "workload = { mix = { set = 8, fence = 1 }, rate = 10, from = '2s', until = '15s' }";
     let mut cluster = Watched::of(fences);
-    assert!(cluster.run_until(16).world.lift_fences(20_000_000));
+    assert!(cluster.run_until(16).simulation.lift_fences(20_000_000));
     cluster.expect_over(25, &["fenced"]);
 }
 
@@ -297,9 +305,9 @@ fn no_alert_fires_in_normal_operation() {
     day.workload.until = duration;
     let mut cluster = Watched::new(&day, setting("FOLKMOOT_QUIET_SEED", "1").parse().unwrap(), "", None);
     cluster.run_until(duration.0 / 1_000);
-    let count = |probe| cluster.world.probes.count(probe);
+    let count = |probe| cluster.world().probes.count(probe);
     let work = [
-        ("writes", cluster.world.tally.writes),
+        ("writes", cluster.world().tally.writes),
         ("locks that changed their holder", count(Probe::LockTaken)),
         ("conflicts that a person resolved", count(Probe::SettledByPerson)),
         ("checkpoints", cluster.checkpoints),

@@ -7,6 +7,7 @@ use folkmoot_core::engine::limits::BACKLOG_MS;
 use folkmoot_core::engine::message::{Lane, Message};
 use folkmoot_core::engine::{Input, LinkId, Mutant};
 
+use super::driver::Driver;
 use super::probe::Probe;
 use super::world::{Next, World};
 
@@ -89,10 +90,12 @@ impl World {
             self.after(bytes as u64 * 1_000 / bytes_per_ms, Next::Transmit { link, from });
         }
     }
+}
 
+impl Driver {
     /// A replica ignores the backlog of a link that it does not have.
     pub(super) fn backlog_arrives(&mut self, link: u64, to: usize) {
-        let Some(open) = self.network.links.get(&link) else { return };
+        let Some(open) = self.world.network.links.get(&link) else { return };
         self.input(to, Input::Backlog { peer: open.nodes[1 - open.side(to)], link: LinkId(link) });
     }
 }

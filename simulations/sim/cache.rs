@@ -93,6 +93,37 @@ impl Caches {
             _ => Invalidation::All,
         }
     }
+
+    /// Gives a new process an empty cache.
+    pub(super) fn on_start(&mut self, world: &mut World, host: usize) {
+        let workload = &world.plan.scenario.workload;
+        if workload.mix.contains_key(&Kind::Cache) {
+            let until = Duration::from_micros(world.hosts[host].clock.now(workload.until.us()).mono_us);
+            let memory = Arc::new(CacheMemory::new(LIMITS));
+            self.memories.insert(host, memory.clone());
+            world.begin_flow(host, None, copies(), move |sim_host| tend(Cache::on(sim_host, memory), until));
+        }
+    }
+
+    /// A client calls a tool through the cache, or invalidates entries.
+    pub(super) fn act(&mut self, world: &mut World, home: usize) {
+        let (Some(memory), Some(key)) = (self.memories.get(&home).cloned(), self.key()) else { return };
+        let cache = move |sim_host| Cache::on(sim_host, memory);
+        match self.rng.below(20) {
+            0 => {
+                let invalidation = self.invalidation(key);
+                let documents = vec![invalidation.document()];
+                world.begin_flow(home, None, documents, |sim_host| invalidate(cache(sim_host), invalidation));
+            }
+            way => {
+                let (documents, call) = (vec![key.document()], self.call(key));
+                match way {
+                    1..12 => world.begin_flow(home, None, documents, |sim_host| look_up(cache(sim_host), call)),
+                    _ => world.begin_flow(home, None, documents, |sim_host| get_or_compute(cache(sim_host), call)),
+                }
+            }
+        }
+    }
 }
 
 /// The documents of all copies.
@@ -104,10 +135,10 @@ fn copies() -> Vec<String> {
 /// Lets the oracle check an event. It gets the process, the writes that the process has, and the time in ms.
 fn observe(host: &SimHost, check: impl FnOnce(&mut History, ProcessId, &Shadow, u64) -> Verdict + Send + 'static) {
     let index = host.index();
-    host.report(move |world| {
+    host.report(move |programs, world| {
         let Some(process) = &world.hosts[index].process else { return };
         let at = (index, world.hosts[index].generation);
-        let verdict = check(&mut world.caches.history, at, &process.shadow, world.now_us / 1_000);
+        let verdict = check(&mut programs.caches.history, at, &process.shadow, world.now_us / 1_000);
         world.record_verdict(index, verdict);
     });
 }
@@ -120,9 +151,9 @@ async fn compute(host: &SimHost, call: &Call, lease: Duration) -> u64 {
         history.began(value, &key, tag, ttl_ms, node);
         Ok(())
     });
-    host.report(move |world| {
+    host.report(move |programs, world| {
         let (at, now_ms) = ((index, world.hosts[index].generation), world.now_us / 1_000);
-        let (verdict, took_over) = world.caches.history.leased(at, &leased, value, now_ms, lease.as_millis() as u64);
+        let (verdict, took_over) = programs.caches.history.leased(at, &leased, value, now_ms, lease.as_millis() as u64);
         world.probes.reached_if(Probe::CacheLeaseTakenOver, took_over);
         world.record_verdict(index, verdict);
     });
@@ -139,7 +170,7 @@ fn ended(host: &SimHost, value: u64) {
 
 fn returned(host: &SimHost, key: Key, value: Option<u64>) {
     let index = host.index();
-    host.report(move |world| {
+    host.report(move |_, world| {
         world.happened(index, None, What::Write, value.unwrap_or(0), || plain(&format!("hit {value:?}")))
     });
     observe(host, move |history, at, node, now_ms| match value {
@@ -184,9 +215,9 @@ async fn get_or_compute(cache: Cache<SimHost>, call: Call) {
 async fn invalidate(cache: Cache<SimHost>, invalidation: Invalidation) {
     if cache.begin_invalidation(&invalidation).is_ok() {
         let (replica, seq) = (cache.host.look(Replica::id), cache.host.look(Replica::own_seq));
-        cache.host.report(move |world| {
+        cache.host.report(move |programs, world| {
             let dot = (world.ledger.number(&replica), seq);
-            world.caches.history.invalidated(invalidation, dot);
+            programs.caches.history.invalidated(invalidation, dot);
         });
     }
 }
@@ -198,7 +229,7 @@ async fn tend(cache: Cache<SimHost>, until: Duration) {
         let before = host.look(Replica::own_seq);
         let _ = cache.tend(TEND_EVERY * index as u32);
         let (statistics, has_deleted) = (cache.statistics(), host.look(Replica::own_seq) > before);
-        host.report(move |world| {
+        host.report(move |_, world| {
             world.probes.reached_if(Probe::CacheCopyDeleted, has_deleted);
             world.probes.reached_if(Probe::CacheCopyRead, statistics.hits_from_copies > 0);
             world.probes.reached_if(Probe::CacheWaited, statistics.hits_after_wait > 0);
@@ -206,39 +237,5 @@ async fn tend(cache: Cache<SimHost>, until: Duration) {
             world.record_verdict(index, check_bounds(&statistics));
         });
         host.sleep(TEND_EVERY).await;
-    }
-}
-
-impl World {
-    /// Gives a new process an empty cache.
-    pub(super) fn cache_starts(&mut self, host: usize) {
-        let workload = &self.plan.scenario.workload;
-        if workload.mix.contains_key(&Kind::Cache) {
-            let until = Duration::from_micros(self.hosts[host].clock.now(workload.until.us()).mono_us);
-            let memory = Arc::new(CacheMemory::new(LIMITS));
-            self.caches.memories.insert(host, memory.clone());
-            self.begin_flow(host, None, copies(), move |sim_host| tend(Cache::on(sim_host, memory), until));
-        }
-    }
-
-    /// A client calls a tool through the cache, or invalidates entries.
-    pub(super) fn cache_client_acts(&mut self, home: usize) {
-        let caches = &mut self.caches;
-        let (Some(memory), Some(key)) = (caches.memories.get(&home).cloned(), caches.key()) else { return };
-        let cache = move |sim_host| Cache::on(sim_host, memory);
-        match caches.rng.below(20) {
-            0 => {
-                let invalidation = caches.invalidation(key);
-                let documents = vec![invalidation.document()];
-                self.begin_flow(home, None, documents, |sim_host| invalidate(cache(sim_host), invalidation));
-            }
-            way => {
-                let (documents, call) = (vec![key.document()], caches.call(key));
-                match way {
-                    1..12 => self.begin_flow(home, None, documents, |sim_host| look_up(cache(sim_host), call)),
-                    _ => self.begin_flow(home, None, documents, |sim_host| get_or_compute(cache(sim_host), call)),
-                }
-            }
-        }
     }
 }

@@ -27,46 +27,43 @@ impl Checkpoints {
     pub fn new(seed: u64) -> Self {
         Self { rng: Rng::of(seed, "checkpoints"), ..Self::default() }
     }
-}
 
-impl World {
-    pub(super) fn checkpoint_if_due(&mut self) {
-        let own = &mut self.checkpoints;
-        if self.now_us < own.due_us {
+    pub(super) fn take_if_due(&mut self, world: &mut World) {
+        if world.now_us < self.due_us {
             return;
         }
-        if own.mark.is_none() || own.rng.happens(0.2) {
-            own.host = own.rng.index(self.hosts.len());
+        if self.mark.is_none() || self.rng.happens(0.2) {
+            self.host = self.rng.index(world.hosts.len());
         }
-        own.taken += 1;
-        own.due_us = self.now_us + own.rng.below(PAUSE_US * own.taken);
-        self.take_checkpoint();
+        self.taken += 1;
+        self.due_us = world.now_us + self.rng.below(PAUSE_US * self.taken);
+        self.take(world);
     }
 
     /// Restores the last chain, which lacks the latest tokens. Then checks that the chain can still be continued.
-    pub(super) fn check_disaster(&mut self) {
-        let Checkpoints { host, chain, .. } = &self.checkpoints;
-        let lost: Vec<_> = self.hosts.iter().filter_map(|host| host.replica()).collect();
-        if !chain.is_empty() && !self.is_large() {
-            let verdict = check_restores(chain, &lost, self.now(*host));
-            self.record_verdict(*host, verdict);
+    pub(super) fn check_disaster(&mut self, world: &mut World) {
+        let Self { host, chain, .. } = &*self;
+        let lost: Vec<_> = world.hosts.iter().filter_map(|host| host.replica()).collect();
+        if !chain.is_empty() && !world.is_large() {
+            let verdict = check_restores(chain, &lost, world.now(*host));
+            world.record_verdict(*host, verdict);
         }
-        self.take_checkpoint();
+        self.take(world);
     }
 
-    fn take_checkpoint(&mut self) {
-        let (host, now) = (self.checkpoints.host, self.now(self.checkpoints.host));
-        let (own, Some(process)) = (&mut self.checkpoints, &mut self.hosts[host].process) else { return };
+    fn take(&mut self, world: &mut World) {
+        let (host, now) = (self.host, world.now(self.host));
+        let Some(process) = &mut world.hosts[host].process else { return };
         let held = process.replica.ballots().acceptor().registers();
         let accepted = held.filter_map(|(name, held)| Some((name.to_string(), held.accepted.clone()?)));
         let registers = process.replica.has_quorum().then_some(Arc::new(accepted.collect::<Registers>()));
-        let Ok(snapshot) = process.replica.checkpoint(own.mark.as_ref(), registers.clone(), now) else { return };
+        let Ok(snapshot) = process.replica.checkpoint(self.mark.as_ref(), registers.clone(), now) else { return };
         if snapshot.header.parent.is_none() {
-            own.chain.clear();
+            self.chain.clear();
         }
-        own.chain.push(snapshot.to_bytes());
-        own.mark = Some(snapshot.mark());
-        let verdict = check_chain(&own.chain, &process.replica, &registers.unwrap_or_default());
-        self.record_verdict(host, verdict);
+        self.chain.push(snapshot.to_bytes());
+        self.mark = Some(snapshot.mark());
+        let verdict = check_chain(&self.chain, &process.replica, &registers.unwrap_or_default());
+        world.record_verdict(host, verdict);
     }
 }

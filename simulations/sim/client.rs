@@ -1,179 +1,170 @@
 //! Simulated clients. They write, wait for the requested durability, read their writes back, and move between nodes.
 
-use folkmoot_core::conflict::Conflict;
 use folkmoot_core::engine::session::Dropped;
 use folkmoot_core::engine::write::WriteError;
 use folkmoot_core::engine::{Awaited, Now, Replica};
 
+use super::conflict_actions::ConflictActions;
+use super::driver::Driver;
 use super::evidence::describe;
 use super::flows::SimHost;
 use super::host::{Host, Lent, Waiting};
+use super::laws::Laws;
+use super::messages::Messages;
+use super::metrics::Metrics;
 use super::oracle::counter::CounterIncrements;
 use super::oracle::durability::DiskEpoch;
 use super::oracle::ledger::{GlobalDot, copies};
 use super::oracle::session::Session;
 use super::oracle::{Verdict, wrong};
 use super::probe::Probe;
+use super::repeats::Repeats;
 use super::rng::Rng;
 use super::scenario::Workload;
 use super::trace::What;
 use super::workload::{COUNTER, Durability, Kind, Transaction, WorkloadGenerator};
 use super::world::{Next, World};
 
-#[derive(Debug, Default)]
+/// The clients of the workload. They call the nodes, but no event of a node reaches them.
+#[derive(Debug)]
 pub struct Clients {
     generator: WorkloadGenerator,
-    pub sessions: Vec<Session>,
-    pub increments: CounterIncrements,
-    /// Conflicts that clients resolved, and may reopen.
-    pub decided: Vec<Conflict>,
     rng: Rng,
+    conflict_actions: ConflictActions,
+    metrics: Metrics,
+    pub messages: Messages,
+    pub repeats: Repeats,
+    pub laws: Laws,
 }
 
 impl Clients {
-    pub fn new(workload: &Workload, nodes: usize, seed: u64) -> Self {
-        let session = |client: usize| Session::at(client % nodes);
+    pub fn new(workload: &Workload, seed: u64) -> Self {
         Self {
             generator: WorkloadGenerator::new(workload, seed),
-            sessions: (0..workload.clients).map(session).collect(),
             rng: Rng::of(seed, "clients"),
-            ..Self::default()
+            conflict_actions: ConflictActions::default(),
+            metrics: Metrics::new(seed),
+            messages: Messages::new(seed),
+            repeats: Repeats::new(seed),
+            laws: Laws::new(seed),
         }
+    }
+
+    /// Lets a random client act once, and schedules the next action.
+    pub(super) fn act(&mut self, driver: &mut Driver) {
+        let Driver { world, sessions, .. } = driver;
+        let workload = &world.plan.scenario.workload;
+        let (rate, read) = (workload.rate, workload.read);
+        if world.now_us >= workload.until.us() || rate <= 0.0 {
+            return;
+        }
+        if world.tally.writes == 0 {
+            world.spread_begins();
+        }
+        let gap_us = self.rng.gap(1e6 / rate).max(1);
+        let client = self.rng.index(sessions.by_client.len());
+        let transaction = self.generator.transaction(client);
+        let (reads, moves) = (self.rng.happens(read), self.rng.happens(0.1));
+        let target = self.rng.index(world.hosts.len());
+        world.after(gap_us, Next::Client);
+        sessions.check_at(world, target, client);
+        if moves {
+            sessions.by_client[client].home = target;
+        }
+        let home = sessions.by_client[client].home;
+        if !world.hosts[home].is_up() || world.hosts[home].attack.is_some() {
+            return;
+        }
+        let Some(mut transaction) = transaction else { return };
+        if let Some(kind) = transaction.asks {
+            self.act_as(driver, kind, home, client, &mut transaction);
+        }
+        let plan = |action| self.conflict_actions.plan(&mut driver.world, home, action);
+        let action = transaction.conflict_action.and_then(plan);
+        transaction.writes.extend(action.iter().map(|action| action.write.clone()));
+        let documents: Vec<String> =
+            transaction.writes.iter().map(|(address, _)| address.as_str().to_owned()).collect();
+        let written = driver.transact(home, client, transaction, &documents);
+        if let Some(action) = action.filter(|_| written) {
+            self.conflict_actions.check(&mut driver.world, home, action);
+        }
+        if reads && driver.world.finding.is_none() {
+            driver.sessions.read_back(&mut driver.world, home, client, moves, &documents);
+        }
+    }
+
+    /// Lets the client take one step of a special workload. The step may add writes to the transaction.
+    fn act_as(&mut self, driver: &mut Driver, kind: Kind, home: usize, client: usize, transaction: &mut Transaction) {
+        let (Driver { world, programs, .. }, mut request) = (&mut *driver, None);
+        match kind {
+            Kind::Lock => request = programs.locks.act(world, home, client),
+            Kind::Task => programs.tasks.act(world, home, client, transaction),
+            Kind::Fence => request = programs.fences.act(world, home, transaction),
+            Kind::Place => programs.placements.act(world, home, transaction),
+            Kind::Cache => programs.caches.act(world, home),
+            Kind::Metric => self.metrics.act(world, home, transaction),
+            Kind::Message => self.messages.act(driver, home, client, transaction.durability),
+            Kind::Model => self.laws.act(driver, home, client, transaction.durability),
+            Kind::Repeat => self.repeats.act(driver, home, client),
+            Kind::Service => programs.services.act(world, home, transaction),
+            Kind::Vm => {
+                if let Some(write) = programs.vms.act(world, home, transaction) {
+                    driver.write(home, &[write]);
+                }
+            }
+            _ => request = programs.decisions.act(world, home, client, transaction),
+        }
+        driver.ask(request);
+    }
+}
+
+/// What each client has written and read.
+#[derive(Debug)]
+pub struct Sessions {
+    by_client: Vec<Session>,
+    pub increments: CounterIncrements,
+}
+
+impl Sessions {
+    pub fn new(clients: usize, nodes: usize) -> Self {
+        let by_client = (0..clients).map(|client| Session::at(client % nodes)).collect();
+        Self { by_client, increments: CounterIncrements::default() }
+    }
+
+    /// Checks what would happen if the client sent its token to this host.
+    fn check_at(&mut self, world: &mut World, host: usize, client: usize) {
+        let session = &self.by_client[client];
+        world.probes.reached_if(Probe::SessionDroppedReads, session.token.dropped() == Some(Dropped::Reads));
+        world.probes.reached_if(Probe::SessionDroppedWrites, session.token.dropped() == Some(Dropped::Writes));
+        let is_served = session.is_served_by(&world.hosts[host], world.has_twin(host));
+        if let Some(process) = world.hosts[host].process.as_ref().filter(|_| is_served) {
+            let verdict = session.check(&process.replica, &process.shadow, &world.ledger);
+            world.record_verdict(host, verdict);
+        }
+    }
+
+    fn read_back(&mut self, world: &mut World, home: usize, client: usize, moved: bool, documents: &[String]) {
+        let Some(process) = &world.hosts[home].process else { return };
+        let has_twin = world.has_twin(home);
+        let session = &mut self.by_client[client];
+        if !session.is_served_by(&world.hosts[home], has_twin) {
+            world.probes.reached(Probe::SessionWaits);
+            return;
+        }
+        world.probes.reached_if(Probe::SessionMoved, moved);
+        let mut verdict = session.check(&process.replica, &process.shadow, &world.ledger);
+        for document in documents {
+            verdict = verdict.and_then(|()| session.read(document, &process.replica, &process.shadow, &world.ledger));
+            let increments = &self.increments;
+            verdict = verdict.and_then(|()| increments.check(document, COUNTER, &process.replica, &process.shadow));
+            let view = process.replica.view(document);
+            world.probes.reached_if(Probe::Siblings, view.is_some_and(|view| !view.siblings.is_empty()));
+        }
+        world.record_verdict(home, verdict);
     }
 }
 
 impl World {
-    /// Lets a random client act once, and schedules the next action.
-    pub(super) fn client_acts(&mut self) {
-        let workload = &self.plan.scenario.workload;
-        let (rate, read) = (workload.rate, workload.read);
-        if self.now_us >= workload.until.us() || rate <= 0.0 {
-            return;
-        }
-        if self.tally.writes == 0 {
-            self.spread_begins();
-        }
-        let clients = &mut self.clients;
-        let gap_us = clients.rng.gap(1e6 / rate).max(1);
-        let client = clients.rng.index(clients.sessions.len());
-        let transaction = clients.generator.transaction(client);
-        let (reads, moves) = (clients.rng.happens(read), clients.rng.happens(0.1));
-        let target = clients.rng.index(self.hosts.len());
-        self.after(gap_us, Next::Client);
-        self.check_session(target, client);
-        if moves {
-            self.clients.sessions[client].home = target;
-        }
-        let home = self.clients.sessions[client].home;
-        if !self.hosts[home].is_up() || self.hosts[home].attack.is_some() {
-            return;
-        }
-        let Some(mut transaction) = transaction else { return };
-        match transaction.asks {
-            Some(Kind::Lock) => self.locker_acts(home, client),
-            Some(Kind::Task) => self.task_client_acts(home, client, &mut transaction),
-            Some(Kind::Fence) => self.fencer_acts(home, &mut transaction),
-            Some(Kind::Place) => self.placer_acts(home, &mut transaction),
-            Some(Kind::Cache) => self.cache_client_acts(home),
-            Some(Kind::Metric) => self.metrics_client_acts(home, &mut transaction),
-            Some(Kind::Message) => self.message_client_acts(home, client, transaction.durability),
-            Some(Kind::Model) => self.model_client_acts(home, client, transaction.durability),
-            Some(Kind::Repeat) => self.repeater_acts(home, client),
-            Some(Kind::Service) => self.service_client_acts(home, &mut transaction),
-            Some(Kind::Vm) => self.operator_acts(home, &mut transaction),
-            Some(_) => self.decider_acts(home, client, &mut transaction),
-            None => {}
-        }
-        let action = transaction.conflict_action.and_then(|action| self.plan_conflict_action(home, action));
-        transaction.writes.extend(action.iter().map(|action| action.write.clone()));
-        let documents: Vec<String> =
-            transaction.writes.iter().map(|(address, _)| address.as_str().to_owned()).collect();
-        let written = self.transact(home, client, transaction, &documents);
-        if let Some(action) = action.filter(|_| written) {
-            self.check_conflict_action(home, action);
-        }
-        if reads && self.finding.is_none() {
-            self.read_back(home, client, moves, &documents);
-        }
-    }
-
-    /// Returns false if nothing was written, for example because the write was refused.
-    pub(super) fn transact(
-        &mut self,
-        home: usize,
-        client: usize,
-        transaction: Transaction,
-        documents: &[String],
-    ) -> bool {
-        let awaited = match transaction.durability {
-            Durability::Memory => Awaited::No,
-            Durability::Local => Awaited::Here,
-            Durability::Replicas(_) => Awaited::Members,
-        };
-        let mut written = None;
-        self.locally(home, documents, |replica, now| written = Some(replica.write(&transaction.writes, awaited, now)));
-        let seq = match written {
-            Some(Ok(written)) => written.seq,
-            Some(Err(WriteError::Fenced { .. })) => {
-                self.probes.reached(Probe::FencedWriteRefused);
-                None
-            }
-            // These refusals are expected: the document does not exist, the counter is at its limit, or the value can
-            // be written only once.
-            _ => None,
-        };
-        let Some(seq) = seq else { return false };
-        self.tally.writes += 1;
-        for (address, write) in &transaction.writes {
-            self.record_write(home, address.to_string(), describe(write));
-        }
-        let Some(process) = &mut self.hosts[home].process else { return true };
-        let dot = (self.ledger.number(&process.replica.id()), seq);
-        let verdict = self.clients.sessions[client].wrote(dot, &process.replica, &process.shadow);
-        self.record_verdict(home, verdict);
-        let Some(process) = &mut self.hosts[home].process else { return true };
-        for (document, by) in &transaction.increments {
-            self.clients.increments.incremented(document, dot, *by);
-        }
-        let disks = match transaction.durability {
-            Durability::Memory => return true,
-            Durability::Local => 1,
-            Durability::Replicas(n) => n,
-        };
-        process.waiting.push(Waiting { seq, disks });
-        self.acknowledge(home);
-        true
-    }
-
-    /// Runs code that writes at a node, and records the writes.
-    pub(super) fn locally(&mut self, host: usize, documents: &[String], act: impl FnOnce(&mut Replica, Now)) {
-        self.lend(host, documents, |replica, now| act(replica, now));
-    }
-
-    /// Like `locally`, for a workflow. The workflow borrows the replica while `act` runs.
-    pub(super) fn lend(&mut self, host: usize, documents: &[String], act: impl FnOnce(&mut Lent, Now)) {
-        let now = self.now(host);
-        let Some(process) = &mut self.hosts[host].process else { return };
-        let (before, from) = (copies(&process.replica, documents), process.replica.own_seq());
-        act(&mut process.replica, now);
-        let at_us = if self.now_us < self.plan.scenario.workload.from.us() { 0 } else { self.now_us };
-        let mut verdict = self.ledger.record(&process.replica, from, &before, at_us);
-        if verdict.is_ok() {
-            verdict = process.shadow.check(&process.replica, &mut self.ledger);
-            // Do not count the node's own writes as deliveries from other nodes.
-            process.shadow.take_arrived();
-        }
-        let me = self.ledger.number(&process.replica.id());
-        let digest = self.ledger.digest_from(me, from);
-        self.trace.step(self.now_us, host, What::Write, digest);
-        if self.hosts[host].replica().is_some_and(|replica| replica.own_seq() > from) {
-            self.note(host, None, What::Write, || documents.join(", "));
-        }
-        self.record_verdict(host, verdict);
-        self.receive_reports(host);
-        self.flush(host);
-    }
-
     /// Acknowledges the writes that have reached the requested durability.
     pub(super) fn acknowledge(&mut self, host: usize) {
         self.notify_flows(host, SimHost::disk_moved);
@@ -251,36 +242,85 @@ impl World {
     pub(super) fn disk_epoch(&self, host: usize) -> DiskEpoch {
         (host, self.hosts[host].disk.epoch)
     }
+}
 
-    /// Checks what would happen if the client sent its token to this host.
-    fn check_session(&mut self, host: usize, client: usize) {
-        let session = &self.clients.sessions[client];
-        self.probes.reached_if(Probe::SessionDroppedReads, session.token.dropped() == Some(Dropped::Reads));
-        self.probes.reached_if(Probe::SessionDroppedWrites, session.token.dropped() == Some(Dropped::Writes));
-        let is_served = session.is_served_by(&self.hosts[host], self.has_twin(host));
-        if let Some(process) = self.hosts[host].process.as_ref().filter(|_| is_served) {
-            let verdict = session.check(&process.replica, &process.shadow, &self.ledger);
-            self.record_verdict(host, verdict);
+impl Driver {
+    /// Returns false if nothing was written, for example because the write was refused.
+    pub(super) fn transact(
+        &mut self,
+        home: usize,
+        client: usize,
+        transaction: Transaction,
+        documents: &[String],
+    ) -> bool {
+        let awaited = match transaction.durability {
+            Durability::Memory => Awaited::No,
+            Durability::Local => Awaited::Here,
+            Durability::Replicas(_) => Awaited::Members,
+        };
+        let mut written = None;
+        self.locally(home, documents, |replica, now| written = Some(replica.write(&transaction.writes, awaited, now)));
+        let world = &mut self.world;
+        let seq = match written {
+            Some(Ok(written)) => written.seq,
+            Some(Err(WriteError::Fenced { .. })) => {
+                world.probes.reached(Probe::FencedWriteRefused);
+                None
+            }
+            // These refusals are expected: the document does not exist, the counter is at its limit, or the value can
+            // be written only once.
+            _ => None,
+        };
+        let Some(seq) = seq else { return false };
+        world.tally.writes += 1;
+        for (address, write) in &transaction.writes {
+            world.record_write(home, address.to_string(), describe(write));
         }
+        let Some(process) = &mut world.hosts[home].process else { return true };
+        let dot = (world.ledger.number(&process.replica.id()), seq);
+        let verdict = self.sessions.by_client[client].wrote(dot, &process.replica, &process.shadow);
+        world.record_verdict(home, verdict);
+        let Some(process) = &mut world.hosts[home].process else { return true };
+        for (document, by) in &transaction.increments {
+            self.sessions.increments.incremented(document, dot, *by);
+        }
+        let disks = match transaction.durability {
+            Durability::Memory => return true,
+            Durability::Local => 1,
+            Durability::Replicas(n) => n,
+        };
+        process.waiting.push(Waiting { seq, disks });
+        world.acknowledge(home);
+        true
     }
 
-    fn read_back(&mut self, home: usize, client: usize, moved: bool, documents: &[String]) {
-        let Some(process) = &self.hosts[home].process else { return };
-        let has_twin = self.has_twin(home);
-        let session = &mut self.clients.sessions[client];
-        if !session.is_served_by(&self.hosts[home], has_twin) {
-            self.probes.reached(Probe::SessionWaits);
-            return;
+    /// Runs code that writes at a node, and records the writes.
+    pub(super) fn locally(&mut self, host: usize, documents: &[String], act: impl FnOnce(&mut Replica, Now)) {
+        self.lend(host, documents, |replica, now| act(replica, now));
+    }
+
+    /// Like `locally`, for a workflow. The workflow borrows the replica while `act` runs.
+    pub(super) fn lend(&mut self, host: usize, documents: &[String], act: impl FnOnce(&mut Lent, Now)) {
+        let world = &mut self.world;
+        let now = world.now(host);
+        let Some(process) = &mut world.hosts[host].process else { return };
+        let (before, from) = (copies(&process.replica, documents), process.replica.own_seq());
+        act(&mut process.replica, now);
+        let at_us = if world.now_us < world.plan.scenario.workload.from.us() { 0 } else { world.now_us };
+        let mut verdict = world.ledger.record(&process.replica, from, &before, at_us);
+        if verdict.is_ok() {
+            verdict = process.shadow.check(&process.replica, &mut world.ledger);
+            // Do not count the node's own writes as deliveries from other nodes.
+            process.shadow.take_arrived();
         }
-        self.probes.reached_if(Probe::SessionMoved, moved);
-        let mut verdict = session.check(&process.replica, &process.shadow, &self.ledger);
-        for document in documents {
-            verdict = verdict.and_then(|()| session.read(document, &process.replica, &process.shadow, &self.ledger));
-            let increments = &self.clients.increments;
-            verdict = verdict.and_then(|()| increments.check(document, COUNTER, &process.replica, &process.shadow));
-            let view = process.replica.view(document);
-            self.probes.reached_if(Probe::Siblings, view.is_some_and(|view| !view.siblings.is_empty()));
+        let me = world.ledger.number(&process.replica.id());
+        let digest = world.ledger.digest_from(me, from);
+        world.trace.step(world.now_us, host, What::Write, digest);
+        if world.hosts[host].replica().is_some_and(|replica| replica.own_seq() > from) {
+            world.note(host, None, What::Write, || documents.join(", "));
         }
-        self.record_verdict(home, verdict);
+        world.record_verdict(host, verdict);
+        self.receive_reports(host);
+        self.flush(host);
     }
 }

@@ -13,7 +13,13 @@ use super::workload::ConflictAction;
 use super::world::World;
 
 /// Maximum number of resolved conflicts that can be reopened.
-const DECIDED_MAX: usize = 16;
+const RESOLVED_MAX: usize = 16;
+
+#[derive(Debug, Default)]
+pub struct ConflictActions {
+    /// Conflicts that clients resolved, and may reopen.
+    resolved: Vec<Conflict>,
+}
 
 /// A planned write that resolves or reopens a conflict. The writing node must show the result at once.
 #[derive(Debug)]
@@ -25,24 +31,24 @@ pub struct Planned {
     value: Json,
 }
 
-impl World {
-    pub(super) fn plan_conflict_action(&mut self, home: usize, action: ConflictAction) -> Option<Planned> {
+impl ConflictActions {
+    pub(super) fn plan(&mut self, world: &mut World, home: usize, action: ConflictAction) -> Option<Planned> {
         let conflict = match action {
-            ConflictAction::Reopen => self.clients.decided.pop()?,
+            ConflictAction::Reopen => self.resolved.pop()?,
             ConflictAction::Settle => {
-                let replica = self.hosts[home].replica()?;
+                let replica = world.hosts[home].replica()?;
                 let with_values = |conflict: &&Conflict| !conflict.siblings.is_empty();
                 let open: Vec<Conflict> = replica.conflicts().within().filter(with_values).cloned().collect();
-                self.rng.pick(&open)?.clone()
+                world.rng.pick(&open)?.clone()
             }
         };
         // Skip keys of maps. They are resolved in the same way, one level deeper.
         let field = conflict.field.clone().filter(|field| !field.contains('.'))?;
-        let value = self.rng.pick(&conflict.siblings)?.value.clone();
+        let value = world.rng.pick(&conflict.siblings)?.value.clone();
         let edits = match action {
             ConflictAction::Settle => {
                 let collection = conflict.document.split('/').next().unwrap_or_default();
-                let (schema, _) = self.hosts[home].replica()?.schema(collection);
+                let (schema, _) = world.hosts[home].replica()?.schema(collection);
                 Edit::overrule(schema, field, None, value.clone())
             }
             ConflictAction::Reopen => {
@@ -55,9 +61,9 @@ impl World {
     }
 
     /// Checks the result of a conflict action that the node accepted.
-    pub(super) fn check_conflict_action(&mut self, home: usize, planned: Planned) {
+    pub(super) fn check(&mut self, world: &mut World, home: usize, planned: Planned) {
         let Planned { action, conflict, value, .. } = planned;
-        let Some(replica) = self.hosts[home].replica() else { return };
+        let Some(replica) = world.hosts[home].replica() else { return };
         // The node may not have updated its list of conflicts since the write, because a step checks only a limited
         // number of documents. Reads are always up to date. Another check covers them.
         if replica.conflicts().is_behind() {
@@ -73,10 +79,10 @@ impl World {
                 view.fields.get(field)
             )),
             ConflictAction::Settle => {
-                self.probes.reached(Probe::SettledByPerson);
-                self.clients.decided.push(conflict);
-                if self.clients.decided.len() > DECIDED_MAX {
-                    self.clients.decided.remove(0);
+                world.probes.reached(Probe::SettledByPerson);
+                self.resolved.push(conflict);
+                if self.resolved.len() > RESOLVED_MAX {
+                    self.resolved.remove(0);
                 }
                 None
             }
@@ -86,12 +92,12 @@ impl World {
                 };
                 let now = view.siblings.get(field).map(|siblings| values(siblings)).unwrap_or_default();
                 let restored = now == values(&conflict.siblings);
-                self.probes.reached_if(Probe::Reopened, restored);
+                world.probes.reached_if(Probe::Reopened, restored);
                 (!restored).then(|| format!("{} {field} was reopened, but its siblings are {now:?}", conflict.document))
             }
         };
         if let Some(text) = text {
-            self.record_verdict(home, wrong("conflicts", text));
+            world.record_verdict(home, wrong("conflicts", text));
         }
     }
 }

@@ -9,11 +9,13 @@ use folkmoot_core::engine::consensus::lock::{LockChange, RequestId, Waiter};
 use folkmoot_core::engine::consensus::{FieldsChange, FieldsOutcome, FieldsVerdict, QuorumReply, QuorumResult};
 use serde_json::json;
 
+use super::driver::Driver;
 use super::oracle::decisions::Asked;
 use super::plain::plain;
 use super::probe::Probe;
-use super::quorum_requests::Question;
+use super::quorum_requests::{Question, Request};
 use super::rng::Rng;
+use super::simulation::Simulation;
 use super::trace::What;
 use super::workload::Transaction;
 use super::world::World;
@@ -72,71 +74,87 @@ impl Decisions {
         }
         change
     }
-}
 
-impl World {
     /// A client asks a quorum about a document. The client creates the document if its node does not have it.
-    pub(super) fn decider_acts(&mut self, home: usize, client: usize, transaction: &mut Transaction) {
-        let document = self.decisions.rng.index(DOCUMENTS);
-        if !self.is_visible(home, &name(document)) {
+    pub(super) fn act(
+        &mut self,
+        world: &mut World,
+        home: usize,
+        client: usize,
+        transaction: &mut Transaction,
+    ) -> Option<Request> {
+        let document = self.rng.index(DOCUMENTS);
+        if !world.is_visible(home, &name(document)) {
             let fields = [("n".to_owned(), json!(document))].into_iter().collect();
             let address = Address::parse(&name(document)).ok();
-            return transaction.writes.extend(address.map(|address| (address, Write::Put(fields))));
+            transaction.writes.extend(address.map(|address| (address, Write::Put(fields))));
+            return None;
         }
-        let change = self.decisions.next_change(client, document);
-        self.have_decided(home, client, document, change);
+        let change = self.next_change(client, document);
+        Some(Self::request(world, home, client, document, change))
     }
 
-    fn have_decided(&mut self, home: usize, client: usize, document: usize, change: FieldsChange) {
-        let (name, asked) = (name(document), self.decided.asks(&name(document), change.clone()).into());
-        self.note(home, None, What::Write, || {
+    fn request(world: &mut World, home: usize, client: usize, document: usize, change: FieldsChange) -> Request {
+        let (name, asked) = (name(document), world.decided.asks(&name(document), change.clone()).into());
+        world.note(home, None, What::Write, || {
             plain(&format!("client {client} asks a quorum to decide {name}: {change:?}"))
         });
-        self.ask_fields(home, &name, change, Question::Decision { client, document, asked });
+        Request::Fields { host: home, name, change, question: Question::Decision { client, document, asked } }
     }
 
     /// A client receives the answer of its node.
-    pub(super) fn decision_told(&mut self, host: usize, place: (usize, usize), asked: &Asked, outcome: QuorumResult) {
+    pub(super) fn on_answer(
+        &mut self,
+        world: &mut World,
+        host: usize,
+        place: (usize, usize),
+        asked: &Asked,
+        outcome: QuorumResult,
+    ) {
         let Ok(QuorumReply::Fields(verdict)) = outcome else { return };
-        self.probes.reached(Probe::FieldDecided);
-        let checked = self.decided.told(asked, &verdict);
-        self.record_verdict(host, checked);
-        self.learn(place, asked, &verdict);
+        world.probes.reached(Probe::FieldDecided);
+        let checked = world.decided.told(asked, &verdict);
+        world.record_verdict(host, checked);
+        self.learn(world, place, asked, &verdict);
     }
 
     /// Updates the client's last seen value and its lock token from the answer.
-    fn learn(&mut self, place: (usize, usize), asked: &Asked, verdict: &FieldsVerdict) {
-        let decisions = &mut self.decisions;
-        decisions.seen.insert(place, verdict.guard.fields.get(FIELD).map(<[u8]>::to_vec));
+    fn learn(&mut self, world: &mut World, place: (usize, usize), asked: &Asked, verdict: &FieldsVerdict) {
+        self.seen.insert(place, verdict.guard.fields.get(FIELD).map(<[u8]>::to_vec));
         match &verdict.outcome {
-            FieldsOutcome::Done if asked.change.release => drop(decisions.held.remove(&place)),
+            FieldsOutcome::Done if asked.change.release => drop(self.held.remove(&place)),
             FieldsOutcome::Done if asked.change.take.is_some() => {
-                decisions.held.insert(place, verdict.guard.lock.token);
+                self.held.insert(place, verdict.guard.lock.token);
             }
             FieldsOutcome::NotHolder => {
-                self.probes.reached(Probe::StaleTokenDecidesNothing);
-                decisions.held.remove(&place);
+                world.probes.reached(Probe::StaleTokenDecidesNothing);
+                self.held.remove(&place);
             }
-            FieldsOutcome::Differs(_) => self.probes.reached(Probe::TestFailed),
-            FieldsOutcome::Held => self.probes.reached(Probe::GuardedByAnother),
+            FieldsOutcome::Differs(_) => world.probes.reached(Probe::TestFailed),
+            FieldsOutcome::Held => world.probes.reached(Probe::GuardedByAnother),
             _ => {}
         }
     }
+}
 
+impl Simulation {
     /// After healing, a node asks a quorum about every document. The node then writes the decisions into the documents,
     /// so that all nodes receive them.
     pub(super) fn read_decisions_at_end(&mut self) {
-        let Some(home) = self.home_with_quorum() else { return };
+        let Some(home) = self.driver.world.home_with_quorum() else { return };
         for document in 0..DOCUMENTS {
-            let before = self.probes.count(Probe::FieldDecided);
-            let is_read = |world: &Self| {
-                let is_known = world.decided.knows(&name(document)) && world.is_visible(home, &name(document));
-                !is_known || world.probes.count(Probe::FieldDecided) != before
+            let before = self.driver.world.probes.count(Probe::FieldDecided);
+            let is_read = |driver: &Driver| {
+                let is_known =
+                    driver.world.decided.knows(&name(document)) && driver.world.is_visible(home, &name(document));
+                !is_known || driver.world.probes.count(Probe::FieldDecided) != before
             };
-            self.pursue(self.now_us + 20_000_000, 2_000_000, is_read, |world| {
-                world.have_decided(home, 0, document, FieldsChange::read(RequestId(0)));
+            self.pursue(self.driver.world.now_us + 20_000_000, 2_000_000, is_read, |driver| {
+                let request =
+                    Decisions::request(&mut driver.world, home, 0, document, FieldsChange::read(RequestId(0)));
+                driver.ask(Some(request));
             });
         }
-        self.decided.complete.push(COLLECTION);
+        self.driver.world.decided.complete.push(COLLECTION);
     }
 }

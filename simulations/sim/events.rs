@@ -9,6 +9,8 @@ use folkmoot_core::engine::incident::Incident;
 use folkmoot_core::engine::message::Refusal;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::driver::Driver;
+use super::expectations::Expectations;
 use super::fences::RESTART_US;
 use super::oracle::{conflicts, merges};
 use super::plain::plain;
@@ -51,79 +53,6 @@ fn describe(event: &Event) -> String {
 }
 
 impl World {
-    pub(super) fn on_event(&mut self, host: usize, event: Event) {
-        self.happened(host, None, What::Event, xxh3_64(format!("{event:?}").as_bytes()), || describe(&event));
-        let is_large = self.is_large();
-        let probes = &mut self.probes;
-        match event {
-            Event::Changed(names) => {
-                let Some(process) = &mut self.hosts[host].process else { return };
-                process.shadow.follow_slots(&process.replica, &mut self.ledger);
-                let verdict = process.removed_entries.check(&process.replica, process.shadow.slots(), &names);
-                // After a fork without a majority, removed values may come back. An incident reports such a fork.
-                if !process.shadow.is_blind() {
-                    self.record_verdict(host, verdict);
-                }
-                self.notify_flows(host, |sim_host| sim_host.changed(&names));
-                self.check_conflicts(host, &names);
-                self.check_capacity(host, &names);
-                self.check_departures(host, &names);
-                self.check_vms(host, &names);
-                self.check_service_events(host, &names);
-                self.check_invariants(host, &names);
-            }
-            Event::Durable { .. } | Event::Reported { .. } => self.acknowledge(host),
-            Event::StorageFailed { .. } => probes.reached(Probe::StorageFailed),
-            Event::StorageRecovered => probes.reached(Probe::StorageRecovered),
-            Event::Partitioned(members) => probes.reached_if(Probe::Partitioned, !members.is_empty()),
-            Event::CaughtUp { complete, .. } => {
-                probes.reached_if(Probe::FullPath, complete);
-                self.tally.full_paths += u64::from(complete);
-                self.services.history.caught_up(host, self.now_us);
-                let Some(process) = &mut self.hosts[host].process else { return };
-                let mut verdict = process.shadow.check(&process.replica, &mut self.ledger);
-                if verdict.is_ok() && !is_large {
-                    verdict = process.shadow.check_entries(&process.replica, &self.ledger);
-                }
-                self.record_verdict(host, verdict);
-            }
-            Event::Incident(incident) => {
-                let discarded = matches!(incident, Incident::Discarded { .. });
-                self.on_incident(host, incident);
-                if discarded {
-                    self.due_at(host, self.now_us + RESTART_US, Due::Discarded);
-                }
-            }
-            Event::ConflictDetected(conflict) => {
-                probes.reached(Probe::Conflict);
-                probes.reached_if(Probe::ConflictAcross, !conflict.others.is_empty());
-                probes.reached_if(Probe::ConflictWaits, conflict.status.waits());
-                let by_advisor = conflict.resolver == Some(Resolver::Advisor.name()) && !conflict.status.waits();
-                probes.reached_if(Probe::ByAdvisor, by_advisor);
-                probes.reached_if(Probe::ByPolicy, conflict.policy.is_some());
-                self.on_conflict(host, &conflict);
-            }
-            Event::ConflictTurned(_) => probes.reached(Probe::ConflictTurned),
-            Event::ConflictEscalated(_) | Event::ConflictOverdue(_) => probes.reached(Probe::Escalated),
-            Event::ConflictEnded(_) => probes.reached(Probe::ConflictEnded),
-            Event::Answered { id, outcome } => self.told(host, id, outcome),
-            Event::VotersChanged(voters) => {
-                probes.reached_if(Probe::VotersChanged, voters.next.is_none());
-                let verdict = self.locks.history.voters(&voters);
-                self.record_verdict(host, verdict);
-            }
-            Event::LockPassed(_) => probes.reached(Probe::LockHandedOn),
-            Event::Refused { refusal: Refusal::NameTaken { .. }, .. } => self.due_at(host, self.now_us, Due::Refused),
-            Event::Liveness { .. } | Event::Neighbours | Event::ClusterKnown(_) | Event::Refused { .. } => {}
-        }
-    }
-
-    fn check_departures(&mut self, host: usize, names: &[Arc<str>]) {
-        let Some(replica) = self.hosts[host].replica() else { return };
-        let verdict = self.evictions.history.check(replica, names);
-        self.record_verdict(host, verdict);
-    }
-
     fn check_conflicts(&mut self, host: usize, names: &[Arc<str>]) {
         let Some(process) = &self.hosts[host].process else { return };
         let ledger = process.replica.conflicts().ledger();
@@ -164,9 +93,77 @@ impl World {
                 super::oracle::wrong("clock", format!("an incident about a clock that was never set back: {incident}")),
             );
         }
-        if matches!(incident, Incident::Diverged { .. }) && !self.faults.divergence_is_planned() {
+        if matches!(incident, Incident::Diverged { .. }) && !self.divergence_is_planned() {
             self.record_verdict(host, super::oracle::wrong("agreement", format!("silent divergence: {incident}")));
         }
         self.incidents.push((host, incident));
+    }
+}
+
+impl Driver {
+    pub(super) fn on_event(&mut self, host: usize, event: Event) {
+        let world = &mut self.world;
+        world.happened(host, None, What::Event, xxh3_64(format!("{event:?}").as_bytes()), || describe(&event));
+        let is_large = world.is_large();
+        let probes = &mut world.probes;
+        match event {
+            Event::Changed(names) => {
+                let Some(process) = &mut self.world.hosts[host].process else { return };
+                process.shadow.follow_slots(&process.replica, &mut self.world.ledger);
+                let verdict = process.removed_entries.check(&process.replica, process.shadow.slots(), &names);
+                // After a fork without a majority, removed values may come back. An incident reports such a fork.
+                if !process.shadow.is_blind() {
+                    self.world.record_verdict(host, verdict);
+                }
+                self.world.notify_flows(host, |sim_host| sim_host.changed(&names));
+                self.world.check_conflicts(host, &names);
+                self.programs.on_changed(&mut self.world, host, &names);
+            }
+            Event::Durable { .. } | Event::Reported { .. } => self.world.acknowledge(host),
+            Event::StorageFailed { .. } => probes.reached(Probe::StorageFailed),
+            Event::StorageRecovered => probes.reached(Probe::StorageRecovered),
+            Event::Partitioned(members) => probes.reached_if(Probe::Partitioned, !members.is_empty()),
+            Event::CaughtUp { complete, .. } => {
+                probes.reached_if(Probe::FullPath, complete);
+                self.world.tally.full_paths += u64::from(complete);
+                self.programs.services.history.caught_up(host, self.world.now_us);
+                let Some(process) = &mut self.world.hosts[host].process else { return };
+                let mut verdict = process.shadow.check(&process.replica, &mut self.world.ledger);
+                if verdict.is_ok() && !is_large {
+                    verdict = process.shadow.check_entries(&process.replica, &self.world.ledger);
+                }
+                self.world.record_verdict(host, verdict);
+            }
+            Event::Incident(incident) => {
+                let discarded = matches!(incident, Incident::Discarded { .. });
+                self.world.on_incident(host, incident);
+                if discarded {
+                    self.world.due_at(host, self.world.now_us + RESTART_US, Due::Discarded);
+                }
+            }
+            Event::ConflictDetected(conflict) => {
+                probes.reached(Probe::Conflict);
+                probes.reached_if(Probe::ConflictAcross, !conflict.others.is_empty());
+                probes.reached_if(Probe::ConflictWaits, conflict.status.waits());
+                let by_advisor = conflict.resolver == Some(Resolver::Advisor.name()) && !conflict.status.waits();
+                probes.reached_if(Probe::ByAdvisor, by_advisor);
+                probes.reached_if(Probe::ByPolicy, conflict.policy.is_some());
+                Expectations::on_conflict(&mut self.world, host, &conflict);
+            }
+            Event::ConflictTurned(_) => probes.reached(Probe::ConflictTurned),
+            Event::ConflictEscalated(_) | Event::ConflictOverdue(_) => probes.reached(Probe::Escalated),
+            Event::ConflictEnded(_) => probes.reached(Probe::ConflictEnded),
+            Event::Answered { id, outcome } => self.on_answer(host, id, outcome),
+            Event::VotersChanged(voters) => {
+                probes.reached_if(Probe::VotersChanged, voters.next.is_none());
+                let verdict = self.programs.locks.history.voters(&voters);
+                self.world.record_verdict(host, verdict);
+            }
+            Event::LockPassed(_) => probes.reached(Probe::LockHandedOn),
+            Event::Refused { refusal: Refusal::NameTaken { .. }, .. } => {
+                self.world.due_at(host, self.world.now_us, Due::Refused)
+            }
+            Event::Liveness { .. } | Event::Neighbours | Event::ClusterKnown(_) | Event::Refused { .. } => {}
+        }
     }
 }

@@ -2,6 +2,7 @@
 //! functions as a real node. Sometimes the member that is cut off tries to evict another one.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::Address;
@@ -10,10 +11,12 @@ use folkmoot_core::engine::consensus::lock::RequestId;
 use folkmoot_core::engine::consensus::{FieldsOutcome, QuorumError, QuorumReply, QuorumResult, Voters};
 use folkmoot_core::engine::members::eviction::departure;
 
+use super::driver::Driver;
 use super::oracle::decisions::Asked;
 use super::oracle::evictions::History;
+use super::oracle::locks;
 use super::probe::Probe;
-use super::quorum_requests::Question;
+use super::quorum_requests::{Question, Request};
 use super::rng::Rng;
 use super::trace::What;
 use super::world::{Due, Next, World};
@@ -50,98 +53,112 @@ impl Evictions {
     pub fn new(seed: u64) -> Self {
         Self { rng: Rng::of(seed, "evictions"), ..Self::default() }
     }
-}
 
-impl World {
     /// Attempts an eviction, and schedules the next attempt. Stops when the member is evicted or the fault has ended.
-    pub(super) fn evict_step(&mut self, fault: usize, node: usize, step: u64) {
-        if self.evictions.done.contains(&fault) {
-            return;
+    pub(super) fn step(&mut self, world: &mut World, fault: usize, node: usize, step: u64) -> Option<Request> {
+        if self.done.contains(&fault) {
+            return None;
         }
-        self.after(AGAIN_US, Next::Step { fault, step: step + 1 });
-        let is_there = |host: &usize| self.hosts[*host].is_up() && self.hosts[*host].attack.is_none();
-        let others: Vec<usize> = (0..self.hosts.len()).filter(|host| *host != node && is_there(host)).collect();
-        let rng = &mut self.evictions.rng;
+        world.after(AGAIN_US, Next::Step { fault, step: step + 1 });
+        let is_there = |host: &usize| world.hosts[*host].is_up() && world.hosts[*host].attack.is_none();
+        let others: Vec<usize> = (0..world.hosts.len()).filter(|host| *host != node && is_there(host)).collect();
+        let rng = &mut self.rng;
         let (by_lost, other) = (rng.happens(BY_LOST), rng.pick(&others).copied());
         let (by, member) = match other {
-            Some(other) if by_lost && self.hosts[node].is_up() => (node, other),
+            Some(other) if by_lost && world.hosts[node].is_up() => (node, other),
             Some(other) => (other, node),
-            None => return,
+            None => return None,
         };
-        self.ask_to_evict(fault, by, self.hosts[member].node);
+        self.ask_to_evict(world, fault, by, world.hosts[member].node)
     }
 
     /// A new host evicts the lost member that has the same name. Like a real node, the host retries until the member is
     /// gone.
-    pub(super) fn evict_lost(&mut self, fault: usize, host: usize, lost: NodeId) {
-        let member = self.hosts[host].replica().and_then(|replica| replica.members().get(&lost));
-        if !member.is_some_and(|member| member.left) {
-            self.after(1_000_000, Next::EvictLost { fault, host, lost });
-            self.ask_to_evict(fault, host, lost);
+    pub(super) fn evict_lost(&mut self, world: &mut World, fault: usize, host: usize, lost: NodeId) -> Option<Request> {
+        let member = world.hosts[host].replica().and_then(|replica| replica.members().get(&lost));
+        if member.is_some_and(|member| member.left) {
+            return None;
         }
+        world.after(1_000_000, Next::EvictLost { fault, host, lost });
+        self.ask_to_evict(world, fault, host, lost)
     }
 
-    fn ask_to_evict(&mut self, fault: usize, by: usize, member: NodeId) {
-        let now = self.now(by);
-        self.evictions.requests += 1;
-        let request = RequestId(self.evictions.requests);
-        let Some(replica) = self.hosts[by].replica() else { return };
+    fn ask_to_evict(&mut self, world: &mut World, fault: usize, by: usize, member: NodeId) -> Option<Request> {
+        let now = world.now(by);
+        self.requests += 1;
+        let request = RequestId(self.requests);
+        let replica = world.hosts[by].replica()?;
         // The node refuses the eviction if the member still answers, or has left.
-        let Ok((address, change)) = replica.plan_eviction(&member, "operator", request, now) else { return };
+        let (address, change) = replica.plan_eviction(&member, "operator", request, now).ok()?;
         let voters = replica.ballots().voters().cloned();
-        let asked = self.decided.asks(address.as_str(), change.clone());
-        self.note(by, None, What::Write, || format!("asks to evict {address}"));
-        let (name, generation) = (address.as_str().to_owned(), self.hosts[by].generation);
+        let asked = world.decided.asks(address.as_str(), change.clone());
+        world.note(by, None, What::Write, || format!("asks to evict {address}"));
+        let (name, generation) = (address.as_str().to_owned(), world.hosts[by].generation);
         let attempt = Attempt { host: by, generation, fault, member, address, asked, voters };
-        self.ask_fields(by, &name, change, Question::Eviction(attempt.into()));
+        Some(Request::Fields { host: by, name, change, question: Question::Eviction(attempt.into()) })
     }
 
     /// Handles the answer of the voters to an attempt.
-    pub(super) fn eviction_told(&mut self, attempt: Attempt, outcome: QuorumResult) {
+    pub(super) fn on_answer(
+        &mut self,
+        world: &mut World,
+        attempt: Attempt,
+        outcome: QuorumResult,
+        ballots: &locks::History,
+    ) {
         let host = attempt.host;
         match &outcome {
             Ok(QuorumReply::Fields(verdict)) => {
-                let mut checked = self.decided.told(&attempt.asked, verdict);
+                let mut checked = world.decided.told(&attempt.asked, verdict);
                 if checked.is_ok() && verdict.outcome == FieldsOutcome::Done {
                     // The set of voters may have changed while they decided.
                     let since = attempt.voters.as_ref().map_or(0, |voters| voters.version);
-                    let later = self.locks.history.voters_since(since);
+                    let later = ballots.voters_since(since);
                     let voters: Vec<&Voters> = attempt.voters.iter().chain(later).collect();
-                    let replicas: Vec<_> = self.hosts.iter().filter_map(|host| host.replica()).collect();
-                    let (history, version) = (&mut self.evictions.history, verdict.guard.fields.version);
+                    let replicas: Vec<_> = world.hosts.iter().filter_map(|host| host.replica()).collect();
+                    let (history, version) = (&mut self.history, verdict.guard.fields.version);
                     checked = history.agreed(attempt.member, &attempt.address, version, &voters, &replicas);
                 }
-                self.record_verdict(host, checked);
+                world.record_verdict(host, checked);
             }
             Err(QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters) => {
-                self.probes.reached(Probe::EvictionRefused)
+                world.probes.reached(Probe::EvictionRefused)
             }
             _ => {}
         }
-        if self.hosts[host].replica().is_some_and(|replica| replica.agreed_to_evict(&outcome).is_ok()) {
-            self.evictions.agreed.push(attempt);
+        if world.hosts[host].replica().is_some_and(|replica| replica.agreed_to_evict(&outcome).is_ok()) {
+            self.agreed.push(attempt);
         }
-        self.due_at(host, self.now_us, Due::Workflows);
+        world.due_at(host, world.now_us, Due::Workflows);
     }
 
-    /// Marks members as gone after a quorum has agreed to evict them. Handles only the requests of this host.
-    pub(super) fn follow_evictions(&mut self, host: usize) {
-        let generation = self.hosts[host].generation;
-        let here: Vec<_> = self.evictions.agreed.extract_if(.., |attempt| attempt.host == host).collect();
-        for attempt in here.into_iter().filter(|attempt| attempt.generation == generation) {
-            self.evictions.done.insert(attempt.fault);
-            self.probes.reached(Probe::Evicted);
-            self.write(host, &[(attempt.address, Write::Edits(vec![departure()]))]);
+    /// Returns the writes that mark members as gone after a quorum has agreed to the requests of this host.
+    pub(super) fn take_agreed(&mut self, world: &mut World, host: usize) -> Vec<(Address, Write)> {
+        let (generation, mut writes) = (world.hosts[host].generation, Vec::new());
+        let here = self.agreed.extract_if(.., |attempt| attempt.host == host);
+        for attempt in here.filter(|attempt| attempt.generation == generation) {
+            self.done.insert(attempt.fault);
+            world.probes.reached(Probe::Evicted);
+            writes.push((attempt.address, Write::Edits(vec![departure()])));
         }
+        writes
     }
 
+    pub(super) fn on_changed(&mut self, world: &mut World, host: usize, names: &[Arc<str>]) {
+        let Some(replica) = world.hosts[host].replica() else { return };
+        let verdict = self.history.check(replica, names);
+        world.record_verdict(host, verdict);
+    }
+}
+
+impl Driver {
     /// An evicted member that is running announces itself again.
     pub(super) fn come_back(&mut self, host: usize) {
-        let at = &self.hosts[host];
+        let at = &self.world.hosts[host];
         if !at.stays || !at.replica().is_some_and(|replica| replica.is_written_off()) {
             return;
         }
-        self.probes.reached(Probe::CameBack);
+        self.world.probes.reached(Probe::CameBack);
         self.announce(host);
     }
 }

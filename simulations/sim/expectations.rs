@@ -6,7 +6,7 @@ use std::ops::Bound;
 use folkmoot_core::clock::{Millis, ReplicaId};
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::engine::Replica;
-use folkmoot_core::engine::consensus::QuorumError;
+use folkmoot_core::engine::consensus::{QuorumError, QuorumResult};
 
 use super::evidence::has_op;
 use super::fault::{Fault, name_of};
@@ -24,9 +24,9 @@ const SHOWN_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub struct Expectations {
     /// The nodes that lacked the data of the cluster when the faults ended.
-    pub not_joined: Vec<usize>,
+    not_joined: Vec<usize>,
     /// The number of requests that the voters answered.
-    pub answers: u64,
+    answers: u64,
     /// For each deadline that runs: the number of hosts, and the ops that were on their disks when it began.
     owed: BTreeMap<usize, (usize, BTreeMap<ReplicaId, u64>)>,
 }
@@ -65,81 +65,78 @@ fn list(items: impl Iterator<Item = String>) -> String {
     items.join(", ")
 }
 
-impl World {
+impl Expectations {
     /// Plans the deadlines that begin while faults or writes go on.
-    pub(super) fn plan_deadlines(&mut self) {
-        for (expect, Expect { within, after, .. }) in self.plan.scenario.expects.clone().into_iter().enumerate() {
+    pub(super) fn plan_deadlines(world: &mut World) {
+        for (expect, Expect { within, after, .. }) in world.plan.scenario.expects.clone().into_iter().enumerate() {
             let Some((within, after)) = within.zip(after) else { continue };
-            let from = Millis(self.plan.scenario.time_of(after));
-            if from.0 < self.plan.scenario.calm_ms() {
-                self.at(from.us(), Next::Deadline { expect });
-                self.at(from.us().saturating_add(within.us()), Next::Deadline { expect });
+            let from = Millis(world.plan.scenario.time_of(after));
+            if from.0 < world.plan.scenario.calm_ms() {
+                world.at(from.us(), Next::Deadline { expect });
+                world.at(from.us().saturating_add(within.us()), Next::Deadline { expect });
             }
         }
     }
 
     /// At the start of a deadline, notes the ops on all disks. At its end, each node must have them.
-    pub(super) fn on_deadline(&mut self, expect: usize) {
-        let Some((hosts, owed)) = self.expectations.owed.remove(&expect) else {
+    pub(super) fn on_deadline(&mut self, world: &mut World, expect: usize) {
+        let Some((hosts, owed)) = self.owed.remove(&expect) else {
             let mut owed: BTreeMap<ReplicaId, u64> = BTreeMap::new();
-            for replica in self.staying_replicas() {
+            for replica in world.staying_replicas() {
                 for (slot, seq) in replica.durable().iter() {
                     let most = owed.entry(*replica.state().replica_table.id(slot)).or_default();
                     *most = seq.max(*most);
                 }
             }
-            self.expectations.owed.insert(expect, (self.hosts.len(), owed));
+            self.owed.insert(expect, (world.hosts.len(), owed));
             return;
         };
         let has_all = |replica: &Replica| owed.iter().all(|(writer, seq)| has_op(replica, writer, *seq));
-        let due = self.stayers().into_iter().filter(|host| *host < hosts && Some(*host) != self.sleeper());
-        let late: Vec<usize> = due.filter(|host| !self.hosts[*host].replica().is_some_and(has_all)).collect();
-        let Expect { within, after, .. } = self.plan.scenario.expects[expect];
+        let due = world.stayers().into_iter().filter(|host| *host < hosts && Some(*host) != world.sleeper());
+        let late: Vec<usize> = due.filter(|host| !world.hosts[*host].replica().is_some_and(has_all)).collect();
+        let Expect { within, after, .. } = world.plan.scenario.expects[expect];
         if let Some(first) = late.first().copied() {
             let event = if after == Some(After::Heal) { "the last fault ended" } else { "the last write" };
             let (within, late) = (within.unwrap_or_default(), list(late.into_iter().map(node_name)));
             let text =
                 format!("the expectation `converged` failed: {within} after {event}, {late} lacked earlier writes");
-            self.fail_with(
+            world.fail_with(
                 "liveness",
                 first,
                 text,
-                self.shown(first, self.differing(first).iter().map(String::as_str)),
+                world.shown(first, differing(world, first).iter().map(String::as_str)),
             );
         }
     }
 
-    /// The documents in which other nodes differ from this one.
-    fn differing(&self, host: usize) -> BTreeSet<String> {
-        let Some(here) = self.hosts[host].replica() else { return BTreeSet::new() };
-        let fields = |replica: &Replica, name: &str| replica.view(name).map(|view| view.fields);
-        let mut names = BTreeSet::new();
-        let others = self.staying_replicas().filter(|other| other.state().digest() != here.state().digest());
-        for other in others.take(SHOWN_MAX) {
-            let all = [here, other].into_iter().flat_map(|replica| replica.state().names_from(Bound::Unbounded));
-            let different = all.filter(|(name, _)| fields(here, name) != fields(other, name));
-            names.extend(different.map(|(name, _)| name.to_string()));
-        }
-        names
+    /// Notes the nodes that lack the data of the cluster when the faults end.
+    pub(super) fn on_calm(&mut self, world: &mut World) {
+        let lacks_data = |host: &usize| world.hosts[*host].replica().is_some_and(|replica| !replica.has_data());
+        self.not_joined = world.stayers().into_iter().filter(lacks_data).collect();
     }
 
     /// Reports that the nodes did not become equal in time.
-    pub(super) fn fail_to_converge(&mut self) {
-        let state = |host: usize| match self.hosts[host].replica() {
+    pub(super) fn fail_to_converge(world: &mut World) {
+        let state = |host: usize| match world.hosts[host].replica() {
             None => "is down".to_owned(),
             Some(replica) if replica.cluster().is_none() => "has no cluster".to_owned(),
             Some(replica) if !replica.has_data() => "has no data".to_owned(),
             Some(replica) => format!("has {} ops", replica.state().clock.iter().map(|(_, seq)| seq).sum::<u64>()),
         };
-        let (stayers, within) = (self.stayers(), self.plan.scenario.converged_within());
+        let (stayers, within) = (world.stayers(), world.plan.scenario.converged_within());
         let states = list(stayers.iter().map(|host| format!("{} {}", node_name(*host), state(*host))));
         let text = format!("the nodes are not equal {within} after the last fault and the last write: {states}");
         let first = stayers.first().copied().unwrap_or(0);
-        self.fail_with("liveness", first, text, self.shown(first, self.differing(first).iter().map(String::as_str)));
+        world.fail_with(
+            "liveness",
+            first,
+            text,
+            world.shown(first, differing(world, first).iter().map(String::as_str)),
+        );
     }
 
-    pub(super) fn on_conflict(&mut self, host: usize, conflict: &Conflict) {
-        if !self.plan.scenario.expects(Expectation::NoConflicts) {
+    pub(super) fn on_conflict(world: &mut World, host: usize, conflict: &Conflict) {
+        if !world.plan.scenario.expects(Expectation::NoConflicts) {
             return;
         }
         let what = match (&conflict.rule, &conflict.field) {
@@ -150,56 +147,76 @@ impl World {
         let values = list(conflict.siblings.iter().map(|sibling| sibling.value.to_string()));
         let values = if values.is_empty() { values } else { format!(", between the values {values}") };
         let text = format!("the expectation `no-conflicts` failed: {} {what}{values}", conflict.document);
-        self.fail_at_conflict("expectation", host, text, conflict);
+        world.fail_at_conflict("expectation", host, text, conflict);
     }
 
-    pub(super) fn on_undecided(&mut self, host: usize, error: &QuorumError) {
-        if self.plan.scenario.expects(Expectation::Decided) {
-            self.fail("expectation", Some(host), format!("the expectation `decided` failed: {error}"));
+    pub(super) fn on_answer(&mut self, world: &mut World, host: usize, outcome: &QuorumResult) {
+        let Err(error) = outcome else { return self.answers += 1 };
+        world.probes.reached(match error {
+            QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters => Probe::NoQuorum,
+            QuorumError::Unknown => Probe::Undecided,
+            _ => return,
+        });
+        if world.plan.scenario.expects(Expectation::Decided) {
+            world.fail("expectation", Some(host), format!("the expectation `decided` failed: {error}"));
         }
     }
 
-    pub(super) fn check_expectations(&mut self) {
-        for expect in self.plan.scenario.expects.clone() {
+    pub(super) fn check_at_end(&mut self, world: &mut World) {
+        for expect in world.plan.scenario.expects.clone() {
             let name = name_of(expect.oracle);
-            if let Some(cause) = self.unmet(&expect) {
-                self.fail("expectation", None, format!("the expectation `{name}` failed: {cause}"));
+            if let Some(cause) = self.unmet(world, &expect) {
+                world.fail("expectation", None, format!("the expectation `{name}` failed: {cause}"));
             }
             let cause = match expect.oracle {
-                Expectation::NoConflicts if self.tally.writes == 0 => "nobody wrote",
-                Expectation::Decided if self.expectations.answers == 0 => "nobody asked the voters",
+                Expectation::NoConflicts if world.tally.writes == 0 => "nobody wrote",
+                Expectation::Decided if self.answers == 0 => "nobody asked the voters",
                 _ => continue,
             };
-            self.fail("unchecked", None, format!("the expectation `{name}` had nothing to check: {cause}"));
+            world.fail("unchecked", None, format!("the expectation `{name}` had nothing to check: {cause}"));
         }
     }
 
     /// What happened instead of the expected result.
-    fn unmet(&self, expect: &Expect) -> Option<String> {
-        let undecided = self.probes.count(Probe::NoQuorum) + self.probes.count(Probe::Undecided);
-        let not_joined = &self.expectations.not_joined;
+    fn unmet(&self, world: &World, expect: &Expect) -> Option<String> {
+        let undecided = world.probes.count(Probe::NoQuorum) + world.probes.count(Probe::Undecided);
+        let not_joined = &self.not_joined;
         match expect.oracle {
             // These fail at the moment at which they are broken.
             Expectation::Converged | Expectation::Voters | Expectation::NoConflicts => None,
             Expectation::Alert => {
-                let raised: BTreeSet<&str> = self.incidents.iter().map(|(_, incident)| incident.kind()).collect();
+                let raised: BTreeSet<&str> = world.incidents.iter().map(|(_, incident)| incident.kind()).collect();
                 let kind = expect.kind.as_deref().unwrap_or_default();
                 let others =
                     if raised.is_empty() { "none".into() } else { list(raised.iter().map(|it| it.to_string())) };
                 (!raised.contains(kind)).then(|| format!("no node raised the alert `{kind}`. Other alerts: {others}"))
             }
             Expectation::FullReconcile => {
-                (self.tally.full_paths == 0).then(|| "no catch-up covered the whole state".into())
+                (world.tally.full_paths == 0).then(|| "no catch-up covered the whole state".into())
             }
-            Expectation::Rebuilt => (self.tally.rebuilt == 0).then(|| "no node rebuilt its store".into()),
+            Expectation::Rebuilt => (world.tally.rebuilt == 0).then(|| "no node rebuilt its store".into()),
             Expectation::Decided => (undecided > 0).then(|| format!("{undecided} requests got no decision")),
             Expectation::Joined => (!not_joined.is_empty()).then(|| {
-                let (nodes, calm) = (list(not_joined.iter().copied().map(node_name)), self.plan.scenario.calm_ms());
+                let (nodes, calm) = (list(not_joined.iter().copied().map(node_name)), world.plan.scenario.calm_ms());
                 format!("{nodes} lacked the data of the cluster at {}", seconds(calm * 1_000))
             }),
             Expectation::Quorum => {
-                (!self.has_quorum()).then(|| "most voters are gone, or have lost the store with their votes".into())
+                (!world.has_quorum()).then(|| "most voters are gone, or have lost the store with their votes".into())
             }
         }
     }
+}
+
+/// The documents in which other nodes differ from this one.
+fn differing(world: &World, host: usize) -> BTreeSet<String> {
+    let Some(here) = world.hosts[host].replica() else { return BTreeSet::new() };
+    let fields = |replica: &Replica, name: &str| replica.view(name).map(|view| view.fields);
+    let mut names = BTreeSet::new();
+    let others = world.staying_replicas().filter(|other| other.state().digest() != here.state().digest());
+    for other in others.take(SHOWN_MAX) {
+        let all = [here, other].into_iter().flat_map(|replica| replica.state().names_from(Bound::Unbounded));
+        let different = all.filter(|(name, _)| fields(here, name) != fields(other, name));
+        names.extend(different.map(|(name, _)| name.to_string()));
+    }
+    names
 }

@@ -12,19 +12,19 @@ use std::time::Duration;
 use folkmoot_core::document::plan::Write;
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_core::engine::consensus::lock::RequestId;
-use folkmoot_core::engine::consensus::{QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult};
+use folkmoot_core::engine::consensus::{QuorumRequest, QuorumRequestId, QuorumResult};
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::{Awaited, Now, Replica};
+use folkmoot_fleet::Host;
 use folkmoot_fleet::capacity::Accounts;
 use folkmoot_fleet::host::{FellBehind, locked};
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
 use folkmoot_fleet::write::WriteError;
-use folkmoot_fleet::{Host, capacity, tasks, vms};
 
+use super::driver::Driver;
 use super::host::Lent;
-use super::oracle::Verdict;
-use super::oracle::decisions::Asked;
 use super::probe::Probe;
+use super::programs::Programs;
 use super::quorum_requests::Question;
 use super::trace::What;
 use super::world::{Due, World};
@@ -51,8 +51,8 @@ impl fmt::Debug for Flow {
     }
 }
 
-/// A message from a workflow to the world, such as an event that the oracles have to know.
-type Report = Box<dyn FnOnce(&mut World) + Send>;
+/// A message from a workflow to its program, such as an event that the oracles have to know.
+type Report = Box<dyn FnOnce(&mut Programs, &mut World) + Send>;
 
 /// A process, as its workflows see it.
 #[derive(Clone)]
@@ -128,13 +128,13 @@ impl SimHost {
     }
 
     /// Sends a report to the world, which receives it before the node does anything else.
-    pub(super) fn report(&self, report: impl FnOnce(&mut World) + Send + 'static) {
+    pub(super) fn report(&self, report: impl FnOnce(&mut Programs, &mut World) + Send + 'static) {
         locked(&self.0.reports).push(Box::new(report));
     }
 
     pub(super) fn reached(&self, probe: Probe) {
         let host = self.index();
-        self.report(move |world| {
+        self.report(move |_, world| {
             world.note(host, None, What::Write, || probe.name().to_owned());
             world.probes.reached(probe);
         });
@@ -179,7 +179,7 @@ impl SimHost {
         Arc::new(Ready { flow, ready: self.0.ready.clone() }).into()
     }
 
-    fn told(&self, id: QuorumRequestId, outcome: QuorumResult) {
+    pub(super) fn answered(&self, id: QuorumRequestId, outcome: QuorumResult) {
         let mut answers = locked(&self.0.answers);
         // The workflow that asked may be gone.
         if let Some(answer) = answers.get_mut(&id)
@@ -253,7 +253,7 @@ impl Host for SimHost {
             replica.ask_about(name, request.clone(), self.now())
         };
         let (host, name, _awaited) = (self.index(), name.to_owned(), OpenRequest(self.clone(), id));
-        self.report(move |world| world.record_flow_question(host, id, name, request));
+        self.report(move |_, world| world.record_flow_question(host, id, name, request));
         poll_fn(|context| {
             let mut answers = locked(&self.0.answers);
             if let Some(Answer::Received(outcome)) = answers.remove(&id) {
@@ -374,20 +374,6 @@ impl World {
         self.due_at(host, self.now_us, Due::Workflows);
     }
 
-    /// Polls the host's workflows until none of them can continue.
-    pub(super) fn run_flows(&mut self, host: usize) {
-        while let Some(process) = &self.hosts[host].process {
-            let sim_host = process.sim_host.clone();
-            *locked(&sim_host.0.now) = self.now(host);
-            sim_host.ring(self.clock(host));
-            let Some(flow) = locked(&sim_host.0.ready).pop_first() else {
-                let next = locked(&sim_host.0.timers).first_key_value().map(|(at, _)| *at);
-                return next.into_iter().for_each(|at| self.wake_at(host, at));
-            };
-            self.poll_flow(&sim_host, flow);
-        }
-    }
-
     /// Notifies the host's workflows of a change. Schedules the workflows that can now continue.
     pub(super) fn notify_flows(&mut self, host: usize, moved: impl FnOnce(&SimHost)) {
         let Some(process) = &self.hosts[host].process else { return };
@@ -408,27 +394,6 @@ impl World {
         }
     }
 
-    fn poll_flow(&mut self, sim_host: &SimHost, id: u64) {
-        let host = sim_host.index();
-        let Some(mut flow) = self.flows.running.remove(&(host, id)) else { return };
-        let (waker, mut is_done) = (sim_host.waker(id), false);
-        self.lend(host, &flow.documents, |lent: &mut Lent, _| {
-            *locked(&sim_host.0.lent) = lent.take();
-            is_done = flow.future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
-            lent.give_back(locked(&sim_host.0.lent).take());
-        });
-        if !is_done && self.hosts[host].generation == sim_host.0.generation {
-            self.flows.running.insert((host, id), flow);
-        }
-    }
-
-    /// Receives the reports of the workflows of a host. Their questions are recorded before an answer comes.
-    pub(super) fn receive_reports(&mut self, host: usize) {
-        let Some(process) = &self.hosts[host].process else { return };
-        let reports = std::mem::take(&mut *locked(&process.sim_host.0.reports));
-        reports.into_iter().for_each(|report| report(self));
-    }
-
     fn record_flow_question(&mut self, host: usize, id: QuorumRequestId, name: String, request: QuorumRequest) {
         let asked = match request {
             QuorumRequest::Fields(change) => Some(self.decided.asks(&name, change).into()),
@@ -436,40 +401,41 @@ impl World {
         };
         self.record_question(host, id, Question::Flow(name, asked));
     }
+}
 
-    /// Checks the answer of a node, and passes it to the workflow that asked.
-    pub(super) fn flow_told(
-        &mut self,
-        host: usize,
-        id: QuorumRequestId,
-        name: &str,
-        asked: Option<&Asked>,
-        outcome: QuorumResult,
-    ) {
-        let checked = self.check_told(name, asked, &outcome);
-        self.record_verdict(host, checked);
-        if let Some(process) = &self.hosts[host].process {
-            process.sim_host.told(id, outcome);
+impl Driver {
+    /// Polls the host's workflows until none of them can continue.
+    pub(super) fn run_flows(&mut self, host: usize) {
+        while let Some(process) = &self.world.hosts[host].process {
+            let sim_host = process.sim_host.clone();
+            *locked(&sim_host.0.now) = self.world.now(host);
+            sim_host.ring(self.world.clock(host));
+            let Some(flow) = locked(&sim_host.0.ready).pop_first() else {
+                let next = locked(&sim_host.0.timers).first_key_value().map(|(at, _)| *at);
+                return next.into_iter().for_each(|at| self.world.wake_at(host, at));
+            };
+            self.poll_flow(&sim_host, flow);
         }
-        self.due_at(host, self.now_us, Due::Workflows);
     }
 
-    fn check_told(&mut self, name: &str, asked: Option<&Asked>, outcome: &QuorumResult) -> Verdict {
-        let collection = name.split('/').next();
-        match (outcome, asked) {
-            (Ok(QuorumReply::Lock(verdict)), _) if collection == Some(vms::COLLECTION) => {
-                self.vms.history.told_lock(name, verdict.lock())
-            }
-            (Ok(QuorumReply::Fields(verdict)), Some(asked)) => {
-                self.decided.told(asked, verdict)?;
-                match collection {
-                    Some(vms::COLLECTION) => self.vms.history.decided(name, &verdict.guard),
-                    Some(tasks::COLLECTION) => self.tasks.decided(name, &verdict.guard, &self.decided),
-                    Some(capacity::COLLECTION) => self.placements.decided(name, &verdict.guard),
-                    _ => Ok(()),
-                }
-            }
-            _ => Ok(()),
+    fn poll_flow(&mut self, sim_host: &SimHost, id: u64) {
+        let host = sim_host.index();
+        let Some(mut flow) = self.world.flows.running.remove(&(host, id)) else { return };
+        let (waker, mut is_done) = (sim_host.waker(id), false);
+        self.lend(host, &flow.documents, |lent: &mut Lent, _| {
+            *locked(&sim_host.0.lent) = lent.take();
+            is_done = flow.future.as_mut().poll(&mut Context::from_waker(&waker)).is_ready();
+            lent.give_back(locked(&sim_host.0.lent).take());
+        });
+        if !is_done && self.world.hosts[host].generation == sim_host.0.generation {
+            self.world.flows.running.insert((host, id), flow);
         }
+    }
+
+    /// Receives the reports of the workflows of a host. Their questions are recorded before an answer comes.
+    pub(super) fn receive_reports(&mut self, host: usize) {
+        let Some(process) = &self.world.hosts[host].process else { return };
+        let reports = std::mem::take(&mut *locked(&process.sim_host.0.reports));
+        reports.into_iter().for_each(|report| report(&mut self.programs, &mut self.world));
     }
 }

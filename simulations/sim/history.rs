@@ -5,10 +5,12 @@ use folkmoot_core::engine::disk::persist::DiskWrite;
 use folkmoot_core::engine::past::archive_record;
 use folkmoot_core::history::archive::{Archive, Exchange, Files, Output, Retention, Upkeep, View};
 
+use super::driver::Driver;
 use super::host::EPOCH_MS;
 use super::oracle::{past, wrong};
 use super::probe::Probe;
 use super::rng::Rng;
+use super::simulation::Simulation;
 use super::world::{Due, World};
 
 const TICK_US: u64 = 500_000;
@@ -61,33 +63,6 @@ impl World {
         }
     }
 
-    /// Passes a message of a peer to the archive. Without a message, lets the archive do the work that is due.
-    pub(super) fn run_history(&mut self, host: usize, message: Option<(NodeId, Vec<u8>)>) {
-        if message.is_none() {
-            self.due_at(host, self.now_us + TICK_US, Due::History);
-        }
-        let (now, is_up) = (self.now(host), self.hosts[host].is_up());
-        let Some(process) = self.hosts[host].process.as_mut().filter(|_| is_up) else { return };
-        let Some(History { archive, exchange, upkeep, rng }) = &mut process.history else { return };
-        let now = process.replica.surroundings(now);
-        if let Some((peer, message)) = &message {
-            exchange.handle(archive, *peer, message, &now);
-        } else {
-            exchange.tick(archive, &now);
-            upkeep.tick(archive, &now, || process.replica.base_snapshot()).expect("files in memory do not fail");
-        }
-        for output in exchange.take_outputs() {
-            if let Output::Send { peer, message } = output {
-                process.replica.send_for_archive(peer, &message);
-            }
-        }
-        if message.is_none() && rng.happens(0.1) {
-            let at = self.draw_time(host);
-            self.ask_past(host, at);
-        }
-        self.flush(host);
-    }
-
     /// Draws a time of the run, or the stamp of an op. Such a stamp can be far in the future.
     fn draw_time(&mut self, host: usize) -> HybridTime {
         let history = self.hosts[host].process.as_mut().and_then(|process| process.history.as_mut());
@@ -126,26 +101,63 @@ impl World {
         }
         self.record_verdict(host, verdict);
     }
+}
 
+impl Driver {
+    /// Passes a message of a peer to the archive. Without a message, lets the archive do the work that is due.
+    pub(super) fn run_history(&mut self, host: usize, message: Option<(NodeId, Vec<u8>)>) {
+        let world = &mut self.world;
+        if message.is_none() {
+            world.due_at(host, world.now_us + TICK_US, Due::History);
+        }
+        let (now, is_up) = (world.now(host), world.hosts[host].is_up());
+        let Some(process) = world.hosts[host].process.as_mut().filter(|_| is_up) else { return };
+        let Some(History { archive, exchange, upkeep, rng }) = &mut process.history else { return };
+        let now = process.replica.surroundings(now);
+        if let Some((peer, message)) = &message {
+            exchange.handle(archive, *peer, message, &now);
+        } else {
+            exchange.tick(archive, &now);
+            upkeep.tick(archive, &now, || process.replica.base_snapshot()).expect("files in memory do not fail");
+        }
+        for output in exchange.take_outputs() {
+            if let Output::Send { peer, message } = output {
+                process.replica.send_for_archive(peer, &message);
+            }
+        }
+        if message.is_none() && rng.happens(0.1) {
+            let at = world.draw_time(host);
+            world.ask_past(host, at);
+        }
+        self.flush(host);
+    }
+}
+
+impl Simulation {
     /// Checks that each node gives a complete answer if it and its neighbours have the data for one.
     pub(super) fn ask_past_at_end(&mut self) {
-        for host in self.stayers() {
-            let at = self.draw_time(host);
-            if !self.pursue(self.now_us + FETCH_US, TICK_US / 2, |world| !world.could_know_more(host, at), |_| ()) {
-                self.record_verdict(
+        for host in self.driver.world.stayers() {
+            let at = self.driver.world.draw_time(host);
+            if !self.pursue(
+                self.driver.world.now_us + FETCH_US,
+                TICK_US / 2,
+                |driver| !could_know_more(&driver.world, host, at),
+                |_| (),
+            ) {
+                self.driver.world.record_verdict(
                     host,
                     wrong("history", format!("the state at {at:?} stays incomplete, although peers have the data")),
                 );
             }
-            self.ask_past(host, at);
+            self.driver.world.ask_past(host, at);
         }
     }
+}
 
-    fn could_know_more(&self, host: usize, at: HybridTime) -> bool {
-        let (Some(replica), Some(view)) = (self.hosts[host].replica(), self.view(host)) else { return false };
-        let is_neighbour = |other: &usize| replica.neighbours().any(|node| node == self.hosts[*other].node);
-        let peers =
-            || Vec::from_iter(self.stayers().into_iter().filter(is_neighbour).filter_map(|other| self.view(other)));
-        !view.at(at).is_complete() && view.could_complete(at, peers().iter())
-    }
+fn could_know_more(world: &World, host: usize, at: HybridTime) -> bool {
+    let (Some(replica), Some(view)) = (world.hosts[host].replica(), world.view(host)) else { return false };
+    let is_neighbour = |other: &usize| replica.neighbours().any(|node| node == world.hosts[*other].node);
+    let peers =
+        || Vec::from_iter(world.stayers().into_iter().filter(is_neighbour).filter_map(|other| world.view(other)));
+    !view.at(at).is_complete() && view.could_complete(at, peers().iter())
 }

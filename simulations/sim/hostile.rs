@@ -1,4 +1,4 @@
-//! A hostile member with valid keys. `World::tamper` changes its outgoing messages, and `World::attack` sends extra
+//! A hostile member with valid keys. `World::tamper` changes its outgoing messages, and `Driver::attack` sends extra
 //! ones.
 
 use std::sync::Arc;
@@ -7,11 +7,14 @@ use folkmoot_core::clock::{Dot, HybridTime, Slot};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::batch::{Batch, Dots, FullIds, OpReader, OpRef, OpWriter, OwnSlots, PeerSlots, chain};
 use folkmoot_core::document::plan::{Edit, Write};
+use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::keys::Keys;
 use folkmoot_core::engine::message::{Digests, Message};
 
+use super::driver::Driver;
 use super::fault::Attack;
 use super::host::Fork;
+use super::rng::Rng;
 use super::world::{Next, World};
 
 /// Time between two hostile actions, µs.
@@ -34,89 +37,6 @@ impl World {
             }
             Some(_) => vec![message],
         }
-    }
-
-    /// Acts every `EVERY_US` while the host is hostile.
-    pub(super) fn attack(&mut self, host: usize) {
-        let Some(does) = self.hosts[host].attack else { return };
-        self.after(EVERY_US, Next::Attack { host });
-        if !self.hosts[host].is_up() {
-            return;
-        }
-        // A hostile member keeps writing, because the attacks `Fork`, `Replay` and `Future` need batches.
-        let key = self.rng.below(8);
-        if let Ok(address) = Address::new("things", &key.to_string()) {
-            let edit = Edit::Set { field: "state".into(), value: self.rng.below(1_000).into() };
-            self.write(host, &[(address, Write::Upsert(vec![edit]))]);
-        }
-        let bad = match does {
-            Attack::Forge => self.forged(host),
-            Attack::Flood => self.flood(host),
-            Attack::Lie => self.lie(host),
-            Attack::Fork | Attack::Replay | Attack::Future => Vec::new(),
-        };
-        let links: Vec<(u64, usize)> = self.network.open_links(host).map(|(id, link)| (id, link.other(host))).collect();
-        // The engine has announced only the replicas that its own messages name.
-        let table = self.hosts[host].replica().filter(|_| !bad.is_empty()).map(|it| &it.state().replica_table);
-        let announce = table.map(|table| Message::Announce(table.iter().map(|(slot, id)| (slot, *id)).collect()));
-        for message in announce.map(|message| Arc::from(message.encode())).into_iter().chain(bad) {
-            for (link, to) in &links {
-                self.enqueue(host, *to, *link, message.clone());
-            }
-        }
-    }
-
-    /// A batch in the name of another node's replica.
-    fn forged(&mut self, host: usize) -> Vec<Arc<[u8]>> {
-        let Some(replica) = self.hosts[host].replica() else { return Vec::new() };
-        let state = replica.state();
-        let others: Vec<Slot> =
-            state.replica_table.iter().filter(|(_, id)| id.node != replica.id().node).map(|(slot, _)| slot).collect();
-        let Some(victim) = self.rng.pick(&others).copied() else { return Vec::new() };
-        let ops = one_op(victim, state.clock.get(victim) + 1, b"forged");
-        let batch =
-            Batch { replica: victim, first: state.clock.get(victim) + 1, count: 1, signature: [9; 64], ops: &ops };
-        vec![Message::Batch { batch, prompt: false }.encode().into()]
-    }
-
-    /// Returns batches in the hostile member's own name. Their seqs are too far ahead to apply. Sometimes adds a
-    /// message of random bytes.
-    fn flood(&mut self, host: usize) -> Vec<Arc<[u8]>> {
-        let Some(replica) = self.hosts[host].replica() else { return Vec::new() };
-        let Some(slot) = replica.state().replica_table.slot(&replica.id()) else { return Vec::new() };
-        let mut messages: Vec<Arc<[u8]>> = Vec::new();
-        for _ in 0..20 {
-            let first = 1_000 + self.rng.below(1 << 30);
-            let ops = one_op(slot, first, &[b'x'; 200]);
-            let batch = Batch { replica: slot, first, count: 1, signature: [9; 64], ops: &ops };
-            messages.push(Message::Batch { batch, prompt: true }.encode().into());
-        }
-        if self.rng.happens(0.1) {
-            let noise: Vec<u8> = (0..self.rng.below(300)).map(|_| self.rng.bits() as u8).collect();
-            messages.push(noise.into());
-        }
-        messages
-    }
-
-    /// Returns a heartbeat with false digests and with dots that do not exist.
-    fn lie(&mut self, host: usize) -> Vec<Arc<[u8]>> {
-        let Some(replica) = self.hosts[host].replica() else { return Vec::new() };
-        let state = replica.state();
-        let slots: Vec<Slot> = state.replica_table.iter().map(|(slot, _)| slot).collect();
-        let report = slots.iter().map(|slot| (*slot, state.clock.get(*slot) + 50)).collect();
-        let digests = Digests { clock: u128::from(self.rng.bits()), state: u128::from(self.rng.bits()) };
-        vec![
-            Message::Heartbeat {
-                digests,
-                report,
-                voters: 0,
-                has_data: true,
-                times: Default::default(),
-                standing: Default::default(),
-            }
-            .encode()
-            .into(),
-        ]
     }
 
     /// Returns a batch with the same dots as `message`, but with different content. Its signature is valid.
@@ -151,6 +71,91 @@ impl World {
         self.hosts[host].fork = Some(Fork { seq, head: hash, last: Some((first, sent.clone())) });
         Some(sent)
     }
+}
+
+impl Driver {
+    /// Acts every `EVERY_US` while the host is hostile.
+    pub(super) fn attack(&mut self, host: usize) {
+        let world = &mut self.world;
+        let Some(does) = world.hosts[host].attack else { return };
+        world.after(EVERY_US, Next::Attack { host });
+        if !world.hosts[host].is_up() {
+            return;
+        }
+        // A hostile member keeps writing, because the attacks `Fork`, `Replay` and `Future` need batches.
+        let key = world.rng.below(8);
+        if let Ok(address) = Address::new("things", &key.to_string()) {
+            let edit = Edit::Set { field: "state".into(), value: self.world.rng.below(1_000).into() };
+            self.write(host, &[(address, Write::Upsert(vec![edit]))]);
+        }
+        let world = &mut self.world;
+        let (Some(replica), rng) = (world.hosts[host].replica(), &mut world.rng) else { return };
+        let bad = match does {
+            Attack::Forge => forged(replica, rng),
+            Attack::Flood => flood(replica, rng),
+            Attack::Lie => lie(replica, rng),
+            Attack::Fork | Attack::Replay | Attack::Future => Vec::new(),
+        };
+        let links: Vec<(u64, usize)> =
+            world.network.open_links(host).map(|(id, link)| (id, link.other(host))).collect();
+        // The engine has announced only the replicas that its own messages name.
+        let table = world.hosts[host].replica().filter(|_| !bad.is_empty()).map(|it| &it.state().replica_table);
+        let announce = table.map(|table| Message::Announce(table.iter().map(|(slot, id)| (slot, *id)).collect()));
+        for message in announce.map(|message| Arc::from(message.encode())).into_iter().chain(bad) {
+            for (link, to) in &links {
+                world.enqueue(host, *to, *link, message.clone());
+            }
+        }
+    }
+}
+
+/// A batch in the name of another node's replica.
+fn forged(replica: &Replica, rng: &mut Rng) -> Vec<Arc<[u8]>> {
+    let state = replica.state();
+    let others: Vec<Slot> =
+        state.replica_table.iter().filter(|(_, id)| id.node != replica.id().node).map(|(slot, _)| slot).collect();
+    let Some(victim) = rng.pick(&others).copied() else { return Vec::new() };
+    let ops = one_op(victim, state.clock.get(victim) + 1, b"forged");
+    let batch = Batch { replica: victim, first: state.clock.get(victim) + 1, count: 1, signature: [9; 64], ops: &ops };
+    vec![Message::Batch { batch, prompt: false }.encode().into()]
+}
+
+/// Returns batches in the hostile member's own name. Their seqs are too far ahead to apply. Sometimes adds a
+/// message of random bytes.
+fn flood(replica: &Replica, rng: &mut Rng) -> Vec<Arc<[u8]>> {
+    let Some(slot) = replica.state().replica_table.slot(&replica.id()) else { return Vec::new() };
+    let mut messages: Vec<Arc<[u8]>> = Vec::new();
+    for _ in 0..20 {
+        let first = 1_000 + rng.below(1 << 30);
+        let ops = one_op(slot, first, &[b'x'; 200]);
+        let batch = Batch { replica: slot, first, count: 1, signature: [9; 64], ops: &ops };
+        messages.push(Message::Batch { batch, prompt: true }.encode().into());
+    }
+    if rng.happens(0.1) {
+        let noise: Vec<u8> = (0..rng.below(300)).map(|_| rng.bits() as u8).collect();
+        messages.push(noise.into());
+    }
+    messages
+}
+
+/// Returns a heartbeat with false digests and with dots that do not exist.
+fn lie(replica: &Replica, rng: &mut Rng) -> Vec<Arc<[u8]>> {
+    let state = replica.state();
+    let slots: Vec<Slot> = state.replica_table.iter().map(|(slot, _)| slot).collect();
+    let report = slots.iter().map(|slot| (*slot, state.clock.get(*slot) + 50)).collect();
+    let digests = Digests { clock: u128::from(rng.bits()), state: u128::from(rng.bits()) };
+    vec![
+        Message::Heartbeat {
+            digests,
+            report,
+            voters: 0,
+            has_data: true,
+            times: Default::default(),
+            standing: Default::default(),
+        }
+        .encode()
+        .into(),
+    ]
 }
 
 fn one_op(slot: Slot, seq: u64, value: &[u8]) -> Vec<u8> {

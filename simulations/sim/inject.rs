@@ -8,6 +8,7 @@ use folkmoot_core::clock::Millis;
 use folkmoot_core::engine::Input;
 
 use super::disk::{DiskFault, Image};
+use super::driver::Driver;
 use super::fault::{Attack, Fault, FaultKind, REPLACE_MS_MAX};
 use super::host::{Fork, Host};
 use super::keys::SimKeys;
@@ -26,245 +27,247 @@ pub struct Faults {
     /// Images of disks for later restores, by fault.
     images: BTreeMap<usize, Image>,
     healed: bool,
-    diverged: bool,
 }
 
 impl Faults {
-    /// True if a hostile member sent different data to different nodes. The nodes then differ until they repair the
-    /// divergence.
-    pub fn divergence_is_planned(&self) -> bool {
-        self.diverged
-    }
-}
-
-impl World {
-    pub(super) fn plan_faults(&mut self) {
-        let faults = self.plan.scenario.faults.clone();
+    pub(super) fn plan(world: &mut World) {
+        let faults = world.plan.scenario.faults.clone();
         for (index, fault) in faults.iter().enumerate() {
-            self.at(fault.at.us(), Next::Fault { fault: index });
+            world.at(fault.at.us(), Next::Fault { fault: index });
             if matches!(fault.kind, FaultKind::Restore | FaultKind::Rewind) {
                 let age_us = fault.ms.unwrap_or(0).unsigned_abs() * 1_000;
-                self.at(fault.at.us().saturating_sub(age_us), Next::Image { fault: index });
+                world.at(fault.at.us().saturating_sub(age_us), Next::Image { fault: index });
             }
             if let Some(heal) = fault.heal {
-                self.at(heal.us(), Next::Heal { fault: index });
+                world.at(heal.us(), Next::Heal { fault: index });
             }
         }
     }
 
-    fn fault(&self, index: usize) -> Fault {
-        self.plan.scenario.faults[index].clone()
-    }
-
-    pub(super) fn take_image(&mut self, fault: usize) {
-        let node = self.fault(fault).node.unwrap_or(0);
-        if let Some(host) = self.hosts.get(node) {
-            self.faults.images.insert(fault, host.disk.image());
+    pub(super) fn take_image(&mut self, world: &mut World, fault: usize) {
+        let node = world.plan.scenario.faults[fault].node.unwrap_or(0);
+        if let Some(host) = world.hosts.get(node) {
+            self.images.insert(fault, host.disk.image());
         }
     }
 
-    pub(super) fn fault_begins(&mut self, index: usize) {
-        let fault = self.fault(index);
+    pub(super) fn begin(&mut self, driver: &mut Driver, index: usize) {
+        let world = &mut driver.world;
+        let fault = world.plan.scenario.faults[index].clone();
         let node = fault.node.unwrap_or(0);
-        if self.faults.healed || node >= self.hosts.len() {
+        if self.healed || node >= world.hosts.len() {
             return;
         }
-        self.tally.faults += 1;
-        self.happened(node, fault.peer, What::Fault, index as u64, || fault.to_string());
-        self.faults.lasting.insert(index);
+        world.tally.faults += 1;
+        world.happened(node, fault.peer, What::Fault, index as u64, || fault.to_string());
+        self.lasting.insert(index);
         use FaultKind::*;
-        let until_us = fault.is_momentary().then_some(self.now_us);
-        self.evidence.outages.insert(index, Outage { fault: fault.clone(), from_us: self.now_us, until_us });
+        let until_us = fault.is_momentary().then_some(world.now_us);
+        world.evidence.outages.insert(index, Outage { fault: fault.clone(), from_us: world.now_us, until_us });
         match fault.kind {
             Partition | Split => {
                 // Hosts in no group reach everyone.
                 let group = |host| fault.groups.iter().flatten().position(|group| group.contains(&host));
-                self.cut_where(index, |a, b| matches!((group(a), group(b)), (Some(x), Some(y)) if x != y));
+                self.cut_where(
+                    &mut driver.world,
+                    index,
+                    |a, b| matches!((group(a), group(b)), (Some(x), Some(y)) if x != y),
+                );
             }
-            Isolate => self.cut_where(index, |a, b| a == node || b == node),
+            Isolate => self.cut_where(&mut driver.world, index, |a, b| a == node || b == node),
             OneWay => {
-                let to = fault.peer.map_or(0..self.hosts.len(), |peer| peer..peer + 1);
+                let to = fault.peer.map_or(0..driver.world.hosts.len(), |peer| peer..peer + 1);
                 for to in to.filter(|to| *to != node) {
-                    self.cut_for(index, node, to);
+                    self.cut_for(&mut driver.world, index, node, to);
                 }
             }
             Ring => {
-                let n = self.hosts.len();
+                let n = driver.world.hosts.len();
                 let next_to = |a: usize, b: usize| (a + 1) % n == b || (b + 1) % n == a;
-                self.cut_where(index, |a, b| !next_to(a, b));
+                self.cut_where(&mut driver.world, index, |a, b| !next_to(a, b));
             }
             Bridge => {
-                let half = self.hosts.len() / 2;
-                self.cut_where(index, |a, b| a != node && b != node && (a < half) != (b < half));
+                let half = driver.world.hosts.len() / 2;
+                self.cut_where(&mut driver.world, index, |a, b| a != node && b != node && (a < half) != (b < half));
             }
-            Flap | Swizzle => self.after(0, Next::Step { fault: index, step: 0 }),
-            Loss => self.network.faults.loss = fault.p.unwrap_or(0.1),
-            Slow => self.network.faults.factor = fault.factor.unwrap_or(10.0),
+            Flap | Swizzle => driver.world.after(0, Next::Step { fault: index, step: 0 }),
+            Loss => driver.world.network.faults.loss = fault.p.unwrap_or(0.1),
+            Slow => driver.world.network.faults.factor = fault.factor.unwrap_or(10.0),
             Crash | Kill => {
-                self.stop(node, fault.kind == Crash);
+                driver.stop(node, fault.kind == Crash);
                 if fault.heal.is_none() {
-                    self.after(1_000, Next::Start { host: node });
+                    driver.world.after(1_000, Next::Start { host: node });
                 }
             }
             Pause => {
-                self.hosts[node].disturbed = true;
-                self.hosts[node].paused = self.hosts[node].process.is_some();
+                driver.world.hosts[node].disturbed = true;
+                driver.world.hosts[node].paused = driver.world.hosts[node].process.is_some();
             }
-            DiskFull => self.hosts[node].disk.fault = DiskFault::Full,
-            DiskError => self.hosts[node].disk.fault = DiskFault::Failing,
-            DiskSlow => self.hosts[node].disk.fault = DiskFault::Slow,
-            BitFlip | Misdirect | LostWrite | Restore | Rewind => self.tamper_with_disk(index, &fault, node),
-            Replace => self.replace_host(index, node),
-            Clone => self.clone_host(node),
-            Skew | Jump => self.hosts[node].clock.shift(fault.ms.unwrap_or(0)),
+            DiskFull => driver.world.hosts[node].disk.fault = DiskFault::Full,
+            DiskError => driver.world.hosts[node].disk.fault = DiskFault::Failing,
+            DiskSlow => driver.world.hosts[node].disk.fault = DiskFault::Slow,
+            BitFlip | Misdirect | LostWrite | Restore | Rewind => self.tamper_with_disk(driver, index, &fault, node),
+            Replace => driver.replace_host(index, node),
+            Clone => driver.world.clone_host(node),
+            Skew | Jump => driver.world.hosts[node].clock.shift(fault.ms.unwrap_or(0)),
             Join => {
-                let host = self.add_host();
-                self.after(0, Next::Start { host });
-                self.after(1_000, Next::Dial { host });
+                let host = driver.world.add_host();
+                driver.world.after(0, Next::Start { host });
+                driver.world.after(1_000, Next::Dial { host });
             }
-            Leave => self.leave(node),
+            Leave => driver.leave(node),
             Evict => {
-                self.cut_where(index, |a, b| a == node || b == node);
-                self.after(0, Next::Step { fault: index, step: 0 });
+                self.cut_where(&mut driver.world, index, |a, b| a == node || b == node);
+                driver.world.after(0, Next::Step { fault: index, step: 0 });
             }
             Upgrade => {
-                self.stop(node, false);
-                self.hosts[node].speaks_next = true;
-                self.after(50_000, Next::Start { host: node });
+                driver.stop(node, false);
+                driver.world.hosts[node].speaks_next = true;
+                driver.world.after(50_000, Next::Start { host: node });
             }
-            Hostile => self.turn_hostile(node, fault.does.unwrap_or(Attack::Forge)),
+            Hostile => driver.world.turn_hostile(node, fault.does.unwrap_or(Attack::Forge)),
         }
     }
 
-    pub(super) fn fault_ends(&mut self, index: usize) {
-        if !self.faults.lasting.remove(&index) {
+    pub(super) fn end(&mut self, driver: &mut Driver, index: usize) {
+        if !self.lasting.remove(&index) {
             return;
         }
-        let fault = self.fault(index);
+        let world = &mut driver.world;
+        let fault = world.plan.scenario.faults[index].clone();
         let node = fault.node.unwrap_or(0);
-        if let Some(outage) = self.evidence.outages.get_mut(&index) {
-            outage.until_us.get_or_insert(self.now_us);
+        if let Some(outage) = world.evidence.outages.get_mut(&index) {
+            outage.until_us.get_or_insert(world.now_us);
         }
-        self.happened(node, None, What::Healed, index as u64, || fault.to_string());
-        for (from, to) in self.faults.cuts.remove(&index).unwrap_or_default() {
-            self.heal(from, to);
+        world.happened(node, None, What::Healed, index as u64, || fault.to_string());
+        for (from, to) in self.cuts.remove(&index).unwrap_or_default() {
+            world.heal(from, to);
         }
         use FaultKind::*;
         match fault.kind {
-            Loss => self.network.faults.loss = 0.0,
-            Slow => self.network.faults.factor = 1.0,
-            Crash | Kill => self.start(node),
-            Pause => self.resume(node),
-            DiskFull | DiskError | DiskSlow => self.hosts[node].disk.fault = DiskFault::None,
-            Skew => self.hosts[node].clock.shift(-fault.ms.unwrap_or(0)),
+            Loss => driver.world.network.faults.loss = 0.0,
+            Slow => driver.world.network.faults.factor = 1.0,
+            Crash | Kill => driver.start(node),
+            Pause => driver.resume(node),
+            DiskFull | DiskError | DiskSlow => driver.world.hosts[node].disk.fault = DiskFault::None,
+            Skew => driver.world.hosts[node].clock.shift(-fault.ms.unwrap_or(0)),
             Upgrade => {
-                self.stop(node, false);
-                self.hosts[node].speaks_next = false;
-                self.start(node);
+                driver.stop(node, false);
+                driver.world.hosts[node].speaks_next = false;
+                driver.start(node);
             }
             Clone => {
                 // The operator notices the copy and stops it.
-                let copies = (0..self.hosts.len()).filter(|host| self.hosts[*host].copy_of == Some(node));
-                copies.collect::<Vec<_>>().into_iter().for_each(|copy| self.stop(copy, false));
+                let copies =
+                    (0..driver.world.hosts.len()).filter(|host| driver.world.hosts[*host].copy_of == Some(node));
+                copies.collect::<Vec<_>>().into_iter().for_each(|copy| driver.stop(copy, false));
             }
             Hostile => {
-                self.hosts[node].attack = None;
-                let ahead_ms = self.hosts[node].clock.offset_ms;
-                self.hosts[node].clock.shift(-ahead_ms);
+                driver.world.hosts[node].attack = None;
+                let ahead_ms = driver.world.hosts[node].clock.offset_ms;
+                driver.world.hosts[node].clock.shift(-ahead_ms);
             }
             _ => {}
         }
     }
 
     /// Ends all faults, and starts every host that must be running at the end.
-    pub(super) fn heal_all(&mut self) {
-        self.faults.healed = true;
-        let lasting: Vec<usize> = self.faults.lasting.iter().copied().collect();
-        lasting.into_iter().for_each(|fault| self.fault_ends(fault));
-        for host in 0..self.hosts.len() {
-            self.hosts[host].disk.fault = DiskFault::None;
-            self.resume(host);
-            if self.hosts[host].stays {
-                self.start(host);
+    pub(super) fn heal_all(&mut self, driver: &mut Driver) {
+        self.healed = true;
+        let lasting: Vec<usize> = self.lasting.iter().copied().collect();
+        lasting.into_iter().for_each(|fault| self.end(driver, fault));
+        for host in 0..driver.world.hosts.len() {
+            driver.world.hosts[host].disk.fault = DiskFault::None;
+            driver.resume(host);
+            if driver.world.hosts[host].stays {
+                driver.start(host);
             }
         }
     }
 
-    fn cut_for(&mut self, fault: usize, from: usize, to: usize) {
-        self.faults.cuts.entry(fault).or_default().push((from, to));
-        self.cut(from, to);
+    fn cut_for(&mut self, world: &mut World, fault: usize, from: usize, to: usize) {
+        self.cuts.entry(fault).or_default().push((from, to));
+        world.cut(from, to);
     }
 
     /// Cuts both directions between two hosts if `apart` is true for them. The first argument of `apart` is the lower
     /// host index.
-    fn cut_where(&mut self, fault: usize, apart: impl Fn(usize, usize) -> bool) {
-        for a in 0..self.hosts.len() {
-            for b in a + 1..self.hosts.len() {
+    fn cut_where(&mut self, world: &mut World, fault: usize, apart: impl Fn(usize, usize) -> bool) {
+        for a in 0..world.hosts.len() {
+            for b in a + 1..world.hosts.len() {
                 if apart(a, b) {
-                    self.cut_for(fault, a, b);
-                    self.cut_for(fault, b, a);
+                    self.cut_for(world, fault, a, b);
+                    self.cut_for(world, fault, b, a);
                 }
             }
         }
     }
 
     /// Runs the next step of a fault that has steps: `flap`, `swizzle` or `evict`.
-    pub(super) fn fault_steps(&mut self, index: usize, step: u64) {
-        if !self.faults.lasting.contains(&index) {
+    pub(super) fn step(&mut self, driver: &mut Driver, index: usize, step: u64) {
+        if !self.lasting.contains(&index) {
             return;
         }
-        let fault = self.fault(index);
+        let fault = driver.world.plan.scenario.faults[index].clone();
         if fault.kind == FaultKind::Evict {
-            return self.evict_step(index, fault.node.unwrap_or(0), step);
+            let request = driver.programs.evictions.step(&mut driver.world, index, fault.node.unwrap_or(0), step);
+            return driver.ask(request);
         }
-        let nodes = self.hosts.len();
-        let healed = self.faults.cuts.remove(&index).unwrap_or_default();
+        let world = &mut driver.world;
+        let nodes = world.hosts.len();
+        let healed = self.cuts.remove(&index).unwrap_or_default();
         match fault.kind {
             FaultKind::Flap => {
                 if healed.is_empty() {
                     let node = fault.node.unwrap_or(0);
                     (0..nodes).filter(|other| *other != node).for_each(|other| {
-                        self.cut_for(index, node, other);
-                        self.cut_for(index, other, node);
+                        self.cut_for(world, index, node, other);
+                        self.cut_for(world, index, other, node);
                     });
                 }
-                healed.into_iter().for_each(|(from, to)| self.heal(from, to));
-                self.after(fault.period.unwrap_or(Millis(500)).us(), Next::Step { fault: index, step: step + 1 });
+                healed.into_iter().for_each(|(from, to)| world.heal(from, to));
+                world.after(fault.period.unwrap_or(Millis(500)).us(), Next::Step { fault: index, step: step + 1 });
             }
             _ => {
                 // Most steps cut off one more node. Every third step restores the connection between two random nodes.
                 let mut cuts = healed;
                 let node = (step as usize * 2 + index) % nodes;
                 if step % 3 == 2 && !cuts.is_empty() {
-                    let back = self.rng.index(cuts.len());
+                    let back = world.rng.index(cuts.len());
                     let (a, b) = cuts[back];
                     let healed: Vec<_> = cuts.extract_if(.., |pair| *pair == (a, b) || *pair == (b, a)).collect();
-                    healed.into_iter().for_each(|(from, to)| self.heal(from, to));
+                    healed.into_iter().for_each(|(from, to)| world.heal(from, to));
                 } else {
                     for other in (0..nodes).filter(|other| *other != node) {
                         for pair in [(node, other), (other, node)] {
-                            self.cut(pair.0, pair.1);
+                            world.cut(pair.0, pair.1);
                             cuts.push(pair);
                         }
                     }
                 }
-                self.faults.cuts.insert(index, cuts);
-                self.after(400_000, Next::Step { fault: index, step: step + 1 });
+                self.cuts.insert(index, cuts);
+                world.after(400_000, Next::Step { fault: index, step: step + 1 });
             }
         }
     }
 
-    fn resume(&mut self, host: usize) {
-        if std::mem::take(&mut self.hosts[host].paused) {
-            self.note_thaw(host);
-            self.resume_guests(host);
-            let waiting = std::mem::take(&mut self.hosts[host].waiting);
-            waiting.into_iter().for_each(|input| self.input(host, input));
-            self.input(host, Input::Tick);
-            self.continue_host(host);
+    /// Cuts the power, changes the disk as the fault says, and starts the node again.
+    fn tamper_with_disk(&mut self, driver: &mut Driver, index: usize, fault: &Fault, node: usize) {
+        driver.stop(node, true);
+        let world = &mut driver.world;
+        let (disk, rng) = (&mut world.hosts[node].disk, &mut world.rng);
+        match fault.kind {
+            FaultKind::BitFlip => disk.flip_bit(rng),
+            FaultKind::Misdirect => disk.misdirect(rng),
+            FaultKind::LostWrite => disk.lose_write(rng),
+            FaultKind::Rewind => disk.rewind(self.images.remove(&index).unwrap_or_default()),
+            _ => disk.restore(self.images.remove(&index).unwrap_or_default()),
         }
+        world.after(50_000, Next::Start { host: node });
     }
+}
 
+impl World {
     fn note_thaw(&mut self, host: usize) {
         // On a real link, no heartbeat is lost or overtaken. Here, its report would be missing.
         let is_ordered = self.plan.scenario.network.drop == 0.0 && self.plan.scenario.network.reorder == 0.0;
@@ -272,39 +275,6 @@ impl World {
         if let Some(process) = &mut self.hosts[host].process {
             process.thaw = (is_ordered && self.now_us > process.tick_us + FREEZE_US).then_some(thaw);
         }
-    }
-
-    /// Cuts the power, changes the disk as the fault says, and starts the node again.
-    fn tamper_with_disk(&mut self, index: usize, fault: &Fault, node: usize) {
-        self.stop(node, true);
-        let (disk, rng) = (&mut self.hosts[node].disk, &mut self.rng);
-        match fault.kind {
-            FaultKind::BitFlip => disk.flip_bit(rng),
-            FaultKind::Misdirect => disk.misdirect(rng),
-            FaultKind::LostWrite => disk.lose_write(rng),
-            FaultKind::Rewind => disk.rewind(self.faults.images.remove(&index).unwrap_or_default()),
-            _ => disk.restore(self.faults.images.remove(&index).unwrap_or_default()),
-        }
-        self.after(50_000, Next::Start { host: node });
-    }
-
-    /// Replaces a host with a new one of the same name. Does nothing if no other running host is in a cluster.
-    fn replace_host(&mut self, fault: usize, node: usize) {
-        let has_cluster = |host: &Host| host.stays && host.replica().is_some_and(|replica| replica.cluster().is_some());
-        if !self.hosts.iter().enumerate().any(|(other, host)| other != node && has_cluster(host)) {
-            return;
-        }
-        self.stop(node, true);
-        let new = self.node_id(&format!("node {node} after {}", self.hosts[node].generation));
-        let host = &mut self.hosts[node];
-        let lost = std::mem::replace(&mut host.node, new);
-        host.keys = Arc::new(SimKeys(new));
-        host.disk.wipe();
-        host.disk.history = Default::default();
-        let starts_us = self.rng.between(100_000, REPLACE_MS_MAX * 1_000);
-        self.after(starts_us, Next::Start { host: node });
-        self.after(starts_us + 1_000, Next::Dial { host: node });
-        self.after(starts_us + 1_000, Next::EvictLost { fault, host: node, lost });
     }
 
     /// Starts a second host from a copy of the node's disk.
@@ -320,17 +290,6 @@ impl World {
         self.after(11_000, Next::Dial { host: copy });
     }
 
-    /// The node announces that it leaves permanently.
-    fn leave(&mut self, node: usize) {
-        self.evictions.history.leaves(self.hosts[node].node);
-        let member = format!("members/{}", self.hosts[node].node);
-        self.locally(node, &[member], |replica, now| {
-            let _ = replica.announce_leaving(now);
-        });
-        self.hosts[node].stays = false;
-        self.probes.reached(Probe::Left);
-    }
-
     /// Makes a member hostile. Its earlier writes stay valid.
     fn turn_hostile(&mut self, node: usize, does: Attack) {
         self.hosts[node].attack = Some(does);
@@ -339,7 +298,6 @@ impl World {
             self.hosts[node].clock.shift(10 * 365 * 86_400_000);
         }
         if does == Attack::Fork {
-            self.faults.diverged = true;
             let head = self.hosts[node].replica().and_then(|replica| {
                 let slot = replica.state().replica_table.slot(&replica.id())?;
                 Some(replica.state().head(slot))
@@ -348,5 +306,49 @@ impl World {
             self.hosts[node].fork = Some(Fork { seq, head, last: None });
         }
         self.after(0, Next::Attack { host: node });
+    }
+}
+
+impl Driver {
+    fn resume(&mut self, host: usize) {
+        if std::mem::take(&mut self.world.hosts[host].paused) {
+            self.world.note_thaw(host);
+            self.programs.vms.resume_guests(&mut self.world, host);
+            let waiting = std::mem::take(&mut self.world.hosts[host].waiting);
+            waiting.into_iter().for_each(|input| self.input(host, input));
+            self.input(host, Input::Tick);
+            self.continue_host(host);
+        }
+    }
+
+    /// Replaces a host with a new one of the same name. Does nothing if no other running host is in a cluster.
+    fn replace_host(&mut self, fault: usize, node: usize) {
+        let has_cluster = |host: &Host| host.stays && host.replica().is_some_and(|replica| replica.cluster().is_some());
+        if !self.world.hosts.iter().enumerate().any(|(other, host)| other != node && has_cluster(host)) {
+            return;
+        }
+        self.stop(node, true);
+        let world = &mut self.world;
+        let new = world.node_id(&format!("node {node} after {}", world.hosts[node].generation));
+        let host = &mut world.hosts[node];
+        let lost = std::mem::replace(&mut host.node, new);
+        host.keys = Arc::new(SimKeys(new));
+        host.disk.wipe();
+        host.disk.history = Default::default();
+        let starts_us = world.rng.between(100_000, REPLACE_MS_MAX * 1_000);
+        world.after(starts_us, Next::Start { host: node });
+        world.after(starts_us + 1_000, Next::Dial { host: node });
+        world.after(starts_us + 1_000, Next::EvictLost { fault, host: node, lost });
+    }
+
+    /// The node announces that it leaves permanently.
+    fn leave(&mut self, node: usize) {
+        self.programs.evictions.history.leaves(self.world.hosts[node].node);
+        let member = format!("members/{}", self.world.hosts[node].node);
+        self.locally(node, &[member], |replica, now| {
+            let _ = replica.announce_leaving(now);
+        });
+        self.world.hosts[node].stays = false;
+        self.world.probes.reached(Probe::Left);
     }
 }

@@ -5,6 +5,7 @@ use folkmoot_model::client::{Action, Client, OTHER, Route, Usage};
 use folkmoot_model::{self as model, Field, Kind, Operation, Rejection, Schema, Verb};
 use serde_json::json;
 
+use super::driver::Driver;
 use super::oracle::laws::History;
 use super::oracle::{Violation, wrong};
 use super::probe::Probe;
@@ -49,6 +50,69 @@ impl Laws {
         actions.retain(|action| matches!(action.route, Route::Put | Route::Operations));
         (index, usage, usage.draw(&actions, &mut |n| self.rng.index(n)))
     }
+
+    pub(super) fn act(&mut self, driver: &mut Driver, home: usize, client: usize, durability: Durability) {
+        let document = self.draw_document(driver.world.plan.scenario.workload.keys as usize);
+        let (index, usage, action) = self.draw_action(document);
+        let Self { schema, documents, .. } = self;
+        let ((history, maker), field) = (&mut documents[document], &schema.0[index]);
+        let Some(view) = driver.world.hosts[home].replica().map(|replica| replica.view(history.name())) else { return };
+        let transactions = maker.transactions(action, (field, field.name, usage), view.as_ref().map(|it| &it.fields));
+        for write in transactions.into_iter().flatten().flatten() {
+            match self.write_for_model(driver, home, client, durability, document, &write) {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(violation) => return driver.world.record_verdict(home, Err(violation)),
+            }
+        }
+    }
+
+    /// Returns false if nothing was written. A client writes only if the model can judge what its node shows.
+    fn write_for_model(
+        &mut self,
+        driver: &mut Driver,
+        home: usize,
+        client: usize,
+        durability: Durability,
+        document: usize,
+        write: &model::Write,
+    ) -> Result<bool, Violation> {
+        let (schema, history) = (&self.schema, &self.documents[document].0);
+        let world = &mut driver.world;
+        let Some(process) = &world.hosts[home].process else { return Ok(false) };
+        let Some(before) = history.check(schema, &process.replica, &process.shadow)? else { return Ok(false) };
+        world.probes.reached_if(Probe::MergeJudged, history.has_concurrent_writes(&before));
+        let (name, first) =
+            (history.name().to_owned(), (world.ledger.number(&process.replica.id()), process.replica.own_seq() + 1));
+        let must_store = history.must_store(schema, &before, write);
+        let is_missing = *write == model::Write::Delete && before.shown.is_none();
+        let (Ok(address), Some(translated)) = (Address::parse(&name), translate(write)) else { return Ok(false) };
+        if must_store == Err(Rejection::Unspecified) || is_missing {
+            return Ok(false);
+        }
+        let transaction = Transaction { writes: vec![(address, translated)], durability, ..Transaction::default() };
+        let is_stored = driver.transact(home, client, transaction, &[name]);
+        let (schema, history) = (&self.schema, &mut self.documents[document].0);
+        match (must_store, is_stored) {
+            (Ok(true), false) => wrong("laws", history.describe(&format!("`{write}` stored nothing")))?,
+            (Err(_), true) => wrong("laws", history.describe(&format!("`{write}` was not refused")))?,
+            (_, false) => {}
+            (Ok(_), true) => history.record(schema, &before, write, home, first, &driver.world.ledger),
+        }
+        if let Some(process) = &driver.world.hosts[home].process {
+            history.check(schema, &process.replica, &process.shadow)?;
+        }
+        Ok(is_stored)
+    }
+
+    pub(super) fn check_at_end(&mut self, world: &mut World) {
+        for host in world.stayers() {
+            let Some(process) = &world.hosts[host].process else { continue };
+            let check = |history: &History| history.check(&self.schema, &process.replica, &process.shadow);
+            let verdict = self.documents.iter().try_for_each(|(history, _)| check(history).map(drop));
+            world.record_verdict(host, verdict);
+        }
+    }
 }
 
 fn fields() -> [(Field, Usage); 8] {
@@ -71,69 +135,6 @@ fn fields() -> [(Field, Usage); 8] {
 pub fn schema() -> Schema {
     let other = Field::new(OTHER, Kind::Undeclared, Kind::Undeclared);
     Schema(fields().into_iter().map(|(field, _)| field).chain([other]).collect())
-}
-
-impl World {
-    pub(super) fn model_client_acts(&mut self, home: usize, client: usize, durability: Durability) {
-        let document = self.laws.draw_document(self.plan.scenario.workload.keys as usize);
-        let (index, usage, action) = self.laws.draw_action(document);
-        let Laws { schema, documents, .. } = &mut self.laws;
-        let ((history, maker), field) = (&mut documents[document], &schema.0[index]);
-        let Some(view) = self.hosts[home].replica().map(|replica| replica.view(history.name())) else { return };
-        let transactions = maker.transactions(action, (field, field.name, usage), view.as_ref().map(|it| &it.fields));
-        for write in transactions.into_iter().flatten().flatten() {
-            match self.write_for_model(home, client, durability, document, &write) {
-                Ok(true) => {}
-                Ok(false) => break,
-                Err(violation) => return self.record_verdict(home, Err(violation)),
-            }
-        }
-    }
-
-    /// Returns false if nothing was written. A client writes only if the model can judge what its node shows.
-    fn write_for_model(
-        &mut self,
-        home: usize,
-        client: usize,
-        durability: Durability,
-        document: usize,
-        write: &model::Write,
-    ) -> Result<bool, Violation> {
-        let (schema, history) = (&self.laws.schema, &self.laws.documents[document].0);
-        let Some(process) = &self.hosts[home].process else { return Ok(false) };
-        let Some(before) = history.check(schema, &process.replica, &process.shadow)? else { return Ok(false) };
-        self.probes.reached_if(Probe::MergeJudged, history.has_concurrent_writes(&before));
-        let (name, first) =
-            (history.name().to_owned(), (self.ledger.number(&process.replica.id()), process.replica.own_seq() + 1));
-        let must_store = history.must_store(schema, &before, write);
-        let is_missing = *write == model::Write::Delete && before.shown.is_none();
-        let (Ok(address), Some(translated)) = (Address::parse(&name), translate(write)) else { return Ok(false) };
-        if must_store == Err(Rejection::Unspecified) || is_missing {
-            return Ok(false);
-        }
-        let transaction = Transaction { writes: vec![(address, translated)], durability, ..Transaction::default() };
-        let is_stored = self.transact(home, client, transaction, &[name]);
-        let (schema, history) = (&self.laws.schema, &mut self.laws.documents[document].0);
-        match (must_store, is_stored) {
-            (Ok(true), false) => wrong("laws", history.describe(&format!("`{write}` stored nothing")))?,
-            (Err(_), true) => wrong("laws", history.describe(&format!("`{write}` was not refused")))?,
-            (_, false) => {}
-            (Ok(_), true) => history.record(schema, &before, write, home, first, &self.ledger),
-        }
-        if let Some(process) = &self.hosts[home].process {
-            history.check(schema, &process.replica, &process.shadow)?;
-        }
-        Ok(is_stored)
-    }
-
-    pub(super) fn check_laws_at_end(&mut self) {
-        for host in self.stayers() {
-            let Some(process) = &self.hosts[host].process else { continue };
-            let check = |history: &History| history.check(&self.laws.schema, &process.replica, &process.shadow);
-            let verdict = self.laws.documents.iter().try_for_each(|(history, _)| check(history).map(drop));
-            self.record_verdict(host, verdict);
-        }
-    }
 }
 
 fn translate(write: &model::Write) -> Option<Write> {

@@ -67,7 +67,9 @@
 //! | [`story`], `evidence`, `plain` | the story of a failure |
 //! | `plan` | the choices that a seed makes |
 //! | `run` | the phases of a run (faults, then healing) and its result |
-//! | `world`, `events` | the event queue; the events that replicas emit |
+//! | `simulation` | the event loop. It owns the clients, the faults and the driver |
+//! | `driver`, `events`, `programs` | the inputs and outputs of replicas, and the programs that react to them |
+//! | `world` | the hosts, the network and the event queue: the context that each part gets |
 //! | `links`, `processes` | the transport; processes and disks |
 //! | `client`, `conflict_actions` | clients; people who resolve conflicts |
 //! | `quorum_requests`, `flows` | questions to the voters; the workflows that a node runs |
@@ -103,6 +105,7 @@ mod conflicting_writes;
 #[doc(hidden)]
 pub mod decisions;
 mod disk;
+mod driver;
 mod events;
 mod evictions;
 mod evidence;
@@ -138,6 +141,7 @@ mod plan;
 mod preset_members;
 pub mod probe;
 mod processes;
+mod programs;
 mod quorum_requests;
 mod repeats;
 pub mod report;
@@ -148,6 +152,7 @@ mod run_metrics;
 pub mod scenario;
 mod services;
 mod shrink;
+mod simulation;
 pub mod story;
 mod tasks;
 #[cfg(test)]

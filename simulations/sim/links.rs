@@ -6,6 +6,7 @@ use folkmoot_core::engine::message::Message;
 use folkmoot_core::engine::{Input, LinkId};
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::driver::Driver;
 use super::network::{Fate, pair};
 use super::probe::Probe;
 use super::trace::What;
@@ -26,7 +27,11 @@ impl World {
         for peer in self.wanted(host) {
             let ends = pair(host, peer);
             let busy = self.network.between.contains_key(&ends) || self.network.opening.contains(&ends);
-            if !busy && self.can_meet(host, peer) && !self.knows_a_twin(host, peer) && !self.knows_a_twin(peer, host) {
+            if !busy
+                && self.network.can_meet(&self.hosts, host, peer)
+                && !self.network.knows_a_twin(&self.hosts, host, peer)
+                && !self.network.knows_a_twin(&self.hosts, peer, host)
+            {
                 self.network.opening.insert(ends);
                 let handshake_us = 3 * self.network.delay_us(host, peer);
                 self.after(handshake_us, Next::Opened { a: host, b: peer });
@@ -45,44 +50,6 @@ impl World {
             }
             _ if large => vec![0],
             _ => (0..self.hosts.len()).filter(|peer| *peer != host).collect(),
-        }
-    }
-
-    fn can_meet(&self, a: usize, b: usize) -> bool {
-        let apart = self.network.faults.is_cut(a, b) || self.network.faults.is_cut(b, a) || !self.has_path(a, b);
-        let (a, b) = (&self.hosts[a], &self.hosts[b]);
-        a.is_up() && b.is_up() && !apart && a.node != b.node
-    }
-
-    /// True if `host` already has a link to another host with the same node id as `peer`.
-    fn knows_a_twin(&self, host: usize, peer: usize) -> bool {
-        let node = self.hosts[peer].node;
-        let mut others = self.network.open_links(host).map(|(_, link)| link.other(host));
-        others.any(|other| other != peer && self.hosts[other].node == node)
-    }
-
-    pub(super) fn opened(&mut self, a: usize, b: usize) {
-        self.network.opening.remove(&pair(a, b));
-        if !self.can_meet(a, b) || self.network.between.contains_key(&pair(a, b)) {
-            return;
-        }
-        // If one of the two hosts still has an older link to the other node, it closes the older link first.
-        for (host, peer) in [(a, b), (b, a)] {
-            let node = self.hosts[peer].node;
-            let old = self.network.open_links(host).filter(|(_, link)| self.hosts[link.other(host)].node == node);
-            let old: Vec<u64> = old.map(|(id, _)| id).collect();
-            for link in old {
-                self.probes.reached(Probe::LinkReplaced);
-                self.close_end(link, host, "replaced by a newer link");
-            }
-        }
-        self.choose_relay(a, b);
-        let end = |host: usize| (host, self.hosts[host].generation, self.hosts[host].node);
-        let link = self.network.open(end(a), end(b));
-        self.happened(a, Some(b), What::Link, link ^ (b as u64) << 32, || format!("link {link} opened"));
-        for (host, peer) in [(a, b), (b, a)] {
-            let peer = self.hosts[peer].node;
-            self.input(host, Input::LinkUp { peer, link: LinkId(link) });
         }
     }
 
@@ -137,61 +104,6 @@ impl World {
         }
     }
 
-    pub(super) fn arrive(&mut self, link: u64, to: usize, bytes: &[u8]) {
-        let Some(open) = self.network.links.get(&link) else {
-            self.probes.reached(Probe::LinkBroke);
-            return;
-        };
-        let (side, from) = (open.side(to), open.other(to));
-        let peer = open.nodes[1 - side];
-        if !open.open[side] || open.generations[side] != self.hosts[to].generation {
-            return;
-        }
-        self.happened(to, Some(from), What::Arrive, link, || Message::kind(bytes).to_owned());
-        if self.hosts[to].speaks_next && bytes.first() == Some(&folkmoot_core::document::codec::FORMAT_VERSION) {
-            self.close_end(link, to, "the peer speaks an older version");
-            return;
-        }
-        self.input(to, Input::Message { peer, link: LinkId(link), bytes: bytes.to_vec() });
-    }
-
-    /// Closes one end of a link. The other end is notified. If the network is cut, the other end notices only after a
-    /// timeout.
-    pub(super) fn close_end(&mut self, link: u64, host: usize, why: &str) {
-        let Some(open) = self.network.links.get(&link) else { return };
-        let (side, other) = (open.side(host), open.other(host));
-        if !open.open[side] {
-            return;
-        }
-        let peer = open.nodes[1 - side];
-        let same_generation = open.generations[side] == self.hosts[host].generation;
-        self.happened(host, Some(other), What::Link, link, || format!("link {link} closed: {why}"));
-        if !self.network.close(link, host) {
-            if self.network.faults.is_cut(host, other) {
-                let notice_us = self.network.notice_us();
-                self.after(notice_us, Next::Notice { link, host: other });
-            } else {
-                let delay_us = self.network.delay_us(host, other);
-                self.after(delay_us, Next::Closed { link, host: other });
-            }
-        }
-        if same_generation {
-            self.input(host, Input::LinkDown { peer, link: LinkId(link) });
-        }
-    }
-
-    /// Closes this end of a link if the other host is cut off, or if the other end is gone. Called some time after a
-    /// host or a connection failed, because a real node does not notice a failure at once.
-    pub(super) fn notice(&mut self, link: u64, host: usize) {
-        let Some(open) = self.network.links.get(&link) else { return };
-        let (side, other) = (open.side(host), open.other(host));
-        let cut = self.network.faults.is_cut(host, other) || self.network.faults.is_cut(other, host);
-        let gone = !open.open[1 - side] || open.generations[1 - side] != self.hosts[other].generation;
-        if cut || gone {
-            self.close_end(link, host, "no answer");
-        }
-    }
-
     /// Cuts one direction between two hosts. If they have a link, each end notices the cut after its own delay.
     pub(super) fn cut(&mut self, from: usize, to: usize) {
         self.network.faults.cut(from, to);
@@ -211,6 +123,94 @@ impl World {
                     self.dispatch(from, to, link, message);
                 }
             }
+        }
+    }
+}
+
+impl Driver {
+    pub(super) fn opened(&mut self, a: usize, b: usize) {
+        let world = &mut self.world;
+        world.network.opening.remove(&pair(a, b));
+        if !world.network.can_meet(&world.hosts, a, b) || world.network.between.contains_key(&pair(a, b)) {
+            return;
+        }
+        // If one of the two hosts still has an older link to the other node, it closes the older link first.
+        for (host, peer) in [(a, b), (b, a)] {
+            let node = self.world.hosts[peer].node;
+            let old =
+                self.world.network.open_links(host).filter(|(_, link)| self.world.hosts[link.other(host)].node == node);
+            let old: Vec<u64> = old.map(|(id, _)| id).collect();
+            for link in old {
+                self.world.probes.reached(Probe::LinkReplaced);
+                self.close_end(link, host, "replaced by a newer link");
+            }
+        }
+        let world = &mut self.world;
+        world.network.choose_relay(&world.hosts, a, b);
+        let end = |host: usize| (host, world.hosts[host].generation, world.hosts[host].node);
+        let link = world.network.open(end(a), end(b));
+        world.happened(a, Some(b), What::Link, link ^ (b as u64) << 32, || format!("link {link} opened"));
+        for (host, peer) in [(a, b), (b, a)] {
+            let peer = self.world.hosts[peer].node;
+            self.input(host, Input::LinkUp { peer, link: LinkId(link) });
+        }
+    }
+
+    pub(super) fn arrive(&mut self, link: u64, to: usize, bytes: &[u8]) {
+        let world = &mut self.world;
+        let Some(open) = world.network.links.get(&link) else {
+            world.probes.reached(Probe::LinkBroke);
+            return;
+        };
+        let (side, from) = (open.side(to), open.other(to));
+        let peer = open.nodes[1 - side];
+        if !open.open[side] || open.generations[side] != world.hosts[to].generation {
+            return;
+        }
+        world.happened(to, Some(from), What::Arrive, link, || Message::kind(bytes).to_owned());
+        if self.world.hosts[to].speaks_next && bytes.first() == Some(&folkmoot_core::document::codec::FORMAT_VERSION) {
+            self.close_end(link, to, "the peer speaks an older version");
+            return;
+        }
+        self.input(to, Input::Message { peer, link: LinkId(link), bytes: bytes.to_vec() });
+    }
+
+    /// Closes one end of a link. The other end is notified. If the network is cut, the other end notices only after a
+    /// timeout.
+    pub(super) fn close_end(&mut self, link: u64, host: usize, why: &str) {
+        let world = &mut self.world;
+        let Some(open) = world.network.links.get(&link) else { return };
+        let (side, other) = (open.side(host), open.other(host));
+        if !open.open[side] {
+            return;
+        }
+        let peer = open.nodes[1 - side];
+        let same_generation = open.generations[side] == world.hosts[host].generation;
+        world.happened(host, Some(other), What::Link, link, || format!("link {link} closed: {why}"));
+        if !world.network.close(link, host) {
+            if world.network.faults.is_cut(host, other) {
+                let notice_us = world.network.notice_us();
+                world.after(notice_us, Next::Notice { link, host: other });
+            } else {
+                let delay_us = world.network.delay_us(host, other);
+                world.after(delay_us, Next::Closed { link, host: other });
+            }
+        }
+        if same_generation {
+            self.input(host, Input::LinkDown { peer, link: LinkId(link) });
+        }
+    }
+
+    /// Closes this end of a link if the other host is cut off, or if the other end is gone. Called some time after a
+    /// host or a connection failed, because a real node does not notice a failure at once.
+    pub(super) fn notice(&mut self, link: u64, host: usize) {
+        let world = &mut self.world;
+        let Some(open) = world.network.links.get(&link) else { return };
+        let (side, other) = (open.side(host), open.other(host));
+        let cut = world.network.faults.is_cut(host, other) || world.network.faults.is_cut(other, host);
+        let gone = !open.open[1 - side] || open.generations[1 - side] != world.hosts[other].generation;
+        if cut || gone {
+            self.close_end(link, host, "no answer");
         }
     }
 }

@@ -5,13 +5,15 @@ use std::collections::BTreeMap;
 use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
 use folkmoot_core::engine::consensus::{QuorumError, QuorumReply, QuorumResult};
 
+use super::driver::Driver;
 use super::oracle::fence::Resources;
 use super::oracle::locks::{History, Place};
 use super::oracle::wrong;
 use super::plain::plain;
 use super::probe::Probe;
-use super::quorum_requests::Question;
+use super::quorum_requests::Request;
 use super::rng::Rng;
+use super::simulation::Simulation;
 use super::trace::What;
 use super::world::World;
 
@@ -73,94 +75,91 @@ impl Locks {
         let waits = self.rng.happens(0.5);
         (LockChange::Acquire { waiter, waits, expired: None }, Some(request))
     }
-}
 
-impl World {
     /// A client makes a request about a lock, or writes to the resource that the lock protects.
-    pub(super) fn locker_acts(&mut self, home: usize, client: usize) {
-        let lock = match self.locks.rng.below(8) {
-            0 => LOCKS + self.locks.rng.index(RARE),
-            _ => self.locks.rng.index(LOCKS),
+    pub(super) fn act(&mut self, world: &mut World, home: usize, client: usize) -> Option<Request> {
+        let lock = match self.rng.below(8) {
+            0 => LOCKS + self.rng.index(RARE),
+            _ => self.rng.index(LOCKS),
         };
-        if let Some(token) = self.locks.held.get(&(client, lock)).copied()
-            && self.locks.rng.happens(0.4)
+        if let Some(token) = self.held.get(&(client, lock)).copied()
+            && self.rng.happens(0.4)
         {
-            let overtaken = self.locks.resources.write(&name(lock), token);
-            self.probes.reached_if(Probe::StaleTokenRefused, overtaken);
-            return;
+            let overtaken = self.resources.write(&name(lock), token);
+            world.probes.reached_if(Probe::StaleTokenRefused, overtaken);
+            return None;
         }
-        let (change, request) = self.locks.next_change(client, lock);
-        let floor = self.locks.history.place(lock);
-        self.ask_about(home, lock, change, Asked { client, lock, request, floor });
+        let (change, request) = self.next_change(client, lock);
+        let floor = self.history.place(lock);
+        Some(Self::request(world, home, change, Asked { client, lock, request, floor }))
     }
 
-    fn ask_about(&mut self, home: usize, lock: usize, change: LockChange, asked: Asked) {
-        let now = self.now(home);
-        self.note(home, None, What::Write, || {
-            plain(&format!("client {} asks {change:?} of {}", asked.client, name(lock)))
-        });
-        let Some(process) = &mut self.hosts[home].process else { return };
-        let id = process.replica.ask_lock(&name(lock), change, now);
-        self.trace.step(self.now_us, home, What::Write, id.0);
-        self.record_question(home, id, Question::Lock(asked));
-        self.flush(home);
+    fn request(world: &mut World, host: usize, change: LockChange, asked: Asked) -> Request {
+        let name = name(asked.lock);
+        world.note(host, None, What::Write, || plain(&format!("client {} asks {change:?} of {name}", asked.client)));
+        Request::Lock { host, name, change, asked }
     }
 
     /// Handles the answer to a client's request.
-    pub(super) fn lock_told(&mut self, host: usize, asked: Asked, outcome: QuorumResult) {
+    pub(super) fn on_answer(&mut self, world: &mut World, host: usize, asked: Asked, outcome: QuorumResult) {
         let place = (asked.client, asked.lock);
         match outcome {
             Ok(QuorumReply::Lock(verdict)) => {
-                self.probes.reached(Probe::Decided);
-                let checked = self.locks.history.told(asked.lock, asked.floor, asked.request, &verdict);
-                self.record_verdict(host, checked);
-                self.follow(place, asked.request, &verdict);
+                world.probes.reached(Probe::Decided);
+                let checked = self.history.told(asked.lock, asked.floor, asked.request, &verdict);
+                world.record_verdict(host, checked);
+                self.follow(world, place, asked.request, &verdict);
             }
-            Err(QuorumError::Unknown) => self.locks.again.extend(asked.request.map(|request| (place, request))),
+            Err(QuorumError::Unknown) => self.again.extend(asked.request.map(|request| (place, request))),
             _ => {}
         }
     }
 
     /// Updates the client's lock token and its pending request from the answer.
-    fn follow(&mut self, place: (usize, usize), request: Option<RequestId>, verdict: &LockVerdict) {
-        let locks = &mut self.locks;
+    fn follow(&mut self, world: &mut World, place: (usize, usize), request: Option<RequestId>, verdict: &LockVerdict) {
         match verdict {
             LockVerdict::Granted(lock) => {
-                locks.held.insert(place, lock.token);
-                locks.again.remove(&place);
-                self.probes.reached_if(Probe::LockTaken, lock.token > 1);
+                self.held.insert(place, lock.token);
+                self.again.remove(&place);
+                world.probes.reached_if(Probe::LockTaken, lock.token > 1);
             }
             LockVerdict::Waits { .. } => {
-                self.probes.reached(Probe::LockWaits);
-                locks.again.extend(request.map(|request| (place, request)));
+                world.probes.reached(Probe::LockWaits);
+                self.again.extend(request.map(|request| (place, request)));
             }
             LockVerdict::NotHolder(_) => {
-                self.probes.reached(Probe::LockLost);
-                locks.held.remove(&place);
+                world.probes.reached(Probe::LockLost);
+                self.held.remove(&place);
             }
             // The lock was released, renewed or read. Forget the token if the client no longer holds the lock.
             LockVerdict::Is(lock) => {
-                let token = locks.held.get(&place).copied();
+                let token = self.held.get(&place).copied();
                 if token.is_some_and(|token| lock.token > token || lock.held.is_none()) {
-                    locks.held.remove(&place);
+                    self.held.remove(&place);
                 }
             }
             LockVerdict::Held(_) | LockVerdict::Full(_) => {}
         }
     }
+}
 
+impl Simulation {
     /// Checks that the voters decide again after all faults have ended. Skips the check if no quorum is left.
     pub(super) fn decide_at_end(&mut self) {
-        let Some(home) = self.home_with_quorum().filter(|_| !self.locks.history.is_empty()) else { return };
-        let (decided, floor) = (self.probes.count(Probe::Decided), self.locks.history.place(0));
-        let is_decided = |world: &Self| world.probes.count(Probe::Decided) > decided;
-        let is_alive = self.pursue(self.now_us + 20_000_000, 2_000_000, is_decided, |world| {
+        let world = &mut self.driver.world;
+        let Some(home) = world.home_with_quorum().filter(|_| !self.driver.programs.locks.history.is_empty()) else {
+            return;
+        };
+        let (decided, floor) = (world.probes.count(Probe::Decided), self.driver.programs.locks.history.place(0));
+        let is_decided = |driver: &Driver| driver.world.probes.count(Probe::Decided) > decided;
+        let is_alive = self.pursue(self.driver.world.now_us + 20_000_000, 2_000_000, is_decided, |driver| {
             let asked = Asked { client: 0, lock: 0, request: None, floor };
-            world.ask_about(home, 0, LockChange::Read, asked);
+            let request = Locks::request(&mut driver.world, home, LockChange::Read, asked);
+            driver.ask(Some(request));
         });
         if !is_alive {
             let text = "no ballot was decided in the 20 s after the last fault, although a majority of the voters runs";
-            self.record_verdict(home, wrong("liveness", text));
+            self.driver.world.record_verdict(home, wrong("liveness", text));
         }
     }
 }

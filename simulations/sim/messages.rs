@@ -7,6 +7,7 @@ use folkmoot_core::engine::Now;
 use folkmoot_fleet::messages;
 use folkmoot_fleet::messages::{Delivery, Inbox, OutgoingMessage, Position, Priority, plan_send};
 
+use super::driver::Driver;
 use super::oracle::ledger::GlobalDot;
 use super::oracle::messages::{History, Sent, check_priorities};
 use super::oracle::wrong;
@@ -52,6 +53,162 @@ impl Messages {
             ..OutgoingMessage::new(&format!("s{client}"), RECIPIENTS[rng.index(RECIPIENTS.len())], index)
         }
     }
+
+    /// Lets a client take one random action: send a message, repeat one, receive, or remove expired messages.
+    pub(super) fn act(&mut self, driver: &mut Driver, home: usize, client: usize, durability: Durability) {
+        // A member that forked has no single history, so nothing is promised about its writes.
+        if driver.world.hosts[home].fork.is_some() {
+            return;
+        }
+        let rng = &mut self.rng;
+        match rng.below(100) {
+            0..55 => self.send_message(driver, home, client, durability),
+            55..62 => self.repeat_message(driver, home, client, durability),
+            62..66 => Self::remove_expired_messages(driver, home, client),
+            action => {
+                let receiver = if action < 68 { RECEIVERS - 1 } else { rng.index(RECEIVERS - 1) };
+                let limit = rng.between(1, 16) as usize;
+                self.receive(&mut driver.world, home, receiver, limit);
+                if self.rng.happens(0.3) {
+                    self.store_acknowledgement(driver, home, client, receiver);
+                }
+            }
+        }
+    }
+
+    /// Returns the first op of the transaction, or `None` if nothing was written.
+    fn write_mailboxes(
+        driver: &mut Driver,
+        home: usize,
+        client: usize,
+        writes: Vec<(Address, Write)>,
+        durability: Durability,
+    ) -> Option<GlobalDot> {
+        let replica = driver.world.hosts[home].replica()?;
+        let first = (driver.world.ledger.number(&replica.id()), replica.own_seq() + 1);
+        let documents: Vec<String> = writes.iter().map(|(address, _)| address.to_string()).collect();
+        let transaction = Transaction { writes, durability, ..Transaction::default() };
+        driver.transact(home, client, transaction, &documents).then_some(first)
+    }
+
+    /// Returns the id, the document and the first op of the new message.
+    fn write_message(
+        &mut self,
+        driver: &mut Driver,
+        home: usize,
+        client: usize,
+        outgoing: &OutgoingMessage,
+        durability: Durability,
+    ) -> Option<(String, (String, GlobalDot))> {
+        let world = &mut driver.world;
+        let sending = match plan_send(world.hosts[home].replica()?, outgoing, KEPT_MAX, world.now(home)) {
+            Ok(sending) => sending,
+            Err(error) => {
+                world.record_verdict(home, wrong("messages", format!("a valid message is refused: {error}")));
+                return None;
+            }
+        };
+        world.probes.reached_if(Probe::MessageRepeated, sending.writes.is_empty());
+        let document = sending.writes.first()?.0.to_string();
+        let dot = Self::write_mailboxes(driver, home, client, sending.writes, durability)?;
+        driver.world.probes.reached_if(Probe::MessageDropped, !sending.dropped.is_empty());
+        sending.dropped.into_iter().for_each(|id| _ = self.history.dropped.insert(id));
+        Some((sending.id, (document, dot)))
+    }
+
+    fn send_message(&mut self, driver: &mut Driver, home: usize, client: usize, durability: Durability) {
+        let last = self.senders.get(&client).copied();
+        let continued = last.filter(|(_, dot)| has_op(&driver.world, home, *dot));
+        // The node lacks the client's last message. The client waits, or gives up and counts as a new sender.
+        if last.is_some() && continued.is_none() && self.rng.happens(0.7) {
+            return;
+        }
+        let outgoing = self.new_message(client);
+        let Some((id, copy)) = self.write_message(driver, home, client, &outgoing, durability) else { return };
+        let sender = continued.map_or(self.history.sent.len() as u64, |(sender, _)| sender);
+        driver
+            .world
+            .probes
+            .reached_if(Probe::SenderMoved, continued.is_some_and(|(_, (writer, _))| writer != copy.1.0));
+        self.senders.insert(client, (sender, copy.1));
+        self.history.sent.push(Sent { outgoing, id, sender, at_us: driver.world.now_us, copies: vec![copy] });
+    }
+
+    /// Repeats the last message with a chosen id, as if its answer was lost.
+    fn repeat_message(&mut self, driver: &mut Driver, home: usize, client: usize, durability: Durability) {
+        let Some(index) = self.history.sent.iter().rposition(|sent| sent.outgoing.id.is_some()) else {
+            return;
+        };
+        let outgoing = self.history.sent[index].outgoing.clone();
+        let Some((_, copy)) = self.write_message(driver, home, client, &outgoing, durability) else { return };
+        driver.world.probes.reached(Probe::MessageCopied);
+        self.history.sent[index].copies.push(copy);
+    }
+
+    fn remove_expired_messages(driver: &mut Driver, home: usize, client: usize) {
+        let Some(replica) = driver.world.hosts[home].replica() else { return };
+        let monotonic = Now { wall_ms: 0, ..driver.world.now(home) };
+        let expired = replica.state().collection(messages::COLLECTION);
+        let expired = expired.filter(|(_, it)| messages::is_over(it, |field| replica.age_ms(it, field, monotonic)));
+        let writes = expired.filter_map(|(name, _)| Some((Address::parse(name).ok()?, Write::Delete))).collect();
+        let removed = Self::write_mailboxes(driver, home, client, writes, Durability::Local);
+        driver.world.probes.reached_if(Probe::MessageExpired, removed.is_some());
+    }
+
+    /// A receiver reads a page, and acknowledges some of it. Returns true if its inbox has more.
+    fn receive(&mut self, world: &mut World, home: usize, receiver: usize, limit: usize) -> bool {
+        let is_stored_here = self.receivers[receiver].stored.is_some_and(|dot| has_op(world, home, dot));
+        let (now, inbox) = (world.now(home), inbox(receiver));
+        let Some(replica) = world.hosts[home].replica() else { return false };
+        let Self { rng, history, receivers, .. } = self;
+        let receiver = &mut receivers[receiver];
+        // A receiver that restarts has lost its position, and relies on the stored one.
+        let restarts = is_stored_here && rng.happens(0.5);
+        world.probes.reached_if(Probe::ReceiverRestarted, restarts);
+        let since = if restarts { Ok(Position::default()) } else { receiver.position.parse() };
+        let page = match since.and_then(|since| inbox.read(replica, &since, limit, &|_| true, now)) {
+            Ok(page) => page,
+            Err(error) => {
+                world.record_verdict(home, wrong("messages", format!("a valid read is refused: {error}")));
+                return false;
+            }
+        };
+        let deliveries: Vec<_> = page.deliveries().collect();
+        let handled = if rng.happens(0.7) { deliveries.len() } else { rng.index(deliveries.len() + 1) };
+        let node = (replica, world.ledger.number(&replica.id()));
+        let mut verdict = check_priorities(deliveries.iter().map(|(delivery, _)| *delivery));
+        for (delivery, position) in &deliveries[..handled] {
+            verdict = verdict.and_then(|()| history.acknowledges(&inbox, delivery, node, world.now_us));
+            let is_notice = matches!(delivery, Delivery::Dropped(_));
+            world.probes.reached(if is_notice { Probe::DropNoticed } else { Probe::MessageReceived });
+            *receiver = Receiver { position: position.to_string(), stored: None };
+        }
+        world.record_verdict(home, verdict);
+        page.more || handled < deliveries.len()
+    }
+
+    fn store_acknowledgement(&mut self, driver: &mut Driver, home: usize, client: usize, receiver: usize) {
+        let (Some(replica), position) = (driver.world.hosts[home].replica(), &self.receivers[receiver].position) else {
+            return;
+        };
+        let planned = position.parse().and_then(|position| inbox(receiver).plan_acknowledgement(replica, &position));
+        if let Ok(Some(write)) = planned {
+            self.receivers[receiver].stored =
+                Self::write_mailboxes(driver, home, client, vec![write], Durability::Local);
+        }
+    }
+
+    /// Lets each receiver read its whole inbox after the faults are healed. This check finds lost messages.
+    pub(super) fn receive_all(&mut self, world: &mut World) {
+        let home = world.stayers().into_iter().find(|host| world.hosts[*host].process.is_some());
+        let Some(home) = home.filter(|_| !self.history.sent.is_empty()) else { return };
+        for receiver in 0..RECEIVERS {
+            while world.finding.is_none() && self.receive(world, home, receiver, KEPT_MAX) {}
+            let Some(process) = &world.hosts[home].process else { return };
+            let verdict = self.history.check_none_lost(&inbox(receiver), &process.shadow);
+            world.record_verdict(home, verdict);
+        }
+    }
 }
 
 fn inbox(receiver: usize) -> Inbox {
@@ -59,160 +216,6 @@ fn inbox(receiver: usize) -> Inbox {
     Inbox { groups, ..Inbox::of(&format!("r{receiver}")) }
 }
 
-impl World {
-    /// Lets a client take one random action: send a message, repeat one, receive, or remove expired messages.
-    pub(super) fn message_client_acts(&mut self, home: usize, client: usize, durability: Durability) {
-        // A member that forked has no single history, so nothing is promised about its writes.
-        if self.hosts[home].fork.is_some() {
-            return;
-        }
-        let rng = &mut self.messages.rng;
-        match rng.below(100) {
-            0..55 => self.send_message(home, client, durability),
-            55..62 => self.repeat_message(home, client, durability),
-            62..66 => self.remove_expired_messages(home, client),
-            action => {
-                let receiver = if action < 68 { RECEIVERS - 1 } else { rng.index(RECEIVERS - 1) };
-                let limit = rng.between(1, 16) as usize;
-                self.receive(home, receiver, limit);
-                if self.messages.rng.happens(0.3) {
-                    self.store_acknowledgement(home, client, receiver);
-                }
-            }
-        }
-    }
-
-    fn has_op(&self, host: usize, dot: GlobalDot) -> bool {
-        self.hosts[host].process.as_ref().is_some_and(|process| process.shadow.covers(dot))
-    }
-
-    /// Returns the first op of the transaction, or `None` if nothing was written.
-    fn write_mailboxes(
-        &mut self,
-        home: usize,
-        client: usize,
-        writes: Vec<(Address, Write)>,
-        durability: Durability,
-    ) -> Option<GlobalDot> {
-        let replica = self.hosts[home].replica()?;
-        let first = (self.ledger.number(&replica.id()), replica.own_seq() + 1);
-        let documents: Vec<String> = writes.iter().map(|(address, _)| address.to_string()).collect();
-        let transaction = Transaction { writes, durability, ..Transaction::default() };
-        self.transact(home, client, transaction, &documents).then_some(first)
-    }
-
-    /// Returns the id, the document and the first op of the new message.
-    fn write_message(
-        &mut self,
-        home: usize,
-        client: usize,
-        outgoing: &OutgoingMessage,
-        durability: Durability,
-    ) -> Option<(String, (String, GlobalDot))> {
-        let sending = match plan_send(self.hosts[home].replica()?, outgoing, KEPT_MAX, self.now(home)) {
-            Ok(sending) => sending,
-            Err(error) => {
-                self.record_verdict(home, wrong("messages", format!("a valid message is refused: {error}")));
-                return None;
-            }
-        };
-        self.probes.reached_if(Probe::MessageRepeated, sending.writes.is_empty());
-        let document = sending.writes.first()?.0.to_string();
-        let dot = self.write_mailboxes(home, client, sending.writes, durability)?;
-        self.probes.reached_if(Probe::MessageDropped, !sending.dropped.is_empty());
-        sending.dropped.into_iter().for_each(|id| _ = self.messages.history.dropped.insert(id));
-        Some((sending.id, (document, dot)))
-    }
-
-    fn send_message(&mut self, home: usize, client: usize, durability: Durability) {
-        let last = self.messages.senders.get(&client).copied();
-        let continued = last.filter(|(_, dot)| self.has_op(home, *dot));
-        // The node lacks the client's last message. The client waits, or gives up and counts as a new sender.
-        if last.is_some() && continued.is_none() && self.messages.rng.happens(0.7) {
-            return;
-        }
-        let outgoing = self.messages.new_message(client);
-        let Some((id, copy)) = self.write_message(home, client, &outgoing, durability) else { return };
-        let sender = continued.map_or(self.messages.history.sent.len() as u64, |(sender, _)| sender);
-        self.probes.reached_if(Probe::SenderMoved, continued.is_some_and(|(_, (writer, _))| writer != copy.1.0));
-        self.messages.senders.insert(client, (sender, copy.1));
-        self.messages.history.sent.push(Sent { outgoing, id, sender, at_us: self.now_us, copies: vec![copy] });
-    }
-
-    /// Repeats the last message with a chosen id, as if its answer was lost.
-    fn repeat_message(&mut self, home: usize, client: usize, durability: Durability) {
-        let Some(index) = self.messages.history.sent.iter().rposition(|sent| sent.outgoing.id.is_some()) else {
-            return;
-        };
-        let outgoing = self.messages.history.sent[index].outgoing.clone();
-        let Some((_, copy)) = self.write_message(home, client, &outgoing, durability) else { return };
-        self.probes.reached(Probe::MessageCopied);
-        self.messages.history.sent[index].copies.push(copy);
-    }
-
-    fn remove_expired_messages(&mut self, home: usize, client: usize) {
-        let Some(replica) = self.hosts[home].replica() else { return };
-        let monotonic = Now { wall_ms: 0, ..self.now(home) };
-        let expired = replica.state().collection(messages::COLLECTION);
-        let expired = expired.filter(|(_, it)| messages::is_over(it, |field| replica.age_ms(it, field, monotonic)));
-        let writes = expired.filter_map(|(name, _)| Some((Address::parse(name).ok()?, Write::Delete))).collect();
-        let removed = self.write_mailboxes(home, client, writes, Durability::Local);
-        self.probes.reached_if(Probe::MessageExpired, removed.is_some());
-    }
-
-    /// A receiver reads a page, and acknowledges some of it. Returns true if its inbox has more.
-    fn receive(&mut self, home: usize, receiver: usize, limit: usize) -> bool {
-        let is_stored_here = self.messages.receivers[receiver].stored.is_some_and(|dot| self.has_op(home, dot));
-        let (now, inbox) = (self.now(home), inbox(receiver));
-        let Some(replica) = self.hosts[home].replica() else { return false };
-        let Messages { rng, history, receivers, .. } = &mut self.messages;
-        let receiver = &mut receivers[receiver];
-        // A receiver that restarts has lost its position, and relies on the stored one.
-        let restarts = is_stored_here && rng.happens(0.5);
-        self.probes.reached_if(Probe::ReceiverRestarted, restarts);
-        let since = if restarts { Ok(Position::default()) } else { receiver.position.parse() };
-        let page = match since.and_then(|since| inbox.read(replica, &since, limit, &|_| true, now)) {
-            Ok(page) => page,
-            Err(error) => {
-                self.record_verdict(home, wrong("messages", format!("a valid read is refused: {error}")));
-                return false;
-            }
-        };
-        let deliveries: Vec<_> = page.deliveries().collect();
-        let handled = if rng.happens(0.7) { deliveries.len() } else { rng.index(deliveries.len() + 1) };
-        let node = (replica, self.ledger.number(&replica.id()));
-        let mut verdict = check_priorities(deliveries.iter().map(|(delivery, _)| *delivery));
-        for (delivery, position) in &deliveries[..handled] {
-            verdict = verdict.and_then(|()| history.acknowledges(&inbox, delivery, node, self.now_us));
-            let is_notice = matches!(delivery, Delivery::Dropped(_));
-            self.probes.reached(if is_notice { Probe::DropNoticed } else { Probe::MessageReceived });
-            *receiver = Receiver { position: position.to_string(), stored: None };
-        }
-        self.record_verdict(home, verdict);
-        page.more || handled < deliveries.len()
-    }
-
-    fn store_acknowledgement(&mut self, home: usize, client: usize, receiver: usize) {
-        let (Some(replica), position) = (self.hosts[home].replica(), &self.messages.receivers[receiver].position)
-        else {
-            return;
-        };
-        let planned = position.parse().and_then(|position| inbox(receiver).plan_acknowledgement(replica, &position));
-        if let Ok(Some(write)) = planned {
-            self.messages.receivers[receiver].stored =
-                self.write_mailboxes(home, client, vec![write], Durability::Local);
-        }
-    }
-
-    /// Lets each receiver read its whole inbox after the faults are healed. This check finds lost messages.
-    pub(super) fn receive_all_messages(&mut self) {
-        let home = self.stayers().into_iter().find(|host| self.hosts[*host].process.is_some());
-        let Some(home) = home.filter(|_| !self.messages.history.sent.is_empty()) else { return };
-        for receiver in 0..RECEIVERS {
-            while self.finding.is_none() && self.receive(home, receiver, KEPT_MAX) {}
-            let Some(process) = &self.hosts[home].process else { return };
-            let verdict = self.messages.history.check_none_lost(&inbox(receiver), &process.shadow);
-            self.record_verdict(home, verdict);
-        }
-    }
+fn has_op(world: &World, host: usize, dot: GlobalDot) -> bool {
+    world.hosts[host].process.as_ref().is_some_and(|process| process.shadow.covers(dot))
 }

@@ -39,49 +39,47 @@ impl Metrics {
         let assignment = workers::assign(workers, &BTreeMap::new(), &Needs::default(), usize::MAX);
         assignment.and_then(|mut it| ranking.rank(&mut it, workers, random).map(|()| it)).unwrap_or_default()
     }
-}
 
-impl World {
     /// A worker publishes a metric, or a client assigns work.
-    pub(super) fn metrics_client_acts(&mut self, home: usize, transaction: &mut Transaction) {
-        match self.metrics.rng.below(20) {
-            0..3 => transaction.writes.extend(self.publish_metric(home, LOAD)),
-            3..10 => transaction.writes.extend(self.publish_metric(home, "requests")),
-            draw => self.assign_by_metric(home, draw == 10),
+    pub(super) fn act(&mut self, world: &mut World, home: usize, transaction: &mut Transaction) {
+        match self.rng.below(20) {
+            0..3 => transaction.writes.extend(self.publish(world, home, LOAD)),
+            3..10 => transaction.writes.extend(self.publish(world, home, "requests")),
+            draw => self.assign_by_metric(world, home, draw == 10),
         }
     }
 
-    fn publish_metric(&mut self, home: usize, name: &str) -> Option<(Address, Write)> {
-        let address = Address::new(COLLECTION, WORKERS[self.metrics.rng.index(WORKERS.len())]).ok()?;
-        let (view, now_ms) = (self.hosts[home].replica()?.view(address.as_str()), self.now(home).wall_ms);
+    fn publish(&mut self, world: &mut World, home: usize, name: &str) -> Option<(Address, Write)> {
+        let address = Address::new(COLLECTION, WORKERS[self.rng.index(WORKERS.len())]).ok()?;
+        let (view, now_ms) = (world.hosts[home].replica()?.view(address.as_str()), world.now(home).wall_ms);
         let known = view.as_ref().map(|view| Worker::of(address.id(), &view.fields, true));
-        self.metrics.published += 1;
+        self.published += 1;
         // The lower digits make each value unique.
-        let value = (self.metrics.rng.below(100) * 1_000_000 + self.metrics.published) as f64;
+        let value = (self.rng.below(100) * 1_000_000 + self.published) as f64;
         let fields = view.map(|view| view.fields).unwrap_or_default();
         let mut edits = workers::register(known.as_ref(), &WorkerSpec::default(), now_ms).ok()?;
         edits.extend(metrics::publish(&fields, &[(name.to_owned(), Some(value))].into(), now_ms).ok()?);
         Some((address, Write::Upsert(edits)))
     }
 
-    fn assign_by_metric(&mut self, home: usize, is_burst: bool) {
-        let (Some(replica), now) = (self.hosts[home].replica(), self.now(home)) else { return };
+    fn assign_by_metric(&mut self, world: &mut World, home: usize, is_burst: bool) {
+        let (Some(replica), now) = (world.hosts[home].replica(), world.now(home)) else { return };
         let read = |id: &str| {
             let fields = replica.view(&format!("{COLLECTION}/{id}"))?.fields;
             Some(Worker { metrics: metrics::read(replica, id, &fields, now), ..Worker::of(id, &fields, true) })
         };
         let workers: Vec<Worker> = WORKERS.into_iter().filter_map(read).collect();
-        let assignment = self.metrics.assign(&workers);
-        self.probes.reached_if(Probe::MetricStale, assignment.left_out.contains_key("stale"));
-        self.probes.reached_if(Probe::AssignedByMetric, is_burst && assignment.candidates.len() > 1);
+        let assignment = self.assign(&workers);
+        world.probes.reached_if(Probe::MetricStale, assignment.left_out.contains_key("stale"));
+        world.probes.reached_if(Probe::AssignedByMetric, is_burst && assignment.candidates.len() > 1);
         let chosen = assignment.candidates.first().and_then(|candidate| candidate.metric);
         let detail = chosen.map_or(0, |metric| metric.value.to_bits());
-        self.happened(home, None, What::Write, detail, || plain(&format!("assigns work by {chosen:?}")));
-        let at = (home, self.hosts[home].generation);
-        let mut verdict = self.metrics.history.assigned(at, &assignment, MAX_AGE_MS, self.now_us / 1_000);
+        world.happened(home, None, What::Write, detail, || plain(&format!("assigns work by {chosen:?}")));
+        let at = (home, world.hosts[home].generation);
+        let mut verdict = self.history.assigned(at, &assignment, MAX_AGE_MS, world.now_us / 1_000);
         if is_burst {
-            verdict = verdict.and_then(|()| check_spread(&std::array::from_fn(|_| self.metrics.assign(&workers))));
+            verdict = verdict.and_then(|()| check_spread(&std::array::from_fn(|_| self.assign(&workers))));
         }
-        self.record_verdict(home, verdict);
+        world.record_verdict(home, verdict);
     }
 }

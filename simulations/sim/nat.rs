@@ -3,10 +3,12 @@
 
 use folkmoot_core::engine::members::standing::{Reachability, Standing};
 
+use super::host::Host;
 use super::network::{Network, pair};
 use super::oracle::{Verdict, voters};
 use super::probe::Probe;
 use super::scenario::Expectation;
+use super::simulation::Simulation;
 use super::world::{Next, World};
 
 /// After the nodes agree, the right members must vote within this time. It allows for several changes of the voters.
@@ -26,50 +28,68 @@ impl Network {
     pub fn is_behind_nat(&self, host: usize) -> bool {
         self.settings.behind_nat.contains(&host)
     }
-}
 
-impl World {
     /// True unless the two hosts need a relay and have none.
-    pub(super) fn has_path(&self, a: usize, b: usize) -> bool {
-        !self.needs_relay(a, b) || self.circuit(a, b).is_some()
+    fn has_path(&self, hosts: &[Host], a: usize, b: usize) -> bool {
+        !self.needs_relay(a, b) || self.circuit(hosts, a, b).is_some()
     }
 
     fn needs_relay(&self, a: usize, b: usize) -> bool {
-        self.network.is_behind_nat(a) && self.network.is_behind_nat(b)
+        self.is_behind_nat(a) && self.is_behind_nat(b)
     }
 
     /// Different pairs of hosts prefer different relays.
-    fn circuit(&self, a: usize, b: usize) -> Option<Circuit> {
-        let hosts = (0..self.hosts.len()).map(|n| (n + a + b) % self.hosts.len());
-        hosts
-            .filter(|relay| !self.network.is_behind_nat(*relay))
-            .find_map(|relay| Some(Circuit { relay, hops: self.hops(a, b, relay)?, is_broken: false }))
+    fn circuit(&self, hosts: &[Host], a: usize, b: usize) -> Option<Circuit> {
+        let relays = (0..hosts.len()).map(|n| (n + a + b) % hosts.len());
+        relays
+            .filter(|relay| !self.is_behind_nat(*relay))
+            .find_map(|relay| Some(Circuit { relay, hops: self.hops(hosts, a, b, relay)?, is_broken: false }))
     }
 
     /// The links of both hosts with `relay`, if both work.
-    fn hops(&self, a: usize, b: usize, relay: usize) -> Option<[u64; 2]> {
-        let (faults, at) = (&self.network.faults, &self.hosts[relay]);
+    fn hops(&self, hosts: &[Host], a: usize, b: usize, relay: usize) -> Option<[u64; 2]> {
+        let (faults, at) = (&self.faults, &hosts[relay]);
         let hop = |end: usize| {
             let works = at.is_up() && !at.paused && !faults.is_cut(end, relay) && !faults.is_cut(relay, end);
-            self.network.between.get(&pair(end, relay)).copied().filter(|_| works)
+            self.between.get(&pair(end, relay)).copied().filter(|_| works)
         };
         Some([hop(a.min(b))?, hop(a.max(b))?])
     }
 
     /// Chooses the relay of a new link, if it needs one.
-    pub(super) fn choose_relay(&mut self, a: usize, b: usize) {
+    pub(super) fn choose_relay(&mut self, hosts: &[Host], a: usize, b: usize) {
         if self.needs_relay(a, b)
-            && let Some(circuit) = self.circuit(a, b)
+            && let Some(circuit) = self.circuit(hosts, a, b)
         {
-            self.network.circuits.insert(pair(a, b), circuit);
+            self.circuits.insert(pair(a, b), circuit);
         }
     }
 
+    pub(super) fn can_meet(&self, hosts: &[Host], a: usize, b: usize) -> bool {
+        let apart = self.faults.is_cut(a, b) || self.faults.is_cut(b, a) || !self.has_path(hosts, a, b);
+        let (a, b) = (&hosts[a], &hosts[b]);
+        a.is_up() && b.is_up() && !apart && a.node != b.node
+    }
+
+    /// True if `host` already has a link to another host with the same node id as `peer`.
+    pub(super) fn knows_a_twin(&self, hosts: &[Host], host: usize, peer: usize) -> bool {
+        let node = hosts[peer].node;
+        let mut others = self.open_links(host).map(|(_, link)| link.other(host));
+        others.any(|other| other != peer && hosts[other].node == node)
+    }
+
+    /// True if the network lets a host reach another host, or a service near that host.
+    pub(super) fn has_route(&self, a: usize, b: usize) -> bool {
+        !self.faults.is_cut(a, b) && !self.faults.is_cut(b, a)
+    }
+}
+
+impl World {
     /// True if the link has lost its relay. It then carries nothing more, and each end notices that after a while.
     pub(super) fn has_lost_relay(&mut self, link: u64) -> bool {
         let Some([a, b]) = self.network.links.get(&link).map(|open| open.ends) else { return false };
         let Some(circuit) = self.network.circuits.get(&(a, b)).copied() else { return false };
-        if circuit.is_broken || self.hops(a, b, circuit.relay) == Some(circuit.hops) {
+        if circuit.is_broken || self.network.hops(&self.hosts, a, b, circuit.relay) == Some(circuit.hops) {
             return circuit.is_broken;
         }
         self.probes.reached(Probe::RelayLost);
@@ -93,26 +113,33 @@ impl World {
         let abstains = self.plan.scenario.cluster.non_voting.contains(&host);
         process.replica.set_standing(Standing { reachability, abstains });
     }
+}
 
+impl Simulation {
     /// Checks the expectation `voters`.
     pub(super) fn check_voters(&mut self) {
-        if self.plan.scenario.expects.iter().any(|expect| expect.oracle == Expectation::Voters) {
-            self.pursue(self.now_us + VOTERS_CHOSEN_WITHIN_US, 100_000, |world| world.judge_voters().is_ok(), |_| ());
-            self.record_verdict(0, self.judge_voters());
+        if self.driver.world.plan.scenario.expects.iter().any(|expect| expect.oracle == Expectation::Voters) {
+            self.pursue(
+                self.driver.world.now_us + VOTERS_CHOSEN_WITHIN_US,
+                100_000,
+                |driver| judge_voters(&driver.world).is_ok(),
+                |_| (),
+            );
+            self.driver.world.record_verdict(0, judge_voters(&self.driver.world));
         }
     }
+}
 
-    fn judge_voters(&self) -> Verdict {
-        let member = |host: usize| {
-            let replica = self.hosts[host].replica()?;
-            Some(voters::Member {
-                name: &replica.config().name,
-                region: self.network.region(host),
-                is_behind_nat: self.network.is_behind_nat(host),
-                abstains: self.plan.scenario.cluster.non_voting.contains(&host),
-                votes: replica.ballots().is_voter(&replica.id().node),
-            })
-        };
-        voters::check(&self.stayers().into_iter().filter_map(member).collect::<Vec<_>>())
-    }
+fn judge_voters(world: &World) -> Verdict {
+    let member = |host: usize| {
+        let replica = world.hosts[host].replica()?;
+        Some(voters::Member {
+            name: &replica.config().name,
+            region: world.network.region(host),
+            is_behind_nat: world.network.is_behind_nat(host),
+            abstains: world.plan.scenario.cluster.non_voting.contains(&host),
+            votes: replica.ballots().is_voter(&replica.id().node),
+        })
+    };
+    voters::check(&world.stayers().into_iter().filter_map(member).collect::<Vec<_>>())
 }

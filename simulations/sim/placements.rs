@@ -97,6 +97,77 @@ impl Placements {
         }
         self.history.acknowledged(&key)
     }
+
+    /// Starts the periodic work on rights when the process of a host starts.
+    pub(super) fn on_start(world: &mut World, host: usize) {
+        if world.plan.scenario.workload.mix.contains_key(&Kind::Place) {
+            world.begin_flow(host, None, (0..WORKERS).map(name).collect(), tend);
+        }
+    }
+
+    /// A client acts on the capacity of a worker. If the client's node does not have the document of this capacity, the
+    /// client creates it.
+    pub(super) fn act(&mut self, world: &mut World, home: usize, transaction: &mut Transaction) {
+        let at = self.rng.index(WORKERS);
+        let Some(read) = capacity_at(world, home, at) else {
+            let address = Address::parse(&name(at)).ok();
+            transaction.writes.extend(address.map(|address| (address, Write::Put(Map::new()))));
+            return;
+        };
+        let documents = vec![name(at)];
+        if read.escrow.limits.is_nothing() {
+            return world.begin_flow(home, None, documents, move |sim_host| async move {
+                let _ = Capacities::on(sim_host).limit(&worker(at), &amount(LIMIT)).await;
+            });
+        }
+        let thing = self.rng.index(THINGS);
+        let amounts = amount(self.rng.between(1, LARGEST));
+        // A host runs one workflow at a time for each thing on a worker.
+        let subject = format!("{} on {}", self::thing(thing), worker(at));
+        match self.rng.below(20) {
+            0..18 if world.flows.is_busy(home, &subject) => {}
+            0..13 => {
+                let releases = self.releases((at, thing));
+                let flow = move |sim_host| place(sim_host, (at, thing), amounts, releases);
+                world.begin_flow(home, Some(subject), documents, flow);
+            }
+            13..18 => {
+                *self.releases.entry((at, thing)).or_default() += 1;
+                self.history.released(at, &self::thing(thing));
+                world.begin_flow(home, Some(subject), documents, move |sim_host| release(sim_host, (at, thing)));
+            }
+            18 => world.begin_flow(home, None, documents, move |sim_host| give_back(sim_host, at)),
+            _ => {
+                let Some(here) = world.hosts[home].replica() else { return };
+                let rights = read.escrow.rights.keys().filter_map(|replica| replica.parse::<ReplicaId>().ok());
+                let silent = rights.filter(|replica| here.liveness(&replica.node) != Liveness::Alive);
+                let silent: Vec<ReplicaId> = silent.collect();
+                if let Some(gone) = self.rng.pick(&silent).copied() {
+                    world.begin_flow(home, None, documents, move |sim_host| reclaim(sim_host, at, gone));
+                }
+            }
+        }
+    }
+
+    /// Checks the capacity that the node reads for each worker whose document changed.
+    pub(super) fn on_changed(world: &mut World, host: usize, names: &[Arc<str>]) {
+        for worker in (0..WORKERS).filter(|worker| names.iter().any(|changed| **changed == *name(*worker))) {
+            let Some(read) = capacity_at(world, host, worker) else { continue };
+            let (_, void) = read.placements();
+            let is_void = void.iter().any(|placed| !read.escrow.rights.contains_key(&placed.by));
+            world.probes.reached_if(Probe::PlacementVoid, is_void);
+            world.record_verdict(host, History::check_read(&read));
+        }
+    }
+
+    pub(super) fn check_at_end(&mut self, world: &mut World, stayers: &[usize]) {
+        let disks: Vec<DiskEpoch> = stayers.iter().map(|host| world.disk_epoch(*host)).collect();
+        for (host, worker) in stayers.iter().flat_map(|host| (0..WORKERS).map(move |worker| (*host, worker))) {
+            let Some(read) = capacity_at(world, host, worker) else { continue };
+            let verdict = self.history.check_end(worker, &read, &disks);
+            world.record_verdict(host, verdict);
+        }
+    }
 }
 
 async fn place(host: SimHost, at: Place, amounts: Amounts, releases: u64) {
@@ -105,14 +176,14 @@ async fn place(host: SimHost, at: Place, amounts: Amounts, releases: u64) {
     let right = || capacities.read(&worker(at.0)).ok().and_then(|read| read.escrow.rights.get(&me).cloned());
     let before = right();
     let (by, placed) = (me.clone(), thing.clone());
-    host.report(move |world| world.placements.history.replaces(at.0, &by, &placed, false));
+    host.report(move |programs, _| programs.placements.history.replaces(at.0, &by, &placed, false));
     let placed = capacities.place(&worker(at.0), &thing, &amounts).await;
     // If another replica had placed the thing already, the placement belongs to that other replica.
     if !placed.as_ref().is_ok_and(|placed| placed.by == me) {
         let by = me.clone();
-        host.report(move |world| {
-            if world.placements.releases(at) == releases {
-                world.placements.history.replaces(at.0, &by, &thing, true);
+        host.report(move |programs, _| {
+            if programs.placements.releases(at) == releases {
+                programs.placements.history.replaces(at.0, &by, &thing, true);
             }
         });
     }
@@ -123,9 +194,9 @@ async fn place(host: SimHost, at: Place, amounts: Amounts, releases: u64) {
                 host.reached(Probe::RightGranted);
             }
             if placed.by == me {
-                host.report(move |world| {
+                host.report(move |programs, world| {
                     let disk = world.disk_epoch(index);
-                    let verdict = world.placements.placed(at, placed, releases, disk);
+                    let verdict = programs.placements.placed(at, placed, releases, disk);
                     world.record_verdict(index, verdict);
                 });
             }
@@ -149,9 +220,9 @@ async fn give_back(host: SimHost, at: usize) {
 /// that the replica made with this right.
 fn settle(host: &SimHost, at: usize, replica: ReplicaId) {
     let index = host.index();
-    host.report(move |world| {
+    host.report(move |programs, world| {
         let disk = world.disk_epoch(index);
-        world.placements.history.settles(at, &replica.to_string(), disk);
+        programs.placements.history.settles(at, &replica.to_string(), disk);
     });
 }
 
@@ -184,82 +255,9 @@ async fn tend(host: SimHost) {
     }
 }
 
-impl World {
-    /// Starts the periodic work on rights when the process of a host starts.
-    pub(super) fn placer_starts(&mut self, host: usize) {
-        if self.plan.scenario.workload.mix.contains_key(&Kind::Place) {
-            self.begin_flow(host, None, (0..WORKERS).map(name).collect(), tend);
-        }
-    }
-
-    /// A client acts on the capacity of a worker. If the client's node does not have the document of this capacity, the
-    /// client creates it.
-    pub(super) fn placer_acts(&mut self, home: usize, transaction: &mut Transaction) {
-        let at = self.placements.rng.index(WORKERS);
-        let Some(read) = self.capacity_at(home, at) else {
-            let address = Address::parse(&name(at)).ok();
-            transaction.writes.extend(address.map(|address| (address, Write::Put(Map::new()))));
-            return;
-        };
-        let documents = vec![name(at)];
-        if read.escrow.limits.is_nothing() {
-            return self.begin_flow(home, None, documents, move |sim_host| async move {
-                let _ = Capacities::on(sim_host).limit(&worker(at), &amount(LIMIT)).await;
-            });
-        }
-        let thing = self.placements.rng.index(THINGS);
-        let amounts = amount(self.placements.rng.between(1, LARGEST));
-        // A host runs one workflow at a time for each thing on a worker.
-        let subject = format!("{} on {}", self::thing(thing), worker(at));
-        match self.placements.rng.below(20) {
-            0..18 if self.flows.is_busy(home, &subject) => {}
-            0..13 => {
-                let releases = self.placements.releases((at, thing));
-                let flow = move |sim_host| place(sim_host, (at, thing), amounts, releases);
-                self.begin_flow(home, Some(subject), documents, flow);
-            }
-            13..18 => {
-                *self.placements.releases.entry((at, thing)).or_default() += 1;
-                self.placements.history.released(at, &self::thing(thing));
-                self.begin_flow(home, Some(subject), documents, move |sim_host| release(sim_host, (at, thing)));
-            }
-            18 => self.begin_flow(home, None, documents, move |sim_host| give_back(sim_host, at)),
-            _ => {
-                let Some(here) = self.hosts[home].replica() else { return };
-                let rights = read.escrow.rights.keys().filter_map(|replica| replica.parse::<ReplicaId>().ok());
-                let silent = rights.filter(|replica| here.liveness(&replica.node) != Liveness::Alive);
-                let silent: Vec<ReplicaId> = silent.collect();
-                if let Some(gone) = self.placements.rng.pick(&silent).copied() {
-                    self.begin_flow(home, None, documents, move |sim_host| reclaim(sim_host, at, gone));
-                }
-            }
-        }
-    }
-
-    fn capacity_at(&self, host: usize, at: usize) -> Option<Capacity> {
-        // The oracle knows nothing of the reservations of actors.
-        let replica = self.hosts[host].replica().filter(|_| !self.plan.scenario.capacity.contains_key(&worker(at)))?;
-        let view = replica.view(&name(at))?;
-        Capacity::of(&worker(at), &view.fields, false).ok()
-    }
-
-    /// Checks the capacity that the node reads for each worker whose document changed.
-    pub(super) fn check_capacity(&mut self, host: usize, names: &[Arc<str>]) {
-        for worker in (0..WORKERS).filter(|worker| names.iter().any(|changed| **changed == *name(*worker))) {
-            let Some(read) = self.capacity_at(host, worker) else { continue };
-            let (_, void) = read.placements();
-            let is_void = void.iter().any(|placed| !read.escrow.rights.contains_key(&placed.by));
-            self.probes.reached_if(Probe::PlacementVoid, is_void);
-            self.record_verdict(host, History::check_read(&read));
-        }
-    }
-
-    pub(super) fn check_placements_at_end(&mut self, stayers: &[usize]) {
-        let disks: Vec<DiskEpoch> = stayers.iter().map(|host| self.disk_epoch(*host)).collect();
-        for (host, worker) in stayers.iter().flat_map(|host| (0..WORKERS).map(move |worker| (*host, worker))) {
-            let Some(read) = self.capacity_at(host, worker) else { continue };
-            let verdict = self.placements.history.check_end(worker, &read, &disks);
-            self.record_verdict(host, verdict);
-        }
-    }
+fn capacity_at(world: &World, host: usize, at: usize) -> Option<Capacity> {
+    // The oracle knows nothing of the reservations of actors.
+    let replica = world.hosts[host].replica().filter(|_| !world.plan.scenario.capacity.contains_key(&worker(at)))?;
+    let view = replica.view(&name(at))?;
+    Capacity::of(&worker(at), &view.fields, false).ok()
 }

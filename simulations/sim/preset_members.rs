@@ -6,13 +6,14 @@ use folkmoot_core::engine::members::gate::{FEATURE_LEVEL, LEVEL, OPENED};
 use folkmoot_core::engine::{Awaited, Input, Output, Replica};
 use serde_json::{Value as Json, json};
 
+use super::driver::Driver;
 use super::oracle::ledger::copies;
-use super::world::World;
+use super::world::{Next, World};
 
 impl World {
     /// Lets the first host record all members, and copies its disk to every host. The hosts then start as if they had
     /// run before.
-    pub(super) fn preset_members(&mut self) {
+    fn preset_members(&mut self) {
         self.record_members();
         let image = self.hosts[0].disk.image().shared();
         for host in &mut self.hosts {
@@ -31,11 +32,11 @@ impl World {
     }
 
     /// Each start leaves a replica with a live write.
-    pub(super) fn preset_starts(&mut self, starts: u16) {
+    fn preset_starts(&mut self, starts: u16) {
         (0..starts).for_each(|start| self.run_earlier(vec![(format!("starts/{start}"), json!({ "n": start }))]));
     }
 
-    pub(super) fn preset_bystander(&mut self) {
+    fn preset_bystander(&mut self) {
         self.run_earlier(vec![(format!("members/{}", self.node_id("bystander")), joined("bystander"))]);
     }
 
@@ -69,6 +70,32 @@ impl World {
             disk.finish(ticket);
             replica.handle(Input::Persisted { ticket }, now);
         }
+    }
+}
+
+impl Driver {
+    /// Adds the first hosts, with the disks that their past has left, and plans their starts.
+    pub(super) fn add_first_hosts(&mut self) {
+        let world = &mut self.world;
+        let cluster = world.plan.scenario.cluster.clone();
+        for host in 0..cluster.nodes {
+            let index = world.add_host();
+            let skew = world.rng.between(0, 2 * cluster.skew_ms) as i64 - cluster.skew_ms as i64;
+            world.hosts[index].clock.offset_ms = skew;
+            let start_us = if host == 0 { 0 } else { world.rng.below(cluster.start_within.us() + 1) };
+            if world.sleeper() != Some(host) {
+                world.at(start_us, Next::Start { host });
+            }
+            world.at(start_us + 1_000, Next::Dial { host });
+        }
+        world.preset_starts(cluster.earlier_starts);
+        if cluster.bystander {
+            world.preset_bystander();
+        }
+        if cluster.acquainted {
+            world.preset_members();
+        }
+        self.preset_age();
     }
 }
 

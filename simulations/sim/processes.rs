@@ -8,6 +8,7 @@ use folkmoot_core::engine::hooks::{Hooks, Mutant};
 use folkmoot_core::engine::{Awaited, Config, Input, LoadError, Loaded, Replica, Ticket};
 
 use super::disk::{Damage, DiskFault};
+use super::driver::Driver;
 use super::flows::SimHost;
 use super::host::{Host, Lent, Process};
 use super::oracle::durability;
@@ -38,95 +39,6 @@ impl World {
         let mut rng = Rng::of(self.plan.seed, what);
         node.chunks_exact_mut(8).for_each(|part| part.copy_from_slice(&rng.bits().to_le_bytes()));
         NodeId(node)
-    }
-
-    /// Starts the process of a node from the contents of its disk.
-    pub(super) fn start(&mut self, host: usize) {
-        if self.hosts[host].process.is_some() {
-            return;
-        }
-        let loaded = match self.load(host) {
-            Ok(loaded) => match loaded.discarded(&self.hosts[host].node) {
-                None => loaded,
-                Some(reason) => {
-                    self.note(host, None, What::Disk, || format!("set aside: {reason}"));
-                    let mut loaded = self.set_aside(host);
-                    loaded.salvaged.clear();
-                    loaded
-                }
-            },
-            Err(damage) => {
-                self.probes.reached(Probe::StoreDamaged);
-                self.note(host, None, What::Disk, || format!("damaged, set aside: {damage}"));
-                self.set_aside(host)
-            }
-        };
-        let node = self.hosts[host].node;
-        // An evicted member joins again. A member that left on purpose does not.
-        if loaded.has_left(&node) && !self.hosts[host].stays {
-            return;
-        }
-        self.hosts[host].generation += 1;
-        self.tally.starts += 1;
-        self.note_id(host);
-        let now = self.now(host);
-        let config = self.config(host, &loaded);
-        let keys = self.hosts[host].keys.clone();
-        let replica = Replica::new(config, keys, loaded, now);
-        self.ledger.number(&replica.id());
-        let shadow = match Shadow::start(&replica, &mut self.ledger) {
-            Ok(shadow) => shadow,
-            Err(wrong) => return self.record_verdict(host, Err(wrong)),
-        };
-        let verdict = self.promises.check(&[self.disk_epoch(host)], &shadow, &self.ledger);
-        self.record_verdict(host, verdict);
-        let id = replica.id();
-        let removed_entries = RemovedEntries::default();
-        let sim_host = SimHost::new(host, self.hosts[host].generation, now);
-        let (replica, history) = (Lent::new(replica), self.open_history(host));
-        let process = Process {
-            replica,
-            history,
-            sim_host,
-            started_us: self.now_us,
-            wakes_us: 0,
-            shadow,
-            thaw: None,
-            removed_entries,
-            index_scan: Default::default(),
-            tick_us: 0,
-            waiting: Vec::new(),
-        };
-        self.hosts[host].process = Some(process);
-        self.update_standing(host);
-        self.happened(host, None, What::Start, u64::from(id.incarnation.0[0]), || format!("starts as {id:?}"));
-        // After a rebuild or a rollback, the archive has ops that the store lacks. They must not show.
-        self.ask_past(host, HybridTime::MAX);
-        self.begin_work(host);
-        self.worker_starts(host);
-        self.placer_starts(host);
-        self.tender_starts(host);
-        self.monitor_starts(host);
-        self.cache_starts(host);
-    }
-
-    /// Announces a new process to the other nodes. The very first process also writes the schema.
-    fn begin_work(&mut self, host: usize) {
-        self.flush(host);
-        self.announce(host);
-        if host == 0 && self.hosts[0].generation == 1 {
-            if self.plan.scenario.has_workload() {
-                self.write(0, &super::workload::schemas(&self.plan.scenario.workload));
-            }
-            self.write_setup();
-        }
-    }
-
-    pub(super) fn announce(&mut self, host: usize) {
-        let member = format!("members/{}", self.hosts[host].node);
-        self.locally(host, &[member], |replica, now| {
-            let _ = replica.announce_self(&[], "", now);
-        });
     }
 
     pub(super) fn config(&mut self, host: usize, loaded: &Loaded) -> Config {
@@ -186,50 +98,6 @@ impl World {
         loaded
     }
 
-    /// Kills the process. If `power` is true, the power fails too, so an unfinished disk write may be lost.
-    pub(super) fn stop(&mut self, host: usize, power: bool) {
-        if self.hosts[host].process.is_none() {
-            return;
-        }
-        self.collect_probes(host);
-        let waiting = self.hosts[host].process.take().map_or(0, |process| process.waiting.len());
-        self.promises.unknown += waiting as u64;
-        self.probes.reached_if(Probe::AckUnknown, waiting > 0);
-        self.hosts[host].generation += 1;
-        self.hosts[host].disturbed = true;
-        self.hosts[host].paused = false;
-        self.hosts[host].waiting.clear();
-        self.flows.host_stops(host);
-        self.vms.host_stops(host);
-        let how = if power { "power cut" } else { "killed" };
-        self.happened(host, None, What::Stop, u64::from(power), || how.to_owned());
-        self.tally.power_cuts += u64::from(power);
-        self.tally.kills += u64::from(!power);
-        for (ticket, write) in self.hosts[host].disk.in_flight.clone() {
-            self.probes.reached_if(Probe::CrashInFlush, power && matches!(write, DiskWrite::Flush(_)));
-            self.probes.reached_if(Probe::CrashInFlight, power);
-            if !power || self.rng.happens(0.5) {
-                self.probes.reached_if(Probe::InFlightKept, power);
-                self.hosts[host].disk.finish(ticket);
-            } else {
-                self.hosts[host].disk.fail(ticket, &mut self.rng);
-            }
-        }
-        if power && self.rng.happens(0.5) {
-            self.hosts[host].disk.watermark = 0;
-        }
-        let links = self.network.links.iter().filter(|(_, link)| link.ends.contains(&host));
-        let links: Vec<(u64, usize)> = links.map(|(id, link)| (*id, link.other(host))).collect();
-        for (link, other) in links {
-            // If only the process dies, the kernel closes its connections. After a power cut, nothing closes them.
-            let gone = self.network.close(link, host);
-            let notice_us = if power { self.network.notice_us() } else { self.network.delay_us(host, other) };
-            if !gone {
-                self.after(notice_us, Next::Notice { link, host: other });
-            }
-        }
-    }
-
     pub(super) fn disk_starts(&mut self, host: usize, ticket: Ticket) {
         let [low, high] = self.plan.scenario.disk.sync_ms;
         let us = ((low + self.rng.unit() * (high - low)) * 1_000.0) as u64;
@@ -240,34 +108,6 @@ impl World {
             DiskFault::Slow => (us * 50, true),
         };
         self.due_at(host, self.now_us + us, Due::Disk { ticket, works });
-    }
-
-    pub(super) fn disk_done(&mut self, host: usize, ticket: Ticket, works: bool) {
-        let end = if works { "is durable" } else { "failed" };
-        let detail = ticket.0 ^ u64::from(works) << 63;
-        self.happened(host, None, What::Disk, detail, || format!("write {} {end}", ticket.0));
-        if let Some(write) = self.hosts[host].disk.in_flight.get(&ticket).filter(|_| works) {
-            self.archive_write(host, write, true);
-        }
-        let disk = &mut self.hosts[host].disk;
-        // A real node uses a redo file only for large flushes.
-        if works && ticket.0.is_multiple_of(2) && disk.sync_redo(ticket) {
-            self.disk_starts(host, ticket);
-            self.input(host, Input::RedoSynced { ticket });
-        } else if works {
-            if disk.finish(ticket) {
-                self.input(host, Input::Persisted { ticket });
-            }
-        } else if disk.fail(ticket, &mut self.rng) {
-            self.input(host, Input::PersistFailed { ticket, reason: "no space left on device".into() });
-        }
-    }
-
-    pub(super) fn write(&mut self, host: usize, writes: &[(Address, Write)]) {
-        let documents: Vec<String> = writes.iter().map(|(address, _)| address.as_str().to_owned()).collect();
-        self.locally(host, &documents, |replica, now| {
-            let _ = replica.write(writes, Awaited::Here, now);
-        });
     }
 
     /// Adds the counts of a process to the probes. Call this before the process ends, because its counts are lost then.
@@ -290,5 +130,167 @@ impl World {
         ] {
             self.probes.reached_if(probe, count > 0);
         }
+    }
+}
+
+impl Driver {
+    /// Starts the process of a node from the contents of its disk.
+    pub(super) fn start(&mut self, host: usize) {
+        let world = &mut self.world;
+        if world.hosts[host].process.is_some() {
+            return;
+        }
+        let loaded = match world.load(host) {
+            Ok(loaded) => match loaded.discarded(&world.hosts[host].node) {
+                None => loaded,
+                Some(reason) => {
+                    world.note(host, None, What::Disk, || format!("set aside: {reason}"));
+                    let mut loaded = world.set_aside(host);
+                    loaded.salvaged.clear();
+                    loaded
+                }
+            },
+            Err(damage) => {
+                world.probes.reached(Probe::StoreDamaged);
+                world.note(host, None, What::Disk, || format!("damaged, set aside: {damage}"));
+                world.set_aside(host)
+            }
+        };
+        let node = world.hosts[host].node;
+        // An evicted member joins again. A member that left on purpose does not.
+        if loaded.has_left(&node) && !world.hosts[host].stays {
+            return;
+        }
+        world.hosts[host].generation += 1;
+        world.tally.starts += 1;
+        world.note_id(host);
+        let now = world.now(host);
+        let config = world.config(host, &loaded);
+        let keys = world.hosts[host].keys.clone();
+        let replica = Replica::new(config, keys, loaded, now);
+        world.ledger.number(&replica.id());
+        let shadow = match Shadow::start(&replica, &mut world.ledger) {
+            Ok(shadow) => shadow,
+            Err(wrong) => return world.record_verdict(host, Err(wrong)),
+        };
+        let verdict = world.promises.check(&[world.disk_epoch(host)], &shadow, &world.ledger);
+        world.record_verdict(host, verdict);
+        let id = replica.id();
+        let removed_entries = RemovedEntries::default();
+        let sim_host = SimHost::new(host, world.hosts[host].generation, now);
+        let (replica, history) = (Lent::new(replica), world.open_history(host));
+        let process = Process {
+            replica,
+            history,
+            sim_host,
+            started_us: world.now_us,
+            wakes_us: 0,
+            shadow,
+            thaw: None,
+            removed_entries,
+            index_scan: Default::default(),
+            tick_us: 0,
+            waiting: Vec::new(),
+        };
+        world.hosts[host].process = Some(process);
+        world.update_standing(host);
+        world.happened(host, None, What::Start, u64::from(id.incarnation.0[0]), || format!("starts as {id:?}"));
+        // After a rebuild or a rollback, the archive has ops that the store lacks. They must not show.
+        world.ask_past(host, HybridTime::MAX);
+        self.begin_work(host);
+        self.programs.on_start(&mut self.world, host);
+    }
+
+    /// Announces a new process to the other nodes. The very first process also writes the schema.
+    fn begin_work(&mut self, host: usize) {
+        self.flush(host);
+        self.announce(host);
+        if host == 0 && self.world.hosts[0].generation == 1 {
+            if self.world.plan.scenario.has_workload() {
+                self.write(0, &super::workload::schemas(&self.world.plan.scenario.workload));
+            }
+            self.write_setup();
+        }
+    }
+
+    pub(super) fn announce(&mut self, host: usize) {
+        let member = format!("members/{}", self.world.hosts[host].node);
+        self.locally(host, &[member], |replica, now| {
+            let _ = replica.announce_self(&[], "", now);
+        });
+    }
+
+    /// Kills the process. If `power` is true, the power fails too, so an unfinished disk write may be lost.
+    pub(super) fn stop(&mut self, host: usize, power: bool) {
+        let world = &mut self.world;
+        if world.hosts[host].process.is_none() {
+            return;
+        }
+        world.collect_probes(host);
+        let waiting = world.hosts[host].process.take().map_or(0, |process| process.waiting.len());
+        world.promises.unknown += waiting as u64;
+        world.probes.reached_if(Probe::AckUnknown, waiting > 0);
+        world.hosts[host].generation += 1;
+        world.hosts[host].disturbed = true;
+        world.hosts[host].paused = false;
+        world.hosts[host].waiting.clear();
+        world.flows.host_stops(host);
+        self.programs.vms.host_stops(host);
+        let how = if power { "power cut" } else { "killed" };
+        world.happened(host, None, What::Stop, u64::from(power), || how.to_owned());
+        world.tally.power_cuts += u64::from(power);
+        world.tally.kills += u64::from(!power);
+        for (ticket, write) in world.hosts[host].disk.in_flight.clone() {
+            world.probes.reached_if(Probe::CrashInFlush, power && matches!(write, DiskWrite::Flush(_)));
+            world.probes.reached_if(Probe::CrashInFlight, power);
+            if !power || world.rng.happens(0.5) {
+                world.probes.reached_if(Probe::InFlightKept, power);
+                world.hosts[host].disk.finish(ticket);
+            } else {
+                world.hosts[host].disk.fail(ticket, &mut world.rng);
+            }
+        }
+        if power && world.rng.happens(0.5) {
+            world.hosts[host].disk.watermark = 0;
+        }
+        let links = world.network.links.iter().filter(|(_, link)| link.ends.contains(&host));
+        let links: Vec<(u64, usize)> = links.map(|(id, link)| (*id, link.other(host))).collect();
+        for (link, other) in links {
+            // If only the process dies, the kernel closes its connections. After a power cut, nothing closes them.
+            let gone = world.network.close(link, host);
+            let notice_us = if power { world.network.notice_us() } else { world.network.delay_us(host, other) };
+            if !gone {
+                world.after(notice_us, Next::Notice { link, host: other });
+            }
+        }
+    }
+
+    pub(super) fn disk_done(&mut self, host: usize, ticket: Ticket, works: bool) {
+        let end = if works { "is durable" } else { "failed" };
+        let detail = ticket.0 ^ u64::from(works) << 63;
+        let world = &mut self.world;
+        world.happened(host, None, What::Disk, detail, || format!("write {} {end}", ticket.0));
+        if let Some(write) = world.hosts[host].disk.in_flight.get(&ticket).filter(|_| works) {
+            world.archive_write(host, write, true);
+        }
+        let disk = &mut world.hosts[host].disk;
+        // A real node uses a redo file only for large flushes.
+        if works && ticket.0.is_multiple_of(2) && disk.sync_redo(ticket) {
+            self.world.disk_starts(host, ticket);
+            self.input(host, Input::RedoSynced { ticket });
+        } else if works {
+            if disk.finish(ticket) {
+                self.input(host, Input::Persisted { ticket });
+            }
+        } else if disk.fail(ticket, &mut world.rng) {
+            self.input(host, Input::PersistFailed { ticket, reason: "no space left on device".into() });
+        }
+    }
+
+    pub(super) fn write(&mut self, host: usize, writes: &[(Address, Write)]) {
+        let documents: Vec<String> = writes.iter().map(|(address, _)| address.as_str().to_owned()).collect();
+        self.locally(host, &documents, |replica, now| {
+            let _ = replica.write(writes, Awaited::Here, now);
+        });
     }
 }

@@ -1,13 +1,14 @@
 //! Records each request to the voters, and passes its result to the right handler.
 
 use folkmoot_core::clock::ReplicaId;
-use folkmoot_core::engine::consensus::{FieldsChange, QuorumError, QuorumRequestId, QuorumResult};
+use folkmoot_core::engine::consensus::lock::LockChange;
+use folkmoot_core::engine::consensus::{FieldsChange, QuorumRequestId, QuorumResult};
 use folkmoot_core::engine::members::fence::FenceState;
 
+use super::driver::Driver;
 use super::evictions::Attempt;
 use super::locks;
 use super::oracle::decisions::Asked;
-use super::probe::Probe;
 use super::trace::What;
 use super::world::World;
 
@@ -26,47 +27,56 @@ pub(super) enum Question {
     Flow(String, Option<Box<Asked>>),
 }
 
-impl World {
-    /// Lets a node ask the voters about the fields of a document. The question is recorded before the answer can come.
-    pub(super) fn ask_fields(&mut self, host: usize, name: &str, change: FieldsChange, question: Question) {
-        let Some(sim_host) = self.hosts[host].process.as_ref().map(|process| process.sim_host.clone()) else { return };
-        let mut asked = QuorumRequestId(0);
-        self.locally(host, &[name.to_owned()], |replica, now| {
-            let id = replica.ask_fields(name, change, now);
-            sim_host.report(move |world| world.record_question(host, id, question));
-            asked = id;
-        });
-        self.trace.step(self.now_us, host, What::Write, asked.0);
-    }
+/// A question that a client wants its node to ask the voters.
+#[derive(Debug)]
+pub(super) enum Request {
+    Lock { host: usize, name: String, change: LockChange, asked: locks::Asked },
+    Fields { host: usize, name: String, change: FieldsChange, question: Question },
+}
 
+impl World {
     pub(super) fn record_question(&mut self, host: usize, id: QuorumRequestId, question: Question) {
         self.asked.insert((host, self.hosts[host].generation, id), question);
     }
+}
+
+impl Driver {
+    /// Lets a node ask the voters. The question is recorded before the answer can come.
+    pub(super) fn ask(&mut self, request: Option<Request>) {
+        match request {
+            Some(Request::Lock { host, name, change, asked }) => self.ask_lock(host, &name, change, asked),
+            Some(Request::Fields { host, name, change, question }) => self.ask_fields(host, &name, change, question),
+            None => {}
+        }
+    }
+
+    fn ask_lock(&mut self, host: usize, name: &str, change: LockChange, asked: locks::Asked) {
+        let (now, world) = (self.world.now(host), &mut self.world);
+        let Some(process) = &mut world.hosts[host].process else { return };
+        let id = process.replica.ask_lock(name, change, now);
+        world.trace.step(world.now_us, host, What::Write, id.0);
+        world.record_question(host, id, Question::Lock(asked));
+        self.flush(host);
+    }
+
+    fn ask_fields(&mut self, host: usize, name: &str, change: FieldsChange, question: Question) {
+        let Some(process) = &self.world.hosts[host].process else { return };
+        let (sim_host, mut asked) = (process.sim_host.clone(), QuorumRequestId(0));
+        self.locally(host, &[name.to_owned()], |replica, now| {
+            let id = replica.ask_fields(name, change, now);
+            sim_host.report(move |_, world| world.record_question(host, id, question));
+            asked = id;
+        });
+        self.world.trace.step(self.world.now_us, host, What::Write, asked.0);
+    }
 
     /// Handles the result of a request at the node that made it.
-    pub(super) fn told(&mut self, host: usize, id: QuorumRequestId, outcome: QuorumResult) {
-        let Some(question) = self.asked.remove(&(host, self.hosts[host].generation, id)) else { return };
-        match &outcome {
-            _ if matches!(question, Question::Eviction(_)) => {}
-            Err(error @ (QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters)) => {
-                self.probes.reached(Probe::NoQuorum);
-                self.on_undecided(host, error);
-            }
-            Err(error @ QuorumError::Unknown) => {
-                self.probes.reached(Probe::Undecided);
-                self.on_undecided(host, error);
-            }
-            Ok(_) => self.expectations.answers += 1,
-            Err(_) => {}
+    pub(super) fn on_answer(&mut self, host: usize, id: QuorumRequestId, outcome: QuorumResult) {
+        let world = &mut self.world;
+        let Some(question) = world.asked.remove(&(host, world.hosts[host].generation, id)) else { return };
+        if !matches!(question, Question::Eviction(_)) {
+            self.expectations.on_answer(world, host, &outcome);
         }
-        match question {
-            Question::Lock(asked) => self.lock_told(host, asked, outcome),
-            Question::Decision { client, document, asked } => {
-                self.decision_told(host, (client, document), &asked, outcome);
-            }
-            Question::Fence(replica, next) => self.fence_told(replica, next, outcome),
-            Question::Eviction(attempt) => self.eviction_told(*attempt, outcome),
-            Question::Flow(name, asked) => self.flow_told(host, id, &name, asked.as_deref(), outcome),
-        }
+        self.programs.on_answer(world, host, id, question, outcome);
     }
 }

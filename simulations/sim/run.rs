@@ -6,6 +6,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use folkmoot_core::engine::{Loaded, Replica};
 use serde::Serialize;
 
+use super::acting::Acting;
+use super::ageing::check_first_day;
+use super::driver::Driver;
+use super::expectations::Expectations;
 use super::fault::FaultKind;
 use super::host::{EPOCH_MS, Host, Process};
 use super::oracle::durability::DiskEpoch;
@@ -15,6 +19,7 @@ use super::plan::Plan;
 use super::probe::{Probe, Probes};
 use super::run_metrics::RunMetrics;
 use super::scenario::Scenario;
+use super::simulation::Simulation;
 use super::story::Story;
 use super::trace::{Entry, Trace};
 use super::workload::COUNTER;
@@ -98,197 +103,20 @@ pub fn run_plan(plan: Plan, options: RunOptions) -> RunOutcome {
 
 fn run_acts(plan: Plan, options: RunOptions) -> RunOutcome {
     let trace = if options.record { Trace::recording() } else { Trace::default() };
-    let mut world = World::new(plan, options.hooks, trace);
-    let hurt_ms = world.plan.scenario.calm_ms();
-    world.run_until(hurt_ms * 1_000);
-    let lacks_data = |host: &usize| world.hosts[*host].replica().is_some_and(|replica| !replica.has_data());
-    world.expectations.not_joined = world.stayers().into_iter().filter(lacks_data).collect();
-    if world.finding.is_some() {
-        return world.outcome(None);
+    let hurt_us = plan.scenario.calm_ms() * 1_000;
+    let mut simulation = Simulation::new(plan, options.hooks, trace);
+    simulation.run_until(hurt_us);
+    let driver = &mut simulation.driver;
+    driver.expectations.on_calm(&mut driver.world);
+    if driver.world.finding.is_some() {
+        return simulation.driver.world.outcome(None);
     }
-    world.heal_all();
-    let converged_us = world.second_act(hurt_ms * 1_000);
-    world.outcome(converged_us)
+    simulation.faults.heal_all(driver);
+    let converged_us = simulation.second_act(hurt_us);
+    simulation.driver.world.outcome(converged_us)
 }
 
 impl World {
-    /// Waits until all remaining nodes agree, then checks that they still agree later.
-    fn second_act(&mut self, healed_us: u64) -> Option<u64> {
-        let deadline_us = healed_us.saturating_add(self.plan.scenario.converged_within().us());
-        if !self.lift_fences(deadline_us) {
-            // A replica stays fenced, so the nodes cannot agree.
-            return None;
-        }
-        if !self.pursue(deadline_us, LOOK_MS * 1_000, Self::agreed, |_| ()) {
-            self.fail_to_converge();
-        }
-        if self.finding.is_some() {
-            return None;
-        }
-        let converged_us = self.now_us - healed_us;
-        self.check_members();
-        self.check_voters();
-        self.decide_at_end();
-        self.read_decisions_at_end();
-        self.end_all_tasks();
-        self.run_all_vms();
-        self.receive_all_messages();
-        self.ask_past_at_end();
-        // The nodes must still agree later, and their disks must have the same state.
-        // A node may have written a partition report since they agreed. If its batch was lost, they differ now.
-        let agreed = self.agreed().then(|| self.clocks());
-        self.run_until(self.now_us + 1_500_000);
-        // Wait for late changes. A disk that was slow may still be busy with an old write. Writes of a frozen replica
-        // arrive only by catch-up, so the other nodes may have agreed without them. A new audit anchor may still be in
-        // flight. Its arrival changes the clocks.
-        let is_settled = |world: &Self| {
-            let may_differ = world.faults.divergence_is_planned() || Some(world.clocks()) != agreed;
-            let is_busy = world.disks_write() || world.actors_are_busy();
-            !is_busy && (!may_differ || world.agreed()) && !world.has_unreported_partitions()
-        };
-        self.pursue(self.now_us + 10_000_000, LOOK_MS * 1_000, is_settled, |_| ());
-        self.check_end();
-        Some(converged_us)
-    }
-
-    /// Without voters, nobody hears from all members of a large cluster.
-    fn check_members(&mut self) {
-        let verdict = |world: &Self| {
-            let running = world.hosts.iter().filter(|host| host.is_up()).map(|host| host.node).collect();
-            if world.has_quorum() { members::check(world.staying_replicas(), &running) } else { Ok(()) }
-        };
-        self.pursue(self.now_us + MEMBERS_KNOWN_WITHIN_MS * 1_000, 100_000, |world| verdict(world).is_ok(), |_| ());
-        self.record_verdict(0, verdict(self));
-    }
-
-    fn disks_write(&self) -> bool {
-        let will_commit = |replica: &Replica| !replica.durable().covers_all(&replica.state().clock);
-        self.hosts.iter().any(|host| host.stays && !host.disk.in_flight.is_empty())
-            || self.staying_replicas().any(will_commit)
-    }
-
-    fn agreed(&self) -> bool {
-        let replicas = self.staying_replicas();
-        let up = replicas.clone().count() == self.stayers().len();
-        let members = replicas.clone().all(|replica| replica.cluster().is_some());
-        // If one node has the data of the cluster, all nodes must get it.
-        let data_spread = replicas.clone().all(Replica::has_data) || !replicas.clone().any(Replica::has_data);
-        up && members && data_spread && agreement::agree(replicas)
-    }
-
-    fn check_end(&mut self) {
-        let stayers = self.stayers();
-        if self.finding.is_none() && !self.agreed() {
-            self.record_verdict(0, wrong("agreement", "the nodes were equal and differ again, although nobody wrote"));
-        }
-        let verdicts = [
-            locks::check_ballots(self.hosts.iter().filter_map(|host| host.replica())),
-            agreement::check_bytes(self.staying_replicas()),
-            conflicts::check_alike(self.staying_replicas()),
-            partitions::check_alike(self.staying_replicas()),
-        ];
-        verdicts.into_iter().for_each(|verdict| self.record_verdict(0, verdict));
-        self.check_partition();
-        for host in stayers.iter().copied() {
-            let verdict = self.hosts[host].replica().map_or(Ok(()), |replica| self.decided.check_published(replica));
-            self.record_verdict(host, verdict);
-        }
-        self.check_placements_at_end(&stayers);
-        for host in stayers.iter().copied() {
-            let verdict = self.hosts[host].replica().map_or(Ok(()), |replica| ages::check(replica, self.now(host)));
-            self.record_verdict(host, verdict);
-        }
-        let in_use: Vec<_> = stayers.iter().map(|host| self.disk_epoch(*host)).collect();
-        self.check_repeats_at_end(&in_use);
-        self.check_laws_at_end();
-        for host in stayers {
-            self.collect_probes(host);
-            let Some(process) = &self.hosts[host].process else { continue };
-            let verdict = self.check_process(process, &in_use);
-            self.record_verdict(host, verdict);
-            self.check_disk(host);
-        }
-        self.check_own_program_at_end();
-        self.check_expectations();
-        self.check_disaster();
-    }
-
-    fn check_process(&self, Process { replica, shadow, .. }: &Process, in_use: &[DiskEpoch]) -> Verdict {
-        shadow.check_entries(replica, &self.ledger)?;
-        self.check_first_day(replica)?;
-        conflicts::check_list(replica)?;
-        self.clients.increments.check_all(COUNTER, replica, shadow)?;
-        if shadow.is_blind() { Ok(()) } else { self.promises.check(in_use, shadow, &self.ledger) }
-    }
-
-    /// Checks that the disk contains the state of the node.
-    fn check_disk(&mut self, host: usize) {
-        let Some(digest) = self.hosts[host].replica().map(|replica| replica.state().digest()) else { return };
-        let verdict = match self.load(host) {
-            Ok(loaded) if loaded.state.digest() == digest => return self.check_audit(host, &loaded),
-            Ok(_) => wrong(
-                "durability",
-                "long after the last write, the state on the disk differs from the state of the node",
-            ),
-            Err(damage) => wrong("durability", format!("the disk cannot be read: {damage}")),
-        };
-        self.record_verdict(host, verdict);
-    }
-
-    /// Checks that the audit on the disk is the one that the node signed. Skips a node if its disk was changed, if the
-    /// node was cloned, or if it is hostile.
-    fn check_audit(&mut self, host: usize, loaded: &Loaded) {
-        let at = &self.hosts[host];
-        let (node, fresh) = (at.node, u64::from(self.plan.scenario.cluster.acquainted));
-        let twice = self.hosts.iter().any(|other| other.copy_of.is_some() && other.node == node);
-        if at.disk.epoch > fresh || twice || at.fork.is_some() || at.attack.is_some() {
-            return;
-        }
-        let rows = loaded.audit.iter().map(|(key, row)| (key.as_slice(), row.as_slice()));
-        let verdict = match audit::check(node, &*at.keys, rows, self.staying_replicas()) {
-            Err(verdict) => verdict,
-            Ok(report) => {
-                self.probes.reached_if(Probe::AuditProven, report.anchors > 0);
-                Ok(())
-            }
-        };
-        self.record_verdict(host, verdict);
-    }
-
-    /// True if a node has not yet reported a partition that has ended.
-    fn has_unreported_partitions(&self) -> bool {
-        self.staying_replicas().any(|replica| replica.cuts().has_unreported())
-    }
-
-    /// If a cut was the only fault, checks that the nodes report it as a partition.
-    fn check_partition(&mut self) {
-        let (Some(cut), Some(replica)) = (self.planned_cut(), self.hosts[0].replica()) else { return };
-        let verdict = partitions::check_planned(&cut, replica, &self.ledger);
-        self.probes.reached(Probe::PartitionTold);
-        self.record_verdict(0, verdict);
-    }
-
-    fn planned_cut(&self) -> Option<Cut> {
-        let [fault] = &self.plan.scenario.faults[..] else { return None };
-        let (groups, heal) = (fault.groups.as_ref()?, fault.heal?);
-        let calm = |host: &Host| {
-            host.generation == 1 && !host.disturbed && host.replica().is_some_and(|replica| !replica.in_tree())
-        };
-        let covered = groups.iter().map(Vec::len).sum::<usize>() == self.hosts.len();
-        let long = fault.at.0 >= CUT_MS_MIN.0 && heal.0 >= fault.at.0 + CUT_MS_MIN.1;
-        let skewed = self.plan.scenario.cluster.skew_ms > SKEW_MS_MAX;
-        if fault.kind != FaultKind::Partition || !covered || !long || skewed || !self.hosts.iter().all(calm) {
-            return None;
-        }
-        let sides = groups.iter().map(|group| group.iter().map(|host| self.hosts[*host].node).collect());
-        Some(Cut { from_us: fault.at.us(), until_us: heal.us(), epoch_ms: EPOCH_MS, sides: sides.collect() })
-    }
-
-    /// The sum of all sequence numbers in the clocks of the remaining nodes. It changes with every op that arrives.
-    fn clocks(&self) -> u64 {
-        self.staying_replicas().flat_map(|replica| replica.state().clock.iter()).map(|(_, seq)| seq).sum()
-    }
-
     fn outcome(mut self, converged_us: Option<u64>) -> RunOutcome {
         self.probes.reached_if(Probe::AckUnknown, self.promises.unknown > 0);
         let (hash, metrics, story) = (self.trace.hash(), self.metrics(), self.story());
@@ -308,4 +136,200 @@ impl World {
             dropped,
         }
     }
+}
+
+impl Simulation {
+    /// Waits until all remaining nodes agree, then checks that they still agree later.
+    fn second_act(&mut self, healed_us: u64) -> Option<u64> {
+        let deadline_us = healed_us.saturating_add(self.driver.world.plan.scenario.converged_within().us());
+        if !self.lift_fences(deadline_us) {
+            // A replica stays fenced, so the nodes cannot agree.
+            return None;
+        }
+        if !self.pursue(deadline_us, LOOK_MS * 1_000, |driver| nodes_agree(&driver.world), |_| ()) {
+            Expectations::fail_to_converge(&mut self.driver.world);
+        }
+        let world = &mut self.driver.world;
+        if world.finding.is_some() {
+            return None;
+        }
+        let converged_us = world.now_us - healed_us;
+        self.check_members();
+        self.check_voters();
+        self.decide_at_end();
+        self.read_decisions_at_end();
+        self.end_all_tasks();
+        self.run_all_vms();
+        self.clients.messages.receive_all(&mut self.driver.world);
+        self.ask_past_at_end();
+        let world = &mut self.driver.world;
+        // The nodes must still agree later, and their disks must have the same state.
+        // A node may have written a partition report since they agreed. If its batch was lost, they differ now.
+        let agreed_at = nodes_agree(world).then(|| clocks(world));
+        self.run_until(self.driver.world.now_us + 1_500_000);
+        // Wait for late changes. A disk that was slow may still be busy with an old write. Writes of a frozen replica
+        // arrive only by catch-up, so the other nodes may have agreed without them. A new audit anchor may still be in
+        // flight. Its arrival changes the clocks.
+        let is_settled = |driver: &Driver| {
+            let may_differ = driver.world.divergence_is_planned() || Some(clocks(&driver.world)) != agreed_at;
+            let is_busy = disks_write(&driver.world) || Acting::actors_are_busy(&driver.world);
+            !is_busy && (!may_differ || nodes_agree(&driver.world)) && !has_unreported_partitions(&driver.world)
+        };
+        self.pursue(self.driver.world.now_us + 10_000_000, LOOK_MS * 1_000, is_settled, |_| ());
+        self.check_end();
+        Some(converged_us)
+    }
+
+    /// Without voters, nobody hears from all members of a large cluster.
+    fn check_members(&mut self) {
+        let verdict = |driver: &Driver| {
+            let running = driver.world.hosts.iter().filter(|host| host.is_up()).map(|host| host.node).collect();
+            if driver.world.has_quorum() { members::check(driver.world.staying_replicas(), &running) } else { Ok(()) }
+        };
+        self.pursue(
+            self.driver.world.now_us + MEMBERS_KNOWN_WITHIN_MS * 1_000,
+            100_000,
+            |driver| verdict(driver).is_ok(),
+            |_| (),
+        );
+        self.driver.world.record_verdict(0, verdict(&self.driver));
+    }
+
+    fn check_end(&mut self) {
+        let world = &mut self.driver.world;
+        let stayers = world.stayers();
+        if world.finding.is_none() && !nodes_agree(world) {
+            world.record_verdict(0, wrong("agreement", "the nodes were equal and differ again, although nobody wrote"));
+        }
+        let verdicts = [
+            locks::check_ballots(world.hosts.iter().filter_map(|host| host.replica())),
+            agreement::check_bytes(world.staying_replicas()),
+            conflicts::check_alike(world.staying_replicas()),
+            partitions::check_alike(world.staying_replicas()),
+        ];
+        verdicts.into_iter().for_each(|verdict| world.record_verdict(0, verdict));
+        self.check_partition();
+        let world = &mut self.driver.world;
+        for host in stayers.iter().copied() {
+            let verdict = world.hosts[host].replica().map_or(Ok(()), |replica| world.decided.check_published(replica));
+            world.record_verdict(host, verdict);
+        }
+        self.driver.programs.placements.check_at_end(world, &stayers);
+        for host in stayers.iter().copied() {
+            let verdict = world.hosts[host].replica().map_or(Ok(()), |replica| ages::check(replica, world.now(host)));
+            world.record_verdict(host, verdict);
+        }
+        let in_use: Vec<_> = stayers.iter().map(|host| world.disk_epoch(*host)).collect();
+        self.clients.repeats.check_at_end(world, &in_use);
+        self.clients.laws.check_at_end(world);
+        for host in stayers {
+            self.driver.world.collect_probes(host);
+            let Some(process) = &self.driver.world.hosts[host].process else { continue };
+            let verdict = self.check_process(process, &in_use);
+            self.driver.world.record_verdict(host, verdict);
+            self.check_disk(host);
+        }
+        let world = &mut self.driver.world;
+        self.driver.programs.acting.check_at_end(world);
+        self.driver.expectations.check_at_end(world);
+        self.checkpoints.check_disaster(world);
+    }
+
+    fn check_process(&self, Process { replica, shadow, .. }: &Process, in_use: &[DiskEpoch]) -> Verdict {
+        let world = &self.driver.world;
+        shadow.check_entries(replica, &world.ledger)?;
+        check_first_day(world, replica)?;
+        conflicts::check_list(replica)?;
+        self.driver.sessions.increments.check_all(COUNTER, replica, shadow)?;
+        if shadow.is_blind() { Ok(()) } else { world.promises.check(in_use, shadow, &world.ledger) }
+    }
+
+    /// Checks that the disk contains the state of the node.
+    fn check_disk(&mut self, host: usize) {
+        let Some(digest) = self.driver.world.hosts[host].replica().map(|replica| replica.state().digest()) else {
+            return;
+        };
+        let verdict = match self.driver.world.load(host) {
+            Ok(loaded) if loaded.state.digest() == digest => return self.check_audit(host, &loaded),
+            Ok(_) => wrong(
+                "durability",
+                "long after the last write, the state on the disk differs from the state of the node",
+            ),
+            Err(damage) => wrong("durability", format!("the disk cannot be read: {damage}")),
+        };
+        self.driver.world.record_verdict(host, verdict);
+    }
+
+    /// Checks that the audit on the disk is the one that the node signed. Skips a node if its disk was changed, if the
+    /// node was cloned, or if it is hostile.
+    fn check_audit(&mut self, host: usize, loaded: &Loaded) {
+        let world = &mut self.driver.world;
+        let at = &world.hosts[host];
+        let (node, fresh) = (at.node, u64::from(world.plan.scenario.cluster.acquainted));
+        let twice = world.hosts.iter().any(|other| other.copy_of.is_some() && other.node == node);
+        if at.disk.epoch > fresh || twice || at.fork.is_some() || at.attack.is_some() {
+            return;
+        }
+        let rows = loaded.audit.iter().map(|(key, row)| (key.as_slice(), row.as_slice()));
+        let verdict = match audit::check(node, &*at.keys, rows, world.staying_replicas()) {
+            Err(verdict) => verdict,
+            Ok(report) => {
+                world.probes.reached_if(Probe::AuditProven, report.anchors > 0);
+                Ok(())
+            }
+        };
+        world.record_verdict(host, verdict);
+    }
+
+    /// If a cut was the only fault, checks that the nodes report it as a partition.
+    fn check_partition(&mut self) {
+        let world = &mut self.driver.world;
+        let (Some(cut), Some(replica)) = (planned_cut(world), world.hosts[0].replica()) else {
+            return;
+        };
+        let verdict = partitions::check_planned(&cut, replica, &world.ledger);
+        world.probes.reached(Probe::PartitionTold);
+        world.record_verdict(0, verdict);
+    }
+}
+
+fn disks_write(world: &World) -> bool {
+    let will_commit = |replica: &Replica| !replica.durable().covers_all(&replica.state().clock);
+    world.hosts.iter().any(|host| host.stays && !host.disk.in_flight.is_empty())
+        || world.staying_replicas().any(will_commit)
+}
+
+fn nodes_agree(world: &World) -> bool {
+    let replicas = world.staying_replicas();
+    let up = replicas.clone().count() == world.stayers().len();
+    let members = replicas.clone().all(|replica| replica.cluster().is_some());
+    // If one node has the data of the cluster, all nodes must get it.
+    let data_spread = replicas.clone().all(Replica::has_data) || !replicas.clone().any(Replica::has_data);
+    up && members && data_spread && agreement::agree(replicas)
+}
+
+/// True if a node has not yet reported a partition that has ended.
+fn has_unreported_partitions(world: &World) -> bool {
+    world.staying_replicas().any(|replica| replica.cuts().has_unreported())
+}
+
+fn planned_cut(world: &World) -> Option<Cut> {
+    let [fault] = &world.plan.scenario.faults[..] else { return None };
+    let (groups, heal) = (fault.groups.as_ref()?, fault.heal?);
+    let calm = |host: &Host| {
+        host.generation == 1 && !host.disturbed && host.replica().is_some_and(|replica| !replica.in_tree())
+    };
+    let covered = groups.iter().map(Vec::len).sum::<usize>() == world.hosts.len();
+    let long = fault.at.0 >= CUT_MS_MIN.0 && heal.0 >= fault.at.0 + CUT_MS_MIN.1;
+    let skewed = world.plan.scenario.cluster.skew_ms > SKEW_MS_MAX;
+    if fault.kind != FaultKind::Partition || !covered || !long || skewed || !world.hosts.iter().all(calm) {
+        return None;
+    }
+    let sides = groups.iter().map(|group| group.iter().map(|host| world.hosts[*host].node).collect());
+    Some(Cut { from_us: fault.at.us(), until_us: heal.us(), epoch_ms: EPOCH_MS, sides: sides.collect() })
+}
+
+/// The sum of all sequence numbers in the clocks of the remaining nodes. It changes with every op that arrives.
+fn clocks(world: &World) -> u64 {
+    world.staying_replicas().flat_map(|replica| replica.state().clock.iter()).map(|(_, seq)| seq).sum()
 }

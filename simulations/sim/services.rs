@@ -107,6 +107,85 @@ impl Services {
         let mock = &mut self.mocks[at];
         (mock.mode, mock.changed_us, mock.holds_us) = (mode, now_us, now_us + self.rng.between(least, most));
     }
+
+    /// Starts the checks when the process of a host starts. They end with the workload, so that the nodes can agree.
+    pub(super) fn on_start(&mut self, world: &mut World, host: usize) {
+        let workload = &world.plan.scenario.workload;
+        if !workload.mix.contains_key(&Kind::Service) {
+            return;
+        }
+        let end = Duration::from_micros(world.hosts[host].clock.now(workload.until.us()).mono_us);
+        let documents = self.mocks.iter().map(|mock| mock.address.to_string()).collect();
+        world.begin_flow(host, None, documents, move |sim_host| async move {
+            let checks = services::monitor(sim_host.clone(), MockProber(sim_host.clone()));
+            let _ = either(sim_host.sleep_until(end), checks).await;
+        });
+        world.begin_flow(host, None, Vec::new(), move |sim_host| async move {
+            let _ = either(sim_host.sleep_until(end), look(sim_host.clone())).await;
+        });
+    }
+
+    /// A client adds a service that its node lacks, or sometimes removes one. The mock may also fail or recover.
+    pub(super) fn act(&mut self, world: &mut World, home: usize, transaction: &mut Transaction) {
+        let (now, now_us) = (world.now(home), world.now_us);
+        let Some(replica) = world.hosts[home].replica() else { return };
+        let at = self.rng.index(self.mocks.len());
+        let mock = &mut self.mocks[at];
+        let write = match services::is_service(replica, mock.address.as_str()) {
+            true => self.rng.happens(0.002).then_some(Write::Delete),
+            false => services::define(replica, &mock.address, &mock.spec, now).ok().map(|it| Write::Upsert(vec![it])),
+        };
+        if let Some(write) = write {
+            mock.defined_us = now_us;
+            transaction.writes.push((mock.address.clone(), write));
+        }
+        if now_us >= mock.holds_us {
+            let mode = match mock.mode {
+                Mode::Up if self.rng.happens(0.3) => Mode::Hanging,
+                Mode::Up => Mode::Erring,
+                Mode::Erring | Mode::Hanging => Mode::Up,
+            };
+            self.set_mode(at, mode, now_us);
+        }
+    }
+
+    fn on_check(&mut self, world: &mut World, host: usize, service: &str) -> Reply {
+        let at = self.find(service)?;
+        let mock = &self.mocks[at];
+        let (is_local, is_owner) = (mock.spec.check.is_local(), mock.spec.is_owner(&world.hosts[host].name));
+        let has_route = is_local || world.network.has_route(host, mock.near);
+        let (truth, outcome) = match mock.mode {
+            _ if mock.blocked_at == Some(host) => (Truth::WrongHost, Some(CheckOutcome::Forbidden)),
+            _ if is_local && !is_owner => (Truth::WrongHost, Some(CheckOutcome::Refused)),
+            Mode::Up if has_route => (Truth::Up, Some(CheckOutcome::Passed)),
+            Mode::Up => (Truth::CutOff, None),
+            Mode::Erring if has_route => (Truth::Down, Some(CheckOutcome::Refused)),
+            Mode::Erring | Mode::Hanging => (Truth::Down, None),
+        };
+        self.history.checked(at, host, world.hosts[host].generation, truth);
+        Some((self.rng.below(TIMEOUT_MS / 2), outcome?.into()))
+    }
+
+    fn on_restart(&mut self, world: &mut World, service: &str) -> Reply {
+        let at = self.find(service)?;
+        let works = self.rng.happens(0.5);
+        if works && self.mocks[at].mode != Mode::Up {
+            self.set_mode(at, Mode::Up, world.now_us);
+            world.probes.reached(Probe::ServiceRestarted);
+        }
+        let answer = if works { CheckOutcome::Passed.into() } else { CheckOutcome::Exited.with_code(1) };
+        Some((self.rng.below(2 * INTERVAL_MS), answer))
+    }
+
+    /// Checks the new events of the services that changed at a host.
+    pub(super) fn on_changed(&mut self, world: &mut World, host: usize, names: &[Arc<str>]) {
+        for name in names.iter().filter_map(|name| name.strip_prefix(COLLECTION)?.strip_prefix('/')) {
+            let (Some(at), Some(replica)) = (self.find(name), world.hosts[host].replica()) else { continue };
+            let (mock, process) = (&self.mocks[at], (host, world.hosts[host].generation));
+            let verdict = self.history.check_events(at, mock, process, replica, &mut world.probes);
+            world.record_verdict(host, verdict);
+        }
+    }
 }
 
 /// The connection of a host to the mock services.
@@ -117,10 +196,10 @@ struct MockProber(SimHost);
 type Reply = Option<(u64, Answer)>;
 
 impl MockProber {
-    async fn ask(&self, reply: impl FnOnce(&mut World) -> Reply + Send + 'static) -> Answer {
+    async fn ask(&self, reply: impl FnOnce(&mut Services, &mut World) -> Reply + Send + 'static) -> Answer {
         let slot = Arc::new(Mutex::new(None));
         let filled = slot.clone();
-        self.0.report(move |world| *locked(&filled) = reply(world));
+        self.0.report(move |programs, world| *locked(&filled) = reply(&mut programs.services, world));
         // The world receives the report as soon as this workflow waits.
         self.0.sleep(Duration::from_millis(1)).await;
         let reply: Reply = *locked(&slot);
@@ -133,12 +212,12 @@ impl MockProber {
 impl Prober for MockProber {
     fn check(&self, service: &str, _: &Check, _: bool) -> impl Future<Output = Answer> + Send {
         let (host, service) = (self.0.index(), service.to_owned());
-        self.ask(move |world| world.mock_is_checked(host, &service))
+        self.ask(move |services, world| services.on_check(world, host, &service))
     }
 
     fn recover(&self, service: &str, _: &str) -> impl Future<Output = Answer> + Send {
         let service = service.to_owned();
-        self.ask(move |world| world.mock_is_restarted(&service))
+        self.ask(move |services, world| services.on_restart(world, &service))
     }
 }
 
@@ -146,92 +225,6 @@ async fn look(sim_host: SimHost) {
     loop {
         sim_host.sleep(LOOK).await;
         let host = sim_host.index();
-        sim_host.report(move |world| world.check_service_status(host));
-    }
-}
-
-impl World {
-    /// Starts the checks when the process of a host starts. They end with the workload, so that the nodes can agree.
-    pub(super) fn monitor_starts(&mut self, host: usize) {
-        let workload = &self.plan.scenario.workload;
-        if !workload.mix.contains_key(&Kind::Service) {
-            return;
-        }
-        let end = Duration::from_micros(self.hosts[host].clock.now(workload.until.us()).mono_us);
-        let documents = self.services.mocks.iter().map(|mock| mock.address.to_string()).collect();
-        self.begin_flow(host, None, documents, move |sim_host| async move {
-            let checks = services::monitor(sim_host.clone(), MockProber(sim_host.clone()));
-            let _ = either(sim_host.sleep_until(end), checks).await;
-        });
-        self.begin_flow(host, None, Vec::new(), move |sim_host| async move {
-            let _ = either(sim_host.sleep_until(end), look(sim_host.clone())).await;
-        });
-    }
-
-    /// A client adds a service that its node lacks, or sometimes removes one. The mock may also fail or recover.
-    pub(super) fn service_client_acts(&mut self, home: usize, transaction: &mut Transaction) {
-        let (now, now_us) = (self.now(home), self.now_us);
-        let (Some(replica), state) = (self.hosts[home].replica(), &mut self.services) else { return };
-        let at = state.rng.index(state.mocks.len());
-        let mock = &mut state.mocks[at];
-        let write = match services::is_service(replica, mock.address.as_str()) {
-            true => state.rng.happens(0.002).then_some(Write::Delete),
-            false => services::define(replica, &mock.address, &mock.spec, now).ok().map(|it| Write::Upsert(vec![it])),
-        };
-        if let Some(write) = write {
-            mock.defined_us = now_us;
-            transaction.writes.push((mock.address.clone(), write));
-        }
-        if now_us >= mock.holds_us {
-            let mode = match mock.mode {
-                Mode::Up if state.rng.happens(0.3) => Mode::Hanging,
-                Mode::Up => Mode::Erring,
-                Mode::Erring | Mode::Hanging => Mode::Up,
-            };
-            state.set_mode(at, mode, now_us);
-        }
-    }
-
-    /// True if the network lets a host reach another host, or a service near that host.
-    pub(super) fn has_route(&self, a: usize, b: usize) -> bool {
-        !self.network.faults.is_cut(a, b) && !self.network.faults.is_cut(b, a)
-    }
-
-    fn mock_is_checked(&mut self, host: usize, service: &str) -> Reply {
-        let at = self.services.find(service)?;
-        let mock = &self.services.mocks[at];
-        let (is_local, is_owner) = (mock.spec.check.is_local(), mock.spec.is_owner(&self.hosts[host].name));
-        let has_route = is_local || self.has_route(host, mock.near);
-        let (truth, outcome) = match mock.mode {
-            _ if mock.blocked_at == Some(host) => (Truth::WrongHost, Some(CheckOutcome::Forbidden)),
-            _ if is_local && !is_owner => (Truth::WrongHost, Some(CheckOutcome::Refused)),
-            Mode::Up if has_route => (Truth::Up, Some(CheckOutcome::Passed)),
-            Mode::Up => (Truth::CutOff, None),
-            Mode::Erring if has_route => (Truth::Down, Some(CheckOutcome::Refused)),
-            Mode::Erring | Mode::Hanging => (Truth::Down, None),
-        };
-        self.services.history.checked(at, host, self.hosts[host].generation, truth);
-        Some((self.services.rng.below(TIMEOUT_MS / 2), outcome?.into()))
-    }
-
-    fn mock_is_restarted(&mut self, service: &str) -> Reply {
-        let (at, state) = (self.services.find(service)?, &mut self.services);
-        let works = state.rng.happens(0.5);
-        if works && state.mocks[at].mode != Mode::Up {
-            state.set_mode(at, Mode::Up, self.now_us);
-            self.probes.reached(Probe::ServiceRestarted);
-        }
-        let answer = if works { CheckOutcome::Passed.into() } else { CheckOutcome::Exited.with_code(1) };
-        Some((state.rng.below(2 * INTERVAL_MS), answer))
-    }
-
-    /// Checks the new events of the services that changed at a host.
-    pub(super) fn check_service_events(&mut self, host: usize, names: &[Arc<str>]) {
-        for name in names.iter().filter_map(|name| name.strip_prefix(COLLECTION)?.strip_prefix('/')) {
-            let (Some(at), Some(replica)) = (self.services.find(name), self.hosts[host].replica()) else { continue };
-            let (mock, process) = (&self.services.mocks[at], (host, self.hosts[host].generation));
-            let verdict = self.services.history.check_events(at, mock, process, replica, &mut self.probes);
-            self.record_verdict(host, verdict);
-        }
+        sim_host.report(move |programs, world| programs.services.check_status(world, host));
     }
 }

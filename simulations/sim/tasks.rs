@@ -11,12 +11,14 @@ use folkmoot_fleet::tasks::{
 };
 use serde_json::{Value as Json, json};
 
+use super::driver::Driver;
 use super::flows::SimHost;
 use super::oracle::decisions::History;
 use super::oracle::fence::Resources;
 use super::oracle::{Verdict, tasks, wrong};
 use super::probe::Probe;
 use super::rng::Rng;
+use super::simulation::Simulation;
 use super::workload::Transaction;
 use super::world::World;
 
@@ -92,6 +94,60 @@ impl Tasks {
         tasks::check(task, history)?;
         self.resources.held("tasks", task, &guard.lock)
     }
+
+    /// Lets a client take one random action: create a task, work on a task, change a task, or run `look_after`.
+    pub(super) fn act(&mut self, world: &mut World, home: usize, client: usize, transaction: &mut Transaction) {
+        let now_ms = world.now(home).wall_ms;
+        if self.made == 0 || self.made < TASKS_MAX && self.rng.happens(0.15) {
+            transaction.writes.extend(self.new_task(now_ms));
+            return;
+        }
+        let task = self.rng.index(self.made);
+        match self.rng.below(12) {
+            10.. => transaction.writes.extend(self.change_task(world, home, task)),
+            0 => {
+                let edit = Write::Edits(vec![Task::ask_to_cancel()]);
+                let open = task_at(world, home, task).is_some_and(|task| task.state.may_become(TaskState::Cancelled));
+                let wanted = open && self.rng.happens(0.3);
+                transaction.writes.extend(Address::parse(&name(task)).ok().filter(|_| wanted).map(|at| (at, edit)));
+            }
+            1..5 => world.begin_flow(home, None, vec![name(task)], move |sim_host| look_after(sim_host, task)),
+            _ => {
+                let task = Some(task).filter(|_| self.rng.happens(0.5));
+                let shift = self.shift(client, task);
+                Self::begin_shift(world, home, shift);
+            }
+        }
+    }
+
+    /// Deletes some of the finished tasks, and puts the others again with a new priority. A node that is cut off may
+    /// put a task that the others have finished and deleted.
+    fn change_task(&mut self, world: &mut World, home: usize, task: usize) -> Option<(Address, Write)> {
+        let mut fields = world.hosts[home].replica()?.view(&name(task))?.fields;
+        let is_deleted = task % 2 == 1 && task_at(world, home, task)?.state == TaskState::Done;
+        fields.insert("priority".into(), json!(self.rng.below(100)));
+        Some((Address::parse(&name(task)).ok()?, if is_deleted { Write::Delete } else { Write::Put(fields) }))
+    }
+
+    fn begin_shift(world: &mut World, home: usize, shift: Shift) {
+        let documents = match shift.task {
+            Some(task) => vec![name(task)],
+            None => (0..TASKS_MAX).map(name).collect(),
+        };
+        // At each host, a client works on one task at a time.
+        world.begin_flow(home, Some(format!("client-{}", shift.client)), documents, |sim_host| work(sim_host, shift));
+    }
+
+    fn end_task(world: &mut World, home: usize, task: usize) {
+        let is_free = |task: Task| task.state == TaskState::Pending && !task.cancel;
+        if !task_at(world, home, task).is_some_and(is_free) {
+            return world.begin_flow(home, None, vec![name(task)], move |sim_host| look_after(sim_host, task));
+        }
+        // Use a separate client for each task, because a client works on one task at a time.
+        let (client, end) = (usize::MAX - task, Ended::Done { result: Json::Null });
+        let (lease, naps) = (Duration::from_secs(1), [Duration::ZERO; 2]);
+        Self::begin_shift(world, home, Shift { client, task: Some(task), lease, naps, starts: false, end });
+    }
 }
 
 /// A worker claims a task, does it, and reports how it ended.
@@ -121,8 +177,8 @@ async fn work(host: SimHost, shift: Shift) {
 /// A worker writes to the resource that its token protects.
 fn write(host: &SimHost, task: &str, token: u64) {
     let name = format!("{COLLECTION}/{task}");
-    host.report(move |world| {
-        let overtaken = world.tasks.resources.write(&name, token);
+    host.report(move |programs, world| {
+        let overtaken = programs.tasks.resources.write(&name, token);
         world.probes.reached_if(Probe::TaskLost, overtaken);
     });
 }
@@ -167,86 +223,34 @@ async fn look_after(host: SimHost, task: usize) {
     };
 }
 
-impl World {
-    /// Lets a client take one random action: create a task, work on a task, change a task, or run `look_after`.
-    pub(super) fn task_client_acts(&mut self, home: usize, client: usize, transaction: &mut Transaction) {
-        let now_ms = self.now(home).wall_ms;
-        let tasks = &mut self.tasks;
-        if tasks.made == 0 || tasks.made < TASKS_MAX && tasks.rng.happens(0.15) {
-            transaction.writes.extend(tasks.new_task(now_ms));
-            return;
-        }
-        let task = tasks.rng.index(tasks.made);
-        match tasks.rng.below(12) {
-            10.. => transaction.writes.extend(self.change_task(home, task)),
-            0 => {
-                let edit = Write::Edits(vec![Task::ask_to_cancel()]);
-                let open = self.task_at(home, task).is_some_and(|task| task.state.may_become(TaskState::Cancelled));
-                let wanted = open && self.tasks.rng.happens(0.3);
-                transaction.writes.extend(Address::parse(&name(task)).ok().filter(|_| wanted).map(|at| (at, edit)));
-            }
-            1..5 => self.begin_flow(home, None, vec![name(task)], move |sim_host| look_after(sim_host, task)),
-            _ => {
-                let task = Some(task).filter(|_| self.tasks.rng.happens(0.5));
-                let shift = self.tasks.shift(client, task);
-                self.begin_shift(home, shift);
-            }
-        }
-    }
-
-    /// Deletes some of the finished tasks, and puts the others again with a new priority. A node that is cut off may
-    /// put a task that the others have finished and deleted.
-    fn change_task(&mut self, home: usize, task: usize) -> Option<(Address, Write)> {
-        let mut fields = self.hosts[home].replica()?.view(&name(task))?.fields;
-        let is_deleted = task % 2 == 1 && self.task_at(home, task)?.state == TaskState::Done;
-        fields.insert("priority".into(), json!(self.tasks.rng.below(100)));
-        Some((Address::parse(&name(task)).ok()?, if is_deleted { Write::Delete } else { Write::Put(fields) }))
-    }
-
-    fn begin_shift(&mut self, home: usize, shift: Shift) {
-        let documents = match shift.task {
-            Some(task) => vec![name(task)],
-            None => (0..TASKS_MAX).map(name).collect(),
-        };
-        // At each host, a client works on one task at a time.
-        self.begin_flow(home, Some(format!("client-{}", shift.client)), documents, |sim_host| work(sim_host, shift));
-    }
-
-    fn task_at(&self, host: usize, task: usize) -> Option<Task> {
-        let view = self.hosts[host].replica()?.view(&name(task))?;
-        Some(Task::of(&id(task), &view.fields, Vec::new()))
-    }
-
+impl Simulation {
     /// Lets one host finish all open tasks after the faults are healed. This check finds tasks that are lost or stuck.
     pub(super) fn end_all_tasks(&mut self) {
-        let Some(home) = self.home_with_quorum().filter(|_| self.tasks.made > 0) else { return };
-        let open = |world: &Self| -> Vec<usize> {
-            let ended = |task: Task| matches!(task.state, TaskState::Done | TaskState::Failed | TaskState::Cancelled);
-            let is_open = |task: &usize| world.task_at(home, *task).is_some_and(|task| !ended(task));
-            (0..world.tasks.made).filter(is_open).collect()
+        let Some(home) = self.driver.world.home_with_quorum().filter(|_| self.driver.programs.tasks.made > 0) else {
+            return;
         };
-        let have_ended = |world: &Self| open(world).is_empty();
-        let in_time = self.pursue(self.now_us + END_US, 300_000, have_ended, |world| {
-            open(world).into_iter().for_each(|task| world.end_task(home, task));
+        let open = |driver: &Driver| -> Vec<usize> {
+            let ended = |task: Task| matches!(task.state, TaskState::Done | TaskState::Failed | TaskState::Cancelled);
+            let is_open = |task: &usize| task_at(&driver.world, home, *task).is_some_and(|task| !ended(task));
+            (0..driver.programs.tasks.made).filter(is_open).collect()
+        };
+        let have_ended = |driver: &Driver| open(driver).is_empty();
+        let in_time = self.pursue(self.driver.world.now_us + END_US, 300_000, have_ended, |driver| {
+            open(driver).into_iter().for_each(|task| Tasks::end_task(&mut driver.world, home, task));
         });
         if !in_time {
-            let open = open(self);
+            let open = open(&self.driver);
             let text = format!("{} tasks have still not ended long after the last fault: {open:?}", open.len());
-            return self.record_verdict(home, wrong("tasks", text));
+            return self.driver.world.record_verdict(home, wrong("tasks", text));
         }
-        if self.finding.is_none() {
-            self.decided.complete.push(COLLECTION);
+        let world = &mut self.driver.world;
+        if world.finding.is_none() {
+            world.decided.complete.push(COLLECTION);
         }
     }
+}
 
-    fn end_task(&mut self, home: usize, task: usize) {
-        let is_free = |task: Task| task.state == TaskState::Pending && !task.cancel;
-        if !self.task_at(home, task).is_some_and(is_free) {
-            return self.begin_flow(home, None, vec![name(task)], move |sim_host| look_after(sim_host, task));
-        }
-        // Use a separate client for each task, because a client works on one task at a time.
-        let (client, end) = (usize::MAX - task, Ended::Done { result: Json::Null });
-        let (lease, naps) = (Duration::from_secs(1), [Duration::ZERO; 2]);
-        self.begin_shift(home, Shift { client, task: Some(task), lease, naps, starts: false, end });
-    }
+fn task_at(world: &World, host: usize, task: usize) -> Option<Task> {
+    let view = world.hosts[host].replica()?.view(&name(task))?;
+    Some(Task::of(&id(task), &view.fields, Vec::new()))
 }

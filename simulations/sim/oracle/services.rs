@@ -15,7 +15,7 @@ use folkmoot_fleet::services::{BreakerState, EventKind, Health, LastCheck, Servi
 use super::{Verdict, wrong};
 use crate::fault::{Fault, FaultKind};
 use crate::probe::{Probe, Probes};
-use crate::services::{INTERVAL_MS, Mock, Mode};
+use crate::services::{INTERVAL_MS, Mock, Mode, Services};
 use crate::world::World;
 
 /// The time for a report to reach a linked node, besides the delay of the network.
@@ -100,75 +100,62 @@ impl History {
     }
 }
 
-impl World {
+impl Services {
     /// Checks the status of each service at a host.
-    pub(crate) fn check_service_status(&mut self, host: usize) {
-        let up = || (0..self.hosts.len()).filter(|host| self.hosts[*host].is_up());
-        let processes = up().map(|host| (host, self.hosts[host].generation)).collect();
-        let routes = up().flat_map(|a| (0..self.hosts.len()).map(move |b| (a, b))).map(|(a, b)| self.has_route(a, b));
+    pub(crate) fn check_status(&mut self, world: &mut World, host: usize) {
+        let up = || (0..world.hosts.len()).filter(|host| world.hosts[*host].is_up());
+        let processes = up().map(|host| (host, world.hosts[host].generation)).collect();
+        let routes =
+            up().flat_map(|a| (0..world.hosts.len()).map(move |b| (a, b))).map(|(a, b)| world.network.has_route(a, b));
         let topology =
-            (self.tally.faults, processes, self.network.between.values().copied().collect(), routes.collect());
-        let is_pulling = up().filter_map(|host| self.hosts[host].replica()).any(|it| it.puller().current().is_some());
-        let group = self.settled_group(host);
-        let history = &mut self.services.history;
+            (world.tally.faults, processes, world.network.between.values().copied().collect(), routes.collect());
+        let is_pulling = up().filter_map(|host| world.hosts[host].replica()).any(|it| it.puller().current().is_some());
+        let group = settled_group(world, host);
+        let history = &mut self.history;
         if is_pulling || history.topology != topology {
-            (history.topology, history.disturbed_us) = (topology, self.now_us);
+            (history.topology, history.disturbed_us) = (topology, world.now_us);
         }
         let Some(group) = group else { return };
-        for at in 0..self.services.mocks.len() {
-            match self.compare_status(host, &group, &self.services.mocks[at]) {
-                Ok(probe) => probe.into_iter().for_each(|probe| self.probes.reached(probe)),
-                Err(text) => return self.record_verdict(host, wrong("services", text)),
+        for at in 0..self.mocks.len() {
+            match self.compare_status(world, host, &group, &self.mocks[at]) {
+                Ok(probe) => probe.into_iter().for_each(|probe| world.probes.reached(probe)),
+                Err(text) => return world.record_verdict(host, wrong("services", text)),
             }
         }
     }
 
-    /// The running hosts that `host` reaches. Returns `None` unless they are all linked to each other and to nobody
-    /// else. Also returns `None` after a fault that can keep linked nodes from writing, or from accepting writes.
-    fn settled_group(&self, host: usize) -> Option<Vec<usize>> {
-        use FaultKind::*;
-        let is_plain = |fault: &Fault| {
-            fault.at.us() > self.now_us
-                || matches!(fault.kind, Partition | Isolate | Crash | Kill | Pause | Skew | Jump)
-        };
-        let up = || (0..self.hosts.len()).filter(|other| self.hosts[*other].is_up());
-        let group: Vec<usize> = up().filter(|other| self.has_route(host, *other)).collect();
-        let fits = |a: usize, b: usize| match group.contains(&b) {
-            true => a >= b || self.has_route(a, b) && self.network.between.contains_key(&(a, b)),
-            false => !self.has_route(a, b),
-        };
-        let is_mesh = |a: usize| self.hosts[a].replica().is_some_and(|it| it.has_data() && !it.in_tree());
-        let is_settled = group.iter().all(|a| is_mesh(*a) && up().all(|b| fits(*a, b)));
-        let is_fenced = self.probes.count(Probe::Fenced) > 0;
-        (is_settled && !is_fenced && self.plan.scenario.faults.iter().all(is_plain)).then_some(group)
-    }
-
     /// Compares the status at a host with the mock. Returns the kind of comparison, or `None` if it is too early.
-    fn compare_status(&self, host: usize, group: &[usize], mock: &Mock) -> Result<Option<Probe>, String> {
-        let read = |replica| Service::read(replica, &mock.address, self.now(host)).ok();
-        let Some(shown) = self.hosts[host].replica().and_then(read) else { return Ok(None) };
-        let (spec, (delivery_ms, is_lossy)) = (&mock.spec, self.delivery_ms());
-        let has_owner = group.iter().any(|host| spec.is_owner(&self.hosts[*host].name));
+    fn compare_status(
+        &self,
+        world: &World,
+        host: usize,
+        group: &[usize],
+        mock: &Mock,
+    ) -> Result<Option<Probe>, String> {
+        let read = |replica| Service::read(replica, &mock.address, world.now(host)).ok();
+        let Some(shown) = world.hosts[host].replica().and_then(read) else { return Ok(None) };
+        let (spec, (delivery_ms, is_lossy)) = (&mock.spec, delivery_ms(world));
+        let has_owner = group.iter().any(|host| spec.is_owner(&world.hosts[*host].name));
         let may_check = |host: &usize| {
-            mock.blocked_at != Some(*host) && spec.precedence(mock.address.id(), &self.hosts[*host].name).is_some()
+            mock.blocked_at != Some(*host) && spec.precedence(mock.address.id(), &world.hosts[*host].name).is_some()
         };
-        let takeover_ms = if has_owner { 0 } else { spec.takeover_ms(self.hosts.len().saturating_sub(2)) };
-        let settled_us = self.services.history.disturbed_us.max(mock.defined_us) + (SETTLE_MS + takeover_ms) * 1_000;
+        let takeover_ms = if has_owner { 0 } else { spec.takeover_ms(world.hosts.len().saturating_sub(2)) };
+        let settled_us = self.history.disturbed_us.max(mock.defined_us) + (SETTLE_MS + takeover_ms) * 1_000;
         let report_us = (INTERVAL_MS + spec.timeout_ms() + delivery_ms) * 1_000;
         let due_us = settled_us.max(mock.changed_us) + report_us;
-        let routes = group.iter().filter(|host| spec.check.is_local() || self.has_route(**host, mock.near)).count();
-        if self.now_us < due_us || ![0, group.len()].contains(&routes) {
+        let routes =
+            group.iter().filter(|host| spec.check.is_local() || world.network.has_route(**host, mock.near)).count();
+        if world.now_us < due_us || ![0, group.len()].contains(&routes) {
             return Ok(None);
         }
         let (is_checked, has_route) = (group.iter().any(may_check), routes > 0);
         // The breaker changes only after several checks in a row.
-        let has_followed = self.now_us >= due_us + u64::from(spec.failures) * INTERVAL_MS * 1_000;
+        let has_followed = world.now_us >= due_us + u64::from(spec.failures) * INTERVAL_MS * 1_000;
         let is_closed = shown.breaker == BreakerState::Closed;
         let is_counted = shown.health == Health::Failing && !(is_closed && has_followed);
         // Only its timestamp tells the age of a report from a catch-up. So a clock that is ahead makes it stale.
-        let has_caught_up =
-            self.services.history.caught_up_us.get(&host).is_some_and(|us| self.now_us < us + report_us);
-        let by_stamp_ms = |check: &LastCheck| self.now(host).wall_ms.saturating_sub(check.at_ms);
+        let has_caught_up = self.history.caught_up_us.get(&host).is_some_and(|us| world.now_us < us + report_us);
+        let by_stamp_ms = |check: &LastCheck| world.now(host).wall_ms.saturating_sub(check.at_ms);
         let looks_old = shown.last_check.as_ref().is_some_and(|check| by_stamp_ms(check) > spec.stale_after_ms());
         let is_right = match mock.mode {
             _ if !is_checked => shown.stale,
@@ -179,7 +166,7 @@ impl World {
             _ => matches!(shown.health, Health::Failing | Health::Unconfirmed),
         };
         if !is_right {
-            let (mode, for_ms) = (mock.mode, (self.now_us - mock.changed_us) / 1_000);
+            let (mode, for_ms) = (mock.mode, (world.now_us - mock.changed_us) / 1_000);
             let truth = format!("{} is {mode:?} since {for_ms} ms, for the hosts {group:?}", mock.address);
             return Err(format!("{truth}, but {} shows {shown:?}", crate::node_name(host)));
         }
@@ -189,16 +176,34 @@ impl World {
             (false, _) => Probe::ServiceStale,
         }))
     }
+}
 
-    /// The time that a report may take to a linked node. The flag is true if the node may miss reports.
-    fn delivery_ms(&self) -> (u64, bool) {
-        let (network, limits) = (&self.plan.scenario.network, &self.plan.scenario.limits);
-        let is_tight =
-            ["live_window_bytes", "parked_batches", "parked_bytes"].iter().any(|it| limits.contains_key(*it));
-        let is_bad = network.drop > 0.0 || network.loss > 0.0 || network.kilobytes_per_s > 0;
-        // One of the rare code paths skips a batch.
-        let is_lossy = is_bad || is_tight || self.hooks.rare > 0;
-        let delay_ms = network.region_delay_ms.iter().flatten().fold(network.delay_ms[1], |a, b| a.max(*b));
-        ((delay_ms + network.jitter_ms) as u64 + if is_lossy { LOSSY_DELIVERY_MS } else { DELIVERY_MS }, is_lossy)
-    }
+/// The running hosts that `host` reaches. Returns `None` unless they are all linked to each other and to nobody
+/// else. Also returns `None` after a fault that can keep linked nodes from writing, or from accepting writes.
+fn settled_group(world: &World, host: usize) -> Option<Vec<usize>> {
+    use FaultKind::*;
+    let is_plain = |fault: &Fault| {
+        fault.at.us() > world.now_us || matches!(fault.kind, Partition | Isolate | Crash | Kill | Pause | Skew | Jump)
+    };
+    let up = || (0..world.hosts.len()).filter(|other| world.hosts[*other].is_up());
+    let group: Vec<usize> = up().filter(|other| world.network.has_route(host, *other)).collect();
+    let fits = |a: usize, b: usize| match group.contains(&b) {
+        true => a >= b || world.network.has_route(a, b) && world.network.between.contains_key(&(a, b)),
+        false => !world.network.has_route(a, b),
+    };
+    let is_mesh = |a: usize| world.hosts[a].replica().is_some_and(|it| it.has_data() && !it.in_tree());
+    let is_settled = group.iter().all(|a| is_mesh(*a) && up().all(|b| fits(*a, b)));
+    let is_fenced = world.probes.count(Probe::Fenced) > 0;
+    (is_settled && !is_fenced && world.plan.scenario.faults.iter().all(is_plain)).then_some(group)
+}
+
+/// The time that a report may take to a linked node. The flag is true if the node may miss reports.
+fn delivery_ms(world: &World) -> (u64, bool) {
+    let (network, limits) = (&world.plan.scenario.network, &world.plan.scenario.limits);
+    let is_tight = ["live_window_bytes", "parked_batches", "parked_bytes"].iter().any(|it| limits.contains_key(*it));
+    let is_bad = network.drop > 0.0 || network.loss > 0.0 || network.kilobytes_per_s > 0;
+    // One of the rare code paths skips a batch.
+    let is_lossy = is_bad || is_tight || world.hooks.rare > 0;
+    let delay_ms = network.region_delay_ms.iter().flatten().fold(network.delay_ms[1], |a, b| a.max(*b));
+    ((delay_ms + network.jitter_ms) as u64 + if is_lossy { LOSSY_DELIVERY_MS } else { DELIVERY_MS }, is_lossy)
 }

@@ -1,0 +1,219 @@
+//! Drives the replicas. Only [`Driver::input`] passes inputs to a replica. It also carries out the outputs of the
+//! replica, and passes its events to the programs. After each input, the oracles check the node.
+
+use std::collections::VecDeque;
+
+use folkmoot_core::engine::keys::Keys;
+use folkmoot_core::engine::message::Message;
+use folkmoot_core::engine::own::OwnWrite;
+use folkmoot_core::engine::{Input, Output};
+
+use super::client::Sessions;
+use super::expectations::Expectations;
+use super::oracle::bounds;
+use super::probe::Probe;
+use super::programs::Programs;
+use super::world::{Due, Next, World};
+
+/// The world, and all that reacts to the events of its nodes.
+#[derive(Debug)]
+pub(super) struct Driver {
+    pub world: World,
+    pub programs: Programs,
+    pub sessions: Sessions,
+    pub expectations: Expectations,
+}
+
+impl Driver {
+    pub fn new(world: World) -> Self {
+        let (scenario, nodes) = (&world.plan.scenario, world.plan.scenario.cluster.nodes);
+        Self {
+            programs: Programs::new(world.plan.seed, nodes),
+            sessions: Sessions::new(scenario.workload.clients, nodes),
+            expectations: Expectations::default(),
+            world,
+        }
+    }
+
+    /// Handles an event for the running process of a host.
+    pub(super) fn on_due(&mut self, host: usize, due: Due) {
+        match due {
+            Due::Tick { at_us } => {
+                if self.world.hosts[host].process.as_ref().is_some_and(|process| process.tick_us == at_us) {
+                    self.input(host, Input::Tick);
+                }
+            }
+            Due::Disk { ticket, works } => self.disk_done(host, ticket, works),
+            Due::Stopped => {
+                self.stop(host, false);
+                self.start(host);
+            }
+            Due::Discarded => self.restart_discarded(host),
+            Due::Refused => {
+                // The cluster may not have noticed yet that the old host with this name is down. So start the
+                // process again after a second.
+                self.stop(host, false);
+                self.world.after(1_000_000, Next::Start { host });
+                self.world.after(1_001_000, Next::Dial { host });
+            }
+            Due::History => self.run_history(host, None),
+            Due::Archive { peer, message } => self.run_history(host, Some((peer, message))),
+            Due::Workflows => self.continue_host(host),
+        }
+    }
+
+    /// Continues the evictions and workflows of a host. A paused host does this when it resumes.
+    pub(super) fn continue_host(&mut self, host: usize) {
+        if self.world.hosts[host].is_up() {
+            for write in self.programs.evictions.take_agreed(&mut self.world, host) {
+                self.write(host, &[write]);
+            }
+            self.run_flows(host);
+        }
+    }
+
+    /// Passes an input to a node, carries out its outputs, and lets the oracles check the node.
+    pub(super) fn input(&mut self, host: usize, input: Input) {
+        let mut inputs = VecDeque::from([input]);
+        while let Some(input) = inputs.pop_front() {
+            if self.world.hosts[host].process.is_none() {
+                return;
+            }
+            if self.world.hosts[host].paused {
+                self.world.hosts[host].waiting.push(input);
+                continue;
+            }
+            if matches!(input, Input::Tick) {
+                let now = self.world.now(host);
+                // First apply the quarantined writes of replicas that are no longer fenced. These writes must not count
+                // as writes of this node.
+                self.world.hosts[host].process.iter_mut().for_each(|process| process.replica.take_in_released(now));
+                self.come_back(host);
+                self.write_own(host);
+            }
+            self.handle(host, input);
+            inputs.extend(self.carry_out(host));
+            self.check(host);
+            self.world.check_indexes(host);
+        }
+    }
+
+    /// Passes an input to the replica. A node that has asked a quorum may now write the decision into a document. The
+    /// simulator must record this write like any other.
+    fn handle(&mut self, host: usize, input: Input) {
+        let now = self.world.now(host);
+        let may_decide = match &input {
+            Input::Message { bytes, .. } => Message::is_ballot(bytes),
+            input => matches!(input, Input::Persisted { .. } | Input::RedoSynced { .. } | Input::Tick),
+        };
+        let asked = self.world.hosts[host].replica().filter(|_| may_decide).map(|replica| replica.documents_asked());
+        if let Some(asked) = asked.filter(|asked| !asked.is_empty()) {
+            self.locally(host, &asked, |replica, now| replica.handle(input, now));
+        } else if let Some(process) = &mut self.world.hosts[host].process {
+            process.replica.handle(input, now);
+        }
+    }
+
+    /// Lets a node make the internal writes that are due in this tick, and records them. A write can trigger another
+    /// write.
+    fn write_own(&mut self, host: usize) {
+        let seq = |driver: &Self| driver.world.hosts[host].replica().map(|replica| replica.own_seq());
+        let mut before = None;
+        while before != seq(self) {
+            before = seq(self);
+            self.write_own_once(host);
+        }
+    }
+
+    fn write_own_once(&mut self, host: usize) {
+        let now = self.world.now(host);
+        let Some(replica) = self.world.hosts[host].replica() else { return };
+        for own in replica.own_writes(now) {
+            self.world.probes.reached_if(Probe::Anchored, own == OwnWrite::Anchor);
+            self.world.probes.reached_if(Probe::SettledByVote, matches!(own, OwnWrite::Vote(_)));
+            let documents =
+                self.world.hosts[host].replica().map(|replica| replica.documents_of(&own)).unwrap_or_default();
+            self.locally(host, &documents, |replica, now| replica.write_own(&own, now));
+        }
+    }
+
+    /// Carries out the outputs of a replica that did something without an input.
+    pub(super) fn flush(&mut self, host: usize) {
+        self.carry_out(host).into_iter().for_each(|input| self.input(host, input));
+        self.world.check_indexes(host);
+    }
+
+    /// Carries out the outputs of a replica, in order. Returns the inputs that follow from them.
+    fn carry_out(&mut self, host: usize) -> Vec<Input> {
+        let mut inputs = Vec::new();
+        let Some(process) = &mut self.world.hosts[host].process else { return inputs };
+        let outputs: Vec<Output> = process.replica.drain().collect();
+        for output in outputs {
+            match output {
+                Output::Send { link, message, .. } => self.world.send(host, link.0, message),
+                Output::Disconnect { link, reason, .. } => {
+                    self.world.probes.reached(Probe::MalformedPeer);
+                    self.close_end(link.0, host, &reason);
+                }
+                Output::Archive { peer, message } => {
+                    self.world.due_at(host, self.world.now_us, Due::Archive { peer, message })
+                }
+                Output::Persist { ticket, write } => {
+                    self.world.archive_write(host, &write, false);
+                    self.world.hosts[host].disk.in_flight.insert(ticket, write);
+                    self.world.disk_starts(host, ticket);
+                }
+                Output::Schedule { at_us } => self.world.schedule(host, at_us),
+                Output::Verify(claim) => {
+                    if !self.world.hosts[host].keys.verify(&claim.replica.node, &claim.hash, &claim.signature) {
+                        inputs.push(Input::Forged { replica: claim.replica, seq: claim.seq });
+                    }
+                }
+                Output::Emit(event) => self.on_event(host, event),
+            }
+        }
+        inputs
+    }
+
+    /// Lets the oracles check a node.
+    pub(super) fn check(&mut self, host: usize) {
+        let world = &mut self.world;
+        let large = world.is_large();
+        let Some(process) = &mut world.hosts[host].process else { return };
+        let mut verdict = process.shadow.check(&process.replica, &mut world.ledger);
+        if verdict.is_ok() && (!large || world.tally.events.is_multiple_of(16)) {
+            verdict = bounds::check(&process.replica, &world.limits);
+        }
+        verdict = verdict.and_then(|()| self.programs.fences.fenced_writes.check(&process.replica));
+        let arrived = process.shadow.take_arrived();
+        let undisturbed = !world.hosts[host].disturbed;
+        let written = arrived.iter().filter_map(|dot| world.ledger.op(*dot)).filter(|op| op.ends && op.at_us > 0);
+        written.filter(|_| undisturbed).for_each(|op| world.spread.delivered(world.now_us - op.at_us));
+        world.record_verdict(host, verdict);
+        world.check_timers(host);
+    }
+}
+
+impl World {
+    fn check_indexes(&mut self, host: usize) {
+        let Some(process) = &mut self.hosts[host].process else { return };
+        let verdict = process.index_scan.check(&process.replica, &mut self.probes);
+        self.record_verdict(host, verdict);
+    }
+
+    fn schedule(&mut self, host: usize, at_us: u64) {
+        // The replica's clock started a second before the clock of the simulation.
+        let at_us = at_us.saturating_sub(1_000_000).max(self.now_us);
+        if let Some(process) = &mut self.hosts[host].process {
+            process.tick_us = at_us;
+            self.due_at(host, at_us, Due::Tick { at_us });
+        }
+    }
+
+    fn check_timers(&mut self, host: usize) {
+        let Some(process) = &self.hosts[host].process else { return };
+        let Some(thaw) = &process.thaw else { return };
+        let verdict = thaw.check(&process.replica, self.other_replicas(host), self.now(host));
+        self.record_verdict(host, verdict);
+    }
+}
