@@ -3,13 +3,13 @@
 //! The language is that of a schema's rules, with two differences. There is a function `sum`. And a loop visits the
 //! keys of an object in sorted order, so that a seed always gives the same run.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
 
 use cel::common::ast::{CallExpr, EntryExpr, Expr};
-use cel::objects::Key;
 use cel::parser::Parser;
 use cel::{Context, Env, ExecutionError, IdedExpr, Value};
+use folkmoot_core::conflict::variables::{of_json, to_json};
 use folkmoot_core::document::settings::EXPRESSION_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
@@ -83,7 +83,7 @@ impl Expression {
         context.add_function("sum", sum).map_err(|error| error.to_string())?;
         context.add_function(IN_ORDER, in_order).map_err(|error| error.to_string())?;
         for (name, value) in variables.iter().filter(|(name, _)| self.uses(name)) {
-            context.add_variable_from_value(name.as_str(), of_json(value));
+            context.add_variable_as_val(name.as_str(), of_json(value));
         }
         let stack_bytes = (self.levels + 2) * STACK_BYTES_PER_LEVEL;
         let value = stacker::maybe_grow(stack_bytes, stack_bytes, || context.resolve(&self.tree));
@@ -176,37 +176,6 @@ fn describe(error: &ExecutionError) -> String {
         }
         other => super::plain::plain(&other.to_string()),
     }
-}
-
-fn of_json(json: &Json) -> Value {
-    match json {
-        Json::Null => Value::Null,
-        Json::Bool(on) => Value::Bool(*on),
-        Json::Number(n) => n.as_i64().map_or_else(|| Value::Float(n.as_f64().unwrap_or(f64::NAN)), Value::Int),
-        Json::String(text) => Value::String(Arc::new(text.clone())),
-        Json::Array(items) => Value::List(Arc::new(items.iter().map(of_json).collect())),
-        Json::Object(members) => {
-            let members = members.iter().map(|(key, value)| (Key::String(Arc::new(key.clone())), of_json(value)));
-            Value::Map(cel::objects::Map { map: Arc::new(HashMap::from_iter(members)) })
-        }
-    }
-}
-
-fn to_json(value: &Value) -> Option<Json> {
-    Some(match value {
-        Value::Null => Json::Null,
-        Value::Bool(on) => Json::from(*on),
-        Value::Int(n) => Json::from(*n),
-        Value::UInt(n) => Json::from(*n),
-        Value::Float(n) => Json::Number(serde_json::Number::from_f64(*n)?),
-        Value::String(text) => Json::from(text.as_str()),
-        Value::List(items) => Json::Array(items.iter().map(to_json).collect::<Option<_>>()?),
-        Value::Map(members) => {
-            let members = BTreeMap::from_iter(members.map.iter()).into_iter();
-            Json::Object(members.map(|(key, value)| Some((key.to_string(), to_json(value)?))).collect::<Option<_>>()?)
-        }
-        _ => return None,
-    })
 }
 
 /// A text in which each `{…}` is an expression, such as `jobs/{node}-{turn}`.

@@ -18,7 +18,7 @@ use smallvec::{SmallVec, smallvec};
 
 use super::cost::{self, Cost};
 use super::failure;
-use super::variables::{STEP_NS, Seen, Variables};
+use super::variables::{STEP_NS, Seen, Variables, to_json};
 
 /// The functions of the language. Building this table takes far longer than evaluating an expression.
 static ENVIRONMENT: LazyLock<Arc<Env>> = LazyLock::new(|| Arc::new(Env::stdlib()));
@@ -313,33 +313,6 @@ pub(super) fn shortened(text: &str) -> String {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text.to_owned(),
     }
-}
-
-fn to_json(value: &Value) -> Option<Json> {
-    Some(match value {
-        Value::Null => Json::Null,
-        Value::Bool(on) => Json::Bool(*on),
-        Value::Int(int) => Json::from(*int),
-        Value::UInt(int) => Json::from(*int),
-        Value::Float(float) => Json::Number(serde_json::Number::from_f64(*float)?),
-        Value::String(text) => Json::String(text.to_string()),
-        Value::List(items) => Json::Array(items.iter().map(to_json).collect::<Option<_>>()?),
-        Value::Map(members) => {
-            // A hash map has no fixed order. Sort its keys, so that the result is the same on every node.
-            let hashed = &members.map;
-            let mut members: Vec<_> = hashed.iter().collect();
-            members.sort_by(|a, b| a.0.cmp(b.0));
-            let mut object = serde_json::Map::new();
-            for (key, value) in members {
-                // The keys `1` and `'1'` are different in CEL, but equal in JSON.
-                if object.insert(key.to_string(), to_json(value)?).is_some() {
-                    return None;
-                }
-            }
-            Json::Object(object)
-        }
-        _ => return None,
-    })
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use cel::Value;
 use cel::common::types::{CelBool, CelDouble, CelInt, CelList, CelMap, CelMapKey, CelNull, CelString, CelUInt};
 use cel::common::value::{CowVal, Val};
 use cel::context::VariableResolver;
@@ -326,8 +327,36 @@ impl<'a> Source<'a> {
     }
 }
 
-/// Integers become CEL's signed integers, so that `x == 5` works as expected.
-fn of_json(json: &Json) -> Box<dyn Val + '_> {
+/// Converts a value of CEL to JSON. Returns `None` if JSON has no such value.
+pub fn to_json(value: &Value) -> Option<Json> {
+    Some(match value {
+        Value::Null => Json::Null,
+        Value::Bool(on) => Json::Bool(*on),
+        Value::Int(int) => Json::from(*int),
+        Value::UInt(int) => Json::from(*int),
+        Value::Float(float) => Json::Number(serde_json::Number::from_f64(*float)?),
+        Value::String(text) => Json::String(text.to_string()),
+        Value::List(items) => Json::Array(items.iter().map(to_json).collect::<Option<_>>()?),
+        Value::Map(members) => {
+            // A hash map has no fixed order. Sort its keys, so that the result is the same on every node.
+            let hashed = &members.map;
+            let mut members: Vec<_> = hashed.iter().collect();
+            members.sort_by(|a, b| a.0.cmp(b.0));
+            let mut object = serde_json::Map::new();
+            for (key, value) in members {
+                // The keys `1` and `'1'` are different in CEL, but equal in JSON.
+                if object.insert(key.to_string(), to_json(value)?).is_some() {
+                    return None;
+                }
+            }
+            Json::Object(object)
+        }
+        _ => return None,
+    })
+}
+
+/// Converts JSON to a value of CEL. Integers become CEL's signed integers, so that `x == 5` works as expected.
+pub fn of_json(json: &Json) -> Box<dyn Val + '_> {
     match json {
         Json::Null => Box::new(CelNull),
         Json::Bool(on) => Box::new(CelBool::from(*on)),
