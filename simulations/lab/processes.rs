@@ -101,7 +101,7 @@ pub fn sum_of(page: &str, counter: &str) -> Option<u64> {
 }
 
 /// True if each view shows at least `nodes` live members, and no member is missing.
-pub fn all_met(views: &[ClusterView], nodes: usize) -> bool {
+pub fn all_connected(views: &[ClusterView], nodes: usize) -> bool {
     views.iter().all(|view| view.alive() >= nodes && !view.partitioned)
 }
 

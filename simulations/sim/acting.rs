@@ -144,7 +144,7 @@ fn writes_of(action: &Action, replica: &Replica) -> Result<Vec<(Address, Write)>
 }
 
 /// Sets the limits of the workers, and does the periodic work on their rights, as a real node does.
-async fn tend(host: SimHost, workers: BTreeMap<String, Amounts>) {
+async fn maintain_workers(host: SimHost, workers: BTreeMap<String, Amounts>) {
     let capacities = Capacities::on(host.clone());
     loop {
         for (worker, limits) in &workers {
@@ -183,7 +183,7 @@ impl Acting {
         let workers = world.plan.scenario.capacity.clone();
         if !workers.is_empty() {
             let documents = workers.keys().map(|worker| capacity_name(worker)).collect();
-            world.begin_flow(host, None, documents, |sim_host| tend(sim_host, workers));
+            world.begin_flow(host, None, documents, |sim_host| maintain_workers(sim_host, workers));
         }
     }
 

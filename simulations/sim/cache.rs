@@ -26,7 +26,7 @@ const KEYS: [&str; 4] = ["a", "b", "c", "d"];
 const TAGS: [&str; 2] = ["red", "blue"];
 /// The clients use more keys than a cache can hold.
 const LIMITS: CacheLimits = CacheLimits { entries: 3, bytes: 1 << 20, ttl: Duration::from_secs(1) };
-const TEND_EVERY: Duration = Duration::from_millis(500);
+const MAINTAIN_EVERY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub struct Caches {
@@ -101,7 +101,7 @@ impl Caches {
             let until = Duration::from_micros(world.hosts[host].clock.now(workload.until.us()).mono_us);
             let memory = Arc::new(CacheMemory::new(LIMITS));
             self.memories.insert(host, memory.clone());
-            world.begin_flow(host, None, copies(), move |sim_host| tend(Cache::on(sim_host, memory), until));
+            world.begin_flow(host, None, copies(), move |sim_host| maintain(Cache::on(sim_host, memory), until));
         }
     }
 
@@ -223,11 +223,11 @@ async fn invalidate(cache: Cache<SimHost>, invalidation: Invalidation) {
 }
 
 /// Does the periodic work of a cache, as the real node does. It stops at `until`, so that the nodes can agree.
-async fn tend(cache: Cache<SimHost>, until: Duration) {
+async fn maintain(cache: Cache<SimHost>, until: Duration) {
     let (host, index) = (&cache.host, cache.host.index());
     while host.clock() < until {
         let before = host.look(Replica::own_seq);
-        let _ = cache.tend(TEND_EVERY * index as u32);
+        let _ = cache.tend(MAINTAIN_EVERY * index as u32);
         let (statistics, has_deleted) = (cache.statistics(), host.look(Replica::own_seq) > before);
         host.report(move |_, world| {
             world.probes.reached_if(Probe::CacheCopyDeleted, has_deleted);
@@ -236,6 +236,6 @@ async fn tend(cache: Cache<SimHost>, until: Duration) {
             world.probes.reached_if(Probe::CacheEvicted, statistics.evicted > 0);
             world.record_verdict(index, check_bounds(&statistics));
         });
-        host.sleep(TEND_EVERY).await;
+        host.sleep(MAINTAIN_EVERY).await;
     }
 }

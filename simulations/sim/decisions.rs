@@ -113,7 +113,7 @@ impl Decisions {
     ) {
         let Ok(QuorumReply::Fields(verdict)) = outcome else { return };
         world.probes.reached(Probe::FieldDecided);
-        let checked = world.decided.told(asked, &verdict);
+        let checked = world.decided.answered(asked, &verdict);
         world.record_verdict(host, checked);
         self.learn(world, place, asked, &verdict);
     }

@@ -109,7 +109,7 @@ impl Evictions {
         let host = attempt.host;
         match &outcome {
             Ok(QuorumReply::Fields(verdict)) => {
-                let mut checked = world.decided.told(&attempt.asked, verdict);
+                let mut checked = world.decided.answered(&attempt.asked, verdict);
                 if checked.is_ok() && verdict.outcome == FieldsOutcome::Done {
                     // The set of voters may have changed while they decided.
                     let since = attempt.voters.as_ref().map_or(0, |voters| voters.version);

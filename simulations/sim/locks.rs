@@ -106,7 +106,7 @@ impl Locks {
         match outcome {
             Ok(QuorumReply::Lock(verdict)) => {
                 world.probes.reached(Probe::Decided);
-                let checked = self.history.told(asked.lock, asked.floor, asked.request, &verdict);
+                let checked = self.history.answered(asked.lock, asked.floor, asked.request, &verdict);
                 world.record_verdict(host, checked);
                 self.follow(world, place, asked.request, &verdict);
             }

@@ -77,7 +77,7 @@ impl Placements {
     pub fn decided(&mut self, document: &str, guard: &Guard) -> Verdict {
         let Some(worker) = (0..WORKERS).find(|worker| name(*worker) == document) else { return Ok(()) };
         match escrow_of(guard.fields.get(ESCROW)) {
-            Ok(escrow) => self.history.told(worker, guard.fields.version, &escrow),
+            Ok(escrow) => self.history.answered(worker, guard.fields.version, &escrow),
             Err(error) => wrong("capacity", format!("{document} cannot be read: {error}")),
         }
     }
@@ -101,7 +101,7 @@ impl Placements {
     /// Starts the periodic work on rights when the process of a host starts.
     pub(super) fn on_start(world: &mut World, host: usize) {
         if world.plan.scenario.workload.mix.contains_key(&Kind::Place) {
-            world.begin_flow(host, None, (0..WORKERS).map(name).collect(), tend);
+            world.begin_flow(host, None, (0..WORKERS).map(name).collect(), maintain_rights);
         }
     }
 
@@ -239,7 +239,7 @@ async fn reclaim(host: SimHost, at: usize, replica: ReplicaId) {
 }
 
 /// Does the periodic work on the rights of a host, as the real node does in `src/node`.
-async fn tend(host: SimHost) {
+async fn maintain_rights(host: SimHost) {
     let capacities = Capacities::on(host.clone());
     loop {
         for at in 0..WORKERS {

@@ -86,7 +86,7 @@ probes! {
     BaseOfThree, "three or more siblings have one base";
     ChangesSummed, "a merge adds up the changes of a number";
     ChangesMerged, "a merge combines changes of different keys";
-    PartitionTold, "the report about a planned partition is checked";
+    PartitionReported, "the report about a planned partition is checked";
     Anchored, "a node publishes a signed anchor of its audit";
     AuditProven, "the audit on a disk matches its anchors";
     VotersChanged, "the set of voters changes";

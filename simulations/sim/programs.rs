@@ -109,10 +109,10 @@ impl Programs {
         let collection = name.split('/').next();
         match (outcome, asked) {
             (Ok(QuorumReply::Lock(verdict)), _) if collection == Some(vms::COLLECTION) => {
-                self.vms.history.told_lock(name, verdict.lock())
+                self.vms.history.lock_answered(name, verdict.lock())
             }
             (Ok(QuorumReply::Fields(verdict)), Some(asked)) => {
-                world.decided.told(asked, verdict)?;
+                world.decided.answered(asked, verdict)?;
                 match collection {
                     Some(vms::COLLECTION) => self.vms.history.decided(name, &verdict.guard),
                     Some(tasks::COLLECTION) => self.tasks.decided(name, &verdict.guard, &world.decided),

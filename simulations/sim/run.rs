@@ -288,7 +288,7 @@ impl Simulation {
             return;
         };
         let verdict = partitions::check_planned(&cut, replica, &world.ledger);
-        world.probes.reached(Probe::PartitionTold);
+        world.probes.reached(Probe::PartitionReported);
         world.record_verdict(0, verdict);
     }
 }

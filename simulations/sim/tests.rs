@@ -161,8 +161,8 @@ fn planted_bugs_are_found() {
 #[ignore = "slow: tries many seeds"]
 fn a_partition_report_is_checked_against_the_planned_cut() {
     let scenario = scenario("split-brain-heals");
-    let is_told = |seed| run(&scenario, seed, RunOptions::default()).probes.count(Probe::PartitionTold) > 0;
-    assert!((1..=4).any(is_told), "the report of the partition was not checked with any of these seeds");
+    let is_reported = |seed| run(&scenario, seed, RunOptions::default()).probes.count(Probe::PartitionReported) > 0;
+    assert!((1..=4).any(is_reported), "the report of the partition was not checked with any of these seeds");
     for mutant in [Mutant::OtherSideForgotten, Mutant::CutForgotten] {
         check_found("split-brain-heals", mutant, "partitions");
     }

@@ -90,7 +90,7 @@ fn meeting(apart: usize) -> (f64, f64) {
     let listed = |pair: &Pair| pair.replicas.each_ref().map(|replica| replica.conflicts().iter().count());
     write_all(&mut pair, 0, 0, "side-0");
     write_all(&mut pair, 1, apart, "side-1");
-    let met = timed(|| {
+    let merged = timed(|| {
         pair.meet();
         pair.detect();
     });
@@ -102,7 +102,7 @@ fn meeting(apart: usize) -> (f64, f64) {
         pair.detect();
     });
     assert_eq!(listed(&pair), [0; 2]);
-    (met.as_secs_f64() * 1e3, written_over.as_secs_f64() * 1e3)
+    (merged.as_secs_f64() * 1e3, written_over.as_secs_f64() * 1e3)
 }
 
 /// Two replicas with a link that delivers at once. The clock does not move while they exchange messages.

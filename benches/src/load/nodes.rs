@@ -8,7 +8,7 @@ use folkmoot_client::Client;
 use folkmoot_client::view::{all_equal, read_all};
 use folkmoot_lab::cluster::directory;
 use folkmoot_lab::driver::{Driver, Ended, node_name};
-use folkmoot_lab::processes::{Plan, all_met, until};
+use folkmoot_lab::processes::{Plan, all_connected, until};
 use folkmoot_terminal::exit::Error;
 
 use super::report::Criterion;
@@ -66,7 +66,7 @@ impl Nodes {
     pub async fn wait_equal(&self) -> Result<(), Error> {
         until("all nodes are connected and equal", EQUAL_TIMEOUT, async || {
             let views = read_all(&self.clients).await?;
-            Ok((all_met(&views, NODES) && all_equal(&views)).then_some(()))
+            Ok((all_connected(&views, NODES) && all_equal(&views)).then_some(()))
         })
         .await
     }

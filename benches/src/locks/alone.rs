@@ -25,7 +25,7 @@ pub async fn measure(cluster: &Driver, round: u64, length: Duration) -> Result<V
         figures.push(claimed(cluster, round, workers, length).await?);
     }
     for (name, silent) in [("all connections cut", false), ("all other nodes silent", true)] {
-        let took = told(cluster, silent).await?;
+        let took = time_to_no_quorum(cluster, silent).await?;
         figures.push(Measurement::once(format!("{name} → no_quorum"), took.as_secs_f64() * 1e3, "ms"));
     }
     Ok(figures)
@@ -137,7 +137,7 @@ async fn work(client: &Client, queue: &str, worker: u64, until: Instant) -> Resu
 /// Measures the time until the minority side of a partition learns that it has no quorum. If `silent` is false, the
 /// connections are cut, and both sides notice the cut. If `silent` is true, the majority's processes are paused, and
 /// their connections stay open.
-async fn told(cluster: &Driver, silent: bool) -> Result<Duration, Error> {
+async fn time_to_no_quorum(cluster: &Driver, silent: bool) -> Result<Duration, Error> {
     let nodes = cluster.nodes().len();
     // `few` is the largest possible minority. `many` contains the other nodes.
     let (few, many): (Vec<usize>, Vec<usize>) = (0..nodes).partition(|index| *index < nodes.div_ceil(2) - 1);

@@ -123,9 +123,9 @@ mod tests {
             rounds.add(5, OURS, time("lock acquire", 9.0));
         }
         let rows = rounds.rows();
-        let told: Vec<_> = rows.iter().map(|row| (row.figure.as_str(), row.nodes, row.service, row.value)).collect();
+        let figures: Vec<_> = rows.iter().map(|row| (row.figure.as_str(), row.nodes, row.service, row.value)).collect();
         assert_eq!(
-            told,
+            figures,
             [
                 (SYNC, 3, DISK, 1.0),
                 ("lock acquire", 3, OURS, 4.0),

@@ -97,7 +97,7 @@ impl Report {
         );
         let row = |it: &targets::Row| {
             let figure = it.value.map_or("not measured".to_owned(), |value| format!("{} {}", short(value), it.unit));
-            let verdict = it.met.map_or("unknown", |met| if met { "met" } else { "missed" });
+            let verdict = it.is_reached.map_or("unknown", |is_reached| if is_reached { "met" } else { "missed" });
             vec![it.operation.to_owned(), figure, it.target.clone(), verdict.to_owned()]
         };
         page.table(&["operation", "figure", "target", "result"], &self.targets.iter().map(row).collect::<Vec<_>>());

@@ -33,7 +33,8 @@ pub struct Row {
     pub unit: &'static str,
     pub target: String,
     /// `None` if the figure or its reference was not measured.
-    pub met: Option<bool>,
+    #[serde(rename = "met")]
+    pub is_reached: Option<bool>,
 }
 
 impl Alone {
@@ -91,12 +92,12 @@ pub fn rows(report: &Report, alone: &Alone) -> Vec<Row> {
 }
 
 fn row(operation: &'static str, value: Option<f64>, unit: &'static str, target: Target) -> Row {
-    let (target, met) = match target {
+    let (target, is_reached) = match target {
         Target::None => (String::from("unknown"), None),
         AtMost(limit) => (format!("≤ {} {unit}", short(limit)), value.map(|value| value <= limit)),
         AtLeast(limit) => (format!("≥ {} {unit}", short(limit)), value.map(|value| value >= limit)),
     };
-    Row { operation, value, unit, target, met }
+    Row { operation, value, unit, target, is_reached }
 }
 
 impl Row {

@@ -34,7 +34,8 @@ pub struct ContestRecord {
 pub struct ContestMetrics {
     /// The time that was left on the lease when the holder learned that it would lose the lease. Negative if the lease
     /// had already ended.
-    pub told_before_end_ms: Option<f64>,
+    #[serde(rename = "told_before_end_ms")]
+    pub warned_before_end_ms: Option<f64>,
     /// The time from the first fault to the takeover.
     pub hurt_to_takeover_ms: Option<f64>,
     /// The time from the end of the old lease to the takeover. The old holder calculates when its lease ends.
@@ -54,7 +55,7 @@ impl ContestRecord {
             Verdict::new("one holder at a time", grants, fence.overlaps()),
             Verdict::new("tokens grow with each holder", grants, self.tokens()),
             Verdict::new("stale writes are refused", fence.accepted(), fence.stale()),
-            Verdict::new("an owner is told before its lease ends", takeovers, self.told()),
+            Verdict::new("an owner is told before its lease ends", takeovers, self.late_warnings()),
             Verdict::new("late writes of a stopped worker are refused", stops, self.late()),
             Verdict::new("another worker takes over in time", takeovers, self.in_time()),
             Verdict::new("all nodes agree on the holder", grants, self.said.clone()),
@@ -71,11 +72,11 @@ impl ContestRecord {
         back.chain(self.fence.twice.iter().cloned()).collect()
     }
 
-    fn told(&self) -> Vec<String> {
+    fn late_warnings(&self) -> Vec<String> {
         let lost = self.fence.takeovers().map(|(before, _)| before).filter(|period| !stopped(period));
-        let wrong = lost.filter_map(|LeasePeriod { worker, until_us, told_us, .. }| match told_us {
+        let wrong = lost.filter_map(|LeasePeriod { worker, until_us, warned_us, .. }| match warned_us {
             None => Some(format!("w{worker} never learned that it had lost its lease")),
-            Some(told_us) if told_us < until_us => None,
+            Some(warned_us) if warned_us < until_us => None,
             Some(us) => {
                 Some(format!("w{worker} learned of its loss {:.1} ms after its lease had ended", ms(*until_us, *us)))
             }
@@ -87,13 +88,14 @@ impl ContestRecord {
     /// worker may write late.
     fn late(&self) -> Vec<String> {
         let (fence, mut wrong) = (&self.fence, Vec::new());
-        for (LeasePeriod { worker, token, told_us, continued_us, .. }, _) in
+        for (LeasePeriod { worker, token, warned_us, continued_us, .. }, _) in
             fence.takeovers().filter(|(t, _)| stopped(t))
         {
             if !fence.late().any(|(late, _)| late.token == *token) {
                 wrong.push(format!("no late write of w{worker} arrived, so the fence was not tested"));
             }
-            if continued_us.is_some_and(|on_us| told_us.is_none_or(|told_us| told_us > on_us + LEARNS_WITHIN_US)) {
+            if continued_us.is_some_and(|on_us| warned_us.is_none_or(|warned_us| warned_us > on_us + LEARNS_WITHIN_US))
+            {
                 wrong.push(format!("w{worker} continued, but did not learn in time that it had lost its lease"));
             }
         }
@@ -127,7 +129,7 @@ impl ContestRecord {
         let late_taken = self.fence.stale().len();
         let first = self.fence.takeovers().next();
         ContestMetrics {
-            told_before_end_ms: first.and_then(|(before, _)| Some(ms(before.told_us?, before.until_us))),
+            warned_before_end_ms: first.and_then(|(before, _)| Some(ms(before.warned_us?, before.until_us))),
             hurt_to_takeover_ms: first.and_then(|(_, after)| Some(ms(self.hurt_us?, after.from_us))),
             end_to_takeover_ms: first.map(|(before, after)| ms(before.until_us, after.from_us)),
             writes: self.fence.accepted(),
@@ -139,7 +141,7 @@ impl ContestRecord {
 
 impl ContestMetrics {
     pub fn text(&self) -> String {
-        let told = match self.told_before_end_ms {
+        let warned = match self.warned_before_end_ms {
             Some(ms) if ms >= 0.0 => format!("the owner learned of the loss {ms:.0} ms before its lease ended"),
             Some(ms) => format!("the owner learned of the loss {:.0} ms after its lease ended", -ms),
             None => "the owner never learned of the loss".to_owned(),
@@ -153,7 +155,7 @@ impl ContestMetrics {
             format!("another worker took over {hurt}, {end}")
         };
         format!(
-            "{told}; {taken}; {} writes; {} late writes refused, {} accepted",
+            "{warned}; {taken}; {} writes; {} late writes refused, {} accepted",
             self.writes, self.late_refused, self.late_taken
         )
     }
@@ -170,8 +172,8 @@ mod tests {
 
     const LEASE_US: u64 = 5_000_000;
 
-    fn period(worker: usize, token: u64, from_us: u64, until_us: u64, told_us: Option<u64>) -> LeasePeriod {
-        LeasePeriod { worker, token, from_us, until_us, told_us, ..LeasePeriod::default() }
+    fn period(worker: usize, token: u64, from_us: u64, until_us: u64, warned_us: Option<u64>) -> LeasePeriod {
+        LeasePeriod { worker, token, from_us, until_us, warned_us, ..LeasePeriod::default() }
     }
 
     /// The lease of worker 0 ends at 6 s, and the worker learns of this loss at 5 s. Worker 1 takes over at 6.6 s.
@@ -209,7 +211,7 @@ mod tests {
     fn a_takeover_after_the_lease_passes_and_is_measured() {
         let figures = record().figures();
         assert_eq!(wrong(|_| ()), [""; 0]);
-        assert_eq!(figures.told_before_end_ms, Some(1_000.0));
+        assert_eq!(figures.warned_before_end_ms, Some(1_000.0));
         assert_eq!((figures.hurt_to_takeover_ms, figures.end_to_takeover_ms), (Some(4_600.0), Some(600.0)));
     }
 
@@ -220,8 +222,8 @@ mod tests {
 
     #[test]
     fn an_owner_that_is_told_too_late_or_never_is_found() {
-        for told_us in [Some(6_000_000), None] {
-            assert_eq!(wrong(|record| of(record, 1).told_us = told_us), ["an owner is told before its lease ends"]);
+        for warned_us in [Some(6_000_000), None] {
+            assert_eq!(wrong(|record| of(record, 1).warned_us = warned_us), ["an owner is told before its lease ends"]);
         }
     }
 
@@ -237,7 +239,7 @@ mod tests {
         let stop = |record: &mut ContestRecord| {
             record.fence.signal(0, true, 2_000_000);
             record.fence.signal(0, false, 10_000_000);
-            of(record, 1).told_us = Some(10_100_000);
+            of(record, 1).warned_us = Some(10_100_000);
         };
         assert_eq!(wrong(stop), ["late writes of a stopped worker are refused"]);
         let evaluate = |accepted| {

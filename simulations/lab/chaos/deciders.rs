@@ -25,7 +25,7 @@ pub struct Deciders(Mutex<State>);
 struct State {
     rng: Rng,
     /// For each document, the highest version that any client has received so far.
-    told: [u64; DOCUMENTS],
+    latest: [u64; DOCUMENTS],
     /// For each client and document, the last value that the client has seen.
     seen: BTreeMap<(usize, usize), Option<String>>,
     /// Maps each attempted write (document and value) to the version that the node returned. If the node repeated the
@@ -71,7 +71,7 @@ impl Deciders {
             Some(set) => (format!("has {} decided as {}", name(at), set.value), write(recorder, node, at, set).await),
         };
         let is_done = done.is_ok();
-        self.0.lock().told(client, at, set, known, done);
+        self.0.lock().on_answer(client, at, set, known, done);
         (did, is_done)
     }
 
@@ -82,7 +82,7 @@ impl Deciders {
             return None;
         }
         for at in 0..DOCUMENTS {
-            let known = self.0.lock().told[at];
+            let known = self.0.lock().latest[at];
             for node in stage.driver.running() {
                 let answer = read(recorder, &node.client, at).await;
                 let mut state = self.0.lock();
@@ -131,7 +131,7 @@ impl State {
     fn next_request(&mut self, client: usize) -> (usize, Option<Set>, u64) {
         let document = self.rng.index(DOCUMENTS);
         self.requests += 1;
-        let known = self.told[document];
+        let known = self.latest[document];
         if self.rng.happens(0.15) {
             return (document, None, known);
         }
@@ -143,7 +143,7 @@ impl State {
         (document, Some(Set { value, test }), known)
     }
 
-    fn told(&mut self, client: usize, at: usize, set: Option<Set>, known: u64, answer: Result<Decided, Error>) {
+    fn on_answer(&mut self, client: usize, at: usize, set: Option<Set>, known: u64, answer: Result<Decided, Error>) {
         let Ok((value, version)) = answer else {
             self.failed += 1;
             return;
@@ -161,7 +161,7 @@ impl State {
             self.wrong
                 .push(format!("{} was decided as version {version}, but version {known} was already known", name(at)));
         }
-        self.told[at] = self.told[at].max(version);
+        self.latest[at] = self.latest[at].max(version);
         self.asked.insert((at, value.clone()), Some(version));
         let Some(test) = test else { return };
         self.tests += 1;

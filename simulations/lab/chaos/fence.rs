@@ -21,7 +21,7 @@ pub enum Message {
     /// The renewal succeeded. The lease now ends at `until_us`.
     Renewed { token: u64, until_us: u64 },
     /// The worker stops because it has lost the lease or is about to lose it.
-    Told { token: u64, at_us: u64 },
+    Warned { token: u64, at_us: u64 },
     /// The worker writes to the resource.
     Write { token: u64 },
 }
@@ -37,7 +37,7 @@ pub struct LeasePeriod {
     pub until_us: u64,
     /// The times at which the worker asked for a renewal.
     pub renews_us: Vec<u64>,
-    pub told_us: Option<u64>,
+    pub warned_us: Option<u64>,
     /// The time when the lab paused the worker, if it did. A paused worker cannot notice that its lease has ended.
     pub stopped_us: Option<u64>,
     pub continued_us: Option<u64>,
@@ -73,8 +73,8 @@ impl Fence {
             Message::Renewed { token, until_us } => {
                 self.change(token, |period| period.until_us = period.until_us.max(until_us));
             }
-            Message::Told { token, at_us } => {
-                self.change(token, |period| period.told_us = period.told_us.or(Some(at_us)))
+            Message::Warned { token, at_us } => {
+                self.change(token, |period| period.warned_us = period.warned_us.or(Some(at_us)))
             }
             Message::Write { token } => {
                 let accepted = token >= self.highest;

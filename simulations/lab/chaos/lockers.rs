@@ -28,7 +28,7 @@ struct State {
     rng: Rng,
     fences: [Fence; LOCKS],
     /// For each lock, the highest token that any client has received so far.
-    told: [u64; LOCKS],
+    latest: [u64; LOCKS],
     /// Describes each answer with an outdated token: a higher token was known before the request was sent.
     back: Vec<String>,
     /// The token of each lock that a client holds, as far as the client knows.
@@ -145,7 +145,7 @@ impl State {
         let pending = self.next_request(client, lock, at_us);
         // Measure here, too: if the quorum is lost permanently, no later grant ends the gap.
         self.measure_gap(at_us);
-        Asked { client, lock, pending, at_us, known: self.told[lock] }
+        Asked { client, lock, pending, at_us, known: self.latest[lock] }
     }
 
     fn measure_gap(&mut self, now_us: u64) {
@@ -191,7 +191,7 @@ impl State {
             self.back
                 .push(format!("an answer gave the token {token} for l{lock}, but the token {known} was already known"));
         }
-        self.told[lock] = self.told[lock].max(token);
+        self.latest[lock] = self.latest[lock].max(token);
         match pending {
             PendingRequest::Acquire { first_us, lease_ms, .. } => {
                 // A repeated request can get the first grant, whose lease began with the first request.

@@ -211,7 +211,7 @@ pub struct Spread {
 type Metric = (&'static str, fn(&ContestMetrics) -> Option<f64>);
 
 const FIGURES: [Metric; 3] = [
-    ("told before the lease's end", |figures| figures.told_before_end_ms),
+    ("told before the lease's end", |figures| figures.warned_before_end_ms),
     ("from the fault to the takeover", |figures| figures.hurt_to_takeover_ms),
     ("from the lease's end to the takeover", |figures| figures.end_to_takeover_ms),
 ];

@@ -60,14 +60,14 @@ pub struct Step {
     /// The node that the fault hits, or node 0 if the fault names none.
     pub node: usize,
     /// A description of the fault that this step belongs to.
-    pub says: String,
+    pub text: String,
     /// The index of that fault in the plan.
     pub fault: usize,
 }
 
 impl Step {
     pub fn words(&self) -> String {
-        if self.part == Part::Ends { format!("end of {}", self.says) } else { self.says.clone() }
+        if self.part == Part::Ends { format!("end of {}", self.text) } else { self.text.clone() }
     }
 
     /// Converts the step to trace entries for the HTML report. The step lasted from `from_us` to `to_us`.
@@ -84,13 +84,13 @@ impl Step {
             Act::Continue(_) => ("", "continues"),
             _ => ("", ""),
         };
-        let says = |parts: &[Part]| if parts.contains(&self.part) { self.says.as_str() } else { "" };
+        let text = |parts: &[Part]| if parts.contains(&self.part) { self.text.as_str() } else { "" };
         let entries = [
-            (from_us, What::Fault, says(&[Part::Begins, Part::Happens])),
+            (from_us, What::Fault, text(&[Part::Begins, Part::Happens])),
             (from_us, What::Stop, stops),
             (to_us, What::Start, starts),
-            (to_us, What::Healed, says(&[Part::Ends, Part::Happens])),
-            (to_us, What::Event, says(&[Part::Auxiliary])),
+            (to_us, What::Healed, text(&[Part::Ends, Part::Happens])),
+            (to_us, What::Event, text(&[Part::Auxiliary])),
         ];
         let entries = entries.into_iter().filter(|(.., text)| !text.is_empty());
         entries.map(|(at_us, what, text)| entry(at_us, self.node, what, text))
@@ -149,7 +149,7 @@ impl Timeline {
 
     fn add(&mut self, fault: &Fault, end_ms: u64) {
         let (at, heal, node) = (fault.at.0, fault.heal.map_or(end_ms, |heal| heal.0), fault.node.unwrap_or(0));
-        let says = fault.to_string();
+        let text = fault.to_string();
         use FaultKind::*;
         match fault.kind {
             Partition | Split | Isolate | OneWay | Ring | Bridge | Flap | Swizzle => {
@@ -166,23 +166,23 @@ impl Timeline {
             }
             Restore => {
                 let age = fault.ms.unwrap_or(1_000).unsigned_abs();
-                self.step(at.saturating_sub(age), Act::Keep(node), Part::Auxiliary, node, &format!("{says}: kept"));
-                self.step(at, Act::Restore(node), Part::Happens, node, &says);
+                self.step(at.saturating_sub(age), Act::Keep(node), Part::Auxiliary, node, &format!("{text}: kept"));
+                self.step(at, Act::Restore(node), Part::Happens, node, &text);
                 self.rolled_back.insert(node);
             }
             Replace => {
-                self.step(at, Act::Replace(node), Part::Happens, node, &says);
+                self.step(at, Act::Replace(node), Part::Happens, node, &text);
                 self.rolled_back.insert(node);
             }
             BitFlip => {
-                self.step(at, Act::Flip(node), Part::Happens, node, &says);
+                self.step(at, Act::Flip(node), Part::Happens, node, &text);
                 self.rolled_back.insert(node);
             }
             Join => {
-                self.step(at, Act::Join(self.hosts), Part::Happens, self.hosts, &says);
+                self.step(at, Act::Join(self.hosts), Part::Happens, self.hosts, &text);
                 self.hosts += 1;
             }
-            Leave => self.step(at, Act::Leave(node), Part::Happens, node, &says),
+            Leave => self.step(at, Act::Leave(node), Part::Happens, node, &text),
             Crash | Clone | DiskFull | DiskError | DiskSlow | Misdirect | LostWrite | Rewind | Skew | Jump | Evict
             | Upgrade | Hostile => unreachable!("`input` refuses the fault `{}`", fault.kind),
         }
@@ -241,13 +241,13 @@ impl Timeline {
 
     /// Adds two steps: one begins the fault, and the other ends it.
     fn during(&mut self, fault: &Fault, begin: (u64, Act), end: (u64, Act)) {
-        let (node, says) = (fault.node.unwrap_or(0), fault.to_string());
-        self.step(begin.0, begin.1, Part::Begins, node, &says);
-        self.step(end.0, end.1, Part::Ends, node, &says);
+        let (node, text) = (fault.node.unwrap_or(0), fault.to_string());
+        self.step(begin.0, begin.1, Part::Begins, node, &text);
+        self.step(end.0, end.1, Part::Ends, node, &text);
     }
 
-    fn step(&mut self, at_ms: u64, act: Act, part: Part, node: usize, says: &str) {
-        self.steps.push(Step { at_ms, act, part, node, says: says.to_owned(), fault: 0 });
+    fn step(&mut self, at_ms: u64, act: Act, part: Part, node: usize, text: &str) {
+        self.steps.push(Step { at_ms, act, part, node, text: text.to_owned(), fault: 0 });
     }
 }
 
@@ -302,7 +302,7 @@ mod tests {
     #[test]
     fn the_page_shades_a_fault_from_its_begin_to_its_end() {
         let kinds = |act: Act, part: Part| -> Vec<(u64, What)> {
-            let step = Step { at_ms: 1, act, part, node: 2, says: "a fault".into(), fault: 0 };
+            let step = Step { at_ms: 1, act, part, node: 2, text: "a fault".into(), fault: 0 };
             step.entries(10, 20).map(|entry| (entry.at_us, entry.what)).collect()
         };
         assert_eq!(kinds(Act::Kill(2), Part::Begins), [(10, What::Fault), (10, What::Stop)]);

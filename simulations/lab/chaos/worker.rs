@@ -159,7 +159,7 @@ impl Claim {
     }
 
     async fn tell(&self, token: u64) -> Result<(), folkmoot_client::Error> {
-        self.say(Message::Told { token, at_us: self.us(Instant::now()) }).await.map(drop)
+        self.say(Message::Warned { token, at_us: self.us(Instant::now()) }).await.map(drop)
     }
 
     /// Tells the node that this worker has stopped its VM.

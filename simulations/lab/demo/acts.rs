@@ -118,12 +118,12 @@ pub async fn move_vm(cluster: &Driver) -> Result<Vec<Check>, Error> {
     cluster.wait_equal(EQUAL_TIMEOUT).await?;
     cluster.apply(&Fault::partition(&[vec![OAK, ASH], vec![ELM]])).await?;
 
-    let told = refused(elm, token).await?;
-    let early = LEASE.as_secs_f64() - told.duration_since(asked).as_secs_f64();
+    let warned = refused(elm, token).await?;
+    let early = LEASE.as_secs_f64() - warned.duration_since(asked).as_secs_f64();
     let claim = format!(
         "elm runs VM web and is cut off: it learns {early:.1} s before the end of its lease that it cannot renew"
     );
-    let mut checks = vec![Check::new(claim, told < asked + LEASE)];
+    let mut checks = vec![Check::new(claim, warned < asked + LEASE)];
     let taken = run(oak, "oak", TAKEN_TIMEOUT).await?;
     let after = asked.elapsed().saturating_sub(LEASE).as_secs_f64();
     let claim = format!("oak takes over the VM {after:.1} s after the end of that lease, with a higher token");

@@ -54,7 +54,7 @@ struct Node {
     /// From the last start.
     last: Option<(Ready, Client)>,
     /// The faults that the process has confirmed. `None` if they are not known.
-    told: Option<Block>,
+    confirmed: Option<Block>,
     /// Bound while the node is off, so that the system gives its ports to nobody else.
     held_ports: Vec<TcpSocket>,
 }
@@ -251,7 +251,7 @@ impl Driver {
         let process = Process::launch(&self.plan, index, launch).await?;
         let last = Some((process.ready.clone(), process.client.clone()));
         self.state().nodes[index] =
-            Node { state: NodeState::Running, process: Some(process), last, told: block, held_ports: Vec::new() };
+            Node { state: NodeState::Running, process: Some(process), last, confirmed: block, held_ports: Vec::new() };
         // A node without data has a new id.
         self.write_faults()
     }
@@ -303,7 +303,7 @@ impl Driver {
             sleep(FAULTS_FILE_AGE_MAX).await;
             let node = &mut self.state().nodes[node];
             node.signal(Signal::CONT, NodeState::Running);
-            node.told = None;
+            node.confirmed = None;
         }
     }
 
@@ -338,11 +338,11 @@ impl Driver {
     }
 
     async fn tell(&self, node: usize, block: Block) -> Result<(), Error> {
-        let told = self.state().nodes[node].told.take();
-        if told.as_ref() != Some(&block) {
+        let confirmed = self.state().nodes[node].confirmed.take();
+        if confirmed.as_ref() != Some(&block) {
             self.post(node, "/v1/chaos/block", json!(block)).await?;
         }
-        self.state().nodes[node].told = Some(block);
+        self.state().nodes[node].confirmed = Some(block);
         Ok(())
     }
 

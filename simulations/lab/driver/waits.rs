@@ -10,7 +10,7 @@ use futures::future::{join_all, try_join_all};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::nodes::{Driver, NodeInfo, NodeState};
-use crate::processes::{POLL, all_met, sum_of, until, wait_for_voters_with};
+use crate::processes::{POLL, all_connected, sum_of, until, wait_for_voters_with};
 
 /// The metric that counts the message bytes that a node has sent to its peers.
 const SENT: &str = "folkmoot_net_out_bytes_total";
@@ -32,7 +32,7 @@ impl Driver {
 
     /// Waits until every running node reports that all members are alive.
     pub async fn wait_joined(&self, limit: Duration) -> Result<(), Error> {
-        self.wait_until("all nodes are connected", limit, |views| all_met(views, views.len())).await.map(drop)
+        self.wait_until("all nodes are connected", limit, |views| all_connected(views, views.len())).await.map(drop)
     }
 
     /// Waits until every running node holds the same history and state.

@@ -173,16 +173,16 @@ fn run_scenario(
         story.repeat = Some(again.clone());
         if failures.len() < TOLD_MAX {
             // The first story is told in full. The others are mostly like it.
-            let mut told = match failures.is_empty() {
+            let mut text = match failures.is_empty() {
                 true => format!("{name} seed {seed}: {story}"),
                 false => {
                     format!("{name} seed {seed}: {}\n  {again}", word(story.text.lines().next().unwrap_or_default()))
                 }
             };
             if !outcome.plan.drawn.is_empty() {
-                told += &format!("\n  The seed chose: {}", outcome.plan.drawn.join(", "));
+                text += &format!("\n  The seed chose: {}", outcome.plan.drawn.join(", "));
             }
-            bar.suspend(|| output.say(Block(told)));
+            bar.suspend(|| output.say(Block(text)));
         }
         failures.push((seed, story));
         bar.set_message(format!("{} failed", failures.len()));
@@ -203,13 +203,13 @@ fn run_scenario(
         output.say(format!("{name}: and {} more seeds failed", failures.len() - TOLD_MAX));
     }
     let (seconds, seeds) = (started.elapsed().as_secs_f64(), format!("{first}..{last}"));
-    let told = failures
+    let listed = failures
         .iter()
         .take(TOLD_MAX)
         .map(|(seed, story)| json!({ "seed": seed, "found": story.text, "story": story }));
     let line = json!({
         "scenario": name, "seeds": seeds, "failed": failures.len(), "seconds": seconds,
-        "failures": told.collect::<Vec<_>>(),
+        "failures": listed.collect::<Vec<_>>(),
     });
     output.either(&line, || {
         let (failed, rate) = (failures.len(), (last - first + 1) as f64 / seconds);

@@ -298,11 +298,11 @@ mod tests {
     #[test]
     fn a_worker_counts_each_task_that_starts_or_ends() {
         let steps = Plan::new(vec![worker("w", 1, 0)], vec![task("t", 1, 0, Some(1), Some(2))]).steps;
-        let told = |write: &Write| (write.address.to_string(), write.steps, write.counted);
-        let told: Vec<_> = steps.iter().flatten().map(told).collect();
+        let summary = |write: &Write| (write.address.to_string(), write.steps, write.counted);
+        let summary: Vec<_> = steps.iter().flatten().map(summary).collect();
         let (task, counted) = (("pods/t".to_owned(), 1, 0), ("workers/w".to_owned(), 0, 1));
         let described = ("workers/w".to_owned(), 1, 0);
-        assert_eq!(told, [described, task.clone(), task.clone(), counted.clone(), task, counted]);
+        assert_eq!(summary, [described, task.clone(), task.clone(), counted.clone(), task, counted]);
         let edits = |counter: &str, change| vec![Edit::Incr { field: counter.into(), by: 1 }, change];
         let (field, value) = (String::from("running_tasks"), json!("t"));
         let started = edits("tasks_started", Edit::Add { field: field.clone(), value: value.clone() });

@@ -23,9 +23,9 @@ pub fn check<'a>(
 ) -> Result<Report, Verdict> {
     let (first, end) = own_range();
     let own: Vec<_> = rows.filter(|(key, _)| *key >= first.as_slice() && *key < end.as_slice()).collect();
-    let told = check_reported_once(own.iter().map(|(_, row)| *row));
-    if told.is_err() {
-        return Err(told);
+    let verdict = check_reported_once(own.iter().map(|(_, row)| *row));
+    if verdict.is_err() {
+        return Err(verdict);
     }
     let mut anchors: Vec<Anchor> = holders.flat_map(|holder| holder.audit().anchors().of(&node)).copied().collect();
     anchors.sort_by_key(|anchor| (anchor.index, anchor.hash));
@@ -70,8 +70,8 @@ mod tests {
     fn a_conflict_may_be_reported_again_only_after_it_ended() {
         let is_right = |kinds: &[Kind]| {
             let mut chain = Chain::new(NodeId([7; 32]));
-            let told = |kind: &Kind| Entry::new(*kind, "n", 1).conflict("c").detail(json!({ "rule": "r" }));
-            let rows: Vec<Vec<u8>> = kinds.iter().map(|kind| chain.append(&told(kind)).row.bytes).collect();
+            let entry = |kind: &Kind| Entry::new(*kind, "n", 1).conflict("c").detail(json!({ "rule": "r" }));
+            let rows: Vec<Vec<u8>> = kinds.iter().map(|kind| chain.append(&entry(kind)).row.bytes).collect();
             check_reported_once(rows.iter().map(Vec::as_slice)).is_ok()
         };
         assert!(is_right(&[Kind::Detected, Kind::Resolved, Kind::Detected]));

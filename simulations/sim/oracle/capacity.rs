@@ -42,7 +42,7 @@ pub struct History {
 }
 
 impl History {
-    pub fn told(&mut self, worker: usize, version: u64, escrow: &Escrow) -> Verdict {
+    pub fn answered(&mut self, worker: usize, version: u64, escrow: &Escrow) -> Verdict {
         if let Some(resource) = escrow.allotted().beyond(&escrow.limits) {
             return wrong(
                 "capacity",

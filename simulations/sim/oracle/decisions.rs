@@ -56,7 +56,7 @@ impl History {
         decided.flat_map(|decided| &decided.contents).map(|(version, fields)| (*version, fields))
     }
 
-    pub fn told(&mut self, asked: &Asked, verdict: &FieldsVerdict) -> Verdict {
+    pub fn answered(&mut self, asked: &Asked, verdict: &FieldsVerdict) -> Verdict {
         let (at, fields, lock) = (&asked.document, &verdict.guard.fields, &verdict.guard.lock);
         if fields.version < asked.version || lock.token < asked.token {
             let text = format!(

@@ -36,7 +36,7 @@ impl History {
 
     /// Checks and records an answer about a lock. `floor` is the newest state that any client knew at the time of the
     /// request.
-    pub fn told(
+    pub fn answered(
         &mut self,
         lock: usize,
         floor: Option<Place>,

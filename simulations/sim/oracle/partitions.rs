@@ -39,15 +39,15 @@ pub fn check_alike<'a>(replicas: impl Iterator<Item = &'a Replica>) -> Verdict {
 
 /// Checks the report of a node against the planned cut.
 pub fn check_planned(cut: &Cut, replica: &Replica, ledger: &Ledger) -> Verdict {
-    let told = partitions(replica);
+    let reported = partitions(replica);
     let sides: BTreeSet<BTreeSet<String>> =
         cut.sides.iter().map(|side| side.iter().map(NodeId::to_string).collect()).collect();
     let has = |partition: &&Partition| {
         let found = partition.sides.iter().map(|side| side.members.iter().cloned().collect::<BTreeSet<_>>());
         found.collect::<BTreeSet<_>>() == sides
     };
-    let Some(partition) = told.iter().find(has) else {
-        return wrong("partitions", format!("no report has the sides {sides:?}: {told:?}"));
+    let Some(partition) = reported.iter().find(has) else {
+        return wrong("partitions", format!("no report has the sides {sides:?}: {reported:?}"));
     };
     let (from_ms, until_ms) = (cut.epoch_ms + cut.from_us / 1_000, cut.epoch_ms + cut.until_us / 1_000);
     if partition.from_ms.abs_diff(from_ms) > BLUR_MS || partition.until_ms + BLUR_MS < until_ms {

@@ -20,11 +20,11 @@ pub struct History {
 impl History {
     /// Checks and records a quorum's decision about a VM.
     pub fn decided(&mut self, vm: &str, guard: &Guard) -> Verdict {
-        self.told_lock(vm, &guard.lock)?;
+        self.lock_answered(vm, &guard.lock)?;
         check_host(vm, guard)
     }
 
-    pub fn told_lock(&mut self, vm: &str, lock: &Lock) -> Verdict {
+    pub fn lock_answered(&mut self, vm: &str, lock: &Lock) -> Verdict {
         self.disks.held("vms", vm, lock)
     }
 
