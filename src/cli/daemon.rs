@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use folkmoot_lab::processes::FAULTS_FILE_VARIABLE;
 use folkmoot_node::net::is_open;
-use folkmoot_node::runtime::supervisor::Supervisor;
 use folkmoot_node::secret::Secret;
 use folkmoot_node::{Builder, CheckpointSource, Node, Ready, RunError};
 use folkmoot_server::DnsListeners;
@@ -132,7 +131,7 @@ pub async fn run(
         let _ = tokio::time::timeout(Duration::from_secs(2), serving).await;
     }
     let is_saved = node.shutdown().await;
-    Supervisor::of(&node).check()?;
+    node.data().supervisor().check()?;
     if !is_saved && outcome.is_ok() {
         let text = "the disk did not take the last writes: check it before you start the node again. Writes that were \
                     confirmed as saved are not affected";

@@ -7,7 +7,7 @@ use folkmoot_contract::{
 use folkmoot_core::document::Address;
 use folkmoot_core::document::address::check_collection;
 use folkmoot_fleet::cache;
-use folkmoot_node::cluster::access::is_internal;
+use folkmoot_node::runtime::names::is_internal;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::{Block, Output, many, word};

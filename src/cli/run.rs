@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use clap::Args;
 use folkmoot_node::cluster::keys::wait_for_open_address;
-use folkmoot_node::runtime::supervisor::{Ends, Supervisor};
+use folkmoot_node::runtime::supervisor::Ends;
 use folkmoot_node::{CheckpointSource, Node, Ready, was_restored};
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::log;
@@ -110,7 +110,7 @@ async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
     let signals = tokio::spawn(handle_signals(Signals::listen()?, args.settings, filter, orders));
     let on_ready = move |ready: &Ready, node: &Node| {
         // This task is older than the node, because a signal can arrive during the start.
-        Supervisor::of(node).spawn("signals", Ends::WithNode, async { _ = signals.await });
+        node.data().supervisor().spawn("signals", Ends::WithNode, async { _ = signals.await });
         announce(ready, node, output);
     };
     let ended = daemon::run(config, key, restore, on_ready, told).await;
@@ -142,7 +142,7 @@ async fn tell_how_to_join(node: Node, output: Output) {
     if !output.stdout_is_terminal() {
         return output.say("To add a host, run `folkmoot invite` on a member. It prints the string for --join.");
     }
-    wait_for_open_address(&node, Duration::from_secs(1)).await;
+    wait_for_open_address(node.data(), Duration::from_secs(1)).await;
     let Ok(string) = node.keys().invite() else { return };
     let intro = "To add a host, run this command there. Keep it secret, because it contains the cluster key:";
     let _ = output.line(Block(format!("{intro}\n  folkmoot run --join {}", string.reveal())));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use folkmoot_contract::{ClusterView, redact};
 use folkmoot_node::Node;
-use folkmoot_node::runtime::supervisor::{Ends, Supervisor};
+use folkmoot_node::runtime::supervisor::Ends;
 use folkmoot_terminal::escape;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::many;
@@ -37,7 +37,7 @@ impl Reporter {
     pub fn start(node: &Node) -> Self {
         Self(std::env::var_os("NOTIFY_SOCKET").map(|_| {
             send(&status(node), Some(NotifyState::Ready));
-            Supervisor::of(node).spawn("systemd", Ends::WithNode, report(node.clone()))
+            node.data().supervisor().spawn("systemd", Ends::WithNode, report(node.clone()))
         }))
     }
 

@@ -1,6 +1,6 @@
 //! Times on the command line. The command resolves local times, because the node may be in another time zone.
 
-use folkmoot_node::recovery::past::{Moment, ParseMomentError};
+use folkmoot_node::data::past::{Moment, ParseMomentError};
 use jiff::Timestamp;
 use jiff::civil::{DateTime, Time};
 use jiff::tz::{AmbiguousOffset, TimeZone};

@@ -16,12 +16,39 @@ pub struct StorageTrouble {
     pub cause: String,
 }
 
-/// A bug has stopped the node. Its state in memory may be wrong, so it answers nothing until it is started again.
+/// A bug has stopped the node. Its state in memory may be wrong, so it answers nothing until it is started again. A
+/// handle that outlives the last `Node` gets this error too.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("this node has stopped because of a bug: {cause}. Restart the node, and report the bug with its log")]
+#[error("{}", self.message())]
 pub struct Broken {
     /// The failure that stopped the node.
     pub cause: String,
+}
+
+impl Broken {
+    const DROPPED: &str = "its last `Node` was dropped";
+
+    #[doc(hidden)]
+    pub fn dropped() -> Self {
+        Self { cause: Self::DROPPED.to_owned() }
+    }
+
+    /// True if the node has stopped because its last `Node` was dropped, and not because of a bug.
+    pub fn is_dropped(&self) -> bool {
+        self.cause == Self::DROPPED
+    }
+
+    fn message(&self) -> String {
+        let cause = &self.cause;
+        match self.is_dropped() {
+            true => format!("this node has stopped because {cause}. Keep a `Node` for as long as you use its handles"),
+            false => {
+                format!(
+                    "this node has stopped because of a bug: {cause}. Restart the node, and report the bug with its log"
+                )
+            }
+        }
+    }
 }
 
 /// A plain request for a document that belongs to a built-in command.

@@ -2,17 +2,21 @@
 //! the replica through a [`Node`].
 //!
 //! [`Builder`] starts a node. [`Node`] reads, writes and watches. Each application has a handle, such as [`Tasks`], and
-//! owns its state. Start reading in `runtime/builder.rs` and `runtime/handle.rs`.
+//! owns its state. Start reading in `builder.rs` and `handle.rs`.
+//!
+//! A folder imports only the folders in the rows below it. `fleet` and `recovery` do not import each other.
 //!
 //! | folder | purpose | handles |
 //! |---|---|---|
-//! | [`runtime`] | the start, threads, supervision, metrics | [`Alerts`], [`Chaos`], [`Partitions`] |
-//! | [`data`] | reads, writes, watches | [`Collection`], [`Schemas`], [`Conflicts`], [`Advisor`] |
-//! | [`cluster`] | members and voters | [`Cluster`], [`Quorum`], [`Lock`], [`Keys`], [`Replicas`], [`AccessTokens`] |
-//! | [`recovery`] | ways to go back | [`History`], [`Audit`], [`Checkpoints`] |
-//! | [`fleet`] | the built-in applications | [`Tasks`], [`Vms`], [`Workers`], [`Messages`] and others |
 //! | [`testing`] | a cluster inside one process, for tests | |
-//! | [`store`], [`net`] | disks and links. They know nothing about the other folders | |
+//! | `builder`, [`handle`] | start and own everything | [`Builder`], [`Node`] |
+//! | [`monitoring`] | alerts, metrics, status | [`Alerts`], [`Cluster`] |
+//! | [`fleet`] | the built-in applications | [`Tasks`], [`Vms`], [`Workers`], [`Messages`] and others |
+//! | [`recovery`] | backups and evidence | [`Checkpoints`], [`Audit`] |
+//! | [`cluster`] | members and voters | [`Quorum`], [`Lock`], [`Keys`], [`Replicas`], [`AccessTokens`] |
+//! | [`data`] | reads, writes, watches, the past | [`Collection`], [`Schemas`], [`Conflicts`], [`History`] and others |
+//! | [`runtime`] | the replica's lock, the driver, threads, supervision | [`Chaos`] |
+//! | [`store`], [`net`] | disks and links | |
 //!
 //! The crate `folkmoot` exports these types with all their public methods, and has their examples. So an operation
 //! that only the server or the program needs is a free function, which that crate does not export.
@@ -22,9 +26,12 @@
 
 #![warn(missing_docs)]
 
+mod builder;
 pub mod cluster;
 pub mod data;
 pub mod fleet;
+pub mod handle;
+pub mod monitoring;
 pub mod net;
 pub mod recovery;
 pub mod runtime;
@@ -32,13 +39,12 @@ pub mod secret;
 pub mod store;
 pub mod testing;
 
+pub use builder::Builder;
 pub use cluster::access::{AccessTokens, Issued, TokenRefusal, TokensError};
 pub use cluster::ballots::Quorum;
-pub use cluster::decide::{DecideError, Decided, Decision, Take};
 pub use cluster::gate::GateError;
-pub use cluster::handle::Cluster;
 pub use cluster::keys::{
-    JoinString, JoinStringError, Keys, KeysError, LISTEN_FOR_OTHER_HOSTS, Rotate, has_remote_peers,
+    Join, JoinString, JoinStringError, Keys, KeysError, LISTEN_FOR_OTHER_HOSTS, Rotate, has_remote_peers,
 };
 pub use cluster::leave::LeaveError;
 pub use cluster::lock::{Grant, Lock, LockError, LockGuard, LockStatus, Lost};
@@ -46,13 +52,19 @@ pub use cluster::membership::{EvictError, RecoverError};
 pub use cluster::replicas::{FenceError, Replicas};
 pub use data::advisor::{Advisor, AdvisorError};
 pub use data::collection::{Collection, CollectionError, TypedEvents};
-pub use data::conflicts::{ConflictFilter, Conflicts, DataSources, PartitionError, Resolution, ResolveError, Resolved};
+pub use data::conflicts::{
+    ConflictFilter, Conflicts, DataSources, PartitionError, Partitions, Resolution, ResolveError, Resolved,
+};
 pub use data::filtered::{FilterEvent, FilterEvents};
+pub use data::find::embedder::{EmbedError, EmbeddingsEndpoint, EndpointError};
 pub use data::find::{FindError, Found, Nearest, Paging, Query, VectorError};
 pub use data::idempotency::{IdempotencyError, IdempotencyKey, KeyRetention};
+pub use data::import::ImportError;
+pub use data::past::{History, Moment, ParseMomentError, PastChange, PastError, PastPage};
 pub use data::read::{Behind, Listed, Read, Shown};
 pub use data::schemas::Schemas;
 pub use data::watch::{Change, ConflictNote, ParsePositionError, Position, WatchError, WatchEvent};
+pub use data::write::decision::{DecideError, Decided, Decision, Take};
 pub use data::write::{
     DocumentWrite, Durability, IfMatch, Missing, ParseDurabilityError, Receipt, WriteBody, WriteError, WriteId,
 };
@@ -60,7 +72,7 @@ pub use fleet::agents::{Agents, AgentsError};
 pub use fleet::cache::Cache;
 pub use fleet::capacity::{Capacities, EscrowError, Reclaimed, Released};
 pub use fleet::instances::{CatalogPart, Instances, ListedInstance, MemberHost};
-pub use fleet::knowledge::{Added, EmbedError, EmbeddingsEndpoint, EndpointError, Knowledge, KnowledgeError};
+pub use fleet::knowledge::{Added, Knowledge, KnowledgeError};
 pub use fleet::messages::{InboxEvent, Messages, MessagesError, Sent};
 pub use fleet::services::{CheckSettings, CheckTarget, NamedCommand, Services, ServicesError};
 pub use fleet::tasks::{Claim, Depth, Queue, Renewed, Tasks, TasksError};
@@ -69,19 +81,17 @@ pub use fleet::workers::{WorkerFilter, Workers, WorkersError, note_worker};
 pub use folkmoot_core::engine::schemas::Origin as SchemaOrigin;
 pub use folkmoot_core::engine::session::{Dropped, ParseTokenError, SessionToken};
 pub use folkmoot_fleet::write::{Broken, DefinitionError, Reserved};
+pub use handle::Node;
+pub use monitoring::alerts::{AlertSettings, AlertSettingsError, Alerts, Webhook};
+pub use monitoring::cluster::Cluster;
 pub use net::LinkFaults;
 pub use recovery::audit::{Audit, AuditError};
 pub use recovery::checkpoints::{
     Checkpoints, CheckpointsError, Export as CheckpointExport, Schedule, Source as CheckpointSource,
 };
 pub use recovery::disaster::was_restored;
-pub use recovery::import::ImportError;
-pub use recovery::past::{History, Moment, ParseMomentError, PastChange, PastError, PastPage};
-pub use runtime::alerts::{AlertSettings, AlertSettingsError, Alerts, Webhook};
-pub use runtime::builder::Builder;
 pub use runtime::chaos::Chaos;
 pub use runtime::driver::FREE_BYTES_MIN;
-pub use runtime::handle::{Node, StorageTrouble};
-pub use runtime::measurements::{Metric, MetricKind};
-pub use runtime::settings::{Join, Ready, RunError};
-pub use runtime::status::Partitions;
+pub use runtime::handle::StorageTrouble;
+pub use runtime::metrics::{Metric, MetricKind};
+pub use runtime::settings::{Ready, RunError};

@@ -110,7 +110,7 @@ async fn reads(node: &Node, rounds: u64, documents: u64, state: (&str, &Moment, 
 
 async fn checkpoints(node: &Node, dir: &Path, rounds: u64, changed: u64) -> Measured<Vec<Measurement>> {
     let (mut samples, mut bytes) = (Vec::new(), 0);
-    let raw_bytes = capture(node, None, Duration::ZERO).await?.raw_bytes();
+    let raw_bytes = capture(node.data(), None, Duration::ZERO).await?.raw_bytes();
     for round in 0..rounds {
         let (view, full, full_verified) = checkpoint(node, true).await?;
         let raw: Vec<u8> = std::fs::read(&view.file)?.into_iter().cycle().take(raw_bytes).collect();

@@ -9,23 +9,21 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use folkmoot_contract::{AccessToken, Durability, MemberView, NewToken, RevokedTokens, Role, Scope, TokenState};
-use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX, collection_of};
-use folkmoot_core::document::collections::Property;
+use folkmoot_contract::{AccessToken, Durability, NewToken, RevokedTokens, Role, Scope, TokenState};
+use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_core::engine::conflicts::TOKENS;
 use folkmoot_fleet::Host;
-use folkmoot_fleet::cache::is_copy;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, json};
 
-use crate::{Broken, DocumentWrite, Node, Shown, WriteBody, WriteError};
+use super::membership::state_of;
+use crate::data::DataNode;
+use crate::data::reserved::{REVOCATION, REVOKED};
+use crate::runtime::names::is_system;
+use crate::{Broken, DocumentWrite, Shown, WriteBody, WriteError};
 
 const SECRET_PREFIX: &str = "fmt1_";
-/// The field of a token's document that is false until the token is revoked.
-const REVOKED: &str = "revoked";
-/// The field that says who revoked the token, and when. The audit of each node reads it.
-const REVOCATION: &str = "revocation";
 const NAME_BYTES_MAX: usize = 48;
 /// Each request compares its documents with all scopes of its token.
 const SCOPES_MAX: usize = 64;
@@ -39,24 +37,6 @@ const LATER_TOKENS_MIN: usize = PRUNED_FROM / 2;
 const TTL_MS_MAX: u64 = 100 * 365 * 86_400_000;
 /// A change of tokens waits this long for the members that are alive. They report every 400 ms.
 const MEMBERS_WAIT: Duration = Duration::from_secs(2);
-
-/// True if only admins may read and write a collection. The nodes themselves act on these documents.
-pub fn is_system(collection: &str) -> bool {
-    Property::AdminsOnly.holds_for(collection)
-}
-
-/// True for the documents that have their own interface: idempotency keys, messages and the cache. Diffs, restores,
-/// counts and watches of all documents leave them out.
-pub fn is_internal(name: &str) -> bool {
-    Property::Internal.holds_for(collection_of(name)) || is_copy(name)
-}
-
-/// True if this field of a document holds the revocation of a token. An import or a restore must not undo it.
-pub(crate) fn is_revocation(address: &Address, field: &str, fields: &Map<String, Value>) -> bool {
-    address.collection() == TOKENS
-        && [REVOCATION, REVOKED].contains(&field)
-        && fields.get(REVOKED) == Some(&json!(true))
-}
 
 /// The reason why a token was not created or revoked.
 #[derive(Debug, thiserror::Error)]
@@ -128,16 +108,13 @@ struct Grant {
 
 /// The access tokens of a cluster.
 #[derive(Debug, Clone, Copy)]
-pub struct AccessTokens<'n>(&'n Node);
+pub struct AccessTokens<'n>(&'n DataNode);
 
-impl Node {
-    /// The access tokens of the HTTP API.
-    pub fn access_tokens(&self) -> AccessTokens<'_> {
-        AccessTokens(self)
+impl<'a> AccessTokens<'a> {
+    pub(crate) fn of(node: &'a DataNode) -> Self {
+        Self(node)
     }
-}
 
-impl AccessTokens<'_> {
     /// Creates a token. This needs no quorum. The audit names `by` as its creator.
     pub async fn create(self, request: NewToken, by: &str) -> Result<Issued, TokensError> {
         validate(&request).map_err(TokensError::Invalid)?;
@@ -248,12 +225,15 @@ impl AccessTokens<'_> {
     /// Waits until the members that are alive have this node's writes. Returns the names of all that lack them.
     async fn spread(self) -> Vec<String> {
         let seq = self.0.inner.replica.read().own_seq();
-        let lacking = || {
-            let lacks = move |member: &MemberView| !member.is_self && member.state != "left" && member.has_of_us < seq;
-            self.0.cluster().status_without_size().members.into_iter().filter(lacks)
+        // The name of each such member, and whether it is alive.
+        let lacking = || -> Vec<_> {
+            let replica = self.0.inner.replica.read();
+            let others = replica.members().current().filter(|(id, _)| **id != self.0.id());
+            let lacking = others.filter(|(id, _)| replica.reported_of_us(id) < seq);
+            lacking.map(|(id, member)| (member.name.clone(), state_of(&replica, id) == "alive")).collect()
         };
-        self.0.inner.wait_until(MEMBERS_WAIT, || lacking().all(|member| member.state != "alive")).await;
-        lacking().map(|member| member.name).collect()
+        self.0.inner.wait_until(MEMBERS_WAIT, || !lacking().iter().any(|(_, is_alive)| *is_alive)).await;
+        lacking().into_iter().map(|(name, _)| name).collect()
     }
 }
 
@@ -315,7 +295,8 @@ fn validate(NewToken { name, role, collections, ttl_ms, .. }: &NewToken) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::recovery::import::fields_here;
+    use crate::Node;
+    use crate::data::import::fields_here;
 
     fn request(name: &str) -> NewToken {
         NewToken { name: name.to_owned(), role: Role::Read, collections: None, ttl_ms: None, rate: None }
@@ -333,7 +314,7 @@ mod tests {
         // An attacker can find a secret that leads to the same id. Move the document to the id of another secret.
         let forged = "fmt1_ci_forged";
         let fields = node.read(&address(&token.id).unwrap()).unwrap().document.unwrap().view.fields;
-        node.create(address(&id_of("ci", &blake3::hash(forged.as_bytes()))).unwrap(), fields).await.unwrap();
+        node.data().create(address(&id_of("ci", &blake3::hash(forged.as_bytes()))).unwrap(), fields).await.unwrap();
         assert_eq!(tokens.check(forged), Err(TokenRefusal::Unknown));
     }
 
@@ -356,10 +337,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
         let tokens = node.access_tokens();
-        let too_early = crate::recovery::past::tests::now(&node);
+        let too_early = crate::data::past::tests::now(&node);
         let Issued { token, secret, .. } = tokens.create(request("ci"), "ada").await.unwrap();
         let address = address(&token.id).unwrap();
-        let (exported, at) = (fields_here(&node, &address), crate::recovery::past::tests::now(&node));
+        let (exported, at) = (fields_here(node.data(), &address), crate::data::past::tests::now(&node));
         tokens.revoke("ci", "ada").await.unwrap();
         assert_eq!(node.import(&address, exported).await.unwrap(), [REVOCATION, REVOKED]);
         let request = |at| serde_json::from_value(json!({ "documents": "tokens/", "at": at })).unwrap();

@@ -1,99 +1,47 @@
-//! Requests to the quorum, the tasks that wait for their answers, and the duties of a voter.
+//! The voters: their decisions, and the locks that this node has accepted as one of them.
 
-use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::{Duration, Instant};
 
 use folkmoot_contract::Voters;
-use folkmoot_core::engine::consensus::lock::RequestId;
+use folkmoot_core::document::Address;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::consensus::Guard;
 use folkmoot_core::engine::consensus::request::GUARD;
-use folkmoot_core::engine::consensus::{Guard, QuorumError, QuorumRequestId, QuorumResult};
-use folkmoot_core::engine::timing::Timing;
-use folkmoot_core::engine::{Now, Replica};
-use parking_lot::Mutex;
-use tokio::sync::{broadcast, oneshot};
+use folkmoot_fleet::deciding;
 
 use super::lock::LockStatus;
+use crate::data::DataNode;
 use crate::data::read::page;
-use crate::runtime::handle::{Inner, Node};
+use crate::data::write::decision::{DecideError, Decided, Decision};
 
-/// The capacity of the channel that announces lock grants. If a waiter misses an announcement because the channel
-/// overflowed, it asks the voters for the lock again.
-const PASSED_MAX: usize = 256;
-
-/// Interval at which a voter checks for expired leases.
-const EVERY: Duration = Duration::from_millis(500);
 /// The first voter takes back an expired lock at once. Each further voter waits this much longer than the voter before
 /// it.
 const APART_US: u64 = 1_000_000;
 
-/// The tasks that wait for answers.
-#[derive(Debug)]
-pub(crate) struct PendingRequests {
-    waiting: Mutex<BTreeMap<QuorumRequestId, oneshot::Sender<QuorumResult>>>,
-    /// Announces the id of a waiting request when that request gets its lock.
-    pub(super) passed: broadcast::Sender<RequestId>,
-    /// The time from the request of a lock to its grant, in microseconds.
-    pub(super) lock_waits: Mutex<Timing>,
-}
-
-impl Default for PendingRequests {
-    fn default() -> Self {
-        Self { waiting: Mutex::default(), passed: broadcast::channel(PASSED_MAX).0, lock_waits: Mutex::default() }
-    }
-}
-
-impl PendingRequests {
-    pub fn on_lock_passed(&self, request: RequestId) {
-        // There may be no waiter.
-        let _ = self.passed.send(request);
-    }
-
-    pub fn lock_waits(&self) -> Timing {
-        *self.lock_waits.lock()
-    }
-
-    pub fn told(&self, id: QuorumRequestId, outcome: QuorumResult) {
-        if let Some(waiter) = self.waiting.lock().remove(&id) {
-            // The waiter may be gone.
-            let _ = waiter.send(outcome);
-        }
-    }
-}
-
-impl Inner {
-    /// Sends a request and returns its outcome.
-    pub async fn ask(&self, ask: impl FnOnce(&mut Replica, Now) -> QuorumRequestId) -> QuorumResult {
-        self.may_decide().await?;
-        let (told, outcome) = oneshot::channel();
-        // Delivering the answer also needs the replica's lock. So the waiter is always registered before the answer
-        // arrives.
-        let asked = self.with_replica(|replica, now| {
-            let id = ask(replica, now);
-            self.apps.asks.waiting.lock().insert(id, told);
-        });
-        asked.map_err(|_| QuorumError::Broken)?;
-        tokio::select! {
-            outcome = outcome => outcome.unwrap_or(Err(QuorumError::Unknown)),
-            _ = self.supervisor.broken() => Err(QuorumError::Broken),
-        }
-    }
-}
-
 /// The voters of the cluster. A majority of them grants locks, and changes the fields of the type `quorum`.
 #[derive(Clone, Debug)]
 pub struct Quorum {
-    pub(super) node: Node,
-}
-
-impl Node {
-    /// The voters, and the fields that only a majority of them can change.
-    pub fn quorum(&self) -> Quorum {
-        Quorum { node: self.clone() }
-    }
+    pub(super) node: DataNode,
 }
 
 impl Quorum {
+    pub(crate) fn of(node: &DataNode) -> Self {
+        Self { node: node.clone() }
+    }
+
+    /// Asks a quorum to decide. The document must exist on this node, and the fields must have the type `quorum`. After
+    /// this returns, reads at this node show the decision. Other nodes receive it like any write.
+    pub async fn decide(&self, address: &Address, decision: &Decision) -> Result<Decided, DecideError> {
+        self.node.decide(address, decision).await
+    }
+
+    /// Asks a quorum for the decided fields of a document. Later reads at this node show the returned state or a newer
+    /// one.
+    pub async fn read(&self, address: &Address) -> Result<Decided, DecideError> {
+        deciding::read_decided(&self.node, address).await
+    }
+
     /// The voters, and the role of this node.
     pub fn voters(&self) -> Voters {
         let replica = self.node.inner.replica.read();
@@ -157,18 +105,5 @@ impl Quorum {
             Some((name.strip_prefix(&prefix)?.to_owned(), lock.lease_ms))
         };
         ballots.watch().all_expired(&prefix, until_us).filter_map(lapsed).collect()
-    }
-}
-
-/// Takes tasks and VMs back from lost workers, so that other workers can get them. Runs until the node stops.
-pub(crate) async fn tidy(node: Node) {
-    let mut every = tokio::time::interval(EVERY);
-    let mut quorum_since = Instant::now();
-    while node.tick(&mut every).await {
-        if !node.inner.replica.read().has_quorum() {
-            quorum_since = Instant::now();
-        }
-        node.tasks().tidy().await;
-        node.vms().tidy(quorum_since.elapsed()).await;
     }
 }

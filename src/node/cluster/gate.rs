@@ -5,9 +5,11 @@ use folkmoot_core::document::Address;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::members::{gate, member};
 
-use super::membership::names_of;
+#[cfg(doc)]
 use crate::Cluster;
+use crate::cluster::handle::Members;
 use crate::data::write::{DocumentWrite, Durability, WriteError};
+use crate::runtime::names::names_of;
 
 /// The reason why the gate was not opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -21,9 +23,8 @@ pub enum GateError {
     Write(#[from] WriteError),
 }
 
-impl Cluster {
-    /// Lets the cluster use the features of this version, although some members run an older one. These members lose
-    /// no data, but may show other merged values. **This cannot be undone.**
+impl Members {
+    /// See [`Cluster::open_gate`].
     pub async fn open_gate(&self) -> Result<GateView, GateError> {
         let before = view(&self.node.inner.replica.read()).ok_or(GateError::NoData)?;
         if !before.open {

@@ -1,30 +1,93 @@
-//! The handle for the members of the cluster.
+//! This node as a member of its cluster. The public handle [`Cluster`] builds on it.
 
+use std::sync::Arc;
+
+use folkmoot_contract::{CATCHING_UP, NO_CLUSTER};
 use folkmoot_core::clock::NodeId;
+use parking_lot::Mutex;
 
-use crate::Node;
+use super::keys::{Keeper, Keys};
+use super::lag::Samples;
+use super::membership::ApiUrl;
+use super::second_cluster::SecondCluster;
+use crate::data::DataNode;
+use crate::net::LinkId;
+use crate::runtime::driver::NetworkListener;
+#[cfg(doc)]
+use crate::{Cluster, Node};
 
 /// The members of the cluster, as one node sees them.
 #[derive(Clone, Debug)]
-pub struct Cluster {
-    pub(crate) node: Node,
+pub(crate) struct Members {
+    pub(super) node: DataNode,
+    pub(super) state: Arc<MemberState>,
+    pub(super) keeper: Arc<Keeper>,
 }
 
-impl Node {
-    /// The members of the cluster: their state, and how they leave.
-    pub fn cluster(&self) -> Cluster {
-        Cluster { node: self.clone() }
+#[derive(Debug, Default)]
+pub(super) struct MemberState {
+    /// The address of the API in this node's member document. It is `None` before the first announcement.
+    pub announced_api: Mutex<Option<ApiUrl>>,
+    pub lag_samples: Samples,
+    pub second_cluster: SecondCluster,
+}
+
+impl NetworkListener for Members {
+    fn intercept(&self, peer: NodeId, link: LinkId, bytes: &[u8]) -> bool {
+        self.keeper.intercept(&self.node.inner, peer, link, bytes)
+    }
+
+    fn on_listening(&self) {
+        self.announce_again();
     }
 }
 
-impl Cluster {
-    /// Replaces the list of nodes that may connect. Returns false and changes nothing if the node was started without
-    /// such a list.
+impl Members {
+    pub fn new(node: &DataNode, keeper: Keeper) -> Self {
+        Self { node: node.clone(), state: Arc::default(), keeper: Arc::new(keeper) }
+    }
+
+    /// The same handle, for the request that `node` belongs to.
+    pub fn with_node(&self, node: &DataNode) -> Self {
+        Self { node: node.clone(), state: self.state.clone(), keeper: self.keeper.clone() }
+    }
+
+    pub fn keys(&self) -> Keys {
+        Keys { node: self.node.clone(), keeper: self.keeper.clone() }
+    }
+
+    /// See [`Node::readiness`].
+    pub fn readiness(&self) -> Vec<String> {
+        let replica = match self.node.inner.replica.read_intact() {
+            Ok(replica) => replica,
+            Err(broken) => return vec![broken.to_string()],
+        };
+        let mut reasons = Vec::new();
+        if self.keys().is_locked_out(&replica) {
+            reasons.push(crate::KeysError::LockedOut.to_string());
+        } else if replica.is_written_off() {
+            reasons.push("this node is not a member: it was evicted, or it has left".to_owned());
+        } else if replica.cluster().is_none() {
+            reasons.push(NO_CLUSTER.to_owned());
+        } else if !replica.has_data() {
+            reasons.push(CATCHING_UP.to_owned());
+        }
+        reasons.extend(self.node.inner.asks.stop_reason.get().cloned());
+        if let Some(trouble) = self.node.inner.storage_trouble() {
+            reasons.push(trouble.to_string());
+        }
+        if self.node.inner.is_stopping() {
+            reasons.push("shutting down".to_owned());
+        }
+        reasons
+    }
+
+    /// See [`Cluster::set_allowed`].
     pub fn set_allowed(&self, nodes: impl IntoIterator<Item = NodeId>) -> bool {
         self.node.inner.effects.net.as_ref().is_some_and(|net| net.set_allowed(nodes.into_iter().collect()))
     }
 
-    /// The number of members, including this node. `None` until this node has caught up with its cluster.
+    /// See [`Cluster::member_count`].
     pub fn member_count(&self) -> Option<usize> {
         let replica = self.node.inner.replica.read();
         let others = replica.members().present().filter(|member| *member != self.node.inner.id.node);

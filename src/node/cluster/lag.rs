@@ -9,9 +9,10 @@ use folkmoot_core::clock::{Clock, NodeId, ReplicaTable};
 use folkmoot_core::engine::{Now, Replica};
 use parking_lot::Mutex;
 
+#[cfg(doc)]
 use crate::Cluster;
-use crate::runtime::handle::Node;
-use crate::runtime::status::{is_unlinked, state_of};
+use crate::cluster::handle::Members;
+use crate::cluster::membership::{is_unlinked, state_of};
 
 const SAMPLE_EVERY: Duration = Duration::from_secs(1);
 /// With this many samples, the oldest is 3 to 4 s old. Members report every 400 ms, so a healthy member has all
@@ -61,18 +62,19 @@ impl Samples {
 }
 
 /// Takes the samples until the node stops.
-pub(crate) async fn sample(node: Node) {
+pub(crate) async fn sample(members: Members) {
+    let node = &members.node;
     let mut due = tokio::time::interval(SAMPLE_EVERY);
     while node.tick(&mut due).await {
         let newest = newest(&node.inner.replica.read(), node.id());
-        node.inner.apps.lag_samples.push(newest);
+        members.state.lag_samples.push(newest);
     }
 }
 
-impl Cluster {
-    /// The cost depends on the members and on what they lack, and not on the number of documents.
+impl Members {
+    /// See [`Cluster::lag`].
     pub fn lag(&self) -> Lag {
-        let (old_writes, not_ready) = (self.node.inner.apps.lag_samples.old_writes(), self.node.readiness());
+        let (old_writes, not_ready) = (self.state.lag_samples.old_writes(), self.readiness());
         let replica = self.node.inner.replica.read();
         let members: Vec<_> = replica.members().current().collect();
         let newest = newest(&replica, self.node.id());
@@ -88,7 +90,7 @@ impl Cluster {
             }
             (counts, of_former)
         };
-        let mut totals = self.node.inner.apps.lag_samples.totals.lock();
+        let mut totals = self.state.lag_samples.totals.lock();
         totals.update(&newest, table);
         let written = members.iter().map(|(id, _)| totals.by_node.get(*id).copied().unwrap_or(0));
         let (voters, now) = (replica.ballots().voters(), self.node.now());
@@ -122,7 +124,7 @@ impl Cluster {
         Lag { writes: totals.all, writers: (0..members.len()).collect(), members: rows.collect(), not_ready }
     }
 
-    /// Like [`Cluster::lag`], with at most `writers_max` columns. It keeps the writers with the most missing writes.
+    /// See [`Cluster::lag_of_writers`].
     pub fn lag_of_writers(&self, writers_max: usize) -> Lag {
         let mut lag = self.lag();
         // The choice ignores writes in transit. Otherwise the columns would change all the time.

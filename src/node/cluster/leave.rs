@@ -9,9 +9,12 @@ use folkmoot_core::engine::members::detector::Liveness;
 use folkmoot_core::engine::{Replica, write};
 use folkmoot_fleet::Host;
 
-use super::membership::names_of;
-use crate::runtime::handle::{Inner, StorageTrouble};
-use crate::{Broken, Cluster};
+use crate::Broken;
+#[cfg(doc)]
+use crate::Cluster;
+use crate::cluster::handle::Members;
+use crate::runtime::handle::{Runtime, StorageTrouble};
+use crate::runtime::names::names_of;
 
 /// A voter that leaves waits up to this long until it is no longer a voter.
 const HANDOVER_MAX: Duration = Duration::from_secs(10);
@@ -70,9 +73,8 @@ pub enum LeaveError {
     Broken(#[from] Broken),
 }
 
-impl Cluster {
-    /// Leaves the cluster permanently. The node informs the members, and a voter hands its vote over. The node stops
-    /// only after a remaining member has saved all its writes. If no member remains, it stops at once.
+impl Members {
+    /// See [`Cluster::leave`].
     pub async fn leave(&self) -> Result<(), LeaveError> {
         if self.node.inner.is_stopping() {
             return Err(LeaveError::ShuttingDown);
@@ -87,9 +89,9 @@ impl Cluster {
             check_handover(&self.node.inner.replica.read())?;
         }
         // Do not announce this node again: that would cancel the departure.
-        let announced = self.node.inner.apps.membership.announced_api.lock().take();
+        let announced = self.state.announced_api.lock().take();
         let farewell = self.node.inner.with_replica(|replica, now| replica.announce_leaving(now))?.map_err(|error| {
-            *self.node.inner.apps.membership.announced_api.lock() = announced;
+            *self.state.announced_api.lock() = announced;
             match error {
                 write::WriteError::Fenced { .. } => LeaveError::Fenced(error.to_string()),
                 error => storage(error.to_string()),
@@ -116,8 +118,8 @@ impl Cluster {
 
 /// Refuses new writes, and stops the node when a remaining member has all earlier ones. If no member confirms them in
 /// time, the node accepts writes again.
-async fn stop_when_confirmed(inner: &Inner) -> Result<(), LeaveError> {
-    inner.apps.membership.leave_calls.fetch_add(1, Ordering::SeqCst);
+async fn stop_when_confirmed(inner: &Runtime) -> Result<(), LeaveError> {
+    inner.leave_calls.fetch_add(1, Ordering::SeqCst);
     // A write checks `leave_calls` under the replica's lock. So this clock covers each write that was not refused.
     let last = inner.replica.read().state().clock.clone();
     let is_confirmed = || {
@@ -126,7 +128,7 @@ async fn stop_when_confirmed(inner: &Inner) -> Result<(), LeaveError> {
         others(&replica).next().is_none() || others(&replica).any(has_all)
     };
     if !inner.wait_until(CONFIRM_MAX, is_confirmed).await {
-        inner.apps.membership.leave_calls.fetch_sub(1, Ordering::SeqCst);
+        inner.leave_calls.fetch_sub(1, Ordering::SeqCst);
         return Err(LeaveError::Unconfirmed);
     }
     inner.stopping.send_replace(true);

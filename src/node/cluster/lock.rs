@@ -16,8 +16,8 @@ use folkmoot_fleet::{Host, leases};
 use tokio::sync::watch;
 use tokio::time::timeout_at;
 
-use crate::data::reserved;
-use crate::runtime::handle::Node;
+use crate::cluster::ballots::Quorum;
+use crate::data::{DataNode, reserved};
 
 /// The maximum time to wait for a lock.
 pub const WAIT_MAX: Duration = Duration::from_secs(600);
@@ -34,21 +34,18 @@ const RETURN_TIME: Duration = Duration::from_secs(5);
 /// Without this check, two holders can still write at the same time, although rarely.
 #[derive(Clone, Debug)]
 pub struct Lock {
-    node: Node,
+    node: DataNode,
     name: String,
 }
 
 /// A granted lock: its fencing token, and the end of its lease.
 pub type Grant = leases::Grant<Instant>;
 
-impl Node {
-    /// The cluster-wide lock with this name. This call does not acquire it.
-    pub fn lock(&self, name: &str) -> Lock {
-        Lock { node: self.clone(), name: name.to_owned() }
-    }
-}
-
 impl Lock {
+    pub(crate) fn of(node: &DataNode, name: &str) -> Self {
+        Self { node: node.clone(), name: name.to_owned() }
+    }
+
     /// The name of the lock.
     pub fn name(&self) -> &str {
         &self.name
@@ -89,7 +86,7 @@ impl Lock {
         let begun = Instant::now();
         let deadline = begun + wait.min(WAIT_MAX);
         let waiter = Waiter { holder: holder.to_owned(), request: place.request, lease_ms };
-        let asks = &self.node.inner.apps.asks;
+        let asks = &self.node.inner.asks;
         let mut passed = asks.passed.subscribe();
         loop {
             let asked = Instant::now();
@@ -112,7 +109,7 @@ impl Lock {
                 LockVerdict::Waits { lock, .. } if waits => lock,
                 verdict => return Err(held(verdict.lock())),
             };
-            let takeable = self.node.quorum().lock_takeable(&self.name).unwrap_or(deadline);
+            let takeable = Quorum::of(&self.node).lock_takeable(&self.name).unwrap_or(deadline);
             let look = (Instant::now() + LOOK).min(deadline).min(takeable.max(Instant::now()));
             let given = async { while passed.recv().await.is_ok_and(|request| request != place.request) {} };
             let woken = timeout_at(look.into(), given).await;
@@ -219,13 +216,13 @@ pub struct LockGuard {
 
 /// Renews a lock until the returned guard is dropped. If the lease cannot be renewed, the guard reports the loss before
 /// another holder can get the lock.
-pub(crate) fn keep(node: &Node, grant: &Grant, lease: Duration) -> LockGuard {
-    let (told, lost) = watch::channel(None);
+pub(crate) fn keep(node: &DataNode, grant: &Grant, lease: Duration) -> LockGuard {
+    let (report, lost) = watch::channel(None);
     let mut keeper = LeaseKeeper::of(Holder::of(node), grant, lease);
     let keeper = tokio::spawn(async move {
         loop {
             if let Err(lost) = keeper.renewed().await {
-                return drop(told.send(Some(lost)));
+                return drop(report.send(Some(lost)));
             }
         }
     });
@@ -234,14 +231,14 @@ pub(crate) fn keep(node: &Node, grant: &Grant, lease: Duration) -> LockGuard {
 
 /// Renews a lease at a node. Its clock begins at the present `Instant`, but also runs while the host is suspended.
 struct Holder {
-    node: Node,
+    node: DataNode,
     start: Instant,
     /// The [`boot_time`] at `start`.
     boot_start: Duration,
 }
 
 impl Holder {
-    fn of(node: &Node) -> Self {
+    fn of(node: &DataNode) -> Self {
         Self { node: node.clone(), boot_start: boot_time(), start: Instant::now() }
     }
 }
@@ -285,6 +282,7 @@ impl Drop for LockGuard {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Node;
 
     #[tokio::test]
     async fn a_guard_renews_its_lock_and_reports_the_loss_after_a_release() {
@@ -306,7 +304,7 @@ mod tests {
         let (lock, lease) = (node.lock("l"), Duration::from_secs(600));
         let grant = lock.acquire("ada", lease, Duration::ZERO).await.unwrap();
         let after_suspend = |suspend| {
-            let holder = Holder::of(&node);
+            let holder = Holder::of(node.data());
             LeaseKeeper::of(Holder { start: holder.start + suspend, ..holder }, &grant, lease)
         };
         assert!(matches!(after_suspend(lease).renewed().await, Err(Lost::RunsOut { left_ms: 0, .. })));

@@ -2,7 +2,6 @@
 //! of the voters.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use folkmoot_core::clock::{ClusterId, NodeId};
@@ -12,14 +11,14 @@ use folkmoot_core::engine::members::detector::Liveness;
 use folkmoot_core::engine::members::eviction::{NotAgreed, NotLost, departure};
 use folkmoot_core::engine::message::Refusal;
 use folkmoot_fleet::Host;
-use parking_lot::Mutex;
-use tokio::sync::{Notify, watch};
 
-use super::decide::DecideError;
+#[cfg(doc)]
+use crate::Cluster;
+use crate::cluster::handle::Members;
+use crate::data::write::decision::DecideError;
 use crate::data::write::{DocumentWrite, Durability, WriteError};
-use crate::runtime::handle::Node;
 use crate::runtime::settings::RunError;
-use crate::{Broken, Cluster, Quorum};
+use crate::{Broken, Quorum};
 
 /// The number of retries after a peer says that the name of this node is taken. The owner of the name may have died a
 /// moment ago, and the peer needs up to two seconds to notice that.
@@ -81,17 +80,6 @@ pub enum RecoverError {
     Broken(#[from] Broken),
 }
 
-/// The state of this node's own membership.
-#[derive(Debug, Default)]
-pub(crate) struct Membership {
-    members_changed: Notify,
-    refused: watch::Sender<Option<Refusal>>,
-    /// The address of the API in this node's member document. It is `None` before the first announcement.
-    pub(super) announced_api: Mutex<Option<ApiUrl>>,
-    /// The number of calls of [`Cluster::leave`] that are in their last step.
-    pub(super) leave_calls: AtomicUsize,
-}
-
 /// Returns the current URL of the API.
 pub(super) struct ApiUrl(Box<dyn Fn() -> String + Send>);
 
@@ -101,26 +89,12 @@ impl std::fmt::Debug for ApiUrl {
     }
 }
 
-impl Membership {
-    pub fn on_members_changed(&self) {
-        self.members_changed.notify_one();
-    }
-
-    pub fn on_refused(&self, refusal: Refusal) {
-        self.refused.send_replace(Some(refusal));
-    }
-
-    /// The node refuses writes while this is true.
-    pub fn is_leaving(&self) -> bool {
-        self.leave_calls.load(Ordering::SeqCst) > 0
-    }
-}
-
 /// A copy of this node's data directory announces its own name and addresses under this node's id. This task announces
 /// this node again. So the member document is correct soon after the copy has stopped.
-pub(crate) async fn correct_announcement(node: Node) {
+pub(crate) async fn correct_announcement(members: Members) {
     /// While both copies run, each of them writes at this interval.
     const EVERY: Duration = Duration::from_secs(2);
+    let node = &members.node;
     let (name, own) = (format!("members/{}", node.id()), node.replica().to_string());
     let mut due = tokio::time::interval(EVERY);
     while node.tick(&mut due).await {
@@ -130,41 +104,43 @@ pub(crate) async fn correct_announcement(node: Node) {
             may_announce && announcer.is_some_and(|announcer| announcer != own)
         };
         if is_foreign(&node.inner.replica.read()) {
-            node.cluster().announce_again();
+            members.announce_again();
         }
     }
 }
 
 /// If this node was evicted but still runs, it announces itself and becomes a member again.
-pub(crate) async fn come_back(node: Node) {
+pub(crate) async fn come_back(members: Members) {
+    let node = &members.node;
     loop {
         tokio::select! {
-            () = node.inner.apps.membership.members_changed.notified() => {}
+            () = node.inner.members_changed.notified() => {}
             // Try again if the announcement failed.
             () = tokio::time::sleep(Duration::from_secs(1)) => {}
             () = node.stopping() => return,
         }
         // A node that leaves must not announce itself.
-        if !node.inner.replica.read().is_written_off() || node.inner.apps.membership.announced_api.lock().is_none() {
+        if !node.inner.replica.read().is_written_off() || members.state.announced_api.lock().is_none() {
             continue;
         }
-        if node.cluster().replaced_by().is_none() {
+        if members.replaced_by().is_none() {
             tracing::warn!("this node was evicted while it could not be reached; it joins again");
         }
-        node.cluster().announce_again();
+        members.announce_again();
     }
 }
 
 /// Creates a cluster when several new hosts start with the same `--join` list. A node does so only if every host in the
 /// list has answered that it has no cluster. So a host that lost its disk never creates a second cluster while the
 /// others are unreachable.
-pub(crate) async fn found_with_others(node: Node) {
+pub(crate) async fn found_with_others(members: Members) {
     const EVERY: Duration = Duration::from_millis(200);
     // Wait for 2 s first, because a cluster may exist on hosts that are not in the list. Its members dial lost peers
     // every second, so they would reach this node in that time.
     const LOOKS: u32 = 10;
+    let node = &members.node;
     let Some(net) = &node.inner.effects.net else { return };
-    let target = node.inner.apps.keeper.target.as_ref();
+    let target = members.keeper.target.as_ref();
     if target.is_some_and(|target| !target.is_new) {
         // The join string names a cluster that exists.
         return;
@@ -172,7 +148,7 @@ pub(crate) async fn found_with_others(node: Node) {
     let mut due = tokio::time::interval(EVERY);
     let mut looks = 0;
     while node.tick(&mut due).await && node.inner.replica.read().cluster().is_none() {
-        node.cluster().yield_name();
+        members.yield_name();
         // A new cluster has no members yet, so it would admit two hosts with the same name at once.
         let listed = net.seed_peers().filter(|listed| have_different_names(&node.inner.replica.read(), listed));
         let _ = node.inner.with_replica(|replica, now| {
@@ -193,18 +169,6 @@ fn have_different_names(replica: &Replica, peers: &[NodeId]) -> bool {
     peers.iter().all(is_owner)
 }
 
-/// The name of a member, or the id of a node that is not a member.
-pub(crate) fn name_of(replica: &Replica, node: &NodeId) -> String {
-    replica.members().get(node).map_or_else(|| node.to_string(), |member| member.name.clone())
-}
-
-/// The names of members, sorted.
-pub(crate) fn names_of(replica: &Replica, nodes: impl Iterator<Item = NodeId>) -> Vec<String> {
-    let mut names: Vec<String> = nodes.map(|node| name_of(replica, &node)).collect();
-    names.sort();
-    names
-}
-
 /// The names that several live members have, each with these members.
 pub(crate) fn shared_names(replica: &Replica) -> BTreeMap<&str, Vec<NodeId>> {
     let mut names: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
@@ -217,7 +181,7 @@ pub(crate) fn shared_names(replica: &Replica) -> BTreeMap<&str, Vec<NodeId>> {
     names
 }
 
-impl Cluster {
+impl Members {
     /// The live member that took over this node's name, if this node was evicted.
     pub(crate) fn replaced_by(&self) -> Option<NodeId> {
         let replica = self.node.inner.replica.read();
@@ -236,20 +200,14 @@ impl Cluster {
         let has_name =
             |id: &NodeId| replica.peer(id).is_some_and(|it| it.link.is_some() && it.name == self.node.inner.name);
         if let Some(by) = peers.iter().map(|info| info.peer).filter(|id| *id < self.node.id()).find(has_name) {
-            self.node
-                .inner
-                .apps
-                .membership
-                .refused
-                .send_replace(Some(Refusal::NameTaken { name: self.node.inner.name.clone(), by }));
+            self.node.inner.refused.send_replace(Some(Refusal::NameTaken { name: self.node.inner.name.clone(), by }));
         }
     }
 
-    /// Waits up to `wait` to learn whether the cluster refuses this new node. Returns `None` if the node was admitted
-    /// or was already a member. Also returns `None` if no peer has answered yet.
+    /// See [`Cluster::admission`].
     pub async fn admission(&self, wait: Duration) -> Option<RunError> {
         let known = || self.node.inner.replica.read().cluster().is_some();
-        let is_refused = || self.node.inner.apps.membership.refused.borrow().is_some();
+        let is_refused = || self.node.inner.refused.borrow().is_some();
         let has_answer = tokio::select! {
             error = self.cannot_join() => return Some(error),
             has_answer = self.node.inner.wait_until(wait, || known() || is_refused()) => has_answer,
@@ -267,26 +225,26 @@ impl Cluster {
     /// the name is not connected.
     async fn stays_refused(&self, owner: NodeId) -> bool {
         for _ in 0..NAME_RETRIES {
-            let refusals = self.node.inner.apps.membership.refused.subscribe();
+            let refusals = self.node.inner.refused.subscribe();
             let _ = self.node.inner.with_replica(|replica, _| replica.greet_all());
             tokio::time::sleep(NAME_RETRY_PAUSE).await;
             // A peer that is cut off from the owner may have admitted this node.
             let is_connected = self.node.inner.replica.read().peer(&owner).is_some_and(|peer| peer.link.is_some());
             if !is_connected && !refusals.has_changed().unwrap_or_default() {
-                self.node.inner.apps.membership.refused.send_replace(None);
+                self.node.inner.refused.send_replace(None);
                 return false;
             }
         }
         true
     }
 
-    /// Returns when a peer refuses this node permanently, or when this node has created a second cluster.
-    /// The caller must then stop the node.
+    /// See [`Cluster::refused`].
     pub async fn refused(&self) -> RunError {
         tokio::select! {
             error = self.refused_by_peer() => error,
             error = self.cannot_join() => error,
-            error = self.node.inner.apps.second_cluster.stopped() => error,
+            error = self.stopped_by_claim() => error,
+            dropped = self.node.supervisor().dropped() => dropped.into(),
         }
     }
 
@@ -306,7 +264,7 @@ impl Cluster {
     }
 
     async fn refused_by_peer(&self) -> RunError {
-        let mut refused = self.node.inner.apps.membership.refused.subscribe();
+        let mut refused = self.node.inner.refused.subscribe();
         loop {
             let refusal = refused.borrow_and_update().clone();
             match refusal {
@@ -340,9 +298,7 @@ impl Cluster {
         is_alone && replica.config().joins
     }
 
-    /// Removes a lost member from the cluster. Other nodes no longer wait for this member, and no longer keep removal
-    /// records for it. A quorum must agree, so that the two sides of a partition cannot evict each other. If the member
-    /// returns, it is treated like a new one.
+    /// See [`Cluster::evict`].
     pub async fn evict(&self, member: NodeId, by: &str) -> Result<(), EvictError> {
         let (request, now) = (self.node.draw(), self.node.now());
         let (address, change) = self.node.inner.replica.read().plan_eviction(&member, by, request, now)?;
@@ -397,13 +353,13 @@ impl Quorum {
     }
 }
 
-impl Cluster {
-    /// The names and IP addresses from [`Builder::advertise`](crate::Builder::advertise), without ports.
+impl Members {
+    /// See [`Cluster::advertised_hosts`].
     pub fn advertised_hosts(&self) -> Vec<String> {
         self.node.inner.effects.net.iter().filter(|net| net.advertises()).flat_map(|net| net.external_hosts()).collect()
     }
 
-    /// The IP addresses at which peers have reached this node, although its host does not have them.
+    /// See [`Cluster::observed_hosts`].
     pub fn observed_hosts(&self) -> Vec<String> {
         self.node
             .inner
@@ -415,10 +371,9 @@ impl Cluster {
             .collect()
     }
 
-    /// Announces the addresses of this node and of its API to the cluster. `api` returns the URL of the API. The node
-    /// calls it again when its addresses change.
+    /// See [`Cluster::announce`].
     pub fn announce(&self, api: impl Fn() -> String + Send + 'static) {
-        *self.node.inner.apps.membership.announced_api.lock() = Some(ApiUrl(Box::new(api)));
+        *self.state.announced_api.lock() = Some(ApiUrl(Box::new(api)));
         self.announce_again();
     }
 
@@ -427,11 +382,11 @@ impl Cluster {
     /// node's name: see [`Cluster::refused`].
     pub(crate) fn announce_again(&self) {
         // Hold this lock until the write is done, so that older addresses cannot replace newer ones.
-        let announced = self.node.inner.apps.membership.announced_api.lock();
+        let announced = self.state.announced_api.lock();
         let Some(api) = announced.as_ref().filter(|_| !self.node.inner.is_stopping()) else { return };
         if let Some(by) = self.replaced_by() {
             let name = self.node.inner.name.clone();
-            self.node.inner.apps.membership.refused.send_replace(Some(Refusal::NameTaken { name, by }));
+            self.node.inner.refused.send_replace(Some(Refusal::NameTaken { name, by }));
             return;
         }
         let (addresses, api) = (self.node.addresses(), api.0());
@@ -443,12 +398,10 @@ impl Cluster {
 
     /// Searches for a cluster on the LAN for a short time. Fails if it finds a cluster, and creates a new cluster if it
     /// finds none.
-    pub(crate) async fn found_unless_met(&self) -> Result<(), RunError> {
+    pub(crate) async fn found_unless_one_exists(&self) -> Result<(), RunError> {
         const LOOK: Duration = Duration::from_millis(1_500);
-        let mut refused = self.node.inner.apps.membership.refused.subscribe();
-        let met = tokio::time::timeout(LOOK, refused.wait_for(Option::is_some)).await.is_ok();
-        if met {
-            self.node.shutdown().await;
+        let mut refused = self.node.inner.refused.subscribe();
+        if tokio::time::timeout(LOOK, refused.wait_for(Option::is_some)).await.is_ok() {
             return Err(RunError::Denied(
                 "a cluster is already on this network: start with --join and the address of one of its nodes, or with \
                  --mdns off to create another cluster"
@@ -457,5 +410,23 @@ impl Cluster {
         }
         self.node.inner.with_replica(|replica, now| replica.found(ClusterId(rand::random()), now))?;
         Ok(())
+    }
+}
+
+/// The state of a member that has not left.
+pub(crate) fn state_of(replica: &Replica, id: &NodeId) -> &'static str {
+    if is_unlinked(replica, id) { "unlinked" } else { liveness_name(replica.liveness(id)) }
+}
+
+/// In a large cluster, a node connects only to some members. The others are unlinked, unless they are down.
+pub(crate) fn is_unlinked(replica: &Replica, id: &NodeId) -> bool {
+    replica.link_liveness(id) == Liveness::Down && !replica.wants_link(id) && !replica.unreachable().contains(id)
+}
+
+pub(crate) fn liveness_name(liveness: Liveness) -> &'static str {
+    match liveness {
+        Liveness::Alive => "alive",
+        Liveness::Suspect => "suspect",
+        Liveness::Down => "down",
     }
 }

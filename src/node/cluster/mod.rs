@@ -2,7 +2,6 @@
 
 pub mod access;
 pub(crate) mod ballots;
-pub(crate) mod decide;
 pub(crate) mod gate;
 pub(crate) mod handle;
 pub mod keys;
@@ -13,4 +12,3 @@ pub(crate) mod membership;
 pub(crate) mod namesakes;
 pub(crate) mod replicas;
 pub(crate) mod second_cluster;
-pub(crate) mod standing;

@@ -7,46 +7,46 @@ use std::time::Duration;
 use folkmoot_core::clock::NodeId;
 
 use super::membership::shared_names;
-use crate::Cluster;
-use crate::runtime::handle::Node;
+use crate::cluster::handle::Members;
 use crate::store::durable;
 
 /// A file in the data directory. It lists the ids of other members that this node has seen alive under its own name.
-const MET_FILE: &str = "namesakes";
+const SEEN_FILE: &str = "namesakes";
 
 /// Evicts a dead member with the same name as this node. This node takes its place. The member must be unreachable for
 /// about ten seconds, so that a restart or a short partition evicts nobody. A member that this node has met alive is
 /// another host with the same name, so only an operator may evict it.
-pub(crate) async fn replace_namesakes(node: Node, data_dir: Option<PathBuf>) {
+pub(crate) async fn replace_namesakes(members: Members, data_dir: Option<PathBuf>) {
     const EVERY: Duration = Duration::from_secs(2);
     const LOOKS: u32 = 5;
+    let node = &members.node;
     let mut due = tokio::time::interval(EVERY);
     let mut seen: BTreeMap<NodeId, u32> = BTreeMap::new();
-    let path = data_dir.map(|dir| dir.join(MET_FILE));
+    let path = data_dir.map(|dir| dir.join(SEEN_FILE));
     let stored = path.as_ref().and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default();
-    let mut met: BTreeSet<NodeId> = stored.lines().filter_map(|line| line.parse().ok()).collect();
+    let mut seen_alive: BTreeSet<NodeId> = stored.lines().filter_map(|line| line.parse().ok()).collect();
     while node.tick(&mut due).await {
-        for other in node.cluster().live_namesakes() {
-            if !met.insert(other) {
+        for other in members.live_namesakes() {
+            if !seen_alive.insert(other) {
                 continue;
             }
             if let Some(path) = &path {
-                save(path, &met).await;
+                save(path, &seen_alive).await;
             }
             tracing::warn!(%other, "another live member has the name of this node: give one of them another name");
         }
-        let dead = node.cluster().unreachable_namesakes();
+        let dead = members.unreachable_namesakes();
         seen.retain(|member, _| dead.contains(member));
         for old in dead {
             let looks = seen.entry(old).or_default();
             *looks += 1;
-            if *looks == LOOKS && met.contains(&old) {
+            if *looks == LOOKS && seen_alive.contains(&old) {
                 tracing::warn!(%old, "the other member with this name is unreachable; this node does not replace it");
             }
-            if *looks < LOOKS || met.contains(&old) {
+            if *looks < LOOKS || seen_alive.contains(&old) {
                 continue;
             }
-            match node.cluster().evict(old, &node.inner.name).await {
+            match members.evict(old, &node.inner.name).await {
                 Ok(()) => tracing::warn!(%old, "this node replaces a lost member of the same name"),
                 Err(error) => tracing::debug!(%old, %error, "cannot evict the lost member of the same name yet"),
             }
@@ -54,15 +54,15 @@ pub(crate) async fn replace_namesakes(node: Node, data_dir: Option<PathBuf>) {
     }
 }
 
-async fn save(path: &Path, met: &BTreeSet<NodeId>) {
-    let (path, text) = (path.to_owned(), met.iter().map(|id| id.to_string() + "\n").collect::<String>());
+async fn save(path: &Path, seen_alive: &BTreeSet<NodeId>) {
+    let (path, text) = (path.to_owned(), seen_alive.iter().map(|id| id.to_string() + "\n").collect::<String>());
     let saved = tokio::task::spawn_blocking(move || durable::write_file(&path, text.as_bytes(), 0o600)).await;
     if let Ok(Err(error)) = saved {
-        tracing::error!(%error, "cannot write `{MET_FILE}`: after a restart, this node may replace that member");
+        tracing::error!(%error, "cannot write `{SEEN_FILE}`: after a restart, this node may replace that member");
     }
 }
 
-impl Cluster {
+impl Members {
     fn live_namesakes(&self) -> Vec<NodeId> {
         let replica = self.node.inner.replica.read();
         let mut all = shared_names(&replica).remove(self.node.inner.name.as_str()).unwrap_or_default();

@@ -10,16 +10,17 @@ use folkmoot_fleet::Host;
 use folkmoot_fleet::deciding::ask_fields;
 use serde_json::json;
 
-use super::decide::DecideError;
 use crate::Broken;
+use crate::data::DataNode;
 use crate::data::read::page;
+use crate::data::write::decision::DecideError;
 use crate::data::write::{DocumentWrite, Durability, Missing, WriteError};
-use crate::runtime::handle::Node;
+use crate::runtime::supervisor::broken_as_write_error;
 
 /// Replicas of this node's cluster.
 #[derive(Clone, Debug)]
 pub struct Replicas {
-    node: Node,
+    node: DataNode,
 }
 
 /// The reason why a replica was not found, or a change of its fence failed.
@@ -65,6 +66,8 @@ pub enum FenceError {
     Write(#[from] WriteError),
 }
 
+broken_as_write_error!(FenceError);
+
 fn not_from(now: Option<FenceState>, next: FenceState) -> &'static str {
     match (now, next) {
         (Some(FenceState::Discarded), _) => "the later writes of this replica were discarded permanently",
@@ -74,14 +77,11 @@ fn not_from(now: Option<FenceState>, next: FenceState) -> &'static str {
     }
 }
 
-impl Node {
-    /// Lists and fences replicas.
-    pub fn replicas(&self) -> Replicas {
-        Replicas { node: self.clone() }
-    }
-}
-
 impl Replicas {
+    pub(crate) fn of(node: &DataNode) -> Self {
+        Self { node: node.clone() }
+    }
+
     /// Lists at most `limit` replicas, sorted by id. Starts after the id `after`, and also returns the value of `after`
     /// for the next page. If `of` is the id or name of a node, only the replicas of that node are listed.
     pub fn list(

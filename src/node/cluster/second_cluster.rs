@@ -6,10 +6,8 @@
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use folkmoot_core::engine::consensus::QuorumError;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::alerts::Condition;
 use futures::future::join_all;
@@ -17,9 +15,9 @@ use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use tokio::sync::watch;
 
-use crate::Cluster;
+use crate::cluster::handle::Members;
+use crate::data::DataNode;
 use crate::net::{self, Claim};
-use crate::runtime::handle::{Inner, Node};
 use crate::runtime::settings::RunError;
 use crate::runtime::supervisor::Ends;
 use crate::store::durable;
@@ -47,28 +45,22 @@ const ADVICE: &str = "If this host belongs to that cluster, check the setting da
 /// The state of a node that receives claims from another cluster.
 #[derive(Debug, Default)]
 pub(crate) struct SecondCluster {
-    decides_from: OnceLock<Instant>,
     /// The sender of the last claim, and its arrival in monotonic time.
     last: Mutex<Option<(IpAddr, u64)>>,
-    /// Set when a claim stops this node.
-    reason: OnceLock<String>,
-    /// Becomes true after `reason` is set and the marker is written.
+    /// Becomes true after a claim has stopped this node, and the marker is written.
     may_exit: watch::Sender<bool>,
 }
 
-impl SecondCluster {
-    pub fn reason(&self) -> Option<&String> {
-        self.reason.get()
-    }
-
+impl Members {
     /// Returns when a claim has stopped this node.
-    pub async fn stopped(&self) -> RunError {
-        let _ = self.may_exit.subscribe().wait_for(|may_exit| *may_exit).await;
-        RunError::Denied(self.reason().cloned().unwrap_or_default())
+    pub(super) async fn stopped_by_claim(&self) -> RunError {
+        let _ = self.state.second_cluster.may_exit.subscribe().wait_for(|may_exit| *may_exit).await;
+        RunError::Denied(self.node.inner.asks.stop_reason.get().cloned().unwrap_or_default())
     }
 
-    pub fn condition(&self, now: Now) -> Option<Condition> {
-        let (host, _) = (*self.last.lock()).filter(|(_, at_ms)| now.mono_ms() < at_ms + ALERT_MS)?;
+    pub fn second_cluster_condition(&self, now: Now) -> Option<Condition> {
+        let (host, _) =
+            (*self.state.second_cluster.last.lock()).filter(|(_, at_ms)| now.mono_ms() < at_ms + ALERT_MS)?;
         let text = format!(
             "another cluster, with a node at {host}, looks for one of its members at the address of this node. \
              {ADVICE}. That cluster does not get the documents of this node, so first save them with `folkmoot \
@@ -95,7 +87,7 @@ fn reason(host: &str, marker: Option<&Path>) -> String {
     )
 }
 
-impl Cluster {
+impl Members {
     /// Starts to send and receive claims. `is_new` is true if this start has created an empty cluster. `store_dir` is
     /// the data directory, unless the store is in memory.
     pub(crate) fn watch_for_second_cluster(&self, is_new: bool, listen: &[String], store_dir: Option<PathBuf>) {
@@ -103,31 +95,16 @@ impl Cluster {
         // Ignore ports that the system chose. Such a port equals the port of a lost member only by chance.
         let fixed = || listen.iter().filter(|address| is_new && net::has_fixed_port(address));
         if fixed().any(|address| net::is_open(address)) {
-            self.node.inner.apps.second_cluster.decides_from.get_or_init(|| Instant::now() + UNDECIDED);
+            self.node.inner.asks.decides_from.get_or_init(|| Instant::now() + UNDECIDED);
         }
         let young_until = Instant::now() + if fixed().next().is_some() { YOUNG } else { Duration::ZERO };
-        let receive = receive_claims(self.node.clone(), net.claims(), young_until, store_dir);
+        let receive = receive_claims(self.clone(), net.claims(), young_until, store_dir);
         self.node.supervisor().spawn("incoming claims", Ends::WhenDone, receive);
         self.node.supervisor().spawn("outgoing claims", Ends::WithNode, send_claims(self.node.clone()));
     }
 }
 
-impl Inner {
-    /// Waits until the claims of another cluster had time to arrive. Fails if a claim has stopped this node.
-    pub(crate) async fn may_decide(&self) -> Result<(), QuorumError> {
-        let SecondCluster { decides_from, reason, .. } = &self.apps.second_cluster;
-        if let Some(wait) = decides_from.get().and_then(|from| from.checked_duration_since(Instant::now())) {
-            self.wait_until(wait, || reason.get().is_some() || !self.is_alone(&self.replica.read())).await;
-        }
-        reason.get().map_or(Ok(()), |_| Err(QuorumError::NoVoters))
-    }
-
-    fn is_alone(&self, replica: &Replica) -> bool {
-        replica.has_caught_up() && replica.members().present().all(|id| id == self.id.node)
-    }
-}
-
-async fn send_claims(node: Node) {
+async fn send_claims(node: DataNode) {
     let mut due = tokio::time::interval(CLAIM_EVERY);
     while node.tick(&mut due).await {
         let mut claims = claims(&node.inner.replica.read());
@@ -152,12 +129,12 @@ fn claims(replica: &Replica) -> Vec<(Claim, SocketAddr)> {
 }
 
 async fn receive_claims(
-    node: Node,
+    members: Members,
     mut claims: watch::Receiver<net::Claimed>,
     young_until: Instant,
     store_dir: Option<PathBuf>,
 ) {
-    let inner = &node.inner;
+    let (node, inner) = (&members.node, &members.node.inner);
     loop {
         let is_foreign = |(claim, _): &(Claim, IpAddr)| {
             let replica = inner.replica.read();
@@ -165,9 +142,9 @@ async fn receive_claims(
         };
         let newest = *claims.borrow_and_update();
         if let Some((claim, host)) = newest.filter(is_foreign) {
-            *inner.apps.second_cluster.last.lock() = Some((host, inner.now().mono_ms()));
+            *members.state.second_cluster.last.lock() = Some((host, inner.now().mono_ms()));
             if claim.is_for(&inner.name) && Instant::now() < young_until {
-                return stop(inner, host.to_string(), store_dir.map(|dir| dir.join(MARKER))).await;
+                return stop(&members, host.to_string(), store_dir.map(|dir| dir.join(MARKER))).await;
             }
         }
         tokio::select! {
@@ -177,8 +154,9 @@ async fn receive_claims(
     }
 }
 
-async fn stop(inner: &Inner, host: String, marker: Option<PathBuf>) {
-    inner.apps.second_cluster.reason.get_or_init(|| reason(&host, marker.as_deref()));
+async fn stop(members: &Members, host: String, marker: Option<PathBuf>) {
+    let inner = &members.node.inner;
+    inner.asks.stop_reason.get_or_init(|| reason(&host, marker.as_deref()));
     inner.moved();
     if let Some(marker) = marker {
         let written = tokio::task::spawn_blocking(move || durable::write_file(&marker, host.as_bytes(), 0o600)).await;
@@ -186,17 +164,18 @@ async fn stop(inner: &Inner, host: String, marker: Option<PathBuf>) {
             tracing::error!(%error, "cannot write `{MARKER}`: after a restart, this node serves its second cluster");
         }
     }
-    inner.apps.second_cluster.may_exit.send_replace(true);
+    members.state.second_cluster.may_exit.send_replace(true);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Node;
 
     /// A new node that other hosts can reach, as if its port were fixed.
     async fn new_node() -> (Node, SocketAddr) {
         let node = Node::builder().name("ash").listen("/ip4/127.0.0.1/tcp/0").start().await.unwrap();
-        node.cluster().watch_for_second_cluster(true, &["/ip4/0.0.0.0/tcp/7118".to_owned()], None);
+        node.monitor().members.watch_for_second_cluster(true, &["/ip4/0.0.0.0/tcp/7118".to_owned()], None);
         let socket = Claim::sockets(&node.listen_addresses())[0];
         (node, socket)
     }
@@ -206,7 +185,7 @@ mod tests {
         let lock = async |node: &Node| node.lock("l").acquire("holder", YOUNG, Duration::ZERO).await;
         let started = Instant::now();
         let (node, socket) = new_node().await;
-        let own = node.inner.replica.read().cluster().unwrap();
+        let own = node.data().inner.replica.read().cluster().unwrap();
         Claim::new(own, "ash").send(socket).await.unwrap();
         lock(&node).await.unwrap();
         assert!(started.elapsed() >= UNDECIDED);

@@ -26,8 +26,10 @@ use serde_json::{Map, Value as Json, json};
 
 use super::conflicts::{COLLECTION, contested};
 use super::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
-use crate::runtime::handle::Node;
-use crate::runtime::sweep::turn;
+#[cfg(doc)]
+use crate::Node;
+use crate::data::DataNode;
+use crate::data::sweep::turn;
 
 /// The maximum number of decision documents to read. Each takes about 20 µs, so all of them take two seconds.
 const DOCUMENTS_MAX: usize = 100_000;
@@ -79,12 +81,12 @@ pub enum AdvisorError {
 /// Learns from the conflicts that people have resolved, and recommends resolvers.
 #[derive(Clone, Debug)]
 pub struct Advisor {
-    node: Node,
+    node: DataNode,
 }
 
-impl Node {
-    /// The advisor, which recommends resolvers for conflicts.
-    pub fn advisor(&self) -> Advisor {
+impl DataNode {
+    /// See [`Node::advisor`].
+    pub(crate) fn advisor(&self) -> Advisor {
         Advisor { node: self.clone() }
     }
 }
@@ -102,7 +104,7 @@ impl Advisor {
 
     /// Trains a model on all stored decisions, and activates it on all nodes.
     pub async fn train(&self, by: &str, durability: Durability) -> Result<(AdvisorModel, Receipt), AdvisorError> {
-        let _alone = self.node.inner.apps.training.0.try_lock().map_err(|_| AdvisorError::Busy)?;
+        let _alone = self.node.state.training.0.try_lock().map_err(|_| AdvisorError::Busy)?;
         let (advisor, by) = (self.clone(), by.to_owned());
         let trained = tokio::task::spawn_blocking(move || advisor.trained(&by, advisor.decisions().1))
             .await
@@ -234,7 +236,7 @@ impl Advisor {
 }
 
 /// Retrains the model as decisions arrive. Runs until the node stops.
-pub(crate) async fn retrain_on_decisions(node: Node) {
+pub(crate) async fn retrain_on_decisions(node: DataNode) {
     let retrain = async {
         loop {
             let turn = turn(&node.inner.replica.read()).min(TURNS_MAX);

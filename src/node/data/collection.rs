@@ -23,13 +23,16 @@ use super::idempotency::{IdempotencyError, IdempotencyKey};
 use super::read::Shown;
 use super::watch::WatchError;
 use super::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
-use crate::recovery::past::Moment;
-use crate::runtime::handle::Node;
+#[cfg(doc)]
+use crate::Node;
+use crate::data::DataNode;
+use crate::data::past::Moment;
+use crate::runtime::supervisor::broken_as_write_error;
 
 /// A collection with documents of the type `T`. `put` removes the
 /// fields that `T` does not have. `update` and `edit` keep them.
 pub struct Collection<T> {
-    node: Node,
+    node: DataNode,
     name: String,
     durability: Durability,
     of: PhantomData<fn() -> T>,
@@ -81,9 +84,14 @@ pub enum CollectionError {
     },
 }
 
-impl Node {
-    /// The documents of a collection as values of the type `T`.
-    pub fn collection<T: Serialize + DeserializeOwned>(&self, name: &str) -> Result<Collection<T>, AddressError> {
+broken_as_write_error!(CollectionError);
+
+impl DataNode {
+    /// See [`Node::collection`].
+    pub(crate) fn collection<T: Serialize + DeserializeOwned>(
+        &self,
+        name: &str,
+    ) -> Result<Collection<T>, AddressError> {
         check_collection(name)?;
         Ok(Collection { node: self.clone(), name: name.to_owned(), durability: Durability::Local, of: PhantomData })
     }
@@ -270,6 +278,7 @@ mod tests {
     use serde::Deserialize;
 
     use super::*;
+    use crate::Node;
 
     #[tokio::test]
     async fn a_number_that_json_cannot_hold_is_refused_by_its_name() {

@@ -1,6 +1,6 @@
-//! Documents: reads, searches, writes, watches, schemas, expiry and conflicts.
+//! Documents: reads, searches, writes, watches, schemas, expiry, conflicts, past states and imports.
 //!
-//! Start with [`read`] and [`write`](mod@write).
+//! Start with [`DataNode`], then [`read`] and [`write`](mod@write).
 
 pub(crate) mod advisor;
 pub(crate) mod collection;
@@ -9,11 +9,19 @@ pub(crate) mod drafting;
 pub(crate) mod expiry;
 pub mod filtered;
 pub mod find;
+mod handle;
+mod host;
 pub mod idempotency;
+pub(crate) mod import;
+mod parts;
+pub mod past;
 pub(crate) mod plan;
 pub mod read;
 pub(crate) mod reserved;
 pub mod schemas;
+pub(crate) mod sweep;
 pub mod watch;
-pub(crate) mod watchers;
 pub mod write;
+
+pub use handle::DataNode;
+pub(crate) use handle::{DataState, Extensions, FindCheckpoint};

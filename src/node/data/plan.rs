@@ -14,7 +14,7 @@ use super::conflicts::COLLECTION;
 
 use super::read::{Copied, Shown, show};
 use super::write::{DocumentWrite, IfMatch, Missing, WriteBody, WriteError};
-use crate::Node;
+use crate::data::DataNode;
 
 /// Refuses writes of a frozen field, unless they come with the decision that resolves its conflict.
 pub(crate) fn refuse_frozen(
@@ -72,11 +72,11 @@ impl<'a> Before<'a> {
     }
 
     /// Reads a copy, without the replica's lock. `copied` is `None` if the write does not read the document.
-    pub fn copied(node: &'a Node, address: &Address, exists: bool, copied: Option<&'a Copied>) -> Self {
+    pub fn copied(node: &'a DataNode, address: &Address, exists: bool, copied: Option<&'a Copied>) -> Self {
         Self {
             exists,
             schema: node.schema_of(address.collection()),
-            shown: Box::new(move || node.inner.show_copied(copied?, node.now())),
+            shown: Box::new(move || node.show_copied(copied?, node.now())),
         }
     }
 }

@@ -15,7 +15,9 @@ use folkmoot_fleet::Host;
 use serde_json::Value as Json;
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::runtime::handle::{Inner, Node};
+#[cfg(doc)]
+use crate::Node;
+use crate::data::DataNode;
 use crate::runtime::shared::block_in_place;
 use crate::{Broken, SessionToken};
 
@@ -110,11 +112,11 @@ impl Page {
     }
 }
 
-impl Inner {
+impl DataNode {
     /// Loads the texts and JSON values of a document if needed. Call this function before you read these values under
     /// the replica's lock.
-    pub fn warm(&self, name: &str) {
-        let replica = self.replica.read();
+    pub(crate) fn warm(&self, name: &str) {
+        let replica = self.inner.replica.read();
         let replica_table = &replica.state().replica_table;
         let Some(document) = replica.state().document(name).filter(|document| is_cold(document, replica_table)) else {
             return;
@@ -130,7 +132,7 @@ impl Inner {
         let read = || Some((copied.merged()?, document::etag(document, replica_table)));
         let (merged, entries) = block_in_place(read)?;
         let held = entries.wrapping_add(*schema_hash);
-        Some(show_merged(&self.replica.read(), name, document, merged, held, now))
+        Some(show_merged(&self.inner.replica.read(), name, document, merged, held, now))
     }
 }
 
@@ -158,16 +160,20 @@ pub(crate) fn copy_if_large(replica: &Replica, name: &str, document: &Document) 
     takes_long.then(|| Copied::new(replica, name, document))
 }
 
-impl Node {
-    /// Reads a document as this node knows it. No other node is asked.
-    pub fn read(&self, address: &Address) -> Result<Read, Broken> {
+impl DataNode {
+    /// See [`Node::read`].
+    pub(crate) fn read(&self, address: &Address) -> Result<Read, Broken> {
         read_with(self, address, |read| read)
     }
 
-    /// Lists the documents of a collection whose ids start with `prefix`. The list is sorted by id and starts after the
-    /// id `after`. It has at most `limit` documents, and fewer if they are large. If there may be more documents, the
-    /// second result is the value of `after` for the next page.
-    pub fn list(&self, collection: &str, prefix: &str, after: Option<&str>, limit: usize) -> Result<Listed, Broken> {
+    /// See [`Node::list`].
+    pub(crate) fn list(
+        &self,
+        collection: &str,
+        prefix: &str,
+        after: Option<&str>,
+        limit: usize,
+    ) -> Result<Listed, Broken> {
         list_within(self, collection, prefix, after, limit, LISTING_BYTES_MAX)
     }
 
@@ -204,19 +210,18 @@ impl Node {
         Stop::End
     }
 
-    /// A token for all writes at this node that another member may still lack. A session that reads a list depends on
-    /// all of these writes, because it also learns which documents are not in the list.
-    pub fn token(&self) -> SessionToken {
+    /// See [`Node::token`].
+    pub(crate) fn token(&self) -> SessionToken {
         self.inner.replica.read().token_of_all(&self.inner.stable.read())
     }
 
-    /// A token for all writes of this node since its start. They count as the session's own writes.
-    pub fn written_token(&self) -> SessionToken {
+    /// See [`Node::written_token`].
+    pub(crate) fn written_token(&self) -> SessionToken {
         SessionToken::of_write(&self.inner.id, self.inner.replica.read().own_seq())
     }
 
-    /// Waits up to `wait` until this node has everything that the session has seen.
-    pub async fn wait_for(&self, token: &SessionToken, wait: Duration) -> Result<(), Behind> {
+    /// See [`Node::wait_for`].
+    pub(crate) async fn wait_for(&self, token: &SessionToken, wait: Duration) -> Result<(), Behind> {
         self.inner.wait_until(wait, || self.inner.replica.read().satisfies(token)).await;
         self.check_intact().map_err(|broken| Behind { reason: broken.to_string() })?;
         let replica = self.inner.replica.read();
@@ -236,7 +241,7 @@ impl Node {
 
 /// Passes the result of [`Node::read`] to `then`, without the replica's lock. If the document is large, another
 /// thread takes over the tasks of this thread until `then` returns.
-pub fn read_with<R>(node: &Node, address: &Address, then: impl FnOnce(Read) -> R) -> Result<R, Broken> {
+pub fn read_with<R>(node: &DataNode, address: &Address, then: impl FnOnce(Read) -> R) -> Result<R, Broken> {
     let (name, now) = (address.as_str(), node.now());
     let replica = node.inner.replica.read_intact()?;
     let stored = replica.state().document(name);
@@ -248,7 +253,7 @@ pub fn read_with<R>(node: &Node, address: &Address, then: impl FnOnce(Read) -> R
             if !has_removed_pages {
                 token.see_document(&copied.document, &copied.replica_table, &stable);
             }
-            let document = node.if_intact(|| node.inner.show_copied(&copied, now))?;
+            let document = node.if_intact(|| node.show_copied(&copied, now))?;
             Ok(then(Read { document, token }))
         });
     }
@@ -260,7 +265,7 @@ pub fn read_with<R>(node: &Node, address: &Address, then: impl FnOnce(Read) -> R
 
 /// Like [`Node::list`], but stops once the stored size of the listed documents reaches `bytes_max`.
 pub fn list_within(
-    node: &Node,
+    node: &DataNode,
     collection: &str,
     prefix: &str,
     after: Option<&str>,
@@ -276,7 +281,7 @@ pub fn list_within(
             Stop::Full => break true,
             Stop::Pause(last) => after = Some(last),
             Stop::Large(copied) => {
-                let large = node.inner.show_copied(&copied, node.now());
+                let large = node.show_copied(&copied, node.now());
                 page.push(&copied.name, &copied.document, large);
                 after = Some(copied.name);
             }
@@ -341,7 +346,7 @@ mod tests {
     use folkmoot_contract::Durability;
 
     use super::*;
-    use crate::{DocumentWrite, WriteBody};
+    use crate::{DocumentWrite, Node, WriteBody};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn other_tasks_run_while_a_large_document_is_processed() {
@@ -355,6 +360,6 @@ mod tests {
             tokio::spawn(async move { sender.send(()) });
             read.document.is_some() && receiver.recv_timeout(Duration::from_secs(20)).is_ok()
         };
-        assert!(tokio::spawn(async move { read_with(&node, &address, wait_for_a_task).unwrap() }).await.unwrap());
+        assert!(tokio::spawn(async move { read_with(node.data(), &address, wait_for_a_task).unwrap() }).await.unwrap());
     }
 }

@@ -7,6 +7,7 @@ use folkmoot_core::conflict::policies::ENFORCED_MAX;
 use folkmoot_core::document::address::check_collection;
 use folkmoot_core::document::collections::{Property, Writes};
 use folkmoot_core::document::{Address, Schema, builtin, collections};
+use folkmoot_core::engine::conflicts::TOKENS;
 use folkmoot_core::engine::schemas::{ADVISOR, ADVISOR_MODEL, COLLECTION as SCHEMAS, DEFINITION, POLICIES};
 use folkmoot_fleet::write::DefinitionError::{Form, Invalid, Unusable};
 use folkmoot_fleet::write::{DefinitionError, Reserved};
@@ -14,7 +15,10 @@ use folkmoot_fleet::{cache, messages};
 use serde_json::{Map, Value as Json};
 
 use super::schemas;
-use crate::{Node, WriteBody, WriteError};
+#[cfg(doc)]
+use crate::Node;
+use crate::data::DataNode;
+use crate::{WriteBody, WriteError};
 
 /// The effect of a plain write on its document.
 #[derive(Clone, Copy)]
@@ -35,7 +39,12 @@ impl<'a> From<&'a WriteBody> for Plain<'a> {
 }
 
 /// Refuses a write that would break a document which the nodes read. `index` is its place in the transaction.
-pub(crate) fn check_plain(node: &Node, index: usize, address: &Address, write: Plain<'_>) -> Result<(), WriteError> {
+pub(crate) fn check_plain(
+    node: &DataNode,
+    index: usize,
+    address: &Address,
+    write: Plain<'_>,
+) -> Result<(), WriteError> {
     let Some((writes, owner)) = rule_of(address) else { return Ok(()) };
     match (writes, matches!(write, Plain::Deletion)) {
         (Writes::Any, _) | (Writes::OnlyDeletions, true) | (Writes::NoDeletions, false) => Ok(()),
@@ -50,7 +59,7 @@ pub(crate) fn check_plain(node: &Node, index: usize, address: &Address, write: P
 /// Refuses a schema that cannot replace the active one. A restore skips this check, because it goes back to an older
 /// schema only if the user names it.
 pub(crate) fn check_schema_change(
-    node: &Node,
+    node: &DataNode,
     index: usize,
     address: &Address,
     write: Plain<'_>,
@@ -66,7 +75,7 @@ pub(crate) fn check_schema_change(
     })
 }
 
-fn check_definition(node: &Node, address: &Address, write: Plain<'_>, owner: &str) -> Result<(), DefinitionError> {
+fn check_definition(node: &DataNode, address: &Address, write: Plain<'_>, owner: &str) -> Result<(), DefinitionError> {
     check_name(address)?;
     let text = match write {
         Plain::Deletion => return Ok(()),
@@ -83,7 +92,7 @@ fn check_definition(node: &Node, address: &Address, write: Plain<'_>, owner: &st
 
 /// Refuses a policy that older members cannot read. Also limits the number of rules, because a node may have to check
 /// all of them for each conflict.
-fn check_policy(node: &Node, name: &str, policy: &Policy) -> Result<(), DefinitionError> {
+fn check_policy(node: &DataNode, name: &str, policy: &Policy) -> Result<(), DefinitionError> {
     if policy.rules.iter().any(|rule| rule.has_timeout()) && !node.inner.replica.read().is_gate_open() {
         let cause = "escalates to `fallback`, so members of version 0.2 would ignore it. Upgrade all members first: \
                      `folkmoot status` shows for whom the gate waits";
@@ -138,6 +147,19 @@ fn check_name(address: &Address) -> Result<(), DefinitionError> {
     }
 }
 
+/// The field of a token's document that is false until the token is revoked.
+pub(crate) const REVOKED: &str = "revoked";
+
+/// The field that says who revoked the token, and when. The audit of each node reads it.
+pub(crate) const REVOCATION: &str = "revocation";
+
+/// True if this field of a document holds the revocation of a token. An import or a restore must not undo it.
+pub(crate) fn is_revocation(address: &Address, field: &str, fields: &Map<String, Json>) -> bool {
+    address.collection() == TOKENS
+        && [REVOCATION, REVOKED].contains(&field)
+        && fields.get(REVOKED) == Some(&Json::Bool(true))
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -148,8 +170,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::recovery::past::tests::{now, put};
-    use crate::{Decision, DocumentWrite, Missing};
+    use crate::data::past::tests::{now, put};
+    use crate::{Decision, DocumentWrite, Missing, Node};
 
     fn write(name: &str, body: WriteBody) -> DocumentWrite {
         DocumentWrite { missing: Missing::Create, ..DocumentWrite::new(name.parse().unwrap(), body) }
@@ -219,7 +241,9 @@ mod tests {
         let node = Node::builder().start().await.unwrap();
         for collection in ["capacity", "replicas"] {
             let (name, typed) = (format!("{collection}/a"), node.collection::<Json>(collection).unwrap());
-            let set = |value| node.write_as_owner(vec![write(&name, WriteBody::Put(fields(value)))], Durability::Local);
+            let set = |value| {
+                node.data().write_as_owner(vec![write(&name, WriteBody::Put(fields(value)))], Durability::Local)
+            };
             set(1).await.unwrap();
             let at = now(&node);
             set(2).await.unwrap();

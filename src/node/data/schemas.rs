@@ -14,17 +14,20 @@ use folkmoot_core::engine::schemas::{COLLECTION as SCHEMAS, DEFINITION, Origin};
 use folkmoot_core::query::Path;
 use serde_json::{Map, Value as Json};
 
-use crate::{CollectionError, DocumentWrite, Durability, Node, Receipt, WriteBody};
+#[cfg(doc)]
+use crate::Node;
+use crate::data::DataNode;
+use crate::{CollectionError, DocumentWrite, Durability, Receipt, WriteBody};
 
 /// The schemas of the collections. A schema gives each field a type, which decides how concurrent writes merge.
 #[derive(Clone, Debug)]
 pub struct Schemas {
-    node: Node,
+    node: DataNode,
 }
 
-impl Node {
-    /// Reads and declares the schemas of collections.
-    pub fn schemas(&self) -> Schemas {
+impl DataNode {
+    /// See [`Node::schemas`].
+    pub(crate) fn schemas(&self) -> Schemas {
         Schemas { node: self.clone() }
     }
 

@@ -9,9 +9,10 @@ use folkmoot_fleet::agents::{
 };
 use folkmoot_fleet::messages::sent_by;
 
+use crate::data::DataNode;
 use crate::data::read::{Shown, show};
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
-use crate::runtime::handle::Node;
+use crate::runtime::supervisor::broken_as_write_error;
 
 /// The maximum number of agents to read for one task. Each side of a partition may have added [`AGENTS_MAX`] agents.
 const READ_MAX: usize = 2 * AGENTS_MAX;
@@ -19,7 +20,7 @@ const READ_MAX: usize = 2 * AGENTS_MAX;
 /// The agents that work on one task.
 #[derive(Clone, Debug)]
 pub struct Agents {
-    node: Node,
+    node: DataNode,
     task: String,
 }
 
@@ -43,14 +44,13 @@ pub enum AgentsError {
     Write(#[from] WriteError),
 }
 
-impl Node {
-    /// The agents that work on `task`. The task does not have to exist.
-    pub fn agents(&self, task: &str) -> Agents {
-        Agents { node: self.clone(), task: task.to_owned() }
-    }
-}
+broken_as_write_error!(AgentsError);
 
 impl Agents {
+    pub(crate) fn of(node: &DataNode, task: &str) -> Self {
+        Self { node: node.clone(), task: task.to_owned() }
+    }
+
     /// Adds the agent to the task. The agent must write something before its heartbeat expires. Every write counts as a
     /// heartbeat.
     pub async fn join(&self, agent: &str, role: Option<&str>) -> Result<Receipt, AgentsError> {

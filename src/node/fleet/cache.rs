@@ -1,33 +1,32 @@
 //! The Rust API for the cache of tool results. [`folkmoot_fleet::cache`] explains how it works.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_fleet::cache;
-use folkmoot_fleet::cache::{EntryOptions, Key};
+use folkmoot_fleet::cache::{
+    CacheError, CacheLimits, CacheMemory, CacheStatistics, EntryOptions, FillLease, Hit, Invalidation, Key, Lookup,
+    Stored,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::workflows::workflows_on_node;
-use crate::runtime::handle::Node;
-use crate::runtime::measurements::{Metric, counter, gauge, labelled};
-use crate::runtime::sweep::turn;
+use crate::data::DataNode;
+use crate::data::sweep::turn;
+use crate::runtime::metrics::{Metric, counter, gauge, labelled};
 
 /// The interval of the cleanup. An expired entry is never returned, so this only decides when its memory is freed.
 const EVERY: Duration = Duration::from_secs(2);
 
-workflows_on_node! {
-    /// The cache of this node.
-    Cache: cache::Cache<Node>
-}
-
-impl Node {
-    /// The cache of tool results.
-    pub fn cache(&self) -> Cache {
-        Cache(cache::Cache::on(self.clone(), self.inner.apps.cache.clone()))
-    }
-}
+/// The cache of this node.
+#[derive(Clone, Debug)]
+pub struct Cache(pub(crate) cache::Cache<DataNode>);
 
 impl Cache {
+    pub(crate) fn new(node: &DataNode, limits: CacheLimits) -> Self {
+        Self(cache::Cache::on(node.clone(), Arc::new(CacheMemory::new(limits))))
+    }
+
     /// Computes and stores each of these keys that is missing. Returns the number of computations. Stops at the first
     /// error.
     pub async fn warm<T, E, F>(
@@ -79,12 +78,100 @@ impl Cache {
 }
 
 /// Removes expired entries and copies until the node stops.
-pub(crate) async fn tend(node: Node) {
+pub(crate) async fn sweep(cache: Cache) {
+    let node = &cache.0.host;
     let mut due = tokio::time::interval(EVERY);
     while node.tick(&mut due).await {
         let delay = 2 * EVERY * turn(&node.inner.replica.read()) as u32;
-        if let Err(error) = node.cache().tend(delay) {
+        if let Err(error) = cache.remove_expired(delay) {
             tracing::debug!(%error, "expired copies of the cache stay for now");
         }
+    }
+}
+
+/// The workflows that the simulator runs too.
+impl Cache {
+    /// Returns the cached value, or computes and stores it. Concurrent calls at this node compute it once. If the
+    /// computation fails or is cancelled, one of the waiting calls takes over. Errors are not cached.
+    ///
+    /// A cached value that is not a `T` counts as missing, and is replaced. The call computes a value without storing
+    /// it if it has waited for [`LEASE_MAX`], or if the replacement from another caller is not a `T` either.
+    pub async fn get_or_compute<T, E, F>(
+        &self,
+        key: &Key,
+        options: &EntryOptions,
+        compute: impl FnOnce() -> F,
+    ) -> Result<T, E>
+    where
+        T: Serialize + DeserializeOwned,
+        F: Future<Output = Result<T, E>>,
+    {
+        self.0.get_or_compute(key, options, compute).await
+    }
+
+    /// Returns the cached value. Does not wait for a running computation.
+    pub fn get(&self, key: &Key) -> Option<Hit> {
+        self.0.get(key)
+    }
+
+    /// Like [`Cache::lookup`], but returns `None` if another caller has the lease. That does not count as a miss.
+    pub fn try_lookup(&self, key: &Key, lease: Duration) -> Option<Lookup> {
+        self.0.try_lookup(key, lease)
+    }
+
+    /// Returns the cached value, or a lease of the length `lease` to compute it. If another caller has the lease, this
+    /// call waits for at most `wait`. It takes over when that lease runs out. Both times are limited to [`LEASE_MAX`].
+    pub async fn lookup(&self, key: &Key, lease: Duration, wait: Duration) -> Lookup {
+        self.0.lookup(key, lease, wait).await
+    }
+
+    /// Stores a computed value, and ends the lease. The value is dropped if a matching invalidation arrived since the
+    /// lookup.
+    pub fn fill(
+        &self,
+        key: &Key,
+        lease: FillLease,
+        value: &impl Serialize,
+        options: &EntryOptions,
+    ) -> Result<Stored, CacheError> {
+        self.0.fill(key, lease, value, options)
+    }
+
+    /// Stores a value without a lease. The cache cannot know when the value was computed, so only later invalidations
+    /// remove it. A value that is not replicated deletes the copy of its key.
+    pub fn put(&self, key: &Key, value: &impl Serialize, options: &EntryOptions) -> Result<Stored, CacheError> {
+        self.0.put(key, value, options)
+    }
+
+    /// Extends a lease by its length, counted from now. Returns false if the caller has lost the lease.
+    pub fn renew(&self, key: &Key, lease: FillLease) -> bool {
+        self.0.renew(key, lease)
+    }
+
+    /// Releases a lease without storing a value, so that a waiting caller takes over at once.
+    pub fn release(&self, key: &Key, lease: FillLease) {
+        self.0.release(key, lease)
+    }
+
+    /// Invalidates entries on all nodes, and the running computations of these entries. Returns when the invalidation
+    /// is on this node's disk. The result is the number of entries that were in this node's memory.
+    pub async fn invalidate(&self, invalidation: &Invalidation) -> Result<u64, CacheError> {
+        self.0.invalidate(invalidation).await
+    }
+
+    /// Lists the valid entries of a tool in this node's memory, the most recently used one first.
+    pub fn list(&self, tool: &str, limit: usize) -> Vec<(Key, Hit)> {
+        self.0.list(tool, limit)
+    }
+
+    /// The size and the counters of the cache on this node.
+    pub fn statistics(&self) -> CacheStatistics {
+        self.0.statistics()
+    }
+
+    /// Frees expired entries, and deletes the copies that expired more than `delay` ago. Call it every few seconds.
+    /// Give each node a different delay, so that usually only one node deletes a copy.
+    pub fn remove_expired(&self, delay: Duration) -> Result<(), CacheError> {
+        self.0.tend(delay)
     }
 }

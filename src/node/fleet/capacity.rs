@@ -4,17 +4,19 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::document::Address;
-use folkmoot_fleet::capacity;
-use folkmoot_fleet::capacity::{Amounts, COLLECTION, Capacity, Escrow};
+use folkmoot_fleet::capacity::{Amounts, COLLECTION, Capacity, Escrow, Placed};
 pub use folkmoot_fleet::capacity::{EscrowError, Reclaimed, Released};
-use serde_json::Map;
+use folkmoot_fleet::{Host, capacity};
+use serde_json::{Map, Value as Json};
 
-use super::workflows::workflows_on_node;
 use crate::Broken;
-use crate::cluster::decide::DecideError;
-use crate::runtime::handle::Node;
-use crate::runtime::measurements::{Metric, gauge, labelled};
+use crate::data::DataNode;
+use crate::data::import::ImportError;
+use crate::data::write::decision::DecideError;
+use crate::fleet::vms::Vms;
+use crate::runtime::metrics::{Metric, gauge, labelled};
 
 /// The maximum number of workers that the metric `folkmoot_capacity_void` covers. More workers would slow down a
 /// scrape.
@@ -25,23 +27,19 @@ const EVERY: Duration = Duration::from_millis(500);
 /// thousand workers take less than ten seconds.
 const WORKERS_AT_ONCE: usize = 64;
 
-workflows_on_node! {
-    /// The capacity of the cluster's workers.
-    Capacities: capacity::Capacities<Node>
-}
-
-impl Node {
-    /// Reserves the capacity of workers.
-    pub fn capacity(&self) -> Capacities {
-        Capacities(capacity::Capacities::on(self.clone()))
-    }
-}
+/// The capacity of the cluster's workers.
+#[derive(Clone, Debug)]
+pub struct Capacities(pub(crate) capacity::Capacities<DataNode>);
 
 impl Capacities {
+    pub(crate) fn of(node: &DataNode) -> Self {
+        Self(capacity::Capacities::on(node.clone()))
+    }
+
     /// The capacities that this node knows, sorted by worker. `after` is the last worker of the previous page.
     /// Capacities that this version cannot read are left out.
     pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Capacity>, Option<String>), Broken> {
-        let (items, next) = self.host.list(COLLECTION, "", after, limit)?;
+        let (items, next) = self.0.host.list(COLLECTION, "", after, limit)?;
         let items = items.iter();
         let read = items.map(|(worker, shown)| Capacity::of(worker, &shown.view.fields, !shown.stale.is_empty()));
         Ok((read.filter_map(Result::ok).collect(), next))
@@ -53,14 +51,25 @@ impl Capacities {
         limits.check()?;
         if self.read(worker).is_err() {
             // Check for a quorum first. Without a quorum, the new document would be left without limits.
-            self.host.inner.replica.read().check_quorum().map_err(DecideError::from)?;
-            self.host.create(Address::new(COLLECTION, worker)?, Map::new()).await?;
+            self.0.host.inner.replica.read().check_quorum().map_err(DecideError::from)?;
+            self.0.host.create(Address::new(COLLECTION, worker)?, Map::new()).await?;
         }
-        self.limit(worker, limits).await
+        self.0.limit(worker, limits).await
+    }
+
+    /// Restores the limits of a worker from an exported document. The nodes request new rights within these limits.
+    pub(crate) async fn import(&self, worker: &str, exported: &Map<String, Json>) -> Result<(), ImportError> {
+        self.0.host.check_intact()?;
+        let limits = Escrow::of(exported.get(capacity::ESCROW)).map_err(EscrowError::from)?.limits;
+        let here = self.read(worker).map(|capacity| capacity.escrow.limits);
+        if !limits.is_nothing() && here.ok().as_ref() != Some(&limits) {
+            self.set_limits(worker, &limits).await?;
+        }
+        Ok(())
     }
 
     pub(crate) fn metrics(&self) -> Vec<Metric> {
-        let unspent = self.host.inner.apps.accounts.unspent();
+        let unspent = self.0.host.accounts().unspent();
         let rights = unspent.iter().map(|(resource, amount)| {
             let help = "The unused part of this node's share of worker capacity";
             labelled(gauge("folkmoot_capacity_escrow", help, amount as f64), [("resource", resource)])
@@ -73,36 +82,71 @@ impl Capacities {
 }
 
 /// Does the periodic work on all capacities until the node stops.
-pub(crate) async fn tend(node: Node) {
+pub(crate) async fn maintain(node: DataNode) {
     let mut due = tokio::time::interval(EVERY);
     let mut after = None;
     // The last error for each worker. An error is logged once, not twice a second.
-    let mut told: BTreeMap<String, EscrowError> = BTreeMap::new();
+    let mut logged: BTreeMap<String, EscrowError> = BTreeMap::new();
     while node.tick(&mut due).await {
-        let capacities = node.capacity();
+        let capacities = Capacities::of(&node);
         let Ok((read, next)) = capacities.list(after.as_deref(), WORKERS_AT_ONCE) else { return };
         after = next;
         for capacity in read {
-            let tended = match capacities.tend(&capacity).await {
-                Ok(()) => node.vms().leave_unused_room(&capacity).await,
+            let maintained = match capacities.0.tend(&capacity).await {
+                Ok(()) => Vms::of(&node).0.leave_unused_room(&capacity).await,
                 failed => failed,
             };
-            match tended {
-                Ok(()) => drop(told.remove(&capacity.worker)),
-                Err(error) if told.get(&capacity.worker) == Some(&error) => {}
+            match maintained {
+                Ok(()) => drop(logged.remove(&capacity.worker)),
+                Err(error) if logged.get(&capacity.worker) == Some(&error) => {}
                 Err(error) => {
                     tracing::warn!(worker = capacity.worker, %error,
                         "cannot update the capacity of a worker; trying again");
-                    told.insert(capacity.worker, error);
+                    logged.insert(capacity.worker, error);
                 }
             }
         }
     }
 }
 
+/// The workflows that the simulator runs too.
+impl Capacities {
+    /// The capacity as this node knows it.
+    pub fn read(&self, worker: &str) -> Result<Capacity, EscrowError> {
+        self.0.read(worker)
+    }
+
+    /// Places a thing on a worker, or changes its size. If this node's right is too small, the node asks a quorum for
+    /// more. The function returns after the placement is on this node's disk.
+    pub async fn place(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Placed, EscrowError> {
+        self.0.place(worker, thing, amounts).await
+    }
+
+    /// Releases a thing. If this node placed the thing, the capacity is free at once. If another node placed it, the
+    /// capacity is free when that node learns of the release. If a dead replica placed it, a quorum must agree. A
+    /// second release changes nothing.
+    pub async fn release(&self, worker: &str, thing: &str) -> Result<Released, EscrowError> {
+        self.0.release(worker, thing).await
+    }
+
+    /// Gives back the unused part of this node's right. Returns the size of that part.
+    pub async fn give_back(&self, worker: &str) -> Result<Amounts, EscrowError> {
+        self.0.give_back(worker).await
+    }
+
+    /// Asks a quorum to take back the right of a dead replica. A placement of the dead replica is kept only if this
+    /// node knows it. So call this function on the node with the most complete data. This is the worker's own node, or
+    /// the dead replica's node after its restart. **Placements that this node does not know become void. All later
+    /// placements of the dead replica are also void.**
+    pub async fn reclaim(&self, worker: &str, gone: ReplicaId) -> Result<Reclaimed, EscrowError> {
+        self.0.reclaim(worker, gone).await
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Node;
 
     fn mb(amount: u64) -> Amounts {
         [("memory_mb", amount)].into_iter().collect()

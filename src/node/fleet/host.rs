@@ -8,14 +8,15 @@ use folkmoot_fleet::workers::{COLLECTION, arrive};
 use serde_json::{Value as Json, json};
 use sysinfo::{Disks, System};
 
+use crate::data::DataNode;
 use crate::data::write::{DocumentWrite, Durability, Missing};
-use crate::runtime::handle::Node;
+use crate::fleet::workers::Workers;
 use crate::runtime::supervisor::run_blocking;
 
 const EVERY: Duration = Duration::from_secs(2);
 
 /// Publishes until the node stops. If a report cannot be written, the next one replaces it.
-pub(crate) async fn report(node: Node) {
+pub(crate) async fn report(node: DataNode) {
     let Ok(address) = Address::new(COLLECTION, node.name()) else {
         tracing::warn!(name = node.name(), "the node's name is not a valid document id, so its host is not reported");
         return;
@@ -24,7 +25,7 @@ pub(crate) async fn report(node: Node) {
         Ok(system) => system,
         Err(error) => return tracing::warn!(%error, "cannot measure this host, so it is not reported"),
     };
-    let (workers, mut starting) = (node.workers(), true);
+    let (workers, mut starting) = (Workers::of(&node), true);
     let mut due = tokio::time::interval(EVERY);
     while node.tick(&mut due).await {
         let read = run_blocking(move || {

@@ -3,13 +3,24 @@
 pub(crate) mod agents;
 pub(crate) mod cache;
 pub(crate) mod capacity;
+pub(crate) mod finished_tasks;
 pub(crate) mod host;
 pub(crate) mod instances;
 pub mod knowledge;
+pub(crate) mod leases;
 pub(crate) mod messages;
 pub(crate) mod services;
+pub(crate) mod silent_workers;
 pub(crate) mod tasks;
 mod vm_status;
 pub(crate) mod vms;
 pub(crate) mod workers;
-pub(crate) mod workflows;
+
+/// The handles of the applications that keep state in memory. The other handles need only the node.
+#[derive(Debug)]
+pub(crate) struct Fleet {
+    pub cache: cache::Cache,
+    pub instances: instances::Instances,
+    pub knowledge: knowledge::Knowledge,
+    pub services: services::Services,
+}

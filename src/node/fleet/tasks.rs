@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use folkmoot_contract::QueueRetried;
 use folkmoot_core::document::Address;
@@ -14,19 +14,19 @@ pub use folkmoot_fleet::tasks::queue_index::Depth;
 use folkmoot_fleet::tasks::queue_index::{QueueActivity, QueueIndex};
 use folkmoot_fleet::tasks::working::address;
 use folkmoot_fleet::tasks::{
-    COLLECTION, Retention, RetentionChange, Task, TaskError, TaskFilter, TaskSpec, TaskState, check_queue, is_task,
-    retention,
+    COLLECTION, Ended, Retention, RetentionChange, Task, TaskError, TaskFilter, TaskSpec, TaskState, check_queue,
+    is_task, retention,
 };
 use folkmoot_fleet::{Host, tasks};
 use futures::future::join_all;
 use serde_json::Value as Json;
 
-use super::workflows::workflows_on_node;
 use crate::Broken;
+use crate::cluster::ballots::Quorum;
 use crate::cluster::lock::{LockGuard, keep};
+use crate::data::DataNode;
 use crate::data::read::page;
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteError};
-use crate::runtime::handle::Node;
 
 /// The maximum number of tasks that a voter requeues or cancels in one round.
 const TIDIED_MAX: usize = 64;
@@ -35,38 +35,30 @@ pub(crate) const DECIDED_AT_ONCE: usize = 32;
 /// The number of tasks that one call retries. It takes 8 rounds of decisions, so a few seconds on slow links.
 const RETRIED_MAX: usize = 8 * DECIDED_AT_ONCE;
 
-workflows_on_node! {
-    /// The tasks of the cluster.
-    Tasks: tasks::Tasks<Node>
-}
-workflows_on_node! {
-    /// A task queue of the cluster.
-    Queue: tasks::Queue<Node>
-}
+/// The tasks of the cluster.
+#[derive(Clone, Debug)]
+pub struct Tasks(pub(crate) tasks::Tasks<DataNode>);
+
+/// A task queue of the cluster.
+#[derive(Clone, Debug)]
+pub struct Queue(pub(crate) tasks::Queue<DataNode>);
+
 /// A task that a worker has claimed, with its fencing token and its lease.
 pub type Claim = tasks::Claim<Instant>;
 /// The result of renewing a claim.
 pub type Renewed = tasks::Renewed<Instant>;
 
-impl Node {
-    /// The tasks of all queues.
-    pub fn tasks(&self) -> Tasks {
-        Tasks(tasks::Tasks::on(self.clone()))
-    }
-
-    /// The task queue with this name. You do not have to create it.
-    pub fn queue(&self, name: &str) -> Queue {
-        Queue(tasks::Queue::on(self.clone(), name))
-    }
-}
-
 impl Queue {
+    pub(crate) fn of(node: &DataNode, name: &str) -> Self {
+        Self(tasks::Queue::on(node.clone(), name))
+    }
+
     /// Adds a new task to this queue, and returns its id.
     pub async fn push(&self, spec: &TaskSpec) -> Result<(String, Receipt), TasksError> {
         let id = format!("{:032x}", rand::random::<u128>());
-        self.host.remember_id(&id);
-        let spec = TaskSpec { queue: self.name.clone(), ..spec.clone() };
-        let receipt = self.host.tasks().create(&id, &spec).await?;
+        self.0.host.remember_id(&id);
+        let spec = TaskSpec { queue: self.0.name.clone(), ..spec.clone() };
+        let receipt = Tasks::of(&self.0.host).create(&id, &spec).await?;
         Ok((id, receipt))
     }
 
@@ -77,28 +69,28 @@ impl Queue {
 
     /// The counts of this queue, and how long its tasks have waited.
     pub fn activity(&self) -> Result<QueueActivity, Broken> {
-        let node = &self.host;
-        node.if_intact(|| node.tasks().with_index(|index| index.activity_of(&self.name, node.now().mono_ms())))
+        let node = &self.0.host;
+        node.if_intact(|| Tasks::of(node).with_index(|index| index.activity_of(&self.0.name, node.now().mono_ms())))
     }
 
     /// How long this queue keeps finished tasks.
     pub fn retention(&self) -> Result<Retention, Broken> {
-        self.host.if_intact(|| self.host.look(|replica| retention::read(replica, &self.name)))
+        self.0.host.if_intact(|| self.0.host.look(|replica| retention::read(replica, &self.0.name)))
     }
 
     /// Changes how long this queue keeps finished tasks. This works without a quorum.
     pub async fn set_retention(&self, change: RetentionChange) -> Result<Receipt, TasksError> {
-        check_queue(&self.name)?;
-        let edit = DocumentWrite::edit(Address::new(retention::COLLECTION, &self.name)?, change.edits()?);
-        Ok(self.host.keep_up(vec![DocumentWrite { missing: Missing::Create, ..edit }], Durability::Local).await?)
+        check_queue(&self.0.name)?;
+        let edit = DocumentWrite::edit(Address::new(retention::COLLECTION, &self.0.name)?, change.edits()?);
+        Ok(self.0.host.keep_up(vec![DocumentWrite { missing: Missing::Create, ..edit }], Durability::Local).await?)
     }
 
     /// Retries up to 256 failed tasks, in the order of their ids. Pass the `next` of the result as `after`, until it is
     /// `None`. After an error, some tasks may have been retried.
     pub async fn retry_failed(&self, after: Option<&str>) -> Result<QueueRetried, TasksError> {
-        self.host.check_intact().map_err(WriteError::from)?;
-        let tasks = self.host.tasks();
-        let filter = TaskFilter { queue: Some(&self.name), state: Some(TaskState::Failed), prefix: "" };
+        self.0.host.check_intact().map_err(WriteError::from)?;
+        let tasks = Tasks::of(&self.0.host);
+        let filter = TaskFilter { queue: Some(&self.0.name), state: Some(TaskState::Failed), prefix: "" };
         let (ids, next) = tasks.page_of_ids(filter, after, RETRIED_MAX);
         let mut outcome = QueueRetried { next, ..QueueRetried::default() };
         for ids in ids.chunks(DECIDED_AT_ONCE) {
@@ -117,13 +109,17 @@ impl Queue {
 }
 
 impl Tasks {
+    pub(crate) fn of(node: &DataNode) -> Self {
+        Self(tasks::Tasks::on(node.clone()))
+    }
+
     /// Creates a task. This works without a quorum, but a worker needs a quorum to claim the task.
     pub async fn create(&self, id: &str, spec: &TaskSpec) -> Result<Receipt, TasksError> {
         if !is_task(id) {
             return Err(TaskError::NotATask(id.to_owned()).into());
         }
-        let fields = spec.fields(self.host.now().wall_ms)?;
-        self.host.create(address(id)?, fields).await?.ok_or_else(|| TasksError::Exists(id.to_owned()))
+        let fields = spec.fields(self.0.host.now().wall_ms)?;
+        self.0.host.create(address(id)?, fields).await?.ok_or_else(|| TasksError::Exists(id.to_owned()))
     }
 
     /// Lists the tasks that `filter` selects, sorted by id. Starts after the id `after`, and also returns the value of
@@ -134,7 +130,7 @@ impl Tasks {
         after: Option<&str>,
         limit: usize,
     ) -> Result<(Vec<Task>, Option<String>), Broken> {
-        self.host.if_intact(|| {
+        self.0.host.if_intact(|| {
             let (ids, next) = self.page_of_ids(filter, after, limit);
             // A task may have changed since the index was read.
             let is_wanted = |task: &Task| filter.state.is_none_or(|state| task.state == state);
@@ -154,15 +150,15 @@ impl Tasks {
     /// The queues with tasks, and the number of tasks in each state, as this node knows them.
     pub fn queues(&self) -> Result<Vec<(String, Depth)>, Broken> {
         let depths = |index: &mut QueueIndex| index.depths().map(|(queue, depth)| (queue.to_owned(), depth)).collect();
-        self.host.if_intact(|| self.with_index(depths))
+        self.0.host.if_intact(|| self.with_index(depths))
     }
 
     /// The activity of each queue that has tasks or settings, sorted by name.
     pub fn activity(&self) -> Result<Vec<QueueActivity>, Broken> {
-        self.host.if_intact(|| {
-            let with_settings = self.host.documents(retention::COLLECTION, None);
+        self.0.host.if_intact(|| {
+            let with_settings = self.0.host.documents(retention::COLLECTION, None);
             let empty = with_settings.map(|(queue, _)| QueueActivity { queue, ..QueueActivity::default() });
-            let with_tasks = self.with_index(|index| index.activity(self.host.now().mono_ms()));
+            let with_tasks = self.with_index(|index| index.activity(self.0.host.now().mono_ms()));
             let mut by_name = BTreeMap::new();
             by_name.extend(empty.chain(with_tasks).map(|activity| (activity.queue.clone(), activity)));
             by_name.into_values().collect()
@@ -171,21 +167,21 @@ impl Tasks {
 
     /// Updates the index, and reads it. This locks the replica, so the caller must not hold that lock.
     pub(crate) fn with_index<T>(&self, read: impl FnOnce(&mut QueueIndex) -> T) -> T {
-        let mut index = locked(&self.host.inner.apps.queue_index);
-        index.look(&self.host);
+        let mut index = locked(self.0.host.queue_index());
+        index.look(&self.0.host);
         read(&mut index)
     }
 
     /// Renews the lease until the returned guard is dropped. The guard reports when the work must stop.
     pub fn keep(&self, claim: &Claim) -> LockGuard {
-        keep(&self.host, &claim.grant, claim.lease)
+        keep(&self.0.host, &claim.grant, claim.lease)
     }
 
     /// Reports the progress of a task, as any JSON value.
     pub async fn progress(&self, id: &str, progress: Json) -> Result<Receipt, TasksError> {
         self.get(id)?;
         let write = DocumentWrite::edit(address(id)?, vec![Task::progress(progress)]);
-        Ok(self.host.keep_up(vec![write], Durability::Local).await?)
+        Ok(self.0.host.keep_up(vec![write], Durability::Local).await?)
     }
 
     /// Requeues a task if this voter saw that its worker's lease ended. Also cancels an unclaimed task if somebody
@@ -194,17 +190,17 @@ impl Tasks {
         for id in
             self.on_queue_index(|queue_index, _| queue_index.unwanted().take(TIDIED_MAX).map(str::to_owned).collect())
         {
-            if let Err(error) = self.discard(&id).await {
+            if let Err(error) = self.0.discard(&id).await {
                 tracing::debug!(task = id, %error, "not cancelled yet");
             }
         }
         // Each voter does this, because the first one may be off. It is rare.
-        let is_voter = self.host.look(|replica| replica.ballots().is_voter(&self.host.id()));
+        let is_voter = self.0.host.look(|replica| replica.ballots().is_voter(&self.0.host.id()));
         let limit = if is_voter { DECIDED_AT_ONCE } else { 0 };
         let reused: Vec<_> = self.with_index(|index| index.with_leftovers().take(limit).map(str::to_owned).collect());
         // After a failure, the next round tries again.
         join_all(reused.iter().map(|id| retention::clear_leftovers(&self.0, id))).await;
-        let mut lapsed: Vec<_> = self.host.quorum().lapsed(COLLECTION).into_iter().map(|(id, _)| id).collect();
+        let mut lapsed: Vec<_> = Quorum::of(&self.0.host).lapsed(COLLECTION).into_iter().map(|(id, _)| id).collect();
         // A worker that released the lock no longer has the task, even if the document still names the worker.
         lapsed.extend(self.on_queue_index(|queue_index, replica| {
             let has_worker = |id: &&str| replica.ballots().is_lock_held(&format!("{COLLECTION}/{id}"));
@@ -213,7 +209,7 @@ impl Tasks {
         // Somebody may hold a lock with this name without having claimed the task.
         lapsed.retain(|id| self.get(id).is_ok_and(|task| task.state.is_held()));
         for id in lapsed.into_iter().take(TIDIED_MAX) {
-            match self.take_back(&id).await {
+            match self.0.take_back(&id).await {
                 Ok(task) => tracing::warn!(task = id, state = %task.state, "the lease of the task's worker ran out"),
                 // The worker renewed in time, another voter was faster, or the lock belongs to no task.
                 Err(error) => tracing::debug!(task = id, %error, "left as it is"),
@@ -224,9 +220,64 @@ impl Tasks {
     /// Runs `select` if this node is the first voter. Other nodes get an empty list, so only one node does the work.
     fn on_queue_index(&self, select: impl FnOnce(&QueueIndex, &Replica) -> Vec<String>) -> Vec<String> {
         self.with_index(|index| {
-            let replica = self.host.inner.replica.read();
-            let is_first = replica.ballots().place(&self.host.id()) == Some(0);
+            let replica = self.0.host.inner.replica.read();
+            let is_first = replica.ballots().place(&self.0.host.id()) == Some(0);
             if is_first { select(index, &replica) } else { Vec::new() }
         })
+    }
+}
+
+/// The workflows that the simulator runs too.
+impl Tasks {
+    /// The task as this node knows it.
+    pub fn get(&self, id: &str) -> Result<Task, TasksError> {
+        self.0.get(id)
+    }
+
+    /// Asks a quorum to give the task to this worker for the duration `lease`. Start the work only after this call
+    /// returns. Before the lease ends, either renew the lease or stop the work. A
+    /// [`LeaseKeeper`](crate::leases::LeaseKeeper) warns you before the lease ends.
+    pub async fn claim(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim, TasksError> {
+        self.0.claim(id, worker, lease).await
+    }
+
+    /// Renews the lease.
+    pub async fn renew(&self, id: &str, token: u64) -> Result<Renewed, TasksError> {
+        self.0.renew(id, token).await
+    }
+
+    /// Reports that the worker has started the task.
+    pub async fn start(&self, id: &str, token: u64) -> Result<Task, TasksError> {
+        self.0.start(id, token).await
+    }
+
+    /// Reports that the worker has ended the task. A second report under the same token changes nothing.
+    pub async fn end(&self, id: &str, token: u64, ended: &Ended) -> Result<Task, TasksError> {
+        self.0.end(id, token, ended).await
+    }
+
+    /// Cancels a task. A pending task is cancelled at once, or as soon as a quorum is reachable. A claimed or running
+    /// task is cancelled when its worker learns of the request, or when that worker is lost.
+    pub async fn cancel(&self, id: &str) -> Result<Task, TasksError> {
+        self.0.cancel(id).await
+    }
+
+    /// Puts a failed task back into the queue, and resets its number of attempts.
+    pub async fn retry(&self, id: &str) -> Result<Task, TasksError> {
+        self.0.retry(id).await
+    }
+}
+
+/// The workflows that the simulator runs too.
+impl Queue {
+    /// The name of the queue.
+    pub fn name(&self) -> &str {
+        self.0.name()
+    }
+
+    /// Claims a task for this worker, for the duration `lease`. Returns `None` if no task becomes available within the
+    /// duration `wait`. For a drained worker, no task is available.
+    pub async fn claim(&self, worker: &str, lease: Duration, wait: Duration) -> Result<Option<Claim>, TasksError> {
+        self.0.claim(worker, lease, wait).await
     }
 }

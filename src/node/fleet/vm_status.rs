@@ -5,8 +5,10 @@ use std::collections::BTreeMap;
 use folkmoot_contract::{Vm, VmSummary};
 use folkmoot_fleet::{Host, vms};
 
+use crate::data::DataNode;
 use crate::data::read::page;
-use crate::{Broken, Node, Vms, VmsError};
+use crate::fleet::workers::Workers;
+use crate::{Broken, Vms, VmsError};
 
 /// A summary has this many examples. Its counts are complete.
 const FAILING_MAX: usize = 5;
@@ -14,7 +16,7 @@ const FAILING_MAX: usize = 5;
 impl Vms {
     /// A VM with its condition.
     pub fn status(&self, id: &str) -> Result<Vm, VmsError> {
-        Ok(Hosts::of(&self.host).status(self.get(id)?))
+        Ok(Hosts::of(&self.0.host).status(self.get(id)?))
     }
 
     /// Lists the wanted VMs with their conditions, sorted by id. Starts after the id `after`.
@@ -24,12 +26,12 @@ impl Vms {
         after: Option<&str>,
         limit: usize,
     ) -> Result<(Vec<Vm>, Option<String>), Broken> {
-        self.host.if_intact(|| page(self.all_statuses(after).filter(is_wanted), limit, |vm| &vm.id))
+        self.0.host.if_intact(|| page(self.all_statuses(after).filter(is_wanted), limit, |vm| &vm.id))
     }
 
     /// Counts the VMs by their conditions. This call visits every VM.
     pub fn summary(&self) -> Result<VmSummary, Broken> {
-        self.host.if_intact(|| {
+        self.0.host.if_intact(|| {
             let mut summary = VmSummary::default();
             for vm in self.all_statuses(None) {
                 *summary.counts.entry(vm.condition).or_default() += 1;
@@ -44,20 +46,20 @@ impl Vms {
     }
 
     fn all_statuses(&self, after: Option<&str>) -> impl Iterator<Item = Vm> {
-        let mut hosts = Hosts::of(&self.host);
-        let documents = self.host.documents(vms::COLLECTION, after);
-        documents.map(move |(id, shown)| hosts.status(self.vm(&id, &shown.view.fields, shown.stale)))
+        let mut hosts = Hosts::of(&self.0.host);
+        let documents = self.0.host.documents(vms::COLLECTION, after);
+        documents.map(move |(id, shown)| hosts.status(self.0.vm(&id, &shown.view.fields, shown.stale)))
     }
 }
 
 /// Looks at each host only once, because many VMs share it.
 struct Hosts<'a> {
-    node: &'a Node,
+    node: &'a DataNode,
     unreachable: BTreeMap<String, bool>,
 }
 
 impl<'a> Hosts<'a> {
-    fn of(node: &'a Node) -> Self {
+    fn of(node: &'a DataNode) -> Self {
         let (replica, mut unreachable) = (node.inner.replica.read(), BTreeMap::new());
         // The worker of a host has the name of its node. A reinstalled host can be two members for a while.
         for (id, member) in replica.members().current() {
@@ -74,7 +76,7 @@ impl<'a> Hosts<'a> {
 
     /// A worker that never registered sends no heartbeats for its VMs. Only its lease shows that it is gone.
     fn is_unreachable(&mut self, host: &str) -> bool {
-        let is_silent = || self.node.workers().get(host).is_ok_and(|worker| !worker.alive && !worker.automatic);
+        let is_silent = || Workers::of(self.node).get(host).is_ok_and(|worker| !worker.alive && !worker.automatic);
         *self.unreachable.entry(host.to_owned()).or_insert_with(is_silent)
     }
 }

@@ -5,40 +5,37 @@ use std::time::{Duration, Instant};
 use folkmoot_core::document::Edit;
 use folkmoot_fleet::deciding::read_decided;
 use folkmoot_fleet::vms::running::address;
-use folkmoot_fleet::vms::{COLLECTION, Vm, VmSpec};
+use folkmoot_fleet::vms::{COLLECTION, Migration, Vm, VmCaller, VmSpec};
 pub use folkmoot_fleet::vms::{VmStop, VmsError};
 use folkmoot_fleet::{Host, vms};
 
-use super::workflows::workflows_on_node;
 use crate::Broken;
-use crate::cluster::lock::{LockGuard, keep};
+use crate::cluster::ballots::Quorum;
+use crate::cluster::lock::{Grant, LockGuard, keep};
+use crate::data::DataNode;
 use crate::data::write::{DocumentWrite, Durability, Receipt};
-use crate::runtime::handle::Node;
 
 /// The maximum number of VMs that a voter takes away from their hosts in one round.
 const TIDIED_MAX: usize = 64;
 /// A creation needs no quorum, so it waits only this long for the voters.
 const OLD_STOP_WAIT: Duration = Duration::from_secs(1);
 
-workflows_on_node! {
-    /// The VMs of the cluster.
-    Vms: vms::Vms<Node>
-}
+/// The VMs of the cluster.
+#[derive(Clone, Debug)]
+pub struct Vms(pub(crate) vms::Vms<DataNode>);
+
 /// The right of a host to run a VM, with its fencing token and its lease.
 pub type VmRun = vms::VmRun<Instant>;
 
-impl Node {
-    /// Virtual machines, and the hosts that run them.
-    pub fn vms(&self) -> Vms {
-        Vms(vms::Vms::on(self.clone()))
-    }
-}
-
 impl Vms {
+    pub(crate) fn of(node: &DataNode) -> Self {
+        Self(vms::Vms::on(node.clone()))
+    }
+
     /// Creates a VM that no host runs yet. This needs no quorum.
     pub async fn create(&self, id: &str, spec: &VmSpec) -> Result<Receipt, VmsError> {
         let fields = spec.fields()?;
-        let receipt = self.host.create(address(id)?, fields).await?.ok_or_else(|| VmsError::Exists(id.to_owned()))?;
+        let receipt = self.0.host.create(address(id)?, fields).await?.ok_or_else(|| VmsError::Exists(id.to_owned()))?;
         // After a failure, `vm run` names the old stop, and `vm start` ends it.
         let _ = tokio::time::timeout(OLD_STOP_WAIT, self.end_old_stop(id)).await;
         Ok(receipt)
@@ -47,9 +44,9 @@ impl Vms {
     /// The voters may still have the stop of a deleted VM with this id. A node that is behind leaves it, because that
     /// VM may still exist.
     async fn end_old_stop(&self, id: &str) -> Result<(), VmsError> {
-        let now = self.host.now();
-        if self.host.look(|replica| replica.has_quorum() && replica.is_up_to_date(now))
-            && read_decided(&self.host, &address(id)?).await?.fields.contains_key("keep_stopped")
+        let now = self.0.host.now();
+        if self.0.host.look(|replica| replica.has_quorum() && replica.is_up_to_date(now))
+            && read_decided(&self.0.host, &address(id)?).await?.fields.contains_key("keep_stopped")
         {
             self.keep_stopped(id, false).await?;
         }
@@ -58,13 +55,13 @@ impl Vms {
 
     /// Lists the VMs that this node knows, sorted by id. Starts after the id `after`.
     pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Vm>, Option<String>), Broken> {
-        let (items, next) = self.host.list(COLLECTION, "", after, limit)?;
-        Ok((items.into_iter().map(|(id, shown)| self.vm(&id, &shown.view.fields, shown.stale)).collect(), next))
+        let (items, next) = self.0.host.list(COLLECTION, "", after, limit)?;
+        Ok((items.into_iter().map(|(id, shown)| self.0.vm(&id, &shown.view.fields, shown.stale)).collect(), next))
     }
 
     /// Renews the lease until the returned guard is dropped. The guard reports when the VM must stop.
     pub fn keep(&self, run: &VmRun) -> LockGuard {
-        keep(&self.host, &run.grant, run.lease)
+        keep(&self.0.host, &run.grant, run.lease)
     }
 
     /// Takes a VM away from its host if this voter saw that the lease ended. `quorum_for` says how long this node has
@@ -72,9 +69,9 @@ impl Vms {
     /// quorum returns.
     pub(crate) async fn tidy(&self, quorum_for: Duration) {
         let is_due = |lease_ms: Option<u64>| lease_ms.is_some_and(|ms| Duration::from_millis(ms) < quorum_for);
-        let lapsed = self.host.quorum().lapsed(COLLECTION).into_iter().filter(|(_, lease_ms)| is_due(*lease_ms));
+        let lapsed = Quorum::of(&self.0.host).lapsed(COLLECTION).into_iter().filter(|(_, lease_ms)| is_due(*lease_ms));
         for (id, _) in lapsed.take(TIDIED_MAX) {
-            match self.take_back(&id).await {
+            match self.0.take_back(&id).await {
                 Ok(true) => {
                     tracing::warn!(vm = id, "the lease of the VM's host ran out: another worker can run the VM")
                 }
@@ -101,13 +98,74 @@ impl Vms {
     }
 
     async fn edit(&self, id: &str, edits: Vec<Edit>) -> Result<Receipt, VmsError> {
-        Ok(self.host.keep_up(vec![DocumentWrite::edit(address(id)?, edits)], Durability::Local).await?)
+        Ok(self.0.host.keep_up(vec![DocumentWrite::edit(address(id)?, edits)], Durability::Local).await?)
+    }
+}
+
+/// The workflows that the simulator runs too.
+impl Vms {
+    /// The VM as this node knows it.
+    pub fn get(&self, id: &str) -> Result<Vm, VmsError> {
+        self.0.get(id)
+    }
+
+    /// Asks a quorum to let this worker run the VM for the duration `lease`. If another worker runs the VM, the call
+    /// waits, with `wait` as its timeout. Start the VM only after the call returns. Before the lease ends, either renew
+    /// the lease or stop the VM.
+    ///
+    /// If the worker has a capacity limit, the VM must fit into the free capacity. The VM keeps its reservation until
+    /// it is stopped.
+    pub async fn run(&self, id: &str, worker: &str, lease: Duration, wait: Duration) -> Result<VmRun, VmsError> {
+        self.0.run(id, worker, lease, wait).await
+    }
+
+    /// Like [`Vms::run`], and records whether a supervisor runs the VM.
+    pub async fn run_as(
+        &self,
+        caller: VmCaller,
+        id: &str,
+        worker: &str,
+        lease: Duration,
+        wait: Duration,
+    ) -> Result<VmRun, VmsError> {
+        self.0.run_as(caller, id, worker, lease, wait).await
+    }
+
+    /// Extends the lease of the worker that runs the VM under this fencing token.
+    pub async fn renew(&self, id: &str, token: u64) -> Result<Grant, VmsError> {
+        self.0.renew(id, token).await
+    }
+
+    /// Reports that the worker has stopped the VM, and releases the VM for others. The release needs a quorum. Pass the
+    /// token under which this worker ran the VM, even if another worker runs the VM now.
+    ///
+    /// If a supervisor still has the lease, the VM may still run. Then this call only orders the stop, like
+    /// [`Vms::keep_stopped`]. A migration that is already ordered goes on.
+    pub async fn stop(&self, id: &str, worker: &str, token: u64) -> Result<VmStop, VmsError> {
+        self.0.stop(id, worker, token).await
+    }
+
+    /// Like [`Vms::stop`]. A supervisor calls this when no process of the VM is left.
+    pub async fn stop_as(&self, caller: VmCaller, id: &str, worker: &str, token: u64) -> Result<VmStop, VmsError> {
+        self.0.stop_as(caller, id, worker, token).await
+    }
+
+    /// With `true`, orders the supervisor to stop the VM, and lets no worker run it. With `false`, ends this order.
+    /// Needs a quorum. The call does not wait for the VM.
+    pub async fn keep_stopped(&self, id: &str, is_stopped: bool) -> Result<(), VmsError> {
+        self.0.keep_stopped(id, is_stopped).await
+    }
+
+    /// Sets the migration target. The worker `to` can run the VM after the current worker has stopped it.
+    pub async fn migrate(&self, id: &str, token: u64, to: &str) -> Result<Migration, VmsError> {
+        self.0.migrate(id, token, to).await
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Node;
     use crate::data::write::{WriteBody, WriteError};
 
     const LEASE: Duration = Duration::from_millis(400);
@@ -117,7 +175,7 @@ mod tests {
     async fn a_deletion_that_waited_does_not_delete_a_vm_that_started_meanwhile() {
         let node = Node::builder().start().await.unwrap();
         node.vms().create("7", &VmSpec { cpus: 1, memory_mb: 1, ..VmSpec::default() }).await.unwrap();
-        let turn = node.inner.drafting.turn(0, 0, false).await.unwrap();
+        let turn = node.data().state.drafting.turn(0, 0, false).await.unwrap();
         let (other, delete) = (node.clone(), DocumentWrite::new(address("7").unwrap(), WriteBody::Delete));
         let deletion = tokio::spawn(async move { other.write(vec![delete], Durability::Memory).await });
         tokio::task::yield_now().await;

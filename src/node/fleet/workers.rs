@@ -17,9 +17,12 @@ use folkmoot_fleet::workers::{
 use folkmoot_fleet::{Host, vms};
 
 use crate::Broken;
+use crate::data::DataNode;
 use crate::data::read::Shown;
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
-use crate::runtime::handle::Node;
+use crate::fleet::tasks::Tasks;
+use crate::fleet::vms::Vms;
+use crate::runtime::supervisor::broken_as_write_error;
 
 /// The maximum number of workers or VMs that one request reads. This is ten times the size of the largest cluster so
 /// far.
@@ -28,7 +31,7 @@ pub const SCANNED_MAX: usize = 10_000;
 /// The workers of the cluster.
 #[derive(Clone, Debug)]
 pub struct Workers {
-    node: Node,
+    node: DataNode,
 }
 
 /// Selects workers. The default selects all.
@@ -60,6 +63,8 @@ pub enum WorkersError {
     Write(#[from] WriteError),
 }
 
+broken_as_write_error!(WorkersError);
+
 impl WorkerFilter {
     fn wants(&self, worker: &Worker) -> bool {
         self.status.is_none_or(|status| worker.status == status)
@@ -68,14 +73,11 @@ impl WorkerFilter {
     }
 }
 
-impl Node {
-    /// Workers, their heartbeats and their metrics.
-    pub fn workers(&self) -> Workers {
-        Workers { node: self.clone() }
-    }
-}
-
 impl Workers {
+    pub(crate) fn of(node: &DataNode) -> Self {
+        Self { node: node.clone() }
+    }
+
     /// Registers a worker with the capacity and labels in `spec`. The worker accepts work unless it is draining. It
     /// must send each heartbeat before the previous heartbeat expires.
     pub async fn register(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, WorkersError> {
@@ -201,7 +203,7 @@ impl Workers {
     }
 
     fn claimed_by(&self, id: &str) -> BTreeSet<String> {
-        self.node.tasks().with_index(|index| index.held_by().get(id).cloned()).unwrap_or_default()
+        Tasks::of(&self.node).with_index(|index| index.held_by().get(id).cloned()).unwrap_or_default()
     }
 
     /// Locks the replica, so a write must not call it while it plans its edits.
@@ -270,9 +272,9 @@ impl Workers {
     }
 
     fn taken_by_vms(&self) -> BTreeMap<String, Resources> {
-        let (vms, mut taken) = (self.node.vms(), BTreeMap::<String, Resources>::new());
+        let (vms, mut taken) = (Vms::of(&self.node), BTreeMap::<String, Resources>::new());
         for (id, shown) in self.node.documents(vms::COLLECTION, None).take(SCANNED_MAX) {
-            let vm = vms.vm(&id, &shown.view.fields, shown.stale);
+            let vm = vms.0.vm(&id, &shown.view.fields, shown.stale);
             if let (false, Some(host), Some(size)) = (vm.is_expired(), vm.host, vm.size) {
                 taken.entry(host).or_default().add(&size.into());
             }
@@ -295,7 +297,7 @@ impl Workers {
 }
 
 /// Adds the worker that sent a request, or renews its heartbeat. A failure does not stop its work.
-pub fn note_worker(node: &Node, contact: Contact<'_>) {
+pub fn note_worker(node: &DataNode, contact: Contact<'_>) {
     let Ok(address) = address(contact.worker) else { return };
     let plan = |replica: &Replica| contact.edits(replica, &address, node.now());
     let writes = |replica: &Replica| Vec::from_iter(plan(replica).map(|edits| (address.clone(), Write::Upsert(edits))));

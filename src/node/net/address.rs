@@ -161,9 +161,9 @@ pub fn dialable(text: &str) -> Option<String> {
 /// back to this host.
 pub(super) fn worth_dialling(
     claimed: impl IntoIterator<Item = Multiaddr>,
-    met_at: Option<&Multiaddr>,
+    seen_at: Option<&Multiaddr>,
 ) -> Vec<Multiaddr> {
-    let here = met_at.is_none_or(is_loopback);
+    let here = seen_at.is_none_or(is_loopback);
     let mut kept = Vec::new();
     for address in claimed {
         let address = without_peer(&address);

@@ -32,7 +32,7 @@ const STRANGER_LINKS_MAX: usize = 32;
 /// The maximum number of concurrent attempts.
 const DIALS_MAX: usize = 64;
 /// The minimum time between two logged failures of the same peer.
-const TELL_EVERY_MS: u64 = 10_000;
+const LOG_EVERY_MS: u64 = 10_000;
 
 /// The target of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -80,7 +80,7 @@ struct Attempts {
     progress: Progress,
     failures: u32,
     last_error: Option<String>,
-    told_at: Option<u64>,
+    logged_at: Option<u64>,
 }
 
 #[derive(Debug)]
@@ -345,11 +345,12 @@ impl Planner {
         // The wait starts when the attempt starts. So the duration of a slow attempt counts as part of the wait.
         let at = since + self.backoff.wait(attempts.failures, urgent && !is_relayed);
         attempts.progress = Progress::Waiting { at: at.max(now + FIRST_JITTER_MS) };
-        let tell = !is_self && !is_relayed && attempts.told_at.is_none_or(|told| now >= told + TELL_EVERY_MS);
-        if tell {
-            attempts.told_at = Some(now);
+        let should_log =
+            !is_self && !is_relayed && attempts.logged_at.is_none_or(|logged| now >= logged + LOG_EVERY_MS);
+        if should_log {
+            attempts.logged_at = Some(now);
         }
-        tell
+        should_log
     }
 
     /// Another node answered at this address. It may be a host that lost its disk and now has a new id.
@@ -555,7 +556,7 @@ impl Peer {
 
 impl Attempts {
     fn at(at: u64) -> Self {
-        Self { progress: Progress::Waiting { at }, failures: 0, last_error: None, told_at: None }
+        Self { progress: Progress::Waiting { at }, failures: 0, last_error: None, logged_at: None }
     }
 
     fn waits_until(&self) -> Option<u64> {

@@ -249,10 +249,15 @@ impl Handle {
 
     /// Sends the queued messages and closes every link and connection, within 2 s. The node can still receive the
     /// events that are left. Then the channel ends.
-    pub async fn shutdown(mut self) {
+    pub async fn shutdown(self) {
+        let _ = self.begin_shutdown().wait_for(|stopped| *stopped).await;
+    }
+
+    /// Like [`Handle::shutdown`], without waiting. The result becomes true when the transport has ended.
+    pub fn begin_shutdown(&self) -> watch::Receiver<bool> {
         self.shared.stop.store(true, Relaxed);
         self.shared.wake.notify_one();
-        let _ = self.stopped.wait_for(|stopped| *stopped).await;
+        self.stopped.clone()
     }
 
     /// Makes the transport panic, to test its restart.

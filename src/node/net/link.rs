@@ -140,8 +140,8 @@ async fn live(start: Start, run: &Run, sender: &Arc<LinkSender>, queue: Queue) -
         Some(end) = tasks.join_next() => {
             end.unwrap_or_else(|error| End::plain(format!("a bug ended the link: {error}")))
         }
-        reason = told_to_end(&mut closing) => End::plain(reason),
-        reason = told_to_end(&mut run_closing) => End::plain(reason),
+        reason = end_requested(&mut closing) => End::plain(reason),
+        reason = end_requested(&mut run_closing) => End::plain(reason),
     };
     shared.close(peer, link);
     // Stop both tasks before `LinkDown` is reported: no message of the link may follow it.
@@ -164,7 +164,7 @@ fn lost_because(sender: &LinkSender) -> Option<String> {
     }
 }
 
-async fn told_to_end(closing: &mut watch::Receiver<Closing>) -> String {
+async fn end_requested(closing: &mut watch::Receiver<Closing>) -> String {
     loop {
         let request = closing.borrow_and_update().clone();
         match request {
@@ -416,14 +416,14 @@ async fn next(queue: &mut Queue, run_closing: &mut watch::Receiver<Closing>) -> 
     tokio::select! {
         biased;
         message = queue.recv() => message,
-        () = told_to_flush(run_closing), if !queue.is_closed() => {
+        () = flush_requested(run_closing), if !queue.is_closed() => {
             queue.close();
             queue.recv().await
         }
     }
 }
 
-async fn told_to_flush(run_closing: &mut watch::Receiver<Closing>) {
+async fn flush_requested(run_closing: &mut watch::Receiver<Closing>) {
     let _ = run_closing.wait_for(|closing| *closing != Closing::No).await;
 }
 

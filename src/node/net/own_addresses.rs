@@ -19,7 +19,7 @@ pub(super) struct OwnAddresses {
     /// True if the host has got or lost an address since the last call of `settle`.
     has_changed: bool,
     /// The addresses of the listeners in the last news.
-    told: Vec<Multiaddr>,
+    reported: Vec<Multiaddr>,
     /// Other addresses at which a peer has reached this node, the newest first.
     observed: Vec<Multiaddr>,
     /// True if the node has not been told about a change.
@@ -80,7 +80,7 @@ impl OwnAddresses {
 
     pub fn on_stopped(&mut self) {
         self.listening.clear();
-        self.told.clear();
+        self.reported.clear();
     }
 
     /// A peer has reached this node at this address. A name or a loopback address may mean another host elsewhere.
@@ -96,8 +96,8 @@ impl OwnAddresses {
     }
 
     fn tell(&mut self) {
-        if !self.listening().eq(&self.told) {
-            self.told = self.listening().cloned().collect();
+        if !self.listening().eq(&self.reported) {
+            self.reported = self.listening().cloned().collect();
             self.has_news = true;
         }
     }

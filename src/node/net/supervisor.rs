@@ -121,10 +121,10 @@ impl TransportRun {
             Err(reason) => format!("the transport restarts: {reason}"),
         };
         ask_to_close(&self.closing, Closing::Now(reason));
-        let all_told = self.last_alive.recv();
+        let all_ended = self.last_alive.recv();
         match end {
-            Ok(()) => drop(tokio::time::timeout(LAST_WORDS, all_told).await),
-            Err(_) => drop(all_told.await),
+            Ok(()) => drop(tokio::time::timeout(LAST_WORDS, all_ended).await),
+            Err(_) => drop(all_ended.await),
         }
         end
     }

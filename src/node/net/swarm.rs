@@ -315,8 +315,8 @@ impl Loop {
                 {
                     self.shared.set_version(node, version);
                 }
-                let met_at = self.pairing().address(&connection_id).cloned();
-                self.discovered(peer_id, info.listen_addrs, met_at.as_ref());
+                let seen_at = self.pairing().address(&connection_id).cloned();
+                self.discovered(peer_id, info.listen_addrs, seen_at.as_ref());
             }
             BehaviourEvent::Requests((connection, stream)) => {
                 if let Some(remote) = self.pairing().remote(&connection) {
@@ -334,18 +334,18 @@ impl Loop {
             }) => {
                 // Other nodes reported these addresses. A loopback address is useful only if this node itself listens
                 // only on loopback.
-                let met_at = self.swarm.listeners().find(|address| !is_loopback(address)).cloned();
+                let seen_at = self.swarm.listeners().find(|address| !is_loopback(address)).cloned();
                 for peer in found.peers {
-                    self.discovered(peer.peer_id, peer.addrs, met_at.as_ref());
+                    self.discovered(peer.peer_id, peer.addrs, seen_at.as_ref());
                 }
             }
             _ => {}
         }
     }
 
-    fn discovered(&mut self, peer: PeerId, claimed: impl IntoIterator<Item = Multiaddr>, met_at: Option<&Multiaddr>) {
+    fn discovered(&mut self, peer: PeerId, claimed: impl IntoIterator<Item = Multiaddr>, seen_at: Option<&Multiaddr>) {
         let Some(node) = key::node_id(&peer) else { return };
-        let addresses = worth_dialling(claimed, met_at);
+        let addresses = worth_dialling(claimed, seen_at);
         if let Some(kad) = self.swarm.behaviour_mut().kad.as_mut() {
             for address in &addresses {
                 kad.add_address(&peer, address.clone());
@@ -391,8 +391,8 @@ fn explain(error: &DialError) -> String {
     let DialError::Transport(attempts) = error else { return chain(error) };
     let reasons: BTreeMap<String, String> =
         attempts.iter().take(3).map(|(address, error)| (without_peer(address).to_string(), deepest(error))).collect();
-    let told: Vec<_> = reasons.into_iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
-    told.join("; ")
+    let lines: Vec<_> = reasons.into_iter().map(|(address, reason)| format!("{address}: {reason}")).collect();
+    lines.join("; ")
 }
 
 /// Describes the underlying I/O error. Omits libp2p's wrapper error, which adds no useful detail.

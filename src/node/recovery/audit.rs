@@ -11,7 +11,7 @@ use folkmoot_core::history::audit::survey::Patterns;
 use folkmoot_core::history::audit::{Anchor, Imported, Page, Query, Window, rollback_points};
 
 use crate::Broken;
-use crate::runtime::handle::Node;
+use crate::data::DataNode;
 
 /// The reason why an audit cannot be read, exported or imported.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -37,17 +37,14 @@ pub enum AuditError {
 /// The signed log of conflicts and decisions. A `node` argument selects the imported audit of another node.
 #[derive(Clone, Debug)]
 pub struct Audit {
-    node: Node,
-}
-
-impl Node {
-    /// The signed log of conflicts and decisions.
-    pub fn audit(&self) -> Audit {
-        Audit { node: self.clone() }
-    }
+    node: DataNode,
 }
 
 impl Audit {
+    pub(crate) fn of(node: &DataNode) -> Self {
+        Self { node: node.clone() }
+    }
+
     /// Reads the audit of a node. The default is this node.
     fn audited<R>(
         &self,

@@ -12,7 +12,10 @@ use folkmoot_core::engine::{Config, Loaded, Now, Replica};
 use folkmoot_fleet::disaster;
 use futures::future::join_all;
 
-use crate::runtime::handle::{Node, wall_ms};
+#[cfg(doc)]
+use crate::Builder;
+use crate::data::DataNode;
+use crate::runtime::handle::wall_ms;
 use crate::runtime::settings::RunError;
 use crate::runtime::shared::block_in_place;
 use crate::store::durable;
@@ -110,7 +113,7 @@ pub(crate) async fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dy
 }
 
 /// Waits until the restored cluster is on the disk. Stops the node if the disk fails.
-pub(crate) async fn wait_restored(node: &Node) -> Result<(), RunError> {
+pub(crate) async fn wait_restored(node: &DataNode) -> Result<(), RunError> {
     let is_stored = || node.inner.replica.read().cluster().is_some();
     node.inner.wait_until(STORE_WAIT, || is_stored() || node.inner.replica.read().storage_failed()).await;
     if is_stored() {
@@ -118,6 +121,5 @@ pub(crate) async fn wait_restored(node: &Node) -> Result<(), RunError> {
         return Ok(());
     }
     let cause = node.inner.storage_trouble().map_or("the disk does not answer".to_owned(), |trouble| trouble.cause);
-    node.shutdown().await;
     Err(RunError::Failed(format!("the restored data cannot be stored ({cause}): check the disk, and start again")))
 }

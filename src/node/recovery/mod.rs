@@ -1,9 +1,5 @@
-//! Ways to go back: the history, the audit, checkpoints and imports.
+//! Backups and evidence: checkpoints, the restore of a lost cluster, and the audit.
 
-pub(crate) mod archive;
 pub(crate) mod audit;
 pub mod checkpoints;
 pub(crate) mod disaster;
-pub(crate) mod import;
-pub(crate) mod parts;
-pub mod past;

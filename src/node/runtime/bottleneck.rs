@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
-use super::handle::Inner;
-use super::measurements::{Metric, gauge, labelled};
+use super::metrics::{Metric, gauge, labelled};
 use super::watchdog::Operation;
 use super::{front_thread, process};
+use crate::runtime::handle::Runtime;
 
 /// Each resource, and the busy share of the time at which it is a bottleneck. The first such resource counts, because
 /// it also makes the later ones slower. The store counts as busy only while writers wait for it.
@@ -43,7 +43,7 @@ impl Bottleneck {
         }
     }
 
-    pub fn sample(&self, node: &Inner) {
+    pub fn sample(&self, node: &Runtime) {
         let busy = [
             node.pressure.delayed(),
             process::cpu_time() / *PROCESSORS,
@@ -57,7 +57,7 @@ impl Bottleneck {
         *last = Some(Sample { at: Instant::now(), busy, shares });
     }
 
-    pub fn metrics(&self, node: &Inner) -> Vec<Metric> {
+    pub fn metrics(&self, node: &Runtime) -> Vec<Metric> {
         let shares = self.last.lock().map(|last| last.shares).unwrap_or_default();
         let present = match node.storage_trouble() {
             Some(_) => "disk",

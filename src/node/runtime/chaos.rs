@@ -1,47 +1,46 @@
 //! Faults that a test injects into a running node.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
 use folkmoot_core::clock::NodeId;
 
-use crate::{LinkFaults, Node};
+use crate::LinkFaults;
+use crate::runtime::handle::Runtime;
 
 /// Injects faults into one node, for tests.
 #[derive(Clone, Debug)]
 pub struct Chaos {
-    node: Node,
-}
-
-impl Node {
-    /// Cuts and delays links, and shifts the clock, for tests.
-    pub fn chaos(&self) -> Chaos {
-        Chaos { node: self.clone() }
-    }
+    runtime: Arc<Runtime>,
 }
 
 impl Chaos {
+    pub(crate) fn of(runtime: &Arc<Runtime>) -> Self {
+        Self { runtime: runtime.clone() }
+    }
+
     /// True if clients of the HTTP API may inject faults. The methods of this handle always work.
     pub fn is_enabled(&self) -> bool {
-        self.node.inner.apps.faults.is_enabled
+        self.runtime.faults.is_enabled
     }
 
     /// Replaces the set of peers whose connections are closed and refused.
     pub fn set_blocked(&self, peers: impl IntoIterator<Item = NodeId>) {
-        if let Some(net) = &self.node.inner.effects.net {
+        if let Some(net) = &self.runtime.effects.net {
             net.set_blocked(peers.into_iter().collect());
         }
     }
 
     /// Replaces all faults of this node's links: cuts in both directions or in one, and delays.
     pub fn set_link_faults(&self, faults: LinkFaults) {
-        if let Some(net) = &self.node.inner.effects.net {
+        if let Some(net) = &self.runtime.effects.net {
             net.set_faults(faults);
         }
     }
 
     /// Makes the wall clock of this node wrong, for a test. Certificates and the log still use the clock of the host.
     pub fn set_clock_offset(&self, offset_ms: i64) {
-        self.node.inner.apps.faults.clock_offset_ms.store(offset_ms, Ordering::Relaxed);
+        self.runtime.faults.clock_offset_ms.store(offset_ms, Ordering::Relaxed);
     }
 }
 

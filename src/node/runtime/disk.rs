@@ -14,10 +14,11 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use super::front_thread;
-use super::handle::{Inner, StorageTrouble};
+use super::handle::StorageTrouble;
 use super::supervisor::Ends;
 use super::watchdog::{self, Operation};
-use crate::recovery::archive::{HistoryThread, Request};
+use crate::runtime::archive::{HistoryThread, Request};
+use crate::runtime::handle::Runtime;
 use crate::store::{DataDir, FlushStep, Log, LogDir, Store, StoreError};
 
 /// While the store thread has no work, it returns free memory at this interval.
@@ -36,7 +37,7 @@ impl<T> Job<T> {
         Self { ticket, write, front: front_thread::runtime() }
     }
 
-    fn run(self, node: &Arc<Inner>, write: impl FnOnce(&Arc<T>) -> Result<(), StoreError>) {
+    fn run(self, node: &Arc<Runtime>, write: impl FnOnce(&Arc<T>) -> Result<(), StoreError>) {
         let done = Done { node: node.clone(), ticket: self.ticket, result: write(&self.write) };
         match self.front {
             Some(front) => _ = front.spawn(async { drop(done) }),
@@ -47,7 +48,7 @@ impl<T> Job<T> {
 
 /// Reports the result of a write when it is dropped. So the result also arrives if the runtime of its task has stopped.
 struct Done {
-    node: Arc<Inner>,
+    node: Arc<Runtime>,
     ticket: Ticket,
     result: Result<(), StoreError>,
 }
@@ -92,9 +93,19 @@ impl Disk {
         }
     }
 
+    /// Lets the threads finish their writes and close the store.
+    pub fn begin_close(&self) {
+        drop(self.queues.lock().take());
+    }
+
+    /// Also true if the store thread has never started, or has panicked.
+    pub fn is_closed(&self) -> bool {
+        *self.closed.borrow() || self.closed.has_changed().is_err()
+    }
+
     /// Waits until the threads have finished their writes and closed the store.
     pub async fn close(&self) {
-        drop(self.queues.lock().take());
+        self.begin_close();
         let _ = tokio::time::timeout(Duration::from_secs(5), self.closed.clone().wait_for(|closed| *closed)).await;
     }
 }
@@ -103,7 +114,7 @@ impl DiskThreads {
     /// Without `files`, every write succeeds at once.
     pub fn start(
         self,
-        inner: &Arc<Inner>,
+        inner: &Arc<Runtime>,
         files: Option<(Store, Log)>,
         dir: Option<Arc<DataDir>>,
         history: HistoryThread,
@@ -161,7 +172,7 @@ fn next_flush(flushes: &mpsc::Receiver<Job<Flush>>) -> Option<Job<Flush>> {
     }
 }
 
-fn run_flush(node: &Inner, store: &mut Store, log: &LogDir, ticket: Ticket, flush: &Flush) -> Result<(), StoreError> {
+fn run_flush(node: &Runtime, store: &mut Store, log: &LogDir, ticket: Ticket, flush: &Flush) -> Result<(), StoreError> {
     let rows = flush.borrowed_rows();
     let bytes = rows.iter().map(|row| row.bytes()).sum();
     let (started, mut since) = (Instant::now(), Instant::now());
@@ -184,7 +195,7 @@ fn run_flush(node: &Inner, store: &mut Store, log: &LogDir, ticket: Ticket, flus
     Ok(())
 }
 
-impl Inner {
+impl Runtime {
     /// Saves the ops that the flush takes out of the log. A failure does not stop the flush.
     fn save_history(&self, flush: &Flush) {
         archive_record(&self.effects.history.archive, &flush.record);
@@ -206,23 +217,5 @@ impl Inner {
         });
         self.wake_writers();
         self.moved();
-    }
-
-    /// Waits until the store has everything written so far. The next start then has no log to replay. Returns false
-    /// if some writes are not even in the log.
-    pub async fn flush_to_disk(&self, wait: Duration) -> bool {
-        let started = self.with_replica(|replica, now| (replica.flush_store(now), replica.state().clock.clone()));
-        let Ok((commit, clock)) = started else { return false };
-        let is_done = || {
-            let replica = self.replica.read();
-            // If the store fails, it is enough that the log has the writes.
-            replica.is_flushed(commit) || replica.storage_failed() && replica.durable().covers_all(&clock)
-        };
-        self.wait_until(wait, is_done).await;
-        let is_saved = self.replica.read().durable().covers_all(&clock);
-        if !is_saved {
-            tracing::error!("the node stops, but some writes are not on the disk");
-        }
-        is_saved
     }
 }

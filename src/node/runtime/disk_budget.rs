@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::driver::FREE_BYTES_MIN;
-use super::handle::Inner;
 use crate::RunError;
+use crate::runtime::handle::Runtime;
 use crate::store::{Limiter, durable};
 
 /// Only this much of a disk counts. The last fifth of a large disk is far more than a node needs.
@@ -111,7 +111,7 @@ impl DiskBudget {
     }
 }
 
-impl Limiter for Weak<Inner> {
+impl Limiter for Weak<Runtime> {
     fn pace(&self, worked: Duration) {
         self.upgrade().iter().for_each(|node| node.pressure.pace(worked));
     }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use folkmoot_core::clock::NodeId;
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::conflict::policy::To;
 use folkmoot_core::engine::io::Signed;
@@ -16,25 +17,48 @@ use tokio::sync::watch;
 use zeroize::Zeroize;
 
 use super::disk::{Disk, DiskThreads};
-use super::handle::{Inner, Node};
 use super::shared::Holder;
 use super::signatures;
 use super::supervisor::{Ends, close_when_broken};
-use crate::cluster::membership::name_of;
-use crate::cluster::standing::relays;
 use crate::net;
-use crate::recovery::archive::{Archiver, HistoryThread, Request};
+use crate::runtime::archive::{Archiver, HistoryThread, Request};
+use crate::runtime::handle::Runtime;
+use crate::runtime::names::name_of;
+use crate::runtime::standing::relays;
 use crate::store::{DataDir, Log, Store};
 
 /// The node refuses writes if the free disk space falls below this size. The store needs this space to finish its work.
 pub const FREE_BYTES_MIN: u64 = 48 << 20;
 
+/// What has happened to a conflict.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ConflictEvent {
+    Detected,
+    Changed,
+    /// It has waited for longer than its policy allows.
+    Overdue,
+    Ended,
+}
+
+/// Runs under the replica's lock, so it must not block.
+pub(crate) type ConflictListener = Box<dyn Fn(&Runtime, ConflictEvent, &Conflict, &Replica) + Send + Sync>;
+
+/// Gets the events of the network that are not for the replica.
+pub(crate) trait NetworkListener {
+    /// Returns true if the replica must not get this message.
+    fn intercept(&self, peer: NodeId, link: net::LinkId, bytes: &[u8]) -> bool;
+
+    /// The addresses of this node have changed.
+    fn on_listening(&self);
+}
+
 /// Channels to the network, the disk, the signature thread and the timer.
 pub(crate) struct Effects {
     pub net: Option<net::Handle>,
     pub history: Archiver,
-    disk: Disk,
-    signed: mpsc::SyncSender<Signed>,
+    pub(super) disk: Disk,
+    /// `None` ends the thread.
+    pub(super) signed: mpsc::SyncSender<Option<Signed>>,
     /// The time of the next tick.
     wake_us: watch::Sender<u64>,
     /// The time at which the timer wakes up by itself.
@@ -45,7 +69,7 @@ pub(crate) struct Effects {
 pub(crate) struct Engines {
     history: HistoryThread,
     disk: DiskThreads,
-    signed: mpsc::Receiver<Signed>,
+    signed: mpsc::Receiver<Option<Signed>>,
     wake_us: watch::Receiver<u64>,
 }
 
@@ -71,7 +95,7 @@ impl Engines {
     /// Starts the disk threads, the signature thread and the timer.
     pub fn start(
         self,
-        inner: &Arc<Inner>,
+        inner: &Arc<Runtime>,
         store: Option<(Store, Log)>,
         dir: Option<Arc<DataDir>>,
         keys: Arc<dyn Keys>,
@@ -86,7 +110,7 @@ impl Engines {
     }
 }
 
-async fn run_timer(inner: std::sync::Weak<Inner>, mut wake_us: watch::Receiver<u64>) {
+async fn run_timer(inner: std::sync::Weak<Runtime>, mut wake_us: watch::Receiver<u64>) {
     while let Some(node) = inner.upgrade() {
         if *wake_us.borrow() <= node.now().mono_us {
             node.input(Input::Tick);
@@ -103,7 +127,7 @@ async fn run_timer(inner: std::sync::Weak<Inner>, mut wake_us: watch::Receiver<u
 }
 
 /// Passes network events to the replica until the transport ends.
-pub(crate) async fn run_network(inner: Arc<Inner>, mut events: net::Events) {
+pub(crate) async fn run_network(inner: Arc<Runtime>, mut events: net::Events, listener: impl NetworkListener) {
     while let Some(event) = events.recv().await {
         match event {
             net::Event::LinkUp { peer, link, address } => {
@@ -116,7 +140,7 @@ pub(crate) async fn run_network(inner: Arc<Inner>, mut events: net::Events) {
             }
             net::Event::Backlog { peer, link } => inner.input(Input::Backlog { peer, link }),
             net::Event::Message { peer, link, mut bytes } => {
-                if inner.intercept(peer, link, &bytes) {
+                if listener.intercept(peer, link, &bytes) {
                     // The message can contain a cluster key.
                     bytes.zeroize();
                 } else {
@@ -125,13 +149,13 @@ pub(crate) async fn run_network(inner: Arc<Inner>, mut events: net::Events) {
             }
             net::Event::Listening => {
                 inner.moved();
-                Node { inner: inner.clone(), keyed: None }.cluster().announce_again();
+                listener.on_listening();
             }
         }
     }
 }
 
-impl Inner {
+impl Runtime {
     pub fn input(&self, input: Input) {
         let _ = self.with_replica_for(Holder::of_input(&input), |replica, now| replica.handle(input, now));
     }
@@ -168,7 +192,7 @@ impl Inner {
                 _ = self.effects.history.requests.try_send(Request::Message { peer, message })
             }
             Output::Verify(signed) => {
-                let _ = self.effects.signed.try_send(signed);
+                let _ = self.effects.signed.try_send(Some(signed));
             }
             Output::Emit(event) => self.on_event(event, replica),
         }
@@ -179,7 +203,7 @@ impl Inner {
             Event::Changed(names) => {
                 if names.iter().any(|name| name.starts_with("members/")) {
                     self.write_book(replica);
-                    self.apps.membership.on_members_changed();
+                    self.members_changed.notify_one();
                 }
                 self.ring.push(&names);
                 self.ring.set_rule_changes(replica.rule_changes());
@@ -212,43 +236,42 @@ impl Inner {
             Event::ClusterKnown(cluster) => tracing::info!(%cluster, "this node is a member of the cluster"),
             Event::Refused { peer, refusal } => {
                 tracing::warn!(peer = %peer.short(), ?refusal, "refused by a peer");
-                self.apps.membership.on_refused(refusal);
+                self.refused.send_replace(Some(refusal));
             }
             Event::CaughtUp { peer, cells, bytes, complete, took_ms } => {
                 tracing::info!(peer = %peer.short(), cells, bytes, complete, took_ms, "caught up");
             }
             Event::Incident(incident) => tracing::error!("{incident}"),
-            Event::ConflictTurned(conflict) => self.announce_conflict(&conflict, false, replica),
+            Event::ConflictTurned(conflict) => self.announce_conflict(ConflictEvent::Changed, &conflict, replica),
             Event::ConflictEscalated(conflict) => {
                 let to = conflict.escalated.map_or("", To::name);
                 tracing::warn!(id = conflict.id, document = conflict.document, to, "a conflict waited for too long");
             }
-            Event::ConflictOverdue(conflict) => self.apps.alerts.on_overdue(&conflict, replica, self.now()),
+            Event::ConflictOverdue(conflict) => self.announce_conflict(ConflictEvent::Overdue, &conflict, replica),
             Event::ConflictDetected(conflict) => self.on_conflict(&conflict, replica),
-            Event::Answered { id, outcome } => self.apps.asks.told(id, outcome),
-            Event::LockPassed(request) => self.apps.asks.on_lock_passed(request),
+            Event::Answered { id, outcome } => self.asks.on_answer(id, outcome),
+            Event::LockPassed(request) => self.asks.on_lock_passed(request),
             Event::VotersChanged(voters) => {
                 let changing = voters.next.is_some();
                 tracing::info!(version = voters.version, voters = voters.set.len(), changing, "the voters changed");
                 self.write_book(replica);
             }
             Event::ConflictEnded(conflict) => {
-                self.announce_conflict(&conflict, true, replica);
+                self.announce_conflict(ConflictEvent::Ended, &conflict, replica);
                 tracing::debug!(id = conflict.id, document = conflict.document, "a conflict ended");
             }
         }
         self.moved();
     }
 
-    fn announce_conflict(&self, conflict: &Conflict, ended: bool, replica: &Replica) {
-        self.ring.push_conflict(conflict, self.apps.conflicts.update(replica, conflict, ended), ended);
+    fn announce_conflict(&self, event: ConflictEvent, conflict: &Conflict, replica: &Replica) {
+        self.conflict_listeners.iter().for_each(|listener| listener(self, event, conflict, replica));
     }
 
     /// Logs a conflict as a warning if it waits for a person. A conflict that was resolved automatically is logged at
     /// the debug level.
     fn on_conflict(&self, conflict: &Conflict, replica: &Replica) {
-        self.announce_conflict(conflict, false, replica);
-        self.apps.conflicts.on_detected(conflict, self.now());
+        self.announce_conflict(ConflictEvent::Detected, conflict, replica);
         let Conflict { id, document, class, .. } = conflict;
         let field = conflict.field.as_deref().or(conflict.rule.as_deref()).unwrap_or_default();
         match conflict.status.waits() {

@@ -1,50 +1,36 @@
-//! The handle through which programs use a node.
+//! The replica with its disk and network, and the signals that the layers above wait for.
 
 use std::fmt;
 use std::panic::Location;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use folkmoot_contract::{CATCHING_UP, LACKS_DATA, NO_CLUSTER, WriteId};
-use folkmoot_core::clock::{Clock, NodeId, ReplicaId};
+use folkmoot_contract::WriteId;
+use folkmoot_core::clock::{Clock, ReplicaId};
+use folkmoot_core::engine::conflicts::Progress;
+use folkmoot_core::engine::message::Refusal;
 use folkmoot_core::engine::{Now, Replica};
 pub use folkmoot_fleet::write::StorageTrouble;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Interval;
 
-use super::applications::Applications;
 use super::bottleneck::Bottleneck;
+use super::chaos::Faults;
 use super::disk_budget::DiskBudget;
-use super::driver::{Effects, FREE_BYTES_MIN};
+use super::driver::{ConflictListener, Effects, FREE_BYTES_MIN};
 use super::memory::MemoryBudget;
 use super::pressure::Pressure;
+use super::requests::PendingRequests;
+use super::ring::Ring;
 use super::shared::{Holder, Shared};
 use super::supervisor::Supervisor;
 use super::watchdog::{Operation, Watchdog};
 use super::writers::WaitingWriters;
-use crate::data::drafting::Drafting;
-use crate::data::idempotency::KeyedRequest;
-use crate::data::watch::Ring;
-use crate::{Broken, SessionToken};
-
-/// A running node. Cloning is cheap. The node runs until [`Node::shutdown`], or until the process ends.
-#[derive(Clone)]
-pub struct Node {
-    pub(crate) inner: Arc<Inner>,
-    /// Set in the handle of one request that has an idempotency key. See [`crate::data::idempotency::with_key`].
-    pub(crate) keyed: Option<Arc<KeyedRequest>>,
-}
-
-impl fmt::Debug for Node {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Node({:?}, {})", self.inner.id, self.inner.name)
-    }
-}
+use crate::Broken;
 
 /// The runtime: the replica, its disk and network, and the signals for those who wait.
-pub(crate) struct Inner {
+pub(crate) struct Runtime {
     pub id: ReplicaId,
     /// The ids of all writes share the text of this one.
     pub first_write: WriteId,
@@ -56,7 +42,6 @@ pub(crate) struct Inner {
     pub disk_budget: DiskBudget,
     pub pressure: Pressure,
     pub bottleneck: Bottleneck,
-    pub drafting: Drafting,
     pub effects: Effects,
     pub ring: Ring,
     /// Changes whenever a waiter should check its condition again. For example, a clock has advanced, a disk write has
@@ -75,14 +60,25 @@ pub(crate) struct Inner {
     pub has_data: AtomicBool,
     pub stopping: watch::Sender<bool>,
     pub started: Instant,
-    pub apps: Applications,
+    pub asks: PendingRequests,
+    pub faults: Faults,
+    /// How far the list of conflicts has followed the writes and the rules.
+    pub conflict_progress: watch::Sender<Progress>,
+    pub(super) conflict_listeners: Vec<ConflictListener>,
+    /// Wakes one task when the document of a member has changed.
+    pub members_changed: Notify,
+    /// The last reason for which this node was refused.
+    pub refused: watch::Sender<Option<Refusal>>,
+    /// The number of calls that are in the last step of leaving the cluster. Writes are refused meanwhile.
+    pub leave_calls: AtomicUsize,
 }
 
-impl Inner {
+impl Runtime {
     pub fn new(
         replica: Replica,
         effects: Effects,
-        apps: Applications,
+        conflict_listeners: Vec<ConflictListener>,
+        faults: Faults,
         memory: MemoryBudget,
         disk_budget: DiskBudget,
     ) -> Self {
@@ -100,7 +96,6 @@ impl Inner {
             bottleneck: Bottleneck::default(),
             replica: Shared::new(replica, supervisor.clone()),
             watchdog: Watchdog::default(),
-            drafting: Drafting::default(),
             effects,
             ring: Ring::new(u32::from_le_bytes(*low)),
             progress: watch::channel(()).0,
@@ -113,12 +108,18 @@ impl Inner {
             stopping: supervisor.stopping.clone(),
             supervisor,
             started: Instant::now(),
-            apps,
+            asks: PendingRequests::default(),
+            faults,
+            conflict_progress: watch::Sender::default(),
+            conflict_listeners,
+            members_changed: Notify::new(),
+            refused: watch::Sender::default(),
+            leave_calls: AtomicUsize::new(0),
         }
     }
 
     pub fn now(&self) -> Now {
-        let wall_ms = wall_ms().saturating_add_signed(self.apps.faults.clock_offset_ms());
+        let wall_ms = wall_ms().saturating_add_signed(self.faults.clock_offset_ms());
         Now { wall_ms, mono_us: self.started.elapsed().as_micros() as u64 }
     }
 
@@ -129,7 +130,7 @@ impl Inner {
         self.with_replica_for(Holder::Code(Location::caller()), step)
     }
 
-    /// Like [`Inner::with_replica`], and records `holder` as the holder of the lock.
+    /// Like [`Runtime::with_replica`], and records `holder` as the holder of the lock.
     pub fn with_replica_for<R>(&self, holder: Holder, step: impl FnOnce(&mut Replica, Now) -> R) -> Result<R, Broken> {
         self.replica.change(holder, |replica| {
             self.memory.before_step(replica);
@@ -152,11 +153,27 @@ impl Inner {
         for output in outputs {
             self.carry_out(output, replica);
         }
-        self.apps.conflicts.on_step(replica);
+        let progress = replica.conflicts().progress();
+        self.conflict_progress.send_if_modified(|old| std::mem::replace(old, progress) != progress);
     }
 
     pub fn is_stopping(&self) -> bool {
         *self.stopping.borrow()
+    }
+
+    /// Returns when the node was told to stop, has left, or is broken.
+    pub async fn until_stopping(&self) {
+        let _ = self.stopping.subscribe().wait_for(|stopping| *stopping).await;
+    }
+
+    /// Waits for the next tick. Returns false once the node stops.
+    pub async fn tick(&self, due: &mut Interval) -> bool {
+        // After a freeze, a burst of missed ticks would make a timer that counts them fire at once.
+        due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        tokio::select! {
+            _ = due.tick() => true,
+            () = self.until_stopping() => false,
+        }
     }
 
     pub fn moved(&self) {
@@ -165,7 +182,7 @@ impl Inner {
     }
 
     /// Waits until `holds()` returns true or the timeout `wait` expires. Returns the last result of `holds()`. The
-    /// condition is checked again only when [`Inner::progress`] changes, and at the timeout.
+    /// condition is checked again only when [`Runtime::progress`] changes, and at the timeout.
     pub async fn wait_until(&self, wait: Duration, holds: impl Fn() -> bool) -> bool {
         self.wait_on(&self.progress, wait, holds).await
     }
@@ -202,7 +219,7 @@ impl Inner {
         self.outcome_of_wait(is_durable(), wait)
     }
 
-    /// Like [`Inner::wait_durable`], for this replica's ops up to `seq`.
+    /// Like [`Runtime::wait_durable`], for this replica's ops up to `seq`.
     pub async fn wait_for_commit(&self, seq: u64, wait: Duration) -> Result<(), StorageTrouble> {
         let is_over = || self.is_durable(seq) || self.has_failed();
         let waiting = async {
@@ -242,108 +259,8 @@ pub(crate) fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-impl Node {
-    /// The id of this node. It stays the same as long as the node keeps its data directory.
-    pub fn id(&self) -> NodeId {
-        self.inner.id.node
-    }
-
-    /// The id of the current replica. Each start of the node creates a new replica.
-    pub fn replica(&self) -> ReplicaId {
-        self.inner.id
-    }
-
-    /// The human-readable name of this node.
-    pub fn name(&self) -> &str {
-        &self.inner.name
-    }
-
-    /// The addresses where peers can reach this node, as multiaddrs that end in the node's id. These are the advertised
-    /// addresses. Without any, they are those that it listens on, and those at which peers have reached it.
-    pub fn addresses(&self) -> Vec<String> {
-        self.inner.effects.net.as_ref().map(crate::net::Handle::addresses).unwrap_or_default()
-    }
-
-    /// The addresses that this node listens on, as multiaddrs that end in the node's id.
-    pub fn listen_addresses(&self) -> Vec<String> {
-        self.inner.effects.net.as_ref().map(crate::net::Handle::listen_addresses).unwrap_or_default()
-    }
-
-    pub(crate) fn now(&self) -> Now {
-        self.inner.now()
-    }
-
-    /// The time of this node's clock, in milliseconds since 1970. It includes the offset that a test has set.
-    pub fn wall_ms(&self) -> u64 {
-        self.now().wall_ms
-    }
-
-    /// Shortens a token. An entry is removed if every member already has the writes that it covers. If the token is
-    /// still too long, it drops the oldest writes: see [`SessionToken::dropped`].
-    pub fn compact(&self, token: &mut SessionToken) {
-        self.inner.replica.read().shorten_token(token, &self.inner.stable.read());
-    }
-
-    /// A warning for readers, until a new or rebuilt node has the data of its cluster.
-    pub fn lacks_data(&self) -> Option<&'static str> {
-        (!self.inner.has_data.load(Ordering::Relaxed)).then_some(LACKS_DATA)
-    }
-
-    /// The reasons why this node should not get requests yet. Empty if it is ready.
-    pub fn readiness(&self) -> Vec<String> {
-        let replica = match self.inner.replica.read_intact() {
-            Ok(replica) => replica,
-            Err(broken) => return vec![broken.to_string()],
-        };
-        let mut reasons = Vec::new();
-        if self.keys().is_locked_out(&replica) {
-            reasons.push(crate::KeysError::LockedOut.to_string());
-        } else if replica.is_written_off() {
-            reasons.push("this node is not a member: it was evicted, or it has left".to_owned());
-        } else if replica.cluster().is_none() {
-            reasons.push(NO_CLUSTER.to_owned());
-        } else if !replica.has_data() {
-            reasons.push(CATCHING_UP.to_owned());
-        }
-        reasons.extend(self.inner.apps.second_cluster.reason().cloned());
-        if let Some(trouble) = self.inner.storage_trouble() {
-            reasons.push(trouble.to_string());
-        }
-        if self.inner.is_stopping() {
-            reasons.push("shutting down".to_owned());
-        }
-        reasons
-    }
-
-    /// Returns when the node was told to stop, has left, or is [broken](Node::broken).
-    pub async fn stopping(&self) {
-        let _ = self.inner.stopping.subscribe().wait_for(|stopping| *stopping).await;
-    }
-
-    /// Waits for the next tick. Returns false once the node stops.
-    pub(crate) async fn tick(&self, due: &mut Interval) -> bool {
-        // After a freeze, a burst of missed ticks would make a timer that counts them fire at once.
-        due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        tokio::select! {
-            _ = due.tick() => true,
-            () = self.stopping() => false,
-        }
-    }
-
-    /// Stops the node within 10 s. Refuses new writes, and sends the already accepted writes to the disk and to the
-    /// neighbours. Returns false if the disk may lack some of them, because it has failed or the node is broken. These
-    /// are never writes that the node has confirmed as saved.
-    pub async fn shutdown(&self) -> bool {
-        self.inner.stopping.send_replace(true);
-        let _ = self.inner.with_replica(|replica, now| replica.stop_counting(now));
-        let limit = Duration::from_secs(5);
-        let shipped_by = tokio::time::Instant::now() + limit;
-        let (is_saved, _) = tokio::join!(
-            self.inner.flush_to_disk(limit),
-            tokio::time::timeout(limit, self.inner.apps.saving_ages.finished())
-        );
-        let _ = tokio::time::timeout_at(shipped_by, self.checkpoints().shipped()).await;
-        self.inner.effects.stop().await;
-        is_saved
+impl fmt::Debug for Runtime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Node({:?}, {})", self.id, self.name)
     }
 }

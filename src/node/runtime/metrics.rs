@@ -46,6 +46,21 @@ pub enum MetricKind {
     },
 }
 
+/// A metric that can rise and fall.
+pub fn gauge(name: &'static str, help: &'static str, value: f64) -> Metric {
+    Metric { name, help, kind: MetricKind::Gauge, labels: Vec::new(), value }
+}
+
+/// A metric that only rises.
+pub fn counter(name: &'static str, help: &'static str, value: u64) -> Metric {
+    Metric { name, help, kind: MetricKind::Counter, labels: Vec::new(), value: value as f64 }
+}
+
+/// Replaces the labels of a metric.
+pub fn labelled<const N: usize>(metric: Metric, labels: [(&'static str, &str); N]) -> Metric {
+    Metric { labels: labels.map(|(label, value)| (label, value.to_owned())).into(), ..metric }
+}
+
 /// The registry behind `/metrics`. This handle is cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Metrics {

@@ -1,11 +1,10 @@
-//! Starts a node and keeps it running: its settings, threads, lock, supervision, metrics and alerts.
+//! Runs the replica: its lock, the driver of its outputs, the threads of the disk, and their supervision.
 //!
-//! Start with [`builder`], then [`handle`].
+//! It calls no application. The layers above wait for its signals, read its [`ring`], or give it a listener (`driver`).
+//! Start with `handle`.
 
-pub mod alerts;
-pub(crate) mod applications;
+pub(crate) mod archive;
 mod bottleneck;
-pub(crate) mod builder;
 pub(crate) mod chaos;
 pub(crate) mod disk;
 pub(crate) mod disk_budget;
@@ -13,19 +12,21 @@ pub(crate) mod driver;
 pub mod front_thread;
 pub(crate) mod handle;
 pub mod huge_pages;
-pub mod measurements;
 pub mod memory;
 pub mod metrics;
+pub mod names;
 pub(crate) mod open;
 pub(crate) mod pressure;
 pub mod process;
-pub mod scrape;
+pub(crate) mod requests;
+pub mod ring;
 pub mod settings;
 pub(crate) mod shared;
-pub(crate) mod signatures;
-pub(crate) mod status;
+mod signatures;
+pub(crate) mod sources;
+pub(crate) mod standing;
+pub(crate) mod stop;
 pub mod supervisor;
-pub(crate) mod sweep;
-pub(crate) mod trends;
 pub(crate) mod watchdog;
+pub(crate) mod watchers;
 mod writers;

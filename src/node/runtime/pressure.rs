@@ -7,9 +7,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::time::{Duration, Instant};
 
+use folkmoot_fleet::write::WriteError;
 use parking_lot::Mutex;
-
-use crate::WriteError;
 
 /// Writers get the remaining room at a rate that would fill it in the time of one flush, but at least in this time.
 const FILL_TIME_MIN: Duration = Duration::from_millis(250);

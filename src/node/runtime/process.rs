@@ -9,7 +9,7 @@ use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 use rustix::time::{ClockId, clock_gettime};
 
-use super::measurements::{Metric, MetricKind, gauge};
+use super::metrics::{Metric, MetricKind, gauge};
 
 /// The unit of the times in `/proc`. It does not depend on the kernel's own rate.
 const TICKS_PER_S: f64 = 100.0;
@@ -22,7 +22,7 @@ static START_S: LazyLock<Option<f64>> = LazyLock::new(|| {
 });
 
 /// The metrics that all client libraries of Prometheus have.
-pub(super) fn metrics() -> Vec<Metric> {
+pub(crate) fn metrics() -> Vec<Metric> {
     let (status, cpu_s) = (read("/proc/self/status"), cpu_time().as_secs_f64());
     let cpu = gauge("process_cpu_seconds", "User and system time of the processor", cpu_s);
     let start = START_S.map(|at| gauge("process_start_time_seconds", "The start, since the Unix epoch", at));
@@ -39,11 +39,11 @@ pub(super) fn metrics() -> Vec<Metric> {
     gauges.chain(start).chain([Metric { kind: MetricKind::Counter, ..cpu }]).collect()
 }
 
-pub(super) fn cpu_time() -> Duration {
+pub(crate) fn cpu_time() -> Duration {
     clock_gettime(ClockId::ProcessCPUTime).try_into().unwrap_or_default()
 }
 
-pub(super) fn open_files() -> Option<u64> {
+pub(crate) fn open_files() -> Option<u64> {
     match fs::read_dir("/proc/self/fd") {
         // One of the descriptors reads the directory.
         Ok(entries) => Some(entries.skip(1).count() as u64),
@@ -52,17 +52,17 @@ pub(super) fn open_files() -> Option<u64> {
     }
 }
 
-pub(super) fn open_files_max() -> Option<u64> {
+pub(crate) fn open_files_max() -> Option<u64> {
     getrlimit(Resource::Nofile).current
 }
 
 /// The memory that the kernel cannot take back without swap.
-pub(super) fn memory_bytes() -> Option<u64> {
+pub(crate) fn memory_bytes() -> Option<u64> {
     bytes(&read("/proc/self/status"), "RssAnon:")
 }
 
 /// The memory of the host, or a lower limit of a container or a systemd unit.
-pub(super) fn memory_bytes_max() -> Option<u64> {
+pub(crate) fn memory_bytes_max() -> Option<u64> {
     let limit = cgroup_limit(Path::new("/sys/fs/cgroup"), &read("/proc/self/cgroup"));
     limit.into_iter().chain(bytes(&read("/proc/meminfo"), "MemTotal:")).min()
 }

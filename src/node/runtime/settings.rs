@@ -1,39 +1,8 @@
-//! The ways to join, the ready message and the startup errors of a node.
+//! The ready message and the startup errors of a node.
 
 use serde::Serialize;
 
-use crate::cluster::keys::{JoinString, JoinStringError};
 use crate::store::{DataDirError, KeyError};
-
-/// A value of the setting `join`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-#[serde(untagged)]
-pub enum Join {
-    /// The address of a member.
-    Address(String),
-    /// A join string, which also has the cluster key.
-    String(JoinString),
-}
-
-impl std::str::FromStr for Join {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let address = crate::net::peer_address(text);
-        if address.is_ok() || text.starts_with('/') {
-            return address.map(Self::Address).map_err(|error| error.to_string());
-        }
-        // Never quote the text, because it may be a damaged join string.
-        text.parse().map(Self::String).map_err(|error| match error {
-            JoinStringError::Prefix => {
-                "give the join string that `folkmoot invite` prints (fm1…), or the address of a node: \
-                 10.0.0.5:7118, [fd00::5]:7118, name:7118 or a multiaddr"
-                    .to_owned()
-            }
-            error => error.to_string(),
-        })
-    }
-}
 
 /// The line that `folkmoot run --json` prints when the node is ready.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, serde::Deserialize)]

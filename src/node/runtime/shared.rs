@@ -38,7 +38,7 @@ struct HoldTimes {
     writing: Mutex<Timing>,
     longest_us: AtomicU64,
     /// The time of the last warning, and the number of warnings that were skipped after it.
-    told: Mutex<(Option<Instant>, u64)>,
+    warned: Mutex<(Option<Instant>, u64)>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -219,13 +219,13 @@ impl HoldTimes {
     /// Returns the number of warnings that were skipped since the last warning. Returns `None` if it is too early for a
     /// new warning.
     fn due_line(&self, now: Instant) -> Option<u64> {
-        let mut told = self.told.lock();
-        if told.0.is_some_and(|last| now.duration_since(last) < LINE_EVERY) {
-            told.1 += 1;
+        let mut warned = self.warned.lock();
+        if warned.0.is_some_and(|last| now.duration_since(last) < LINE_EVERY) {
+            warned.1 += 1;
             return None;
         }
-        told.0 = Some(now);
-        Some(std::mem::take(&mut told.1))
+        warned.0 = Some(now);
+        Some(std::mem::take(&mut warned.1))
     }
 }
 

@@ -11,7 +11,7 @@ use folkmoot_core::engine::Input;
 use folkmoot_core::engine::io::Signed;
 use folkmoot_core::engine::keys::Keys;
 
-use super::handle::Inner;
+use crate::runtime::handle::Runtime;
 
 /// The maximum number of signatures that wait for a check. If the queue is full, new signatures are skipped.
 pub(crate) const WAITING_MAX: usize = 4_096;
@@ -20,13 +20,17 @@ pub(crate) const WAITING_MAX: usize = 4_096;
 const COLLECT_TIME: Duration = Duration::from_millis(20);
 
 /// Runs until the node is gone. Blocks its thread.
-pub(crate) fn check(node: &Weak<Inner>, waiting: &mpsc::Receiver<Signed>, keys: &dyn Keys) {
-    while let Ok(first) = waiting.recv() {
+pub(crate) fn check(node: &Weak<Runtime>, waiting: &mpsc::Receiver<Option<Signed>>, keys: &dyn Keys) {
+    while let Ok(Some(first)) = waiting.recv() {
         std::thread::sleep(COLLECT_TIME);
-        let collected = std::iter::once(first).chain(waiting.try_iter().take(WAITING_MAX));
+        let collected = std::iter::once(first).chain(waiting.try_iter().take(WAITING_MAX).flatten());
+        let Some(node) = node.upgrade() else { return };
         for Signed { replica, seq, .. } in forged(collected, keys) {
-            let Some(node) = node.upgrade() else { return };
             node.input(Input::Forged { replica, seq });
+        }
+        // This round may have taken the `None` that ends the thread.
+        if node.supervisor.check().is_err() {
+            return;
         }
     }
 }

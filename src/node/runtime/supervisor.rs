@@ -13,8 +13,8 @@ use futures::future::BoxFuture;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::handle::{Inner, Node};
 use crate::Broken;
+use crate::runtime::handle::Runtime;
 
 /// Starts the tasks and threads of a node, and breaks the node if one of them fails.
 #[derive(Clone, Debug, Default)]
@@ -35,11 +35,6 @@ pub enum Ends {
 }
 
 impl Supervisor {
-    /// The supervisor of a node.
-    pub fn of(node: &Node) -> &Self {
-        node.supervisor()
-    }
-
     /// Starts a task. It is cancelled when the node breaks.
     pub fn spawn(
         &self,
@@ -100,6 +95,20 @@ impl Supervisor {
         broken.clone()
     }
 
+    /// Like [`Supervisor::fail`], for a node that nobody owns any more.
+    pub(super) fn on_dropped(&self) {
+        self.failure.get_or_init(Broken::dropped);
+        self.stopping.send_replace(true);
+    }
+
+    /// Returns only if the last owner drops the node while it is intact.
+    pub(crate) async fn dropped(&self) -> Broken {
+        match self.broken().await {
+            broken if broken.is_dropped() => broken,
+            _ => std::future::pending().await,
+        }
+    }
+
     pub(crate) async fn broken(&self) -> Broken {
         let mut stopping = self.stopping.subscribe();
         loop {
@@ -121,43 +130,27 @@ impl Supervisor {
     }
 }
 
-impl Node {
-    /// Returns when a bug has stopped this node. Reads, writes, waits and watches then fail. Call [`Node::shutdown`],
-    /// and start a new node on the same data directory.
-    pub async fn broken(&self) -> Broken {
-        self.inner.supervisor.broken().await
-    }
-
-    pub(crate) fn supervisor(&self) -> &Supervisor {
-        &self.inner.supervisor
-    }
-}
-
-/// These errors report a broken node in one way, for reads and for writes.
+/// Lets an error with a variant `Write` report a broken node in one way, for reads and for writes.
 macro_rules! broken_as_write_error {
-    ($($error:ident),*) => {$(
-        impl From<Broken> for crate::$error {
-            fn from(broken: Broken) -> Self {
+    ($error:ident) => {
+        impl From<crate::Broken> for $error {
+            fn from(broken: crate::Broken) -> Self {
                 Self::Write(broken.into())
             }
         }
-    )*};
+    };
 }
-
-broken_as_write_error!(AgentsError, CollectionError, FenceError, ImportError, KnowledgeError, MessagesError);
-broken_as_write_error!(PastError, ResolveError, ServicesError, WorkersError);
+pub(crate) use broken_as_write_error;
 
 /// When the node breaks, wakes all who wait for it, and closes its links and its store.
-pub(crate) fn close_when_broken(inner: &Arc<Inner>) {
+pub(crate) fn close_when_broken(inner: &Arc<Runtime>) {
     let (mut stopping, failure) = (inner.stopping.subscribe(), inner.supervisor.failure.clone());
     let inner = Arc::downgrade(inner);
     tokio::spawn(async move {
         // This also ends when the node is gone.
         let _ = stopping.wait_for(|_| failure.get().is_some()).await;
         let Some(inner) = inner.upgrade() else { return };
-        inner.moved();
-        inner.wake_writers();
-        inner.ring.wake_all();
+        inner.wake_all();
         inner.effects.stop().await;
     });
 }

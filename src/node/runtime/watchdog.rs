@@ -4,6 +4,7 @@
 //! finds a hung disk in the meantime, and also while the node is idle.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -11,7 +12,7 @@ use parking_lot::Mutex;
 use tokio::time::MissedTickBehavior;
 
 use super::driver::FREE_BYTES_MIN;
-use super::handle::{Inner, Node};
+use crate::runtime::handle::Runtime;
 use crate::store::durable;
 
 /// The watchdog counts ticks instead of reading a clock. So a freeze of the process counts as one tick.
@@ -90,17 +91,17 @@ impl Watchdog {
     }
 }
 
-pub(crate) async fn count_ticks(node: Node) {
+pub(crate) async fn count_ticks(node: Arc<Runtime>) {
     let mut due = tokio::time::interval(Duration::from_secs(TICK_S));
     due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while node.tick(&mut due).await {
-        node.inner.watchdog.tick();
-        node.inner.bottleneck.sample(&node.inner);
+        node.watchdog.tick();
+        node.bottleneck.sample(&node);
     }
 }
 
 /// Probes the disk until the node stops. It needs its own thread, because even the query of the free space can hang.
-pub(crate) fn probe(node: &Inner, dir: &Path) {
+pub(crate) fn probe(node: &Runtime, dir: &Path) {
     let mut synced = Instant::now();
     while !node.is_stopping() {
         node.watchdog.watch(Operation::Probe, 0, || {
@@ -116,7 +117,7 @@ pub(crate) fn probe(node: &Inner, dir: &Path) {
 }
 
 /// Refuses writes before the disk is full, so that no write stops halfway.
-fn check_space(node: &Inner, dir: &Path) {
+fn check_space(node: &Runtime, dir: &Path) {
     let Ok((free, size)) = durable::space(dir) else { return };
     *node.watchdog.space.lock() = Some((free, size));
     node.disk_budget.measure_if_due(free);

@@ -177,7 +177,9 @@ impl TestCluster {
 
     /// A broken node stops too. It counts as running, so that the test fails.
     fn running(&self) -> impl Iterator<Item = &Node> {
-        self.nodes.iter().filter(|node| !node.inner.is_stopping() || node.inner.supervisor.check().is_err())
+        self.nodes
+            .iter()
+            .filter(|node| !node.data().inner.is_stopping() || node.data().inner.supervisor.check().is_err())
     }
 
     /// With fewer voters than it will have later, the smaller side of a partition could have a quorum.
@@ -209,7 +211,7 @@ impl TestCluster {
     fn common_view(&self) -> Result<ClusterView, String> {
         let mut first: Option<ClusterView> = None;
         for node in self.running() {
-            if let Err(broken) = node.inner.supervisor.check() {
+            if let Err(broken) = node.data().inner.supervisor.check() {
                 return Err(format!("{}: {broken}", node.name()));
             }
             let view = node.cluster().status_without_size();
@@ -231,7 +233,7 @@ const NONE_RUNS: &str = "no node runs";
 impl Drop for TestCluster {
     fn drop(&mut self) {
         // The runtime of a test may end before it runs another task. The threads of a node end at this signal.
-        self.nodes.iter().for_each(|node| _ = node.inner.stopping.send_replace(true));
+        self.nodes.iter().for_each(|node| _ = node.data().inner.stopping.send_replace(true));
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(shut_down(std::mem::take(&mut self.nodes)));
         }

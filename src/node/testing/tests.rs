@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::Node;
-use crate::recovery::past::tests::put;
+use crate::data::past::tests::put;
 
 fn get(node: &Node, name: &str) -> Option<Value> {
     node.read(&name.parse().unwrap()).unwrap().document.map(|shown| Value::Object(shown.view.fields))

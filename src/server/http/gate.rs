@@ -10,7 +10,6 @@ use axum::extract::Request;
 use axum::http::{HeaderValue, Method};
 use axum::response::Response;
 use folkmoot_contract::WARNING_HEADER;
-use folkmoot_node::runtime::supervisor::Supervisor;
 use futures::{FutureExt, TryFutureExt};
 
 use super::caller::{Caller, needs_token};
@@ -48,7 +47,7 @@ pub(crate) async fn gate(api: Arc<Api>, route: Route, request: Request) -> Respo
                 (Some(operation), caller) => {
                     let outcome = without_panic(operation.serve(api.clone(), caller, request)).await;
                     // The handler may have read the state that a panic left behind.
-                    Supervisor::of(&api.node).check().map_err(|_| Problem::new(Kind::Internal, BUG)).and(outcome)
+                    api.node.data().supervisor().check().map_err(|_| Problem::new(Kind::Internal, BUG)).and(outcome)
                 }
                 (None, Caller::Anonymous(reason)) => Err(needs_token(reason)),
                 (None, _) => Ok(route.refuse(request.method(), instance)),
@@ -82,7 +81,7 @@ pub(crate) fn admit(api: &Api, request: &Request) -> Result<(), Problem> {
     api.hosts.check(request)?;
     // The caller is not known yet, and the cause can quote data.
     let detail = "this node has stopped because of a bug, and its log says why: ask another node";
-    Supervisor::of(&api.node).check().map_err(|_| Problem::new(Kind::NotReady, detail))
+    api.node.data().supervisor().check().map_err(|_| Problem::new(Kind::NotReady, detail))
 }
 
 fn without_panic(

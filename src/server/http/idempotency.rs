@@ -12,7 +12,8 @@ use axum::response::Response;
 use folkmoot_contract::{IdempotencyKey, Role, WriteTicket};
 use folkmoot_fleet::repeats::{Refusal, Ticket};
 use folkmoot_node::IdempotencyError;
-use folkmoot_node::data::idempotency::{KEY_BYTES_MAX, Once, Replay, issue_ticket, run_once, with_key, with_number};
+use folkmoot_node::data::idempotency::{KEY_BYTES_MAX, Once, Replay, issue_ticket, run_once};
+use folkmoot_node::handle::{with_key, with_number};
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
 
@@ -44,7 +45,7 @@ pub(crate) fn operations(api: &mut Operations) {
 async fn ticket(req: ApiRequest) -> HandlerResult<WriteTicket> {
     let previous = req.params.text(&PREVIOUS).map(str::parse::<Ticket>).transpose();
     let previous = previous.map_err(|error| Problem::new(Kind::BadTicket, error.to_string()))?;
-    Ok(WriteTicket { ticket: issue_ticket(&req.node, previous).to_string() })
+    Ok(WriteTicket { ticket: issue_ticket(req.node.data(), previous).to_string() })
 }
 
 /// True if the request has a key or a number.
@@ -154,7 +155,7 @@ impl Operation {
             with_number(&asked.node, scope(&asked), ticket, number, &[head.as_bytes(), body, nonce.as_bytes()])?
         };
         let req = Arc::new(asked);
-        match run_once(&req.node, req.durability(), (self.handler)(req.clone())).await? {
+        match run_once(req.node.data(), req.durability(), (self.handler)(req.clone())).await? {
             Once::First(response) => Ok(response),
             Once::Repeat(first) => {
                 let Raw(mut response) = replay(req.clone(), first).await?;

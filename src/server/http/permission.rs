@@ -7,7 +7,7 @@ use folkmoot_core::document::Address;
 use folkmoot_core::history::archive::Selection;
 use folkmoot_fleet::cache;
 use folkmoot_node::DataSources;
-use folkmoot_node::cluster::access::is_system;
+use folkmoot_node::runtime::names::is_system;
 
 use super::caller::{Caller, needs_token, no_token};
 use super::problem::{Kind, Problem};

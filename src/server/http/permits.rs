@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use axum::body::HttpBody;
 use axum::http::Method;
-use folkmoot_node::runtime::alerts::limits::{Limit, Usage};
+use folkmoot_node::monitoring::alerts::limits::{Limit, Usage};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 

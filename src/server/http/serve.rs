@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use folkmoot_node::Node;
-use folkmoot_node::runtime::alerts::limits::{Limit, watch_limits};
-use folkmoot_node::runtime::alerts::use_metrics;
+use folkmoot_node::monitoring::alerts::limits::{Limit, watch_limits};
+use folkmoot_node::monitoring::alerts::use_metrics;
 use folkmoot_node::runtime::metrics::Metrics;
 use folkmoot_node::runtime::supervisor::{Ends, Supervisor};
 use tokio::net::{TcpListener, UnixListener};
@@ -102,10 +102,10 @@ impl Api {
             let (node, tls, sockets) = &measured;
             node.metrics().into_iter().chain(tls.expiry()).chain(sockets.metrics()).collect()
         });
-        use_metrics(&node, &metrics);
+        use_metrics(&node.alerts(), &metrics);
         // Requests hold the other permits only for a moment.
         let (watches, waiting, open) = (pools.watches.clone(), pools.long_polls.clone(), sockets.clone());
-        watch_limits(&node, move || {
+        watch_limits(&node.alerts(), move || {
             [watches.usage(Limit::HttpWatches), waiting.usage(Limit::WaitingRequests), open.usage()].concat()
         });
         let (rates, woken) = Default::default();
@@ -147,7 +147,7 @@ pub(crate) async fn serve_within(
     let consul = consul.map(|listener| (listener, pools.split_for_consul()));
     let api = Api::new(node, tcp.local_addr()?, options, pools, stopping);
     let listeners = (tcp.into_std()?, unix.map(UnixListener::into_std).transpose()?);
-    let (supervisor, mut threads) = (Supervisor::of(&api.node).clone(), Vec::new());
+    let (supervisor, mut threads) = (api.node.data().supervisor().clone(), Vec::new());
     if let Some((listener, pools)) = consul {
         let (api, listener) = (api.for_consul(listener.local_addr()?, pools), listener.into_std()?);
         threads.push(spawn(&supervisor, "consul", move || front::run((listener, None), api))?);

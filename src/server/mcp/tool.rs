@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 
 use folkmoot_contract::WAIT_MS_MAX;
 use folkmoot_core::document::address::collection_of;
-use folkmoot_node::cluster::access::is_system;
+use folkmoot_node::runtime::names::is_system;
 use futures::future::BoxFuture;
 use rmcp::model::{self, ToolAnnotations};
 use schemars::generate::SchemaSettings;

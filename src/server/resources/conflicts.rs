@@ -104,7 +104,7 @@ async fn list(req: ApiRequest) -> HandlerResult<folkmoot_contract::Conflicts> {
         true => !req.node.conflicts().wait_until_checked(CHECK_WAIT).await,
         false => !req.node.conflicts().wait_until_current(DETECTION_WAIT).await,
     };
-    let (items, next) = conflicts_of(&req.node, |sources| req.caller.may_see(sources), &filter, limit);
+    let (items, next) = conflicts_of(req.node.data(), |sources| req.caller.may_see(sources), &filter, limit);
     let items = items.into_iter().map(folkmoot_contract::Conflict::from).collect();
     Ok(folkmoot_contract::Conflicts { items, next, behind })
 }
@@ -117,10 +117,10 @@ async fn read(req: ApiRequest) -> HandlerResult<folkmoot_contract::Conflict> {
 /// The conflict that the path names, if the caller may see it.
 fn named(req: &ApiRequest) -> HandlerResult<Conflict> {
     let id = req.name();
-    match conflict_with_sources(&req.node, id) {
+    match conflict_with_sources(req.node.data(), id) {
         Some((conflict, sources)) if req.caller.may_see(&sources) => Ok(conflict),
         // This error quotes the document `conflicts/<id>`.
-        None if req.caller.has_collection(NOTES) => Err(missing_conflict(&req.node, id).into()),
+        None if req.caller.has_collection(NOTES) => Err(missing_conflict(req.node.data(), id).into()),
         _ => Err(ResolveError::NotFound(id.to_owned()).into()),
     }
 }
@@ -186,7 +186,7 @@ async fn ledger(req: ApiRequest) -> HandlerResult {
     let (document, limit) = (req.params.text(&DOCUMENT), req.params.limit());
     document.map_or(Ok(()), |document| req.caller.check_document(document))?;
     let wanted = |name: &str| document.map_or_else(|| req.caller.has_document(name), |document| name == document);
-    let mut items = ledger_of(&req.node, wanted, req.params.integer(&BEFORE), limit + 1);
+    let mut items = ledger_of(req.node.data(), wanted, req.params.integer(&BEFORE), limit + 1);
     let next = (items.len() > limit).then(|| items[limit - 1].number);
     items.truncate(limit);
     Ok(answer(&req.clock_now(), &folkmoot_contract::Ledger { items, next }))

@@ -140,7 +140,7 @@ async fn read(req: ApiRequest) -> HandlerResult {
     }
     let lacks_data = req.node.lacks_data().is_some();
     // Encoding a large document as JSON takes milliseconds, and this request may run on the front thread.
-    read_with(&req.node, &address, |read| answer_read(&req, &address, read, conditions, lacks_data))?
+    read_with(req.node.data(), &address, |read| answer_read(&req, &address, read, conditions, lacks_data))?
 }
 
 /// The headers `If-Match` and `If-None-Match`.
@@ -239,7 +239,7 @@ async fn decide(req: &ApiRequest, write: &DocumentWrite, token: Option<u64>) -> 
     req.wait_for_others().await?;
     let decision = Decision { token, ..write.decision()? };
     let decided = req.node.quorum().decide(&write.address, &decision).await?;
-    Ok(decided_receipt(&req.node, &decided))
+    Ok(decided_receipt(req.node.data(), &decided))
 }
 
 async fn list(req: ApiRequest) -> HandlerResult {
@@ -257,7 +257,7 @@ async fn list(req: ApiRequest) -> HandlerResult {
     }
     let limit = req.params.limit();
     let share = req.api.pools.answers.take_page(PAGE_BYTES_MAX);
-    let (items, next) = list_within(&req.node, req.name(), prefix, after, limit, share.len)?;
+    let (items, next) = list_within(req.node.data(), req.name(), prefix, after, limit, share.len)?;
     let after_items = items.iter().map(|(id, _)| id.clone()).collect();
     let findings = Findings { warning, ..Findings::default() };
     Ok(Raw(page(Page { items, after_items, next, coverage: None, findings }, &req.clock_now(), share)))

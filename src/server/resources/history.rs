@@ -5,7 +5,7 @@ use folkmoot_contract::{
 };
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 use folkmoot_core::history::archive::Selection;
-use folkmoot_node::recovery::past::{Moment, PastError, PastPage, selection};
+use folkmoot_node::data::past::{Moment, PastError, PastPage, selection};
 use serde_json::json;
 
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};

@@ -87,7 +87,7 @@ async fn add(req: ApiRequest) -> HandlerResult {
 
 /// Answers a repeat. The record has no findings, so the answer shows the current ones.
 async fn add_again(req: ApiRequest, first: Replay) -> HandlerResult {
-    Ok(shown(&req, added_knowledge(&req.node, first.into()).await?))
+    Ok(shown(&req, added_knowledge(&req.node.knowledge(), first.into()).await?))
 }
 
 fn shown(req: &ApiRequest, Added { id, receipt: written, mut findings, dropped }: Added) -> Raw {

@@ -172,7 +172,7 @@ async fn claim(req: ApiRequest, TaskClaimRequest { worker, lease_ms }: TaskClaim
 
 pub(super) fn note_contact(req: &ApiRequest, worker: &str, host: Option<&str>) {
     let may_write = req.caller.has_document(&format!("{}/{worker}", workers::COLLECTION));
-    note_worker(&req.node, Contact { worker, host, may_write });
+    note_worker(req.node.data(), Contact { worker, host, may_write });
 }
 
 async fn undo_if_left(req: &ApiRequest, claim: &Claim) -> HandlerResult<()> {

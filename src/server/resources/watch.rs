@@ -16,8 +16,8 @@ use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX, colle
 use folkmoot_core::query::{FILTER_BYTES_MAX, Filter};
 use folkmoot_node::data::filtered::{Interest, watch_interest};
 use folkmoot_node::data::find::{FindError, check_filter};
+use folkmoot_node::data::past::{PastChange, replay_of};
 use folkmoot_node::data::watch::watch_of;
-use folkmoot_node::recovery::past::{PastChange, replay_of};
 use folkmoot_node::{Change, FilterEvent, Moment, Node, Position, Shown, WatchError, WatchEvent};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
@@ -146,7 +146,7 @@ async fn after_replay(
 ) -> HandlerResult<BoxStream<'static, Bytes>> {
     let (budget, stopping, caller) = (req.api.pools.events.clone(), req.api.stopping.clone(), req.caller.clone());
     let prefix = req.params.text(&PREFIX).unwrap_or("");
-    let (changes, coverage) = replay_of(&req.node, move |name| caller.has_document(name), prefix, from).await?;
+    let (changes, coverage) = replay_of(req.node.data(), move |name| caller.has_document(name), prefix, from).await?;
     let events = async_stream::stream! {
         // With an `id`, a browser would skip the rest of the replay when it reconnects.
         yield Bytes::from(named("replay", None, &Replay { coverage, position: start.to_string() }));
@@ -209,7 +209,7 @@ impl Subject {
     /// position.
     fn follow(&self, since: Option<Position>) -> Result<(Position, Changes), WatchError> {
         if let Some(interest) = &self.interest {
-            let (start, events) = watch_interest(&self.node, interest, since)?;
+            let (start, events) = watch_interest(self.node.data(), interest, since)?;
             let collection = collection_of(&self.prefix).to_owned();
             let events = events.map_ok(move |(position, event)| (position, of_filter(&collection, event, position)));
             return Ok((start, events.map_err(|error| error.to_string()).boxed()));
@@ -227,7 +227,7 @@ impl Subject {
         };
         let caller = self.caller.clone();
         let is_wanted = move |name: &str| caller.has_document(name);
-        let changes = watch_of(&self.node, is_wanted, &self.prefix, Some(start), self.conflicts)?;
+        let changes = watch_of(self.node.data(), is_wanted, &self.prefix, Some(start), self.conflicts)?;
         let changes = changes.filter_map(move |told| std::future::ready(format(told).map(Ok)));
         Ok((start, changes.chain(futures::stream::once(async { Err(too_slow()) })).boxed()))
     }
@@ -261,7 +261,7 @@ pub(crate) async fn check_typos(node: &Node, caller: &Caller, interest: &Interes
         return Ok(());
     }
     let (collection, prefix) = interest.prefix.split_once('/').unwrap_or_default();
-    Ok(check_filter(node, collection, prefix, interest.filter.text()).await?)
+    Ok(check_filter(node.data(), collection, prefix, interest.filter.text()).await?)
 }
 
 fn too_slow() -> String {
@@ -447,7 +447,7 @@ mod tests {
         let subject = subject(test_server::node(false).await);
         let (start, lost) = subject.follow(None).unwrap();
         let (_running, stopping) = tokio::sync::watch::channel(false);
-        overflow_ring(&subject.node);
+        overflow_ring(subject.node.data());
         let events: Vec<_> = events(subject, start, lost, RequestLimits::of(64).events, stopping).collect().await;
         assert_eq!(events.len(), 2, "ready, then gap: {events:?}");
         let gap = String::from_utf8_lossy(&events[1]);

@@ -138,7 +138,7 @@ fn parse(position: &str) -> Result<Position, WatchError> {
 }
 
 fn docs(node: &Node, interest: &Interest, since: Option<&str>) -> Result<(String, Events), Problem> {
-    let (start, events) = watch_interest(node, interest, since.map(parse).transpose()?)?;
+    let (start, events) = watch_interest(node.data(), interest, since.map(parse).transpose()?)?;
     let collection = collection_of(&interest.prefix).to_owned();
     let convert = move |(position, event): (Position, FilterEvent)| {
         let (collection, position) = (collection.clone(), position.to_string());
@@ -163,7 +163,7 @@ fn docs(node: &Node, interest: &Interest, since: Option<&str>) -> Result<(String
 /// There is only one position. A resume begins with `changed`, because a document may have changed meanwhile.
 fn changes(node: &Node, caller: Caller, prefix: &str, since: Option<&str>) -> Result<(String, Events), Problem> {
     let position = || "now".to_owned();
-    let changes = watch_any(node, prefix, move |name| caller.has_document(name))?;
+    let changes = watch_any(node.data(), prefix, move |name| caller.has_document(name))?;
     let is_new = since.is_none();
     let events = async_stream::stream! {
         yield match is_new {
@@ -186,11 +186,11 @@ fn conflicts(node: Node, caller: Caller, prefix: String, since: Option<&str>) ->
         Some((start, after)) => (parse(start)?, Some(after.to_owned())),
         None => (parse(&first)?, None),
     };
-    let changes = watch_conflicts(&node, &prefix, start)?;
+    let changes = watch_conflicts(node.data(), &prefix, start)?;
     let is_wanted = move |sources: &DataSources| sources.document.starts_with(&prefix) && caller.may_see(sources);
     let events = async_stream::stream! {
         while let Some(last) = after {
-            let notes = conflict_notes(&node, &last, CONFLICTS_AT_ONCE);
+            let notes = conflict_notes(node.data(), &last, CONFLICTS_AT_ONCE);
             after = notes.last().map(|(note, _)| note.id.clone());
             for (note, _) in notes.into_iter().filter(|(_, sources)| is_wanted(sources)) {
                 let position = format!("{start}/{}", note.id);

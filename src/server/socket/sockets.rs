@@ -7,9 +7,9 @@ use std::sync::{Arc, Weak};
 
 use folkmoot_contract::{SocketSummary, SocketToken};
 use folkmoot_node::Metric;
-use folkmoot_node::data::watch::WATCHES_MAX;
-use folkmoot_node::runtime::alerts::limits::{Limit, Usage};
-use folkmoot_node::runtime::measurements::{counter, gauge, labelled};
+use folkmoot_node::monitoring::alerts::limits::{Limit, Usage};
+use folkmoot_node::runtime::metrics::{counter, gauge, labelled};
+use folkmoot_node::runtime::ring::WATCHES_MAX;
 use parking_lot::Mutex;
 
 use super::backlog::describe;

@@ -4,7 +4,7 @@ use std::fs::{self, File};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use folkmoot_node::runtime::alerts::limits::Limit;
+use folkmoot_node::monitoring::alerts::limits::Limit;
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use serde_json::{Value, json};
 

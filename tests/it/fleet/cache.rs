@@ -75,7 +75,7 @@ async fn the_copies_stay_near_their_limit_and_the_newest_ones_stay() {
         cache.put(&Key::new("search", &n.to_string()).unwrap(), &n, &options).unwrap();
     }
     assert!((1_000..1_064).contains(&cache.statistics().copies), "{:?}", cache.statistics());
-    cache.tend(Duration::ZERO).unwrap();
+    cache.remove_expired(Duration::ZERO).unwrap();
     assert_eq!(cache.statistics().copies, 1_000);
     let copy = folkmoot_core::document::Address::parse(&Key::new("search", "1129").unwrap().document()).unwrap();
     assert!(node.read(&copy).unwrap().document.is_some());

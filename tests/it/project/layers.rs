@@ -1,14 +1,15 @@
 //! Checks the layers by reading the source: the layers that each may import, and the names that the core must not use.
 //!
 //! Cargo checks the borders between the crates. This test checks the layers within the crates `core` and `node`. It only
-//! searches the text, like `grep`: every `crate::layer` counts as an import. Comments do not count.
+//! searches the text, like `grep`: every `crate::layer` counts as an import, and so does a name that `lib.rs` re-exports
+//! and a chain of `super::` that leaves the layer. Comments do not count.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The folders that may import only lower folders of their crate, with their heights.
-const LAYERS: [(&str, u8); 10] = [
+const LAYERS: [(&str, u8); 19] = [
     ("core/clock/", 0),
     ("core/crdt/", 1),
     ("core/document/", 2),
@@ -19,7 +20,19 @@ const LAYERS: [(&str, u8); 10] = [
     ("node/secret/", 0),
     ("node/net/", 1),
     ("node/store/", 1),
+    ("node/runtime/", 2),
+    ("node/data/", 3),
+    ("node/cluster/", 4),
+    ("node/fleet/", 5),
+    ("node/recovery/", 5),
+    ("node/monitoring/", 6),
+    ("node/handle/", 7),
+    ("node/builder/", 8),
+    ("node/testing/", 9),
 ];
+
+/// From this height on, the unit tests of the node start a whole node. So they may import every layer.
+const TESTED_WITH_A_NODE: u8 = 2;
 
 /// Names that the core must not use, and the alternatives.
 const FORBIDDEN: [(&str, &str); 9] = [
@@ -42,6 +55,43 @@ struct Source {
     path: String,
     /// The source without comments.
     code: String,
+}
+
+/// What the files of the crate `node` say about each other.
+#[derive(Default)]
+struct NodeNames {
+    /// The module behind each name that `lib.rs` re-exports. `None` for the names of other crates.
+    exported: BTreeMap<String, Option<String>>,
+    /// The types and traits that each layer defines.
+    defined: BTreeSet<(&'static str, String)>,
+}
+
+impl NodeNames {
+    fn of(sources: &[Source]) -> Self {
+        let mut names = Self::default();
+        for source in sources.iter().filter(|source| source.path.starts_with("node/")) {
+            for export in source.code.split("pub use ").skip(1).filter(|_| source.path == "node/lib.rs") {
+                let path = words(export.split(';').next().unwrap_or_default());
+                let module = Some(path[0].to_owned()).filter(|module| !module.starts_with("folkmoot_"));
+                let items = path[1..].iter().filter(|name| !names_layer("node", name));
+                names.exported.extend(items.map(|name| (name.to_string(), module.clone())));
+            }
+            if let Some((layer, _)) = source.layer() {
+                let words = words(source.without_tests());
+                let definitions = words.windows(2).filter(|pair| matches!(pair[0], "struct" | "enum" | "trait"));
+                names.defined.extend(definitions.map(|pair| (layer, pair[1].to_owned())));
+            }
+        }
+        names
+    }
+}
+
+fn names_layer(package: &str, name: &str) -> bool {
+    LAYERS.iter().any(|(folder, _)| *folder == format!("{package}/{name}/"))
+}
+
+fn words(code: &str) -> Vec<&str> {
+    code.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty()).collect()
 }
 
 fn sources() -> Vec<Source> {
@@ -75,17 +125,61 @@ impl Source {
         Self { path: path.to_owned(), code: without_comments(text) }
     }
 
-    fn complaints(&self) -> Vec<String> {
+    fn layer(&self) -> Option<(&'static str, u8)> {
+        let folder = self.path.replace(".rs", "/");
+        LAYERS.into_iter().find(|(layer, _)| folder.starts_with(layer))
+    }
+
+    fn without_tests(&self) -> &str {
+        if self.path.ends_with("tests.rs") { "" } else { self.code.split("#[cfg(test)]\nmod tests {").next().unwrap() }
+    }
+
+    /// The modules at the root of the crate that `code` of this file names.
+    fn imports<'a>(&self, code: &'a str, names: &'a NodeNames) -> Vec<&'a str> {
+        let depth = self.path.trim_end_matches("/mod.rs").matches('/').count();
+        let to_root = "super::".repeat(depth);
+        // In a module of tests, the same chain ends one level lower.
+        let outside_tests = &code[..code.len().min(self.without_tests().len())];
+        let paths = code.split("crate::").skip(1).chain(outside_tests.split(&to_root).skip(1));
+        let module = |name: &'a str| match names.exported.get(name) {
+            Some(module) if self.path.starts_with("node/") => module.as_deref(),
+            _ => Some(name),
+        };
+        paths.flat_map(names_after).filter_map(module).collect()
+    }
+
+    fn layer_complaints(&self, package: &str, names: &NodeNames) -> Vec<String> {
+        let Some((own, height)) = self.layer() else {
+            let needs_layer = package == "node" && self.path != "node/lib.rs";
+            return Vec::from_iter(needs_layer.then(|| format!("src/{}: add its folder to `LAYERS`", self.path)));
+        };
+        let code = if package == "node" && height >= TESTED_WITH_A_NODE { self.without_tests() } else { &self.code };
+        // Such an import serves only the links in comments.
+        let code = code.replace("#[cfg(doc)]\nuse crate::", "#[cfg(doc)]\nuse _______");
         let mut complaints = Vec::new();
-        let package = self.path.split(['/', '.']).next().unwrap_or_default();
-        if let Some((own, height)) = LAYERS.iter().find(|(folder, _)| self.path.starts_with(folder)) {
-            for import in self.code.split("crate::").skip(1).flat_map(names_after) {
-                let folder = format!("{package}/{import}/");
-                if folder != *own && !LAYERS.iter().any(|other| other.0 == folder && other.1 < *height) {
-                    complaints.push(format!("src/{}: `{own}` may not import `{import}`", self.path));
-                }
+        for import in self.imports(&code, names) {
+            let folder = format!("{package}/{import}/");
+            if folder != own && !LAYERS.iter().any(|other| other.0 == folder && other.1 < height) {
+                complaints.push(format!("src/{}: `{own}` may not import `{import}`", self.path));
             }
         }
+        // The lower layer could call such methods without any import.
+        for block in self.without_tests().split("\nimpl").skip(1).filter(|_| package == "node") {
+            let header = words(block.split('{').next().unwrap_or_default());
+            let layers = names.defined.iter().filter(|(_, name)| header.contains(&name.as_str()));
+            let layers: Vec<_> = layers.map(|(layer, _)| *layer).collect();
+            // `Node::builder` is the one exception: nothing below the builder may import `Node`.
+            let is_builder = own == "node/builder/" && header == ["Node"];
+            if !layers.is_empty() && !layers.contains(&own) && !is_builder {
+                complaints.push(format!("src/{}: `{own}` adds methods to a type of `{}`", self.path, layers[0]));
+            }
+        }
+        complaints
+    }
+
+    fn complaints(&self, names: &NodeNames) -> Vec<String> {
+        let package = self.path.split(['/', '.']).next().unwrap_or_default();
+        let mut complaints = self.layer_complaints(package, names);
         if matches!(package, "cli" | "main") {
             let code = self.code.split("#[cfg(test)]").next().unwrap_or_default();
             for word in PAST_OUTPUT.iter().filter(|word| code.contains(**word)) {
@@ -125,7 +219,7 @@ fn names_after(path: &str) -> Vec<&str> {
         Some(group) => {
             let group = &group[..group.find(';').unwrap_or(group.len())];
             let starts = group.split([',', '{']).map(str::trim_start);
-            starts.map(|part| &part[..word(part)]).collect()
+            starts.filter(|part| !part.starts_with('}')).map(|part| &part[..word(part)]).collect()
         }
     }
 }
@@ -167,19 +261,34 @@ fn has_word(code: &str, text: &str) -> bool {
 fn each_layer_imports_only_what_is_below_it_and_the_core_does_no_io() {
     let sources = sources();
     assert!(sources.len() > 100, "src/ was not read: {} files", sources.len());
-    let complaints: Vec<String> = sources.iter().flat_map(Source::complaints).collect();
+    let names = NodeNames::of(&sources);
+    let complaints: Vec<String> = sources.iter().flat_map(|source| source.complaints(&names)).collect();
     assert!(complaints.is_empty(), "{}", complaints.join("\n"));
 }
 
 /// Plants violations, to prove that the check finds them.
 #[test]
 fn a_planted_violation_is_seen() {
-    let seen = |path: &str, text: &str| !Source::of(path, text).complaints().is_empty();
+    let names = NodeNames::of(&sources());
+    let seen = |path: &str, text: &str| !Source::of(path, text).complaints(&names).is_empty();
     for (path, text) in [
         ("core/clock/dot.rs", "use crate::engine::Replica;"),
         ("core/document/cell.rs", "use crate::{clock::Dot, engine::{Now, Replica}};"),
         ("node/store/open.rs", "fn f() { crate::net::start(); }"),
         ("node/net/link.rs", "use crate::runtime::Metrics;"),
+        ("node/runtime/driver.rs", "use crate::data::DataNode;"),
+        ("node/data/read.rs", "use crate::cluster::lock::Lock;"),
+        ("node/recovery/audit.rs", "use crate::fleet::tasks::Tasks;"),
+        ("node/fleet/tasks.rs", "use crate::{Broken, Checkpoints};"),
+        ("node/monitoring/status.rs", "fn f(node: &crate::Node) {}"),
+        ("node/data/read.rs", "use crate::*;"),
+        ("node/data/read.rs", "use super::super::fleet::tasks;"),
+        ("node/data/mod.rs", "use super::Tasks;"),
+        ("node/data/find/walk.rs", "use super::super::super::Alerts;"),
+        ("node/fleet/tasks.rs", "\nimpl Node { fn tasks(&self) {} }"),
+        ("node/fleet/tasks.rs", "\nimpl DataNode { fn tasks(&self) {} }"),
+        ("node/cluster/lock.rs", "\nimpl Host for Runtime {}"),
+        ("node/new/mod.rs", ""),
         ("core/engine/gossip/live.rs", "let now = std::time::SystemTime::now();"),
         ("core/engine/gossip/live.rs", "use std::time::{Duration, SystemTime};"),
         ("core/engine/queue.rs", "async fn claim() {}"),
@@ -198,6 +307,9 @@ fn a_planted_violation_is_seen() {
         ("core/engine/gossip/live.rs", "use crate::document::Batch; // not crate::net, not tokio"),
         ("core/engine/members/peer.rs", "peers: FxHashMap<u64, u64>,\nself.peers.get(&1); self.names.iter();"),
         ("fleet/queue.rs", "async fn claim() {}"),
+        ("node/fleet/tasks.rs", "use crate::{Broken, Lock, Receipt};\nimpl Tasks {}"),
+        ("node/data/find/walk.rs", "use super::super::read::page;"),
+        ("node/data/read.rs", "#[cfg(test)]\nmod tests {\n    use crate::Node;\n}"),
     ] {
         assert!(!seen(path, text), "wrongly seen in {path}: {text}");
     }

@@ -1,5 +1,6 @@
 //! Makes the join string of a running cluster, and shows which members have which key.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_contract::{ClusterKey, Invitation, MemberKey};
@@ -9,9 +10,9 @@ use folkmoot_fleet::alerts::Condition;
 
 use super::join::{ADDRESSES_MAX, JoinString, Target};
 use super::key::Key;
-use super::{KeysError, ROTATED};
+use super::{Keeper, KeysError, ROTATED};
+use crate::data::DataNode;
 use crate::net;
-use crate::runtime::handle::Node;
 
 /// A string names at most this many members. With more, it would only get longer.
 const MEMBERS_MAX: usize = 5;
@@ -19,21 +20,15 @@ const MEMBERS_MAX: usize = 5;
 /// The cluster key. Only nodes with this key can connect.
 #[derive(Clone, Debug)]
 pub struct Keys {
-    pub(super) node: Node,
-}
-
-impl Node {
-    /// The cluster key, and the join strings that contain it.
-    pub fn keys(&self) -> Keys {
-        Keys { node: self.clone() }
-    }
+    pub(in crate::cluster) node: DataNode,
+    pub(in crate::cluster) keeper: Arc<Keeper>,
 }
 
 impl Keys {
     /// The string with which another host joins this cluster. It has the addresses of this node and of other live
     /// members. It names members behind NAT only if there are no others.
     pub fn invite(&self) -> Result<JoinString, KeysError> {
-        let key = self.node.inner.apps.keeper.ring.read().current.clone().ok_or(KeysError::NoKey)?;
+        let key = self.keeper.ring.read().current.clone().ok_or(KeysError::NoKey)?;
         let replica = self.node.inner.replica.read();
         if self.is_locked_out(&replica) {
             return Err(KeysError::LockedOut);
@@ -61,9 +56,9 @@ impl Keys {
 
     /// Describes the cluster key, and the keys that the members have reported. Contains no secret.
     pub fn status(&self) -> Result<ClusterKey, KeysError> {
-        let own = self.node.inner.apps.keeper.ring.read().current.as_ref().map(Key::id).ok_or(KeysError::NoKey)?;
+        let own = self.keeper.ring.read().current.as_ref().map(Key::id).ok_or(KeysError::NoKey)?;
         let replica = self.node.inner.replica.read();
-        let gossip = self.node.inner.apps.keeper.gossip.lock();
+        let gossip = self.keeper.gossip.lock();
         let members = replica.members().current().map(|(id, member)| {
             let holding = gossip.holding(id);
             let next = holding.filter(|holding| holding.newest != holding.current).map(|holding| holding.newest.number);
@@ -79,7 +74,7 @@ impl Keys {
 }
 
 /// Waits for an address that other hosts can reach. A listener on 0.0.0.0 learns its addresses one by one.
-pub async fn wait_for_open_address(node: &Node, wait: Duration) {
+pub async fn wait_for_open_address(node: &DataNode, wait: Duration) {
     node.inner.wait_until(wait, || node.addresses().iter().any(|address| net::is_open(address))).await;
 }
 

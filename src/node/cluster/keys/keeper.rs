@@ -16,7 +16,7 @@ use super::start::Start;
 use super::{KeysError, ROTATED};
 use crate::Keys;
 use crate::net::LinkId;
-use crate::runtime::handle::{Inner, Node, wall_ms};
+use crate::runtime::handle::{Runtime, wall_ms};
 use crate::runtime::supervisor::run_blocking;
 use crate::secret::Secret;
 use crate::store::DataDir;
@@ -51,21 +51,22 @@ impl Keeper {
 }
 
 /// Exchanges keys with the neighbours until the node stops.
-pub(crate) async fn keep(node: Node) {
+pub(crate) async fn keep(keys: Keys) {
+    let node = &keys.node;
     let (mut was_failing, mut was_locked_out) = (false, false);
-    while node.keys().has_key() {
-        let stored = node.keys().store_received_keys().await;
+    while keys.has_key() {
+        let stored = keys.store_received_keys().await;
         if let (Err(error), false) = (&stored, was_failing) {
             tracing::error!(%error, "this node tries again. Until then, it can miss a rotation of the cluster key");
         }
-        node.keys().send_keys();
-        let is_locked_out = node.keys().is_locked_out(&node.inner.replica.read());
+        keys.send_keys();
+        let is_locked_out = keys.is_locked_out(&node.inner.replica.read());
         if is_locked_out && !was_locked_out {
             tracing::error!("{ROTATED}");
         }
         (was_failing, was_locked_out) = (stored.is_err(), is_locked_out);
         tokio::select! {
-            () = node.inner.apps.keeper.wake.notified() => {}
+            () = keys.keeper.wake.notified() => {}
             () = tokio::time::sleep(EVERY) => {}
             () = node.stopping() => return,
         }
@@ -75,35 +76,35 @@ pub(crate) async fn keep(node: Node) {
 impl Keys {
     /// False if the cluster runs without a key, for example on loopback.
     pub fn has_key(&self) -> bool {
-        self.node.inner.apps.keeper.ring.read().current.is_some()
+        self.keeper.ring.read().current.is_some()
     }
 
     /// Changes the keys. After an error, nothing has changed.
     pub(super) async fn change_keys(&self, edit: impl FnOnce(&mut Keyring) + Send + 'static) -> Result<(), KeysError> {
         // A broken node does not wait for the members, so its rotation must not continue.
         self.node.supervisor().check().map_err(|_| KeysError::ShuttingDown)?;
-        let inner = self.node.inner.clone();
-        run_blocking(move || inner.change_keys(edit)).await
+        let Self { node, keeper } = self.clone();
+        run_blocking(move || keeper.change_keys(&node.inner, edit)).await
     }
 
     async fn store_received_keys(&self) -> Result<(), KeysError> {
-        let (inner, cluster) = (self.node.inner.clone(), self.node.inner.replica.read().cluster());
+        let (keeper, cluster) = (self.keeper.clone(), self.node.inner.replica.read().cluster());
         let edit = move |ring: &mut Keyring| {
             ring.cluster = cluster.or(ring.cluster);
-            inner.apps.keeper.gossip.lock().apply(ring);
+            keeper.gossip.lock().apply(ring);
         };
-        let mut ring = self.node.inner.apps.keeper.ring.read().clone();
+        let mut ring = self.keeper.ring.read().clone();
         edit(&mut ring);
-        let is_stored = ring == *self.node.inner.apps.keeper.ring.read();
+        let is_stored = ring == *self.keeper.ring.read();
         if is_stored { Ok(()) } else { self.change_keys(edit).await }
     }
 
     fn send_keys(&self) {
-        let ring = self.node.inner.apps.keeper.ring.read().clone();
+        let ring = self.keeper.ring.read().clone();
         let replica = self.node.inner.replica.read();
         let peers = replica.peers().filter(|(id, _)| !has_left(&replica, id));
         let links: Vec<_> = peers.filter_map(|(id, peer)| Some((*id, peer.established()?.id))).collect();
-        let mut gossip = self.node.inner.apps.keeper.gossip.lock();
+        let mut gossip = self.keeper.gossip.lock();
         gossip.make_room(|id| replica.members().get(id).is_some_and(|member| !member.left));
         drop(replica);
         Holding::of(&ring).into_iter().for_each(|own| gossip.note(self.node.id(), own));
@@ -126,65 +127,73 @@ impl Keys {
 
 /// The secret from which the API derives its certificate authority. All members of a cluster with a key have the
 /// same seed. A node without a key has its own. This call is cheap.
-pub fn ca_seed(node: &Node) -> Secret {
-    node.inner.apps.keeper.ring.read().ca_seed()
+pub fn ca_seed(keys: &Keys) -> Secret {
+    keys.keeper.ring.read().ca_seed()
 }
 
 fn has_left(replica: &Replica, node: &NodeId) -> bool {
     replica.members().get(node).is_some_and(|member| member.left)
 }
 
-impl Inner {
-    fn change_keys(&self, edit: impl FnOnce(&mut Keyring)) -> Result<(), KeysError> {
-        let _changing = self.apps.keeper.changing.lock();
-        let mut ring = self.apps.keeper.ring.read().clone();
+impl Keeper {
+    fn change_keys(&self, node: &Runtime, edit: impl FnOnce(&mut Keyring)) -> Result<(), KeysError> {
+        let _changing = self.changing.lock();
+        let mut ring = self.ring.read().clone();
         edit(&mut ring);
-        if let Some(dir) = &self.apps.keeper.dir {
+        if let Some(dir) = &self.dir {
             let dir = dir.upgrade().ok_or(KeysError::ShuttingDown)?;
             ring.save(&dir).map_err(|error| KeysError::Storage(error.to_string()))?;
         }
-        if let (Some(net), Some(keys), Some(key)) = (&self.effects.net, ring.for_network(), &ring.current) {
+        if let (Some(net), Some(keys), Some(key)) = (&node.effects.net, ring.for_network(), &ring.current) {
             net.set_keys(keys, key.recipients.iter().copied().collect());
         }
-        let (current, old) = (ring.current.clone(), std::mem::replace(&mut *self.apps.keeper.ring.write(), ring));
+        let (current, old) = (ring.current.clone(), std::mem::replace(&mut *self.ring.write(), ring));
         if let Some(key) = current.filter(|key| old.current.as_ref() != Some(key)) {
             tracing::info!(number = key.number, "this node uses a new cluster key");
         }
-        self.apps.keeper.wake.notify_one();
+        self.wake.notify_one();
         Ok(())
     }
 
     /// Handles a message that the engine must not get. Returns false for all other messages.
-    pub(crate) fn intercept(&self, peer: NodeId, link: LinkId, bytes: &[u8]) -> bool {
+    pub(crate) fn intercept(&self, node: &Runtime, peer: NodeId, link: LinkId, bytes: &[u8]) -> bool {
         let is_about_keys = Message::is_about_keys(bytes);
-        let refusal = if is_about_keys { self.on_key_message(peer, bytes).err() } else { self.check_hello(bytes) };
-        if let (Some(reason), Some(net)) = (refusal, &self.effects.net) {
+        let refusal =
+            if is_about_keys { self.on_key_message(node, peer, bytes).err() } else { self.check_hello(node, bytes) };
+        if let (Some(reason), Some(net)) = (refusal, &node.effects.net) {
             tracing::warn!(peer = %peer.short(), reason, "closing the link");
             net.close(peer, link, reason);
         }
         is_about_keys || refusal.is_some()
     }
 
-    fn on_key_message(&self, peer: NodeId, bytes: &[u8]) -> Result<(), &'static str> {
+    fn on_key_message(&self, node: &Runtime, peer: NodeId, bytes: &[u8]) -> Result<(), &'static str> {
         let message = Message::decode(bytes).ok_or("the peer sent a malformed message about keys")?;
         let is_in_cluster = {
-            let replica = self.replica.read();
+            let replica = node.replica.read();
             !has_left(&replica, &peer) && replica.peer(&peer).is_some_and(|peer| peer.established().is_some())
         };
         // The holdings can arrive before this node has joined, and they are sent only once.
         if is_in_cluster || matches!(message, Message::Holdings(_)) {
-            self.apps.keeper.gossip.lock().on_message(message, wall_ms());
-            self.apps.keeper.wake.notify_one();
-            self.moved();
+            self.gossip.lock().on_message(message, wall_ms());
+            self.wake.notify_one();
+            node.moved();
         }
         Ok(())
     }
 
     /// Refuses the hello of another cluster, as long as this node has not joined the cluster of its join string.
-    fn check_hello(&self, bytes: &[u8]) -> Option<&'static str> {
-        let target = self.apps.keeper.target.as_ref().filter(|_| EngineMessage::kind(bytes) == "hello")?;
+    fn check_hello(&self, node: &Runtime, bytes: &[u8]) -> Option<&'static str> {
+        let target = self.target.as_ref().filter(|_| EngineMessage::kind(bytes) == "hello")?;
         let Ok(EngineMessage::Hello(hello)) = EngineMessage::decode(bytes, &Default::default()) else { return None };
-        let is_foreign = !target.admits(hello.cluster?) && self.replica.read().cluster().is_none();
+        let is_foreign = !target.admits(hello.cluster?) && node.replica.read().cluster().is_none();
         is_foreign.then_some("the node belongs to another cluster than the join string. Run `folkmoot invite` again")
+    }
+}
+
+/// Shows no keys.
+impl std::fmt::Debug for Keeper {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Keeper").finish_non_exhaustive()
     }
 }

@@ -11,6 +11,7 @@ mod keeper;
 mod key;
 mod keyring;
 mod rotate;
+mod setting;
 mod start;
 
 pub use error::KeysError;
@@ -20,5 +21,6 @@ pub use join::{JoinString, JoinStringError};
 pub use keeper::ca_seed;
 pub(crate) use keeper::{Keeper, keep};
 pub use rotate::Rotate;
+pub use setting::Join;
 pub use start::{LISTEN_FOR_OTHER_HOSTS, has_remote_peers};
 pub(crate) use start::{Sources, Start};

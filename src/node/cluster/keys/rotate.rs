@@ -21,10 +21,14 @@ use super::KeysError;
 use super::gossip::Holding;
 use super::keeper::ca_seed;
 use super::key::{Key, KeyId};
-use crate::cluster::lock::LockError;
-use crate::cluster::membership::{EvictError, names_of};
+#[cfg(doc)]
+use crate::Cluster;
+use crate::Keys;
+use crate::cluster::handle::Members;
+use crate::cluster::lock::{Lock, LockError};
+use crate::cluster::membership::EvictError;
+use crate::runtime::names::names_of;
 use crate::secret::Secret;
-use crate::{Cluster, Keys};
 
 const LOCK: &str = "members/cluster-key";
 /// If a node crashes during its rotation, the next rotation waits this long.
@@ -47,39 +51,39 @@ pub enum Rotate {
     Without(NodeId),
 }
 
-impl Cluster {
-    /// Evicts a member, and then rotates the key so that the member cannot come back. The inner result is that of the
-    /// rotation.
+impl Members {
+    /// See [`Cluster::evict_and_rotate`].
     pub async fn evict_and_rotate(&self, member: NodeId, by: &str) -> Result<Result<Rotation, KeysError>, EvictError> {
-        let (node, by) = (self.node.clone(), by.to_owned());
+        let (members, by) = (self.clone(), by.to_owned());
         self.node
             .to_end(async move {
-                node.cluster().evict(member, &by).await?;
-                let rotated = node.keys().rotate(Rotate::Without(member)).await;
+                members.evict(member, &by).await?;
+                let rotated = members.keys().rotate(Rotate::Without(member)).await;
                 if rotated.is_ok() {
                     // A member that still runs may have announced itself again before it lost its links. Usually it has
                     // not, and this call fails because the member is gone already.
-                    let _ = node.cluster().evict(member, &by).await;
+                    let _ = members.evict(member, &by).await;
                 }
                 Ok(rotated)
             })
             .await
     }
 
-    /// Evicts a member that may still run. The key is rotated first, so that the member loses its links.
+    /// See [`Cluster::expel`].
     pub async fn expel(&self, member: NodeId, by: &str) -> Result<Result<Rotation, EvictError>, KeysError> {
-        let (node, by) = (self.node.clone(), by.to_owned());
+        let (members, by) = (self.clone(), by.to_owned());
         self.node
             .to_end(async move {
+                let node = &members.node;
                 let planned = node.inner.replica.read().plan_eviction(&member, &by, node.draw(), node.now());
                 if let Some(refusal) = planned.err().filter(|refusal| !matches!(refusal, NotLost::Alive(_))) {
                     return Ok(Err(refusal.into()));
                 }
-                let rotation = node.keys().rotate(Rotate::Without(member)).await?;
+                let rotation = members.keys().rotate(Rotate::Without(member)).await?;
                 node.inner
                     .wait_until(ANSWER_WAIT, || node.inner.replica.read().liveness(&member) != Liveness::Alive)
                     .await;
-                Ok(node.cluster().evict(member, &by).await.map(|()| rotation))
+                Ok(members.evict(member, &by).await.map(|()| rotation))
             })
             .await
     }
@@ -92,18 +96,18 @@ impl Keys {
         if !self.has_key() {
             return Err(KeysError::NoKey);
         }
-        let node = self.node.clone();
+        let keys = self.clone();
         self.node
             .to_end(async move {
-                let lock = node.lock(LOCK);
+                let lock = Lock::of(&keys.node, LOCK);
                 let grant =
-                    lock.acquire(&node.id().to_string(), LEASE, LOCK_WAIT).await.map_err(|error| match error {
+                    lock.acquire(&keys.node.id().to_string(), LEASE, LOCK_WAIT).await.map_err(|error| match error {
                         LockError::Held { .. } | LockError::Full => KeysError::Busy,
                         error => KeysError::Lock(error),
                     })?;
                 // If the lock is lost and two rotations overlap, the order of keys still gives all nodes the same key.
                 let renewing = lock.keep(&grant, LEASE);
-                let rotated = node.keys().rotate_under_lock(kind).await;
+                let rotated = keys.rotate_under_lock(kind).await;
                 drop(renewing);
                 // If this fails, the lease frees the lock.
                 let _ = lock.release(grant.token).await;
@@ -134,7 +138,7 @@ impl Keys {
         }
         self.change_keys(move |ring| ring.switch_to(id)).await?;
         // Never report a rotation that did not happen. An overlapping rotation may have won, with the old CA seed.
-        if self.node.inner.apps.keeper.ring.read().current.as_ref().map(Key::id) != Some(id) {
+        if self.keeper.ring.read().current.as_ref().map(Key::id) != Some(id) {
             return Err(KeysError::Busy);
         }
         let holders: Vec<NodeId> = members.into_iter().filter(|node| !lacking.contains(node)).collect();
@@ -143,9 +147,9 @@ impl Keys {
     }
 
     fn next_key(&self, kind: Rotate, recipients: Vec<NodeId>) -> Key {
-        let own = self.node.inner.apps.keeper.ring.read().keys().last().map_or(0, |key| key.number);
-        let number = own.max(self.node.inner.apps.keeper.gossip.lock().number_max()).saturating_add(1);
-        let ca_seed = if kind == Rotate::KeyAndCa { Secret::random() } else { ca_seed(&self.node) };
+        let own = self.keeper.ring.read().keys().last().map_or(0, |key| key.number);
+        let number = own.max(self.keeper.gossip.lock().number_max()).saturating_add(1);
+        let ca_seed = if kind == Rotate::KeyAndCa { Secret::random() } else { ca_seed(self) };
         Key { number, recipients, ..Key::generate(ca_seed) }
     }
 
@@ -170,7 +174,7 @@ impl Keys {
 
     /// The other members for which `is_done` is not known to be true.
     fn lacking(&self, members: &[NodeId], is_done: impl Fn(Holding) -> bool) -> Vec<NodeId> {
-        let gossip = self.node.inner.apps.keeper.gossip.lock();
+        let gossip = self.keeper.gossip.lock();
         let lacks = |node: &&NodeId| **node != self.node.id() && !gossip.holding(node).is_some_and(&is_done);
         members.iter().filter(lacks).copied().collect()
     }

@@ -12,7 +12,7 @@ use super::list::missing_conflict;
 use super::note::{decided, object};
 use super::{ResolveError, Resolved};
 use crate::Conflicts;
-use crate::recovery::past::show_copy;
+use crate::data::past::show_copy;
 use crate::runtime::shared::block_in_place;
 
 /// An error quotes this many characters of the edits.

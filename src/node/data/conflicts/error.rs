@@ -5,6 +5,7 @@ use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::AddressError;
 
 use super::super::write::WriteError;
+use crate::runtime::supervisor::broken_as_write_error;
 
 /// The reason why a conflict was not resolved, reopened or undone.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -133,3 +134,5 @@ pub enum ResolveError {
     #[error(transparent)]
     Write(#[from] WriteError),
 }
+
+broken_as_write_error!(ResolveError);

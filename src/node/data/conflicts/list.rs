@@ -16,17 +16,19 @@ use super::super::read::page;
 use super::note::ended;
 use super::{COLLECTION, DataSources, ResolveError};
 use crate::Broken;
-use crate::runtime::handle::Node;
+#[cfg(doc)]
+use crate::Node;
+use crate::data::DataNode;
 
 /// The conflicts that one node sees, and the policies that resolve them.
 #[derive(Clone, Debug)]
 pub struct Conflicts {
-    pub(super) node: Node,
+    pub(super) node: DataNode,
 }
 
-impl Node {
-    /// Lists and resolves conflicts.
-    pub fn conflicts(&self) -> Conflicts {
+impl DataNode {
+    /// See [`Node::conflicts`].
+    pub(crate) fn conflicts(&self) -> Conflicts {
         Conflicts { node: self.clone() }
     }
 }
@@ -35,13 +37,16 @@ impl Conflicts {
     /// Waits until the list of conflicts reflects the current rules. Returns false if that takes longer than `wait`. A
     /// new policy applies to reads at once, but the list is updated step by step.
     pub async fn wait_until_current(&self, wait: Duration) -> bool {
-        self.node.inner.apps.conflicts.wait_until_current(wait).await
+        let mut progress = self.node.inner.conflict_progress.subscribe();
+        tokio::time::timeout(wait, progress.wait_for(|now| !now.is_behind)).await.is_ok()
     }
 
     /// Waits until the list reflects all writes that this node has acknowledged, also for the rules across documents.
     /// Returns false if that takes longer than `wait`.
     pub async fn wait_until_checked(&self, wait: Duration) -> bool {
-        self.node.inner.apps.conflicts.wait_until_checked(wait).await
+        let mut progress = self.node.inner.conflict_progress.subscribe();
+        let start = *progress.borrow();
+        tokio::time::timeout(wait, progress.wait_for(|now| now.covers(&start))).await.is_ok()
     }
 
     /// Returns at most `limit` conflicts, sorted by id. Also returns the cursor of the next page.
@@ -112,7 +117,7 @@ impl Conflicts {
 
 /// Like [`Conflicts::list`], only for the conflicts whose sources `wanted` accepts.
 pub fn conflicts_of(
-    node: &Node,
+    node: &DataNode,
     wanted: impl Fn(&DataSources) -> bool,
     filter: &ConflictFilter,
     limit: usize,
@@ -124,20 +129,20 @@ pub fn conflicts_of(
         Some(status) => Box::new(all.with_status(status, after)),
         None => Box::new(all.above(after)),
     };
-    let is_wanted = |conflict: &Conflict| wanted(&node.inner.apps.conflicts.sources(&replica, conflict));
+    let is_wanted = |conflict: &Conflict| wanted(&node.state.conflicts.sources(&replica, conflict));
     let listed = listed.filter(|conflict| filter.takes(conflict, now_ms) && is_wanted(conflict));
     page(listed.cloned(), limit, |conflict| &conflict.id)
 }
 
 /// A current conflict, and the collections whose data it shows.
-pub fn conflict_with_sources(node: &Node, id: &str) -> Option<(Conflict, DataSources)> {
+pub fn conflict_with_sources(node: &DataNode, id: &str) -> Option<(Conflict, DataSources)> {
     let replica = node.inner.replica.read();
     let conflict = replica.conflicts().get(id)?;
-    Some((conflict.clone(), node.inner.apps.conflicts.sources(&replica, conflict)))
+    Some((conflict.clone(), node.state.conflicts.sources(&replica, conflict)))
 }
 
 /// Like [`Conflicts::ledger`], for the documents whose names `wanted` accepts.
-pub fn ledger_of(node: &Node, wanted: impl Fn(&str) -> bool, before: Option<u64>, limit: usize) -> Vec<LedgerItem> {
+pub fn ledger_of(node: &DataNode, wanted: impl Fn(&str) -> bool, before: Option<u64>, limit: usize) -> Vec<LedgerItem> {
     let replica = node.inner.replica.read();
     let ledger = replica.conflicts().ledger();
     let asked =
@@ -147,7 +152,7 @@ pub fn ledger_of(node: &Node, wanted: impl Fn(&str) -> bool, before: Option<u64>
         within.any(|conflict| conflict.siblings.iter().any(|sibling| sibling.dot == entry.dot))
     };
     let item = |(number, entry): (u64, &Entry)| {
-        let (outcome, told) = match waits(entry) {
+        let (outcome, description) = match waits(entry) {
             true => (LedgerOutcome::Waits, "is one of several concurrent values, and waits for a decision".to_owned()),
             false => ledger.outcome(entry),
         };
@@ -163,7 +168,7 @@ pub fn ledger_of(node: &Node, wanted: impl Fn(&str) -> bool, before: Option<u64>
             seen_ms: entry.seen_ms,
             winner: entry.winner,
             outcome: outcome.name().to_owned(),
-            says: told,
+            says: description,
             now: now.unwrap_or_default(),
             overruled: outcome == LedgerOutcome::Overruled,
             rule: entry.rule,
@@ -175,7 +180,7 @@ pub fn ledger_of(node: &Node, wanted: impl Fn(&str) -> bool, before: Option<u64>
 
 /// Explains why a conflict is not listed. If the document `conflicts/<id>` exists, the error says how the conflict
 /// ended. Without that document, the error says that the conflict is unknown.
-pub fn missing_conflict(node: &Node, id: &str) -> ResolveError {
+pub fn missing_conflict(node: &DataNode, id: &str) -> ResolveError {
     let note = Address::new(COLLECTION, id).ok().and_then(|address| node.read(&address).ok()?.document);
     match note.and_then(|shown| ended(&shown.view.fields)) {
         Some(told) => ResolveError::Over { id: id.to_owned(), told },

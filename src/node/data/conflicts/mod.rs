@@ -17,12 +17,12 @@ mod resolve;
 mod sources;
 mod tracker;
 
+pub use crate::runtime::sources::DataSources;
 pub use error::ResolveError;
 pub use folkmoot_contract::ConflictFilter;
 pub use folkmoot_core::engine::conflicts::escalation::COLLECTION;
 pub use list::{Conflicts, conflict_with_sources, conflicts_of, ledger_of, missing_conflict};
-pub use partition::PartitionError;
+pub use partition::{PartitionError, Partitions};
 pub(crate) use resolve::contested;
 pub use resolve::{Resolution, Resolved};
-pub use sources::DataSources;
 pub(crate) use tracker::{Recovery, Tracker};

@@ -11,13 +11,13 @@ use folkmoot_core::document::view::print_dot;
 use folkmoot_core::document::{Address, Document, Edit, Schema, path};
 use folkmoot_core::history::archive::{ArchiveError, Past, Selection, View};
 use folkmoot_fleet::partitions::clash::{Clash, Register, Split};
-use folkmoot_fleet::partitions::{Partition, PartitionConflict};
+use folkmoot_fleet::partitions::{Partition, PartitionConflict, partitions};
 use serde_json::Value as Json;
 
-use super::super::read::Copied;
+use super::super::read::{Copied, page};
 use super::super::write::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
 use super::{Resolution, ResolveError};
-use crate::Partitions;
+use crate::data::DataNode;
 use crate::runtime::shared::block_in_place;
 
 /// A page ends with the document that reaches this number of clashes, or this stored size.
@@ -67,7 +67,37 @@ enum Action {
     Write(DocumentWrite),
 }
 
+/// Reports on finished partitions. All nodes return the same report. See
+/// [`folkmoot_fleet::partitions`].
+#[derive(Clone, Debug)]
+pub struct Partitions {
+    node: DataNode,
+}
+
 impl Partitions {
+    pub(crate) fn of(node: &DataNode) -> Self {
+        Self { node: node.clone() }
+    }
+
+    /// Lists at most `limit` partitions, the newest first. Only partitions with an id lower than `before` are listed.
+    /// Also returns the value of `before` for the next page.
+    pub fn list(&self, before: Option<&str>, limit: usize) -> (Vec<Partition>, Option<String>) {
+        let newest = partitions(&self.node.inner.replica.read()).into_iter().rev();
+        let earlier = newest.filter(|partition| before.is_none_or(|before| partition.id.as_str() < before));
+        page(earlier, limit, |partition| &partition.id)
+    }
+
+    /// Finds a partition. `id` can be the id of any member's report on the partition. The id of the partition itself
+    /// can change until all members have reported.
+    pub fn get(&self, id: &str) -> Option<Partition> {
+        partitions(&self.node.inner.replica.read()).into_iter().find(|partition| partition.is_called(id))
+    }
+
+    /// The newest finished partition.
+    pub fn last(&self) -> Option<Partition> {
+        partitions(&self.node.inner.replica.read()).pop()
+    }
+
     /// Resolves one page of the conflicting writes of the sides of a partition. Call it again with
     /// `after` set to the page's `next`, until that is `None`. The writes are on this node's disk when it returns.
     pub async fn resolve(
@@ -173,7 +203,7 @@ impl Partitions {
         let dot = kept.map(|kept| print_dot(kept.dot, &replica.state().replica_table));
         drop(replica);
         let (fields, etag) =
-            self.node.inner.show_copied(&copied, self.node.now()).map(|it| (it.view.fields, it.etag)).unzip();
+            self.node.show_copied(&copied, self.node.now()).map(|it| (it.view.fields, it.etag)).unzip();
         let mut after = kept.and_then(|kept| kept.value.clone());
         if let (None, Some(Json::Object(after)), Some(fields)) = (register, &mut after, &fields) {
             after.extend(found.omitted.iter().filter_map(|name| Some((name.clone(), fields.get(name)?.clone()))));
@@ -305,7 +335,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::recovery::past::tests::{jump, put};
+    use crate::data::past::tests::{jump, put};
     use crate::testing::TestCluster;
 
     async fn until(what: &str, holds: impl Fn() -> bool) {
@@ -322,18 +352,16 @@ mod tests {
         let cluster = TestCluster::start(2).await.unwrap();
         let [a, b] = cluster.nodes() else { unreachable!() };
         let _cut = cluster.partition(&[&[a]]);
-        until("the partition", || [a, b].iter().all(|it| !it.inner.replica.read().unreachable().is_empty())).await;
+        until("the partition", || [a, b].iter().all(|it| !it.data().inner.replica.read().unreachable().is_empty()))
+            .await;
         put(a, "c/plain", json!({ "v": "a" })).await;
         put(b, "c/plain", json!({ "v": "b" })).await;
         jump(b);
         put(a, "c/ahead", json!({ "v": "a" })).await;
         put(b, "c/ahead", json!({ "v": "b" })).await;
         cluster.heal();
-        let report = || {
-            folkmoot_fleet::partitions::partitions(&a.inner.replica.read())
-                .into_iter()
-                .find(|it| it.complete && it.conflict_count == 2)
-        };
+        let report =
+            || partitions(&a.data().inner.replica.read()).into_iter().find(|it| it.complete && it.conflict_count == 2);
         until("the report", || report().is_some()).await;
         let request = PartitionResolution { keep: "node-1".to_owned(), dry_run: false, after: None, by: None };
         let items = a.partitions().resolve(&report().unwrap().id, &request).await.unwrap().items;

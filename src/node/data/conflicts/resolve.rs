@@ -23,7 +23,6 @@ use super::list::missing_conflict;
 use super::note::{Decision, decided, object, shortened};
 use super::{COLLECTION, Recovery, ResolveError};
 use crate::Conflicts;
-use crate::fleet::knowledge::replacement_writes;
 
 /// The way in which a person resolves a conflict.
 #[derive(Debug, Clone, PartialEq)]
@@ -104,7 +103,7 @@ impl Conflicts {
         });
         let settle = self.edit(&conflict.document, &field, Change::Set(value.clone()), etag)?;
         let mut writes = vec![settle, decided(id, object(decision))?];
-        writes.extend(replacement_writes(&conflict, &value));
+        writes.extend((self.node.state.extensions.resolution_writes)(&conflict, &value));
         let receipt = self.node.write(writes, durability).await?;
         Ok(Resolved { conflict, value, receipt: Some(receipt) })
     }
@@ -144,7 +143,7 @@ impl Conflicts {
         reopened.insert("status".into(), "reopened".into());
         reopened.insert("reopened_by".into(), by.into());
         let receipt = self.node.write(vec![open, decided(id, reopened)?], durability).await?;
-        self.node.inner.apps.conflicts.on_recovered(Recovery::Reopen);
+        self.node.state.conflicts.on_recovered(Recovery::Reopen);
         let replica = self.node.inner.replica.read();
         let of_field = |conflict: &&Arc<Conflict>| conflict.field.as_deref() == Some(&field);
         let conflict = replica.conflicts().of(&document).iter().find(of_field).map(|conflict| conflict.id.clone());
@@ -164,7 +163,7 @@ impl Conflicts {
     ) -> Result<Resolved, ResolveError> {
         if let Some(conflict) = self.get(id)?.filter(|conflict| conflict.class == Class::Deletion && dot.is_none()) {
             let undone = self.undo_deletion(conflict, by, durability).await?;
-            self.node.inner.apps.conflicts.on_recovered(Recovery::Undo);
+            self.node.state.conflicts.on_recovered(Recovery::Undo);
             return Ok(undone);
         }
         let Overruled { conflict, dot, value, note: mut fields } = self.overruled(id, dot)?;
@@ -176,7 +175,7 @@ impl Conflicts {
         });
         fields.extend(object(undone));
         let receipt = self.node.write(vec![back, decided(&conflict.id, fields)?], durability).await?;
-        self.node.inner.apps.conflicts.on_recovered(Recovery::Undo);
+        self.node.state.conflicts.on_recovered(Recovery::Undo);
         Ok(Resolved { conflict, value, receipt: Some(receipt) })
     }
 

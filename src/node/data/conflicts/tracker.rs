@@ -1,22 +1,21 @@
 //! What a node remembers about conflicts, outside the replica.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
 use folkmoot_core::conflict::Conflict;
-use folkmoot_core::engine::conflicts::Progress;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::alerts::{Condition, Recurrences};
 use folkmoot_fleet::vms::ONE_HOST;
 use parking_lot::Mutex;
-use tokio::sync::watch;
 
-use super::sources::{DataSources, OverConflicts};
+use super::DataSources;
+use super::sources::OverConflicts;
+use crate::runtime::driver::ConflictEvent;
+use crate::runtime::handle::Runtime;
 
 #[derive(Debug, Default)]
 pub(crate) struct Tracker {
     over: OverConflicts,
-    progress: watch::Sender<Progress>,
     split_brains: AtomicU64,
     recoveries: [AtomicU64; Recovery::ALL.len()],
     recurrences: Mutex<Recurrences>,
@@ -47,12 +46,18 @@ impl Tracker {
         self.over.sources(replica, conflict)
     }
 
-    /// See [`OverConflicts::update`].
-    pub fn update(&self, replica: &Replica, conflict: &Conflict, ended: bool) -> DataSources {
-        self.over.update(replica, conflict, ended)
+    /// Counts a conflict, and passes it to the watches.
+    pub fn on_conflict(&self, runtime: &Runtime, event: ConflictEvent, conflict: &Conflict, replica: &Replica) {
+        match event {
+            ConflictEvent::Overdue => return,
+            ConflictEvent::Detected => self.on_detected(conflict, runtime.now()),
+            ConflictEvent::Changed | ConflictEvent::Ended => {}
+        }
+        let ended = event == ConflictEvent::Ended;
+        runtime.ring.push_conflict(conflict, self.over.update(replica, conflict, ended), ended);
     }
 
-    pub fn on_detected(&self, conflict: &Conflict, now: Now) {
+    fn on_detected(&self, conflict: &Conflict, now: Now) {
         self.recurrences.lock().on_detected(conflict, now);
         if conflict.rule.as_deref() == Some(ONE_HOST) {
             self.split_brains.fetch_add(1, Ordering::Relaxed);
@@ -73,22 +78,8 @@ impl Tracker {
         self.recoveries[kind as usize].load(Ordering::Relaxed)
     }
 
-    pub fn on_step(&self, replica: &Replica) {
-        let progress = replica.conflicts().progress();
-        self.progress.send_if_modified(|old| std::mem::replace(old, progress) != progress);
-    }
-
     /// The number of VMs that were found running on two hosts at once, since the node started.
     pub fn split_brains(&self) -> u64 {
         self.split_brains.load(Ordering::Relaxed)
-    }
-
-    pub(super) async fn wait_until_current(&self, wait: Duration) -> bool {
-        tokio::time::timeout(wait, self.progress.subscribe().wait_for(|now| !now.is_behind)).await.is_ok()
-    }
-
-    pub(super) async fn wait_until_checked(&self, wait: Duration) -> bool {
-        let start = *self.progress.borrow();
-        tokio::time::timeout(wait, self.progress.subscribe().wait_for(|now| now.covers(&start))).await.is_ok()
     }
 }

@@ -14,7 +14,7 @@ use folkmoot_core::engine::{Now, Replica};
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::Node;
+use crate::data::DataNode;
 use crate::runtime::supervisor::run_blocking;
 use crate::store::DataDir;
 
@@ -27,7 +27,7 @@ const NOTE_FIRST: Duration = Duration::from_millis(500);
 const PART: u64 = 8;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Ages {
+pub(crate) struct Ages {
     /// The running time of all earlier starts.
     earlier_ms: u64,
     /// For each replica: a seq, and the total running time at which this node had it. The oldest comes first.
@@ -36,7 +36,7 @@ pub(super) struct Ages {
 
 /// A copy of the ages as of the last note, for other background tasks.
 #[derive(Debug, Default)]
-pub(crate) struct NotedAges(pub(super) parking_lot::Mutex<Arc<Ages>>);
+pub(crate) struct NotedAges(pub(crate) parking_lot::Mutex<Arc<Ages>>);
 
 /// Locked while the ages are saved. The data directory stays locked for that time.
 #[derive(Debug, Default)]
@@ -64,11 +64,11 @@ impl Ages {
         dir.upgrade().and_then(|dir| dir.ages().ok()?).and_then(parse).unwrap_or_default()
     }
 
-    pub async fn note_and_save(&mut self, node: &Node, dir: &Weak<DataDir>) {
+    pub async fn note_and_save(&mut self, node: &DataNode, dir: &Weak<DataDir>) {
         // The time is read under the lock, so that no op is newer than its note.
         self.note(&node.inner.replica.read(), node.now());
-        *node.inner.apps.noted_ages.0.lock() = Arc::new(self.clone());
-        let _saving = node.inner.apps.saving_ages.0.lock().await;
+        *node.state.noted_ages.0.lock() = Arc::new(self.clone());
+        let _saving = node.state.saving_ages.0.lock().await;
         if let Some(dir) = dir.upgrade().filter(|_| !node.inner.is_stopping()) {
             self.save(dir, node.now()).await;
         }

@@ -17,8 +17,8 @@ use folkmoot_core::document::expiry::marks;
 use folkmoot_core::engine::{Now, Replica};
 
 use super::leftovers::{Rounds, Sweep};
-use crate::Node;
-use crate::runtime::sweep::{STEP_EVERY, Step, sweep_step, turn};
+use crate::data::DataNode;
+use crate::data::sweep::{STEP_EVERY, Step, sweep_step, turn};
 
 /// A round takes at least this long. With other members, it takes about 5 s, because they send their clocks at this
 /// interval.
@@ -30,7 +30,7 @@ const ROUNDS_PER_TURN: usize = 4;
 const ROUNDS_MAX: usize = 32;
 
 /// Runs until the node stops.
-pub(crate) async fn clean_up(node: Node) {
+pub(crate) async fn clean_up(node: DataNode) {
     let mut cleanup = Cleanup::default();
     loop {
         tokio::select! {
@@ -63,7 +63,7 @@ enum Silent {
 }
 
 impl Cleanup {
-    pub fn step(&mut self, node: &Node, now: Now) {
+    pub fn step(&mut self, node: &DataNode, now: Now) {
         let has_ended = !self.is_sweeping() && self.finish_round(node, now);
         if has_ended || self.after.is_some() {
             self.free_expired(node);
@@ -83,7 +83,7 @@ impl Cleanup {
         self.finished.get((ROUNDS_MIN + ROUNDS_PER_TURN * turn(replica) as usize).min(ROUNDS_MAX) - 1)
     }
 
-    fn free_expired(&mut self, node: &Node) {
+    fn free_expired(&mut self, node: &DataNode) {
         let select = |replica: &Replica, _| {
             let Some(old) = self.old(replica) else { return Step::default() };
             let marked = replica.state().marked_from(self.after.as_deref().map_or(Bound::Unbounded, Bound::Excluded));
@@ -120,7 +120,7 @@ impl Cleanup {
     }
 
     /// Starts the next round if possible. Returns true if a round has ended.
-    fn finish_round(&mut self, node: &Node, now: Now) -> bool {
+    fn finish_round(&mut self, node: &DataNode, now: Now) -> bool {
         let replica = node.inner.replica.read();
         let waits = self.waits(&replica, now);
         if replica.state().marked_from(Bound::Unbounded).next().is_none() && !self.leftovers.needs_rounds() {

@@ -17,8 +17,8 @@ use folkmoot_core::engine::state::Deleted;
 use folkmoot_core::engine::{Now, Replica};
 
 use super::ages::Ages;
-use crate::Node;
-use crate::runtime::sweep::{Step, sweep_step, turn};
+use crate::data::DataNode;
+use crate::data::sweep::{Step, sweep_step, turn};
 
 const HOUR_MS: u64 = 3_600_000;
 const RETENTION_MS: u64 = 7 * 24 * HOUR_MS;
@@ -57,11 +57,11 @@ impl Sweep {
         self.has_waiting.get()
     }
 
-    pub fn step(&mut self, node: &Node, rounds: &Rounds, now: Now) {
+    pub fn step(&mut self, node: &DataNode, rounds: &Rounds, now: Now) {
         if !self.is_under_way() && !self.start_if_due(node, rounds, now) {
             return;
         }
-        let ages = node.inner.apps.noted_ages.0.lock().clone();
+        let ages = node.state.noted_ages.0.lock().clone();
         let turn = turn(&node.inner.replica.read()).min(TURNS_MAX);
         let retention_ms = RETENTION_MS + turn * 2 * PAUSE_MS;
         let rules = Rules { ages: &ages, old: rounds.old.as_ref(), retention_ms, has_waiting: &self.has_waiting, now };
@@ -75,7 +75,7 @@ impl Sweep {
     }
 
     /// An idle node sweeps only once in a pause.
-    fn start_if_due(&mut self, node: &Node, rounds: &Rounds, now: Now) -> bool {
+    fn start_if_due(&mut self, node: &DataNode, rounds: &Rounds, now: Now) -> bool {
         let replica = node.inner.replica.read();
         let changes = replica.state().leftover_changes();
         let is_due = match self.needs_rounds() {

@@ -19,9 +19,9 @@ use tokio::time::Instant;
 
 use super::ages::{Ages, note_pause};
 use super::messages;
-use crate::Node;
+use crate::data::DataNode;
 use crate::data::schemas::check_ttl_delete;
-use crate::runtime::sweep::{STEP_EVERY, Step, held_ms, sweep_step, turn};
+use crate::data::sweep::{STEP_EVERY, Step, held_ms, sweep_step, turn};
 use crate::store::DataDir;
 
 /// The pause between two sweeps of a collection is a quarter of its shortest time to live, within these limits.
@@ -45,7 +45,7 @@ struct Sweep {
 }
 
 /// Runs until the node stops. `dir` is weak, because the directory must be unlocked when the node has stopped.
-pub(crate) async fn mark_expired(node: Node, dir: Weak<DataDir>) {
+pub(crate) async fn mark_expired(node: DataNode, dir: Weak<DataDir>) {
     let (mut sweeps, mut rule_changes) = (BTreeMap::<String, Sweep>::new(), None);
     let started = Instant::now();
     let (mut ages, mut noted, mut wake) = (Ages::load(&dir), started, started);

@@ -8,7 +8,7 @@ use folkmoot_core::engine::{Awaited, Now, Replica};
 use folkmoot_fleet::messages::{COLLECTION, is_over};
 
 use super::ages::Ages;
-use crate::runtime::sweep::{Step, held_ms};
+use crate::data::sweep::{Step, held_ms};
 
 /// The pause between two sweeps of the mailboxes.
 pub(super) const PAUSE: Duration = Duration::from_secs(2);

@@ -10,21 +10,15 @@
 //! | `cleanup` | decides when no renewal can arrive anymore |
 //! | `leftovers` | frees the edits that lost against a deletion, and the records of removed increments |
 //! | `messages` | removes expired messages, in the same sweep |
-//! | `tasks` | deletes finished tasks after the retention of their queue |
-//! | `workers` | removes automatic workers after a long silence |
 
 mod ages;
 mod cleanup;
 mod leftovers;
 mod marking;
 mod messages;
-mod tasks;
 #[cfg(test)]
 mod tests;
-mod workers;
 
-pub(crate) use ages::{NotedAges, SavingAges};
+pub(crate) use ages::{Ages, NotedAges, SavingAges};
 pub(crate) use cleanup::clean_up;
 pub(crate) use marking::mark_expired;
-pub(crate) use tasks::delete_finished_tasks;
-pub(crate) use workers::remove_silent_workers;

@@ -47,12 +47,12 @@ fn expired(node: &Node, wall_later_ms: u64, mono_later_ms: u64) -> Vec<String> {
 }
 
 fn later(node: &Node, wall_ms: u64, mono_ms: u64) -> Now {
-    let now = node.now();
+    let now = node.data().now();
     Now { wall_ms: now.wall_ms + wall_ms, mono_us: now.mono_us + mono_ms * 1_000 }
 }
 
 fn expired_by(node: &Node, ages: &Ages, now: Now) -> Vec<String> {
-    next_expired(&node.inner.replica.read(), ages, "c", None, now)
+    next_expired(&node.data().inner.replica.read(), ages, "c", None, now)
         .selected
         .iter()
         .map(|it| it.id().to_owned())
@@ -61,15 +61,15 @@ fn expired_by(node: &Node, ages: &Ages, now: Now) -> Vec<String> {
 
 fn expire(node: &Node, names: &[&str]) {
     let addresses: Vec<_> = names.iter().map(|name| address(name)).collect();
-    node.inner.with_replica(|replica, now| replica.expire(&addresses, now)).unwrap().unwrap();
+    node.data().inner.with_replica(|replica, now| replica.expire(&addresses, now)).unwrap().unwrap();
 }
 
 fn has_marks(node: &Node) -> bool {
-    node.inner.replica.read().state().collection("c").any(|(_, document)| marks(document).next().is_some())
+    node.data().inner.replica.read().state().collection("c").any(|(_, document)| marks(document).next().is_some())
 }
 
 async fn wait(node: &Node, holds: impl Fn(&Replica) -> bool) {
-    assert!(node.inner.wait_until(LIMIT, || holds(&node.inner.replica.read())).await);
+    assert!(node.data().inner.wait_until(LIMIT, || holds(&node.data().inner.replica.read())).await);
 }
 
 /// Runs rounds of the cleanup, without waiting for the timers.
@@ -78,10 +78,10 @@ async fn clean_up(node: &Node) {
 }
 
 async fn run_rounds(node: &Node, cleanup: &mut Cleanup, later_ms: u64) {
-    wait(node, |replica| replica.synced(node.now()).is_some()).await;
+    wait(node, |replica| replica.synced(node.data().now()).is_some()).await;
     for _ in 0..8 {
-        cleanup.step(node, later(node, 0, later_ms));
-        let now = node.inner.with_replica(|replica, now| {
+        cleanup.step(node.data(), later(node, 0, later_ms));
+        let now = node.data().inner.with_replica(|replica, now| {
             let stamp = replica.next_stamp(now);
             replica.request_clock_reports(stamp, now);
             stamp
@@ -123,7 +123,7 @@ async fn the_running_time_before_a_restart_counts() {
     put(&node, "c/old", json!({ "beat": 1 })).await;
     put(&node, "c/renewed", json!({ "beat": 1 })).await;
     let mut ages = Ages::default();
-    ages.note(&node.inner.replica.read(), node.now());
+    ages.note(&node.data().inner.replica.read(), node.data().now());
     put(&node, "c/renewed", json!({ "beat": 1 })).await;
     ages.save(dir.clone(), later(&node, 0, HOUR_MS * 3 / 4)).await;
     node.shutdown().await;
@@ -148,7 +148,7 @@ async fn a_document_expires_although_the_node_restarts_again_and_again() {
     put(&node, "schemas/c", json!({ "definition": { "ttl_delete": true, "fields": { "beat": beat } } })).await;
     put(&node, "c/a", json!({ "beat": 1 })).await;
     let began = std::time::Instant::now();
-    while !node.inner.wait_until(Duration::from_millis(1_200), || fields(&node, "c/a").is_none()).await {
+    while !node.data().inner.wait_until(Duration::from_millis(1_200), || fields(&node, "c/a").is_none()).await {
         assert!(began.elapsed() < 2 * LIMIT, "the document does not expire");
         node.shutdown().await;
         node = start().await;
@@ -176,7 +176,7 @@ async fn watches_and_the_history_show_one_deletion_and_a_new_document_starts_emp
     let has_values = |replica: &Replica| {
         replica.state().document("c/a").is_some_and(|it| it.cells().any(|cell| cell.valued().next().is_some()))
     };
-    assert!(!has_values(&node.inner.replica.read()));
+    assert!(!has_values(&node.data().inner.replica.read()));
     node.shutdown().await;
 }
 
@@ -206,7 +206,7 @@ async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_
     put(&oak, "c/newer", whole.clone()).await;
     expire(&oak, &["c/newer"]);
     run_rounds(&oak, &mut cleanup, 2 * HOUR_MS).await;
-    let values = |name| oak.inner.replica.read().state().document(name).map_or(0, |it| it.live_cells().count());
+    let values = |name| oak.data().inner.replica.read().state().document(name).map_or(0, |it| it.live_cells().count());
     assert!(values("c/newer") == 0 && values("c/edited") > 0);
     for name in ["c/renewed", "c/deleted"] {
         write(&elm, name, WriteBody::MergePatch(json!({ "beat": 1 }))).await;
@@ -241,10 +241,10 @@ async fn the_removal_of_an_element_or_a_key_is_a_renewal() {
     put(&node, "c/a", json!({ "set": ["a", "b"], "map": { "a": 1, "b": 1 } })).await;
     for edit in edits {
         let mut ages = Ages::default();
-        let now = node.now();
-        ages.note(&node.inner.replica.read(), now);
+        let now = node.data().now();
+        ages.note(&node.data().inner.replica.read(), now);
         let age_ms = |field: &str| {
-            let (then, replica) = (later(&node, 0, HOUR_MS), node.inner.replica.read());
+            let (then, replica) = (later(&node, 0, HOUR_MS), node.data().inner.replica.read());
             ages.of(&replica, replica.state().document("c/a").unwrap(), field, then)
         };
         assert!(age_ms(edit.field()) >= HOUR_MS);
@@ -293,7 +293,7 @@ async fn a_lost_edit_is_freed_after_seven_days_and_watches_report_one_deletion()
     let versions = async || oak.history().versions(&address("c/a"), None, 10).await.unwrap().items.len();
     let (before, mut cleanup) = (versions().await, Cleanup::default());
     run_rounds(&oak, &mut cleanup, 167 * HOUR_MS).await;
-    assert_eq!(oak.inner.replica.read().conflicts().of("c/a").len(), 1);
+    assert_eq!(oak.data().inner.replica.read().conflicts().of("c/a").len(), 1);
     run_rounds(&oak, &mut cleanup, 171 * HOUR_MS).await;
     for node in [&oak, &elm] {
         let is_freed =
@@ -317,7 +317,7 @@ async fn without_the_history_an_undo_writes_nothing_and_shows_the_edit() {
     let dir = tempfile::tempdir().unwrap();
     let ash = listening("ash").data_dir(dir.path()).join(&oak.listen_addresses()[0]).start().await.unwrap();
     wait(&ash, |replica| replica.conflicts().of("c/a").len() == 1).await;
-    let id = oak.inner.replica.read().conflicts().of("c/a")[0].id.clone();
+    let id = oak.data().inner.replica.read().conflicts().of("c/a")[0].id.clone();
     let refusal = ash.conflicts().undo(&id, None, "ada", Durability::Local).await.unwrap_err().to_string();
     assert!(refusal.contains("history") && refusal.contains(r#"{"note":"in use"}"#), "{refusal}");
     assert_eq!(fields(&ash, "c/a"), None);
@@ -334,7 +334,7 @@ async fn the_copies_of_removed_shares_wait_for_an_absent_member_and_are_freed_si
     for edit in [Edit::Incr { field: "n".into(), by: 5 }, Edit::Unset { field: "n".into() }] {
         write(&oak, "c/b", WriteBody::Edits(vec![edit])).await;
     }
-    let has_copies = || oak.inner.replica.read().state().document("c/b").unwrap().cells_of("n").next().is_some();
+    let has_copies = || oak.data().inner.replica.read().state().document("c/b").unwrap().cells_of("n").next().is_some();
     let etag = || oak.read(&address("c/b")).unwrap().document.unwrap().etag;
     let versions = async || oak.history().versions(&address("c/b"), None, 10).await.unwrap().items.len();
     let (tag, before, changes) = (etag(), versions().await, oak.watch("c/b", None).unwrap());

@@ -16,9 +16,10 @@ use xxhash_rust::xxh3::Xxh3;
 
 use super::mirror::{Mirror, Weight};
 use super::stream::FilterEvent;
+use crate::data::DataNode;
 use crate::data::find::{WithDefaults, WithFormerNames};
 use crate::data::watch::Open;
-use crate::{Node, Shown, WatchError};
+use crate::{Shown, WatchError};
 
 /// A scan takes this many names at once.
 pub(super) const NAMES_AT_ONCE: usize = 1_024;
@@ -88,8 +89,8 @@ pub(super) enum Progress {
 }
 
 impl Session {
-    pub fn new(node: &Node, interest: Interest, _weight: Arc<Weight>) -> Self {
-        let mirror = Mirror::new(node.inner.apps.filtered.usage.clone());
+    pub fn new(node: &DataNode, interest: Interest, _weight: Arc<Weight>) -> Self {
+        let mirror = Mirror::new(node.state.filtered.usage.clone());
         let due = VecDeque::new();
         Self { interest, _weight, mirror, due, scan: Scan::Done, count: 0, rule_changes: None, resumes: 0, steps: 0 }
     }
@@ -110,7 +111,7 @@ impl Session {
     }
 
     /// Checks documents until there is an event.
-    pub fn advance(&mut self, node: &Node, open: &Open) -> Result<Progress, WatchError> {
+    pub fn advance(&mut self, node: &DataNode, open: &Open) -> Result<Progress, WatchError> {
         let start = Instant::now();
         let rule_changes = Some(node.inner.replica.read().rule_changes());
         if std::mem::replace(&mut self.rule_changes, rule_changes) != rule_changes {
@@ -142,7 +143,7 @@ impl Session {
     }
 
     /// The ring has every change that the scan may miss, because the position is taken first.
-    fn start_scan(&mut self, node: &Node) {
+    fn start_scan(&mut self, node: &DataNode) {
         (self.count, self.scan) = (node.inner.ring.count(), Scan::Mirror(None));
     }
 
@@ -153,7 +154,7 @@ impl Session {
     }
 
     /// Compares a document with the mirror. If they differ, records and returns an event.
-    fn check(&mut self, node: &Node, name: Arc<str>) -> Result<Option<(u64, FilterEvent)>, WatchError> {
+    fn check(&mut self, node: &DataNode, name: Arc<str>) -> Result<Option<(u64, FilterEvent)>, WatchError> {
         let Interest { filter, may_read, .. } = &self.interest;
         let Some(address) = Address::parse(&name).ok().filter(|_| may_read(&name)) else { return Ok(None) };
         let (id, document) = (address.id().to_owned(), node.read(&address)?.document);
@@ -170,9 +171,7 @@ impl Session {
             _ if before == hash => return Ok(None),
             None => FilterEvent::Leave { id, deleted },
             Some(document) if before.is_some() => FilterEvent::Update { id, document },
-            Some(document) if node.inner.apps.filtered.make_room(self.mirror.len()) => {
-                FilterEvent::Enter { id, document }
-            }
+            Some(document) if node.state.filtered.make_room(self.mirror.len()) => FilterEvent::Enter { id, document },
             Some(_) => return Err(WatchError::TooLarge),
         };
         Ok(Some((self.mirror.set(name, hash), event)))

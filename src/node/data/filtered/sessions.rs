@@ -10,9 +10,9 @@ use parking_lot::Mutex;
 
 use super::mirror::{Usage, Weight};
 use super::session::Session;
-use crate::data::watch::WATCHES_MAX;
-use crate::runtime::alerts::limits::{self, Limit};
-use crate::{Node, WatchError};
+use crate::WatchError;
+use crate::data::DataNode;
+use crate::runtime::ring::WATCHES_MAX;
 
 /// All filtered watches of a node can hold this many documents together. Each takes about 50 bytes and a name.
 pub const WATCHED_MAX: usize = 4_000_000;
@@ -52,14 +52,14 @@ struct Kept {
 /// The node keeps a session as long as it has a `Reader`.
 #[derive(Debug)]
 pub(super) struct Reader {
-    pub node: Node,
+    pub node: DataNode,
     pub id: u32,
     pub session: Arc<Mutex<Session>>,
 }
 
 impl Reader {
-    pub fn of_new(node: &Node, session: Session) -> Self {
-        let (session, mut all) = (Arc::new(Mutex::new(session)), node.inner.apps.filtered.all.lock());
+    pub fn of_new(node: &DataNode, session: Session) -> Self {
+        let (session, mut all) = (Arc::new(Mutex::new(session)), node.state.filtered.all.lock());
         // The id is random, so that a position of another node or run finds no session. No session has the id 0.
         let id = loop {
             let id = rand::random_range(1..=u32::MAX);
@@ -71,8 +71,8 @@ impl Reader {
         Self { node: node.clone(), id, session }
     }
 
-    pub fn of_kept(node: &Node, id: u32) -> Option<Self> {
-        let all = &mut *node.inner.apps.filtered.all.lock();
+    pub fn of_kept(node: &DataNode, id: u32) -> Option<Self> {
+        let all = &mut *node.state.filtered.all.lock();
         let kept = all.by_id.get_mut(&id)?;
         all.idle.remove(&(kept.idle_since, id));
         kept.readers += 1;
@@ -82,7 +82,7 @@ impl Reader {
 
 impl Drop for Reader {
     fn drop(&mut self) {
-        let sessions = &self.node.inner.apps.filtered;
+        let sessions = &self.node.state.filtered;
         sessions.all.lock().release(self.id);
         sessions.forget_oldest(|idle, _| idle > IDLE_MAX);
     }
@@ -99,8 +99,8 @@ impl Table {
 }
 
 impl Sessions {
-    pub fn usage(&self) -> limits::Usage {
-        Limit::WatchedDocuments.at(self.usage.documents.load(Ordering::Relaxed), WATCHED_MAX)
+    pub fn documents(&self) -> usize {
+        self.usage.documents.load(Ordering::Relaxed)
     }
 
     /// Counts the memory of a filter against [`WATCHED_MAX`]. Keep the result as long as the filter.
@@ -138,9 +138,9 @@ impl Sessions {
 }
 
 /// Runs until the node stops.
-pub(crate) async fn forget_idle(node: Node) {
+pub(crate) async fn forget_idle(node: DataNode) {
     let mut due = tokio::time::interval(IDLE_TIME_MAX / 10);
     while node.tick(&mut due).await {
-        while node.inner.apps.filtered.forget_oldest(|_, idle| idle > IDLE_TIME_MAX) {}
+        while node.state.filtered.forget_oldest(|_, idle| idle > IDLE_TIME_MAX) {}
     }
 }

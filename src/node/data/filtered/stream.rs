@@ -10,9 +10,12 @@ use parking_lot::Mutex;
 
 use super::session::{Interest, NAMES_AT_ONCE, Progress, Session};
 use super::sessions::Reader;
+#[cfg(doc)]
+use crate::Node;
+use crate::data::DataNode;
 use crate::data::watch::Open;
-use crate::data::watchers::Wants;
-use crate::{Node, Position, Shown, WatchError};
+use crate::runtime::watchers::Wants;
+use crate::{Position, Shown, WatchError};
 
 /// An event of a filtered watch. The events of one document are `Enter`, any number of `Update`, and `Leave`. Then it
 /// can enter again. A slow reader gets fewer events, but newer states.
@@ -71,10 +74,9 @@ impl Interest {
     }
 }
 
-impl Node {
-    /// Watches the documents that match a filter. `prefix` is a collection such as `vms`, or the start of names such as
-    /// `vms/eu-`. With `since`, the watch continues after this event of an earlier watch with the same arguments.
-    pub fn watch_where(
+impl DataNode {
+    /// See [`Node::watch_where`].
+    pub(crate) fn watch_where(
         &self,
         prefix: &str,
         filter: Filter,
@@ -86,12 +88,12 @@ impl Node {
 
 /// Like [`Node::watch_where`]. Also returns the position before the first event.
 pub fn watch_interest(
-    node: &Node,
+    node: &DataNode,
     interest: &Interest,
     since: Option<Position>,
 ) -> Result<(Position, FilterEvents), WatchError> {
     let open = Arc::new(Open::new(node, &interest.prefix, Wants::DocumentsAndRules)?);
-    let weight = node.inner.apps.filtered.weigh(&interest.filter)?;
+    let weight = node.state.filtered.weigh(&interest.filter)?;
     let (reader, resumes) = match since {
         None => (Reader::of_new(node, Session::new(node, interest.clone(), weight.clone())), 0),
         Some(since) => resume(node, interest, since).ok_or(WatchError::Forgotten)?,
@@ -120,7 +122,7 @@ pub fn watch_interest(
     Ok((start, events.boxed()))
 }
 
-fn resume(node: &Node, interest: &Interest, since: Position) -> Option<(Reader, u64)> {
+fn resume(node: &DataNode, interest: &Interest, since: Position) -> Option<(Reader, u64)> {
     let reader = Reader::of_kept(node, since.run)?;
     let mut session = reader.session.lock();
     let resumes = session.resume(interest, since.count).then_some(session.resumes);
@@ -143,7 +145,7 @@ async fn advance(
     filter: &Filter,
 ) -> Option<Result<Progress, WatchError>> {
     let (session, open) = (reader.session.clone(), open.clone());
-    let step = move |node: &Node| with_session(&session, resumes, |session| session.advance(node, &open));
+    let step = move |node: &DataNode| with_session(&session, resumes, |session| session.advance(node, &open));
     if filter.is_native() {
         return step(&reader.node);
     }

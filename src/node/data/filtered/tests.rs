@@ -58,7 +58,7 @@ async fn a_reader_that_falls_behind_the_ring_gets_exactly_the_differences() {
     for (name, n) in [("c/changed", 2), ("c/left", 0), ("c/new", 1)] {
         put(&node, name, json!({ "n": n })).await;
     }
-    overflow_ring(&node);
+    overflow_ring(node.data());
     expect(&mut events, &["update changed", "delete deleted", "leave left", "enter new"]).await;
     put(&node, "c/z", json!({ "n": 1 })).await;
     expect(&mut events, &["enter z"]).await;
@@ -130,21 +130,21 @@ async fn at_the_memory_limit_broken_watches_go_first_and_then_a_watch_fails() {
     let node = Node::builder().start().await.unwrap();
     put(&node, "c/a", json!({})).await;
     let broken = expect(&mut watch(&node, "true", None).unwrap(), &["enter a"]).await;
-    node.inner.apps.filtered.usage.documents.fetch_add(WATCHED_MAX - 1, Ordering::Relaxed);
+    node.data().state.filtered.usage.documents.fetch_add(WATCHED_MAX - 1, Ordering::Relaxed);
     let mut events = watch(&node, "true", None).unwrap();
     expect(&mut events, &["enter a", "synced 1"]).await;
     assert_eq!(watch(&node, "true", Some(broken)).err(), Some(WatchError::Forgotten));
     put(&node, "c/b", json!({})).await;
     assert_eq!(next(&mut events).await, Some(Err(WatchError::TooLarge)));
-    node.inner.apps.filtered.usage.documents.fetch_sub(10, Ordering::Relaxed);
-    let has_room = |len| node.inner.apps.filtered.make_room(len);
+    node.data().state.filtered.usage.documents.fetch_sub(10, Ordering::Relaxed);
+    let has_room = |len| node.data().state.filtered.make_room(len);
     assert!(has_room(100) && !has_room(100_000), "large watches leave the last room to small ones");
 }
 
 #[tokio::test]
 async fn a_long_filter_counts_against_the_memory_limit_until_its_watch_is_forgotten() {
     let node = Node::builder().start().await.unwrap();
-    let (long, documents) = (format!("s != '{}'", "x".repeat(525)), &node.inner.apps.filtered.usage.documents);
+    let (long, documents) = (format!("s != '{}'", "x".repeat(525)), &node.data().state.filtered.usage.documents);
     documents.fetch_add(WATCHED_MAX - 1, Ordering::Relaxed);
     let mut first = watch(&node, &long, None).unwrap();
     let synced = expect(&mut first, &["synced 0"]).await;
@@ -180,7 +180,7 @@ async fn a_scan_does_not_test_the_documents_of_other_readers() {
     }
     let all = Interest::new("c", Filter::parse("true").unwrap()).unwrap();
     let interest = Interest { may_read: std::sync::Arc::new(|name| name == "c/mine"), ..all };
-    assert!(node.matching_names(interest, Some("c/mine".into()), 9).await.unwrap().0.is_empty());
+    assert!(node.data().matching_names(interest, Some("c/mine".into()), 9).await.unwrap().0.is_empty());
 }
 
 #[tokio::test]
@@ -189,7 +189,7 @@ async fn only_a_filter_that_can_be_slow_needs_its_own_thread() {
     let [mut native, mut slow] = ["n > 0", "n + 1 > 1"].map(|filter| watch(&node, filter, None).unwrap());
     expect(&mut native, &["synced 0"]).await;
     expect(&mut slow, &["synced 0"]).await;
-    let turns = &node.inner.apps.searches.watches;
+    let turns = &node.data().state.searches.watches;
     let all = turns.acquire_many(turns.available_permits() as u32).await.unwrap();
     put(&node, "c/a", json!({ "n": 1 })).await;
     expect(&mut native, &["enter a"]).await;
@@ -209,7 +209,7 @@ async fn costly_and_cheap_watches_do_not_wait_for_each_other() {
     put(&node, "c/b", json!({ "l": vec![0; 100] })).await;
     // Each watch gets its event while the turns of the other kind are taken.
     for (events, turns) in
-        watches.iter_mut().zip([&node.inner.apps.searches.watches, &node.inner.apps.searches.slow_watches])
+        watches.iter_mut().zip([&node.data().state.searches.watches, &node.data().state.searches.slow_watches])
     {
         let _all = turns.acquire_many(turns.available_permits() as u32).await.unwrap();
         expect(events, &["enter b"]).await;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::Node;
+use crate::data::DataNode;
 
 /// A cursor expires when nobody has used it for this long.
 const IDLE_MAX: Duration = Duration::from_secs(600);
@@ -119,10 +119,10 @@ fn make_room(open: &mut VecDeque<Cursor>) {
 }
 
 /// Drops expired cursors for as long as the node exists.
-pub(crate) async fn forget_idle_cursors(node: Node) {
+pub(crate) async fn forget_idle_cursors(node: DataNode) {
     let mut due = tokio::time::interval(IDLE_MAX / 10);
     while node.tick(&mut due).await {
-        node.inner.apps.searches.cursors.open.lock().retain(|cursor| cursor.used.elapsed() < IDLE_MAX);
+        node.state.searches.cursors.open.lock().retain(|cursor| cursor.used.elapsed() < IDLE_MAX);
     }
 }
 

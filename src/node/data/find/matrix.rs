@@ -242,7 +242,7 @@ mod tests {
         assert!(node.nearest("notes", query.clone()).await.unwrap().warning.is_some());
         write("notes/zero", WriteBody::Delete).await;
         write("notes/new", put(json!([1, 0]))).await;
-        overflow_ring(&node);
+        overflow_ring(node.data());
         let found = node.nearest("notes", query).await.unwrap();
         assert_eq!(found.items.iter().map(|item| item.1.as_str()).collect::<Vec<_>>(), ["new", "good"]);
         assert_eq!(found.warning, None);

@@ -12,6 +12,7 @@
 
 mod cursors;
 mod defaults;
+pub(crate) mod embedder;
 mod matrix;
 mod names;
 mod nearest;

@@ -17,11 +17,15 @@ use folkmoot_core::document::schema::EMBEDDING_FIELDS;
 use folkmoot_core::query::{Column, FILTER_BYTES_MAX, Fields, Reader};
 use folkmoot_fleet::vector::{Probe, Unit};
 
+use super::embedder::{EmbedError, Embedder};
 use super::matrix::{Matrix, Ranking};
 use super::search::select;
 use super::walk::{Copied, Walk};
 use super::{FindError, Query};
-use crate::{Node, Shown};
+#[cfg(doc)]
+use crate::Node;
+use crate::Shown;
+use crate::data::DataNode;
 
 /// Besides four candidates for each result, the search reads at most this many in the order of their bounds.
 const SPARE_CANDIDATES_MAX: usize = 2_048;
@@ -37,24 +41,28 @@ pub struct Nearest {
     pub warning: Option<String>,
 }
 
-impl Node {
-    /// Finds the documents with the highest cosine similarity to a vector, or to the vector of a text. The search
-    /// stops if you drop the future.
-    ///
-    /// The result is the same as that of a comparison with every document. It includes all writes that this node had
-    /// before the call. Each score belongs to the returned state of its document.
-    pub async fn nearest(&self, collection: &str, query: NearestQuery) -> Result<Nearest, FindError> {
+impl DataNode {
+    /// See [`Node::nearest`]. `embedder` computes the vector of a text. The result leaves out the `superseded`
+    /// documents.
+    pub(crate) async fn nearest(
+        &self,
+        collection: &str,
+        query: NearestQuery,
+        embedder: Option<&Embedder>,
+        superseded: impl Future<Output = BTreeSet<String>>,
+    ) -> Result<Nearest, FindError> {
         check(&query)?;
         let (vector, model) = match (&query.vector, &query.text) {
             (Some(vector), None) => (vector.clone(), None),
             (None, Some(text)) if !text.trim().is_empty() => {
-                let (vector, model) = self.knowledge().embed(text).await.map_err(FindError::Embed)?;
-                (vector, Some(model))
+                let embedder = embedder.ok_or(FindError::Embed(EmbedError::NoEndpoint))?;
+                let mut vectors = embedder.embed(&[text]).await.map_err(FindError::Embed)?;
+                (vectors.remove(0), Some(embedder.model().to_owned()))
             }
             _ => return Err(FindError::Combination("give either `vector`, or a `text` that is not empty")),
         };
         let probe = Probe::of(Unit::of(&vector).map_err(FindError::Vector)?);
-        let scope = Scope { model, superseded: self.knowledge().superseded_in(collection).await };
+        let scope = Scope { model, superseded: superseded.await };
         let collection = collection.to_owned();
         self.on_thread(move |node, turn| {
             search(Walk::new(node, &collection, &query.prefix, None, turn), query, probe, scope)
@@ -99,7 +107,7 @@ fn search(mut walk: Walk<'_>, query: NearestQuery, probe: Probe, scope: Scope) -
     let texts = Query { filter, select, ..Query::default() };
     let columns = walk.parse(&texts)?;
     walk.check_names(&texts, &columns)?;
-    let matrix = walk.node.inner.apps.searches.matrices.of(walk.collection, &field);
+    let matrix = walk.node.state.searches.matrices.of(walk.collection, &field);
     matrix.update(&walk)?;
     let ranking = matrix.rank(&walk.scope, &probe, 4 * limit + SPARE_CANDIDATES_MAX);
     let warning = explain(&ranking, &field, &probe)?;

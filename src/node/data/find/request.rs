@@ -14,9 +14,12 @@ use super::nearest::RESULT_BYTES_MAX;
 use super::search::{GROUPS_MAX, search};
 use super::sorted::SORT_BYTES_MAX;
 use super::walk::Walk;
+#[cfg(doc)]
+use crate::Node;
+use crate::data::DataNode;
 use crate::data::filtered::Interest;
-use crate::recovery::past::{Moment, PastError};
-use crate::{Broken, Node, Shown};
+use crate::data::past::{Moment, PastError};
+use crate::{Broken, Shown};
 
 /// One step of a watch's scan ends after this time, so that other watches get their turns.
 const SCAN_STEP_MAX: Duration = Duration::from_millis(20);
@@ -169,12 +172,9 @@ pub enum FindError {
     Broken(#[from] Broken),
 }
 
-impl Node {
-    /// Finds one page of documents in a collection. The search stops if you drop the future.
-    ///
-    /// No document is on two pages. A document that matches from the first page to the last is on exactly one page.
-    /// The returned values of each document match the filter.
-    pub async fn find(&self, collection: &str, query: &Query, paging: Paging) -> Result<Found, FindError> {
+impl DataNode {
+    /// See [`Node::find`].
+    pub(crate) async fn find(&self, collection: &str, query: &Query, paging: Paging) -> Result<Found, FindError> {
         let past = match &query.at {
             Some(at) => {
                 Some(self.history().state_at(&Selection::prefix(&format!("{collection}/{}", query.prefix)), at).await?)
@@ -212,7 +212,7 @@ impl Node {
 }
 
 /// Parses a filter, and checks its field names against the documents whose ids start with `prefix`.
-pub async fn check_filter(node: &Node, collection: &str, prefix: &str, filter: &str) -> Result<(), FindError> {
+pub async fn check_filter(node: &DataNode, collection: &str, prefix: &str, filter: &str) -> Result<(), FindError> {
     let (collection, query) = (collection.to_owned(), Query { prefix: prefix.to_owned(), ..Query::filter(filter) });
     node.on_thread(move |node, turn| {
         let mut walk = Walk::new(node, &collection, &query.prefix, None, turn);

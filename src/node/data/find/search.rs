@@ -13,8 +13,9 @@ use super::defaults::{WithDefaults, WithFormerNames};
 use super::turns::Turn;
 use super::walk::{Copied, Walk};
 use super::{FindError, Found, Paging, Query};
-use crate::recovery::past::State;
-use crate::{Node, Shown};
+use crate::Shown;
+use crate::data::DataNode;
+use crate::data::past::State;
 
 /// The default and the maximum number of documents on a page.
 const PAGE_LEN_MAX: usize = 1_000;
@@ -45,7 +46,7 @@ impl Page {
 
 /// Blocks until the page is complete, or until the search is stopped.
 pub(super) fn search(
-    node: &Node,
+    node: &DataNode,
     collection: &str,
     query: &Query,
     paging: &Paging,

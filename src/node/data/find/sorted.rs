@@ -35,7 +35,7 @@ impl Walk<'_> {
         sort: &[Column],
         after: Option<&str>,
     ) -> Result<(), FindError> {
-        let cursors = &self.node.inner.apps.searches.cursors;
+        let cursors = &self.node.state.searches.cursors;
         let owner = format!("{:?}", (&self.scope, &query.filter, &query.sort));
         let Some(after) = after else {
             let first = self.first(sort, page.limit + 1)?;
@@ -105,7 +105,7 @@ impl Walk<'_> {
                 others.push((key, name.clone()));
             }
             if bytes > SMALL_SORT_BYTES && place.is_none() {
-                place = Some(self.turn.wait_for(&self.node.inner.apps.searches.large_sorts)?);
+                place = Some(self.turn.wait_for(&self.node.state.searches.large_sorts)?);
             }
             if bytes > SORT_BYTES_MAX { Err(FindError::TooManyToSort) } else { Ok(ControlFlow::Continue(())) }
         })?;

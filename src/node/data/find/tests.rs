@@ -52,7 +52,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 
 async fn declare(node: &Node, schema: Json) {
     write(node, vec![put("schemas/c", json!({ "definition": schema }))]).await;
-    until("the indexes are built", || !node.inner.replica.read_indexed("c").indexes("c").is_empty()).await;
+    until("the indexes are built", || !node.data().inner.replica.read_indexed("c").indexes("c").is_empty()).await;
 }
 
 async fn first_page(node: &Node, query: &Query) -> Found {
@@ -219,7 +219,7 @@ async fn an_index_has_resolved_values_and_finds_large_ones() {
     let policy = json!({"rules": [{"name": "sum", "resolver": "expr", "expr": "size(siblings) + 40"}]});
     write(&node, vec![put("policies/p", json!({ "definition": policy }))]).await;
     assert_eq!(ids(&node, &"size == 42".into()).await, ["a"], "also while the index is behind");
-    until("the index follows", || !node.inner.replica.read_indexed("c").indexes("c").is_empty()).await;
+    until("the index follows", || !node.data().inner.replica.read_indexed("c").indexes("c").is_empty()).await;
     for (filter, id) in [("size == 42", "a"), ("note > 'x'", "b")] {
         let found = first_page(&node, &filter.into()).await;
         assert_eq!((found.items[0].0.as_str(), found.explanation.examined, found.explanation.reason), (id, 1, None));
@@ -237,7 +237,8 @@ async fn a_typo_is_refused_but_a_rare_or_future_field_is_not() {
     );
     assert!(node.find("c", &Query::default().sort("-szie"), Paging::default()).await.is_err());
     assert!(
-        check_filter(&node, "c", "", "hots == 1").await.is_err() && check_filter(&node, "c", "", "on").await.is_ok()
+        check_filter(node.data(), "c", "", "hots == 1").await.is_err()
+            && check_filter(node.data(), "c", "", "on").await.is_ok()
     );
     assert_eq!(ids(&node, &"rare == 1".into()).await, ["last"]);
     assert!(ids(&node, &"doc.future == 1".into()).await.is_empty());
@@ -266,7 +267,7 @@ async fn only_a_large_sort_needs_one_of_the_few_places() {
         write(&node, (first..first + 500).map(|n| put(&format!("c/{n}"), json!({"a": text, "n": n}))).collect()).await;
     }
     // A search that asks for a place now fails, and does not wait.
-    node.inner.apps.searches.large_sorts.close();
+    node.data().state.searches.large_sorts.close();
     assert_eq!(ids(&node, &Query::default().sort("n")).await.len(), 1_500);
     let large = Query::default().sort("a,a,a,a,a,a,a,a,a,a,a,a");
     let after = first_page(&node, &large).await.next;
@@ -280,8 +281,8 @@ async fn a_search_stops_when_nobody_waits_for_it() {
         write(&node, (first..first + 1_000).map(|n| put(&format!("c/{n}"), json!({"l": vec![0; 200]}))).collect())
             .await;
     }
-    let (running, searcher) = (node.inner.apps.searches.slow.clone(), node.clone());
-    let (free, threads) = (running.available_permits(), node.inner.apps.searches.threads.available_permits());
+    let (running, searcher) = (node.data().state.searches.slow.clone(), node.clone());
+    let (free, threads) = (running.available_permits(), node.data().state.searches.threads.available_permits());
     // Each document takes about 10 ms, so the whole search would take far longer than this test waits.
     let slow = Query::filter("l.exists(a, l.exists(b, a != b))");
     let search = tokio::spawn(async move { searcher.find("c", &slow, Paging::default()).await });
@@ -289,7 +290,7 @@ async fn a_search_stops_when_nobody_waits_for_it() {
     write(&node, vec![put("c/other", json!({}))]).await;
     search.abort();
     assert!(search.await.unwrap_err().is_cancelled());
-    let ended = until("the search ends", || node.inner.apps.searches.threads.available_permits() == threads);
+    let ended = until("the search ends", || node.data().state.searches.threads.available_permits() == threads);
     tokio::time::timeout(Duration::from_secs(10), ended).await.unwrap();
 }
 

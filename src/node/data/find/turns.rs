@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 use super::FindError;
 use super::cursors::Cursors;
 use super::matrix::Matrices;
-use crate::Node;
+use crate::data::DataNode;
 
 /// The number of turns of each kind. Each turn may use a processor.
 const TURNS_MAX: usize = 4;
@@ -119,12 +119,12 @@ struct Run<R> {
 
 impl<R: Send + 'static> Run<R> {
     async fn start(
-        node: &Node,
+        node: &DataNode,
         turns: &Arc<Semaphore>,
-        work: impl FnOnce(&Node, &Turn) -> Result<R, FindError> + Send + 'static,
+        work: impl FnOnce(&DataNode, &Turn) -> Result<R, FindError> + Send + 'static,
     ) -> Result<Self, FindError> {
         let permit = Mutex::new(Some(take(turns).await?));
-        let (slow, is_over, is_stopped) = (node.inner.apps.searches.slow.clone(), false.into(), false.into());
+        let (slow, is_over, is_stopped) = (node.state.searches.slow.clone(), false.into(), false.into());
         let turn = Arc::new(Turn { permit, slow, is_over, is_stopped, stop: Notify::new() });
         let (node, shared) = (node.clone(), turn.clone());
         Ok(Self { turn, thread: tokio::task::spawn_blocking(move || node.if_intact(|| work(&node, &shared))?) })
@@ -142,18 +142,18 @@ impl<R> Drop for Run<R> {
     }
 }
 
-impl Node {
+impl DataNode {
     /// Runs a search on a thread that may block. `work` must call [`Turn::check`] often.
     pub(super) async fn on_thread<R: Send + 'static>(
         &self,
-        work: impl FnOnce(&Node, &Turn) -> Result<R, FindError> + Send + 'static,
+        work: impl FnOnce(&DataNode, &Turn) -> Result<R, FindError> + Send + 'static,
     ) -> Result<R, FindError> {
-        let thread = take(&self.inner.apps.searches.threads).await?;
-        let work = move |node: &Node, turn: &Turn| {
+        let thread = take(&self.state.searches.threads).await?;
+        let work = move |node: &DataNode, turn: &Turn| {
             let _thread = thread;
             work(node, turn)
         };
-        let mut run = Run::start(self, &self.inner.apps.searches.quick, work).await?;
+        let mut run = Run::start(self, &self.state.searches.quick, work).await?;
         loop {
             match tokio::time::timeout(TURN_TIME_MAX, run.result()).await {
                 Ok(result) => return result,
@@ -166,9 +166,9 @@ impl Node {
     pub(crate) async fn on_watch_thread<R: Send + 'static>(
         &self,
         is_slow: bool,
-        step: impl FnOnce(&Node, &Turn) -> Result<R, FindError> + Send + 'static,
+        step: impl FnOnce(&DataNode, &Turn) -> Result<R, FindError> + Send + 'static,
     ) -> Result<R, FindError> {
-        let Searches { watches, slow_watches, .. } = &self.inner.apps.searches;
+        let Searches { watches, slow_watches, .. } = &self.state.searches;
         Run::start(self, if is_slow { slow_watches } else { watches }, step).await?.result().await
     }
 }
@@ -176,22 +176,23 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Node;
 
     #[tokio::test]
     async fn a_slow_search_finishes_while_endless_ones_want_all_turns() {
         let node = Node::builder().start().await.unwrap();
-        let forever = |_: &Node, turn: &Turn| -> Result<(), FindError> {
+        let forever = |_: &DataNode, turn: &Turn| -> Result<(), FindError> {
             loop {
                 turn.check()?;
                 std::thread::sleep(Duration::from_millis(2));
             }
         };
-        let endless = (0..2 * TURNS_MAX).map(|_| node.on_thread(forever));
+        let endless = (0..2 * TURNS_MAX).map(|_| node.data().on_thread(forever));
         let slow = async {
-            while node.inner.apps.searches.slow.available_permits() > 0 {
+            while node.data().state.searches.slow.available_permits() > 0 {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
-            let three_turns = move |_: &Node, turn: &Turn| {
+            let three_turns = move |_: &DataNode, turn: &Turn| {
                 (0..3).try_for_each(|_| {
                     while !turn.is_over.load(Ordering::Relaxed) && !turn.is_stopped.load(Ordering::Relaxed) {
                         std::thread::sleep(Duration::from_millis(2));
@@ -199,14 +200,14 @@ mod tests {
                     turn.check()
                 })
             };
-            node.on_thread(three_turns).await
+            node.data().on_thread(three_turns).await
         };
         tokio::select! {
             _ = futures::future::select_all(endless.map(Box::pin)) => panic!("an endless search has ended"),
             result = tokio::time::timeout(Duration::from_secs(20), slow) => result.unwrap().unwrap(),
         }
         // The searches that wait for a turn stop too.
-        let all_threads = node.inner.apps.searches.threads.acquire_many(THREADS_MAX as u32);
+        let all_threads = node.data().state.searches.threads.acquire_many(THREADS_MAX as u32);
         drop(tokio::time::timeout(Duration::from_secs(20), all_threads).await.unwrap());
     }
 }

@@ -20,10 +20,10 @@ use folkmoot_core::query::{Filter, Index, Path, Ranges, Reader, Source, Undecide
 use super::FindError;
 use super::defaults::{WithDefaults, has_default};
 use super::turns::Turn;
-use crate::recovery::past;
-use crate::recovery::past::{PastError, show_copy};
+use crate::Shown;
+use crate::data::past::{PastError, show_copy};
+use crate::data::{DataNode, past};
 use crate::runtime::shared::Reading;
-use crate::{Node, Shown};
 
 /// A lookup copies at most this many documents. That takes about 1 ms.
 const LOOKUP_MAX: usize = 4_096;
@@ -41,7 +41,7 @@ pub(super) type Visit<'a> = &'a mut dyn FnMut(&Copied, &Reader<'_>) -> Result<Co
 pub(super) type Slices<'a> = Box<dyn Iterator<Item = Result<Vec<Copied>, FindError>> + 'a>;
 
 pub(super) struct Walk<'a> {
-    pub node: &'a Node,
+    pub node: &'a DataNode,
     pub collection: &'a str,
     /// The start of all names: the collection, a slash and the prefix.
     pub scope: String,
@@ -58,7 +58,7 @@ pub(super) struct Walk<'a> {
 impl<'a> Walk<'a> {
     /// A walk without a filter.
     pub fn new(
-        node: &'a Node,
+        node: &'a DataNode,
         collection: &'a str,
         prefix: &str,
         past: Option<past::Reader<'a>>,

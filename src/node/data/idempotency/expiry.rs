@@ -16,8 +16,8 @@ use folkmoot_core::engine::members::detector::Liveness;
 use folkmoot_core::engine::{Awaited, Now, Replica};
 
 use super::record::{AT_MS, REQUEST};
-use crate::Node;
-use crate::runtime::sweep::{STEP_EVERY, Step, held_ms, sweep_step, turn};
+use crate::data::DataNode;
+use crate::data::sweep::{STEP_EVERY, Step, held_ms, sweep_step, turn};
 
 /// The longest pause after the node has read all records.
 const PAUSE_MAX: Duration = Duration::from_secs(300);
@@ -44,8 +44,8 @@ impl Default for KeyRetention {
 }
 
 /// Runs until the node stops.
-pub(crate) async fn delete_expired(node: Node) {
-    let age = node.inner.apps.idempotency.retention.age;
+pub(crate) async fn delete_expired(node: DataNode) {
+    let age = node.state.idempotency.retention.age;
     let pause = (age / 4).clamp(STEP_EVERY, PAUSE_MAX);
     let mut after: Option<String> = None;
     loop {

@@ -7,7 +7,7 @@ use folkmoot_core::engine::Replica;
 use folkmoot_fleet::repeats::{Admission, NumberedWrite, Refusal, Retention, Ticket, plan_expiry};
 
 use super::KeyRetention;
-use crate::Node;
+use crate::data::DataNode;
 use crate::data::write::WriteError;
 
 /// The nodes remember one client for this many idempotency keys. By default, 50,000 records take about 20 MB.
@@ -19,16 +19,16 @@ const ASKS_MAX: usize = 4;
 const ASK_EVERY: Duration = Duration::from_millis(500);
 
 /// Returns a ticket with which a client can number its writes to this node.
-pub fn issue_ticket(node: &Node, previous: Option<Ticket>) -> Ticket {
+pub fn issue_ticket(node: &DataNode, previous: Option<Ticket>) -> Ticket {
     Ticket::issue(&node.inner.replica.read(), previous, rand::random(), node.now())
 }
 
-pub(super) fn admit(node: &Node, replica: &Replica, write: &NumberedWrite) -> Result<Admission, Refusal> {
+pub(super) fn admit(node: &DataNode, replica: &Replica, write: &NumberedWrite) -> Result<Admission, Refusal> {
     write.admit(replica, millis(node.inner.started.elapsed()), node.now())
 }
 
 /// Waits a moment for the members if this node has restarted. Makes room if the client is new.
-pub(super) async fn prepare(node: &Node, write: &NumberedWrite) -> Result<(), WriteError> {
+pub(super) async fn prepare(node: &DataNode, write: &NumberedWrite) -> Result<(), WriteError> {
     let admission = || admit(node, &node.inner.replica.read(), write);
     let is_decided = || admission() != Err(Refusal::CatchingUp);
     for _ in 0..ASKS_MAX {
@@ -40,7 +40,7 @@ pub(super) async fn prepare(node: &Node, write: &NumberedWrite) -> Result<(), Wr
     }
     let is_of_new_client = write.is_of_new_client(&node.inner.replica.read());
     if is_of_new_client && admission() == Ok(Admission::New) {
-        let KeyRetention { age, keys_max } = node.inner.apps.idempotency.retention;
+        let KeyRetention { age, keys_max } = node.state.idempotency.retention;
         let retention = Retention { clients_max: (keys_max / KEYS_PER_CLIENT).max(CLIENTS_MIN), idle_ms: millis(age) };
         node.write_now(|replica| plan_expiry(replica, retention, node.now()))?;
     }

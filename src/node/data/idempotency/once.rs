@@ -1,11 +1,10 @@
 //! Runs a request with a key, or replays the answer of an earlier request with that key.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_core::clock::Clock;
 use folkmoot_core::document::AddressError;
-use folkmoot_fleet::repeats::{Refusal, Ticket};
+use folkmoot_fleet::repeats::Refusal;
 
 use super::IdempotencyKey;
 use super::expiry::KeyRetention;
@@ -13,7 +12,9 @@ use super::key::describe;
 use super::numbered::prepare;
 use super::record::{Identity, KeyedRequest, Replay, count};
 use super::share::Shares;
+#[cfg(doc)]
 use crate::Node;
+use crate::data::DataNode;
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteError};
 
 /// For this long after its start, a node waits for a member before it treats a key as new. The members may have a write
@@ -90,7 +91,7 @@ impl KeyBudget {
 /// Adds a written key to the share of its token. It does so when it is dropped, because a client can disconnect while
 /// its request waits for the disk.
 struct Counted<'a> {
-    node: &'a Node,
+    node: &'a DataNode,
     keyed: &'a KeyedRequest,
 }
 
@@ -100,24 +101,21 @@ impl Drop for Counted<'_> {
         let is_key = matches!(self.keyed.identity, Identity::Key { .. });
         // Callers without a token are admins, and may use all keys.
         if is_key && self.keyed.is_applied() && !["", EMBEDDED].contains(&scope) {
-            inner.apps.idempotency.shares.add(scope, inner.started.elapsed(), inner.apps.idempotency.retention.age);
+            let KeyBudget { retention, shares } = &self.node.state.idempotency;
+            shares.add(scope, inner.started.elapsed(), retention.age);
         }
     }
 }
 
-impl Node {
-    /// Like [`Node::write`], but you can safely repeat the call with the same key and the same writes. A repeat changes
-    /// nothing. It waits until the first write has reached `durability`, and returns its receipt.
-    ///
-    /// Another node recognises the repeat only if it has received the first write. Keys expire: see
-    /// [`KeyRetention`].
-    pub async fn write_once(
+impl DataNode {
+    /// See [`Node::write_once`].
+    pub(crate) async fn write_once(
         &self,
         key: &IdempotencyKey,
         writes: Vec<DocumentWrite>,
         durability: Durability,
     ) -> Result<Receipt, IdempotencyError> {
-        let node = with_key(self, EMBEDDED, key, &[describe(&writes).as_bytes()])?;
+        let node = self.with_request(Some(KeyedRequest::new(EMBEDDED, key, &[describe(&writes).as_bytes()])?));
         let write = async { Ok::<_, IdempotencyError>(node.write(writes, durability).await?) };
         Ok(match run_once(&node, durability, write).await? {
             Once::First(receipt) | Once::Repeat(Replay { receipt, .. }) => receipt,
@@ -131,28 +129,10 @@ impl Node {
     }
 }
 
-/// Returns a handle for one request. [`Node::write`] on this handle adds the request's record to the transaction.
-/// Each `scope` has its own keys. `request` has all parts of the request that a repeat must not change.
-pub fn with_key(node: &Node, scope: &str, key: &IdempotencyKey, request: &[&[u8]]) -> Result<Node, AddressError> {
-    Ok(Node { inner: node.inner.clone(), keyed: Some(Arc::new(KeyedRequest::new(scope, key, request)?)) })
-}
-
-/// Like [`with_key`], for the numbered write of a client.
-pub fn with_number(
-    node: &Node,
-    scope: &str,
-    ticket: Ticket,
-    number: u64,
-    request: &[&[u8]],
-) -> Result<Node, AddressError> {
-    let keyed = KeyedRequest::numbered(scope, ticket, number, request)?;
-    Ok(Node { inner: node.inner.clone(), keyed: Some(Arc::new(keyed)) })
-}
-
 /// Runs `request`, unless the key of this handle was used before. `request` must make all its changes in one call
 /// of [`Node::write`] on this handle.
 pub async fn run_once<T, E: From<IdempotencyError>>(
-    node: &Node,
+    node: &DataNode,
     durability: Durability,
     request: impl Future<Output = Result<T, E>>,
 ) -> Result<Once<T>, E> {
@@ -183,8 +163,8 @@ pub async fn run_once<T, E: From<IdempotencyError>>(
 }
 
 /// The number of idempotency keys, and their limit. If a token is nearer to its own limit, returns these two instead.
-pub(crate) fn usage(node: &Node) -> (usize, usize) {
-    let KeyBudget { retention: KeyRetention { age, keys_max }, shares } = &node.inner.apps.idempotency;
+pub(crate) fn usage(node: &DataNode) -> (usize, usize) {
+    let KeyBudget { retention: KeyRetention { age, keys_max }, shares } = &node.state.idempotency;
     let (used, held) = (count(&node.inner.replica.read()), shares.largest(node.inner.started.elapsed(), *age));
     // Each new key of the token also takes one of the free keys.
     let share_max = (held + keys_max.saturating_sub(used)).div_ceil(2).max(held);
@@ -192,24 +172,24 @@ pub(crate) fn usage(node: &Node) -> (usize, usize) {
 }
 
 /// Fails if the node or the caller has too many keys.
-fn check_room(node: &Node, keyed: &KeyedRequest) -> Result<(), IdempotencyError> {
-    let KeyRetention { age, keys_max } = node.inner.apps.idempotency.retention;
+fn check_room(node: &DataNode, keyed: &KeyedRequest) -> Result<(), IdempotencyError> {
+    let KeyRetention { age, keys_max } = node.state.idempotency.retention;
     let free = keys_max.saturating_sub(count(&node.inner.replica.read()));
-    match node.inner.apps.idempotency.shares.held(&keyed.scope, node.inner.started.elapsed(), age) {
+    match node.state.idempotency.shares.held(&keyed.scope, node.inner.started.elapsed(), age) {
         _ if free == 0 => Err(IdempotencyError::Full(keys_max)),
         held if held >= free => Err(IdempotencyError::ShareUsed(held)),
         _ => Ok(()),
     }
 }
 
-async fn catch_up_after_start(node: &Node) {
+async fn catch_up_after_start(node: &DataNode) {
     let Some(wait) = CATCH_UP_WAIT.checked_sub(node.inner.started.elapsed()) else { return };
     node.inner.wait_until(wait, || node.inner.replica.read().has_caught_up()).await;
 }
 
 /// Returns the first answer when the first write has reached `durability`. Returns `None` if the key is unused.
 async fn replay_answer(
-    node: &Node,
+    node: &DataNode,
     keyed: &KeyedRequest,
     durability: Durability,
 ) -> Result<Option<Replay>, IdempotencyError> {

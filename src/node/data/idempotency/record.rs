@@ -10,14 +10,15 @@ use folkmoot_core::clock::Dot;
 use folkmoot_core::document::{Address, AddressError};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::conflicts::IDEMPOTENCY;
-use folkmoot_fleet::repeats::{self, Admission, NumberedWrite, Ticket};
+use folkmoot_fleet::repeats::{Admission, NumberedWrite, Ticket};
 use parking_lot::Mutex;
 use serde_json::{Map, Value as Json};
 
 use super::numbered::admit;
 use super::{IdempotencyError, IdempotencyKey};
+use crate::SessionToken;
+use crate::data::DataNode;
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError, WriteId};
-use crate::{Node, SessionToken};
 
 pub(super) const REQUEST: &str = "request";
 pub(super) const AT_MS: &str = "at_ms";
@@ -25,12 +26,6 @@ const ANSWER: &str = "answer";
 
 /// A hash has 128 bits, so two keys never get the same record by chance.
 const HASH_DIGITS: usize = 32;
-
-/// True if the document with this name is a record. No watch reports such a document.
-pub fn is_record(name: &str) -> bool {
-    let is_in = |collection| name.strip_prefix(collection).is_some_and(|rest: &str| rest.starts_with('/'));
-    is_in(IDEMPOTENCY) || is_in(repeats::COLLECTION)
-}
 
 /// The number of records that this node has.
 pub(crate) fn count(replica: &Replica) -> usize {
@@ -71,13 +66,13 @@ pub(super) struct Found {
 }
 
 impl KeyedRequest {
-    pub(super) fn new(scope: &str, key: &IdempotencyKey, request: &[&[u8]]) -> Result<Self, AddressError> {
+    pub fn new(scope: &str, key: &IdempotencyKey, request: &[&[u8]]) -> Result<Self, AddressError> {
         let name = [scope.as_bytes(), key.as_str().as_bytes()];
         let identity = Identity::Key { fingerprint: hash(&[&name[..], request].concat()) };
         Ok(Self::of(scope, Address::new(IDEMPOTENCY, &hash(&name))?, identity))
     }
 
-    pub(super) fn numbered(scope: &str, ticket: Ticket, number: u64, request: &[&[u8]]) -> Result<Self, AddressError> {
+    pub fn numbered(scope: &str, ticket: Ticket, number: u64, request: &[&[u8]]) -> Result<Self, AddressError> {
         let write = NumberedWrite::new(scope, ticket, number, hash(request))?;
         Ok(Self::of(scope, write.address().clone(), Identity::Number(write)))
     }
@@ -114,7 +109,7 @@ impl KeyedRequest {
 
     /// Refuses the transaction with the record, unless the request is still new. Call this under the lock that applies
     /// `writes`. Then only one of several concurrent repeats is applied.
-    pub fn check_new(&self, node: &Node, replica: &Replica, writes: &[DocumentWrite]) -> Result<(), WriteError> {
+    pub fn check_new(&self, node: &DataNode, replica: &Replica, writes: &[DocumentWrite]) -> Result<(), WriteError> {
         let has_record = writes.last().is_some_and(|write| write.address == self.address);
         if !has_record || matches!(self.earlier(node, replica), Ok(None)) {
             return Ok(());
@@ -129,7 +124,7 @@ impl KeyedRequest {
     }
 
     /// Reads the record of this request. The receipt names `durability`, and the caller must wait until that is true.
-    pub(super) fn find(&self, node: &Node, durability: Durability) -> Result<Option<Found>, IdempotencyError> {
+    pub(super) fn find(&self, node: &DataNode, durability: Durability) -> Result<Option<Found>, IdempotencyError> {
         let replica = node.inner.replica.read();
         let Some((dot, created_id)) = self.earlier(node, &replica)? else { return Ok(None) };
         let writer = replica.state().replica_table.id(dot.slot());
@@ -140,7 +135,7 @@ impl KeyedRequest {
     }
 
     /// The last op and the created id of an earlier attempt. `None` if the request is new.
-    fn earlier(&self, node: &Node, replica: &Replica) -> Result<Option<(Dot, String)>, IdempotencyError> {
+    fn earlier(&self, node: &DataNode, replica: &Replica) -> Result<Option<(Dot, String)>, IdempotencyError> {
         match &self.identity {
             Identity::Number(write) => Ok(match admit(node, replica, write)? {
                 Admission::New => None,

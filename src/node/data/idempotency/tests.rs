@@ -7,8 +7,8 @@ use futures::StreamExt;
 use serde_json::{Value as Json, json};
 
 use super::expiry::next_expired;
-use super::once::with_key;
 use super::*;
+use crate::handle::with_key;
 use crate::{DocumentWrite, Missing, Node, Receipt, WriteBody};
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
@@ -33,9 +33,9 @@ fn counter(node: &Node) -> Json {
 
 /// The number of records that the node would delete at this time.
 fn expired(node: &Node, wall_later_ms: u64, mono_later_ms: u64) -> usize {
-    let now = node.now();
+    let now = node.data().now();
     let now = Now { wall_ms: now.wall_ms + wall_later_ms, mono_us: now.mono_us + mono_later_ms * 1_000 };
-    next_expired(&node.inner.replica.read(), None, DAY, now).selected.len()
+    next_expired(&node.data().inner.replica.read(), None, DAY, now).selected.len()
 }
 
 #[tokio::test]
@@ -59,7 +59,7 @@ async fn each_scope_has_its_own_keys() {
     for (scope, key) in [("ci", "x1"), ("cix", "1"), ("", "x1"), ("ci", "x1")] {
         let keyed = with_key(&node, scope, &key.parse().unwrap(), &[]).unwrap();
         let write = async { Ok::<_, IdempotencyError>(keyed.write(vec![increment(1)], Durability::Local).await?) };
-        run_once(&keyed, Durability::Local, write).await.unwrap();
+        run_once(keyed.data(), Durability::Local, write).await.unwrap();
     }
     assert_eq!(counter(&node), json!(3));
 }
@@ -74,7 +74,7 @@ async fn a_request_that_loses_the_race_gets_the_answer_of_the_winner() {
             fast.write(vec![write.clone()], Durability::Local).await?;
             Ok::<_, IdempotencyError>(slow.write(vec![write.clone()], Durability::Local).await?)
         };
-        assert!(matches!(run_once(&slow, Durability::Local, overtaken).await, Ok(Once::Repeat(_))), "{key}");
+        assert!(matches!(run_once(slow.data(), Durability::Local, overtaken).await, Ok(Once::Repeat(_))), "{key}");
     }
 }
 
@@ -142,12 +142,16 @@ async fn after_a_catch_up_one_wrong_clock_expires_no_record() {
     let writer = listening("oak").start().await.unwrap();
     incr(&writer, "a", 1).await.unwrap();
     let late = listening("elm").join(&writer.listen_addresses()[0]).start().await.unwrap();
-    let has_record = || count(&late.inner.replica.read()) == 1 && late.inner.replica.read().has_caught_up();
-    assert!(late.inner.wait_until(Duration::from_secs(20), has_record).await);
+    let has_record =
+        || count(&late.data().inner.replica.read()) == 1 && late.data().inner.replica.read().has_caught_up();
+    assert!(late.data().inner.wait_until(Duration::from_secs(20), has_record).await);
     assert_eq!(expired(&late, 9 * DAY_MS, 0), 0, "the writer's clock disagrees");
     writer.shutdown().await;
     assert!(
-        late.inner.wait_until(Duration::from_secs(20), || !late.inner.replica.read().unreachable().is_empty()).await
+        late.data()
+            .inner
+            .wait_until(Duration::from_secs(20), || !late.data().inner.replica.read().unreachable().is_empty())
+            .await
     );
     assert_eq!(expired(&late, 9 * DAY_MS, 0), 0, "no other clock agrees");
     late.shutdown().await;

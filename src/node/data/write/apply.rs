@@ -2,6 +2,7 @@
 //! copies of its documents, so that other requests do not wait.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
 use folkmoot_core::clock::Clock;
 use folkmoot_core::crdt::FieldKind;
@@ -10,9 +11,10 @@ use folkmoot_core::document::{Address, Document, Edit, Field, PlanError, Write, 
 use folkmoot_core::engine::consensus::LeaseState;
 use folkmoot_core::engine::write::{Planned, Written};
 use folkmoot_core::engine::{Awaited, Now, Replica};
+use folkmoot_fleet::vms::Vms;
 
 use super::{DocumentWrite, Durability, WriteBody, WriteError};
-use crate::Node;
+use crate::data::DataNode;
 use crate::data::plan::{Before, Earlier, refuse_frozen, resolve};
 use crate::data::read::Copied;
 use crate::runtime::shared::block_in_place;
@@ -45,13 +47,13 @@ impl Applied {
     }
 }
 
-impl Node {
+impl DataNode {
     /// Checks, plans and applies the writes as one transaction. They are visible when this returns. Writes that take
     /// long to plan are planned without the replica's lock, so that other requests do not wait for them.
     pub(crate) async fn apply(&self, writes: &[DocumentWrite], durability: Durability) -> Result<Applied, WriteError> {
         self.check_writable()?;
         for write in writes.iter().filter(|write| write.reads_the_document()) {
-            self.inner.warm(write.address.as_str());
+            self.warm(write.address.as_str());
         }
         let bytes = writes.iter().map(|write| write.body.bytes()).sum();
         self.admit(writes, bytes).await?;
@@ -60,7 +62,7 @@ impl Node {
             done => return done,
         }
         let (stored, has_texts) = self.stored(writes);
-        let _turn = self.inner.drafting.turn(bytes, stored, has_texts).await?;
+        let _turn = self.state.drafting.turn(bytes, stored, has_texts).await?;
         // The node may have stopped, or its disk may have failed, during the wait.
         self.check_writable()?;
         block_in_place(|| {
@@ -131,7 +133,7 @@ impl Node {
         let writes = [DocumentWrite::edit(address.clone(), edits.to_vec())];
         self.admit(&writes, writes[0].body.bytes()).await?;
         let (stored, has_texts) = self.stored(&writes);
-        let _turn = self.inner.drafting.turn(writes[0].body.bytes(), stored, has_texts).await?;
+        let _turn = self.state.drafting.turn(writes[0].body.bytes(), stored, has_texts).await?;
         self.check_writable()?;
         block_in_place(|| {
             let plain = [(address.clone(), Write::Upsert(edits.to_vec()).diff())];
@@ -218,7 +220,7 @@ impl Node {
     /// Writes check this again under the replica's lock. Otherwise a write could come after the last flush.
     fn refuse_if_stopping(&self) -> Result<(), WriteError> {
         self.inner.supervisor.check()?;
-        let is_leaving = self.inner.apps.membership.is_leaving();
+        let is_leaving = self.inner.leave_calls.load(Ordering::SeqCst) > 0;
         if is_leaving || self.inner.is_stopping() { Err(WriteError::ShuttingDown) } else { Ok(()) }
     }
 
@@ -229,7 +231,8 @@ impl Node {
     fn refuse_running(&self, writes: &[DocumentWrite]) -> Result<(), WriteError> {
         for (index, write) in writes.iter().enumerate().filter(|(_, write)| write.deletes_vm()) {
             // A node that restarted or is cut off does not know the lease. The VM may still run.
-            let host = self.vms().get(write.address.id()).ok().filter(|vm| vm.lease != Some(LeaseState::Expired));
+            let vm = Vms::on(self.clone()).get(write.address.id());
+            let host = vm.ok().filter(|vm| vm.lease != Some(LeaseState::Expired));
             if let Some(host) = host.and_then(|vm| vm.host) {
                 return Err(WriteError::Runs { index, address: write.address.clone(), host });
             }
@@ -322,7 +325,7 @@ mod tests {
     use serde_json::{Map, Value as Json, json};
 
     use super::*;
-    use crate::Missing;
+    use crate::{Missing, Node};
 
     /// `writes` returns the longest hold of the lock, and the whole time, of each write. No hold may reach one part in
     /// `parts` of that time. A busy host can stop a thread that has the lock, so the best of five tries counts.
@@ -352,7 +355,7 @@ mod tests {
                 let start = Instant::now();
                 let refused = node.write(vec![write], Durability::Memory).await.unwrap_err();
                 assert!(matches!(refused, WriteError::Plan { error: PlanError::TooLong { .. }, .. }), "{refused}");
-                holds.push((node.inner.replica.longest(), start.elapsed()));
+                holds.push((node.data().inner.replica.longest(), start.elapsed()));
             }
             holds
         })
@@ -377,7 +380,7 @@ mod tests {
                 let start = Instant::now();
                 let write = DocumentWrite::new(address.clone(), body);
                 node.write(vec![write], Durability::Memory).await.unwrap();
-                holds.push((node.inner.replica.longest(), start.elapsed()));
+                holds.push((node.data().inner.replica.longest(), start.elapsed()));
             }
             holds
         })
@@ -390,7 +393,7 @@ mod tests {
         let copies = (0..18).map(|n| json!({ "op": "copy", "from": "", "path": format!("/f{n}") }));
         let body = WriteBody::JsonPatch(serde_json::from_value(copies.collect()).unwrap());
         let writes = [DocumentWrite::new(Address::new("docs", "1").unwrap(), body)];
-        let tried = node.try_apply(&writes, 0, QUICK_BYTES_MAX, &Drafts::quick(), Durability::Memory);
+        let tried = node.data().try_apply(&writes, 0, QUICK_BYTES_MAX, &Drafts::quick(), Durability::Memory);
         assert!(matches!(tried, Err(WriteError::Plan { error: PlanError::Undrafted, .. })));
         node.shutdown().await;
     }
@@ -432,7 +435,7 @@ mod tests {
             let start = Instant::now();
             let written = node.write(large, Durability::Memory).await;
             assert!(matches!(written, Ok(_) | Err(WriteError::Busy { .. })), "{written:?}");
-            let hold = (node.inner.replica.longest(), start.elapsed());
+            let hold = (node.data().inner.replica.longest(), start.elapsed());
             edits.abort();
             vec![hold]
         })

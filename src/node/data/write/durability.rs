@@ -7,7 +7,7 @@ use folkmoot_core::clock::Clock;
 use folkmoot_core::engine::{Awaited, Replica};
 
 use super::WriteError;
-use crate::Node;
+use crate::data::DataNode;
 use crate::runtime::handle::StorageTrouble;
 
 /// The maximum time to wait for the disks of other nodes.
@@ -25,7 +25,7 @@ pub(super) fn awaited(durability: Durability) -> Awaited {
     }
 }
 
-impl Node {
+impl DataNode {
     /// Waits until all ops that `clock` covers have reached `durability`.
     pub(crate) async fn reach_clock(&self, clock: &Clock, durability: Durability) -> Result<(), WriteError> {
         let here = || self.inner.replica.read().durable().covers_all(clock);

@@ -5,9 +5,11 @@
 //! | `transaction` | [`Node::write`](crate::Node::write) and its receipt. Start reading here |
 //! | `request` | the write of one document, and its size |
 //! | `apply` | plans the write with or without the lock, and applies it |
+//! | `decision` | turns a write into a decision of the voters |
 //! | `durability` | waits for the disks |
 
 mod apply;
+pub(crate) mod decision;
 mod durability;
 mod request;
 mod transaction;

@@ -7,8 +7,11 @@ use serde_json::{Map, Value as Json};
 
 use super::apply::Applied;
 use super::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
+#[cfg(doc)]
+use crate::Node;
+use crate::data::DataNode;
 use crate::data::reserved::{check_plain, check_schema_change};
-use crate::{DecideError, Decided, Node, SessionToken, Shown};
+use crate::{DecideError, Decided, SessionToken, Shown};
 
 /// The maximum number of attempts to change a document that other writers on this node keep changing.
 pub(crate) const TRIES_MAX: usize = 16;
@@ -29,10 +32,13 @@ pub struct Receipt {
     pub replayed: bool,
 }
 
-impl Node {
-    /// Writes all documents or none. Returns when `durability` is reached. Refuses writes that the
-    /// built-in collections do not allow.
-    pub async fn write(&self, writes: Vec<DocumentWrite>, durability: Durability) -> Result<Receipt, WriteError> {
+impl DataNode {
+    /// See [`Node::write`].
+    pub(crate) async fn write(
+        &self,
+        writes: Vec<DocumentWrite>,
+        durability: Durability,
+    ) -> Result<Receipt, WriteError> {
         for (index, write) in writes.iter().enumerate() {
             check_plain(self, index, &write.address, (&write.body).into())?;
             check_schema_change(self, index, &write.address, (&write.body).into())?;
@@ -41,7 +47,7 @@ impl Node {
             let [write] = &writes[..] else {
                 return Err(DecideError::Invalid("a quorum decides about one document at a time".to_owned()).into());
             };
-            let decided = self.quorum().decide(&write.address, &write.decision()?).await?;
+            let decided = self.decide(&write.address, &write.decision()?).await?;
             return Ok(decided_receipt(self, &decided));
         }
         self.write_unchecked(writes, durability).await
@@ -178,7 +184,7 @@ impl Node {
 
 /// The receipt of a decision. This node has already written the decision into the document. So a session that uses
 /// the receipt's token sees the decision.
-pub fn decided_receipt(node: &Node, decided: &Decided) -> Receipt {
+pub fn decided_receipt(node: &DataNode, decided: &Decided) -> Receipt {
     let token = node.written_token();
     let durability = Durability::Quorum;
     Receipt { dot: None, token, durability, version: Some(decided.version), replayed: false }

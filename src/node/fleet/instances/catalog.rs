@@ -9,7 +9,7 @@ use folkmoot_fleet::services::{INSTANCES, Instance};
 
 use super::checks::OwnInstances;
 use super::hosts::{Hosts, MemberHost};
-use crate::Node;
+use crate::data::DataNode;
 
 pub(super) const PREFIX: &str = "instances/";
 
@@ -98,7 +98,7 @@ impl Catalog {
     }
 
     /// Reads the documents that have changed.
-    pub fn update(&mut self, node: &Node) {
+    pub fn update(&mut self, node: &DataNode) {
         let changed = self.positions.as_mut().and_then(|(instances, members)| {
             Some((changed(node, instances, PREFIX)?, changed(node, members, "members/")?))
         });
@@ -109,7 +109,7 @@ impl Catalog {
         instances.into_iter().for_each(|name| self.read(node, name));
     }
 
-    pub fn read_hosts(&mut self, node: &Node) {
+    pub fn read_hosts(&mut self, node: &DataNode) {
         let changed = node.look(|replica| self.hosts.read(replica));
         if changed.is_empty() {
             return;
@@ -123,7 +123,7 @@ impl Catalog {
         }
     }
 
-    fn read_all(&mut self, node: &Node) {
+    fn read_all(&mut self, node: &DataNode) {
         if self.positions.replace((node.changes(), node.changes())).is_none() {
             // A client may come with the index of an earlier run. Microseconds still fit into a number of JavaScript.
             self.index = node.wall_ms().saturating_mul(1_000).max(1);
@@ -135,7 +135,7 @@ impl Catalog {
         names.into_iter().for_each(|name| self.read(node, name));
     }
 
-    fn read(&mut self, node: &Node, name: Arc<str>) {
+    fn read(&mut self, node: &DataNode, name: Arc<str>) {
         let new = node.look(|replica| Instance::read(replica, &name)).map(Arc::new);
         let service = name.split('/').nth(1).unwrap_or_default().to_ascii_lowercase();
         let old = self.services.get(&service).and_then(|group| group.instances.get(&name));
@@ -181,6 +181,6 @@ impl Catalog {
 }
 
 /// The names of the changed documents. `None` if the ring has dropped some.
-fn changed(node: &Node, position: &mut u64, prefix: &str) -> Option<BTreeSet<Arc<str>>> {
+fn changed(node: &DataNode, position: &mut u64, prefix: &str) -> Option<BTreeSet<Arc<str>>> {
     std::iter::from_fn(|| node.next_changed(position, prefix).transpose()).collect::<Result<_, _>>().ok()
 }

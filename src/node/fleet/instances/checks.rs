@@ -18,8 +18,9 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
-use crate::fleet::services::{NodeProber, has_recovery};
-use crate::{Node, WriteError};
+use crate::WriteError;
+use crate::data::DataNode;
+use crate::fleet::services::{NodeProber, Services, has_recovery};
 
 /// The instances of this node. The second part of each key is the service: a restored disk can repeat an id.
 #[derive(Debug, Default)]
@@ -53,7 +54,8 @@ struct Results {
 
 /// What the tasks of all instances share. The limits equal those of other services.
 pub(super) struct Checker {
-    node: Node,
+    node: DataNode,
+    services: Services,
     prober: NodeProber,
     /// All running checks of this kind, and the slow ones among them.
     connections: [Semaphore; 2],
@@ -115,10 +117,10 @@ impl OwnInstance {
         Instance::clone(&self.instance).with_results(self.published.lock().clone())
     }
 
-    pub fn on_heartbeat(&self, node: &Node, index: usize, is_healthy: bool) -> Result<(), WriteError> {
+    pub fn on_heartbeat(&self, services: &Services, index: usize, is_healthy: bool) -> Result<(), WriteError> {
         self.heartbeats[index].notify_one();
         let outcome = if is_healthy { CheckOutcome::Passed } else { CheckOutcome::Reported };
-        self.on_answer(node, index, outcome.into(), self.is_recovering())
+        self.on_answer(services, index, outcome.into(), self.is_recovering())
     }
 
     fn is_recovering(&self) -> bool {
@@ -126,11 +128,17 @@ impl OwnInstance {
     }
 
     /// If the write fails, the next result tries it again.
-    fn on_answer(&self, node: &Node, index: usize, answer: Answer, was_recovering: bool) -> Result<(), WriteError> {
+    fn on_answer(
+        &self,
+        services: &Services,
+        index: usize,
+        answer: Answer,
+        was_recovering: bool,
+    ) -> Result<(), WriteError> {
         let (mut results, Instance { service, spec, .. }) = (self.results.lock(), &*self.instance);
-        let results = &mut results[index];
+        let (node, results) = (&services.node, &mut results[index]);
         let (mut status, must_recover) = results.breaker.on_answer(answer, was_recovering);
-        status.lacks_recovery = spec.recover.as_ref().is_some_and(|command| !has_recovery(node, service, command));
+        status.lacks_recovery = spec.recover.as_ref().is_some_and(|command| !has_recovery(services, service, command));
         if must_recover && !self.is_recovering.swap(true, Ordering::Relaxed) {
             self.recovery.notify_one();
         }
@@ -150,7 +158,7 @@ impl OwnInstance {
         Ok(())
     }
 
-    fn on_recovered(&self, node: &Node, answer: Answer) -> Result<(), WriteError> {
+    fn on_recovered(&self, node: &DataNode, answer: Answer) -> Result<(), WriteError> {
         let (kind, at_ms) = (EventKind::Recovery, node.wall_ms());
         let event = ServiceEvent { kind, node: node.name().to_owned(), at_ms, answer: Some(answer), backoff_ms: None };
         self.publish(node, None, Some(event))
@@ -158,7 +166,7 @@ impl OwnInstance {
 
     fn publish(
         &self,
-        node: &Node,
+        node: &DataNode,
         result: Option<(usize, InstanceHealth)>,
         event: Option<ServiceEvent>,
     ) -> Result<(), WriteError> {
@@ -169,7 +177,7 @@ impl OwnInstance {
         })
     }
 
-    fn remove(&self, node: &Node) -> Result<(), WriteError> {
+    fn remove(&self, node: &DataNode) -> Result<(), WriteError> {
         let Ok(address) = self.instance.document() else { return Ok(()) };
         tracing::warn!(instance = %self.instance, "removing an instance that has failed for too long");
         node.write_by(|replica| {
@@ -185,10 +193,11 @@ impl OwnInstance {
 }
 
 impl Checker {
-    pub fn new(node: &Node) -> Self {
+    pub fn new(node: &DataNode, services: &Services) -> Self {
         Self {
             node: node.clone(),
-            prober: NodeProber::new(node),
+            services: services.clone(),
+            prober: NodeProber::new(services),
             connections: [CHECKS_AT_ONCE_MAX, SLOW_CHECKS_AT_ONCE_MAX].map(Semaphore::new),
             commands: [COMMANDS_AT_ONCE_MAX, SLOW_COMMANDS_AT_ONCE_MAX].map(Semaphore::new),
             recoveries: Semaphore::new(RECOVERIES_AT_ONCE_MAX),
@@ -196,7 +205,7 @@ impl Checker {
     }
 
     /// Runs until the instance is removed or defined anew.
-    pub async fn tend(self: Arc<Self>, own: Arc<OwnInstance>) {
+    pub async fn run_checks(self: Arc<Self>, own: Arc<OwnInstance>) {
         let checks = join_all((0..own.instance.spec.checks.len()).map(|index| self.run(&own, index)));
         // A running command outlives the instance: a program may deregister while the command restarts it.
         let recoveries = async {
@@ -232,7 +241,7 @@ impl Checker {
             let answer = answer.unwrap_or_else(|| prober.explain_timeout(check, timeout).into());
             drop(permits);
             is_slow = began.elapsed() > Duration::from_millis(QUICK_MS);
-            log_failure(own, own.on_answer(&self.node, index, answer, was_recovering));
+            log_failure(own, own.on_answer(&self.services, index, answer, was_recovering));
             tokio::time::sleep_until(began + Duration::from_millis(pause_ms)).await;
             pause_ms = spec.interval_ms;
         }
@@ -243,7 +252,7 @@ impl Checker {
         loop {
             let was_recovering = own.is_recovering();
             if within(&self.node, ttl, own.heartbeats[index].notified()).await.is_none() {
-                log_failure(own, own.on_answer(&self.node, index, CheckOutcome::Expired.into(), was_recovering));
+                log_failure(own, own.on_answer(&self.services, index, CheckOutcome::Expired.into(), was_recovering));
             }
         }
     }

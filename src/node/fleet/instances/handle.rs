@@ -16,11 +16,12 @@ use tokio::task::JoinSet;
 use super::catalog::{Catalog, CatalogPart, ListedInstance, PREFIX};
 use super::checks::Checker;
 use super::hosts::MemberHost;
+use crate::ServicesError;
+use crate::data::DataNode;
 use crate::data::watch::watch_any;
-use crate::runtime::alerts::limits::{Limit, Usage};
-use crate::runtime::measurements::{Metric, gauge, labelled};
+use crate::fleet::services::Services;
+use crate::runtime::metrics::{Metric, gauge, labelled};
 use crate::runtime::supervisor::run_blocking;
-use crate::{Node, ServicesError};
 
 /// The node looks at the liveness of the members at this interval.
 const LOOK: Duration = Duration::from_millis(500);
@@ -29,7 +30,7 @@ const START_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// The state of discovery on a node. The order of locks is `registering`, `catalog`, the replica.
 #[derive(Debug)]
-pub(crate) struct Discovery {
+struct Discovery {
     /// Keeps the ids of this node's instances unique.
     registering: Mutex<()>,
     catalog: Mutex<Catalog>,
@@ -48,17 +49,16 @@ impl Default for Discovery {
 /// The instances of all services. See `docs/fleet/discovery.md`.
 #[derive(Clone, Debug)]
 pub struct Instances {
-    node: Node,
-}
-
-impl Node {
-    /// Registers and finds instances of services.
-    pub fn instances(&self) -> Instances {
-        Instances { node: self.clone() }
-    }
+    node: DataNode,
+    services: Services,
+    discovery: Arc<Discovery>,
 }
 
 impl Instances {
+    pub(crate) fn new(services: &Services) -> Self {
+        Self { node: services.node.clone(), services: services.clone(), discovery: Arc::default() }
+    }
+
     /// Registers an instance on this node, or replaces its instance with this id.
     pub async fn register(&self, service: &str, id: &str, spec: InstanceSpec) -> Result<Instance, ServicesError> {
         let instance = Instance::new(service, self.node.name(), id, spec)?;
@@ -87,7 +87,7 @@ impl Instances {
             let name = check_id.map_or_else(|| own.instance.to_string(), shortened);
             return Err(ServiceError::Instance(format!("`{name}` takes no heartbeats: register it with a TTL")).into());
         }
-        indexes.into_iter().try_for_each(|index| own.on_heartbeat(&self.node, index, is_healthy))?;
+        indexes.into_iter().try_for_each(|index| own.on_heartbeat(&self.services, index, is_healthy))?;
         Ok(own.current())
     }
 
@@ -151,8 +151,9 @@ impl Instances {
         if is_ready { Ok(()) } else { Err(ServicesError::Starting) }
     }
 
-    pub(crate) fn usage(&self) -> Usage {
-        Limit::Instances.at(self.catalog().own.count(), INSTANCES_MAX)
+    /// The number of instances of this node, and their limit.
+    pub(crate) fn usage(&self) -> (usize, usize) {
+        (self.catalog().own.count(), INSTANCES_MAX)
     }
 
     pub(crate) fn metrics(&self) -> [Metric; 3] {
@@ -191,7 +192,7 @@ impl Instances {
     }
 
     fn state(&self) -> &Discovery {
-        &self.node.inner.apps.discovery
+        &self.discovery
     }
 
     /// The catalog with all changes so far. So a client reads its own writes.
@@ -212,16 +213,18 @@ impl Instances {
 }
 
 /// Wakes the readers that wait for a change, and checks the instances of this node, until the node stops.
-pub(crate) async fn follow(node: Node) {
+pub(crate) async fn follow(instances: Instances) {
+    let node = instances.node.clone();
     // This fails only on a broken node.
     let Ok(mut changes) = watch_any(&node, PREFIX, |_| true) else { return };
-    let (checker, mut tasks, mut due) = (Arc::new(Checker::new(&node)), JoinSet::new(), tokio::time::interval(LOOK));
+    let (checker, mut tasks, mut due) =
+        (Arc::new(Checker::new(&node, &instances.services)), JoinSet::new(), tokio::time::interval(LOOK));
     loop {
         let is_due = tokio::select! {
             runs = node.tick(&mut due) => if runs { true } else { return },
             Some(()) = changes.next() => false,
         };
-        let instances = node.instances();
+        let instances = instances.clone();
         // A start or a catch-up can bring thousands of documents.
         let unstarted = run_blocking(move || {
             if is_due {
@@ -232,7 +235,7 @@ pub(crate) async fn follow(node: Node) {
             std::mem::take(&mut instances.catalog().own.unstarted)
         });
         for own in unstarted.await {
-            tasks.spawn(checker.clone().tend(own));
+            tasks.spawn(checker.clone().run_checks(own));
         }
         while let Some(ended) = tasks.try_join_next() {
             if let Err(Ok(panic)) = ended.map_err(|error| error.try_into_panic()) {

@@ -10,5 +10,5 @@ mod hosts;
 
 pub use catalog::{CatalogPart, ListedInstance};
 pub use handle::Instances;
-pub(crate) use handle::{Discovery, follow};
+pub(crate) use handle::follow;
 pub use hosts::MemberHost;

@@ -1,6 +1,8 @@
 //! Adds and compares statements. A finding never prevents a statement from being stored.
 
-use folkmoot_contract::{Embedding, KnowledgeIndex};
+use std::sync::Arc;
+
+use folkmoot_contract::{KnowledgeIndex, NearestQuery};
 use folkmoot_core::document::{Address, AddressError};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::knowledge::{Finding, Invalid, Item, Options};
@@ -8,14 +10,18 @@ use folkmoot_fleet::messages::{OutgoingMessage, Recipient};
 use serde_json::Value as Json;
 
 use super::disputes::Dispute;
-use super::embedder::{EmbedError, Embedder};
-use super::state::{State, with_state};
+use super::state::{Known, State, with_state};
 use super::statement::{COLLECTION, origins, read};
 use super::upkeep::check;
 use super::vectors::{Vector, try_embed};
+#[cfg(doc)]
+use crate::Node;
+use crate::data::DataNode;
+use crate::data::find::embedder::{Embedder, EmbeddingsEndpoint};
+use crate::data::find::{FindError, Nearest};
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
-use crate::fleet::messages::{MessagesError, Sent, of_knowledge};
-use crate::runtime::handle::Node;
+use crate::fleet::messages::{Messages, MessagesError, Sent, of_knowledge};
+use crate::runtime::supervisor::broken_as_write_error;
 
 /// The result of adding an item.
 #[derive(Debug, Clone)]
@@ -51,20 +57,34 @@ pub enum KnowledgeError {
     Broadcast(#[from] MessagesError),
 }
 
+broken_as_write_error!(KnowledgeError);
+
 /// The shared knowledge of agents. The node finds duplicates and contradictions among the items.
 #[derive(Clone, Debug)]
 pub struct Knowledge {
-    pub(super) node: Node,
-}
-
-impl Node {
-    /// The shared knowledge of agents.
-    pub fn knowledge(&self) -> Knowledge {
-        Knowledge { node: self.clone() }
-    }
+    pub(super) node: DataNode,
+    pub(super) known: Arc<Known>,
 }
 
 impl Knowledge {
+    pub(crate) fn new(node: &DataNode, endpoint: Option<EmbeddingsEndpoint>) -> Self {
+        Self { node: node.clone(), known: Arc::new(Known::new(endpoint)) }
+    }
+
+    /// The same handle, for the request that `node` belongs to.
+    pub(crate) fn with_node(&self, node: &DataNode) -> Self {
+        Self { node: node.clone(), known: self.known.clone() }
+    }
+
+    /// See [`Node::nearest`].
+    pub(crate) async fn nearest(&self, collection: &str, query: NearestQuery) -> Result<Nearest, FindError> {
+        self.node.nearest(collection, query, self.known.embedder.as_ref(), self.superseded_in(collection)).await
+    }
+
+    pub(crate) fn known(&self) -> &Known {
+        &self.known
+    }
+
     /// Adds an item and returns the findings. Duplicates and contradictions are also accepted. If `id` is `None`, the
     /// node generates an id. Generated ids sort by creation time.
     pub async fn add(
@@ -76,7 +96,7 @@ impl Knowledge {
         let (item, write) = self.new_knowledge(id, fields).await?;
         self.node.remember_id(&item.id);
         let receipt = self.node.write(vec![write], durability).await?;
-        added_knowledge(&self.node, Sent { id: item.id, dropped: Vec::new(), receipt }).await
+        added_knowledge(self, Sent { id: item.id, dropped: Vec::new(), receipt }).await
     }
 
     /// Like [`Knowledge::add`]. The same transaction sends the item as a message, with a priority that follows
@@ -91,8 +111,8 @@ impl Knowledge {
     ) -> Result<Added, KnowledgeError> {
         let (item, write) = self.new_knowledge(id, fields).await?;
         let outgoing = OutgoingMessage { token, ..of_knowledge(&item, to) };
-        let sent = self.node.messages().send_with(&outgoing, vec![write], Some(&item.id), durability).await?;
-        added_knowledge(&self.node, sent).await
+        let sent = Messages::of(&self.node).send_with(&outgoing, vec![write], Some(&item.id), durability).await?;
+        added_knowledge(self, sent).await
     }
 
     async fn new_knowledge(&self, id: Option<String>, fields: &Json) -> Result<(Item, DocumentWrite), KnowledgeError> {
@@ -101,7 +121,7 @@ impl Knowledge {
         let item = Item::from_json(&id, now_ms, fields)?;
         let Json::Object(mut fields) = item.to_json() else { return Err(Invalid::NotAnObject.into()) };
         if item.embedding.is_none()
-            && let Some(vector) = try_embed(&self.node, &item.content).await
+            && let Some(vector) = try_embed(self, &item.content).await
         {
             fields.extend(vector.fields(&item.content));
         }
@@ -114,12 +134,12 @@ impl Knowledge {
     pub async fn similar(&self, mut item: Item, options: Options) -> Result<Vec<Finding>, KnowledgeError> {
         item.check()?;
         if item.embedding.is_none()
-            && let Some(vector) = try_embed(&self.node, &item.content).await
+            && let Some(vector) = try_embed(self, &item.content).await
         {
             (item.embedding, item.model) = (Some(vector.embedding), vector.model);
         }
         item.id = format!("{COLLECTION}/{}", item.id);
-        self.read(move |node, state| describe(node, state, &item.id, state.similar(&item, &options))).await
+        self.read(move |knowledge, state| describe(knowledge, state, &item.id, state.similar(&item, &options))).await
     }
 
     /// Reads a stored item in the form that [`Knowledge::similar`] accepts.
@@ -135,49 +155,46 @@ impl Knowledge {
 
     /// The number of statements that this node compares, and the state of its embeddings endpoint.
     pub async fn index_status(&self) -> KnowledgeIndex {
-        let (items, all) = with_state(&self.node, |_, state| (state.index.len(), state.statements.len())).await;
-        let embedder = self.node.inner.apps.known.embedder.get();
+        let (items, all) = with_state(self, |_, state| (state.index.len(), state.statements.len())).await;
+        let embedder = self.known.embedder.as_ref();
         let warning = embedder.and_then(Embedder::failure).map(|error| error.to_string());
         KnowledgeIndex { items, left_out: all - items, model: embedder.map(|it| it.model().to_owned()), warning }
     }
 
-    /// The vector of a text, and the name of its model.
-    pub(crate) async fn embed(&self, text: &str) -> Result<(Embedding, String), EmbedError> {
-        let embedder = self.node.inner.apps.known.embedder.get().ok_or(EmbedError::NoEndpoint)?;
-        Ok((embedder.embed(&[text]).await?.remove(0), embedder.model().to_owned()))
-    }
-
     pub(super) async fn read<T: Send + 'static>(
         &self,
-        work: impl FnOnce(&Node, &State) -> T + Send + 'static,
+        work: impl FnOnce(&Knowledge, &State) -> T + Send + 'static,
     ) -> Result<T, KnowledgeError> {
-        Ok(with_state(&self.node, |node, state| node.if_intact(|| work(node, state))).await?)
+        Ok(with_state(self, |knowledge, state| knowledge.node.if_intact(|| work(knowledge, state))).await?)
     }
 }
 
 /// Completes the answer for an item that was written.
-pub async fn added_knowledge(node: &Node, Sent { id, dropped, receipt }: Sent) -> Result<Added, KnowledgeError> {
+pub async fn added_knowledge(
+    knowledge: &Knowledge,
+    Sent { id, dropped, receipt }: Sent,
+) -> Result<Added, KnowledgeError> {
     let name = format!("{COLLECTION}/{id}");
-    let findings = check(node, &name).await;
-    let findings = node
-        .knowledge()
-        .read(move |node, state| {
+    let findings = check(knowledge, &name).await;
+    let findings = knowledge
+        .read(move |knowledge, state| {
             // A policy may have superseded the other statement before this check.
             let others = state.disputes.of(&name).flat_map(|(_, dispute)| &dispute.pair);
             let missed = others.filter(|it| it.name() != name && findings.iter().all(|found| found.id != it.name()));
             let missed: Vec<Finding> = missed.filter_map(|it| state.index.compare(&name, it.name())).collect();
-            describe(node, state, &name, [findings, missed].concat())
+            describe(knowledge, state, &name, [findings, missed].concat())
         })
         .await?;
     Ok(Added { id, receipt, findings, dropped })
 }
 
 /// Adds the other statement and the conflict to each finding about the statement `name`.
-fn describe(node: &Node, state: &State, name: &str, findings: Vec<Finding>) -> Vec<Finding> {
+fn describe(knowledge: &Knowledge, state: &State, name: &str, findings: Vec<Finding>) -> Vec<Finding> {
     let describe = |finding: Finding| {
         let other = state.statement(&finding.id)?;
         let dispute = state.statement(name).map(|own| Dispute::name_of([own, other]));
-        let conflict = dispute.and_then(|it| Some(node.inner.replica.read().conflicts().of(&it).first()?.id.clone()));
+        let conflict =
+            dispute.and_then(|it| Some(knowledge.node.inner.replica.read().conflicts().of(&it).first()?.id.clone()));
         let (id, document, source) = (other.id.clone(), other.document.clone(), other.sources.join(", "));
         Some(Finding { id, document, source, conflict, ..finding })
     };

@@ -13,11 +13,9 @@
 //! | `state` | follows the documents, and knows which statements are superseded |
 //! | `upkeep` | writes and removes disputes and replacements |
 //! | `schedule` | the work that waits for this member's turn |
-//! | `embedder` | the client of the embeddings endpoint |
 //! | `vectors` | stores vectors beside their texts |
 
 mod disputes;
-mod embedder;
 mod handle;
 mod schedule;
 mod search;
@@ -26,8 +24,6 @@ mod statement;
 mod upkeep;
 mod vectors;
 
-pub use embedder::{EmbedError, EmbeddingsEndpoint, EndpointError};
 pub use handle::{Added, Knowledge, KnowledgeError, added_knowledge};
-pub(crate) use state::Known;
 pub use statement::{COLLECTION, ENTITIES, MEMORY_DEFAULT, OBSERVATIONS};
 pub(crate) use upkeep::{follow, replacement_writes};

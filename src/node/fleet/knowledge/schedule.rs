@@ -7,8 +7,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::Node;
-use crate::runtime::sweep::turn;
+use crate::data::DataNode;
+use crate::data::sweep::turn;
 
 /// Each member waits this much longer than the one before it.
 pub(super) const TURN_WAIT: Duration = Duration::from_secs(3);
@@ -69,17 +69,17 @@ impl Waiting {
 }
 
 /// The time that this member leaves to the members before it.
-pub(super) fn turn_delay(node: &Node) -> Duration {
+pub(super) fn turn_delay(node: &DataNode) -> Duration {
     TURN_WAIT * turn(&node.inner.replica.read()) as u32
 }
 
 /// False after a start or a freeze. Another member may have done the work meanwhile.
-pub(super) fn is_up_to_date(node: &Node) -> bool {
+pub(super) fn is_up_to_date(node: &DataNode) -> bool {
     let now = node.now();
     node.inner.replica.read().is_up_to_date(now)
 }
 
-pub(super) async fn until_ready(node: &Node) {
+pub(super) async fn until_ready(node: &DataNode) {
     while !is_up_to_date(node) || node.check_writable().is_err() {
         tokio::time::sleep(RETRY / 4).await;
     }

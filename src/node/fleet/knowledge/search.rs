@@ -28,8 +28,8 @@ impl Knowledge {
     /// Returns a page of statements: first the items, then the observations. A page can have fewer than `limit`
     /// statements even if it is not the last page. Statements with a similar meaning fill up the last page.
     pub async fn list(&self, filter: KnowledgeFilter, limit: usize) -> Result<KnowledgeListing, KnowledgeError> {
-        let vector = try_embed(&self.node, filter.text.as_deref().unwrap_or_default()).await;
-        self.read(move |node, state| {
+        let vector = try_embed(self, filter.text.as_deref().unwrap_or_default()).await;
+        self.read(move |knowledge, state| {
             let text = filter.text.as_deref().unwrap_or_default().to_lowercase();
             let has_words = |it: &Statement| {
                 let sentence = it.sentence().to_lowercase();
@@ -41,12 +41,12 @@ impl Knowledge {
                 if bytes > SEARCHED_BYTES_MAX || is_match && items.len() == limit {
                     return KnowledgeListing { items, next: last.map(|it| it.id.clone()) };
                 }
-                items.extend(is_match.then(|| shown(node, state, &filter, statement)));
+                items.extend(is_match.then(|| shown(knowledge, state, &filter, statement)));
                 (last, bytes) = (Some(statement), bytes + statement.content.len());
             }
             let near = near(state, vector, |it| is_selected(state, &filter, it) && !has_words(it));
             for (score, statement) in near.into_iter().take(limit - items.len()) {
-                let mut item = shown(node, state, &filter, statement);
+                let mut item = shown(knowledge, state, &filter, statement);
                 item.insert("score".to_owned(), json!(score));
                 items.push(item);
             }
@@ -60,11 +60,11 @@ impl Knowledge {
         let prefix = format!("{memory}/{ENTITIES}");
         for name in question.check.iter().take(CHECKED_MAX) {
             if name.starts_with(&prefix) {
-                check(&self.node, name).await;
+                check(self, name).await;
             }
         }
-        let vector = try_embed(&self.node, question.text.as_deref().unwrap_or_default()).await;
-        self.read(move |node, state| {
+        let vector = try_embed(self, question.text.as_deref().unwrap_or_default()).await;
+        self.read(move |knowledge, state| {
             let is_wanted = |it: &Statement| it.document.starts_with(&prefix) && state.is_current(it.name());
             let similar = near(state, vector, is_wanted).into_iter().filter_map(|(_, it)| it.entity.clone()).collect();
             let mut review = MemoryReview { similar, ..MemoryReview::default() };
@@ -75,7 +75,7 @@ impl Knowledge {
             for name in names.into_iter().filter(|name| name.starts_with(&prefix)) {
                 if let Some(next) = state.successor(name) {
                     review.superseded.insert(name.clone(), next.entity.as_ref().map(|_| next.id.clone()));
-                } else if let conflicts @ [_, ..] = &state.open_conflicts(node, name)[..] {
+                } else if let conflicts @ [_, ..] = &state.open_conflicts(knowledge, name)[..] {
                     review.disputed.insert(name.clone(), conflicts.to_vec());
                 }
             }
@@ -89,7 +89,7 @@ impl Knowledge {
         if collection != COLLECTION {
             return BTreeSet::new();
         }
-        with_state(&self.node, |_, state| {
+        with_state(self, |_, state| {
             state.disputes.by_statement.keys().filter(|name| state.successor(name).is_some()).cloned().collect()
         })
         .await
@@ -130,14 +130,14 @@ fn near(state: &State, vector: Option<Vector>, is_wanted: impl Fn(&Statement) ->
     best
 }
 
-fn shown(node: &crate::Node, state: &State, filter: &KnowledgeFilter, statement: &Statement) -> Map<String, Json> {
-    let stored = statement.entity.is_none().then(|| read(node, &statement.document)).flatten();
+fn shown(knowledge: &Knowledge, state: &State, filter: &KnowledgeFilter, statement: &Statement) -> Map<String, Json> {
+    let stored = statement.entity.is_none().then(|| read(&knowledge.node, &statement.document)).flatten();
     let mut fields = stored.map(|shown| shown.view.fields).unwrap_or_default();
     fields.retain(|name, _| !EMBEDDING_FIELDS.contains(&name.as_str()));
     // The caller may have no right to read the name of the successor's entity.
     let successor =
         state.successor(statement.name()).map(|it| if is_in_scope(filter, it) { it.id.as_str() } else { "memory" });
-    let conflicts = Some(state.open_conflicts(node, statement.name())).filter(|all| !all.is_empty());
+    let conflicts = Some(state.open_conflicts(knowledge, statement.name())).filter(|all| !all.is_empty());
     let more = [
         ("id", json!(statement.id)),
         ("type", json!(statement.kind)),

@@ -13,15 +13,14 @@ use folkmoot_fleet::knowledge::{Finding, Index, Item, Options};
 use folkmoot_fleet::vector::Embedding;
 use parking_lot::Mutex;
 
+use super::Knowledge;
 use super::disputes::{Dispute, Disputes};
-use super::embedder::{Embedder, EmbeddingsEndpoint};
 use super::schedule::{RETRY, Schedule, turn_delay};
 use super::statement::{COLLECTION, ENTITIES, OBSERVATIONS, Origin, indexed, is_entity, origins, read, statements_in};
 use super::vectors::{self, EMBEDDINGS, Vector};
-use crate::Node;
-use crate::data::watchers::Follower;
-use crate::runtime::alerts::limits::{Limit, Usage};
+use crate::data::find::embedder::{Embedder, EmbeddingsEndpoint};
 use crate::runtime::supervisor::run_blocking;
+use crate::runtime::watchers::Follower;
 
 /// The maximum number of statements in the index. Comparing one with a full index takes about 3 ms.
 const ITEMS_MAX: usize = 100_000;
@@ -40,7 +39,7 @@ pub(crate) struct Known {
     follower: OnceLock<Arc<Follower>>,
     /// The number and the size of the indexed statements. Alerts read them without waiting for `state`.
     size: Mutex<(usize, usize)>,
-    pub(super) embedder: OnceLock<Embedder>,
+    pub(super) embedder: Option<Embedder>,
     /// The statements to compare, and the disputes and vectors to inspect.
     pub(super) checks: Schedule,
     /// The texts that lack a vector.
@@ -50,18 +49,19 @@ pub(crate) struct Known {
 }
 
 impl Known {
-    pub fn set_endpoint(&self, endpoint: EmbeddingsEndpoint) {
-        self.embedder.get_or_init(|| Embedder::new(endpoint));
+    pub fn new(endpoint: Option<EmbeddingsEndpoint>) -> Self {
+        Self { embedder: endpoint.map(Embedder::new), ..Self::default() }
     }
 
     /// The condition of the alert for an endpoint that fails.
     pub fn condition(&self) -> Option<Condition> {
-        Some(Condition::new("embeddings_failed", self.embedder.get()?.failure()?.to_string()))
+        Some(Condition::new("embeddings_failed", self.embedder.as_ref()?.failure()?.to_string()))
     }
 
-    pub fn usage(&self) -> [Usage; 2] {
+    /// The number and the size of the statements, each with its limit.
+    pub fn usage(&self) -> [(usize, usize); 2] {
         let (items, bytes) = *self.size.lock();
-        [Limit::KnowledgeItems.at(items, ITEMS_MAX), Limit::KnowledgeBytes.at(bytes, BYTES_MAX)]
+        [(items, ITEMS_MAX), (bytes, BYTES_MAX)]
     }
 }
 
@@ -78,22 +78,22 @@ pub(super) struct State {
 
 /// Runs `work` on the current state, on a thread that may block.
 pub(super) async fn with_state<T: Send + 'static>(
-    node: &Node,
-    work: impl FnOnce(&Node, &State) -> T + Send + 'static,
+    knowledge: &Knowledge,
+    work: impl FnOnce(&Knowledge, &State) -> T + Send + 'static,
 ) -> T {
-    let (node, mut state) = (node.clone(), node.inner.apps.known.state.clone().lock_owned().await);
+    let (knowledge, mut state) = (knowledge.clone(), knowledge.known.state.clone().lock_owned().await);
     run_blocking(move || {
         // The first pass can read a dispute that names a statement from after its position.
-        state.refresh(&node);
-        state.refresh(&node);
-        work(&node, &state)
+        state.refresh(&knowledge);
+        state.refresh(&knowledge);
+        work(&knowledge, &state)
     })
     .await
 }
 
 /// Any collection can be a memory, so a watch of one prefix is not enough.
-pub(super) fn follower(node: &Node) -> &Follower {
-    node.inner.apps.known.follower.get_or_init(|| node.inner.ring.follow(is_followed))
+pub(super) fn follower(knowledge: &Knowledge) -> &Follower {
+    knowledge.known.follower.get_or_init(|| knowledge.node.inner.ring.follow(is_followed))
 }
 
 fn is_followed(name: &str) -> bool {
@@ -143,10 +143,19 @@ impl State {
     }
 
     /// The ids of the statement's conflicts that wait for a decision.
-    pub fn open_conflicts(&self, node: &Node, name: &str) -> Vec<String> {
+    pub fn open_conflicts(&self, knowledge: &Knowledge, name: &str) -> Vec<String> {
         let matters = |dispute: &Dispute| dispute.pair.iter().all(|it| self.has(it) && self.is_current(it.name()));
         let open = |(name, _): (&String, _)| {
-            node.inner.replica.read().conflicts().of(name).iter().find(|it| it.status.waits()).map(|it| it.id.clone())
+            knowledge
+                .node
+                .inner
+                .replica
+                .read()
+                .conflicts()
+                .of(name)
+                .iter()
+                .find(|it| it.status.waits())
+                .map(|it| it.id.clone())
         };
         self.disputes.of(name).filter(|(_, it)| matters(it)).filter_map(open).take(SHOWN_MAX).collect()
     }
@@ -163,19 +172,19 @@ impl State {
         findings
     }
 
-    fn refresh(&mut self, node: &Node) {
-        let (position, changed) = node.inner.ring.documents_since(self.position, follower(node));
-        let (known, mut due) = (&node.inner.apps.known, BTreeSet::new());
-        for name in changed.unwrap_or_else(|| self.all_documents(node)) {
+    fn refresh(&mut self, knowledge: &Knowledge) {
+        let (position, changed) = knowledge.node.inner.ring.documents_since(self.position, follower(knowledge));
+        let (known, mut due) = (&knowledge.known, BTreeSet::new());
+        for name in changed.unwrap_or_else(|| self.all_documents(knowledge)) {
             match collection_of(&name) {
-                dispute::COLLECTION => self.load_dispute(node, &name, &mut due),
-                EMBEDDINGS => self.load_vector(node, &name, &mut due),
-                _ => self.load_statements(node, &name, &mut due),
+                dispute::COLLECTION => self.load_dispute(knowledge, &name, &mut due),
+                EMBEDDINGS => self.load_vector(knowledge, &name, &mut due),
+                _ => self.load_statements(knowledge, &name, &mut due),
             }
         }
         *known.size.lock() = (self.index.len(), self.bytes);
         let is_start = self.position.replace(position).is_none();
-        let (mut due, mut delay) = (Vec::from_iter(due), turn_delay(node));
+        let (mut due, mut delay) = (Vec::from_iter(due), turn_delay(&knowledge.node));
         due.sort_by_cached_key(|name| self.statements.get(name).map(|(_, (at_ms, _))| Reverse(*at_ms)));
         for name in due {
             known.checks.add(&name, delay);
@@ -187,10 +196,10 @@ impl State {
     }
 
     /// Includes the documents that were deleted unnoticed.
-    fn all_documents(&self, node: &Node) -> BTreeSet<Arc<str>> {
+    fn all_documents(&self, knowledge: &Knowledge) -> BTreeSet<Arc<str>> {
         let known = self.statements.values().map(|(it, _)| &it.document).chain(self.disputes.by_name.keys());
         let mut names: Vec<Arc<str>> = known.map(|name| name.as_str().into()).collect();
-        let replica = node.inner.replica.read();
+        let replica = knowledge.node.inner.replica.read();
         for (collection, _) in replica.state().collections() {
             let prefix =
                 [format!("{collection}/"), format!("{collection}/{ENTITIES}")].into_iter().find(|it| is_followed(it));
@@ -200,8 +209,8 @@ impl State {
         names.into_iter().collect()
     }
 
-    fn load_dispute(&mut self, node: &Node, name: &str, due: &mut BTreeSet<String>) {
-        let new = read(node, name).and_then(|shown| Dispute::of(name, shown));
+    fn load_dispute(&mut self, knowledge: &Knowledge, name: &str, due: &mut BTreeSet<String>) {
+        let new = read(&knowledge.node, name).and_then(|shown| Dispute::of(name, shown));
         if new.as_ref() == self.disputes.by_name.get(name) {
             return;
         }
@@ -210,7 +219,7 @@ impl State {
             due.extend(old.iter().chain(&new).flat_map(Dispute::names).map(str::to_owned));
         } else if let Some(old) = &old {
             // The pair may have room for more disputes now. Its other disputes are not affected.
-            old.names().for_each(|it| node.inner.apps.known.checks.add(it, turn_delay(node) + RETRY));
+            old.names().for_each(|it| knowledge.known.checks.add(it, turn_delay(&knowledge.node) + RETRY));
         }
         due.insert(name.to_owned());
         if let Some(new) = new {
@@ -218,19 +227,19 @@ impl State {
         }
     }
 
-    fn load_vector(&mut self, node: &Node, name: &str, due: &mut BTreeSet<String>) {
-        match vectors::owner(node, name).and_then(|owner| self.statements.get(&owner).cloned()) {
+    fn load_vector(&mut self, knowledge: &Knowledge, name: &str, due: &mut BTreeSet<String>) {
+        match vectors::owner(knowledge, name).and_then(|owner| self.statements.get(&owner).cloned()) {
             Some((statement, origin)) => {
-                let vector = vectors::of_observation(node, &statement);
+                let vector = vectors::of_observation(knowledge, &statement);
                 self.put(statement, origin, vector, due);
             }
             None => _ = due.insert(name.to_owned()),
         }
     }
 
-    fn load_statements(&mut self, node: &Node, document: &str, due: &mut BTreeSet<String>) {
-        let fields = read(node, document).map(|shown| shown.view.fields).unwrap_or_default();
-        let origins = origins(node, document, if is_entity(document) { OBSERVATIONS } else { "content" });
+    fn load_statements(&mut self, knowledge: &Knowledge, document: &str, due: &mut BTreeSet<String>) {
+        let fields = read(&knowledge.node, document).map(|shown| shown.view.fields).unwrap_or_default();
+        let origins = origins(&knowledge.node, document, if is_entity(document) { OBSERVATIONS } else { "content" });
         let keys = format!("{document}#");
         let before = self.under(&keys).chain(self.statement(document)).filter(|it| it.document == document);
         let mut gone: BTreeSet<String> = before.map(|it| it.name().to_owned()).collect();
@@ -241,9 +250,9 @@ impl State {
                 let vector = Vector::of(&fields, &statement.content);
                 self.put(statement, origin, vector, due);
             } else if self.statement(statement.name()) != Some(&statement) {
-                let vector = vectors::of_observation(node, &statement);
-                if vector.is_none() || self.position.is_none() && vectors::is_lacking(node, vector.as_ref()) {
-                    vectors::request(node, statement.name(), Some(origin));
+                let vector = vectors::of_observation(knowledge, &statement);
+                if vector.is_none() || self.position.is_none() && vectors::is_lacking(knowledge, vector.as_ref()) {
+                    vectors::request(knowledge, statement.name(), Some(origin));
                 }
                 self.put(statement, origin, vector, due);
             }
@@ -284,16 +293,16 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::Durability;
+    use crate::{Durability, Node};
 
     #[tokio::test]
     async fn a_statement_that_does_not_fit_the_index_is_listed_and_counted() {
         let node = Node::builder().name("k").store(crate::store::StoreKind::Memory).start().await.unwrap();
-        node.inner.apps.known.state.lock().await.bytes = BYTES_MAX - 10;
+        node.knowledge().known.state.lock().await.bytes = BYTES_MAX - 10;
         for content in ["short", "too long to fit"] {
             let fields = json!({ "type": "fact", "content": content });
             node.knowledge().add(None, &fields, Durability::Local).await.unwrap();
-            crate::data::watch::overflow_ring(&node);
+            crate::data::watch::overflow_ring(node.data());
         }
         let status = node.knowledge().index_status().await;
         let listed = node.knowledge().list(Default::default(), 9).await.unwrap();

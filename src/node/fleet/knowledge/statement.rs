@@ -12,7 +12,8 @@ use folkmoot_fleet::knowledge::item::NAME_BYTES_MAX;
 use serde_json::{Map, Value as Json, json};
 
 use super::vectors::Vector;
-use crate::{DocumentWrite, Node, Shown, WriteBody};
+use crate::data::DataNode;
+use crate::{DocumentWrite, Shown, WriteBody};
 
 /// The collection that stores the items.
 pub const COLLECTION: &str = "knowledge";
@@ -32,7 +33,7 @@ const SOURCES_MAX: usize = 256;
 /// The time of a write in milliseconds, and its replica.
 pub(super) type Origin = (u64, ReplicaId);
 
-pub(super) fn read(node: &Node, name: &str) -> Option<Shown> {
+pub(super) fn read(node: &DataNode, name: &str) -> Option<Shown> {
     node.read(&Address::parse(name).ok()?).ok()?.document
 }
 
@@ -84,7 +85,7 @@ pub(super) fn texts(array: Option<&Json>) -> Vec<String> {
 }
 
 /// The newest write of a field, by the name of the document. For a map, the names are `document#key`.
-pub(super) fn origins(node: &Node, document: &str, field: &str) -> BTreeMap<String, Origin> {
+pub(super) fn origins(node: &DataNode, document: &str, field: &str) -> BTreeMap<String, Origin> {
     let replica = node.inner.replica.read();
     let mut origins = BTreeMap::new();
     for cell in replica.state().document(document).into_iter().flat_map(|it| it.cells_of(field)) {

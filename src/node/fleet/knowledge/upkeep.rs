@@ -13,14 +13,14 @@ use folkmoot_core::document::{Address, Edit, Sibling};
 use folkmoot_fleet::knowledge::{Class, Finding, Options};
 use serde_json::{Value as Json, json};
 
+use super::Knowledge;
 use super::disputes::{Dispute, REPLACEMENTS};
 use super::schedule::{COLLECT_EVERY, RETRY, is_up_to_date, until_ready};
 use super::state::{State, follower, with_state};
 use super::statement::{remove, replacement_name, write_replacement};
 use super::vectors::{self, EMBEDDINGS};
-use crate::Node;
+use crate::data::sweep::held_ms;
 use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing, WriteBody};
-use crate::runtime::sweep::held_ms;
 
 /// A check records no further contradiction of a statement that has this many undecided ones. The others follow as
 /// these are decided. Without a limit, 1,000 statements about one thing would make 500,000 conflicts.
@@ -31,46 +31,45 @@ const REPEATS_MAX: usize = 2;
 const GRACE: Duration = Duration::from_secs(600);
 
 /// Runs until the node stops.
-pub(crate) async fn follow(node: Node) {
+pub(crate) async fn follow(knowledge: Knowledge) {
     tokio::select! {
-        () = node.stopping() => {}
-        () = follow_documents(&node) => {}
-        () = check_when_due(&node) => {}
-        () = vectors::keep_up(&node) => {}
+        () = knowledge.node.stopping() => {}
+        () = follow_documents(&knowledge) => {}
+        () = check_when_due(&knowledge) => {}
+        () = vectors::keep_up(&knowledge) => {}
     }
 }
 
-async fn follow_documents(node: &Node) {
+async fn follow_documents(knowledge: &Knowledge) {
     loop {
-        with_state(node, |_, _| ()).await;
+        with_state(knowledge, |_, _| ()).await;
         tokio::time::sleep(COLLECT_EVERY).await;
-        follower(node).changed().await;
+        follower(knowledge).changed().await;
     }
 }
 
-async fn check_when_due(node: &Node) {
+async fn check_when_due(knowledge: &Knowledge) {
     loop {
-        for name in node.inner.apps.known.checks.next(1).await {
-            until_ready(node).await;
-            check(node, &name).await;
+        for name in knowledge.known.checks.next(1).await {
+            until_ready(&knowledge.node).await;
+            check(knowledge, &name).await;
         }
     }
 }
 
 /// Checks a statement, a dispute or a vector. For a statement, it returns the findings.
-pub(super) async fn check(node: &Node, name: &str) -> Vec<Finding> {
-    let (known, owned) = (&node.inner.apps.known, name.to_owned());
+pub(super) async fn check(knowledge: &Knowledge, name: &str) -> Vec<Finding> {
+    let (known, owned) = (&knowledge.known, name.to_owned());
     let _checking = known.checking.lock().await;
-    let (findings, writes) = with_state(node, move |node, state| plan(node, state, &owned)).await;
+    let (findings, writes) = with_state(knowledge, move |knowledge, state| plan(knowledge, state, &owned)).await;
     if writes.is_empty() {
         return findings;
     }
     // These writes are no part of a client's request, so they must not use its idempotency key.
-    let mut node = node.clone();
-    node.keyed = None;
-    if !is_up_to_date(&node) {
+    let unkeyed = knowledge.node.with_request(None);
+    if !is_up_to_date(&knowledge.node) {
         known.checks.add(name, RETRY);
-    } else if let Err(error) = node.keep_up(writes, Durability::Memory).await {
+    } else if let Err(error) = unkeyed.keep_up(writes, Durability::Memory).await {
         tracing::debug!(%error, name, "cannot update the conflicts in knowledge yet");
         known.checks.add(name, 30 * RETRY);
     }
@@ -83,17 +82,17 @@ pub(crate) fn replacement_writes(conflict: &Conflict, value: &Json) -> Vec<Docum
     pair.and_then(|pair| replace(&conflict.document, &pair, value.as_str()?)).unwrap_or_default()
 }
 
-fn plan(node: &Node, state: &State, name: &str) -> (Vec<Finding>, Vec<DocumentWrite>) {
+fn plan(knowledge: &Knowledge, state: &State, name: &str) -> (Vec<Finding>, Vec<DocumentWrite>) {
     let mut findings = Vec::new();
     let writes = match collection_of(name) {
         dispute::COLLECTION => state.disputes.by_name.get(name).and_then(|dispute| {
-            let mut writes = plan_dispute(node, state, name, dispute)?;
+            let mut writes = plan_dispute(knowledge, state, name, dispute)?;
             // The first write is that of the dispute. A person may decide it meanwhile.
             writes.first_mut()?.if_match = Some(IfMatch::Tags(vec![dispute.etag.clone()]));
             Some(writes)
         }),
         EMBEDDINGS => {
-            let orphan = vectors::owner(node, name).filter(|owner| state.statement(owner).is_none());
+            let orphan = vectors::owner(knowledge, name).filter(|owner| state.statement(owner).is_none());
             orphan.map(|_| Vec::from_iter(remove(name)))
         }
         _ => state.index.get(name).map(|item| {
@@ -135,8 +134,8 @@ fn plan_pairs(state: &State, name: &str, findings: &[Finding]) -> Vec<DocumentWr
     findings.iter().filter_map(plan).collect()
 }
 
-fn plan_dispute(node: &Node, state: &State, name: &str, dispute: &Dispute) -> Option<Vec<DocumentWrite>> {
-    let (checks, address) = (&node.inner.apps.known.checks, Address::parse(name).ok()?);
+fn plan_dispute(knowledge: &Knowledge, state: &State, name: &str, dispute: &Dispute) -> Option<Vec<DocumentWrite>> {
+    let (checks, address) = (&knowledge.known.checks, Address::parse(name).ok()?);
     if let Some(old) = state.withdrawn(dispute).next() {
         // A replacement of this replacement must go first. It would stay if one of its pair were gone.
         if state.disputes.of(old).any(|(other, it)| other != name && state.withdrawn(it).next().is_some()) {
@@ -150,7 +149,7 @@ fn plan_dispute(node: &Node, state: &State, name: &str, dispute: &Dispute) -> Op
     let deletion = Some(vec![DocumentWrite::new(address, WriteBody::Delete)]);
     let left = dispute.pair.iter().filter(|it| state.has(it)).count();
     if left == 0 || left == 1 && !dispute.is_replaced() {
-        if dispute.is_decided && held(node, name)? < GRACE {
+        if dispute.is_decided && held(knowledge, name)? < GRACE {
             checks.add(name, GRACE);
             return None;
         }
@@ -166,7 +165,7 @@ fn plan_dispute(node: &Node, state: &State, name: &str, dispute: &Dispute) -> Op
     if dispute.is_decided {
         None
     } else if has_effect || are_current(state, dispute) {
-        renew_pair(node, state, name, dispute).map(|write| vec![write])
+        renew_pair(knowledge, state, name, dispute).map(|write| vec![write])
     } else {
         // Another decision has superseded one of the pair. If that is undone, the pair is found again.
         deletion
@@ -174,11 +173,11 @@ fn plan_dispute(node: &Node, state: &State, name: &str, dispute: &Dispute) -> Op
 }
 
 /// Resolvers read the copies in the dispute. So these must follow a change of the confidence, for example.
-fn renew_pair(node: &Node, state: &State, name: &str, dispute: &Dispute) -> Option<DocumentWrite> {
+fn renew_pair(knowledge: &Knowledge, state: &State, name: &str, dispute: &Dispute) -> Option<DocumentWrite> {
     if dispute.pair.iter().all(|it| state.statement(it.name()) == Some(it)) {
         return None;
     }
-    let mut pair = Pair::of(&super::statement::read(node, name)?.view.fields)?;
+    let mut pair = Pair::of(&super::statement::read(&knowledge.node, name)?.view.fields)?;
     for (sibling, old) in pair.siblings.iter_mut().zip(&dispute.pair) {
         sibling.value = json!(state.statement(old.name())?);
     }
@@ -189,8 +188,8 @@ fn are_current(state: &State, dispute: &Dispute) -> bool {
     dispute.pair.iter().all(|it| state.has(it) && state.is_current(it.name()))
 }
 
-fn held(node: &Node, name: &str) -> Option<Duration> {
-    let (now, replica) = (node.now(), node.inner.replica.read());
+fn held(knowledge: &Knowledge, name: &str) -> Option<Duration> {
+    let (now, replica) = (knowledge.node.now(), knowledge.node.inner.replica.read());
     held_ms(&replica, replica.state().document(name)?, PAIR, now).map(Duration::from_millis)
 }
 

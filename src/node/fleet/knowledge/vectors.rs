@@ -15,11 +15,11 @@ use folkmoot_fleet::vector::{Embedding, Unit};
 use serde::Deserialize;
 use serde_json::{Map, Value as Json, json};
 
-use super::embedder::{BATCH_LEN, Embedder};
+use super::Knowledge;
 use super::schedule::{COLLECT_EVERY, TURN_WAIT, turn_delay, until_ready};
 use super::state::with_state;
 use super::statement::{COLLECTION, Origin, hash, origins, read};
-use crate::Node;
+use crate::data::find::embedder::{BATCH_LEN, Embedder};
 use crate::data::write::{DocumentWrite, Durability, Missing};
 use crate::runtime::supervisor::run_blocking;
 
@@ -59,8 +59,8 @@ impl Vector {
 }
 
 /// The vector of a text, if the node has an endpoint that answers soon.
-pub(super) async fn try_embed(node: &Node, text: &str) -> Option<Vector> {
-    let embedder = node.inner.apps.known.embedder.get()?;
+pub(super) async fn try_embed(knowledge: &Knowledge, text: &str) -> Option<Vector> {
+    let embedder = knowledge.known.embedder.as_ref()?;
     Some(Vector { embedding: embedder.try_embed(text).await?, model: Some(embedder.model().to_owned()) })
 }
 
@@ -69,37 +69,37 @@ pub(super) fn document_of(observation: &str) -> String {
 }
 
 /// The inverse of [`document_of`].
-pub(super) fn owner(node: &Node, document: &str) -> Option<String> {
-    Some(read(node, document)?.view.fields.get(OWNER)?.as_str()?.to_owned())
+pub(super) fn owner(knowledge: &Knowledge, document: &str) -> Option<String> {
+    Some(read(&knowledge.node, document)?.view.fields.get(OWNER)?.as_str()?.to_owned())
 }
 
-pub(super) fn of_observation(node: &Node, statement: &Statement) -> Option<Vector> {
-    Vector::of(&read(node, &document_of(statement.name()))?.view.fields, &statement.sentence())
+pub(super) fn of_observation(knowledge: &Knowledge, statement: &Statement) -> Option<Vector> {
+    Vector::of(&read(&knowledge.node, &document_of(statement.name()))?.view.fields, &statement.sentence())
 }
 
 /// True if the vector is missing, or if a node computed it with another model.
-pub(super) fn is_lacking(node: &Node, vector: Option<&Vector>) -> bool {
-    let own = node.inner.apps.known.embedder.get().map(Embedder::model);
+pub(super) fn is_lacking(knowledge: &Knowledge, vector: Option<&Vector>) -> bool {
+    let own = knowledge.known.embedder.as_ref().map(Embedder::model);
     vector.is_none_or(|vector| vector.model.is_some() && vector.model.as_deref() != own)
 }
 
-pub(super) fn request(node: &Node, name: &str, origin: Option<Origin>) {
-    let known = &node.inner.apps.known;
-    if known.embedder.get().is_some() {
-        let is_own = origin.is_some_and(|(_, writer)| writer.node == node.inner.id.node);
-        known.vectors.add(name, if is_own { Duration::ZERO } else { TURN_WAIT + turn_delay(node) });
+pub(super) fn request(knowledge: &Knowledge, name: &str, origin: Option<Origin>) {
+    let known = &knowledge.known;
+    if known.embedder.as_ref().is_some() {
+        let is_own = origin.is_some_and(|(_, writer)| writer.node == knowledge.node.inner.id.node);
+        known.vectors.add(name, if is_own { Duration::ZERO } else { TURN_WAIT + turn_delay(&knowledge.node) });
     }
 }
 
 /// Never returns.
-pub(super) async fn keep_up(node: &Node) {
-    let Some(embedder) = node.inner.apps.known.embedder.get() else { return std::future::pending().await };
-    tokio::join!(follow_documents(node), embed_when_due(node, embedder), embedder.monitor());
+pub(super) async fn keep_up(knowledge: &Knowledge) {
+    let Some(embedder) = knowledge.known.embedder.as_ref() else { return std::future::pending().await };
+    tokio::join!(follow_documents(knowledge), embed_when_due(knowledge, embedder), embedder.monitor());
 }
 
 /// The field with the text, for each collection whose documents get vectors.
-fn text_fields(node: &Node) -> BTreeMap<String, String> {
-    let replica = node.inner.replica.read();
+fn text_fields(knowledge: &Knowledge) -> BTreeMap<String, String> {
+    let replica = knowledge.node.inner.replica.read();
     let declared = replica.state().visible_in(SCHEMAS).filter_map(|(name, _)| {
         let (_, collection) = name.split_once('/').filter(|(_, it)| collections::find(it).is_none())?;
         Some((collection.to_owned(), replica.schema(collection).0.embed.clone()?))
@@ -107,33 +107,34 @@ fn text_fields(node: &Node) -> BTreeMap<String, String> {
     declared.chain([(COLLECTION.to_owned(), "content".to_owned())]).collect()
 }
 
-async fn follow_documents(node: &Node) {
-    follow_fields(node, true).await;
+async fn follow_documents(knowledge: &Knowledge) {
+    follow_fields(knowledge, true).await;
     loop {
-        follow_fields(node, false).await;
+        follow_fields(knowledge, false).await;
     }
 }
 
 /// Returns when a schema has changed the text fields.
-async fn follow_fields(node: &Node, is_start: bool) {
-    let (followed, mut position) = (text_fields(node), None);
+async fn follow_fields(knowledge: &Knowledge, is_start: bool) {
+    let (followed, mut position) = (text_fields(knowledge), None);
     let collections: BTreeSet<String> = followed.keys().cloned().chain([SCHEMAS.to_owned()]).collect();
-    let follower = node.inner.ring.follow(move |name| collections.contains(collection_of(name)));
+    let follower = knowledge.node.inner.ring.follow(move |name| collections.contains(collection_of(name)));
     loop {
-        let (next, changed) = node.inner.ring.documents_since(position, &follower);
+        let (next, changed) = knowledge.node.inner.ring.documents_since(position, &follower);
         let is_start = position.replace(next).is_none() && is_start;
         if changed.as_ref().is_none_or(|changed| !changed.is_empty()) {
-            let (node, fields) = (node.clone(), followed.clone());
+            let (knowledge, fields) = (knowledge.clone(), followed.clone());
             run_blocking(move || match changed {
-                Some(changed) => changed.iter().for_each(|name| inspect(&node, name, &fields, false)),
+                Some(changed) => changed.iter().for_each(|name| inspect(&knowledge, name, &fields, false)),
                 None => fields.keys().for_each(|collection| {
-                    let all = node.documents(collection, None).take_while(|_| !node.inner.is_stopping());
-                    all.for_each(|(id, _)| inspect(&node, &format!("{collection}/{id}"), &fields, is_start));
+                    let all =
+                        knowledge.node.documents(collection, None).take_while(|_| !knowledge.node.inner.is_stopping());
+                    all.for_each(|(id, _)| inspect(&knowledge, &format!("{collection}/{id}"), &fields, is_start));
                 }),
             })
             .await;
         }
-        if text_fields(node) != followed {
+        if text_fields(knowledge) != followed {
             return;
         }
         tokio::time::sleep(COLLECT_EVERY).await;
@@ -141,17 +142,17 @@ async fn follow_fields(node: &Node, is_start: bool) {
     }
 }
 
-fn inspect(node: &Node, name: &str, fields: &BTreeMap<String, String>, is_start: bool) {
+fn inspect(knowledge: &Knowledge, name: &str, fields: &BTreeMap<String, String>, is_start: bool) {
     if let Some(field) = fields.get(collection_of(name))
-        && let Some((_, vector)) = text_and_vector(node, name, field)
-        && (vector.is_none() || is_start && is_lacking(node, vector.as_ref()))
+        && let Some((_, vector)) = text_and_vector(knowledge, name, field)
+        && (vector.is_none() || is_start && is_lacking(knowledge, vector.as_ref()))
     {
-        request(node, name, origins(node, name, field).into_values().max());
+        request(knowledge, name, origins(&knowledge.node, name, field).into_values().max());
     }
 }
 
-fn text_and_vector(node: &Node, name: &str, field: &str) -> Option<(String, Option<Vector>)> {
-    let fields = read(node, name)?.view.fields;
+fn text_and_vector(knowledge: &Knowledge, name: &str, field: &str) -> Option<(String, Option<Vector>)> {
+    let fields = read(&knowledge.node, name)?.view.fields;
     let text = fields.get(field)?.as_str().filter(|text| !text.trim().is_empty())?;
     Some((text.to_owned(), Vector::of(&fields, text)))
 }
@@ -164,36 +165,36 @@ struct Job {
     is_observation: bool,
 }
 
-async fn jobs_of(node: &Node, names: Vec<String>) -> Vec<Job> {
-    with_state(node, move |node, state| {
-        let fields = text_fields(node);
+async fn jobs_of(knowledge: &Knowledge, names: Vec<String>) -> Vec<Job> {
+    with_state(knowledge, move |knowledge, state| {
+        let fields = text_fields(knowledge);
         let job = |name: String| {
             let observation = state.statement(&name).filter(|it| it.entity.is_some());
             let (text, vector) = match observation {
-                Some(statement) => (statement.sentence(), of_observation(node, statement)),
-                None => text_and_vector(node, &name, fields.get(collection_of(&name))?)?,
+                Some(statement) => (statement.sentence(), of_observation(knowledge, statement)),
+                None => text_and_vector(knowledge, &name, fields.get(collection_of(&name))?)?,
             };
-            is_lacking(node, vector.as_ref()).then_some(Job { name, text, is_observation: observation.is_some() })
+            is_lacking(knowledge, vector.as_ref()).then_some(Job { name, text, is_observation: observation.is_some() })
         };
         names.into_iter().filter_map(job).collect()
     })
     .await
 }
 
-async fn embed_when_due(node: &Node, embedder: &Embedder) {
-    let schedule = &node.inner.apps.known.vectors;
+async fn embed_when_due(knowledge: &Knowledge, embedder: &Embedder) {
+    let schedule = &knowledge.known.vectors;
     loop {
         let names = schedule.next(BATCH_LEN).await;
         embedder.until_working().await;
-        until_ready(node).await;
-        let jobs = jobs_of(node, names).await;
-        if jobs.is_empty() || embed(node, embedder, &jobs).await {
+        until_ready(&knowledge.node).await;
+        let jobs = jobs_of(knowledge, names).await;
+        if jobs.is_empty() || embed(knowledge, embedder, &jobs).await {
             continue;
         }
         // One text that the endpoint refuses must not hold up the others.
         let mut works = embedder.works().await;
         for job in &jobs {
-            if works && embed(node, embedder, std::slice::from_ref(job)).await {
+            if works && embed(knowledge, embedder, std::slice::from_ref(job)).await {
                 continue;
             }
             works = works && embedder.works().await;
@@ -206,20 +207,20 @@ async fn embed_when_due(node: &Node, embedder: &Embedder) {
 }
 
 /// Returns false if the endpoint failed.
-async fn embed(node: &Node, embedder: &Embedder, jobs: &[Job]) -> bool {
+async fn embed(knowledge: &Knowledge, embedder: &Embedder, jobs: &[Job]) -> bool {
     let texts: Vec<&str> = jobs.iter().map(|job| job.text.as_str()).collect();
     let Ok(embeddings) = embedder.embed(&texts).await else { return false };
     // During the request, somebody may have changed a text, or stored a vector.
     let names = jobs.iter().map(|job| job.name.clone()).collect();
-    let remaining = jobs_of(node, names).await;
+    let remaining = jobs_of(knowledge, names).await;
     for (job, embedding) in jobs.iter().zip(embeddings) {
         let vector = Vector { embedding, model: Some(embedder.model().to_owned()) };
         if remaining.contains(job)
             && let Some(write) = write_vector(job, &vector)
-            && let Err(error) = node.keep_up(vec![write], Durability::Memory).await
+            && let Err(error) = knowledge.node.keep_up(vec![write], Durability::Memory).await
         {
             tracing::warn!(%error, name = job.name, "cannot store a vector; the node will try again");
-            node.inner.apps.known.vectors.add(&job.name, REFUSED_RETRY);
+            knowledge.known.vectors.add(&job.name, REFUSED_RETRY);
         }
     }
     true

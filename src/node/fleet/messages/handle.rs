@@ -13,15 +13,18 @@ use folkmoot_fleet::name::shortened;
 use futures::future::select_all;
 use futures::stream::BoxStream;
 
+use crate::data::DataNode;
 use crate::data::idempotency::Replay;
 use crate::data::watch::Open;
-use crate::data::watchers::Wants;
-use crate::{Broken, DataSources, DocumentWrite, Node, Receipt, WatchError, WriteBody, WriteError};
+use crate::fleet::agents::Agents;
+use crate::runtime::supervisor::broken_as_write_error;
+use crate::runtime::watchers::Wants;
+use crate::{Broken, DataSources, DocumentWrite, Receipt, WatchError, WriteBody, WriteError};
 
 /// Sends messages, and reads the inboxes of receivers.
 #[derive(Clone)]
 pub struct Messages {
-    node: Node,
+    node: DataNode,
     may_read: Arc<dyn Fn(&str) -> bool + Send + Sync>,
 }
 
@@ -66,14 +69,13 @@ pub enum MessagesError {
     Watch(#[from] WatchError),
 }
 
-impl Node {
-    /// Sends and receives messages.
-    pub fn messages(&self) -> Messages {
-        Messages { node: self.clone(), may_read: Arc::new(|_| true) }
-    }
-}
+broken_as_write_error!(MessagesError);
 
 impl Messages {
+    pub(crate) fn of(node: &DataNode) -> Self {
+        Self { node: node.clone(), may_read: Arc::new(|_| true) }
+    }
+
     /// Returns a handle that skips a message if `may_read` returns false for the sources of the data that it quotes.
     pub fn limited_to(self, may_read: impl Fn(&DataSources) -> bool + Send + Sync + 'static) -> Self {
         Self { may_read: Arc::new(move |about: &str| may_read(&DataSources::from(about))), ..self }
@@ -83,7 +85,8 @@ impl Messages {
     ///
     /// If the sender is an agent of the message's task, the message is also its heartbeat.
     pub async fn send(&self, outgoing: &OutgoingMessage, durability: Durability) -> Result<Sent, MessagesError> {
-        let heartbeat = outgoing.task.as_deref().and_then(|task| self.node.agents(task).heartbeat(&outgoing.from));
+        let heartbeat =
+            outgoing.task.as_deref().and_then(|task| Agents::of(&self.node, task).heartbeat(&outgoing.from));
         self.send_with(outgoing, Vec::from_iter(heartbeat), None, durability).await
     }
 

@@ -15,4 +15,4 @@ mod reports;
 
 pub use handle::{InboxEvent, Messages, MessagesError, Sent};
 pub(crate) use quoting::of_knowledge;
-pub(crate) use reports::{Reports, send_reports};
+pub(crate) use reports::send_reports;

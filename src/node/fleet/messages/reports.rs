@@ -19,10 +19,12 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::quoting::of_conflict;
+use crate::WatchEvent;
+use crate::data::DataNode;
 use crate::data::conflicts::COLLECTION as NOTES;
+use crate::data::sweep::turn;
 use crate::data::watch::{conflict_notes, watch_conflicts};
-use crate::runtime::sweep::turn;
-use crate::{Node, WatchEvent};
+use crate::fleet::messages::Messages;
 
 /// The pause before a new watch, and before a conflict from before the watch is reported. Its report may be on its way.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -50,21 +52,22 @@ struct Waiting {
 
 /// The reports that wait for this node's turn.
 #[derive(Debug, Default)]
-pub(crate) struct Reports {
+struct Reports {
     waiting: Mutex<Waiting>,
     added: Notify,
 }
 
 /// Runs until the node stops.
-pub(crate) async fn send_reports(node: Node) {
+pub(crate) async fn send_reports(node: DataNode) {
+    let reports = Reports::default();
     tokio::select! {
         () = node.stopping() => {}
-        () = follow_conflicts(&node) => {}
-        () = send_when_due(&node) => {}
+        () = follow_conflicts(&node, &reports) => {}
+        () = send_when_due(&node, &reports) => {}
     }
 }
 
-async fn follow_conflicts(node: &Node) {
+async fn follow_conflicts(node: &DataNode, reports: &Reports) {
     loop {
         if let Ok(mut events) = watch_conflicts(node, "", node.newest_position()) {
             // The list has the conflicts from before the start of the watch.
@@ -72,13 +75,13 @@ async fn follow_conflicts(node: &Node) {
             while let notes @ [.., (last, _)] = &conflict_notes(node, &after, 256)[..] {
                 after.clone_from(&last.id);
                 for (note, _) in notes {
-                    queue_report(node, note.id.clone(), false);
+                    queue_report(node, reports, note.id.clone(), false);
                 }
                 tokio::task::yield_now().await;
             }
             while let Some(event) = events.next().await {
                 if let WatchEvent::Conflict { note, ended: false, .. } = event {
-                    queue_report(node, note.id, true);
+                    queue_report(node, reports, note.id, true);
                 }
                 tokio::task::coop::consume_budget().await;
             }
@@ -87,8 +90,8 @@ async fn follow_conflicts(node: &Node) {
     }
 }
 
-async fn send_when_due(node: &Node) {
-    let (reports, started_ms) = (&node.inner.apps.reports, node.wall_ms());
+async fn send_when_due(node: &DataNode, reports: &Reports) {
+    let started_ms = node.wall_ms();
     loop {
         let due = reports.waiting.lock().reports.first_key_value().map(|((due, _), _)| *due);
         match due {
@@ -102,7 +105,7 @@ async fn send_when_due(node: &Node) {
                         .retain(|outgoing| !may_have_dropped(&node.inner.replica.read(), outgoing, KEPT_MAX, at_ms));
                 }
                 for outgoing in messages {
-                    if let Err(error) = node.messages().send(&outgoing, Durability::Memory).await {
+                    if let Err(error) = Messages::of(node).send(&outgoing, Durability::Memory).await {
                         tracing::warn!(%error, id = outgoing.id.as_deref(), "cannot send a report to its receiver");
                     }
                 }
@@ -116,12 +119,12 @@ fn delay(turn: u64, is_new: bool) -> Duration {
     TURN_WAIT * turn as u32 + if is_new { Duration::ZERO } else { PAUSE }
 }
 
-fn queue_report(node: &Node, conflict: String, is_new: bool) {
+fn queue_report(node: &DataNode, reports: &Reports, conflict: String, is_new: bool) {
     let turn = turn(&node.inner.replica.read());
     if turn >= TURNS_MAX {
         return;
     }
-    let Waiting { reports: waiting, serial } = &mut *node.inner.apps.reports.waiting.lock();
+    let Waiting { reports: waiting, serial } = &mut *reports.waiting.lock();
     if waiting.len() >= WAITING_MAX {
         return tracing::debug!(conflict, "too many reports wait, so this node leaves one out");
     }
@@ -131,12 +134,12 @@ fn queue_report(node: &Node, conflict: String, is_new: bool) {
     if waiting.len() == WAITING_MAX {
         tracing::warn!("{WAITING_MAX} conflicts and contradictions wait to be sent; this node sends no further ones");
     }
-    node.inner.apps.reports.added.notify_one();
+    reports.added.notify_one();
 }
 
 /// Returns the time of the conflict's last write or of its escalation, and the messages. Returns `None` if the conflict
 /// has ended or is too old. A new or restarted node finds old conflicts again, and their reports may have expired.
-fn messages_about(node: &Node, id: &str) -> Option<(u64, Vec<OutgoingMessage>)> {
+fn messages_about(node: &DataNode, id: &str) -> Option<(u64, Vec<OutgoingMessage>)> {
     let now = node.now();
     let is_recent = |at_ms: u64| now.wall_ms.saturating_sub(at_ms) < TTL_MS_DEFAULT;
     let replica = node.inner.replica.read();
@@ -149,7 +152,7 @@ fn messages_about(node: &Node, id: &str) -> Option<(u64, Vec<OutgoingMessage>)> 
         _ => conflict.siblings.iter().map(|sibling| sibling.at).max().or_else(written_ms),
     };
     let at_ms = at_ms.filter(|at_ms| is_recent(*at_ms))?;
-    let sources = node.inner.apps.conflicts.sources(&replica, conflict);
+    let sources = node.state.conflicts.sources(&replica, conflict);
     Some((at_ms, of_conflict(conflict, &sources, &replica.view(&conflict.document)?)))
 }
 

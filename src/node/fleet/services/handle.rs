@@ -11,8 +11,10 @@ use folkmoot_fleet::services::{
 
 use super::commands::NamedCommand;
 use super::targets::CheckTarget;
-use crate::runtime::measurements::{Metric, gauge, labelled};
-use crate::{Broken, DocumentWrite, Missing, Node, Receipt, WriteBody, WriteError};
+use crate::data::DataNode;
+use crate::runtime::metrics::{Metric, gauge, labelled};
+use crate::runtime::supervisor::broken_as_write_error;
+use crate::{Broken, DocumentWrite, Missing, Receipt, WriteBody, WriteError};
 
 /// The checks that a node may run. Documents cannot change these settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,12 +37,13 @@ impl Default for CheckSettings {
 
 /// The settings that apply to the next check.
 #[derive(Debug, Default)]
-pub(crate) struct ActiveSettings(pub(super) parking_lot::Mutex<Arc<CheckSettings>>);
+pub(super) struct ActiveSettings(pub(super) parking_lot::Mutex<Arc<CheckSettings>>);
 
 /// The services of the cluster. See `docs/fleet/services.md`.
 #[derive(Clone, Debug)]
 pub struct Services {
-    node: Node,
+    pub(in crate::fleet) node: DataNode,
+    pub(super) checks: Arc<ActiveSettings>,
 }
 
 /// The reason why an operation on a service failed.
@@ -58,14 +61,18 @@ pub enum ServicesError {
     Starting,
 }
 
-impl Node {
-    /// Services and their health checks.
-    pub fn services(&self) -> Services {
-        Services { node: self.clone() }
-    }
-}
+broken_as_write_error!(ServicesError);
 
 impl Services {
+    pub(crate) fn new(node: &DataNode, settings: CheckSettings) -> Self {
+        Self { node: node.clone(), checks: Arc::new(ActiveSettings(Arc::new(settings).into())) }
+    }
+
+    /// The same handle, for the request that `node` belongs to.
+    pub(crate) fn with_node(&self, node: &DataNode) -> Self {
+        Self { node: node.clone(), checks: self.checks.clone() }
+    }
+
     /// Defines a service, or replaces its definition. The owner starts the first check within a second.
     pub async fn add(&self, name: &str, spec: &ServiceSpec) -> Result<Receipt, ServicesError> {
         let (address, now) = (address(name)?, self.node.now());
@@ -114,7 +121,7 @@ impl Services {
 
     /// Replaces the settings of this node. They apply from the next check. Returns the old settings.
     pub fn configure(&self, settings: CheckSettings) -> CheckSettings {
-        Arc::unwrap_or_clone(std::mem::replace(&mut *self.node.inner.apps.checks.0.lock(), Arc::new(settings)))
+        Arc::unwrap_or_clone(std::mem::replace(&mut *self.checks.0.lock(), Arc::new(settings)))
     }
 
     pub(crate) fn metrics(&self) -> Vec<Metric> {

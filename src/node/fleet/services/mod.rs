@@ -10,7 +10,6 @@ mod prober;
 mod targets;
 
 pub use commands::NamedCommand;
-pub(crate) use handle::ActiveSettings;
 pub use handle::{CheckSettings, Services, ServicesError};
 pub(crate) use prober::{NodeProber, check, has_recovery};
 pub use targets::CheckTarget;

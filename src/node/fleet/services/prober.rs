@@ -19,10 +19,10 @@ use rustix::io::Errno;
 use tokio::net::TcpStream;
 use tokio::sync::OnceCell;
 
+use super::Services;
 use super::commands::{self, Leftovers};
 use super::handle::CheckSettings;
 use super::lookups::Lookups;
-use crate::Node;
 
 /// The maximum number of addresses of one name that a check tries.
 const ADDRESSES_MAX: usize = 4;
@@ -44,21 +44,21 @@ const OWN_ERRORS: [Errno; 9] = [
 const VIA_CHECK: &str = "1.1 folkmoot-check";
 
 /// Checks services until the node stops. Commands that still run are then killed.
-pub(crate) async fn check(node: Node) {
+pub(crate) async fn check(services: Services) {
     tokio::select! {
-        () = monitor(node.clone(), NodeProber::new(&node)) => {}
-        () = node.stopping() => {}
+        () = monitor(services.node.clone(), NodeProber::new(&services)) => {}
+        () = services.node.stopping() => {}
     }
 }
 
 /// True if the node has this recovery command for this service.
-pub(crate) fn has_recovery(node: &Node, service: &str, command: &str) -> bool {
-    commands::find(&settings(node).recovery_commands, command, service).is_some()
+pub(crate) fn has_recovery(services: &Services, service: &str, command: &str) -> bool {
+    commands::find(&settings(services).recovery_commands, command, service).is_some()
 }
 
 #[derive(Clone)]
 pub(crate) struct NodeProber {
-    node: Node,
+    services: Services,
     /// The id of the checked instance, if the service has instances.
     instance: Option<String>,
     lookups: Lookups,
@@ -78,7 +78,7 @@ enum Tls {
 /// Finds the allowed addresses of a host.
 #[derive(Clone)]
 struct Resolver {
-    node: Node,
+    services: Services,
     lookups: Lookups,
     allows_loopback: bool,
 }
@@ -94,7 +94,7 @@ impl Prober for NodeProber {
             Check::Http(url) => self.get(url, is_owner).await,
             Check::Tcp(address) => self.connect(address, is_owner).await,
             Check::Command(name) => {
-                let settings = settings(&self.node);
+                let settings = settings(&self.services);
                 return commands::run(
                     &settings.check_commands,
                     name,
@@ -109,13 +109,13 @@ impl Prober for NodeProber {
     }
 
     async fn recover(&self, service: &str, command: &str) -> Answer {
-        let settings = settings(&self.node);
+        let settings = settings(&self.services);
         // The command may have started the service in the background.
         commands::run(&settings.recovery_commands, command, service, self.instance.as_deref(), Leftovers::Keep).await
     }
 
     fn has_recovery(&self, service: &str, command: &str) -> bool {
-        has_recovery(&self.node, service, command)
+        has_recovery(&self.services, service, command)
     }
 
     /// If the DNS did not answer, the check never reached the service.
@@ -131,9 +131,9 @@ impl Prober for NodeProber {
 }
 
 impl NodeProber {
-    pub fn new(node: &Node) -> Self {
+    pub fn new(services: &Services) -> Self {
         Self {
-            node: node.clone(),
+            services: services.clone(),
             instance: None,
             lookups: Lookups::default(),
             https: Tls::Verified,
@@ -198,7 +198,7 @@ impl NodeProber {
     }
 
     fn resolver(&self, is_owner: bool) -> Resolver {
-        Resolver { node: self.node.clone(), lookups: self.lookups.clone(), allows_loopback: is_owner }
+        Resolver { services: self.services.clone(), lookups: self.lookups.clone(), allows_loopback: is_owner }
     }
 }
 
@@ -211,7 +211,7 @@ impl Resolver {
     }
 
     fn keep_allowed(&self, mut addresses: Vec<IpAddr>) -> Result<Vec<IpAddr>, CheckOutcome> {
-        let targets = &settings(&self.node).targets;
+        let targets = &settings(&self.services).targets;
         addresses.retain(|address| self.allows_loopback || !address.to_canonical().is_loopback());
         addresses.retain(|address| targets.iter().any(|target| target.allows(*address)));
         addresses.truncate(ADDRESSES_MAX);
@@ -231,8 +231,8 @@ impl Resolve for Resolver {
     }
 }
 
-fn settings(node: &Node) -> Arc<CheckSettings> {
-    node.inner.apps.checks.0.lock().clone()
+fn settings(services: &Services) -> Arc<CheckSettings> {
+    services.checks.0.lock().clone()
 }
 
 /// A redirect or a proxy would lead to an address that the resolver has not tested. Each check opens a new connection,

@@ -213,15 +213,15 @@ fn the_table_of_peers_is_bounded() {
 #[test]
 fn the_logging_of_failures_is_rate_limited() {
     let mut planner = with_book(&[1]);
-    let mut told = 0;
+    let mut logged = 0;
     let mut now = 0;
     planner.set_urgent(true, 0);
     while now < 30_000 {
         planner.due(now);
-        told += u32::from(planner.on_failed(&Target::Peer(node(1)), "refused", now));
+        logged += u32::from(planner.on_failed(&Target::Peer(node(1)), "refused", now));
         now = planner.next_at().unwrap();
     }
-    assert_eq!(told, 3);
+    assert_eq!(logged, 3);
 }
 
 #[test]

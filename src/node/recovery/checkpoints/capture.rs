@@ -8,13 +8,13 @@ use folkmoot_core::engine::checkpoint::{Mark, Snapshot};
 use folkmoot_core::engine::consensus::{QuorumError, QuorumReply, Registers};
 
 use super::CheckpointsError;
-use crate::Node;
+use crate::data::DataNode;
 use crate::runtime::shared::block_in_place;
 
 /// Reads the registers from a majority of the voters, waits up to `wait` for the writes of the members, and then
 /// takes a snapshot of the changes since a mark. Without a valid mark, the snapshot is a full one. Without a
 /// majority, it has no registers.
-pub async fn capture(node: &Node, since: Option<&Mark>, wait: Duration) -> Result<Snapshot, CheckpointsError> {
+pub async fn capture(node: &DataNode, since: Option<&Mark>, wait: Duration) -> Result<Snapshot, CheckpointsError> {
     prepare(node, wait).await?.take(node, since)
 }
 
@@ -24,7 +24,7 @@ pub(super) struct Answers {
     pub missing: Vec<String>,
 }
 
-pub(super) async fn prepare(node: &Node, wait: Duration) -> Result<Answers, CheckpointsError> {
+pub(super) async fn prepare(node: &DataNode, wait: Duration) -> Result<Answers, CheckpointsError> {
     // The order matters: if a register says that a task is done, the snapshot needs the writes of its worker.
     let registers = read_registers(node).await;
     // A single voter has a quorum even if its data is old.
@@ -35,7 +35,7 @@ pub(super) async fn prepare(node: &Node, wait: Duration) -> Result<Answers, Chec
 }
 
 impl Answers {
-    pub fn take(self, node: &Node, since: Option<&Mark>) -> Result<Snapshot, CheckpointsError> {
+    pub fn take(self, node: &DataNode, since: Option<&Mark>) -> Result<Snapshot, CheckpointsError> {
         let take = || node.inner.with_replica(|replica, now| replica.checkpoint(since, self.registers, now));
         let mut snapshot = block_in_place(take)??;
         snapshot.header.missing = self.missing;
@@ -43,7 +43,7 @@ impl Answers {
     }
 }
 
-async fn read_registers(node: &Node) -> Option<Arc<Registers>> {
+async fn read_registers(node: &DataNode) -> Option<Arc<Registers>> {
     // The voters do not answer if their set has just changed. The second attempt asks the new set.
     let outcome = match node.inner.ask(Replica::read_registers).await {
         Err(QuorumError::Unknown) => node.inner.ask(Replica::read_registers).await,

@@ -9,7 +9,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 
 use super::destination::Pieces;
-use crate::Node;
+use crate::data::DataNode;
 use crate::runtime::supervisor::run_blocking;
 use crate::store::CheckpointKeys;
 
@@ -17,7 +17,7 @@ use crate::store::CheckpointKeys;
 static THREADS: LazyLock<usize> = LazyLock::new(|| std::thread::available_parallelism().map_or(1, NonZero::get).min(4));
 
 /// The content of the file. The work pauses while the clients of `yields_to` write.
-pub(super) fn encode(snapshot: Snapshot, yields_to: Option<Node>) -> BoxStream<'static, Vec<u8>> {
+pub(super) fn encode(snapshot: Snapshot, yields_to: Option<DataNode>) -> BoxStream<'static, Vec<u8>> {
     let compress = move |part: Part| {
         let node = yields_to.clone();
         run_blocking(move || {

@@ -15,25 +15,30 @@ use super::error::{CheckpointsError, Result};
 use super::reading::{Export, Reading};
 use super::retention::expired;
 use super::writer::{Series, Writer};
-use crate::cluster::membership::name_of;
+use crate::Metric;
+use crate::data::DataNode;
 use crate::data::read::page;
-use crate::runtime::measurements::{counter, gauge};
-use crate::{Metric, Node};
+use crate::runtime::metrics::{counter, gauge};
+use crate::runtime::names::name_of;
 
 /// The checkpoints in a node's destination, including those of other nodes.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct Checkpoints {
-    node: Node,
+    node: DataNode,
+    writer: Option<Arc<Writer>>,
 }
 
-impl Node {
-    /// Writes, lists and verifies backups.
-    pub fn checkpoints(&self) -> Checkpoints {
-        Checkpoints { node: self.clone() }
+impl std::fmt::Debug for Checkpoints {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Checkpoints").field("node", &self.node).finish_non_exhaustive()
     }
 }
 
 impl Checkpoints {
+    pub(crate) fn new(node: &DataNode, writer: Option<Arc<Writer>>) -> Self {
+        Self { node: node.clone(), writer }
+    }
+
     /// Writes and verifies a checkpoint with all writes that any member has acknowledged so far. Waits for them up to
     /// `wait`. The result names the members that did not answer.
     pub async fn create(&self, full: bool, wait: Duration) -> Result<CheckpointView> {
@@ -169,7 +174,7 @@ impl Checkpoints {
 
     /// `None` if the node has no schedule.
     pub(crate) fn age(&self) -> Option<CheckpointAge> {
-        let (writer, now) = (self.node.inner.apps.checkpoints.0.get()?, self.node.now());
+        let (writer, now) = (self.writer.as_ref()?, self.node.now());
         let age_ms = writer.health.lock().age().map_or(now.mono_ms(), |age| age.as_millis() as u64);
         Some(CheckpointAge { age_ms, every_ms: writer.every?.as_millis() as u64 })
     }
@@ -191,7 +196,7 @@ impl Checkpoints {
 
     fn writer(&self) -> Result<&Arc<Writer>> {
         let reason = "this node has no place for checkpoints: start it with a data directory or a destination";
-        self.node.inner.apps.checkpoints.0.get().ok_or_else(|| CheckpointsError::Refused(reason.to_owned()))
+        self.writer.as_ref().ok_or_else(|| CheckpointsError::Refused(reason.to_owned()))
     }
 }
 

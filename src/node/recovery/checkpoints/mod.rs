@@ -48,4 +48,4 @@ pub use reading::Export;
 pub use rescue::{Rescued, rescue};
 pub use source::Source;
 pub use writer::Schedule;
-pub(crate) use writer::{Writer, WriterSlot};
+pub(crate) use writer::Writer;

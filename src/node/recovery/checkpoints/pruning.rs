@@ -9,7 +9,7 @@ use super::catalog::{CHANGES, ids_in, series_of};
 use super::error::{CheckpointsError, Result};
 use super::retention::expired;
 use super::writer::{Series, Writer};
-use crate::Node;
+use crate::data::DataNode;
 use crate::runtime::shared::block_in_place;
 
 /// A checkpoint that does not fit waits at most this long for the history to shrink.
@@ -60,7 +60,7 @@ impl Writer {
         }
     }
 
-    pub(super) async fn follow_budget(&self, node: &Node) {
+    pub(super) async fn follow_budget(&self, node: &DataNode) {
         let mut shortage = node.inner.disk_budget.shortage.subscribe();
         while self.is_local && shortage.changed().await.is_ok() {
             if *shortage.borrow() {
@@ -70,7 +70,7 @@ impl Writer {
     }
 
     /// Frees space for a checkpoint that did not fit. Returns false if the budget has no say in the destination.
-    pub(super) async fn make_room(&self, node: &Node, series: &mut Series) -> bool {
+    pub(super) async fn make_room(&self, node: &DataNode, series: &mut Series) -> bool {
         if self.is_local {
             let mut shortage = node.inner.disk_budget.shortage.subscribe();
             // The first report can be from before the failure.
@@ -82,7 +82,7 @@ impl Writer {
     }
 
     /// Deletes old checkpoints while space is short. Those that every retention rule keeps stay.
-    async fn yield_space(&self, node: &Node, series: &mut Series) {
+    async fn yield_space(&self, node: &DataNode, series: &mut Series) {
         let Some(latest) = self.health.lock().last.as_ref().map(|last| last.id.clone()) else { return };
         let mut old = expired(&series.files, &latest, KeepCheckpoints::default());
         while let Some(oldest) = old.iter().rposition(|id| series.files.iter().all(|it| it.parent.as_ref() != Some(id)))

@@ -14,7 +14,7 @@ use super::catalog::{CHAIN_FILES_MAX, CHANGES, file_name};
 use super::destination::{Destination, Listing};
 use super::error::{CheckpointsError, Result};
 use super::merging::SMALL_BYTES;
-use crate::Node;
+use crate::data::DataNode;
 use crate::runtime::shared::block_in_place;
 use crate::runtime::supervisor::run_blocking;
 use crate::store::{CheckpointKeys, Decryptor};
@@ -72,7 +72,7 @@ pub(super) struct Reading {
     name: String,
     /// The last checkpoint to take from a file of shipped changes.
     last_id: String,
-    node: Option<Node>,
+    node: Option<DataNode>,
 }
 
 impl Reading {
@@ -81,7 +81,7 @@ impl Reading {
     }
 
     /// Lets the work pause while the clients of this node write.
-    pub fn yielding_to(self, node: &Node) -> Self {
+    pub fn yielding_to(self, node: &DataNode) -> Self {
         Self { node: Some(node.clone()), ..self }
     }
 

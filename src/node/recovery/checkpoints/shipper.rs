@@ -20,7 +20,7 @@ use super::error::{CheckpointsError, Result};
 use super::merging::{Run, SMALL_BYTES};
 use super::standby::{Findings, Standby};
 use super::writer::{Writer, checkpoint_series};
-use crate::Node;
+use crate::data::DataNode;
 use crate::runtime::shared::block_in_place;
 
 /// A disaster loses the writes of this time, and those of an upload that has not finished.
@@ -150,7 +150,7 @@ impl Shipping {
     }
 }
 
-pub(super) async fn ship(writer: Arc<Writer>, node: Node) {
+pub(super) async fn ship(writer: Arc<Writer>, node: DataNode) {
     let _running = writer.shipping.running.lock().await;
     let shipper = Shipper { writer: &writer, state: &writer.shipping.state, node: &node };
     let stopped = async {
@@ -167,7 +167,7 @@ pub(super) async fn ship(writer: Arc<Writer>, node: Node) {
 struct Shipper<'a> {
     writer: &'a Writer,
     state: &'a Mutex<State>,
-    node: &'a Node,
+    node: &'a DataNode,
 }
 
 /// What the shipper saw at its last look at the replica.

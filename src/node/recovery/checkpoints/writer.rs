@@ -20,7 +20,7 @@ use super::error::{CheckpointsError, Result};
 use super::reading::Reading;
 use super::retention::DAY_MS;
 use super::shipper::{Shipping, ship};
-use crate::Node;
+use crate::data::{DataNode, FindCheckpoint};
 use crate::runtime::shared::block_in_place;
 use crate::runtime::supervisor::Ends;
 use crate::store::CheckpointKeys;
@@ -70,10 +70,6 @@ pub(crate) struct Writer {
     pub(super) series: Arc<tokio::sync::Mutex<Series>>,
     pub(super) health: Mutex<Health>,
 }
-
-/// Empty if the node has no place for checkpoints.
-#[derive(Debug, Default)]
-pub(crate) struct WriterSlot(pub(super) std::sync::OnceLock<Arc<Writer>>);
 
 /// This node's own checkpoints.
 #[derive(Debug, Default)]
@@ -160,10 +156,21 @@ impl Writer {
         Ok(Some(Self { destination, every, keep: schedule.keep, is_local, shipping, next_ms, series, health }))
     }
 
-    /// Gives the writer to the node, and follows the schedule until the node stops.
-    pub fn start(mut self, node: Node, keys: CheckpointKeys) {
+    pub fn with_keys(mut self, keys: CheckpointKeys) -> Arc<Self> {
         self.destination.keys = keys;
-        let writer = node.inner.apps.checkpoints.0.get_or_init(|| Arc::new(self)).clone();
+        Arc::new(self)
+    }
+
+    /// Describes the checkpoints of this writer's destination, for reads of the past.
+    pub fn finder(writer: Option<Arc<Self>>) -> FindCheckpoint {
+        Box::new(move |id| {
+            let writer = writer.clone();
+            Box::pin(async move { writer?.destination.describe_id(&id).await.ok() })
+        })
+    }
+
+    /// Follows the schedule until the node stops.
+    pub fn start(writer: Arc<Self>, node: DataNode) {
         if writer.ships() {
             node.supervisor().spawn("shipping", Ends::WhenDone, ship(writer.clone(), node.clone()));
         }
@@ -179,7 +186,7 @@ impl Writer {
         !self.is_local && self.every.is_some()
     }
 
-    pub(super) fn may_checkpoint(&self, node: &Node) -> Result<()> {
+    pub(super) fn may_checkpoint(&self, node: &DataNode) -> Result<()> {
         self.check_state(node)?;
         let stopping = CheckpointsError::NotReady("this node is shutting down; ask another node");
         if node.inner.is_stopping() { Err(stopping) } else { Ok(()) }
@@ -187,7 +194,7 @@ impl Writer {
 
     /// A restore takes the newest file. So a node must not write one with old or rejected data. But a node that finds
     /// no member after its start still takes writes, and nobody else can ship them. Its files claim no quorum.
-    pub(super) fn check_state(&self, node: &Node) -> Result<()> {
+    pub(super) fn check_state(&self, node: &DataNode) -> Result<()> {
         let replica = node.inner.replica.read();
         let ships_alone = || {
             let has_waited = Duration::from_micros(node.inner.now().mono_us) > MEMBERS_WAIT;
@@ -205,7 +212,7 @@ impl Writer {
         Err(CheckpointsError::NotReady(reason))
     }
 
-    async fn follow_schedule(&self, node: &Node) {
+    async fn follow_schedule(&self, node: &DataNode) {
         if checkpoint_series(node).is_ok()
             && let Err(error) = self.survey(node, &mut *self.series.lock().await).await
         {
@@ -229,7 +236,7 @@ impl Writer {
     }
 
     /// Writes and verifies a checkpoint, and then applies the retention rule.
-    pub(super) async fn create(&self, node: &Node, series: &mut Series, wait: Duration) -> Result<CheckpointView> {
+    pub(super) async fn create(&self, node: &DataNode, series: &mut Series, wait: Duration) -> Result<CheckpointView> {
         let started = Instant::now();
         let mut written = self.write(node, series, wait).await;
         if matches!(written, Err(CheckpointsError::Full(_))) && self.make_room(node, series).await {
@@ -245,7 +252,7 @@ impl Writer {
         Ok(view)
     }
 
-    async fn write(&self, node: &Node, series: &mut Series, wait: Duration) -> Result<CheckpointView> {
+    async fn write(&self, node: &DataNode, series: &mut Series, wait: Duration) -> Result<CheckpointView> {
         let started = Instant::now();
         self.may_checkpoint(node)?;
         self.survey(node, series).await?;
@@ -267,7 +274,7 @@ impl Writer {
 
     /// Takes a snapshot, and gives it an id. A restore takes the highest id as the newest. So ids have the order of the
     /// snapshots, even if an earlier writer's clock was ahead.
-    pub(super) fn take(&self, node: &Node, answers: Answers, since: Option<&Mark>) -> Result<Snapshot> {
+    pub(super) fn take(&self, node: &DataNode, answers: Answers, since: Option<&Mark>) -> Result<Snapshot> {
         let (series, mut next_ms) = (checkpoint_series(node)?, self.next_ms.lock());
         let mut snapshot = answers.take(node, since)?;
         let ms = snapshot.header.at_ms.max(*next_ms);
@@ -284,7 +291,7 @@ impl Writer {
         *next_ms = earlier.map(|(ms, _)| ms.saturating_add(1)).fold(*next_ms, Ord::max);
     }
 
-    async fn store(&self, node: &Node, snapshot: Snapshot, started: Instant) -> Result<CheckpointView> {
+    async fn store(&self, node: &DataNode, snapshot: Snapshot, started: Instant) -> Result<CheckpointView> {
         let (id, is_full) = (snapshot.header.id.clone(), snapshot.header.parent.is_none());
         let (partial, name) = (format!("{id}{PARTIAL}"), file_name(&id)?);
         let mut room = if self.is_local { node.inner.disk_budget.room_bytes() } else { u64::MAX };
@@ -315,7 +322,7 @@ impl Writer {
     }
 
     /// Finds this node's checkpoints in the destination, and deletes the files that crashes left behind.
-    pub(super) async fn survey(&self, node: &Node, series: &mut Series) -> Result<()> {
+    pub(super) async fn survey(&self, node: &DataNode, series: &mut Series) -> Result<()> {
         let (own, listing) = (checkpoint_series(node)?, self.destination.list("").await?);
         for suffix in [PARTIAL.to_owned(), format!("{CHANGES}{TEMPORARY}")] {
             for id in ids_in(&listing, &suffix) {
@@ -379,7 +386,7 @@ impl Series {
     }
 }
 
-pub(super) fn checkpoint_series(node: &Node) -> Result<String> {
+pub(super) fn checkpoint_series(node: &DataNode) -> Result<String> {
     let series = node.inner.replica.read().cluster().map(|cluster| new_series(cluster, node.id()));
     series.ok_or(CheckpointsError::NotReady("this node has no cluster yet; `folkmoot status` says why"))
 }
@@ -387,6 +394,7 @@ pub(super) fn checkpoint_series(node: &Node) -> Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Node;
 
     #[tokio::test]
     async fn a_new_checkpoint_sorts_after_one_from_a_clock_that_was_ahead() {
@@ -415,7 +423,7 @@ mod tests {
         let schedule =
             Schedule { destination: Some(dir.path().display().to_string()), every: None, ..Schedule::default() };
         let node = Node::builder().checkpoints(schedule).start().await.unwrap();
-        let old = new_id(1, &checkpoint_series(&node).unwrap());
+        let old = new_id(1, &checkpoint_series(node.data()).unwrap());
         std::fs::create_dir(dir.path().join(file_name(&old).unwrap())).unwrap();
         node.checkpoints().create(true, Duration::ZERO).await.unwrap();
         let listed = node.checkpoints().list(None, 9).await.unwrap().items;

@@ -9,9 +9,9 @@ use futures::StreamExt;
 use serde_json::{Map, Value as Json, json};
 
 use super::*;
-use crate::SessionToken;
+use crate::data::past::tests::put;
 use crate::recovery::checkpoints::capture;
-use crate::recovery::past::tests::put;
+use crate::{Node, SessionToken};
 
 const LONG: Duration = Duration::from_secs(500);
 
@@ -57,7 +57,7 @@ async fn check(cause: &str, plant: impl FnOnce(&Node)) {
     assert_broken(node.wait_for(&SessionToken::default(), LONG).await);
     assert_broken(node.vms().get("a"));
     assert_broken(node.tasks().list(Default::default(), None, 1));
-    assert_broken(capture(&node, None, Duration::ZERO).await);
+    assert_broken(capture(node.data(), None, Duration::ZERO).await);
     node.shutdown().await;
 
     let node = Node::builder().data_dir(dir.path()).start().await.unwrap();
@@ -68,12 +68,12 @@ async fn check(cause: &str, plant: impl FnOnce(&Node)) {
 #[tokio::test]
 async fn a_panic_of_a_task_breaks_the_node() {
     let task = run_blocking(|| panic!("planted"));
-    check("task `t` panicked (planted)", |node| drop(node.supervisor().spawn("t", Ends::WhenDone, task))).await;
+    check("task `t` panicked (planted)", |node| drop(node.data().supervisor().spawn("t", Ends::WhenDone, task))).await;
 }
 
 #[tokio::test]
 async fn a_panic_of_a_thread_breaks_the_node() {
-    let plant = |node: &Node| drop(node.supervisor().spawn_thread("t", Ends::WithNode, || panic!("planted")));
+    let plant = |node: &Node| drop(node.data().supervisor().spawn_thread("t", Ends::WithNode, || panic!("planted")));
     check("thread `t` panicked (planted)", plant).await;
 }
 
@@ -83,13 +83,13 @@ async fn a_change_that_ends_in_a_panic_is_neither_read_nor_stored() {
         replica.write(&[("notes/half".parse().unwrap(), Write::Put(Map::new()))], Awaited::Here, now).unwrap();
         panic!("planted")
     };
-    check("(planted)", |node| assert_broken::<()>(node.inner.with_replica(step))).await;
+    check("(planted)", |node| assert_broken::<()>(node.data().inner.with_replica(step))).await;
 }
 
 #[tokio::test]
 async fn a_panic_of_a_reader_breaks_the_node() {
     let read = |node: &Node| {
-        let _replica = node.inner.replica.read();
+        let _replica = node.data().inner.replica.read();
         panic!("planted")
     };
     check("under the replica's lock", |node| _ = catch_unwind::<_, ()>(AssertUnwindSafe(|| read(node)))).await;
@@ -101,8 +101,8 @@ async fn the_end_of_the_transport_breaks_the_node_but_a_shutdown_does_not() {
     let (stopped, node) = (start().await.unwrap(), start().await.unwrap());
     put(&stopped, "notes/a", json!({})).await;
     stopped.shutdown().await;
-    node.inner.effects.net.clone().unwrap().shutdown().await;
+    node.data().inner.effects.net.clone().unwrap().shutdown().await;
     let broken = tokio::time::timeout(Duration::from_secs(20), node.broken()).await.unwrap();
     assert_eq!(broken.cause, "the task `network` ended too early");
-    assert_eq!(stopped.supervisor().check(), Ok(()));
+    assert_eq!(stopped.data().supervisor().check(), Ok(()));
 }

@@ -86,7 +86,7 @@ impl Server {
     /// Writes as a workflow, because some built-in collections take no plain write.
     fn plant(&self, name: &str) {
         let write = Write::Put(json!({ "note": format!("planted in {name}") }).as_object().unwrap().clone());
-        self.node.write_by(|_| vec![(name.parse().unwrap(), write)]).unwrap();
+        self.node.data().write_by(|_| vec![(name.parse().unwrap(), write)]).unwrap();
     }
 
     /// Gives the field `note` two concurrent values, and returns the id of the conflict.

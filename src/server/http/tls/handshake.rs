@@ -57,7 +57,7 @@ impl Tls {
     /// The CA that signs the certificates of this node. `None` if the operator provides the certificate.
     pub fn authority(&self) -> Option<Result<Arc<Authority>, IssueError>> {
         match &self.source {
-            Source::Cluster(node, issuer) => Some(issuer.authority(&ca_seed(node))),
+            Source::Cluster(node, issuer) => Some(issuer.authority(&ca_seed(&node.keys()))),
             Source::Files(_) => None,
         }
     }
@@ -117,8 +117,8 @@ impl Tls {
         match &self.source {
             Source::Files(files) => Some(files.certificate(now_s)),
             Source::Cluster(node, issuer) => issuer
-                .set_observed(&ca_seed(node), node.cluster().observed_hosts())
-                .and_then(|()| issuer.certificate(&ca_seed(node), address, now_s))
+                .set_observed(&ca_seed(&node.keys()), node.cluster().observed_hosts())
+                .and_then(|()| issuer.certificate(&ca_seed(&node.keys()), address, now_s))
                 .inspect_err(|error| tracing::error!(%error, "the API has no certificate"))
                 .ok(),
         }

@@ -196,7 +196,7 @@ async fn no_error_and_no_setting_shows_a_join_string() {
 async fn members_share_the_ca_seed_and_only_a_rotation_with_ca_replaces_it() {
     let dir = tempfile::tempdir().unwrap();
     let alone = Embedded::builder().name("a").data_dir(dir.path()).start().await.unwrap();
-    let seed = ca_seed(&alone);
+    let seed = ca_seed(&alone.keys());
     alone.shutdown().await;
     let listen = format!("/ip4/0.0.0.0/tcp/{}", free_port());
     let first = Embedded::builder().name("a").data_dir(dir.path()).listen(listen).start().await.unwrap();
@@ -207,8 +207,8 @@ async fn members_share_the_ca_seed_and_only_a_rotation_with_ca_replaces_it() {
     eventually("two members", async || first.cluster().status().members.len(), |members| *members == 2).await;
 
     assert_eq!(first.keys().rotate(Rotate::Key).await.unwrap().missed, [""; 0]);
-    assert_eq!((ca_seed(&first), ca_seed(&second)), (seed.clone(), seed.clone()));
+    assert_eq!((ca_seed(&first.keys()), ca_seed(&second.keys())), (seed.clone(), seed.clone()));
     first.keys().rotate(Rotate::KeyAndCa).await.unwrap();
-    assert!(ca_seed(&first) != seed && ca_seed(&first) == ca_seed(&second));
+    assert!(ca_seed(&first.keys()) != seed && ca_seed(&first.keys()) == ca_seed(&second.keys()));
     tokio::join!(first.shutdown(), second.shutdown());
 }

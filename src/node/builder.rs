@@ -1,0 +1,658 @@
+//! Starts a node inside a program.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use folkmoot_core::clock::{ClusterId, Incarnation, NodeId};
+use folkmoot_core::conflict::{Case, CustomResolvers};
+use folkmoot_core::engine::hooks::Hooks;
+use folkmoot_core::engine::keys::{Ed25519, Keys};
+use folkmoot_core::engine::members::standing::Standing;
+use folkmoot_core::engine::message::MESSAGE_BYTES_MAX;
+use folkmoot_core::engine::{Config, Limits, Loaded, Now, Replica};
+use folkmoot_core::history::archive::Retention;
+use folkmoot_fleet::cache::CacheLimits;
+use rand::random;
+use zeroize::Zeroizing;
+
+use crate::cluster::handle::Members;
+use crate::cluster::keys::{Join, JoinString, Keeper, Sources, Start};
+use crate::data::idempotency::KeyRetention;
+use crate::data::{DataNode, DataState, Extensions};
+use crate::fleet::Fleet;
+use crate::fleet::services::CheckSettings;
+use crate::monitoring::Monitor;
+use crate::monitoring::alerts::Alerting;
+use crate::recovery::checkpoints::{Schedule, Source, Writer};
+use crate::recovery::disaster;
+use crate::recovery::disaster::wait_restored;
+use crate::runtime::archive::Archiver;
+use crate::runtime::chaos::Faults;
+use crate::runtime::disk_budget::DiskBudget;
+use crate::runtime::driver::{Effects, run_network};
+use crate::runtime::handle::{Runtime, wall_ms};
+use crate::runtime::memory::MemoryBudget;
+use crate::runtime::open::{self, Opened};
+use crate::runtime::settings::RunError;
+use crate::runtime::stop::{Owner, ports_closed};
+use crate::runtime::supervisor::Ends;
+use crate::secret::Secret;
+use crate::store::{CheckpointKeys, Cipher, DataDir, StoreKind, disk_id};
+use crate::{Cache, Checkpoints, EmbeddingsEndpoint, Instances, Knowledge, Node, Services, net};
+
+/// The settings of a node. The defaults are safe on a laptop: a store in memory, and no network.
+#[derive(Debug, Clone)]
+pub struct Builder {
+    name: String,
+    data_dir: Option<PathBuf>,
+    store: StoreKind,
+    encryption_key: Option<Cipher>,
+    history: Option<Retention>,
+    /// [`Builder::start`] fills in the keys and the addresses to join.
+    network: net::Config,
+    join: Vec<Result<Join, String>>,
+    swarm_key: Option<Secret>,
+    insecure: bool,
+    trust_loopback: bool,
+    chaos: bool,
+    host_report: bool,
+    embeddings: Option<EmbeddingsEndpoint>,
+    region: String,
+    pub(crate) vote: bool,
+    max_clock_skew_ms: u64,
+    replace_voters_after: Duration,
+    checkpoints: Schedule,
+    key_retention: KeyRetention,
+    cache: CacheLimits,
+    checks: CheckSettings,
+    alerts: crate::AlertSettings,
+    custom_resolvers: CustomResolvers,
+    restore: Option<Source>,
+    disk_budget: Option<u64>,
+    memory_budget: Option<u64>,
+    limits: Limits,
+}
+
+impl Node {
+    /// Begins with the default settings. [`Builder::start`] starts the node.
+    pub fn builder() -> Builder {
+        // A new member gets the rows of all replicas at once.
+        let queue_bytes_max = 64 * folkmoot_core::engine::limits::JOIN_REPLICAS_MAX;
+        let limits = net::Limits { message_bytes_max: MESSAGE_BYTES_MAX, queue_bytes_max, ..net::Limits::default() };
+        Builder {
+            name: "node".to_owned(),
+            data_dir: None,
+            store: StoreKind::Sled,
+            encryption_key: None,
+            history: Some(Retention::default()),
+            network: net::Config {
+                listen: Vec::new(),
+                kademlia: true,
+                limits,
+                ..net::Config::loopback(Secret::default())
+            },
+            join: Vec::new(),
+            swarm_key: None,
+            insecure: false,
+            trust_loopback: true,
+            chaos: false,
+            host_report: false,
+            embeddings: None,
+            region: String::new(),
+            vote: true,
+            max_clock_skew_ms: 500,
+            replace_voters_after: Duration::from_secs(120),
+            checkpoints: Schedule::default(),
+            key_retention: KeyRetention::default(),
+            cache: CacheLimits::default(),
+            checks: CheckSettings::default(),
+            alerts: crate::AlertSettings::default(),
+            custom_resolvers: CustomResolvers::default(),
+            restore: None,
+            disk_budget: None,
+            memory_budget: None,
+            limits: Limits::default(),
+        }
+    }
+}
+
+impl Builder {
+    /// Sets the human-readable name of the node. If another live node has this name, the cluster refuses this node.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = name.into();
+        self
+    }
+
+    /// Keeps the key and the store in this directory. Without a data directory, everything is lost when the process
+    /// ends.
+    pub fn data_dir(mut self, dir: impl Into<PathBuf>) -> Self {
+        self.data_dir = Some(dir.into());
+        self
+    }
+
+    /// Selects the kind of store. The default is `Sled`. `Redb` opens large stores faster. With `Memory`, only the key
+    /// of the node is on the disk.
+    pub fn store(mut self, kind: StoreKind) -> Self {
+        self.store = kind;
+        self
+    }
+
+    /// Encrypts the data directory and the checkpoints. Use 32 random bytes, not a passphrase. The directory must be
+    /// new, or encrypted with this key. Otherwise [`Builder::start`] fails, and changes nothing.
+    pub fn encryption_key(mut self, key: &[u8; 32]) -> Self {
+        self.encryption_key = Some(Cipher::new(key));
+        self
+    }
+
+    /// Sets the memory that this whole process may use, in bytes. At the budget, the node refuses local writes that add
+    /// data. With `None`, the budget is two thirds of the memory of the cgroup or the host.
+    pub fn memory_budget(mut self, bytes: Option<u64>) -> Self {
+        self.memory_budget = bytes;
+        self
+    }
+
+    /// Sets the size of the data directory, in bytes. Near it, the node deletes old history, and then old checkpoints.
+    /// At it, the node refuses writes. With `None`, only the free space of the disk counts.
+    pub fn disk_budget(mut self, bytes: Option<u64>) -> Self {
+        self.disk_budget = bytes;
+        self
+    }
+
+    /// Sets how much history the node keeps. With `None`, it keeps no history, and asks its peers about the past.
+    pub fn history(mut self, retention: Option<Retention>) -> Self {
+        self.history = retention;
+        self
+    }
+
+    /// Adds an address to listen on: `0.0.0.0:7118`, `[::]:7118` or a multiaddr. If you call neither `listen` nor
+    /// `join`, the node has no network.
+    ///
+    /// If other hosts can reach the address, a node without a cluster key creates one. See [`Node::keys`].
+    pub fn listen(mut self, address: impl Into<String>) -> Self {
+        self.network.listen.push(address.into());
+        self
+    }
+
+    /// Adds an address at which other hosts reach this node, if that is not the address that it listens on: `host`,
+    /// `host:port` or a multiaddr. Members and join strings then get only the advertised addresses. Client strings and
+    /// certificates get their hosts.
+    pub fn advertise(mut self, address: impl Into<String>) -> Self {
+        self.network.advertise.push(address.into());
+        self
+    }
+
+    /// With `false`, this node does not become a voter. Use it for a node that is often off. A node that is the only
+    /// voter, such as the founder of a cluster, still votes until another member can.
+    pub fn vote(mut self, on: bool) -> Self {
+        self.vote = on;
+        self
+    }
+
+    /// Joins a cluster with a join string from [`Node::keys`], or through the node at `host:port` or a multiaddr.
+    /// If all nodes are new and have the same list of addresses, they create one cluster.
+    pub fn join(mut self, string_or_address: impl Into<String>) -> Self {
+        self.join.push(Zeroizing::new(string_or_address.into()).parse());
+        self
+    }
+
+    /// Imports the key of a cluster that was set up with a libp2p swarm key. It becomes the cluster key with the number
+    /// 1. It is ignored if the node has a join string or a newer key.
+    pub fn pre_shared_key(mut self, key: &[u8; 32]) -> Self {
+        self.swarm_key = Some(Secret::new(key));
+        self
+    }
+
+    /// Only these nodes can connect.
+    pub fn allow(mut self, nodes: BTreeSet<NodeId>) -> Self {
+        self.network.allow = Some(nodes);
+        self
+    }
+
+    /// Lets the node accept peers from other hosts, without creating a cluster key. If the node has neither a key nor
+    /// an allow list, anybody who reaches it can read and change everything.
+    pub fn insecure(mut self, on: bool) -> Self {
+        self.insecure = on;
+        self
+    }
+
+    /// With `false`, the node needs a cluster key even if it listens only on loopback. Otherwise any user of this host
+    /// can join the cluster, and can then read and change everything.
+    pub fn trust_loopback(mut self, on: bool) -> Self {
+        self.trust_loopback = on;
+        self
+    }
+
+    /// Searches for nodes on the LAN. Has no effect if all listen addresses are loopback.
+    pub fn mdns(mut self, on: bool) -> Self {
+        self.network.mdns = on;
+        self
+    }
+
+    /// Allows the faults of [`Chaos`](crate::Chaos) over the API.
+    pub fn chaos(mut self, on: bool) -> Self {
+        self.chaos = on;
+        self
+    }
+
+    /// Names the file in which the driver of a local cluster keeps the faults of this node's links.
+    #[doc(hidden)]
+    pub fn faults_file(mut self, path: Option<PathBuf>) -> Self {
+        self.network.faults_file = path;
+        self
+    }
+
+    /// Lets the node compute vectors for knowledge, for the memory of agents, and for searches by a text.
+    pub fn embeddings(mut self, endpoint: EmbeddingsEndpoint) -> Self {
+        self.embeddings = Some(endpoint);
+        self
+    }
+
+    /// Publishes this host's measurements as `workers/<name>`.
+    pub fn host_report(mut self, on: bool) -> Self {
+        self.host_report = on;
+        self
+    }
+
+    /// The location of the host, as free text. The voters are spread over the regions. Above 32 members, a member that
+    /// receives data from another region forwards it within its own region.
+    pub fn region(mut self, region: impl Into<String>) -> Self {
+        self.region = region.into();
+        self
+    }
+
+    /// Sets how far the timestamp of a write may be ahead of this host's clock. Above this limit, the node still
+    /// applies the write, but raises an alert. Use twice the maximum error of your time synchronization. With a larger
+    /// value, it takes longer to detect a wrong clock.
+    pub fn max_clock_skew(mut self, skew: Duration) -> Self {
+        self.max_clock_skew_ms = u64::try_from(skew.as_millis()).unwrap_or(u64::MAX);
+        self
+    }
+
+    /// If a voter is unreachable for this long, another member replaces it. With a shorter time, the cluster can
+    /// tolerate the next failure sooner. With a longer time, a host can restart without losing its vote.
+    pub fn replace_voters_after(mut self, after: Duration) -> Self {
+        self.replace_voters_after = after;
+        self
+    }
+
+    /// Sets where and how often the node writes checkpoints, and how many it keeps. By default, a node with a store on
+    /// a disk writes one into its data directory every 5 minutes.
+    pub fn checkpoints(mut self, schedule: Schedule) -> Self {
+        self.checkpoints = schedule;
+        self
+    }
+
+    /// Sets how long the node remembers idempotency keys, and how many. The default is 24 hours and 500,000 keys.
+    pub fn idempotency(mut self, retention: KeyRetention) -> Self {
+        self.key_retention = retention;
+        self
+    }
+
+    /// Sets the size of the cache, and the default time to live of its entries. The default is 1,000 entries, 64 MiB
+    /// and 5 minutes.
+    pub fn cache(mut self, limits: CacheLimits) -> Self {
+        self.cache = limits;
+        self
+    }
+
+    /// Sets which health checks of services this node runs. By default, it connects only to loopback addresses and
+    /// private networks, and runs no commands.
+    pub fn checks(mut self, settings: CheckSettings) -> Self {
+        self.checks = settings;
+        self
+    }
+
+    /// Sets the rules of the alerts, and their webhook. By default, the node has the built-in alerts and no webhook.
+    pub fn alerts(mut self, settings: crate::AlertSettings) -> Self {
+        self.alerts = settings;
+        self
+    }
+
+    /// Registers a resolver for fields with `resolver = "custom"` and `custom = "<name>"`. The resolver runs at the
+    /// first read after a change of the document. Its result must depend only on the [`Case`] that it receives.
+    /// Register the resolver on every node. A node without the resolver reports the conflict as unresolved.
+    pub fn resolver(
+        mut self,
+        name: impl Into<String>,
+        resolver: impl Fn(&Case<'_>) -> Result<serde_json::Value, String> + Send + Sync + 'static,
+    ) -> Self {
+        self.custom_resolvers.register(name, Arc::new(resolver));
+        self
+    }
+
+    /// Creates a new cluster from a checkpoint, after all nodes of the old cluster were lost. In the new cluster, the
+    /// old members have left, all locks are free, VMs are stopped, unfinished tasks are pending, and no capacity is
+    /// reserved. If this host's clock is right, fencing tokens are higher than all earlier ones.
+    ///
+    /// Give a join string of the lost cluster to [`Builder::join`]. The new cluster then keeps the certificate
+    /// authority, so client strings stay valid. Other nodes need a new join string in any case.
+    ///
+    /// The store must be empty. If the data directory was restored before, the node ignores `source` and starts.
+    pub fn restore(mut self, source: Source) -> Self {
+        self.restore = Some(source);
+        self
+    }
+
+    /// Opens the store, and starts the network and the node. Needs a tokio runtime.
+    pub async fn start(mut self) -> Result<Node, RunError> {
+        for address in &mut self.network.listen {
+            *address = net::listen_address(address)?;
+        }
+        for address in &mut self.network.advertise {
+            *address = net::advertised_address(address)?;
+        }
+        if self.network.listen.is_empty() && !self.network.advertise.is_empty() {
+            return Err(RunError::Settings("a node that advertises an address must also listen: set --listen".into()));
+        }
+        let checkpoints = Writer::new(&self.checkpoints, self.data_dir.as_deref(), self.store == StoreKind::Memory)?;
+        let was_restored = self.data_dir.as_deref().is_some_and(disaster::was_restored);
+        let skips_restore = self.restore.take_if(|_| was_restored).is_some();
+        let mut sources = self.key_sources()?;
+        let lost = sources.string.take_if(|_| self.restore.is_some());
+        self.data_dir.as_deref().map_or(Ok(()), open::check_format)?;
+        let disk_budget = DiskBudget::new(self.data_dir.clone(), self.disk_budget)?;
+        // A damaged checkpoint must leave no data directory behind.
+        let checkpoint = match &self.restore {
+            Some(source) => Some(Box::pin(source.load()).await?.1),
+            None => None,
+        };
+        let dir = self.data_dir.as_deref().map(|dir| DataDir::lock(dir, self.encryption_key.as_ref())).transpose()?;
+        let dir = dir.map(Arc::new);
+        dir.iter().try_for_each(|dir| crate::cluster::second_cluster::check_marker(dir.path()))?;
+        let checkpoint_keys =
+            CheckpointKeys::new(self.encryption_key.clone(), dir.as_deref().and_then(DataDir::cipher));
+        let seed = match &dir {
+            Some(dir) => dir.node_key()?,
+            None => Secret::random(),
+        };
+        let mut start = Start::read(dir.as_deref(), sources)?;
+        let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&seed));
+        let Opened { store, loaded, set_aside } = self.open(dir.as_deref(), &keys.node())?;
+        if skips_restore {
+            disaster::skip(&loaded, !self.network.seeds.is_empty())?;
+        }
+        let needs_marker = self.restore.is_some() && store.is_some();
+        let checkpoint = checkpoint.map(|checkpoint| disaster::check_empty(checkpoint, &loaded)).transpose()?.flatten();
+        let restores = checkpoint.is_some();
+        start.choose(loaded.cluster, restores)?;
+        let cluster = match (&lost, &checkpoint) {
+            (Some(lost), Some(checkpoint)) => {
+                let cluster = start.inherit(lost, checkpoint.header().cluster)?;
+                disaster::check_lost(lost).await.map(|()| cluster)?
+            }
+            _ => ClusterId(random()),
+        };
+        self.network.seeds.extend(start.remembered_addresses());
+        let joins = !self.network.seeds.is_empty();
+        if loaded.cluster.is_none() && !joins && store.is_some() {
+            start.check_never_member()?;
+        }
+        // No node on the LAN has a key that was created just now.
+        let searches = self.network.mdns && !start.is_generated;
+        if let Some(dir) = self.data_dir.as_deref().filter(|_| restores && store.is_some()) {
+            disaster::set_old_history_aside(dir)?;
+        }
+        let history = Archiver::open(store.as_ref().and(dir.as_deref()), self.history)?;
+        store.iter().for_each(|(_, log)| history.0.recover(log.dir()));
+        let known = loaded.cluster.is_some() || restores;
+        let config = net::Config { secret_key: seed, keys: start.for_network(), ..self.network.clone() };
+        if config.listen.iter().any(|address| net::has_fixed_port(address)) {
+            ports_closed().await;
+        }
+        let network = (joins || !config.listen.is_empty()).then(|| net::start(config)).transpose();
+        let (network, events) = network?.unzip();
+        let (effects, engines) = Effects::new(network, history);
+        if !joins && loaded.has_left(&keys.node()) {
+            return Err(RunError::Denied(
+                "this node has left its cluster, or `members leave` did not finish. To rejoin, start it with --join. \
+                 If it did not finish, keep this data directory: it may have the only copy of some writes. To run a \
+                 new node, use an empty --data-dir"
+                    .to_owned(),
+            ));
+        }
+        dir.iter().try_for_each(|dir| start.save(dir))?;
+        let founds = restores || !known && !joins && !searches;
+        let memory = MemoryBudget::new(self.memory_budget);
+        self.limits.staged_bytes = memory.staged_bytes();
+        let config = self.config(dir.as_deref(), founds.then_some(cluster), set_aside.is_some());
+        let replica = match checkpoint {
+            Some(checkpoint) => disaster::restore(checkpoint, config, keys.clone()).await?,
+            None => Replica::new(config, keys.clone(), loaded, Now { wall_ms: wall_ms(), mono_us: 0 }),
+        };
+        let writer = checkpoints.map(|writer| writer.with_keys(checkpoint_keys));
+        let monitor =
+            self.assemble(replica, effects, (memory, disk_budget), Keeper::new(start, dir.as_ref()), writer.clone());
+        let (data, members, inner) = (&monitor.node, &monitor.members, &monitor.node.inner);
+        let data_dir = dir.as_ref().map(|dir| dir.path().to_owned());
+        let ages_dir = dir.as_ref().map(Arc::downgrade).unwrap_or_default();
+        // From here on, an error drops the node, which stops it.
+        let node = Node::new(monitor.clone(), Owner::new(inner.clone(), ages_dir.clone()));
+        let started = engines.start(inner, store, dir, keys);
+        started.map_err(|error| {
+            let cause = format!("cannot start a thread: {error}. Raise the limit of processes");
+            // This ends the threads that have started.
+            RunError::Failed(inner.supervisor.fail(cause).cause)
+        })?;
+        // This also carries out the first outputs of the replica: rows to store, and the first timer.
+        inner.with_replica(|replica, _| {
+            replica.set_standing(Standing { abstains: !self.vote, ..Standing::default() })
+        })?;
+        // Dial the members that were loaded from the store.
+        inner.write_book(&inner.replica.read());
+        if let Some(events) = events {
+            inner.supervisor.spawn("network", Ends::WithNode, run_network(inner.clone(), events, members.clone()));
+        }
+        if restores {
+            wait_restored(data).await?;
+            disaster::tell_about_clients(lost.is_some());
+        }
+        if let Some(dir) = data_dir.filter(|_| needs_marker) {
+            disaster::mark_restored(&dir);
+        }
+        node.alerts().configure(self.alerts.clone());
+        node.spawn_tasks(ages_dir);
+        if let Some(writer) = writer {
+            Writer::start(writer, data.clone());
+        }
+        if !known && joins {
+            inner.supervisor.spawn(
+                "founding",
+                Ends::WhenDone,
+                crate::cluster::membership::found_with_others(members.clone()),
+            );
+        }
+        if !known && !joins && searches {
+            members.found_unless_one_exists().await?;
+        }
+        if self.host_report {
+            inner.supervisor.spawn("host report", Ends::WhenDone, crate::fleet::host::report(data.clone()));
+        }
+        if founds {
+            // The node is ready when the id of the new cluster is on the disk.
+            const WAIT: Duration = Duration::from_secs(5);
+            inner.wait_until(WAIT, || inner.replica.read().cluster().is_some()).await;
+        }
+        node.wait_listening(self.network.listen.len().min(net::OWN_ADDRESSES_MAX)).await;
+        let store_dir = self.data_dir.filter(|_| self.store != StoreKind::Memory);
+        members.watch_for_second_cluster(!known && !joins, &self.network.listen, store_dir);
+        members.announce(String::new);
+        inner.supervisor.check()?;
+        Ok(node)
+    }
+
+    /// Builds the layers, each on the ones below it. Starts nothing.
+    fn assemble(
+        &self,
+        replica: Replica,
+        effects: Effects,
+        (memory, disk): (MemoryBudget, DiskBudget),
+        keeper: Keeper,
+        writer: Option<Arc<Writer>>,
+    ) -> Arc<Monitor> {
+        let extensions = Extensions {
+            find_checkpoint: Writer::finder(writer.clone()),
+            resolution_writes: crate::fleet::knowledge::replacement_writes,
+        };
+        let (state, alerting) = (DataState::new(self.key_retention, extensions), Arc::<Alerting>::default());
+        let listeners = vec![state.clone().conflict_listener(), alerting.clone().conflict_listener()];
+        let runtime = Runtime::new(replica, effects, listeners, Faults::new(self.chaos), memory, disk);
+        let node = DataNode::new(Arc::new(runtime), state);
+        let services = Services::new(&node, self.checks.clone());
+        let fleet = Fleet {
+            cache: Cache::new(&node, self.cache),
+            instances: Instances::new(&services),
+            knowledge: Knowledge::new(&node, self.embeddings.clone()),
+            services,
+        };
+        let (members, checkpoints) = (Members::new(&node, keeper), Checkpoints::new(&node, writer));
+        Arc::new(Monitor { node, members, fleet, checkpoints, alerting, trends: Default::default() })
+    }
+
+    fn config(&self, dir: Option<&DataDir>, found: Option<ClusterId>, rebuilt: bool) -> Config {
+        Config {
+            name: self.name.clone(),
+            incarnation: Incarnation(random()),
+            found,
+            joins: !self.network.seeds.is_empty(),
+            rebuilt,
+            disk_id: dir.map_or(0, |dir| disk_id(dir.path())),
+            max_clock_skew_ms: self.max_clock_skew_ms,
+            replace_voters_after_ms: u64::try_from(self.replace_voters_after.as_millis()).unwrap_or(u64::MAX),
+            limits: self.limits,
+            hooks: Hooks::default(),
+            custom_resolvers: self.custom_resolvers.clone(),
+            region: self.region.clone(),
+            software: concat!("folkmoot/", env!("CARGO_PKG_VERSION")).to_owned(),
+        }
+    }
+
+    /// Passes the addresses to join to the network. Returns the settings that decide which cluster key the node uses.
+    fn key_sources(&mut self) -> Result<Sources, RunError> {
+        let mut string: Option<JoinString> = None;
+        for join in std::mem::take(&mut self.join) {
+            match join.map_err(RunError::Settings)? {
+                Join::Address(_) if self.restore.is_some() => {
+                    let why = "--restore creates a new cluster, so this node cannot join an address: remove it from \
+                               --join, and from `join` in the settings. Then let the others join this node";
+                    return Err(RunError::Settings(why.to_owned()));
+                }
+                Join::Address(address) => self.network.seeds.push(address),
+                Join::String(_) if string.is_some() => {
+                    let why = "give only one join string: check --join, --join-file and the settings of the same names";
+                    return Err(RunError::Settings(why.to_owned()));
+                }
+                Join::String(given) if self.restore.is_some() => string = Some(given),
+                Join::String(given) => self.network.seeds.extend_from_slice(string.insert(given).addresses()),
+            }
+        }
+        // Every node that connects becomes a member and gets all data. So an open listener needs a key or a list.
+        let needs_key = !self.insecure && self.network.allow.is_none();
+        let open = self.network.listen.iter().chain(&self.network.advertise).find(|address| net::is_open(address));
+        let exposed = open.or(self.network.listen.first().filter(|_| !self.trust_loopback));
+        let exposed = exposed.filter(|_| needs_key).cloned();
+        let swarm_key = self.swarm_key.take();
+        Ok(Sources { string, swarm_key, exposed, joins: !self.network.seeds.is_empty() })
+    }
+
+    fn open(&self, dir: Option<&DataDir>, node: &NodeId) -> Result<Opened, RunError> {
+        if let Some(dir) = dir.filter(|_| self.store != StoreKind::Memory) {
+            return open::open(dir, self.store, node, !self.network.seeds.is_empty());
+        }
+        Ok(Opened { store: None, loaded: Loaded::default(), set_aside: None })
+    }
+}
+
+impl Node {
+    /// Starts the background tasks that every node has.
+    fn spawn_tasks(&self, dir: Weak<DataDir>) {
+        let Monitor { node, members, fleet, .. } = &**self.monitor();
+        let (monitor, supervisor) = (self.monitor(), node.supervisor());
+        supervisor.spawn("watchdog", Ends::WithNode, crate::runtime::watchdog::count_ticks(node.inner.clone()));
+        supervisor.spawn("cursors", Ends::WithNode, crate::data::find::forget_idle_cursors(node.clone()));
+        supervisor.spawn("keys", Ends::WhenDone, crate::cluster::keys::keep(members.keys()));
+        supervisor.spawn("knowledge", Ends::WithNode, crate::fleet::knowledge::follow(fleet.knowledge.clone()));
+        supervisor.spawn("reports", Ends::WithNode, crate::fleet::messages::send_reports(node.clone()));
+        supervisor.spawn("advisor", Ends::WithNode, crate::data::advisor::retrain_on_decisions(node.clone()));
+        supervisor.spawn("standing", Ends::WhenDone, crate::runtime::standing::follow(node.inner.clone()));
+        supervisor.spawn("rejoin", Ends::WithNode, crate::cluster::membership::come_back(members.clone()));
+        supervisor.spawn(
+            "announcement",
+            Ends::WithNode,
+            crate::cluster::membership::correct_announcement(members.clone()),
+        );
+        let path = dir.upgrade().map(|dir| dir.path().to_owned());
+        supervisor.spawn(
+            "namesakes",
+            Ends::WithNode,
+            crate::cluster::namesakes::replace_namesakes(members.clone(), path),
+        );
+        supervisor.spawn("leases", Ends::WithNode, crate::fleet::leases::tidy(node.clone()));
+        supervisor.spawn("capacity", Ends::WithNode, crate::fleet::capacity::maintain(node.clone()));
+        supervisor.spawn("services", Ends::WithNode, crate::fleet::services::check(fleet.services.clone()));
+        supervisor.spawn("instances", Ends::WithNode, crate::fleet::instances::follow(fleet.instances.clone()));
+        supervisor.spawn("alerts", Ends::WithNode, crate::monitoring::alerts::evaluate_regularly(monitor.clone()));
+        supervisor.spawn("inspection", Ends::WithNode, crate::monitoring::alerts::inspect_regularly(monitor.clone()));
+        supervisor.spawn("webhook", Ends::WithNode, crate::monitoring::alerts::notify(monitor.clone()));
+        supervisor.spawn("cache", Ends::WithNode, crate::fleet::cache::sweep(fleet.cache.clone()));
+        supervisor.spawn("idempotency", Ends::WithNode, crate::data::idempotency::delete_expired(node.clone()));
+        supervisor.spawn("expiry", Ends::WithNode, crate::data::expiry::mark_expired(node.clone(), dir));
+        supervisor.spawn(
+            "retention",
+            Ends::WithNode,
+            crate::fleet::finished_tasks::delete_finished_tasks(node.clone()),
+        );
+        supervisor.spawn("workers", Ends::WithNode, crate::fleet::silent_workers::remove_silent_workers(node.clone()));
+        supervisor.spawn("cleanup", Ends::WithNode, crate::data::expiry::clean_up(node.clone()));
+        supervisor.spawn("watches", Ends::WithNode, crate::data::filtered::forget_idle(node.clone()));
+        supervisor.spawn("trends", Ends::WithNode, crate::monitoring::trends::sample(monitor.clone()));
+        supervisor.spawn("lag", Ends::WithNode, crate::cluster::lag::sample(members.clone()));
+    }
+
+    /// Waits for the addresses of the listeners, because other nodes need them. The addresses are known shortly after
+    /// the ports are bound.
+    async fn wait_listening(&self, wanted: usize) {
+        const WAIT: Duration = Duration::from_secs(2);
+        let Some(net) = &self.data().inner.effects.net else { return };
+        if !self.data().inner.wait_until(WAIT, || net.listen_addresses().len() >= wanted).await {
+            tracing::warn!("a listener has no address yet; this node announces it later");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn until_reached(node: &Node, voters: usize) {
+        let reached = || node.data().inner.replica.read().voters_reached();
+        let mut due = tokio::time::interval(Duration::from_millis(20));
+        let waiting = async { while reached() != (voters, 5) && node.data().tick(&mut due).await {} };
+        assert!(tokio::time::timeout(Duration::from_secs(60), waiting).await.is_ok(), "{:?}", reached());
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn without_a_full_mesh_a_member_gets_its_links_to_all_voters_back() {
+        let mut nodes: Vec<Node> = Vec::new();
+        for number in 0..10 {
+            let region = if number < 5 { "west" } else { "east" };
+            let mut builder = Node::builder().name(format!("n{number}")).region(region).listen("127.0.0.1:0");
+            builder.limits.mesh_members = 2;
+            builder.vote = region == "west";
+            if let Some(net) = nodes.first().and_then(|first| first.data().inner.effects.net.as_ref()) {
+                builder = builder.join(net.listen_addresses()[0].to_string());
+            }
+            nodes.push(builder.start().await.unwrap());
+        }
+        for node in &nodes {
+            until_reached(node, 5).await;
+        }
+        for node in nodes.iter().filter(|node| !node.data().inner.replica.read().ballots().is_voter(&node.id())) {
+            node.chaos().set_blocked(nodes.iter().map(Node::id));
+            until_reached(node, 0).await;
+            node.chaos().set_blocked([]);
+            until_reached(node, 5).await;
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! A node as this layer and the layers above see it.
+
+use std::fmt;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use folkmoot_contract::{CheckpointView, LACKS_DATA};
+use folkmoot_core::clock::{NodeId, ReplicaId};
+use folkmoot_core::conflict::Conflict;
+use folkmoot_core::engine::Now;
+use folkmoot_fleet::capacity::Accounts;
+use folkmoot_fleet::tasks::queue_index::QueueIndex;
+use futures::future::BoxFuture;
+use serde_json::Value as Json;
+use tokio::time::Interval;
+
+use super::advisor::Training;
+use super::conflicts::Tracker;
+use super::drafting::Drafting;
+use super::expiry::{NotedAges, SavingAges};
+use super::filtered::Sessions;
+use super::find::Searches;
+use super::idempotency::{KeyBudget, KeyRetention, KeyedRequest};
+use super::write::DocumentWrite;
+#[cfg(doc)]
+use crate::Node;
+use crate::runtime::driver::ConflictListener;
+use crate::runtime::handle::Runtime;
+use crate::runtime::supervisor::Supervisor;
+
+/// The runtime of a node with its documents. Every handle and background task builds on one. Unlike a [`Node`], it does
+/// not keep the node running.
+#[derive(Clone)]
+pub struct DataNode {
+    pub(crate) inner: Arc<Runtime>,
+    pub(crate) state: Arc<DataState>,
+    /// Set in the handle of one request that has an idempotency key.
+    pub(super) keyed: Option<Arc<KeyedRequest>>,
+}
+
+/// What this layer keeps in memory beside the replica.
+pub(crate) struct DataState {
+    pub drafting: Drafting,
+    pub conflicts: Tracker,
+    pub noted_ages: NotedAges,
+    pub saving_ages: SavingAges,
+    pub filtered: Sessions,
+    pub(super) training: Training,
+    pub(super) idempotency: KeyBudget,
+    pub(super) searches: Searches,
+    /// Workflows get these two from their [`Host`](folkmoot_fleet::Host).
+    pub(super) queue_index: Mutex<QueueIndex>,
+    pub(super) accounts: Accounts<Instant>,
+    pub(super) extensions: Extensions,
+}
+
+/// What the layers above add to this one.
+pub(crate) struct Extensions {
+    /// The id of a checkpoint can name a moment.
+    pub find_checkpoint: FindCheckpoint,
+    /// Further writes for the transaction that resolves a conflict with a value.
+    pub resolution_writes: fn(&Conflict, &Json) -> Vec<DocumentWrite>,
+}
+
+pub(crate) type FindCheckpoint = Box<dyn Fn(String) -> BoxFuture<'static, Option<CheckpointView>> + Send + Sync>;
+
+impl DataState {
+    pub fn new(key_retention: KeyRetention, extensions: Extensions) -> Arc<Self> {
+        let (drafting, conflicts, noted_ages, saving_ages, filtered) = Default::default();
+        let (training, searches, queue_index, accounts) = Default::default();
+        let idempotency = KeyBudget::new(key_retention);
+        Arc::new(Self {
+            drafting,
+            conflicts,
+            noted_ages,
+            saving_ages,
+            filtered,
+            training,
+            idempotency,
+            searches,
+            queue_index,
+            accounts,
+            extensions,
+        })
+    }
+
+    pub fn conflict_listener(self: Arc<Self>) -> ConflictListener {
+        Box::new(move |runtime, event, conflict, replica| self.conflicts.on_conflict(runtime, event, conflict, replica))
+    }
+}
+
+impl DataNode {
+    pub(crate) fn new(inner: Arc<Runtime>, state: Arc<DataState>) -> Self {
+        Self { inner, state, keyed: None }
+    }
+
+    /// The same node, for the writes of another request or of none.
+    pub(crate) fn with_request(&self, keyed: Option<KeyedRequest>) -> Self {
+        Self { inner: self.inner.clone(), state: self.state.clone(), keyed: keyed.map(Arc::new) }
+    }
+
+    /// Starts tasks and threads that belong to this node.
+    pub fn supervisor(&self) -> &Supervisor {
+        &self.inner.supervisor
+    }
+
+    pub(crate) fn id(&self) -> NodeId {
+        self.inner.id.node
+    }
+
+    pub(crate) fn replica(&self) -> ReplicaId {
+        self.inner.id
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.inner.name
+    }
+
+    pub(crate) fn addresses(&self) -> Vec<String> {
+        self.inner.effects.net.as_ref().map(crate::net::Handle::addresses).unwrap_or_default()
+    }
+
+    pub(crate) fn now(&self) -> Now {
+        self.inner.now()
+    }
+
+    pub(crate) fn wall_ms(&self) -> u64 {
+        self.now().wall_ms
+    }
+
+    pub(crate) fn lacks_data(&self) -> Option<&'static str> {
+        (!self.inner.has_data.load(Ordering::Relaxed)).then_some(LACKS_DATA)
+    }
+
+    pub(crate) async fn stopping(&self) {
+        self.inner.until_stopping().await;
+    }
+
+    /// Waits for the next tick. Returns false once the node stops.
+    pub(crate) async fn tick(&self, due: &mut Interval) -> bool {
+        self.inner.tick(due).await
+    }
+}
+
+impl fmt::Debug for DataNode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.inner.fmt(f)
+    }
+}

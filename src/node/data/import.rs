@@ -1,0 +1,276 @@
+//! Imports the documents of a backup from `folkmoot export`. Each document is imported separately, so an error in one
+//! does not affect the others.
+//!
+//! A backup is older than the running cluster. So VMs, tasks and locks that are in use stay unchanged. Decided fields
+//! change only by a new decision. The result names every field that differs from the backup.
+
+use std::collections::BTreeSet;
+
+use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::document::collections::Property;
+use folkmoot_core::document::{Address, PlanError, path};
+use folkmoot_fleet::capacity::EscrowError;
+use folkmoot_fleet::deciding::decide_ahead;
+use folkmoot_fleet::{Host, cache, runs, tasks, vms, workers};
+use serde_json::{Map, Value as Json};
+
+#[cfg(doc)]
+use crate::Node;
+use crate::data::DataNode;
+use crate::data::parts::write_whole;
+use crate::data::reserved::{Plain, check_plain, check_schema_change, is_revocation};
+use crate::data::write::decision::{DecideError, Decision};
+use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing, TRIES_MAX, WriteBody, WriteError};
+use crate::runtime::supervisor::broken_as_write_error;
+
+/// The reason why a document was not imported completely.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ImportError {
+    /// The write failed. The cause says whether it was applied.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// The voters did not confirm the decision.
+    #[error(transparent)]
+    Decide(#[from] DecideError),
+    /// The limits of a worker were not restored.
+    #[error(transparent)]
+    Capacity(#[from] EscrowError),
+    /// Other writers keep changing this document.
+    #[error("other writers keep changing {0}: import it again")]
+    Contended(Address),
+    /// An error after a write to the document. `cause` is `None` if the document needs too many slow parts.
+    #[error("{address} is only partly written, and has old and new values. {}", next_step(.cause.as_deref()))]
+    Partial {
+        /// The name of the document.
+        address: Address,
+        /// What went wrong.
+        cause: Option<Box<ImportError>>,
+    },
+}
+
+broken_as_write_error!(ImportError);
+
+impl ImportError {
+    /// Marks an error that follows a write to the document.
+    pub(crate) fn after_write(self, address: &Address) -> Self {
+        match self {
+            Self::Partial { .. } => self,
+            cause => Self::Partial { address: address.clone(), cause: Some(Box::new(cause)) },
+        }
+    }
+}
+
+fn next_step(cause: Option<&ImportError>) -> String {
+    match cause {
+        None => "Repeat the command to continue".to_owned(),
+        Some(ImportError::Contended(_) | ImportError::Write(WriteError::Precondition { .. })) => {
+            "Another writer has changed it. Repeat the command to continue".to_owned()
+        }
+        Some(cause) => {
+            // Remove the claim that nothing was written. It is true only for the failed step.
+            let cause = cause.to_string().replace("; nothing was written", "").replace(". Nothing was changed", "");
+            format!("A later step failed: {cause}. Fix the cause, then repeat the command")
+        }
+    }
+}
+
+impl DataNode {
+    /// See [`Node::import`].
+    pub(crate) async fn import(
+        &self,
+        address: &Address,
+        exported: Map<String, Json>,
+    ) -> Result<Vec<String>, ImportError> {
+        self.check_intact()?;
+        // The value of a cache entry would look new, and could replace a newer one.
+        if cache::is_copy(address.as_str()) {
+            return Ok(Vec::new());
+        }
+        check_plain(self, 0, address, Plain::Whole(&exported))?;
+        // An older schema would undo a rename, also in the documents that are not in the backup.
+        check_schema_change(self, 0, address, Plain::Whole(&exported))?;
+        // An older invalidation would make invalid cache entries valid again.
+        if address.collection() == cache::INVALIDATIONS {
+            return Ok(differing(&exported, &fields_here(self, address)));
+        }
+        let schema = self.schema_of(address.collection());
+        let exported = schema.with_current_names(exported).map_err(|error| WriteError::Plan { index: 0, error })?;
+        let wanted = match address.collection() {
+            vms::COLLECTION => vms::restored(exported),
+            tasks::COLLECTION if tasks::is_task(address.id()) => tasks::restored(exported, self.wall_ms()),
+            _ => exported,
+        };
+        let decision = decision_of_backup(self, address, &wanted, &fields_here(self, address));
+        let request = self.draw();
+        let decide = || async {
+            if decision.set.is_empty() {
+                return Ok(());
+            }
+            match decide_ahead(self, request, address, &decision).await {
+                // This cluster has made another decision since the backup. That decision stays.
+                Ok(_) | Err(DecideError::Held { .. } | DecideError::Differs { .. }) => Ok(()),
+                Err(error) => Err(error),
+            }
+        };
+        // Decide first and write the document later. Otherwise a worker could see a completed task as pending.
+        decide().await?;
+        let wanted = with_grown(self, address, wanted);
+        write_whole(self, address, &wanted, &BTreeSet::new(), None).await?;
+        // Repeat the decision now that the document exists. This writes the decided fields into the document, even if
+        // the voters have already deleted the first decision.
+        decide().await.map_err(|error| ImportError::from(error).after_write(address))?;
+        let mut here = self.if_intact(|| fields_here(self, address))?;
+        here.retain(|field, value| wanted.contains_key(field) || schema.default_of(field) != Some(&*value));
+        let mut kept = differing(&wanted, &here);
+        kept.retain(|field| address.collection() != workers::COLLECTION || !workers::is_own(field));
+        Ok(kept)
+    }
+}
+
+pub(crate) fn fields_here(node: &DataNode, address: &Address) -> Map<String, Json> {
+    node.read(address).ok().and_then(|read| read.document).map(|shown| shown.view.fields).unwrap_or_default()
+}
+
+/// Restores the fields that are not in `stays`. If a field does not accept an older value, it is added to `stays`.
+/// If the write would replace a value that differs from `expected`, it fails with [`ImportError::Contended`].
+pub(crate) async fn write_back(
+    node: &DataNode,
+    address: &Address,
+    wanted: &Map<String, Json>,
+    stays: &mut BTreeSet<String>,
+    expected: Option<&Map<String, Json>>,
+) -> Result<(), ImportError> {
+    let mut tries = 0;
+    while tries < TRIES_MAX {
+        let here = node.read(address)?.document;
+        let (etag, here) = here.map_or_else(Default::default, |shown| (Some(shown.etag), shown.view.fields));
+        if expected.is_some_and(|expected| has_changed(address, stays, expected, &here)) {
+            break;
+        }
+        let stay = |field: &str| stays.contains(field) || is_protected(address, field, &here);
+        let given = wanted.iter().filter(|(field, _)| !stay(field));
+        let kept = here.iter().filter(|(field, _)| stay(field));
+        let fields = given.chain(kept).map(|(field, value)| (field.clone(), value.clone())).collect();
+        let write = DocumentWrite {
+            address: address.clone(),
+            body: WriteBody::Restore(fields),
+            create_only: etag.is_none(),
+            if_match: etag.map(|etag| IfMatch::Tags(vec![etag])),
+            missing: Missing::Create,
+            diff: true,
+        };
+        match node.apply(&[write], Durability::Memory).await {
+            Ok(_) => return Ok(()),
+            Err(WriteError::Precondition { .. }) => tries += 1,
+            Err(error) => match not_taken_back(&error, &here) {
+                Some(field) if stays.insert(field.clone()) => {}
+                _ => return Err(error.into()),
+            },
+        }
+    }
+    Err(ImportError::Contended(address.clone()))
+}
+
+/// Adds the present elements of grow-only sets to `wanted`, because no write can remove them.
+fn with_grown(node: &DataNode, address: &Address, mut wanted: Map<String, Json>) -> Map<String, Json> {
+    let here = fields_here(node, address);
+    for field in fields_of(node, address, |kind| kind == FieldKind::GSet) {
+        if let (Some(Json::Array(wanted)), Some(Json::Array(here))) = (wanted.get_mut(&field), here.get(&field)) {
+            let known: BTreeSet<String> = wanted.iter().map(Json::to_string).collect();
+            wanted.extend(here.iter().filter(|element| !known.contains(&element.to_string())).cloned());
+        }
+    }
+    wanted
+}
+
+pub(crate) fn decided_fields(node: &DataNode, address: &Address) -> BTreeSet<String> {
+    fields_of(node, address, |kind| kind == FieldKind::Quorum)
+}
+
+/// The names of the declared fields whose type matches the predicate `wanted`.
+fn fields_of(node: &DataNode, address: &Address, wanted: impl Fn(FieldKind) -> bool) -> BTreeSet<String> {
+    let replica = node.inner.replica.read();
+    let fields = replica.schema(address.collection()).0.fields.iter();
+    fields.filter(|(_, field)| wanted(field.kind)).map(|(name, _)| name.clone()).collect()
+}
+
+/// The decision that a quorum must make to restore the document.
+fn decision_of_backup(
+    node: &DataNode,
+    address: &Address,
+    wanted: &Map<String, Json>,
+    here: &Map<String, Json>,
+) -> Decision {
+    let differs = |field: &String| wanted.get(field) != here.get(field);
+    let fields = decided_fields(node, address).into_iter().filter(differs);
+    let mut set: Vec<_> = fields.map(|field| (field.clone(), wanted.get(&field).cloned())).collect();
+    match address.collection() {
+        // A backup never decides which host runs a VM.
+        vms::COLLECTION => Decision::default(),
+        tasks::COLLECTION => tasks::decision_of_backup(set, here),
+        // With an older record, a job could run twice in one period. So restore only a missing record.
+        runs::COLLECTION => {
+            set.retain(|(field, _)| field != runs::FIELD || !here.contains_key(field));
+            let record = set.iter().filter(|(field, _)| field == runs::FIELD);
+            Decision { tests: record.map(|(field, _)| (field.clone(), None)).collect(), set, ..Decision::default() }
+        }
+        _ => Decision { set, ..Decision::default() },
+    }
+}
+
+/// True if a field keeps its value in `here`, because a host or a worker owns it, or because it is a revocation.
+fn is_protected(address: &Address, field: &str, here: &Map<String, Json>) -> bool {
+    match address.collection() {
+        collection if !Property::OwnFields.holds_for(collection) => false,
+        vms::COLLECTION => vms::OF_ITS_HOST.contains(&field) && vms::is_run(here),
+        // A heartbeat or a metric from a backup would look fresh.
+        workers::COLLECTION if ["heartbeat", workers::metrics::FIELD].contains(&field) => true,
+        workers::COLLECTION => !here.is_empty() && workers::is_own(field),
+        _ => is_revocation(address, field, here),
+    }
+}
+
+/// True if `old` and `here` differ in a field that [`write_back`] would write.
+pub(crate) fn has_changed(
+    address: &Address,
+    stays: &BTreeSet<String>,
+    old: &Map<String, Json>,
+    here: &Map<String, Json>,
+) -> bool {
+    let is_written = |field: &str| !stays.contains(field) && !is_protected(address, field, here);
+    old.keys().chain(here.keys()).any(|field| is_written(field) && old.get(field) != here.get(field))
+}
+
+/// If a write failed because a field does not accept an older value, returns that field. Returns `None` for all other
+/// errors.
+fn not_taken_back(error: &WriteError, here: &Map<String, Json>) -> Option<String> {
+    let path = match error {
+        WriteError::Frozen { field, .. }
+        | WriteError::Plan {
+            error:
+                PlanError::AlreadyWritten { field }
+                | PlanError::ByBallot { field }
+                | PlanError::Count { field, .. }
+                | PlanError::GrowOnly { field },
+            ..
+        } => field,
+        _ => return None,
+    };
+    Some(path::field(path).into_owned()).filter(|field| here.contains_key(field))
+}
+
+/// The fields whose values differ between `wanted` and `here`, sorted by name.
+pub(crate) fn differing(wanted: &Map<String, Json>, here: &Map<String, Json>) -> Vec<String> {
+    let names: BTreeSet<&String> = wanted.keys().chain(here.keys()).collect();
+    let differs = |field: &&String| match (wanted.get(*field), here.get(*field)) {
+        // Ignore the order of the elements. Sets have no order, so a handwritten file may list them in any order.
+        (Some(Json::Array(a)), Some(Json::Array(b))) => {
+            a != b
+                && BTreeSet::from_iter(a.iter().map(Json::to_string))
+                    != BTreeSet::from_iter(b.iter().map(Json::to_string))
+        }
+        (a, b) => a != b,
+    };
+    names.into_iter().filter(differs).cloned().collect()
+}

@@ -1,0 +1,29 @@
+//! Reads past states of documents from the archive, and writes them back.
+//!
+//! `moment` turns the user's words for a time into a stamp. `state` reads the documents at a moment, and `diff`
+//! compares two states. `ahead` finds writes whose stamps are wrong. `versions` follows the changes through time.
+//! `request` checks a restore, `target` decides how far a document can go back, and `restore` writes the result. All
+//! reads use today's schemas and policies. `recent` lists the latest changes of all documents.
+
+mod ahead;
+mod diff;
+mod error;
+mod moment;
+mod recent;
+mod request;
+mod restore;
+mod state;
+mod target;
+#[cfg(test)]
+pub(crate) mod tests;
+mod versions;
+mod view;
+
+pub use error::PastError;
+pub use moment::{Moment, ParseMomentError};
+pub use state::{History, PastPage, selection};
+pub(crate) use state::{Reader, State, show_copy};
+pub use versions::{PastChange, replay_of};
+
+/// A page or a batch ends when its values have this size.
+const PAGE_BYTES_MAX: usize = 2 << 20;

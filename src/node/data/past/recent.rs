@@ -1,0 +1,71 @@
+//! Lists the latest changes of many documents, each with its time and its author.
+
+use std::time::{Duration, Instant};
+
+use folkmoot_contract::{DocumentDiff, RecentChange, RecentChanges, Time};
+use folkmoot_core::clock::HybridTime;
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::patch::text_bytes;
+use folkmoot_core::history::archive::{Changed, Selection, View};
+use folkmoot_fleet::{capacity, services, workers};
+
+use super::versions::previous;
+use super::{Moment, PAGE_BYTES_MAX, PastError};
+use crate::History;
+use crate::runtime::names::{is_internal, is_system, names_of};
+use crate::runtime::shared::block_in_place;
+
+/// Each version of a busy document takes long to read. A page ends early after this time.
+const PAGE_TIME_MAX: Duration = Duration::from_secs(3);
+
+impl History {
+    /// Lists up to `limit` changes since a moment, the newest first. `after` is the time and the document in the `next`
+    /// of the previous page. System documents appear only if `selection` names their collection.
+    pub async fn changes(
+        &self,
+        selection: &Selection,
+        is_visible: impl Fn(&str) -> bool,
+        from: &Moment,
+        after: Option<(Time, &str)>,
+        limit: usize,
+    ) -> Result<RecentChanges, PastError> {
+        let from = self.time_of(from).await?;
+        let (view, coverage) = self.view_at(selection, from, from).await?;
+        let is_named = selection.prefix.contains('/');
+        let is_wanted = |at: HybridTime, name: &str| {
+            let is_listed = !is_internal(name) && (is_named || !is_bookkeeping(collection_of(name)));
+            is_listed && after.is_none_or(|after| (Time(at), name) < after) && is_visible(name)
+        };
+        let until = after.map_or(HybridTime::MAX, |(at, _)| at.0);
+        block_in_place(|| {
+            let changes = view.newest_changes(selection, from..=until, is_wanted, limit.saturating_add(1))?;
+            let (mut items, mut bytes, mut last, began) = (Vec::new(), 0, None, Instant::now());
+            for (index, writes) in changes.chunk_by(|a, b| a.at == b.at && a.document == b.document).enumerate() {
+                if last.is_some() && (index >= limit || bytes >= PAGE_BYTES_MAX || began.elapsed() >= PAGE_TIME_MAX) {
+                    return Ok(RecentChanges { items, next: last, coverage });
+                }
+                last = Some(format!("{},{}", Time(writes[0].at), writes[0].document));
+                let Some(change) = self.change(&view, writes)? else { continue };
+                let values = change.diff.fields.iter().flat_map(|field| field.before.iter().chain(&field.after));
+                bytes += values.map(text_bytes).sum::<usize>();
+                items.push(change);
+            }
+            Ok(RecentChanges { items, next: None, coverage })
+        })
+    }
+
+    /// All `writes` have the same stamp and document. Returns `None` if readers saw no change.
+    fn change(&self, view: &View, writes: &[Changed]) -> Result<Option<RecentChange>, PastError> {
+        let Changed { at, document, .. } = &writes[0];
+        let fields_at = |at| self.version(view, document, at).map(|shown| shown.map(|shown| shown.view.fields));
+        let diff = DocumentDiff::between(document, fields_at(previous(*at))?.as_ref(), fields_at(*at)?.as_ref());
+        let by = names_of(&self.node.inner.replica.read(), writes.iter().map(|write| write.writer.node));
+        Ok(diff.map(|diff| RecentChange { at: Time(*at), by, diff }))
+    }
+}
+
+/// The nodes write these collections by themselves.
+fn is_bookkeeping(collection: &str) -> bool {
+    is_system(collection)
+        || [workers::COLLECTION, capacity::COLLECTION, services::COLLECTION, services::INSTANCES].contains(&collection)
+}

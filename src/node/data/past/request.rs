@@ -1,0 +1,78 @@
+//! Checks a request for a restore, and starts the restore.
+
+use folkmoot_contract::{RestoreReport, RestoreRequest};
+use folkmoot_core::clock::HybridTime;
+use folkmoot_core::document::view::exists;
+use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::history::archive::Selection;
+
+use super::PastError;
+use super::restore::Restore;
+use super::state::{Documents, MEMBERS_WAIT, State, live_documents, selection};
+use crate::runtime::names::names_of;
+use crate::runtime::shared::block_in_place;
+use crate::{History, WriteError};
+
+/// The members that a restore does not reach. They may run the same restore.
+#[derive(Default)]
+pub(super) struct Unreached {
+    pub names: Vec<String>,
+    /// True if at least half of all members are unreached. So at most one side of a partition gets `false`.
+    pub are_many: bool,
+}
+
+impl History {
+    /// Writes the past values of documents again, and deletes documents that were created since. The writes are on this
+    /// node's disk when the call returns. Once it writes, the restore continues even if the caller drops the future.
+    pub async fn restore(&self, request: &RestoreRequest) -> Result<RestoreReport, PastError> {
+        let selection = Selection { after: request.after.clone(), ..selection(&request.documents)? };
+        let moment = request.at.parse()?;
+        let unreached = self.catch_up_with_live_members().await;
+        let past = self.state_at(&selection, &moment).await?;
+        block_in_place(|| self.check_restore(request, &selection, &past))?;
+        let (node, dry_run, force) = (self.node.clone(), request.dry_run, request.force);
+        let work = move || {
+            let restore = Restore { node, selection, state: &past, past: past.reader(), unreached, force };
+            if dry_run { restore.preview() } else { restore.run() }
+        };
+        match tokio::task::spawn_blocking(work).await {
+            Ok(report) => report,
+            Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
+            Err(_) => Err(WriteError::ShuttingDown.into()),
+        }
+    }
+
+    fn check_restore(&self, request: &RestoreRequest, selection: &Selection, past: &State) -> Result<(), PastError> {
+        if !request.force && (past.coverage.future || past.has_gap) {
+            return Err(PastError::Unreliable(past.coverage.clone()));
+        }
+        if request.after.is_some() {
+            return Ok(());
+        }
+        let reader = past.reader();
+        let finds = |selection: &Selection| -> Result<bool, PastError> {
+            let live: Documents<'_> = Box::new(live_documents(&self.node, selection).map(Ok));
+            let mut both = live.chain(reader.documents(selection));
+            Ok(both.find(|found| found.as_ref().map_or(true, |(_, it)| exists(it))).transpose()?.is_some())
+        };
+        if !finds(selection)? {
+            return Err(PastError::NoDocument { documents: request.documents.clone(), at: past.coverage.at });
+        }
+        if !request.force && !selection.exact && finds(&Selection::document(&request.documents))? {
+            return Err(PastError::Ambiguous(request.documents.clone()));
+        }
+        Ok(())
+    }
+
+    /// A restore writes the difference to the live state. So it needs the members' writes up to now.
+    async fn catch_up_with_live_members(&self) -> Unreached {
+        let now = HybridTime::end_of_ms(self.node.wall_ms());
+        self.catch_up_with_members(now, MEMBERS_WAIT).await;
+        let replica = self.node.inner.replica.read();
+        // In a large cluster, most members are not neighbours, so they were not asked.
+        let is_silent =
+            |node: &_| replica.liveness(node) != Liveness::Alive || replica.neighbours().any(|n| n == *node);
+        let names = names_of(&replica, replica.unheard(now).filter(is_silent));
+        Unreached { are_many: !names.is_empty() && 2 * names.len() >= replica.members().present().count(), names }
+    }
+}

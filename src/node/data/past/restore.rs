@@ -1,0 +1,391 @@
+//! Restores documents to a past state, with ordinary writes.
+//!
+//! Most documents are written in batches. If a batch fails, each of its documents is written alone, like a document of
+//! a backup. So a large, frozen or busy document does not hold up the others.
+
+use std::collections::BTreeSet;
+
+use folkmoot_contract::{DiffKind, DocumentDiff, Durability, LeftAlone, RestoreReport, Time};
+use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::document::collections::Writes;
+use folkmoot_core::document::{Address, CellKey, CellRef, Document, Edit, Schema, path};
+use folkmoot_core::history::archive::Selection;
+use folkmoot_fleet::partitions::clash::Register;
+use serde_json::{Map, Value as Json};
+use tokio::runtime::Handle;
+
+use super::diff::differing;
+use super::request::Unreached;
+use super::state::{Reader, State, live_documents, show_copy};
+use super::target::{Comparison, Target};
+use super::{PAGE_BYTES_MAX, PastError};
+use crate::data::conflicts::Recovery;
+use crate::data::import::fields_here;
+use crate::data::parts::write_whole;
+use crate::data::reserved::{Plain, check_plain, rule_of};
+use crate::data::{DataNode, import};
+use crate::{DocumentWrite, IfMatch, ImportError, Missing, WriteBody, WriteError};
+
+/// The documents of one transaction. Other writers wait while it is applied.
+const BATCH_DOCUMENTS: usize = 128;
+/// A restore waits for the disk after this many batches, so that it does not outrun the disk.
+const BATCHES_UNSAVED_MAX: usize = 16;
+/// The maximum length of a list in a report.
+const LISTED_MAX: usize = 1_000;
+
+const AHEAD: &str = "written while a clock was ahead, so its past is uncertain; check with --force --dry-run";
+const TWICE: &str = "this node reaches no majority, and a second restore on the other side would change its counters \
+                     or texts twice; restore it on the larger side, or use --force on one side only";
+
+/// A restore. It runs on its own thread, because it reads files between its writes.
+pub(super) struct Restore<'a> {
+    pub node: DataNode,
+    pub selection: Selection,
+    pub state: &'a State,
+    pub past: Reader<'a>,
+    pub unreached: Unreached,
+    pub force: bool,
+}
+
+/// The plan for a document that differs from its past state.
+struct Step {
+    address: Address,
+    /// The tag of the live document, if it exists.
+    etag: Option<String>,
+    /// The fields of the live document.
+    live: Map<String, Json>,
+    target: Option<Map<String, Json>>,
+    /// `None` if nothing is written.
+    diff: Option<DocumentDiff>,
+    left_alone: Option<LeftAlone>,
+    omitted: BTreeSet<String>,
+    /// True if the document must not be written in a batch.
+    is_alone: bool,
+    bytes: usize,
+}
+
+impl Restore<'_> {
+    pub fn preview(&self) -> Result<RestoreReport, PastError> {
+        let mut report = self.empty_report();
+        let mut steps = self.steps(live_documents(&self.node, &self.selection));
+        let page = take(&mut steps, LISTED_MAX)?;
+        report.next = page.last().filter(|_| steps.next().is_some()).map(|last| last.address.to_string());
+        for step in page {
+            step.count(&mut report);
+            report.changes.extend(step.diff);
+        }
+        Ok(report)
+    }
+
+    pub fn run(&self) -> Result<RestoreReport, PastError> {
+        // Copy the live state first. Otherwise the restore could delete a document that is newer than `undo_at`.
+        let live: Vec<_> = live_documents(&self.node, &self.selection).collect();
+        let (at, undo_at) = (self.state.coverage.at, Time(self.node.history().present()?));
+        tracing::info!(documents = ?self.selection.prefix, %at, %undo_at, "restore started");
+        let mut report = RestoreReport { undo_at: Some(undo_at), ..self.empty_report() };
+        if let Err(cause) = self.write_all(self.steps(live.into_iter()), &mut report) {
+            tracing::warn!(%cause, %undo_at, "restore stopped");
+            return Err(PastError::Interrupted { cause: Box::new(cause), undo_at });
+        }
+        tracing::info!(report.created, report.changed, report.deleted, %undo_at, "restore finished");
+        self.node.state.conflicts.on_recovered(Recovery::Restore);
+        Ok(report)
+    }
+
+    fn empty_report(&self) -> RestoreReport {
+        let (coverage, unreached_members) = (self.state.coverage.clone(), self.unreached.names.clone());
+        RestoreReport { coverage, unreached_members, ..RestoreReport::default() }
+    }
+
+    fn steps<'a>(
+        &'a self,
+        live: impl Iterator<Item = (String, Document)> + 'a,
+    ) -> impl Iterator<Item = Result<Step, PastError>> {
+        let pairs = differing(self.past.documents(&self.selection), Box::new(live.map(Ok)));
+        pairs.filter_map(|pair| {
+            pair.map_err(PastError::from).and_then(|(name, both)| self.step(&name, &both)).transpose()
+        })
+    }
+
+    fn step(&self, name: &str, both: &[Document; 2]) -> Result<Option<Step>, PastError> {
+        let Ok(address) = Address::parse(name) else { return Ok(None) };
+        let shown = both.each_ref().map(|document| show_copy(&self.node, name, document));
+        let [past, live] = shown.each_ref().map(|shown| shown.as_ref().map(|shown| &shown.view));
+        let schema = self.node.inner.replica.read().schema(address.collection()).0.clone();
+        let names = schema.fields.keys().chain(live.into_iter().flat_map(|live| live.fields.keys()));
+        let omitted = names.filter(|field| schema.names(field).any(|it| self.past.omits(address.collection(), it)));
+        let omitted = omitted.flat_map(|field| schema.names(field)).map(str::to_owned).collect();
+        let is_named = !self.selection.prefix.is_empty();
+        let comparison = Comparison { address: &address, schema: &schema, past, live, omitted: &omitted, is_named };
+        let (Target { fields: target, kept }, refusal) = (comparison.target(), comparison.refusal());
+        let diff = DocumentDiff::between(name, live.map(|live| &live.fields), target.as_ref());
+        if diff.is_none() && kept.is_empty() {
+            return Ok(None);
+        }
+        let is_ahead = diff.is_some() && self.is_ahead(name, &both[1], &omitted)?;
+        let may_double =
+            self.unreached.are_many && diff.as_ref().is_some_and(|diff| adds_up(diff, both, &schema, &self.node));
+        let doubt = is_ahead.then_some(AHEAD).or(may_double.then_some(TWICE));
+        let refusal = self.reservation(&address, target.as_ref()).or(refusal.map(str::to_owned));
+        let refusal = refusal.or(doubt.filter(|_| !self.force).map(str::to_owned));
+        let etag = shown[1].as_ref().map(|live| live.etag.clone());
+        // A batch has one stamp. So a document with a future stamp would give the others such a stamp too.
+        let is_alone = is_ahead || live.is_some_and(|live| !live.siblings.is_empty());
+        let (live, bytes) = (live.map(|live| live.fields.clone()), both.iter().map(Document::bytes).sum());
+        let live = live.unwrap_or_default();
+        let mut step = Step { address, etag, live, target, diff, left_alone: None, omitted, is_alone, bytes };
+        match refusal {
+            Some(reason) => step.refuse(reason),
+            None => kept.into_iter().for_each(|(field, reason)| step.keep(field, reason)),
+        }
+        Ok(Some(step))
+    }
+
+    /// The reason why the table of the built-in collections forbids a step.
+    fn reservation(&self, address: &Address, target: Option<&Map<String, Json>>) -> Option<String> {
+        match rule_of(address)? {
+            // A restore must be undoable. So it deletes no document that it cannot create again.
+            (Writes::Never | Writes::OnlyDeletions, owner) => Some(format!("it can only be changed by {owner}")),
+            _ => Some(
+                check_plain(&self.node, 0, address, target.map_or(Plain::Deletion, Plain::Whole)).err()?.to_string(),
+            ),
+        }
+    }
+
+    /// True if the document has writes with stamps in the future. This checks both the history and the live state. An
+    /// old deletion is only in the history. A write in a gap of the history is only in the live state.
+    fn is_ahead(&self, name: &str, live: &Document, omitted: &BTreeSet<String>) -> Result<bool, PastError> {
+        let has_history = |cell: &CellRef<'_>| CellKey::decode(cell.key).is_none_or(|key| !omitted.contains(key.field));
+        let stamps = live.cells().filter(has_history).flat_map(|cell| cell.entries()).map(|entry| entry.at);
+        let trusted = self.node.history().last_trusted_stamp(self.state.coverage.at.0)?;
+        Ok(stamps.max().is_some_and(|latest| latest > trusted) || self.state.has_writes_ahead(name)?)
+    }
+
+    fn write_all(
+        &self,
+        mut steps: impl Iterator<Item = Result<Step, PastError>>,
+        report: &mut RestoreReport,
+    ) -> Result<(), PastError> {
+        let runtime = Handle::current();
+        for number in 1.. {
+            let mut batch = take(&mut steps, BATCH_DOCUMENTS)?;
+            runtime.block_on(self.write_batch(&mut batch))?;
+            batch.iter().for_each(|step| step.count(report));
+            if batch.is_empty() || number % BATCHES_UNSAVED_MAX == 0 {
+                // An empty write waits until all earlier writes are durable.
+                runtime.block_on(self.node.write(Vec::new(), Durability::Local))?;
+            }
+            if batch.is_empty() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn write_batch(&self, batch: &mut [Step]) -> Result<(), PastError> {
+        let plain = batch.iter().filter(|step| step.diff.is_some() && !step.is_alone);
+        let writes: Vec<_> = plain.map(Step::write).collect();
+        let failed = self.node.apply(&writes, Durability::Memory).await.is_err();
+        for step in batch.iter_mut().filter(|step| step.diff.is_some() && (failed || step.is_alone)) {
+            match self.write_alone(step).await {
+                Ok(kept) => kept.into_iter().for_each(|field| step.keep(field, "it is frozen or was written again")),
+                Err(error) => step.fail(&error)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the fields that did not get their planned values.
+    async fn write_alone(&self, step: &Step) -> Result<Vec<String>, ImportError> {
+        let Some(target) = &step.target else {
+            self.node.apply(&[step.write()], Durability::Memory).await?;
+            return Ok(Vec::new());
+        };
+        write_whole(&self.node, &step.address, target, &step.omitted, Some(&step.live)).await?;
+        let overwritten = self.overwrite_siblings(&step.address, target).await;
+        overwritten.map_err(|error| ImportError::from(error).after_write(&step.address))?;
+        let mut kept = import::differing(target, &fields_here(&self.node, &step.address));
+        kept.retain(|field| !step.omitted.contains(field));
+        Ok(kept)
+    }
+
+    /// A write of a whole document skips a value that equals the newest sibling, even if the resolver shows another
+    /// sibling. Such a value needs an explicit edit.
+    async fn overwrite_siblings(&self, address: &Address, target: &Map<String, Json>) -> Result<(), WriteError> {
+        let read = || self.node.read(address).map(|read| read.document.unwrap_or_default());
+        let live = read()?.view;
+        let differs = |name: &&String| path::get(target, name) != path::get(&live.fields, name);
+        for name in live.siblings.keys().filter(differs) {
+            // If the siblings are gone, somebody has just written the field.
+            let now = read()?;
+            let Some(edit) = edit_of(target, name).filter(|_| now.view.siblings.contains_key(name)) else { continue };
+            let edit = DocumentWrite::edit(address.clone(), vec![edit]);
+            let write = DocumentWrite { if_match: Some(IfMatch::Tags(vec![now.etag])), ..edit };
+            match self.node.apply(&[write], Durability::Memory).await {
+                Ok(_) | Err(WriteError::Frozen { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Step {
+    fn write(&self) -> DocumentWrite {
+        DocumentWrite {
+            address: self.address.clone(),
+            body: self.target.clone().map_or(WriteBody::Delete, WriteBody::Restore),
+            diff: true,
+            if_match: self.etag.clone().map(|etag| IfMatch::Tags(vec![etag])),
+            create_only: self.etag.is_none(),
+            missing: Missing::Create,
+        }
+    }
+
+    /// Notes why the document was not restored. Fails if the node cannot write at all, which stops the whole restore.
+    fn fail(&mut self, error: &ImportError) -> Result<(), PastError> {
+        let cause = match error {
+            ImportError::Partial { cause: Some(cause), .. } => &**cause,
+            other => other,
+        };
+        if let ImportError::Write(cause) = cause
+            && matches!(
+                cause,
+                WriteError::Storage(_)
+                    | WriteError::MemoryFull
+                    | WriteError::Fenced(_)
+                    | WriteError::ShuttingDown
+                    | WriteError::Broken(_)
+            )
+        {
+            return Err(match error {
+                ImportError::Partial { .. } => PastError::Partial(Box::new(error.clone())),
+                _ => PastError::Write(cause.clone()),
+            });
+        }
+        match error {
+            // The document still counts as changed, so the user learns how to undo the restore.
+            ImportError::Partial { .. } => {
+                self.left_alone = Some(LeftAlone { partial: true, ..self.left_alone_entry(error.to_string()) })
+            }
+            ImportError::Contended(_) | ImportError::Write(WriteError::Precondition { .. }) => {
+                self.refuse("it changed during the restore: restore it again".to_owned());
+            }
+            _ => self.refuse(error.to_string()),
+        }
+        Ok(())
+    }
+
+    fn left_alone_entry(&self, reason: String) -> LeftAlone {
+        LeftAlone { document: self.address.to_string(), fields: Vec::new(), reason, partial: false }
+    }
+
+    /// Leaves the whole document alone.
+    fn refuse(&mut self, reason: String) {
+        self.diff = None;
+        self.left_alone = Some(self.left_alone_entry(reason));
+    }
+
+    /// Notes that a field does not get its past value.
+    fn keep(&mut self, field: String, reason: &str) {
+        let new = self.left_alone_entry(reason.to_owned());
+        let left = self.left_alone.get_or_insert(new);
+        left.fields.push(field);
+        if !left.reason.contains(reason) {
+            left.reason.extend(["; ", reason]);
+        }
+    }
+
+    fn count(&self, report: &mut RestoreReport) {
+        match self.diff.as_ref().map(|diff| diff.change) {
+            Some(DiffKind::Created) => report.created += 1,
+            Some(DiffKind::Changed) => report.changed += 1,
+            Some(DiffKind::Deleted) => report.deleted += 1,
+            None => {}
+        }
+        report.left_alone_count += u64::from(self.left_alone.is_some());
+        // The caller must learn that a document is only partly written, even if the list is full.
+        if self.left_alone.as_ref().is_some_and(|left| left.partial) {
+            report.left_alone.truncate(LISTED_MAX - 1);
+        }
+        if report.left_alone.len() < LISTED_MAX {
+            report.left_alone.extend(self.left_alone.clone());
+        }
+    }
+}
+
+/// Takes up to `limit` steps, and fewer if their documents are large.
+fn take(steps: &mut impl Iterator<Item = Result<Step, PastError>>, limit: usize) -> Result<Vec<Step>, PastError> {
+    let (mut taken, mut bytes) = (Vec::new(), 0);
+    while taken.len() < limit && bytes < PAGE_BYTES_MAX {
+        let Some(step) = steps.next().transpose()? else { break };
+        bytes += step.bytes;
+        taken.push(step);
+    }
+    Ok(taken)
+}
+
+/// True if a changed field has a type in which two equal changes add up when they merge.
+fn adds_up(diff: &DocumentDiff, both: &[Document; 2], schema: &Schema, node: &DataNode) -> bool {
+    // Version 0.2 sets a counter by adding the difference.
+    let counters_add_up = !node.inner.replica.read().is_gate_open();
+    let registers = both.iter().flat_map(Document::cells).filter_map(|cell| Register::of(&cell));
+    let mut adding = registers
+        .filter(|(_, kind)| kind.is_counter() && counters_add_up || matches!(kind, FieldKind::Text | FieldKind::Json));
+    diff.change != DiffKind::Deleted
+        && adding.any(|(of, _)| diff.fields.iter().any(|it| it.field == schema.current_name(&of.field)))
+}
+
+/// The edit that gives a register its value in `fields`.
+fn edit_of(fields: &Map<String, Json>, register: &str) -> Option<Edit> {
+    let value = path::get(fields, register)?.clone();
+    Some(match path::split(register) {
+        (field, None) => Edit::Set { field: field.into(), value },
+        (field, Some(key)) => Edit::SetKey { field: field.into(), key: key.into(), value },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::super::tests::{fields, now, put};
+    use super::*;
+    use crate::Node;
+
+    #[tokio::test]
+    async fn a_write_during_a_restore_stays_and_is_reported() {
+        let node = Node::builder().start().await.unwrap();
+        let names = ["c/busy", "c/quiet"];
+        for name in names {
+            put(&node, name, json!({ "v": "good" })).await;
+        }
+        let (selection, at) = (Selection::prefix("c/"), now(&node));
+        for name in names {
+            put(&node, name, json!({ "v": "bad" })).await;
+        }
+        let state = node.history().state_at(&selection, &at.parse().unwrap()).await.unwrap();
+        let (past, unreached) = (state.reader(), Unreached::default());
+        let restore = Restore { node: node.data().clone(), selection, state: &state, past, unreached, force: false };
+        let mut batch = take(&mut restore.steps(live_documents(node.data(), &restore.selection)), 2).unwrap();
+        put(&node, "c/busy", json!({ "v": "bad", "paid": true })).await;
+        restore.write_batch(&mut batch).await.unwrap();
+        assert_eq!(
+            names.map(|name| fields(&node, name)),
+            [json!({ "v": "bad", "paid": true }), json!({ "v": "good" })]
+        );
+        assert!(batch[0].left_alone.as_ref().unwrap().reason.contains("changed during the restore"));
+
+        let (step, mut report) = (&mut batch[1], RestoreReport::default());
+        let address = step.address.clone();
+        step.fail(&ImportError::Contended(address.clone()).after_write(&address)).unwrap();
+        report.left_alone = vec![step.left_alone_entry("another reason".to_owned()); LISTED_MAX];
+        step.count(&mut report);
+        assert_eq!((report.changed, report.left_alone.len()), (1, LISTED_MAX));
+        assert!(report.left_alone[LISTED_MAX - 1].partial);
+        let stopping = ImportError::Write(WriteError::ShuttingDown);
+        assert!(matches!(step.fail(&stopping), Err(PastError::Write(WriteError::ShuttingDown))));
+        let said = step.fail(&stopping.after_write(&address)).unwrap_err().to_string();
+        assert!(said.starts_with("c/quiet is only partly written") && !said.contains("nothing was written"), "{said}");
+    }
+}

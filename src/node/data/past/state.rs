@@ -1,0 +1,232 @@
+//! Reads documents as they were at a moment.
+
+use std::ops::Bound;
+use std::time::Duration;
+
+use folkmoot_contract::{Coverage, Scope, Time};
+use folkmoot_core::clock::HybridTime;
+use folkmoot_core::document::view::exists;
+use folkmoot_core::document::{Address, AddressError, Document};
+use folkmoot_core::history::archive::{ArchiveError, Past, Selection, View};
+
+use super::{Moment, PAGE_BYTES_MAX, PastError};
+#[cfg(doc)]
+use crate::Node;
+use crate::Shown;
+use crate::data::DataNode;
+use crate::data::read::{copy_if_large, show};
+use crate::runtime::shared::block_in_place;
+
+/// The maximum time to wait until the reachable members have confirmed their writes.
+pub(super) const MEMBERS_WAIT: Duration = Duration::from_secs(1);
+/// A reader of the live state releases the replica's lock after this many documents.
+const COPIED_AT_ONCE: usize = 256;
+/// Up to this many changed documents are read one by one. For more, a scan is faster.
+const CHANGED_MAX: usize = 1_000;
+
+/// Documents in the order of their names, including deleted ones.
+pub(crate) type Documents<'a> = Box<dyn Iterator<Item = Result<(String, Document), ArchiveError>> + 'a>;
+
+/// Parses the name of a document (`vms/vm-1`), of a collection (`vms` or `vms/`), or a prefix (`tasks/run-7/`,
+/// `vms/eu-*`, `*`). A plain name is never a prefix, so a restore of `vms/1` does not change `vms/10`.
+/// After `=`, the text is always the name of one document, even if it ends in `*` or `/`.
+pub fn selection(text: &str) -> Result<Selection, AddressError> {
+    if let Some(name) = text.strip_prefix('=') {
+        return Ok(Selection::document(Address::parse(name)?.as_str()));
+    }
+    if text == "*" {
+        return Ok(Selection::prefix(""));
+    }
+    Ok(text.parse::<Scope>()?.into())
+}
+
+/// A page of a collection at a moment.
+#[derive(Debug, Clone)]
+pub struct PastPage {
+    /// The documents with their ids.
+    pub items: Vec<(String, Shown)>,
+    /// The value of `after` for the next page.
+    pub next: Option<String>,
+    /// Says whether the history is complete at this moment.
+    pub coverage: Coverage,
+}
+
+/// The state at a moment.
+pub(crate) struct State {
+    node: DataNode,
+    /// `None` for the live state.
+    view: Option<View>,
+    pub coverage: Coverage,
+    /// True if the history lacks writes. A state can also be incomplete without such a gap, if a clock was ahead.
+    pub has_gap: bool,
+}
+
+impl State {
+    /// True if this state lacks a write of the document, because the write has a stamp in the future.
+    pub fn has_writes_ahead(&self, name: &str) -> Result<bool, PastError> {
+        let Some(view) = self.view.as_ref().filter(|_| self.coverage.clock_ahead) else { return Ok(false) };
+        self.node.history().has_writes_ahead(view, &Selection::document(name), self.coverage.at.0)
+    }
+
+    /// Narrows a selection to the documents that can differ between the two states, in the order of their names.
+    pub fn differing_from(&self, other: &Self, selection: &Selection) -> Result<Vec<Selection>, PastError> {
+        let [a, b] = [self, other].map(|state| state.view.as_ref().map_or(HybridTime::MAX, |_| state.coverage.at.0));
+        let is_exact = self.coverage.complete && other.coverage.complete && !selection.exact;
+        let changed = match other.view.as_ref().or(self.view.as_ref()).filter(|_| is_exact) {
+            Some(view) => view.changed_documents(selection, a.min(b)..=a.max(b), CHANGED_MAX)?,
+            None => None,
+        };
+        Ok(changed
+            .map_or_else(|| vec![selection.clone()], |names| names.iter().map(|it| Selection::document(it)).collect()))
+    }
+
+    pub fn reader(&self) -> Reader<'_> {
+        Reader { node: &self.node, past: self.view.as_ref().map(|view| view.at(self.coverage.at.0)) }
+    }
+}
+
+/// Reads a [`State`].
+pub(crate) struct Reader<'a> {
+    node: &'a DataNode,
+    past: Option<Past<'a>>,
+}
+
+impl Reader<'_> {
+    /// The iterator blocks on files.
+    pub fn documents<'a>(&'a self, selection: &'a Selection) -> Documents<'a> {
+        match &self.past {
+            Some(past) => Box::new(past.documents(selection)),
+            None => Box::new(live_documents(self.node, selection).map(Ok)),
+        }
+    }
+
+    /// True if this state lacks the field, because the field has no history.
+    pub fn omits(&self, collection: &str, field: &str) -> bool {
+        self.past.as_ref().is_some_and(|past| past.omits(collection, field))
+    }
+
+    /// Reads a document of this state. Returns `None` if it is deleted.
+    pub fn show(&self, name: &str, document: &Document) -> Option<Shown> {
+        if self.past.is_some() { show_past(self.node, name, document) } else { show_copy(self.node, name, document) }
+    }
+
+    /// Reads up to `limit` existing documents. The second result is true if more follow.
+    fn page(&self, selection: &Selection, limit: usize) -> Result<(Vec<(String, Shown)>, bool), PastError> {
+        let (mut items, mut bytes) = (Vec::new(), 0);
+        for found in self.documents(selection) {
+            let (name, document) = found?;
+            if exists(&document) && (items.len() >= limit || bytes >= PAGE_BYTES_MAX) {
+                return Ok((items, true));
+            }
+            if let Some(shown) = self.show(&name, &document) {
+                bytes += document.bytes();
+                items.push((name, shown));
+            }
+        }
+        Ok((items, false))
+    }
+}
+
+/// The past states of documents. All reads use today's schemas and policies.
+#[derive(Clone, Debug)]
+pub struct History {
+    pub(super) node: DataNode,
+}
+
+impl DataNode {
+    /// See [`Node::history`].
+    pub(crate) fn history(&self) -> History {
+        History { node: self.clone() }
+    }
+}
+
+impl History {
+    /// Reads a document as it was at a moment. The first result is `None` if it did not exist then.
+    pub async fn read(&self, address: &Address, at: &Moment) -> Result<(Option<Shown>, Coverage), PastError> {
+        let selection = Selection::document(address.as_str());
+        let state = self.state_at(&selection, at).await?;
+        let (mut items, _) = block_in_place(|| state.reader().page(&selection, 1))?;
+        Ok((items.pop().map(|(_, shown)| shown), state.coverage))
+    }
+
+    /// Like [`Node::list`], at a moment. Read the next pages at `coverage.at`, so that all show the same state.
+    pub async fn list(
+        &self,
+        collection: &str,
+        prefix: &str,
+        after: Option<&str>,
+        limit: usize,
+        at: &Moment,
+    ) -> Result<PastPage, PastError> {
+        let after = after.filter(|after| *after >= prefix).map(|after| format!("{collection}/{after}"));
+        let selection = Selection { after, ..Selection::prefix(&format!("{collection}/{prefix}")) };
+        let state = self.state_at(&selection, at).await?;
+        let (mut items, has_more) = block_in_place(|| state.reader().page(&selection, limit))?;
+        items.iter_mut().for_each(|(name, _)| name.replace_range(..=collection.len(), ""));
+        let next = items.last().filter(|_| has_more).map(|(id, _)| id.clone());
+        Ok(PastPage { items, next, coverage: state.coverage })
+    }
+
+    pub(crate) async fn state_at(&self, selection: &Selection, moment: &Moment) -> Result<State, PastError> {
+        let at = Time(self.time_of(moment).await?);
+        if *moment == Moment::Now {
+            let coverage = Coverage { at, complete: true, complete_from: Some(at), ..Coverage::default() };
+            return Ok(State { node: self.node.clone(), view: None, coverage, has_gap: false });
+        }
+        let (view, mut coverage) = self.view_at(selection, at.0, at.0).await?;
+        let has_gap = !coverage.complete;
+        coverage.clock_ahead = block_in_place(|| self.has_writes_ahead(&view, selection, at.0))?;
+        coverage.complete &= !coverage.clock_ahead;
+        Ok(State { node: self.node.clone(), view: Some(view), coverage, has_gap })
+    }
+
+    /// The coverage describes the time `at`. A node without history looks for a peer whose history reaches `from`.
+    pub(super) async fn view_at(
+        &self,
+        selection: &Selection,
+        from: HybridTime,
+        at: HybridTime,
+    ) -> Result<(View, Coverage), PastError> {
+        let future = self.is_future(at)?;
+        // Wait for the members first, so that the view has all writes that they confirmed.
+        let missing_members = self.catch_up_with_members(at, if future { Duration::ZERO } else { MEMBERS_WAIT }).await;
+        // Before its first catch-up, a node knows neither the missing writes nor the missing members.
+        let has_data = self.node.lacks_data().is_none();
+        let mut view = self.view(selection, from).await?;
+        view.trust_until(self.last_trusted_stamp(at)?);
+        let complete = has_data && view.at(at).is_complete();
+        let complete_from = view.complete_from().filter(|_| has_data).map(Time);
+        Ok((view, Coverage { at: Time(at), complete, complete_from, missing_members, future, clock_ahead: false }))
+    }
+}
+
+/// Copies documents of the live state. A copy shares its pages with the original.
+pub(super) fn live_documents(node: &DataNode, selection: &Selection) -> impl Iterator<Item = (String, Document)> {
+    let prefix = selection.prefix.as_str();
+    let is_selected = move |name: &str| if selection.exact { name == prefix } else { name.starts_with(prefix) };
+    let mut after = selection.after.clone().filter(|after| after.as_str() >= prefix);
+    let pages = std::iter::from_fn(move || {
+        let replica = node.inner.replica.read();
+        let all = replica.state().names_from(after.as_deref().map_or(Bound::Included(prefix), Bound::Excluded));
+        let page = all.take_while(|(name, _)| is_selected(name)).take(COPIED_AT_ONCE);
+        let page: Vec<_> = page.map(|(name, document)| (name.to_string(), document.clone())).collect();
+        after = Some(page.last()?.0.clone());
+        Some(page)
+    });
+    pages.flatten()
+}
+
+/// Reads a document that is not part of the replica. Returns `None` if it is deleted.
+pub(crate) fn show_copy(node: &DataNode, name: &str, document: &Document) -> Option<Shown> {
+    let (now, replica) = (node.now(), node.inner.replica.read());
+    let Some(copied) = copy_if_large(&replica, name, document) else { return show(&replica, name, document, now) };
+    drop(replica);
+    node.show_copied(&copied, now)
+}
+
+/// Like [`show_copy`], without the marks that describe the present.
+pub(super) fn show_past(node: &DataNode, name: &str, document: &Document) -> Option<Shown> {
+    let Shown { mut view, etag, .. } = show_copy(node, name, document)?;
+    view.ttl_ms.clear();
+    Some(Shown { view, etag, ..Shown::default() })
+}

@@ -1,0 +1,127 @@
+//! Decides how far a restore can change a document.
+
+use std::collections::BTreeSet;
+
+use folkmoot_core::crdt::{FieldKind, Value};
+use folkmoot_core::document::{Address, DocumentView, Field, Schema};
+use folkmoot_fleet::{tasks, vms, workers};
+use serde_json::{Map, Value as Json};
+
+use crate::data::reserved::is_revocation;
+use crate::runtime::names::is_system;
+
+/// A document in the past and now. A state is `None` if the document does not exist in it.
+pub(super) struct Comparison<'a> {
+    pub address: &'a Address,
+    pub schema: &'a Schema,
+    pub past: Option<&'a DocumentView>,
+    pub live: Option<&'a DocumentView>,
+    /// The fields without history.
+    pub omitted: &'a BTreeSet<String>,
+    /// True if the request names the collection.
+    pub is_named: bool,
+}
+
+/// The state that a restore writes.
+#[derive(Default)]
+pub(super) struct Target {
+    /// `None` deletes the document.
+    pub fields: Option<Map<String, Json>>,
+    /// The fields that do not get their past values, each with the reason.
+    pub kept: Vec<(String, &'static str)>,
+}
+
+impl Comparison<'_> {
+    /// The reason why a restore must not write the document at all.
+    pub fn refusal(&self) -> Option<&'static str> {
+        let collection = self.address.collection();
+        match (self.past, self.live) {
+            _ if !self.is_named && is_system(collection) => Some("a system collection is restored only if you name it"),
+            (None, Some(_)) if self.runs() => Some("not deleted, because the VM is running"),
+            // Otherwise a second restore could create the token again, as it was before its revocation.
+            (None, Some(live)) if live.fields.keys().any(|field| is_revocation(self.address, field, &live.fields)) => {
+                Some("not deleted, because a revocation is final")
+            }
+            (None, Some(live)) if !live.decided.is_empty() => Some("not deleted, because a quorum decided its fields"),
+            (None, Some(live)) if live.fields.keys().any(|field| self.omitted.contains(field)) => {
+                Some("not deleted, because it has fields without history")
+            }
+            (Some(past), None) if collection == tasks::COLLECTION && past.fields.contains_key("state") => {
+                Some("not created, because the task would run again")
+            }
+            _ => None,
+        }
+    }
+
+    pub fn target(&self) -> Target {
+        let Some(past) = self.past else { return Target::default() };
+        let is_vm = self.address.collection() == vms::COLLECTION;
+        let mut wanted = if is_vm { vms::restored(past.fields.clone()) } else { past.fields.clone() };
+        let names: BTreeSet<String> = self.views().flat_map(|view| view.fields.keys()).cloned().collect();
+        let mut kept = Vec::new();
+        for name in names {
+            let (old, live) = (wanted.remove(&name), self.live.and_then(|live| live.fields.get(&name)));
+            let (value, reason) = match self.protection(&name) {
+                Some(reason) => (live.cloned(), reason),
+                None if old.as_ref() != past.fields.get(&name) => (old, "a restore does not start a VM"),
+                None => (nearest(self.schema.field(&name), old, live), "the type of the field cannot go back"),
+            };
+            if value.as_ref() != past.fields.get(&name) && !self.omitted.contains(&name) {
+                kept.push((name.clone(), reason));
+            }
+            wanted.extend(value.map(|value| (name, value)));
+        }
+        Target { fields: Some(wanted), kept }
+    }
+
+    /// The reason why a field keeps its present value.
+    fn protection(&self, name: &String) -> Option<&'static str> {
+        let is_declared = self.schema.field(name).is_some_and(|field| field.kind == FieldKind::Quorum);
+        let reasons = [
+            (self.omitted.contains(name), "the field has no history"),
+            (is_declared || self.views().any(|view| view.decided.contains(name)), "only a quorum can change the field"),
+            (vms::OF_ITS_HOST.contains(&name.as_str()) && self.runs(), "the VM is running"),
+            (self.live.is_some_and(|live| is_revocation(self.address, name, &live.fields)), "a revocation is final"),
+            (
+                self.address.collection() == workers::COLLECTION && workers::is_own(name),
+                "only the worker can change the field",
+            ),
+        ];
+        reasons.into_iter().find_map(|(applies, reason)| applies.then_some(reason))
+    }
+
+    fn runs(&self) -> bool {
+        self.address.collection() == vms::COLLECTION && self.live.is_some_and(|live| vms::is_run(&live.fields))
+    }
+
+    fn views(&self) -> impl Iterator<Item = &DocumentView> {
+        self.past.into_iter().chain(self.live)
+    }
+}
+
+/// The value closest to `past` that a write can give a field that now has the value `live`.
+fn nearest(field: Option<&Field>, past: Option<Json>, live: Option<&Json>) -> Option<Json> {
+    let (Some(field), Some(live)) = (field, live) else { return past };
+    let order = |past: &Json| Value::compare(&Value::from_json(past), &Value::from_json(live));
+    match (field.kind, past) {
+        (FieldKind::GCounter | FieldKind::Max, Some(past)) if order(&past).is_lt() => Some(live.clone()),
+        (FieldKind::Min, Some(past)) if order(&past).is_gt() => Some(live.clone()),
+        (FieldKind::Fww, Some(_)) | (FieldKind::GSet, None) => Some(live.clone()),
+        (FieldKind::GSet, Some(Json::Array(past))) => {
+            let mut all = live.as_array().cloned().unwrap_or_default();
+            let present: BTreeSet<String> = all.iter().map(Json::to_string).collect();
+            if past.iter().filter(|element| present.contains(&element.to_string())).count() == all.len() {
+                return Some(past.into());
+            }
+            all.extend(past.into_iter().filter(|element| !present.contains(&element.to_string())));
+            Some(all.into())
+        }
+        (FieldKind::Map, Some(Json::Object(past))) => {
+            let of_key = |(key, past): (String, Json)| {
+                nearest(field.of_key().as_ref(), Some(past), live.get(&key)).map(|value| (key, value))
+            };
+            Some(Json::Object(past.into_iter().filter_map(of_key).collect()))
+        }
+        (_, past) => past,
+    }
+}

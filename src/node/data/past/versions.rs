@@ -1,0 +1,251 @@
+//! Follows changes through time: backwards for the history of a document, and forwards for a watch.
+
+use std::collections::{HashMap, VecDeque};
+
+use folkmoot_contract::{Coverage, DocumentDiff, DocumentVersion, Time};
+use folkmoot_core::clock::HybridTime;
+use folkmoot_core::document::expiry::MARK_KEY;
+use folkmoot_core::document::patch::text_bytes;
+use folkmoot_core::document::view::EXISTENCE_KEY;
+use folkmoot_core::document::{Address, Document, EntryRef};
+use folkmoot_core::history::archive::{Changed, Selection, Timeline, View};
+use futures::StreamExt;
+use futures::stream::BoxStream;
+use serde_json::{Map, Value};
+
+use super::ahead::note_base_ahead;
+use super::state::show_past;
+use super::{Moment, PAGE_BYTES_MAX, PastError};
+#[cfg(doc)]
+use crate::Node;
+use crate::data::DataNode;
+use crate::runtime::names::{is_internal, name_of};
+use crate::runtime::shared::block_in_place;
+use crate::{History, Shown};
+
+/// The end of a range that includes the writes of hosts whose clocks are ahead.
+const LAST: HybridTime = HybridTime(u64::MAX);
+/// A replay reads the names of this many changes from the archive at once.
+const REPLAYED_AT_ONCE: usize = 10_000;
+/// A document with this many of these changes gets a timeline. So a replay keeps at most 312 documents in memory.
+const BUSY_CHANGES_MIN: usize = 32;
+/// All timelines of a replay share this memory for their next ops.
+const TIMELINE_BYTES_MAX: usize = 16 << 20;
+
+/// A document after a past write. `document` is `None` if the document was deleted.
+#[derive(Debug, Clone, PartialEq)]
+pub struct PastChange {
+    /// The time of the write.
+    pub at: Time,
+    /// The name of the document.
+    pub address: Address,
+    /// The state after the write.
+    pub document: Option<Shown>,
+}
+
+impl History {
+    /// Lists up to `limit` versions of a document that are older than `before`, the newest first.
+    pub async fn versions(
+        &self,
+        address: &Address,
+        before: Option<Time>,
+        limit: usize,
+    ) -> Result<folkmoot_contract::History, PastError> {
+        let selection = Selection::document(address.as_str());
+        let (view, mut coverage) = self.view_at(&selection, HybridTime(0), self.present()?).await?;
+        note_base_ahead(&mut coverage, &view, &selection)?;
+        let mut page = folkmoot_contract::History { items: Vec::new(), next: None, coverage };
+        let until = before.map_or(LAST, |before| previous(before.0));
+        block_in_place(|| self.add_versions(&mut page, &view, address.as_str(), until, limit))?;
+        Ok(page)
+    }
+
+    fn add_versions(
+        &self,
+        page: &mut folkmoot_contract::History,
+        view: &View,
+        name: &str,
+        mut until: HybridTime,
+        limit: usize,
+    ) -> Result<(), PastError> {
+        let fields_at = |at| self.version(view, name, at).map(|shown| shown.map(|shown| shown.view.fields));
+        let changes = view.newest_changes(&Selection::document(name), HybridTime(0)..=until, |_, _| true, limit)?;
+        // If only a later base has the newest write, the state at the time of this write lacks it.
+        let newest = changes.first().map(|newest| newest.at).filter(|at| view.at(*at).is_complete());
+        let (mut fields, mut bytes) = (fields_at(newest.unwrap_or(until))?, 0);
+        let (versions, mut read) = (Vec::from_iter(changes.chunk_by(|a, b| a.at == b.at)), VecDeque::new());
+        for (number, writes) in versions.iter().enumerate() {
+            let at = writes[0].at;
+            until = previous(at);
+            if read.is_empty() {
+                read = read_versions(view, name, versions[number..].iter().rev().map(|it| previous(it[0].at)), until)?;
+            }
+            let older = read.pop_back().and_then(|it| show_past(&self.node, name, &it)).map(|shown| shown.view.fields);
+            let diff = DocumentDiff::between(name, older.as_ref(), fields.as_ref());
+            let written = if diff.is_none() { self.written(view, name, at)? } else { None };
+            bytes += fields.iter().chain(&written).flat_map(|fields| fields.values()).map(text_bytes).sum::<usize>();
+            page.items.push(DocumentVersion {
+                at: Time(at),
+                by: writes.iter().map(|write| name_of(&self.node.inner.replica.read(), &write.writer.node)).collect(),
+                diff,
+                written,
+                fields: std::mem::replace(&mut fields, older),
+                complete: view.at(at).is_complete(),
+            });
+            if bytes >= PAGE_BYTES_MAX {
+                break;
+            }
+        }
+        if changes.len() >= limit || bytes >= PAGE_BYTES_MAX {
+            page.next = page.items.last().map(|oldest| oldest.at);
+        } else if fields.is_some() {
+            // The document is older than the history. Its first known state needs a time too.
+            let at = until.min(page.coverage.at.0);
+            let (diff, complete) = (DocumentDiff::between(name, None, fields.as_ref()), view.at(at).is_complete());
+            page.items.push(DocumentVersion { at: Time(at), by: Vec::new(), fields, diff, written: None, complete });
+        }
+        Ok(())
+    }
+
+    /// Streams the changes from a moment up to now, the oldest first. To go on live without a gap, call [`Node::watch`]
+    /// before this function, and read the watch after the replay. A change can then appear in both streams.
+    pub async fn replay(
+        &self,
+        prefix: &str,
+        from: &Moment,
+    ) -> Result<(BoxStream<'static, Result<PastChange, PastError>>, Coverage), PastError> {
+        replay_of(&self.node, |_| true, prefix, from).await
+    }
+
+    pub(super) fn version(&self, view: &View, name: &str, at: HybridTime) -> Result<Option<Shown>, PastError> {
+        let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
+        Ok(found.and_then(|(_, document)| show_past(&self.node, name, &document)))
+    }
+
+    /// True if the document was deleted before `at`. Then a write at `at` lost against the deletion, or repeated it.
+    fn was_hidden_before(&self, view: &View, name: &str, at: HybridTime) -> Result<bool, PastError> {
+        Ok(view.at(previous(at)).is_complete() && self.version(view, name, previous(at))?.is_none())
+    }
+
+    /// The values that were written at this time. `None` if the write only removed values.
+    fn written(&self, view: &View, name: &str, at: HybridTime) -> Result<Option<Map<String, Value>>, PastError> {
+        let found = view.at(at).documents(&Selection::document(name)).next().transpose()?;
+        let shown = found.and_then(|(_, document)| show_past(&self.node, name, &only_written_at(&document, at)));
+        let stored = |Shown { mut view, .. }| {
+            view.fields.retain(|name, _| !view.defaulted.contains(name));
+            view.fields
+        };
+        Ok(shown.map(stored).filter(|fields| !fields.is_empty()))
+    }
+}
+
+/// Like [`History::replay`], but reads a document only if `is_wanted` accepts its name.
+pub async fn replay_of(
+    node: &DataNode,
+    is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static,
+    prefix: &str,
+    from: &Moment,
+) -> Result<(BoxStream<'static, Result<PastChange, PastError>>, Coverage), PastError> {
+    let (node, selection, from) = (node.clone(), Selection::prefix(prefix), node.history().time_of(from).await?);
+    let (view, mut coverage) = node.history().view_at(&selection, from, from).await?;
+    // A replay needs every later time too.
+    coverage.complete = coverage.complete_from.is_some_and(|start| start.0 <= from);
+    note_base_ahead(&mut coverage, &view, &selection)?;
+    let changes = async_stream::try_stream! {
+        let mut next = Some(from);
+        while let Some(from) = next {
+            // If no document is wanted, this is the only point at which the reader can end the replay.
+            tokio::task::yield_now().await;
+            let mut changes = block_in_place(|| view.changes(&selection, from..=LAST, REPLAYED_AT_ONCE, false))?;
+            next = changes.last().and_then(|last| last.at.0.checked_add(1)).map(HybridTime);
+            changes.retain(|change| !is_internal(&change.document) && is_wanted(&change.document));
+            let mut timelines = Timelines::new(&changes);
+            for Changed { at, document: name, .. } in changes {
+                let Ok(address) = Address::parse(&name) else { continue };
+                let document = block_in_place(|| timelines.version(&node, &view, &name, at))?;
+                if document.is_none() && block_in_place(|| node.history().was_hidden_before(&view, &name, at))? {
+                    continue;
+                }
+                yield PastChange { at: Time(at), address, document };
+            }
+        }
+    };
+    Ok((changes.boxed(), coverage))
+}
+
+/// Reads a document at rising times, in one pass over its ops. Of a large document, only the last versions are kept.
+fn read_versions(
+    view: &View,
+    name: &str,
+    times: impl Iterator<Item = HybridTime>,
+    until: HybridTime,
+) -> Result<VecDeque<Document>, PastError> {
+    let (mut versions, mut bytes, mut kept) = (VecDeque::<Document>::new(), 0, None::<Timeline>);
+    for at in times {
+        let timeline = kept.take().filter(|timeline| timeline.reaches(view, at));
+        let timeline = timeline.map_or_else(|| view.timeline(name, at, until, TIMELINE_BYTES_MAX), Ok)?;
+        while bytes > TIMELINE_BYTES_MAX
+            && let Some(oldest) = versions.pop_front()
+        {
+            bytes -= oldest.bytes();
+        }
+        let document = kept.insert(timeline).advance(at);
+        bytes += document.bytes();
+        versions.push_back(document.clone());
+    }
+    Ok(versions)
+}
+
+/// The busy documents among the changes that a replay has read at once.
+struct Timelines {
+    busy: HashMap<String, Option<Timeline>>,
+    until: HybridTime,
+}
+
+impl Timelines {
+    fn new(changes: &[Changed]) -> Self {
+        let mut counts = HashMap::<&str, usize>::new();
+        changes.iter().for_each(|change| *counts.entry(&change.document).or_default() += 1);
+        let busy = counts.into_iter().filter(|(_, count)| *count >= BUSY_CHANGES_MIN);
+        let until = changes.last().map_or(LAST, |last| last.at);
+        Self { busy: busy.map(|(name, _)| (name.to_owned(), None)).collect(), until }
+    }
+
+    /// Like [`History::version`]. The times must not go back.
+    fn version(
+        &mut self,
+        node: &DataNode,
+        view: &View,
+        name: &str,
+        at: HybridTime,
+    ) -> Result<Option<Shown>, PastError> {
+        let bytes_max = TIMELINE_BYTES_MAX / self.busy.len().max(1);
+        let Some(kept) = self.busy.get_mut(name) else { return node.history().version(view, name, at) };
+        let timeline = match kept.take().filter(|timeline| timeline.reaches(view, at)) {
+            Some(timeline) => timeline,
+            None => view.timeline(name, at, self.until, bytes_max)?,
+        };
+        Ok(show_past(node, name, kept.insert(timeline).advance(at)))
+    }
+}
+
+/// A document with only the values of this stamp. It is visible, even if the original is deleted or expired.
+fn only_written_at(document: &Document, at: HybridTime) -> Document {
+    let (mut written, mut existence) = (Document::default(), Vec::new());
+    for cell in document.cells().filter(|cell| cell.key != MARK_KEY) {
+        let mut packed = Vec::new();
+        for entry in cell.valued().filter(|entry| entry.at == at) {
+            entry.encode_into(&mut packed);
+            if existence.is_empty() {
+                EntryRef { value: Some(&[]), ..entry }.encode_into(&mut existence);
+            }
+        }
+        written.put(cell.key, &packed);
+    }
+    written.put(EXISTENCE_KEY, &existence);
+    written
+}
+
+pub(super) fn previous(at: HybridTime) -> HybridTime {
+    HybridTime(at.0.saturating_sub(1))
+}

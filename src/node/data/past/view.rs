@@ -1,0 +1,75 @@
+//! Gets a view of the archive that has all writes so far.
+
+use std::time::Duration;
+
+use folkmoot_core::clock::HybridTime;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::history::archive::{ArchiveError, Selection, View};
+use tokio::sync::oneshot;
+
+use super::History;
+use crate::runtime::archive::{Archiver, Request};
+use crate::runtime::names::names_of;
+use crate::runtime::shared::block_in_place;
+
+/// The maximum time that a read waits for the disk, and then for missing ops.
+const READ_WAIT: Duration = Duration::from_secs(2);
+
+impl History {
+    /// Starts the history with the present state. After a restore, no peer has the ops that led to this state.
+    pub(crate) async fn begin(&self) {
+        let (inner, archive) = (&self.node.inner, &self.node.inner.effects.history.archive);
+        let Ok(snapshot) = inner.replica.read_intact().map(|replica| replica.base_snapshot()) else { return };
+        let at = snapshot.latest.min(HybridTime::end_of_ms(inner.now().wall_ms));
+        let is_committed = || inner.replica.read().durable().covers_all(&snapshot.live.clock);
+        let _ = inner.wait_durable(is_committed, READ_WAIT).await;
+        if archive.keeps_history() && is_committed() {
+            let _ = block_in_place(|| archive.add_origin(snapshot, at))
+                .inspect_err(|error| tracing::warn!(%error, "cannot begin the history; trying again later"));
+        }
+    }
+
+    /// A view of the history that includes all writes so far. Read only the selected documents from it. A node without
+    /// history looks for a peer whose history reaches back to `from`.
+    pub(crate) async fn view(&self, selection: &Selection, from: HybridTime) -> Result<View, ArchiveError> {
+        let (inner, Archiver { archive, requests, .. }) = (&self.node.inner, &self.node.inner.effects.history);
+        let clock = inner.replica.read().state().clock.clone();
+        let _ = inner.with_replica(Replica::commit_now);
+        let _ = inner.wait_durable(|| inner.replica.read().durable().covers_all(&clock), READ_WAIT).await;
+        if !archive.keeps_history() {
+            let (answer, answered) = oneshot::channel();
+            let _ = requests.try_send(Request::Query(selection.clone(), from, answer));
+            return answered.await.unwrap_or(Err(ArchiveError::Unavailable)).map(|view| *view);
+        }
+        // If the disk has not taken some writes, they count as missing.
+        let mut live = inner.replica.read().live();
+        live.clock.join(&clock);
+        let view = block_in_place(|| archive.view(live.clone()))?;
+        if view.complete_from().is_some_and(|from| from <= view.retained_from()) {
+            return Ok(view);
+        }
+        let (reader, fetched) = oneshot::channel();
+        let _ = requests.try_send(Request::Fetch(reader));
+        let _ = tokio::time::timeout(READ_WAIT, fetched).await;
+        block_in_place(|| archive.view(live))
+    }
+
+    /// Waits up to `wait` until this node has all ops of the reachable members with stamps up to `at`. Returns the
+    /// names of the members that may have more such ops. If there are none, the past up to `at` is final.
+    pub(crate) async fn catch_up_with_members(&self, at: HybridTime, wait: Duration) -> Vec<String> {
+        let inner = &self.node.inner;
+        let is_done = || {
+            let replica = inner.replica.read();
+            let can_answer =
+                |node| replica.liveness(&node) == Liveness::Alive && replica.neighbours().any(|other| other == node);
+            !replica.unheard(at).any(can_answer)
+        };
+        if !wait.is_zero() && !is_done() {
+            let _ = inner.with_replica(|replica, now| replica.request_clock_reports(at, now));
+            inner.wait_until(wait, is_done).await;
+        }
+        let replica = inner.replica.read();
+        names_of(&replica, replica.unheard(at))
+    }
+}

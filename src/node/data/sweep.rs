@@ -1,0 +1,92 @@
+//! Finds and removes old documents in small steps, so that readers and writers never wait long.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use folkmoot_core::document::{Address, Document};
+use folkmoot_core::engine::members::detector::Liveness;
+use folkmoot_core::engine::write::WriteError;
+use folkmoot_core::engine::{Now, Replica};
+
+use crate::data::DataNode;
+
+/// The number of documents that one step reads and may remove. Their removal holds the lock for about a millisecond.
+const DOCUMENTS_AT_ONCE: usize = 128;
+/// A step also ends when it has read this many bytes of documents.
+const BYTES_AT_ONCE: usize = 256 << 10;
+/// The time between two steps. So a sweep reads 6,400 documents in a second, and a million in three minutes.
+pub(crate) const STEP_EVERY: Duration = Duration::from_millis(20);
+
+/// The result of reading the documents of one step.
+#[derive(Debug, Default)]
+pub(crate) struct Step {
+    pub selected: Vec<Address>,
+    /// The next step continues after this name. `None` at the end.
+    pub next: Option<String>,
+}
+
+impl Step {
+    /// Reads the first of these documents.
+    pub fn over<'a>(
+        documents: impl Iterator<Item = (&'a Arc<str>, &'a Document)>,
+        is_selected: impl Fn(&str, &Document) -> bool,
+    ) -> Self {
+        let (mut selected, mut bytes) = (Vec::new(), 0);
+        for (count, (name, document)) in (1..).zip(documents) {
+            if is_selected(name, document) {
+                selected.extend(Address::parse(name));
+            }
+            bytes += document.live_bytes();
+            if count == DOCUMENTS_AT_ONCE || bytes >= BYTES_AT_ONCE {
+                return Self { selected, next: Some(name.to_string()) };
+            }
+        }
+        Self { selected, next: None }
+    }
+
+    /// Reads the next visible documents of a collection, after the name `after`.
+    pub fn in_collection(
+        replica: &Replica,
+        collection: &str,
+        after: Option<&str>,
+        is_selected: impl Fn(&str, &Document) -> bool,
+    ) -> Self {
+        Self::over(replica.state().visible(&format!("{collection}/"), after), is_selected)
+    }
+}
+
+/// Runs one step of a sweep. Returns [`Step::next`]. `select` gets the time up to which this node has the writes of
+/// its peers. So a node that is behind removes nothing that was renewed meanwhile.
+pub(crate) fn sweep_step(
+    node: &DataNode,
+    select: impl Fn(&Replica, Now) -> Step,
+    remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), WriteError>,
+) -> Option<String> {
+    let select = |replica: &Replica, now| replica.synced(now).map(|then| select(replica, then)).unwrap_or_default();
+    let step = select(&node.inner.replica.read(), node.now());
+    if step.selected.is_empty() || node.check_writable().is_err() {
+        return step.next;
+    }
+    let next = node.inner.with_replica(|replica, now| {
+        // Select again under the write lock, because somebody may have written a document since the read.
+        let step = select(replica, now);
+        if let Err(error) = remove(replica, &step.selected, now) {
+            tracing::debug!(%error, "expired documents stay for now");
+        }
+        step.next
+    });
+    next.ok()?
+}
+
+/// The number of reachable members that come before this node. Each member waits longer than the previous one. So
+/// usually only the first member removes a document, and the others take over if it cannot.
+pub(crate) fn turn(replica: &Replica) -> u64 {
+    let earlier = replica.members().present().filter(|member| *member < replica.id().node);
+    earlier.filter(|member| replica.liveness(member) != Liveness::Down).count() as u64
+}
+
+/// The time since the newest write of a field arrived in this process. No wall clock can change it. `None` if the field
+/// has no value.
+pub(crate) fn held_ms(replica: &Replica, document: &Document, field: &str, now: Now) -> Option<u64> {
+    replica.age_ms(document, field, Now { wall_ms: 0, ..now })
+}

@@ -1,0 +1,424 @@
+//! The handle through which programs use a node. It owns the node, and passes each call to the layer that does the work.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use folkmoot_contract::NearestQuery;
+use folkmoot_core::clock::{NodeId, ReplicaId};
+use folkmoot_core::document::{Address, AddressError};
+use folkmoot_core::query::Filter;
+use folkmoot_fleet::capacity;
+use folkmoot_fleet::repeats::Ticket;
+use futures::stream::BoxStream;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value as Json};
+
+use crate::data::DataNode;
+use crate::data::idempotency::KeyedRequest;
+use crate::monitoring::Monitor;
+use crate::runtime::stop::{Owner, STEP_WAIT};
+use crate::{
+    AccessTokens, Advisor, Agents, Alerts, Audit, Behind, Broken, Cache, Capacities, Change, Chaos, Checkpoints,
+    Cluster, Collection, Conflicts, DocumentWrite, Durability, FilterEvents, FindError, Found, History,
+    IdempotencyError, IdempotencyKey, ImportError, Instances, Keys, Knowledge, Listed, Lock, Messages, Metric, Nearest,
+    Paging, Partitions, Position, Query, Queue, Quorum, Read, Receipt, Replicas, Schemas, Services, SessionToken,
+    Tasks, Vms, WatchError, WatchEvent, Workers, WriteError, net,
+};
+
+/// A running node. Cloning is cheap. The node runs until [`Node::shutdown`], or until its last clone is dropped.
+///
+/// That drop blocks the thread until the accepted writes are on the disk and the data directory is free: usually some
+/// milliseconds, and at most 10 s. Tasks, threads and ports end a moment later. A new node can start on the same
+/// directory and port at once. Prefer [`Node::shutdown`]: it does not block, tells you whether everything was saved,
+/// and ships the last changes to the destination of the checkpoints.
+///
+/// Handles, watches and lock guards do not keep the node running. After the drop, reads, writes and waits fail with
+/// [`Broken`], watches end, and a guard reports its lock as lost before the lease ends.
+#[derive(Clone)]
+pub struct Node {
+    parts: Arc<Parts>,
+    /// Set in the handle of one request that has an idempotency key. See [`with_key`].
+    keyed: Option<DataNode>,
+}
+
+struct Parts {
+    data: DataNode,
+    /// It has the handles of all layers.
+    monitor: Arc<Monitor>,
+    owner: Owner,
+}
+
+impl Node {
+    pub(crate) fn new(monitor: Arc<Monitor>, owner: Owner) -> Self {
+        Self { parts: Arc::new(Parts { data: monitor.node.clone(), monitor, owner }), keyed: None }
+    }
+
+    /// For the functions of this crate that only the server and the program call.
+    #[doc(hidden)]
+    pub fn data(&self) -> &DataNode {
+        self.keyed.as_ref().unwrap_or(&self.parts.data)
+    }
+
+    pub(crate) fn monitor(&self) -> &Arc<Monitor> {
+        &self.parts.monitor
+    }
+
+    /// The id of this node. It stays the same as long as the node keeps its data directory.
+    pub fn id(&self) -> NodeId {
+        self.data().id()
+    }
+
+    /// The id of the current replica. Each start of the node creates a new replica.
+    pub fn replica(&self) -> ReplicaId {
+        self.data().replica()
+    }
+
+    /// The human-readable name of this node.
+    pub fn name(&self) -> &str {
+        self.data().name()
+    }
+
+    /// The addresses where peers can reach this node, as multiaddrs that end in the node's id. These are the advertised
+    /// addresses. Without any, they are those that it listens on, and those at which peers have reached it.
+    pub fn addresses(&self) -> Vec<String> {
+        self.data().addresses()
+    }
+
+    /// The addresses that this node listens on, as multiaddrs that end in the node's id.
+    pub fn listen_addresses(&self) -> Vec<String> {
+        self.data().inner.effects.net.as_ref().map(net::Handle::listen_addresses).unwrap_or_default()
+    }
+
+    /// The time of this node's clock, in milliseconds since 1970. It includes the offset that a test has set.
+    pub fn wall_ms(&self) -> u64 {
+        self.data().wall_ms()
+    }
+
+    /// Shortens a token. An entry is removed if every member already has the writes that it covers. If the token is
+    /// still too long, it drops the oldest writes: see [`SessionToken::dropped`].
+    pub fn compact(&self, token: &mut SessionToken) {
+        let inner = &self.data().inner;
+        inner.replica.read().shorten_token(token, &inner.stable.read());
+    }
+
+    /// A warning for readers, until a new or rebuilt node has the data of its cluster.
+    pub fn lacks_data(&self) -> Option<&'static str> {
+        self.data().lacks_data()
+    }
+
+    /// The reasons why this node should not get requests yet. Empty if it is ready.
+    pub fn readiness(&self) -> Vec<String> {
+        self.monitor().members.readiness()
+    }
+
+    /// All metrics in a fixed order. Metrics with the same name are next to each other.
+    pub fn metrics(&self) -> Vec<Metric> {
+        self.monitor().metrics()
+    }
+
+    /// Returns when the node was told to stop, has left, or is [broken](Node::broken).
+    pub async fn stopping(&self) {
+        self.data().stopping().await;
+    }
+
+    /// Returns when a bug has stopped this node. Reads, writes, waits and watches then fail. Call [`Node::shutdown`],
+    /// and start a new node on the same data directory.
+    pub async fn broken(&self) -> Broken {
+        self.data().supervisor().broken().await
+    }
+
+    /// Stops the node within 10 s. Refuses new writes, and sends the already accepted writes to the disk and to the
+    /// neighbours. Returns false if the disk may lack some of them, because it has failed or the node is broken. These
+    /// are never writes that the node has confirmed as saved.
+    pub async fn shutdown(&self) -> bool {
+        let DataNode { inner, state, .. } = self.data();
+        let shipped_by = tokio::time::Instant::now() + STEP_WAIT;
+        // The flush comes first, so that no ages are saved after this wait.
+        let ages = tokio::time::timeout(STEP_WAIT, state.saving_ages.finished());
+        let (is_saved, _) = tokio::join!(biased; inner.flush_last(), ages);
+        let _ = tokio::time::timeout_at(shipped_by, self.checkpoints().shipped()).await;
+        self.parts.owner.close().await;
+        is_saved
+    }
+}
+
+/// Documents.
+impl Node {
+    /// The documents of a collection as values of the type `T`.
+    pub fn collection<T: Serialize + DeserializeOwned>(&self, name: &str) -> Result<Collection<T>, AddressError> {
+        self.data().collection(name)
+    }
+
+    /// Reads a document as this node knows it. No other node is asked.
+    pub fn read(&self, address: &Address) -> Result<Read, Broken> {
+        self.data().read(address)
+    }
+
+    /// Lists the documents of a collection whose ids start with `prefix`. The list is sorted by id and starts after the
+    /// id `after`. It has at most `limit` documents, and fewer if they are large. If there may be more documents, the
+    /// second result is the value of `after` for the next page.
+    pub fn list(&self, collection: &str, prefix: &str, after: Option<&str>, limit: usize) -> Result<Listed, Broken> {
+        self.data().list(collection, prefix, after, limit)
+    }
+
+    /// A token for all writes at this node that another member may still lack. A session that reads a list depends on
+    /// all of these writes, because it also learns which documents are not in the list.
+    pub fn token(&self) -> SessionToken {
+        self.data().token()
+    }
+
+    /// A token for all writes of this node since its start. They count as the session's own writes.
+    pub fn written_token(&self) -> SessionToken {
+        self.data().written_token()
+    }
+
+    /// Waits up to `wait` until this node has everything that the session has seen.
+    pub async fn wait_for(&self, token: &SessionToken, wait: Duration) -> Result<(), Behind> {
+        self.data().wait_for(token, wait).await
+    }
+
+    /// Writes all documents or none. Returns when `durability` is reached. Refuses writes that the
+    /// built-in collections do not allow.
+    pub async fn write(&self, writes: Vec<DocumentWrite>, durability: Durability) -> Result<Receipt, WriteError> {
+        self.data().write(writes, durability).await
+    }
+
+    /// Like [`Node::write`], but you can safely repeat the call with the same key and the same writes. A repeat changes
+    /// nothing. It waits until the first write has reached `durability`, and returns its receipt.
+    ///
+    /// Another node recognises the repeat only if it has received the first write. Keys expire: see
+    /// [`KeyRetention`].
+    pub async fn write_once(
+        &self,
+        key: &IdempotencyKey,
+        writes: Vec<DocumentWrite>,
+        durability: Durability,
+    ) -> Result<Receipt, IdempotencyError> {
+        self.data().write_once(key, writes, durability).await
+    }
+
+    /// Imports one exported document, and returns the names of the fields that differ from the backup. The document is
+    /// in memory when this returns. To wait for the disk, call [`Node::write`] with an empty list.
+    pub async fn import(&self, address: &Address, exported: Map<String, Json>) -> Result<Vec<String>, ImportError> {
+        match address.collection() {
+            capacity::COLLECTION => self.capacity().import(address.id(), &exported).await.map(|()| Vec::new()),
+            _ => self.data().import(address, exported).await,
+        }
+    }
+
+    /// Finds one page of documents in a collection. The search stops if you drop the future.
+    ///
+    /// No document is on two pages. A document that matches from the first page to the last is on exactly one page.
+    /// The returned values of each document match the filter.
+    pub async fn find(&self, collection: &str, query: &Query, paging: Paging) -> Result<Found, FindError> {
+        self.data().find(collection, query, paging).await
+    }
+
+    /// Finds the documents with the highest cosine similarity to a vector, or to the vector of a text. The search
+    /// stops if you drop the future.
+    ///
+    /// The result is the same as that of a comparison with every document. It includes all writes that this node had
+    /// before the call. Each score belongs to the returned state of its document.
+    pub async fn nearest(&self, collection: &str, query: NearestQuery) -> Result<Nearest, FindError> {
+        self.knowledge().nearest(collection, query).await
+    }
+
+    /// Watches documents whose `collection/id` starts with `prefix`. The watch starts after the position `since`, or
+    /// now if `since` is `None`. The stream ends only if the reader was too slow and missed changes, or if the node is
+    /// broken. A new watch from the last position then returns the error.
+    pub fn watch(&self, prefix: &str, since: Option<Position>) -> Result<BoxStream<'static, Change>, WatchError> {
+        self.data().watch(prefix, since)
+    }
+
+    /// Like [`Node::watch`]. If `conflicts` is true, the stream also reports conflicts that begin or end in these
+    /// documents.
+    pub fn watch_all(
+        &self,
+        prefix: &str,
+        since: Option<Position>,
+        conflicts: bool,
+    ) -> Result<BoxStream<'static, WatchEvent>, WatchError> {
+        self.data().watch_all(prefix, since, conflicts)
+    }
+
+    /// Watches the documents that match a filter. `prefix` is a collection such as `vms`, or the start of names such as
+    /// `vms/eu-`. With `since`, the watch continues after this event of an earlier watch with the same arguments.
+    pub fn watch_where(
+        &self,
+        prefix: &str,
+        filter: Filter,
+        since: Option<Position>,
+    ) -> Result<FilterEvents, WatchError> {
+        self.data().watch_where(prefix, filter, since)
+    }
+
+    /// The position of the latest change. A watch from this position reports all later changes.
+    pub fn newest_position(&self) -> Position {
+        self.data().newest_position()
+    }
+}
+
+/// Handles.
+impl Node {
+    /// Reads and declares the schemas of collections.
+    pub fn schemas(&self) -> Schemas {
+        self.data().schemas()
+    }
+
+    /// Lists and resolves conflicts.
+    pub fn conflicts(&self) -> Conflicts {
+        self.data().conflicts()
+    }
+
+    /// The advisor, which recommends resolvers for conflicts.
+    pub fn advisor(&self) -> Advisor {
+        self.data().advisor()
+    }
+
+    /// Reads, compares and restores past states of documents.
+    pub fn history(&self) -> History {
+        self.data().history()
+    }
+
+    /// The members of the cluster: their state, and how they leave.
+    pub fn cluster(&self) -> Cluster {
+        Cluster::new(self.monitor().members.with_node(self.data()), self.monitor().clone())
+    }
+
+    /// The cluster key, and the join strings that contain it.
+    pub fn keys(&self) -> Keys {
+        self.monitor().members.keys()
+    }
+
+    /// The voters, and the fields that only a majority of them can change.
+    pub fn quorum(&self) -> Quorum {
+        Quorum::of(self.data())
+    }
+
+    /// The cluster-wide lock with this name. This call does not acquire it.
+    pub fn lock(&self, name: &str) -> Lock {
+        Lock::of(self.data(), name)
+    }
+
+    /// Lists and fences replicas.
+    pub fn replicas(&self) -> Replicas {
+        Replicas::of(self.data())
+    }
+
+    /// The access tokens of the HTTP API.
+    pub fn access_tokens(&self) -> AccessTokens<'_> {
+        AccessTokens::of(self.data())
+    }
+
+    /// The reports on finished network partitions.
+    pub fn partitions(&self) -> Partitions {
+        Partitions::of(self.data())
+    }
+
+    /// The tasks of all queues.
+    pub fn tasks(&self) -> Tasks {
+        Tasks::of(self.data())
+    }
+
+    /// The task queue with this name. You do not have to create it.
+    pub fn queue(&self, name: &str) -> Queue {
+        Queue::of(self.data(), name)
+    }
+
+    /// Virtual machines, and the hosts that run them.
+    pub fn vms(&self) -> Vms {
+        Vms::of(self.data())
+    }
+
+    /// Workers, their heartbeats and their metrics.
+    pub fn workers(&self) -> Workers {
+        Workers::of(self.data())
+    }
+
+    /// Reserves the capacity of workers.
+    pub fn capacity(&self) -> Capacities {
+        Capacities::of(self.data())
+    }
+
+    /// Services and their health checks.
+    pub fn services(&self) -> Services {
+        self.monitor().fleet.services.with_node(self.data())
+    }
+
+    /// Registers and finds instances of services.
+    pub fn instances(&self) -> Instances {
+        self.monitor().fleet.instances.clone()
+    }
+
+    /// The agents that work on `task`. The task does not have to exist.
+    pub fn agents(&self, task: &str) -> Agents {
+        Agents::of(self.data(), task)
+    }
+
+    /// Sends and receives messages.
+    pub fn messages(&self) -> Messages {
+        Messages::of(self.data())
+    }
+
+    /// The shared knowledge of agents.
+    pub fn knowledge(&self) -> Knowledge {
+        self.monitor().fleet.knowledge.with_node(self.data())
+    }
+
+    /// The cache of tool results.
+    pub fn cache(&self) -> Cache {
+        self.monitor().fleet.cache.clone()
+    }
+
+    /// Writes, lists and verifies backups.
+    pub fn checkpoints(&self) -> Checkpoints {
+        self.monitor().checkpoints.clone()
+    }
+
+    /// The signed log of conflicts and decisions.
+    pub fn audit(&self) -> Audit {
+        Audit::of(self.data())
+    }
+
+    /// The alerts and the health score of this node.
+    pub fn alerts(&self) -> Alerts {
+        Alerts::of(self.monitor())
+    }
+
+    /// Cuts and delays links, and shifts the clock, for tests.
+    pub fn chaos(&self) -> Chaos {
+        Chaos::of(&self.data().inner)
+    }
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.data().fmt(f)
+    }
+}
+
+/// Returns a handle for one request. [`Node::write`] on this handle adds the request's record to the transaction.
+/// Each `scope` has its own keys. `request` has all parts of the request that a repeat must not change.
+pub fn with_key(node: &Node, scope: &str, key: &IdempotencyKey, request: &[&[u8]]) -> Result<Node, AddressError> {
+    Ok(with_request(node, KeyedRequest::new(scope, key, request)?))
+}
+
+/// Like [`with_key`], for the numbered write of a client.
+pub fn with_number(
+    node: &Node,
+    scope: &str,
+    ticket: Ticket,
+    number: u64,
+    request: &[&[u8]],
+) -> Result<Node, AddressError> {
+    Ok(with_request(node, KeyedRequest::numbered(scope, ticket, number, request)?))
+}
+
+fn with_request(node: &Node, request: KeyedRequest) -> Node {
+    Node { parts: node.parts.clone(), keyed: Some(node.data().with_request(Some(request))) }
+}
+
+#[cfg(test)]
+mod tests;

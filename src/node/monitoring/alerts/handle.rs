@@ -1,0 +1,301 @@
+//! Evaluates the rules: once a second, and whenever somebody asks for the alerts.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use folkmoot_contract::{AlertList, AlertNotification, AlertRules, AlertSeverity, AlertState, AlertView};
+use folkmoot_core::clock::{ClusterId, Millis};
+use folkmoot_core::conflict::Conflict;
+use folkmoot_core::conflict::policy::{Escalate, To};
+use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::alerts::{Alert, Condition, Evaluator, HostFacts, MetricRule, Sample, Sampler};
+use parking_lot::{Mutex, MutexGuard};
+use serde_json::json;
+
+use super::limits::Gauges;
+use super::settings::AlertSettings;
+use super::views::{health, rule_view, view};
+use super::webhook::Outbox;
+use crate::Metric;
+use crate::cluster::membership::shared_names;
+use crate::monitoring::Monitor;
+use crate::monitoring::scrape::Scrape;
+use crate::runtime::driver::{ConflictEvent, ConflictListener};
+use crate::runtime::metrics::{Metrics, MetricsReader, counter, gauge, labelled};
+use crate::runtime::shared::block_in_place;
+
+const EVALUATE_EVERY: Duration = Duration::from_secs(1);
+/// The kind of the notification about a conflict that a policy has escalated. It is no alert of the node.
+const OVERDUE: &str = "conflict_overdue";
+
+/// The alerts of a node.
+#[derive(Debug, Clone)]
+pub struct Alerts {
+    monitor: Arc<Monitor>,
+}
+
+/// The state of a node's alerts.
+#[derive(Debug, Default)]
+pub(crate) struct Alerting {
+    /// Lock it before the replica, and never while you hold the replica's lock.
+    state: Mutex<State>,
+    /// The metrics of the API. They include those of the node.
+    metrics: Mutex<MetricsReader>,
+    pub(super) outbox: Outbox,
+    pub(super) limits: Gauges,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    sampler: Sampler,
+    evaluator: Evaluator,
+    /// The measurements of the last sample.
+    lag_ms: u64,
+    clock_ahead_ms: u64,
+    /// The number in the id of the last notification.
+    notifications: u64,
+}
+
+impl Alerting {
+    /// Calls the webhook if the conflict's policy asks for it. Does not block, so the replica may be locked.
+    pub fn conflict_listener(self: Arc<Self>) -> ConflictListener {
+        Box::new(move |runtime, event, conflict, replica| {
+            if event == ConflictEvent::Overdue {
+                self.on_overdue(conflict, replica, runtime.now());
+            }
+        })
+    }
+
+    fn on_overdue(&self, conflict: &Conflict, replica: &Replica, now: Now) {
+        let Some(Escalate { to: To::Notify, after_ms }) = conflict.escalate else { return };
+        let (Conflict { id, document, field, policy, .. }, name) = (conflict, replica.config().name.clone());
+        let details = [
+            ("conflict", json!(id)),
+            ("document", json!(document)),
+            ("field", json!(field)),
+            ("policy", json!(policy)),
+        ];
+        let alert = AlertView {
+            kind: OVERDUE.to_owned(),
+            subject: id.clone(),
+            severity: AlertSeverity::Warning,
+            at: now.wall_ms,
+            text: format!("a conflict of {document} has waited for a decision for {}", Millis(after_ms)),
+            advice: format!("Read it with `folkmoot conflicts show {id}`, and resolve it"),
+            runbook: "docs/data/conflicts.md#resolve-a-conflict".to_owned(),
+            details: details.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
+            ..AlertView::default()
+        };
+        self.outbox.push_event(AlertNotification {
+            // Both sides of a partition can escalate the conflict. They use the same id.
+            id: format!("{OVERDUE}/{id}"),
+            text: format!("[{}] {OVERDUE} on {name}: {}", alert.severity, alert.text),
+            name,
+            node: replica.id().node.to_string(),
+            cluster_id: replica.cluster().map(|id| id.to_string()),
+            alert,
+        });
+    }
+}
+
+impl Alerts {
+    pub(crate) fn of(monitor: &Arc<Monitor>) -> Self {
+        Self { monitor: monitor.clone() }
+    }
+
+    /// The firing, pending and resolved alerts, and the health score.
+    pub fn list(&self) -> AlertList {
+        let state = self.evaluate();
+        let (active, rules) = (state.evaluator.active(), state.evaluator.rules());
+        AlertList {
+            name: self.monitor.node.inner.name.clone(),
+            health: health(&active),
+            alerts: active.iter().map(|alert| view(alert, rules)).collect(),
+            resolved: state.evaluator.resolved().map(|alert| view(alert, rules)).collect(),
+            webhook: self.alerting().outbox.status(),
+        }
+    }
+
+    /// The firing alerts, the most severe first.
+    pub fn firing(&self) -> Vec<AlertView> {
+        let state = self.evaluate();
+        let firing = state.evaluator.active().into_iter().filter(|alert| alert.state == AlertState::Firing);
+        firing.map(|alert| view(&alert, state.evaluator.rules())).collect()
+    }
+
+    /// All rules, with their current values.
+    pub fn rules(&self) -> AlertRules {
+        let state = self.evaluate();
+        let (evaluator, active) = (&state.evaluator, state.evaluator.active());
+        let rules = evaluator.rules().iter();
+        AlertRules {
+            rules: rules.map(|(kind, rule)| rule_view(kind, rule, evaluator.reading(kind), &active)).collect(),
+        }
+    }
+
+    /// Replaces the rules and the webhook. Alerts continue if their rules still exist.
+    pub fn configure(&self, settings: AlertSettings) {
+        let mut state = self.alerting().state.lock();
+        state.evaluator.set_rules(settings.rules);
+        self.alerting().outbox.configure(settings.webhook);
+    }
+
+    /// Reports the last evaluation.
+    pub(crate) fn metrics(&self) -> Vec<Metric> {
+        let state = self.alerting().state.lock();
+        let active = state.evaluator.active();
+        let health = health(&active);
+        let (lag, ahead) = (state.lag_ms as f64 / 1e3, state.clock_ahead_ms as f64 / 1e3);
+        let mut metrics = vec![
+            gauge("folkmoot_lag_seconds", "The longest time for which a connected member has lacked a write", lag),
+            gauge("folkmoot_clock_ahead_seconds", "How far the clock of a connected member is ahead", ahead),
+            gauge("folkmoot_health_score", "The health of this node, from 0 to 100", health.score.into()),
+        ];
+        metrics.extend(health.parts.iter().map(|part| {
+            let lost = f64::from(part.points_max - part.points);
+            let metric = gauge("folkmoot_health_points_lost", "Points that a part of the health score has lost", lost);
+            labelled(metric, [("part", &part.name)])
+        }));
+        metrics.extend(state.evaluator.rules().iter().filter(|(_, rule)| rule.enabled).map(|(kind, rule)| {
+            let fires = |alert: &&Alert| alert.state == AlertState::Firing && alert.condition.kind == *kind;
+            let count = active.iter().filter(fires).count() as f64;
+            let metric = gauge("folkmoot_alerts_firing", "Alerts that fire now", count);
+            labelled(metric, [("kind", kind), ("severity", rule.severity.name())])
+        }));
+        let status = self.alerting().outbox.status().unwrap_or_default();
+        let outcomes = [("delivered", status.delivered), ("failed", status.failed), ("dropped", status.dropped)];
+        metrics.extend(outcomes.map(|(outcome, count)| {
+            let metric = counter("folkmoot_alert_notifications", "Notifications for the webhook, by result", count);
+            labelled(metric, [("outcome", outcome)])
+        }));
+        metrics.extend(self.alerting().limits.metrics());
+        metrics
+    }
+
+    pub(super) fn set_findings(&self, inspection: &'static str, conditions: Vec<Condition>) {
+        self.alerting().state.lock().evaluator.set_findings(inspection, conditions, self.monitor.node.now());
+    }
+
+    pub(super) fn alerting(&self) -> &Alerting {
+        &self.monitor.alerting
+    }
+
+    fn evaluate(&self) -> MutexGuard<'_, State> {
+        let mut state = self.alerting().state.lock();
+        // A node that stops closes its links. That is no reason for an alert.
+        if self.monitor.node.inner.is_stopping() {
+            return state;
+        }
+        let (sample, cluster_id) = self.sample(&mut state.sampler);
+        (state.lag_ms, state.clock_ahead_ms) = (sample.lag_ms, sample.clock_ahead_ms);
+        let changes = state.evaluator.evaluate(sample.conditions, self.monitor.node.now());
+        changes.iter().for_each(log);
+        let resolved = changes.into_iter().filter(|alert| alert.state == AlertState::Resolved);
+        let unsent = state.evaluator.active().into_iter().filter(|alert| self.alerting().outbox.lacks(alert));
+        for alert in resolved.chain(unsent) {
+            state.notifications += 1;
+            self.announce(view(&alert, state.evaluator.rules()), state.notifications, cluster_id);
+        }
+        state
+    }
+
+    fn sample(&self, sampler: &mut Sampler) -> (Sample, Option<ClusterId>) {
+        let (monitor, inner) = (&self.monitor, &self.monitor.node.inner);
+        // `cluster_key` takes the replica's lock, so it must run before this function takes the lock.
+        let misses_members = !inner.replica.read().unreachable().is_empty();
+        let key = misses_members.then(|| monitor.members.keys().status().ok()).flatten();
+        let (storage_trouble, checkpoint) = (inner.storage_trouble(), monitor.checkpoints.age());
+        let (replica, now) = (inner.replica.read(), monitor.node.now());
+        let locked_out = monitor.members.keys().condition(&replica);
+        let unreachable = replica.unreachable().iter().copied();
+        let missed = unreachable.filter(|id| key.as_ref().is_some_and(|key| key.is_missed_by(&id.to_string())));
+        let facts = HostFacts {
+            storage_trouble: storage_trouble.map(|trouble| trouble.cause),
+            checkpoint,
+            is_locked_out: locked_out.is_some(),
+            missed_rotation: missed.collect(),
+        };
+        let mut sample = sampler.sample(&replica, &facts, now);
+        let of_host = [locked_out, monitor.members.second_cluster_condition(now), monitor.checkpoints.condition()];
+        sample.conditions.extend(of_host.into_iter().flatten().chain(name_conditions(&replica)));
+        sample.conditions.extend(inner.effects.history.conditions(&inner.watchdog));
+        (sample, replica.cluster())
+    }
+
+    fn announce(&self, alert: AlertView, number: u64, cluster_id: Option<ClusterId>) {
+        let (name, kind, text) = (self.monitor.node.inner.name.clone(), &alert.kind, &alert.text);
+        let text = if alert.state == AlertState::Firing {
+            format!("[{}] {kind} on {name}: {text}", alert.severity)
+        } else {
+            format!("[resolved] {} on {name}", title(kind, &alert.subject))
+        };
+        let (id, node) = (format!("{}/{number}", self.monitor.node.inner.id), self.monitor.node.id().to_string());
+        let cluster_id = cluster_id.map(|id| id.to_string());
+        self.alerting().outbox.push(AlertNotification { id, name, node, cluster_id, text, alert });
+    }
+
+    /// `None` if no rule needs the metrics.
+    fn sample_every(&self) -> Option<Duration> {
+        let state = self.alerting().state.lock();
+        let rules = state.evaluator.rules();
+        (rules.over_metrics().count() > 0).then(|| Duration::from_millis(rules.sample_every().0))
+    }
+
+    /// Renders the metrics without the lock of the state, because the metrics of the alerts need that lock.
+    fn sample_metrics(&self) {
+        let (reader, monitor) = (self.alerting().metrics.lock().clone(), self.monitor.clone());
+        let text = block_in_place(|| reader.render().or_else(|| Metrics::new(move || monitor.metrics()).render().ok()));
+        let scrape = Scrape(text.unwrap_or_default());
+        let values_of = |rule: &MetricRule| scrape.sums(&rule.name, &rule.labels, rule.by.as_deref());
+        self.alerting().state.lock().evaluator.sample_metrics(values_of, self.monitor.node.now());
+    }
+}
+
+/// Lets the rules use the metrics of an API, for as long as this API runs.
+pub fn use_metrics(alerts: &Alerts, metrics: &Metrics) {
+    *alerts.alerting().metrics.lock() = metrics.reader();
+}
+
+/// Evaluates the rules until the node stops.
+pub(crate) async fn evaluate_regularly(monitor: Arc<Monitor>) {
+    let (alerts, mut sampled) = (Alerts::of(&monitor), None::<Instant>);
+    loop {
+        let every = alerts.sample_every();
+        if every.is_some_and(|every| sampled.is_none_or(|at| at.elapsed() >= every)) {
+            sampled = Some(Instant::now());
+            alerts.sample_metrics();
+        }
+        drop(alerts.evaluate());
+        let until_sample = every.zip(sampled).map(|(every, at)| every.saturating_sub(at.elapsed()));
+        tokio::select! {
+            () = tokio::time::sleep(until_sample.unwrap_or(EVALUATE_EVERY).min(EVALUATE_EVERY)) => {}
+            () = monitor.node.stopping() => return,
+        }
+    }
+}
+
+fn log(alert: &Alert) {
+    let Condition { kind, subject, text, .. } = &alert.condition;
+    if alert.state == AlertState::Firing {
+        tracing::warn!("alert {kind} fires ({}): {text}", alert.severity);
+    } else {
+        tracing::info!("alert {} is resolved", title(kind, subject));
+    }
+}
+
+fn title(kind: &str, subject: &str) -> String {
+    if subject.is_empty() { kind.to_owned() } else { format!("{kind} ({subject})") }
+}
+
+/// A condition for each name that several live members have.
+fn name_conditions(replica: &Replica) -> impl Iterator<Item = Condition> {
+    shared_names(replica).into_iter().map(|(name, members)| {
+        let ids: Vec<String> = members.iter().map(|id| id.short().to_string()).collect();
+        let text = format!(
+            "the members {} have the same name `{name}`. Set another `name` on one of these hosts, and restart its \
+             node",
+            ids.join(" and ")
+        );
+        Condition { subject: name.to_owned(), ..Condition::new("name_shared", text) }
+    })
+}

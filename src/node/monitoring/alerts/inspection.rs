@@ -1,0 +1,84 @@
+//! Finds the conditions that need documents. This runs in the background, so a request for the alerts reads none.
+//!
+//! Each inspection pauses in proportion to its cost. So many tokens do not delay the alert for a split VM.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use folkmoot_fleet::alerts::Condition;
+use rustix::time::{ClockId, clock_gettime};
+
+use super::{jobs, limits, work};
+use crate::monitoring::Monitor;
+use crate::monitoring::alerts::Alerts;
+use crate::runtime::shared::block_in_place;
+
+const EVERY: Duration = Duration::from_secs(1);
+/// An inspection takes at most 0.2 % of one core, unless it needs more than 60 ms.
+const PAUSE_PER_COST: u32 = 500;
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Slow voters delay the inspections by at most this time.
+const CONFIRM_TIME_MAX: Duration = Duration::from_secs(5);
+
+/// Returns `None` if this node cannot tell now. The earlier conditions then stay.
+type Inspection = fn(&Monitor, &mut Notes) -> Option<Vec<Condition>>;
+
+const INSPECTIONS: [(&str, Inspection); 9] = [
+    ("conflicts", |monitor, _| Some(work::conflicts(monitor))),
+    ("recurrences", |monitor, _| Some(monitor.node.state.conflicts.recurring(monitor.node.now()))),
+    ("vms", |monitor, _| work::expired_vms(monitor)),
+    ("services", |monitor, _| work::services(monitor)),
+    ("queues", |monitor, _| work::queues(monitor)),
+    ("jobs", |monitor, notes| notes.jobs.inspect(monitor)),
+    ("embeddings", |monitor, _| Some(Vec::from_iter(monitor.fleet.knowledge.known().condition()))),
+    ("tokens", |monitor, notes| work::tokens(monitor, &mut notes.counts.tokens)),
+    ("limits", |monitor, notes| Some(limits::inspect(monitor, &mut notes.counts))),
+];
+
+/// What the inspections remember.
+#[derive(Default)]
+struct Notes {
+    jobs: jobs::Jobs,
+    counts: limits::Counts,
+}
+
+/// Inspects the node until it stops.
+pub(crate) async fn inspect_regularly(monitor: Arc<Monitor>) {
+    let (mut notes, mut due) = (Notes::default(), [Instant::now(); INSPECTIONS.len()]);
+    let mut ticks = tokio::time::interval(EVERY);
+    while monitor.node.tick(&mut ticks).await {
+        block_in_place(|| {
+            for ((name, inspect), due) in INSPECTIONS.iter().zip(&mut due).filter(|(_, due)| **due <= Instant::now()) {
+                let before = processor_time();
+                if let Some(conditions) = inspect(&monitor, &mut notes) {
+                    Alerts::of(&monitor).set_findings(name, conditions);
+                }
+                *due = Instant::now() + (processor_time().saturating_sub(before) * PAUSE_PER_COST).min(PAUSE_MAX);
+            }
+        });
+        tokio::select! {
+            _ = tokio::time::timeout(CONFIRM_TIME_MAX, notes.jobs.confirm(&monitor)) => {}
+            () = monitor.node.stopping() => return,
+        }
+    }
+}
+
+/// It leaves out the time in which the thread waits. A busy host must not get its alerts later.
+fn processor_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
+pub(super) fn condition(kind: &str, subject: &str, text: String, advice: String) -> Condition {
+    Condition { subject: subject.to_owned(), advice: Some(advice), ..Condition::new(kind, text) }
+}
+
+/// Texts name times instead of ages, because subscribers get an event for each new text.
+pub(super) fn time(wall_ms: u64) -> jiff::Timestamp {
+    jiff::Timestamp::from_second((wall_ms / 1_000).cast_signed()).unwrap_or_default()
+}
+
+/// Quotes a name for a shell. Clients choose the names, and an operator pastes the advice.
+pub(super) fn quoted(name: &str) -> String {
+    let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:@+".contains(c));
+    if is_plain { name.to_owned() } else { format!("'{}'", name.replace('`', "?").replace('\'', r"'\''")) }
+}

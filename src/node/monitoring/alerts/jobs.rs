@@ -1,0 +1,100 @@
+//! The conditions of the jobs of `folkmoot lock run --once`.
+
+use std::collections::BTreeMap;
+
+use folkmoot_core::engine::consensus::LeaseState;
+use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::Host;
+use folkmoot_fleet::alerts::Condition;
+use folkmoot_fleet::runs::{COLLECTION, FIELD, Run, RunState, Runs};
+use serde::Deserialize;
+
+use super::inspection::{condition, quoted, time};
+use crate::cluster::lock::Lock;
+use crate::monitoring::Monitor;
+
+/// A holder that dies reports no end. Only voters see that its lease is over.
+#[derive(Default)]
+pub(super) struct Jobs {
+    /// The locks and tokens of runs that seem to have lost their lock. The value is true if a quorum has confirmed it.
+    lost: BTreeMap<(String, u64), bool>,
+}
+
+impl Jobs {
+    pub fn inspect(&mut self, monitor: &Monitor) -> Option<Vec<Condition>> {
+        // Without a quorum, this node does not learn of new runs.
+        let now = monitor.node.look(|replica| replica.synced(monitor.node.now()).filter(|_| replica.has_quorum()))?;
+        let (known, mut conditions) = (std::mem::take(&mut self.lost), Vec::new());
+        for (name, shown) in monitor.node.documents(COLLECTION, None) {
+            let Some(Ok(mut runs)) = shown.view.fields.get(FIELD).map(Runs::deserialize) else { continue };
+            for run in runs.items.iter_mut().filter(|run| run.state == RunState::Running) {
+                let key = (name.clone(), run.token);
+                let is_lost = known.get(&key) == Some(&true);
+                if is_lost {
+                    run.state = RunState::Unknown;
+                }
+                if is_lost || monitor.node.look(|replica| seems_free(replica, &name, now)) {
+                    self.lost.insert(key, is_lost);
+                }
+            }
+            conditions.extend(failed(&name, &runs).into_iter().chain(missed(&name, &runs, now)));
+        }
+        Some(conditions)
+    }
+
+    /// Asks a quorum, because this voter may have missed a grant or a renewal.
+    pub async fn confirm(&mut self, monitor: &Monitor) {
+        for ((name, token), is_lost) in self.lost.iter_mut().filter(|(_, is_lost)| !**is_lost) {
+            let Ok(lock) = Lock::of(&monitor.node, name).read().await else { continue };
+            *is_lost = lock.token != *token || lock.lease.is_none_or(|lease| lease == LeaseState::Expired);
+        }
+    }
+}
+
+fn seems_free(replica: &Replica, lock: &str, now: Now) -> bool {
+    let ballots = replica.ballots();
+    ballots.is_voter(&replica.id().node)
+        && (!ballots.is_lock_held(lock) || replica.lease(lock, now) == LeaseState::Expired)
+}
+
+/// The run of the newest period, even if somebody has repeated an older one since. Only periods of one length sort by
+/// time. Without this rule, a period such as `test` would hide all later dates.
+fn newest<'r>(runs: impl Iterator<Item = &'r Run> + Clone) -> Option<&'r Run> {
+    let len = runs.clone().max_by_key(|run| run.started_ms)?.period.len();
+    runs.filter(|run| run.period.len() == len).max_by_key(|run| &run.period)
+}
+
+fn failed(name: &str, runs: &Runs) -> Option<Condition> {
+    let ended = runs.items.iter().filter(|run| run.state != RunState::Running);
+    let Run { period, holder, state, code, .. } = newest(ended)?;
+    let outcome = match state {
+        RunState::Running | RunState::Done => return None,
+        RunState::Failed => format!("has failed with exit code {}", code.unwrap_or_default()),
+        RunState::Stopped => "was stopped, because it lost its lock".to_owned(),
+        RunState::Unknown => "has lost its lock without a report, so its outcome is unknown".to_owned(),
+    };
+    let text = format!("the run of the job {name} for {period} on {holder} {outcome}");
+    let advice = format!(
+        "Read the output of the job on {holder}, and remove the cause. Then wait for the next period, or run \
+         `folkmoot lock run {} --once {} --again -- COMMAND`",
+        quoted(name),
+        quoted(period)
+    );
+    Some(condition("job_failed", name, text, advice))
+}
+
+fn missed(name: &str, runs: &Runs, now: Now) -> Option<Condition> {
+    let (every_ms, last) = (runs.every_ms?.max(1), newest(runs.items.iter())?);
+    let Run { period, holder, started_ms, .. } = last;
+    let due = time(started_ms.saturating_add(every_ms));
+    let text = format!("the job {name} was due at {due}, but has not started. Its last period is {period}");
+    let advice = match last.state {
+        RunState::Running => format!("The last run has not ended. Check whether it hangs on {holder}"),
+        _ => format!(
+            "Check the timer of the job on each host. If the job is retired, run `folkmoot rm {}`",
+            quoted(&format!("{COLLECTION}/{name}"))
+        ),
+    };
+    let intervals = now.wall_ms.saturating_sub(*started_ms) as f64 / every_ms as f64;
+    Some(Condition { value: Some(intervals), ..condition("job_missed", name, text, advice) })
+}

@@ -1,0 +1,212 @@
+//! Measures how much of each limit is in use.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use folkmoot_core::conflict::RULE_DOCUMENTS_MAX;
+use folkmoot_core::conflict::policies::ENFORCED_MAX;
+use folkmoot_core::document::FieldValue;
+use folkmoot_core::engine::Replica;
+use folkmoot_fleet::alerts::Condition;
+use folkmoot_fleet::capacity::{self, Capacity, PLACED_MAX, RIGHTS_MAX, SETTLED_MAX};
+use folkmoot_fleet::{Host, messages, services, vms, workers};
+use parking_lot::Mutex;
+use serde_json::Value as Json;
+
+use super::Limit;
+use crate::cluster::access::TOKENS_MAX;
+use crate::data::filtered::WATCHED_MAX;
+use crate::data::idempotency;
+use crate::fleet::workers::SCANNED_MAX;
+use crate::monitoring::Monitor;
+use crate::monitoring::alerts::Alerts;
+use crate::monitoring::alerts::inspection::condition;
+use crate::net::CONNECTIONS_MAX;
+use crate::runtime::disk_budget::DISK_BYTES_MAX;
+use crate::runtime::driver::FREE_BYTES_MIN;
+use crate::runtime::metrics::{Metric, gauge, labelled};
+use crate::runtime::process;
+use crate::runtime::ring::WATCHES_MAX;
+
+/// The number of VMs to visit while writers wait.
+const PAGE: usize = 64;
+
+/// How much of a limit is in use.
+#[derive(Clone, Debug)]
+pub struct Usage {
+    limit: Limit,
+    /// The token, document or collection that has this limit for itself.
+    owner: Option<String>,
+    used: u64,
+    max: u64,
+}
+
+impl Limit {
+    /// A measurement of this limit.
+    pub fn at(self, used: usize, max: usize) -> Usage {
+        Usage { limit: self, owner: None, used: used as u64, max: max as u64 }
+    }
+}
+
+impl Usage {
+    /// Names the token, document or collection that has this limit for itself.
+    pub fn of(self, owner: impl Into<String>) -> Self {
+        Self { owner: Some(owner.into()), ..self }
+    }
+
+    fn share(&self) -> f64 {
+        self.used as f64 / self.max.max(1) as f64
+    }
+
+    fn condition(&self) -> Option<Condition> {
+        let Self { limit, owner, used, max } = self;
+        let percent = used.saturating_mul(100).checked_div(*max).filter(|percent| *percent > 0)?;
+        let [counts, effect, advice] = limit.texts();
+        let (subject, by) = match owner {
+            Some(owner) => (format!("{} of {owner}", limit.name()), format!(" by {owner}")),
+            None => (limit.name().to_owned(), String::new()),
+        };
+        let text = format!("{percent} % of a limit is in use{by}: {used} of {max} {counts}. At the limit, {effect}");
+        Some(Condition { value: Some(percent as f64), ..condition("limit_near", &subject, text, advice.to_owned()) })
+    }
+}
+
+type Measure = Box<dyn Fn() -> Vec<Usage> + Send>;
+
+/// The latest measurements.
+#[derive(Default)]
+pub(crate) struct Gauges {
+    of_api: Mutex<Option<Measure>>,
+    /// If several owners have a limit, the fullest one counts.
+    fullest: Mutex<BTreeMap<Limit, Usage>>,
+}
+
+impl Gauges {
+    pub fn metrics(&self) -> Vec<Metric> {
+        let help = "The share of a hard limit that is in use";
+        let metric =
+            |it: &Usage| labelled(gauge("folkmoot_limit_ratio", help, it.share()), [("limit", it.limit.name())]);
+        self.fullest.lock().values().map(metric).collect()
+    }
+}
+
+impl fmt::Debug for Gauges {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Gauges").field("fullest", &self.fullest).finish_non_exhaustive()
+    }
+}
+
+/// The numbers that cost too much to count in each inspection.
+#[derive(Default)]
+pub(crate) struct Counts {
+    pub tokens: usize,
+}
+
+/// Adds the limits of an API. The node keeps `measure`, so it must not hold the node.
+pub fn watch_limits(alerts: &Alerts, measure: impl Fn() -> Vec<Usage> + Send + 'static) {
+    *alerts.alerting().limits.of_api.lock() = Some(Box::new(measure));
+}
+
+pub(crate) fn inspect(monitor: &Monitor, counts: &mut Counts) -> Vec<Condition> {
+    let (gauges, mut all) = (&monitor.alerting.limits, monitor.node.look(|replica| of_replica(replica, counts)));
+    all.extend(of_host(monitor).chain(snapshots(monitor)).chain(capacities(monitor)));
+    let [items, bytes] = monitor.fleet.knowledge.known().usage();
+    let counted = [
+        (Limit::Instances, monitor.fleet.instances.usage()),
+        (Limit::IdempotencyKeys, idempotency::usage(&monitor.node)),
+        (Limit::Watches, (monitor.node.inner.ring.watches(), WATCHES_MAX)),
+        (Limit::WatchedDocuments, (monitor.node.state.filtered.documents(), WATCHED_MAX)),
+        (Limit::KnowledgeItems, items),
+        (Limit::KnowledgeBytes, bytes),
+    ];
+    all.extend(counted.map(|(limit, (used, max))| limit.at(used, max)));
+    all.extend(gauges.of_api.lock().iter().flat_map(|measure| measure()));
+    // A later entry replaces an earlier one, here and in the evaluator.
+    all.sort_by(|a, b| a.share().total_cmp(&b.share()));
+    let (conditions, mut fullest) = (all.iter().filter_map(Usage::condition).collect(), BTreeMap::new());
+    fullest.extend(all.into_iter().map(|usage| (usage.limit, usage)));
+    *gauges.fullest.lock() = fullest;
+    conditions
+}
+
+fn of_host(monitor: &Monitor) -> impl Iterator<Item = Usage> {
+    let disk = monitor.node.inner.watchdog.space().map(|(free, size)| {
+        let max = size.saturating_sub(FREE_BYTES_MIN).min(DISK_BYTES_MAX);
+        (max.saturating_sub(free.saturating_sub(FREE_BYTES_MIN)), max)
+    });
+    let memory = Some((monitor.node.inner.memory.measure() as u64, monitor.node.inner.memory.bytes as u64));
+    let files = process::open_files().zip(process::open_files_max());
+    let all = [
+        (Limit::Disk, disk),
+        (Limit::DiskBudget, monitor.node.inner.disk_budget.usage()),
+        (Limit::Memory, memory),
+        (Limit::OpenFiles, files),
+    ]
+    .into_iter();
+    all.filter_map(|(limit, amounts)| amounts.map(|(used, max)| Usage { limit, owner: None, used, max }))
+}
+
+fn of_replica(replica: &Replica, counts: &Counts) -> Vec<Usage> {
+    let (state, limits) = (replica.state(), &replica.config().limits);
+    let sizes: BTreeMap<&str, usize> = state.collections().collect();
+    let size = |collection: &str| sizes.get(collection).copied().unwrap_or_default();
+    let links = replica.peers().filter(|(_, peer)| peer.established().is_some()).count();
+    let mut all = vec![
+        Limit::CatchUp.at(replica.puller().too_large_bytes().unwrap_or(0) as usize, limits.staged_bytes),
+        Limit::Registers.at(replica.ballots().acceptor().len(), limits.registers_max),
+        Limit::Replicas.at(state.replica_table.len(), folkmoot_core::engine::limits::JOIN_REPLICAS_MAX),
+        Limit::Peers.at(replica.peers().count(), limits.peers),
+        Limit::Links.at(links, CONNECTIONS_MAX as usize),
+        Limit::Tokens.at(counts.tokens, TOKENS_MAX),
+        Limit::Messages.at(size(messages::COLLECTION), messages::MESSAGES_MAX),
+        Limit::Services.at(services::names(replica).len(), services::SERVICES_MAX),
+        Limit::Workers.at(size(workers::COLLECTION), workers::AUTOMATIC_MAX),
+        Limit::Vms.at(size(vms::COLLECTION), SCANNED_MAX),
+        // No policy has an empty name.
+        Limit::PolicyRules.at(replica.policies().rules_beside(""), ENFORCED_MAX),
+    ];
+    for (collection, own) in &sizes {
+        let read = replica.schema(collection).0.rules.iter().filter_map(|rule| match &rule.over {
+            Some(over) => Some(size(&over.collection).max(*own)),
+            None => rule.exclusive.as_ref().map(|_| *own),
+        });
+        all.extend(read.max().map(|read| Limit::RuleDocuments.at(read, RULE_DOCUMENTS_MAX).of(*collection)));
+    }
+    all
+}
+
+/// Decodes only one field of each VM.
+fn snapshots(monitor: &Monitor) -> Vec<Usage> {
+    let (prefix, mut all, mut after) = (format!("{}/", vms::COLLECTION), Vec::new(), None::<String>);
+    for _ in 0..SCANNED_MAX.div_ceil(PAGE) {
+        let replica = monitor.node.inner.replica.read();
+        let page: Vec<_> = replica.state().visible(&prefix, after.as_deref()).take(PAGE).collect();
+        let (schema, table) = (replica.schema(vms::COLLECTION).0, &replica.state().replica_table);
+        for (name, document) in &page {
+            if let FieldValue::Plain(Json::Array(taken)) = FieldValue::of(document, "snapshots", schema, table) {
+                all.push(Limit::Snapshots.at(taken.len(), vms::PARTS_MAX).of(name.to_string()));
+            }
+        }
+        let Some((last, _)) = page.get(PAGE - 1) else { break };
+        after = Some(last.to_string());
+    }
+    all
+}
+
+fn capacities(monitor: &Monitor) -> Vec<Usage> {
+    let mut all = Vec::new();
+    for (worker, shown) in monitor.node.documents(capacity::COLLECTION, None).take(SCANNED_MAX) {
+        let Ok(capacity) = Capacity::of(&worker, &shown.view.fields, false) else { continue };
+        let mut by_replica = BTreeMap::<String, usize>::new();
+        for placed in capacity.placements().0.into_iter().filter(|placed| !placed.settled) {
+            *by_replica.entry(placed.by).or_default() += 1;
+        }
+        let usages = [
+            Limit::Reservations.at(by_replica.into_values().max().unwrap_or_default(), PLACED_MAX),
+            Limit::Reservations.at(capacity.escrow.settled().count(), SETTLED_MAX),
+            Limit::CapacityRights.at(capacity.escrow.rights.len(), RIGHTS_MAX),
+        ];
+        all.extend(usages.map(|usage| usage.of(format!("{}/{worker}", workers::COLLECTION))));
+    }
+    all
+}

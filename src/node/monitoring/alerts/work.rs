@@ -1,0 +1,183 @@
+//! The conditions of critical conflicts, VMs, services, queues and tokens.
+
+use std::collections::BTreeMap;
+
+use folkmoot_contract::{AccessToken, TokenState};
+use folkmoot_core::conflict::{Conflict, Status};
+use folkmoot_core::document::Address;
+use folkmoot_core::document::rule::Severity;
+use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::Host;
+use folkmoot_fleet::alerts::Condition;
+use folkmoot_fleet::services::{self, Health, Service, ServiceError};
+use folkmoot_fleet::tasks::queue_index::QueueActivity;
+use folkmoot_fleet::vms::{self, ONE_HOST, Vm};
+
+use super::inspection::{condition, quoted, time};
+use crate::cluster::access::{AccessTokens, TOKENS_MAX};
+use crate::fleet::tasks::Tasks;
+use crate::fleet::vms::Vms;
+use crate::monitoring::Monitor;
+
+/// The number of conflicts to visit while writers wait.
+const PAGE: usize = 256;
+/// The maximum number of conditions of one kind of conflict. Each evaluation visits them.
+const CONFLICTS_MAX: usize = 1_024;
+/// A service is not reported while a standby takes over its checks. This many standbys before it may be off.
+const STANDBYS_OFF: usize = 2;
+/// Workers that hold tasks may just have long tasks. So their queue may stand still for this many times as long.
+const BUSY_PATIENCE: f64 = 12.0;
+/// A token is reported in the last fifth of its life, but for at most two weeks.
+const NOTICE_MS_MAX: u64 = 14 * 86_400_000;
+
+pub(super) fn conflicts(monitor: &Monitor) -> Vec<Condition> {
+    let (mut splits, mut others, mut after) = (Vec::new(), BTreeMap::new(), None::<String>);
+    loop {
+        let replica = monitor.node.inner.replica.read();
+        // Only a broken rule can be critical, and such a conflict is always open.
+        let page: Vec<&Conflict> = replica.conflicts().with_status(Status::Open, after.as_deref()).take(PAGE).collect();
+        for conflict in page.iter().filter(|conflict| conflict.severity == Severity::Critical) {
+            match (conflict.document.split_once('/'), conflict.rule.as_deref()) {
+                (Some((vms::COLLECTION, id)), Some(ONE_HOST)) if splits.len() < CONFLICTS_MAX => {
+                    let view = replica.view(&conflict.document);
+                    splits.extend(view.map(|view| split(&Vm::of(id, &view.fields, Vec::new()))));
+                }
+                _ if others.len() < CONFLICTS_MAX => drop(others.insert(conflict.document.clone(), critical(conflict))),
+                _ => {}
+            }
+        }
+        let Some(last) = page.get(PAGE - 1) else { return splits.into_iter().chain(others.into_values()).collect() };
+        after = Some(last.id.clone());
+    }
+}
+
+fn critical(Conflict { id, document, rule, .. }: &Conflict) -> Condition {
+    let text = format!("{document} breaks the critical rule \"{}\"", rule.as_deref().unwrap_or_default());
+    let advice = format!("See the cause with `folkmoot conflicts show {id}`, and correct the documents");
+    condition("conflict_critical", document, text, advice)
+}
+
+fn split(vm: &Vm) -> Condition {
+    let (id, owner) = (&vm.id, vm.host.as_deref().unwrap_or("no worker"));
+    let extra = vm.running_on.iter().find(|worker| Some(*worker) != vm.host.as_ref()).map_or("", String::as_str);
+    let count = vm.running_on.len();
+    let text = format!("the VM {id} may run on {count} workers: {owner} owns it, but {extra} has reported no stop");
+    condition("vm_split", id, text, format!("{}, and check the disk of the VM", report_stop(vm, extra)))
+}
+
+pub(super) fn expired_vms(monitor: &Monitor) -> Option<Vec<Condition>> {
+    monitor.node.look(|replica| replica.synced(monitor.node.now()))?;
+    let handle = Vms::of(&monitor.node);
+    let all = monitor
+        .node
+        .documents(vms::COLLECTION, None)
+        .map(|(id, shown)| handle.0.vm(&id, &shown.view.fields, shown.stale));
+    let down = |vm: Vm| {
+        let (id, worker) = (&vm.id, vm.host.as_ref().or(vm.running_on.first())?);
+        let text = format!("the VM {id} is down, or runs without a lease: the lease of {worker} has ended");
+        Some(condition("vm_down", id, text, format!("{}, and start a supervisor", report_stop(&vm, worker))))
+    };
+    Some(all.filter(Vm::is_expired).filter_map(down).collect())
+}
+
+fn report_stop(vm: &Vm, worker: &str) -> String {
+    let token = vm.running_under.get(worker).copied().unwrap_or_default();
+    let command = format!("folkmoot vm stop {} --worker {} --token {token}", quoted(&vm.id), quoted(worker));
+    format!("Make sure that the VM has ended on {worker}. Then run `{command}`")
+}
+
+pub(super) fn services(monitor: &Monitor) -> Option<Vec<Condition>> {
+    let (now, names) =
+        monitor.node.look(|replica| Some((replica.synced(monitor.node.now())?, services::names(replica))))?;
+    let unavailable = |address: Address| {
+        let (cause, advice) = monitor.node.look(|replica| trouble(replica, &address, now))?;
+        let text = format!("the service {} is unavailable: {cause}", address.id());
+        let advice = format!("{advice}. See `folkmoot service show {}`", quoted(address.id()));
+        Some(condition("service_unavailable", address.id(), text, advice))
+    };
+    Some(
+        names
+            .iter()
+            .filter_map(|name| unavailable(Address::parse(name).ok()?))
+            .chain(without_instance(monitor))
+            .collect(),
+    )
+}
+
+/// The services of which no instance is both passing and reachable.
+fn without_instance(monitor: &Monitor) -> Vec<Condition> {
+    let listed = monitor.fleet.instances.list(None, &[]).unwrap_or_default();
+    let services = listed.chunk_by(|a, b| a.instance.service.eq_ignore_ascii_case(&b.instance.service));
+    let lost = services.filter(|instances| !instances.iter().any(|it| it.available && it.host.reachable));
+    let unavailable = |name: &String| {
+        let text = format!("the service {name} is unavailable: no reachable instance passes its check");
+        let advice = format!("Repair an instance, or its host. See `folkmoot service show {name}`");
+        condition("service_unavailable", name, text, advice)
+    };
+    lost.map(|instances| unavailable(&instances[0].instance.service)).take(services::SERVICES_MAX).collect()
+}
+
+/// The cause and the advice. They do not quote the target, because it can contain a secret.
+fn trouble(replica: &Replica, address: &Address, now: Now) -> Option<(String, &'static str)> {
+    let service = match Service::read(replica, address, now) {
+        Ok(service) => Service { stale: false, ..service },
+        Err(ServiceError::NotFound(_)) => return None,
+        Err(_) => return Some(("its definition is invalid".to_owned(), "Define it again with `folkmoot service add`")),
+    };
+    let defined_ms = || replica.age_ms(replica.state().document(address.as_str())?, services::SPEC, now);
+    let silent_ms = service.last_check.as_ref().map(|check| check.age_ms).or_else(defined_ms)?;
+    if silent_ms > service.spec.takeover_ms(STANDBYS_OFF + 1) {
+        return Some(("no node reports checks of it".to_owned(), "Start the node that owns it, or give it standbys"));
+    }
+    let check = service.last_check.as_ref().filter(|_| !service.is_available())?;
+    let advice = match service.health {
+        Health::Blocked => "Allow this check in the settings of that node",
+        Health::Unconfirmed => "Check the network of that node, and the service",
+        Health::Healthy => "Wait until its breaker closes",
+        Health::Failing | Health::Unknown => "Repair the service, or its check",
+    };
+    Some((format!("the last check on {} says \"{}\"", check.node, check.answer), advice))
+}
+
+pub(super) fn queues(monitor: &Monitor) -> Option<Vec<Condition>> {
+    // Without a quorum, this node sees no claims.
+    monitor.node.look(|replica| replica.has_quorum() && replica.is_up_to_date(monitor.node.now())).then_some(())?;
+    Some(Tasks::of(&monitor.node).activity().ok()?.iter().filter_map(standstill).collect())
+}
+
+/// A long queue that moves is not stuck.
+fn standstill(QueueActivity { queue, depth, waiting_ms, idle_ms, .. }: &QueueActivity) -> Option<Condition> {
+    let seconds = (*waiting_ms)?.min(idle_ms.unwrap_or(u64::MAX)) as f64 / 1e3;
+    let (value, cause, advice) = match depth.iter().any(|(state, count)| state.is_held() && *count > 0) {
+        true => (seconds / BUSY_PATIENCE, "its workers finish nothing", "Add workers, or restart those that hang"),
+        false => (seconds, "no worker claims them", "Start or undrain a worker for this queue"),
+    };
+    let text = format!("tasks wait in the queue {queue}, but {cause}");
+    let advice = format!("{advice}. See `folkmoot worker ls` and `folkmoot task ls --queue {}`", quoted(queue));
+    Some(Condition { value: Some(value), ..condition("queue_stuck", queue, text, advice) })
+}
+
+/// Also counts the `active` tokens. A token is replaced if another one with its name lasts longer.
+pub(super) fn tokens(monitor: &Monitor, active: &mut usize) -> Option<Vec<Condition>> {
+    let now_ms = monitor.node.look(|replica| replica.synced(monitor.node.now()))?.wall_ms;
+    let (mut tokens, _) = AccessTokens::of(&monitor.node).list(None, 2 * TOKENS_MAX).ok()?;
+    tokens.retain(|token| token.state == TokenState::Active);
+    *active = tokens.len();
+    tokens.sort_by_key(|token| token.expires_ms.unwrap_or(u64::MAX));
+    let mut longest = BTreeMap::new();
+    longest.extend(tokens.iter().map(|token| (&token.name, token)));
+    let expiring = |AccessToken { id, name, created_ms, expires_ms, .. }: &AccessToken| {
+        let expires_ms = (*expires_ms)?;
+        let life_ms = expires_ms.saturating_sub(*created_ms);
+        (expires_ms.saturating_sub(now_ms) <= NOTICE_MS_MAX.min(life_ms / 5)).then(|| {
+            let text = format!("the token {id} expires at {}", time(expires_ms));
+            let advice = format!(
+                "Create a token with the same name and rights, and give it to the client. If nobody needs it, run \
+                 `folkmoot token rm {}`",
+                quoted(id)
+            );
+            Condition { value: Some(life_ms as f64 / 3.6e6), ..condition("token_expiring", name, text, advice) }
+        })
+    };
+    Some(longest.into_values().filter_map(expiring).collect())
+}

@@ -1,0 +1,107 @@
+//! The public handle for the cluster. It is in this layer because its status shows alerts and checkpoints.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use folkmoot_contract::{GateView, Lag, Rotation};
+use folkmoot_core::clock::NodeId;
+
+use crate::cluster::gate::GateError;
+use crate::cluster::handle::Members;
+use crate::cluster::keys::KeysError;
+use crate::cluster::leave::LeaveError;
+use crate::cluster::membership::EvictError;
+use crate::monitoring::Monitor;
+use crate::runtime::settings::RunError;
+
+/// The members of the cluster, as one node sees them.
+#[derive(Clone, Debug)]
+pub struct Cluster {
+    members: Members,
+    pub(super) monitor: Arc<Monitor>,
+}
+
+impl Cluster {
+    pub(crate) fn new(members: Members, monitor: Arc<Monitor>) -> Self {
+        Self { members, monitor }
+    }
+
+    /// Lets the cluster use the features of this version, although some members run an older one. These members lose
+    /// no data, but may show other merged values. **This cannot be undone.**
+    pub async fn open_gate(&self) -> Result<GateView, GateError> {
+        self.members.open_gate().await
+    }
+
+    /// Replaces the list of nodes that may connect. Returns false and changes nothing if the node was started without
+    /// such a list.
+    pub fn set_allowed(&self, nodes: impl IntoIterator<Item = NodeId>) -> bool {
+        self.members.set_allowed(nodes)
+    }
+
+    /// The number of members, including this node. `None` until this node has caught up with its cluster.
+    pub fn member_count(&self) -> Option<usize> {
+        self.members.member_count()
+    }
+
+    /// Evicts a member, and then rotates the key so that the member cannot come back. The inner result is that of the
+    /// rotation.
+    pub async fn evict_and_rotate(&self, member: NodeId, by: &str) -> Result<Result<Rotation, KeysError>, EvictError> {
+        self.members.evict_and_rotate(member, by).await
+    }
+
+    /// Evicts a member that may still run. The key is rotated first, so that the member loses its links.
+    pub async fn expel(&self, member: NodeId, by: &str) -> Result<Result<Rotation, EvictError>, KeysError> {
+        self.members.expel(member, by).await
+    }
+
+    /// The cost depends on the members and on what they lack, and not on the number of documents.
+    pub fn lag(&self) -> Lag {
+        self.members.lag()
+    }
+
+    /// Like [`Cluster::lag`], with at most `writers_max` columns. It keeps the writers with the most missing writes.
+    pub fn lag_of_writers(&self, writers_max: usize) -> Lag {
+        self.members.lag_of_writers(writers_max)
+    }
+
+    /// Leaves the cluster permanently. The node informs the members, and a voter hands its vote over. The node stops
+    /// only after a remaining member has saved all its writes. If no member remains, it stops at once.
+    pub async fn leave(&self) -> Result<(), LeaveError> {
+        self.members.leave().await
+    }
+
+    /// Waits up to `wait` to learn whether the cluster refuses this new node. Returns `None` if the node was admitted
+    /// or was already a member. Also returns `None` if no peer has answered yet.
+    pub async fn admission(&self, wait: Duration) -> Option<RunError> {
+        self.members.admission(wait).await
+    }
+
+    /// Returns when a peer refuses this node permanently, or when this node has created a second cluster.
+    /// The caller must then stop the node.
+    pub async fn refused(&self) -> RunError {
+        self.members.refused().await
+    }
+
+    /// Removes a lost member from the cluster. Other nodes no longer wait for this member, and no longer keep removal
+    /// records for it. A quorum must agree, so that the two sides of a partition cannot evict each other. If the member
+    /// returns, it is treated like a new one.
+    pub async fn evict(&self, member: NodeId, by: &str) -> Result<(), EvictError> {
+        self.members.evict(member, by).await
+    }
+
+    /// The names and IP addresses from [`Builder::advertise`](crate::Builder::advertise), without ports.
+    pub fn advertised_hosts(&self) -> Vec<String> {
+        self.members.advertised_hosts()
+    }
+
+    /// The IP addresses at which peers have reached this node, although its host does not have them.
+    pub fn observed_hosts(&self) -> Vec<String> {
+        self.members.observed_hosts()
+    }
+
+    /// Announces the addresses of this node and of its API to the cluster. `api` returns the URL of the API. The node
+    /// calls it again when its addresses change.
+    pub fn announce(&self, api: impl Fn() -> String + Send + 'static) {
+        self.members.announce(api)
+    }
+}

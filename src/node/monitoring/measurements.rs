@@ -1,0 +1,299 @@
+//! The metrics of the node in `/metrics`.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use folkmoot_core::conflict::Class;
+use folkmoot_core::document::rule::Severity;
+use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::timing::Timing;
+use folkmoot_core::history::audit;
+use folkmoot_fleet::repeats;
+use folkmoot_fleet::tasks::TaskState;
+
+#[cfg(doc)]
+use crate::Node;
+use crate::cluster::membership::state_of;
+use crate::data::conflicts::Recovery;
+use crate::fleet::capacity::Capacities;
+use crate::fleet::tasks::Tasks;
+use crate::fleet::workers::Workers;
+use crate::monitoring::Monitor;
+use crate::monitoring::alerts::Alerts;
+use crate::net;
+use crate::runtime::metrics::{Metric, MetricKind, counter, gauge, labelled};
+
+impl Monitor {
+    /// See [`Node::metrics`].
+    pub fn metrics(self: &Arc<Self>) -> Vec<Metric> {
+        let mut metrics = engine_metrics(self);
+        let splits = self.node.state.conflicts.split_brains();
+        metrics.push(counter("folkmoot_split_brain_total", "VMs that two hosts ran at the same time", splits));
+        metrics.extend(Recovery::ALL.map(|kind| {
+            let help = "Requests to this node that brought back earlier values";
+            let count = self.node.state.conflicts.recoveries(kind);
+            labelled(counter("folkmoot_recoveries_total", help, count), [("kind", kind.name())])
+        }));
+        metrics.extend(self.node.inner.replica.held().into_iter().map(|(mode, held)| {
+            let help = "Time that one reader or writer held the replica's lock";
+            labelled(timing("folkmoot_replica_lock_seconds", help, &held), [("mode", mode)])
+        }));
+        let longest = self.node.inner.replica.longest().as_secs_f64();
+        let help = "The longest time that the replica's lock was held since the start";
+        metrics.push(gauge("folkmoot_replica_lock_longest_seconds", help, longest));
+        let memory = &self.node.inner.memory;
+        metrics.push(gauge("folkmoot_memory_budget_bytes", "The memory budget", memory.bytes as f64));
+        metrics.extend(self.node.inner.bottleneck.metrics(&self.node.inner));
+        metrics.extend(queue_metrics(self));
+        metrics.extend(Workers::of(&self.node).counts().unwrap_or_default().into_iter().map(|(state, count)| {
+            let help = "Workers by their state, as this node knows them";
+            labelled(gauge("folkmoot_workers", help, count as f64), [("state", state)])
+        }));
+        metrics.extend(worker_metrics(self));
+        metrics.extend(crate::runtime::process::metrics());
+        metrics.extend(Capacities::of(&self.node).metrics());
+        metrics.extend(self.fleet.services.metrics());
+        metrics.extend(self.fleet.instances.metrics());
+        metrics.extend(self.fleet.cache.metrics());
+        metrics.extend(self.checkpoints.metrics());
+        metrics.extend(Alerts::of(self).metrics());
+        if let Some(net) = &self.node.inner.effects.net {
+            metrics.extend(network_metrics(&net.statistics()));
+        }
+        metrics
+    }
+}
+
+fn queue_metrics(monitor: &Monitor) -> impl Iterator<Item = Metric> {
+    let queues = Tasks::of(&monitor.node).queues().unwrap_or_default();
+    TaskState::ALL.into_iter().map(move |state| {
+        let count: u64 = queues.iter().filter_map(|(_, depth)| depth.get(&state)).sum();
+        let help = "Tasks in all queues, by state";
+        labelled(gauge("folkmoot_queue_depth", help, count as f64), [("state", state.name())])
+    })
+}
+
+/// Leaves out stale values, so that the last value of a dead worker keeps no alert firing.
+fn worker_metrics(monitor: &Monitor) -> impl Iterator<Item = Metric> {
+    Workers::of(&monitor.node).metrics(&Default::default()).unwrap_or_default().into_iter().flat_map(
+        |(name, summary)| {
+            summary.workers.into_iter().filter(|(_, metric)| !metric.stale).map(move |(worker, metric)| {
+                let help = "A value that a worker has published, or a measurement of its host";
+                labelled(gauge("folkmoot_worker_metric", help, metric.value), [("metric", &name), ("worker", &worker)])
+            })
+        },
+    )
+}
+
+fn engine_metrics(monitor: &Monitor) -> Vec<Metric> {
+    let replica = monitor.node.inner.replica.read();
+    let (counts, state) = (replica.state().counts(), replica.state());
+    let keys = crate::data::idempotency::count(&replica);
+    let clients = repeats::count(&replica);
+    let records =
+        keys + state.collections().find(|(name, _)| *name == repeats::COLLECTION).map_or(0, |(_, count)| count);
+    let lock_waits = monitor.node.inner.asks.lock_waits();
+    let storage_failed = replica.storage_failed() || monitor.node.inner.storage_trouble().is_some();
+    let members = |state: &str| {
+        let count = replica.members().present().filter(|id| state_of(&replica, id) == state).count();
+        let help = "Members by state, as this node sees them";
+        labelled(gauge("folkmoot_members", help, count as f64), [("state", state)])
+    };
+    vec![
+        gauge("folkmoot_documents", "Visible documents", (counts.documents - records) as f64),
+        gauge("folkmoot_idempotency_keys", "Idempotency keys that this node remembers", keys as f64),
+        gauge("folkmoot_client_records", "Clients whose last write this node remembers", clients as f64),
+        gauge("folkmoot_cells", "Cells in the state", counts.cells as f64),
+        gauge("folkmoot_entries", "Live entries and removal records in the state", counts.entries as f64),
+        gauge("folkmoot_removal_records", "Removal records that a member may lack", counts.removal_records as f64),
+        gauge("folkmoot_state_bytes", "Estimated memory of the state", state.bytes() as f64),
+        gauge("folkmoot_replicas", "Replicas in the clock", state.writer_count() as f64),
+        gauge("folkmoot_parked_batches", "Batches that wait for an earlier one", replica.parked().len() as f64),
+        flag("folkmoot_partitioned", "1 if a member cannot be reached", !replica.unreachable().is_empty()),
+        members("alive"),
+        members("suspect"),
+        members("down"),
+        members("unlinked"),
+        gauge("folkmoot_log_bytes", "Size of the write-ahead log", replica.log_bytes() as f64),
+        gauge(
+            "folkmoot_history_bytes",
+            "Size of the history",
+            monitor.node.inner.effects.history.bytes.load(Ordering::Relaxed) as f64,
+        ),
+        counter("folkmoot_commits", "Commits; each one syncs a group of writes", replica.tally().commits),
+        counter("folkmoot_flushes", "Flushes of committed writes to the store", replica.tally().flushes),
+        flag("folkmoot_storage_failed", "1 if the store refuses writes", storage_failed),
+    ]
+    .into_iter()
+    .chain(traffic_metrics(&replica))
+    .chain(conflict_metrics(&replica))
+    .chain(ballot_metrics(&replica))
+    .chain([timing("folkmoot_lock_wait_seconds", "Time from the request of a lock to its grant", &lock_waits)])
+    .collect()
+}
+
+/// The counters for writes, gossip and catch-up since the node started.
+fn traffic_metrics(replica: &Replica) -> Vec<Metric> {
+    let tally = replica.tally();
+    vec![
+        counter("folkmoot_ops_written", "Ops that this node wrote", tally.ops_written),
+        counter(
+            "folkmoot_shares_inherited",
+            "Counter shares of earlier starts that were merged",
+            tally.shares_inherited,
+        ),
+        counter("folkmoot_ops_applied", "Ops of other nodes that were applied as they arrived", tally.ops_applied),
+        counter("folkmoot_batches_sent", "Batches that this node signed and sent", tally.batches_sent),
+        counter(
+            "folkmoot_batches_applied",
+            "Batches of other nodes that were applied as they arrived",
+            tally.batches_applied,
+        ),
+        counter("folkmoot_batches_duplicate", "Batches that were known already", tally.batches_duplicate),
+        counter("folkmoot_batches_parked", "Batches that arrived before the ones they depend on", tally.batches_parked),
+        counter(
+            "folkmoot_batches_dropped",
+            "Batches that were dropped for lack of room; catch-up delivers them later",
+            tally.batches_dropped,
+        ),
+        counter(
+            "folkmoot_messages_malformed",
+            "Messages that could not be decoded; each one closed its link",
+            tally.malformed,
+        ),
+        counter("folkmoot_messages_refused", "Messages from peers that this node ignored", tally.refused),
+        counter("folkmoot_pulls", "Catch-up sessions that this node requested", tally.pulls),
+        counter("folkmoot_pulls_complete", "Catch-up sessions that compared everything", tally.pulls_full),
+        counter("folkmoot_pulls_broken", "Catch-up sessions that ended early", tally.pulls_broken),
+        counter("folkmoot_cells_pulled", "Cells received by catch-up", tally.cells_pulled),
+        counter("folkmoot_reused_bytes", "Bytes of cells kept from interrupted catch-ups", tally.bytes_reused),
+        counter("folkmoot_pulled_bytes", "Bytes of cells received by catch-up", tally.bytes_pulled),
+        counter("folkmoot_serves", "Catch-up sessions that this node served", tally.serves),
+    ]
+}
+
+/// Counts conflicts and audit records since the start. The counters exclude records from earlier runs.
+fn conflict_metrics(replica: &Replica) -> Vec<Metric> {
+    let counts = replica.audit().counts();
+    let waiting = replica.conflicts().undecided_len();
+    let mut metrics = vec![
+        gauge("folkmoot_conflicts_open", "Conflicts that wait for a decision", waiting as f64),
+        counter("folkmoot_conflicts_manual_total", "Conflicts that had to wait for a decision", counts.manual),
+        counter(
+            "folkmoot_overruled_writes_total",
+            "Values that lost against a concurrent write",
+            replica.conflicts().ledger().overruled(),
+        ),
+        counter("folkmoot_invariant_violations_total", "Violated invariants", counts.invariants),
+        gauge(
+            "folkmoot_audit_bytes",
+            "Size of the audit's records, in memory and on disk",
+            replica.audit().bytes() as f64,
+        ),
+    ];
+    // The series of the next two counters begin at 0. Otherwise `increase()` in Prometheus misses their first event.
+    metrics.extend(audit::Kind::ALL.map(|kind| {
+        let count = counts.records.get(&kind).copied().unwrap_or_default();
+        labelled(counter("folkmoot_audit_events_total", "Audit records, by kind", count), [("kind", kind.name())])
+    }));
+    let kinds = Class::ALL.into_iter().flat_map(|class| Severity::ALL.map(|severity| (class, severity)));
+    metrics.extend(kinds.map(|(class, severity)| {
+        let count = counts.detected.get(&(class, severity)).copied().unwrap_or_default();
+        let labels = [("class", class.name()), ("severity", severity.name())];
+        labelled(counter("folkmoot_conflicts_detected_total", "Conflicts found", count), labels)
+    }));
+    // The series of the next counters do not begin at 0. Each series appears with its first event.
+    metrics.extend(counts.resolutions.iter().map(|((strategy, outcome), count)| {
+        let metric = counter("folkmoot_conflicts_resolutions_total", "Results of conflicts, by strategy", *count);
+        labelled(metric, [("strategy", strategy), ("outcome", outcome)])
+    }));
+    metrics.extend(counts.took.iter().map(|(strategy, took)| {
+        let help = "Time from the newest write of a conflict to its resolution";
+        labelled(timing("folkmoot_conflict_resolution_seconds", help, took), [("strategy", strategy)])
+    }));
+    metrics.extend(counts.policies.iter().map(|(policy, count)| {
+        let metric = counter("folkmoot_policy_applications_total", "Conflicts whose resolver a policy chose", *count);
+        labelled(metric, [("policy", policy)])
+    }));
+    metrics.extend(counts.merges.iter().map(|(kind, count)| {
+        let help = "Concurrent values of registers that were merged";
+        labelled(counter("folkmoot_crdt_merges_total", help, *count), [("type", kind)])
+    }));
+    metrics
+}
+
+/// Counts the quorum requests that this node has made since it started.
+fn ballot_metrics(replica: &Replica) -> Vec<Metric> {
+    let (consensus, tally) = (replica.ballots(), replica.ballots().tally());
+    let outcome = |outcome: &str, count: u64| {
+        let help = "Ballots that this node started, by result";
+        labelled(counter("folkmoot_ballots_total", help, count), [("outcome", outcome)])
+    };
+    let voters = consensus.voters().map_or(0, |voters| voters.set.len());
+    let held = "Locks that are held, as this voter knows them; 0 if the node is not a voter";
+    let registers = "Registers that this voter keeps for locks, documents and tasks; at most 1,048,576";
+    vec![
+        gauge("folkmoot_voters", "Voters, as this node knows them", voters as f64),
+        flag("folkmoot_quorum", "1 if this node reaches a majority of the voters", replica.has_quorum()),
+        outcome("decided", tally.decided),
+        outcome("no_quorum", tally.no_quorum),
+        outcome("undecided", tally.unknown),
+        outcome("refused", tally.refused),
+        counter(
+            "folkmoot_ballots_overtaken_total",
+            "Ballots that lost to another node's ballot and were tried again",
+            tally.lost,
+        ),
+        timing("folkmoot_ballot_seconds", "Time from a request to its decision", consensus.took()),
+        gauge("folkmoot_locks_held", held, consensus.locks_held().len() as f64),
+        gauge("folkmoot_ballot_registers", registers, consensus.acceptor().len() as f64),
+    ]
+}
+
+fn network_metrics(net: &net::Statistics) -> Vec<Metric> {
+    vec![
+        counter("folkmoot_net_in_bytes", "Bytes of messages received", net.bytes_in),
+        counter("folkmoot_net_out_bytes", "Bytes of messages sent", net.bytes_out),
+        counter("folkmoot_net_frames_in", "Frames received", net.frames_in),
+        counter("folkmoot_net_frames_out", "Frames sent", net.frames_out),
+        counter("folkmoot_net_messages_in", "Messages received", net.messages_in),
+        counter("folkmoot_net_messages_out", "Messages sent", net.messages_out),
+        counter(
+            "folkmoot_net_compression_tried",
+            "Frames over 1 KiB that this node tried to compress",
+            net.compression_tried,
+        ),
+        counter("folkmoot_net_compression_paid", "Frames that were sent compressed", net.compression_paid),
+        counter(
+            "folkmoot_net_compression_raw_bytes",
+            "Size of the compressed frames before compression",
+            net.compression_raw_bytes,
+        ),
+        counter(
+            "folkmoot_net_compression_wire_bytes",
+            "Size of the compressed frames after compression",
+            net.compression_wire_bytes,
+        ),
+        counter("folkmoot_net_links_up", "Links opened", net.links_up),
+        counter("folkmoot_net_links_down", "Links ended", net.links_down),
+        counter("folkmoot_net_relayed_bytes", "Bytes passed on between members behind NAT", net.relayed_bytes),
+        counter("folkmoot_net_dials", "Dials", net.dials),
+        counter("folkmoot_net_dials_failed", "Dials that failed", net.dials_failed),
+        counter("folkmoot_net_refused", "Connections and streams refused", net.refused),
+        counter("folkmoot_net_malformed", "Streams closed because the peer broke the protocol", net.malformed),
+        counter("folkmoot_net_queue_overflows", "Links closed because the peer was too slow", net.queue_overflows),
+        counter("folkmoot_net_write_stalls", "Links closed because the peer read nothing", net.write_stalls),
+        counter("folkmoot_net_restarts", "Restarts of the transport", net.restarts),
+    ]
+}
+
+fn flag(name: &'static str, help: &'static str, is_on: bool) -> Metric {
+    gauge(name, help, f64::from(u8::from(is_on)))
+}
+
+fn timing(name: &'static str, help: &'static str, timing: &Timing) -> Metric {
+    let seconds = |us: u64| us as f64 / 1e6;
+    let buckets = timing.ranges().map(|(end_us, count)| (end_us.map_or(f64::INFINITY, seconds), count)).collect();
+    let value = seconds(timing.sum_us());
+    Metric { name, help, kind: MetricKind::Histogram { buckets }, labels: Vec::new(), value }
+}

@@ -1,0 +1,31 @@
+//! Alerts, metrics, trends and the status of the cluster. They read all layers below, through a `Monitor`.
+
+pub mod alerts;
+pub(crate) mod cluster;
+mod measurements;
+pub mod scrape;
+mod status;
+pub(crate) mod trends;
+
+use std::sync::Arc;
+
+use crate::cluster::handle::Members;
+use crate::data::DataNode;
+use crate::fleet::Fleet;
+use crate::recovery::checkpoints::Checkpoints;
+
+/// The handles that monitoring reads, and its own state.
+pub(crate) struct Monitor {
+    pub node: DataNode,
+    pub members: Members,
+    pub fleet: Fleet,
+    pub checkpoints: Checkpoints,
+    pub alerting: Arc<alerts::Alerting>,
+    pub trends: trends::Samples,
+}
+
+impl std::fmt::Debug for Monitor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.node.fmt(f)
+    }
+}

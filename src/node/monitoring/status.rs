@@ -1,0 +1,130 @@
+//! The cluster and its peers, as this node sees them.
+
+use folkmoot_contract::{CatchUpView, ClusterView, IncompatiblePeer, JoiningView, MemberView, PeerView};
+use folkmoot_core::clock::NodeId;
+
+use crate::cluster::gate;
+use crate::cluster::membership::{liveness_name, state_of};
+use crate::monitoring::alerts::Alerts;
+use crate::runtime::names::{is_internal, name_of};
+use crate::{Cluster, net};
+
+impl Cluster {
+    /// The members, the size of the data and the firing alerts. This call visits every document.
+    pub fn status(&self) -> ClusterView {
+        let bytes = self.monitor.node.inner.replica.read().state().bytes() as u64;
+        ClusterView { bytes, ..self.status_without_size() }
+    }
+
+    /// Leaves `bytes` at 0, because counting them visits every document.
+    pub fn status_without_size(&self) -> ClusterView {
+        // The evaluation takes the replica's lock, so it must run before this function takes the lock.
+        let alerts = Alerts::of(&self.monitor).firing();
+        let replica = self.monitor.node.inner.replica.read();
+        let (state, digests, counts) = (replica.state(), replica.digests(), replica.state().counts());
+        let (own, now) = (replica.own_seq(), self.monitor.node.now());
+        // A member that left long ago has only a reduced document.
+        let listed = replica.members().iter().filter(|(_, member)| !member.left || !member.software.is_empty());
+        let members = listed.map(|(id, member)| {
+            let is_self = *id == self.monitor.node.id();
+            let has = if is_self { own } else { replica.reported_of_us(id) };
+            MemberView {
+                node: id.to_string(),
+                name: member.name.clone(),
+                state: if member.left { "left" } else { state_of(&replica, id) }.to_owned(),
+                is_self,
+                addresses: member.addresses.clone(),
+                api: member.api.clone(),
+                behind_nat: replica.standing(id).is_behind_nat(),
+                has_of_us: has,
+                lacks_of_us: own.saturating_sub(has),
+            }
+        });
+        let incompatible = self.monitor.node.inner.effects.net.iter().flat_map(net::Handle::incompatible_peers);
+        let incompatible = incompatible.map(|(id, mismatch)| IncompatiblePeer {
+            node: id.to_string(),
+            name: name_of(&replica, &id),
+            reason: mismatch.to_string(),
+        });
+        ClusterView {
+            node: self.monitor.node.id().to_string(),
+            replica: self.monitor.node.inner.id.to_string(),
+            name: self.monitor.node.inner.name.clone(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            cluster_id: replica.cluster().map(|id| id.to_string()),
+            joining: if replica.cluster().is_some() { Vec::new() } else { self.joining() },
+            incompatible: incompatible.collect(),
+            gate: gate::view(&replica),
+            partitioned: !replica.unreachable().is_empty(),
+            unreachable: replica.unreachable().iter().map(NodeId::to_string).collect(),
+            clock_digest: format!("{:032x}", digests.clock),
+            state_digest: format!("{:032x}", digests.state),
+            members: members.collect(),
+            collections: state
+                .collections()
+                .filter(|(name, _)| !is_internal(name))
+                .map(|(name, count)| (name.to_owned(), count as u64))
+                .collect(),
+            documents: state.collections().filter(|(name, _)| !is_internal(name)).map(|(_, count)| count as u64).sum(),
+            cells: counts.cells as u64,
+            entries: counts.entries as u64,
+            removal_records: counts.removal_records as u64,
+            bytes: 0,
+            parked_batches: replica.parked().len() as u64,
+            replicas: state.writer_count() as u64,
+            lacks_data: self.monitor.node.lacks_data().is_some(),
+            pulling: replica.puller().current().is_some(),
+            catch_up: replica.puller().progress(now).map(|progress| CatchUpView {
+                from: progress.peer.and_then(|peer| replica.peer(&peer)).map(|peer| peer.name.clone()),
+                received_bytes: progress.received_bytes,
+                left_bytes: progress.left_bytes,
+                left_ms: progress.left_ms,
+            }),
+            serving: replica.server().len() as u64,
+            storage_failed: replica.storage_failed() || self.monitor.node.inner.storage_trouble().is_some(),
+            checkpoints: self.monitor.checkpoints.status_in(&replica),
+            alerts,
+            uptime_ms: now.mono_ms(),
+        }
+    }
+
+    fn joining(&self) -> Vec<JoiningView> {
+        let seeds = self.monitor.node.inner.effects.net.as_ref().map(net::Handle::seeds).unwrap_or_default();
+        seeds.into_iter().map(|(address, last_error)| JoiningView { address, last_error }).collect()
+    }
+
+    /// All peers that the transport knows, in the order of their ids.
+    pub fn peers(&self) -> Vec<PeerView> {
+        let known = self.monitor.node.inner.effects.net.as_ref().map(net::Handle::peers).unwrap_or_default();
+        let replica = self.monitor.node.inner.replica.read();
+        let row = |info: net::PeerInfo| {
+            let peer = replica.peer(&info.peer);
+            let link = peer.and_then(|peer| peer.link.as_ref());
+            let member = replica.members().get(&info.peer).map(|member| member.name.clone());
+            PeerView {
+                node: info.peer.to_string(),
+                name: member.or(peer.map(|peer| peer.name.clone())).unwrap_or_default(),
+                link: match info.state {
+                    net::PeerState::Linked => "linked",
+                    net::PeerState::Dialling => "dialling",
+                    net::PeerState::Waiting => "waiting",
+                    net::PeerState::Idle => "idle",
+                }
+                .to_owned(),
+                liveness: liveness_name(replica.link_liveness(&info.peer)).to_owned(),
+                relay: info.relay.map(|relay| name_of(&replica, &relay)),
+                version: info.version,
+                protocol: info.protocol,
+                blocked: info.blocked,
+                addresses: info.addresses,
+                bytes_in: info.bytes_in,
+                bytes_out: info.bytes_out,
+                queue_bytes: info.queue_bytes as u64,
+                window_bytes: link.map_or(0, |link| link.window_bytes() as u64),
+                lagging: link.is_some_and(|link| link.lagging),
+                last_error: info.last_error,
+            }
+        };
+        known.into_iter().map(row).collect()
+    }
+}

@@ -1,0 +1,204 @@
+//! Runs the [`archive`](folkmoot_core::history::archive) of a node. A separate thread does the upkeep and talks to peers.
+
+use std::collections::VecDeque;
+use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
+
+use folkmoot_core::clock::{HybridTime, NodeId};
+use folkmoot_core::engine::disk::log::Contents;
+use folkmoot_core::engine::past::archive_record;
+use folkmoot_core::history::archive::{
+    Archive, ArchiveError, Damage, Exchange, MemoryFiles, Output, Retention, Selection, Upkeep, View,
+};
+use folkmoot_fleet::alerts::Condition;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+use crate::runtime::handle::Runtime;
+use crate::runtime::settings::RunError;
+use crate::runtime::watchdog::{Operation, Watchdog};
+use crate::store::{DataDir, HistoryDir, LogDir};
+
+const TICK: Duration = Duration::from_secs(1);
+/// A tick deletes the history up to one base. While space is short, the next one follows sooner.
+const SHRINKING_TICK: Duration = Duration::from_millis(50);
+/// The time limit for a reply of a peer, and for missing ops to arrive.
+const PATIENCE_MS: u64 = 10_000;
+/// Above this limit, messages from peers are dropped. The peers ask again.
+const REQUESTS_MAX: usize = 256;
+/// The maximum size of the history of a node without a disk.
+const MEMORY_BYTES_MAX: u64 = 64 << 20;
+/// The size of new ops is unknown before they are saved. This estimate gives their write another minute.
+const NEW_BYTES: usize = 16 << 20;
+
+pub(crate) enum Request {
+    Message {
+        peer: NodeId,
+        message: Vec<u8>,
+    },
+    /// Fetch missing ops now. The sender is dropped when the peers have nothing more.
+    Fetch(oneshot::Sender<()>),
+    Query(Selection, HybridTime, oneshot::Sender<Result<Box<View>, ArchiveError>>),
+    Stop,
+}
+
+/// The archive, and the channel to its thread.
+pub(crate) struct Archiver {
+    pub archive: Archive,
+    pub requests: mpsc::SyncSender<Request>,
+    pub bytes: AtomicUsize,
+    health: Mutex<Health>,
+}
+
+/// The current problems of the history.
+#[derive(Default)]
+struct Health {
+    /// The error of the last save, and the time for the next attempt.
+    unsaved: Option<(Instant, ArchiveError)>,
+    failure: Option<ArchiveError>,
+    damage: Option<Damage>,
+}
+
+pub(crate) struct HistoryThread {
+    requests: mpsc::Receiver<Request>,
+    upkeep: Option<Upkeep>,
+    files: Option<Arc<HistoryDir>>,
+}
+
+impl Archiver {
+    /// Without a directory, the history is in memory. Without a retention, the node keeps no history.
+    pub fn open(
+        data_dir: Option<&DataDir>,
+        mut retention: Option<Retention>,
+    ) -> Result<(Self, HistoryThread), RunError> {
+        let files = data_dir.map(|dir| Arc::new(HistoryDir::of(dir.path(), dir.cipher())));
+        let archive = match (&mut retention, files.clone()) {
+            (None, _) => Ok(Archive::default()),
+            (Some(_), Some(files)) => Archive::open(files),
+            (Some(retention), None) => {
+                retention.bytes = retention.bytes.min(MEMORY_BYTES_MAX);
+                Archive::open(Arc::new(MemoryFiles::default()))
+            }
+        };
+        let archive = archive.map_err(|error| RunError::Failed(format!("{error}, or start with `--history off`")))?;
+        let (sender, requests) = mpsc::sync_channel(REQUESTS_MAX);
+        let upkeep = retention.map(|retention| Upkeep::new(retention, PATIENCE_MS));
+        let history = Self { archive, requests: sender, bytes: AtomicUsize::new(0), health: Mutex::default() };
+        Ok((history, HistoryThread { requests, upkeep, files }))
+    }
+
+    /// Saves the ops that are only in memory. After a failure, the history thread tries again.
+    pub fn save(&self, node: &Runtime) {
+        let Ok(omitted) = node.replica.read_intact().map(|replica| replica.omitted_fields()) else { return };
+        let error = self.archive.save(&omitted).err();
+        error.iter().for_each(|error| tracing::warn!(%error, "cannot save the history; trying again later"));
+        self.health.lock().unsaved = error.map(|error| (Instant::now() + Duration::from_millis(PATIENCE_MS), error));
+    }
+
+    /// A high estimate of the size of one write. A merge can rewrite all files, and a save can wait for a merge.
+    pub fn write_bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed) + NEW_BYTES
+    }
+
+    /// Repeats a failed save, and notes the problems.
+    fn check_health(&self, node: &Runtime, upkeep: &Upkeep) {
+        // An idle node does not flush, and the log no longer has these ops.
+        if self.health.lock().unsaved.as_ref().is_some_and(|(due, _)| *due <= Instant::now()) {
+            node.watchdog.watch(Operation::History, self.write_bytes(), || self.save(node));
+        }
+        let (space, damage) = (self.archive.check_space(), self.archive.damage());
+        let mut health = self.health.lock();
+        let unsaved = health.unsaved.as_ref().map(|(_, error)| error);
+        let error = unsaved.or(upkeep.failure.as_ref()).cloned().or(space.err());
+        match (&error, &health.failure) {
+            (Some(error), None) => tracing::error!(%error, "the history cannot be saved"),
+            (None, Some(_)) => tracing::info!("the history can be saved again"),
+            _ => {}
+        }
+        (health.failure, health.damage) = (error, damage);
+    }
+
+    pub fn conditions(&self, watchdog: &Watchdog) -> Vec<Condition> {
+        let health = self.health.lock();
+        let failure = health.failure.as_ref().map(ToString::to_string);
+        let failure = failure.or_else(|| watchdog.overdue(&[Operation::History])).into_iter().map(|error| {
+            Condition::new("history_failed", format!("a restart can lose recent history, because {error}"))
+        });
+        let damage = health.damage.iter().map(|Damage { files, last_cause }| {
+            let text = format!(
+                "{files} file(s) of the history are damaged ({last_cause}). If no peer has their contents, answers \
+                 about the past are incomplete. Check the disk"
+            );
+            Condition::new("history_damaged", text)
+        });
+        failure.chain(damage).collect()
+    }
+
+    /// Adds the batches of the write-ahead log, because the node may have crashed before it saved them.
+    pub fn recover(&self, log: &LogDir) {
+        for first in log.files().unwrap_or_default() {
+            let file = log.read(first).unwrap_or_default();
+            let records = Contents::read_with(first, &file, log.cipher()).records;
+            records.iter().for_each(|record| archive_record(&self.archive, record));
+        }
+    }
+}
+
+impl HistoryThread {
+    /// Runs until [`Request::Stop`], or until the node breaks.
+    pub fn run(mut self, node: &Arc<Runtime>) {
+        self.files.iter().for_each(|files| _ = files.limiter.set(Box::new(Arc::downgrade(node))));
+        let Archiver { archive, bytes, .. } = &node.effects.history;
+        let mut exchange = Exchange::new(PATIENCE_MS, rand::random());
+        let (mut queries, mut readers, mut due) = (VecDeque::new(), Vec::new(), Instant::now() + TICK);
+        loop {
+            let request = self.requests.recv_timeout(due.saturating_duration_since(Instant::now()));
+            let Ok(now) = node.replica.read_intact().map(|replica| replica.surroundings(node.now())) else { return };
+            match request {
+                Ok(Request::Message { peer, message }) => exchange.handle(archive, peer, &message, &now),
+                Ok(Request::Fetch(reader)) => readers.push(reader),
+                Ok(Request::Query(selection, from, answer)) => {
+                    queries.extend(exchange.query(selection, from).then_some(answer))
+                }
+                Ok(Request::Stop) => return,
+                Err(_) => {}
+            }
+            exchange.tick(archive, &now);
+            for output in exchange.take_outputs() {
+                match output {
+                    Output::Send { peer, message } => {
+                        _ = node.with_replica(|replica, _| replica.send_for_archive(peer, &message))
+                    }
+                    Output::Answer(view) => _ = queries.pop_front().map(|answer| answer.send(view)),
+                }
+            }
+            readers.retain(|reader| exchange.is_fetching() && !reader.is_closed());
+            if Instant::now() < due {
+                continue;
+            }
+            let space = node.watchdog.watch(Operation::History, 0, || node.disk_budget.space());
+            if let Some(upkeep) = &mut self.upkeep {
+                upkeep.space = space.filter(|_| self.files.is_some());
+                upkeep.is_disk_full = node.disk_is_full.load(Ordering::Relaxed);
+                // The state of a broken node must not become a base. Unwinding ends this thread.
+                let state = || node.replica.read_intact().unwrap_or_else(|broken| resume_unwind(Box::new(broken)));
+                let tick = || upkeep.tick(archive, &now, || state().base_snapshot());
+                if let Err(error) = node.watchdog.watch(Operation::History, node.effects.history.write_bytes(), tick) {
+                    tracing::warn!(%error, "the upkeep of the history failed; trying again later");
+                }
+                bytes.store(upkeep.bytes, Ordering::Relaxed);
+                node.effects.history.check_health(node, upkeep);
+                node.disk_budget.expect_base(upkeep.base_bytes);
+                // After a failure of the store, a base would wait for its commit for ever.
+                if upkeep.is_shrinking && node.trouble.lock().is_none() {
+                    due = Instant::now() + SHRINKING_TICK;
+                    continue;
+                }
+            }
+            node.disk_budget.shortage.send_replace(space.is_some_and(|space| space.spare_bytes < 0));
+            due = Instant::now() + TICK;
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! Requests to the quorum, and the tasks that wait for their answers.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+use std::time::Instant;
+
+use folkmoot_core::engine::consensus::lock::RequestId;
+use folkmoot_core::engine::consensus::{QuorumError, QuorumRequestId, QuorumResult};
+use folkmoot_core::engine::timing::Timing;
+use folkmoot_core::engine::{Now, Replica};
+use parking_lot::Mutex;
+use tokio::sync::{broadcast, oneshot};
+
+use crate::runtime::handle::Runtime;
+
+/// The capacity of the channel that announces lock grants. If a waiter misses an announcement because the channel
+/// overflowed, it asks the voters for the lock again.
+const PASSED_MAX: usize = 256;
+
+/// The tasks that wait for answers.
+#[derive(Debug)]
+pub(crate) struct PendingRequests {
+    waiting: Mutex<BTreeMap<QuorumRequestId, oneshot::Sender<QuorumResult>>>,
+    /// Announces the id of a waiting request when that request gets its lock.
+    pub passed: broadcast::Sender<RequestId>,
+    /// The time from the request of a lock to its grant, in microseconds.
+    pub lock_waits: Mutex<Timing>,
+    /// A new cluster decides nothing before this time, because it may turn out to be a second cluster.
+    pub decides_from: OnceLock<Instant>,
+    /// Set if it is a second cluster. The node then decides nothing, and must stop.
+    pub stop_reason: OnceLock<String>,
+}
+
+impl Default for PendingRequests {
+    fn default() -> Self {
+        let (waiting, lock_waits, decides_from, stop_reason) = Default::default();
+        Self { waiting, passed: broadcast::channel(PASSED_MAX).0, lock_waits, decides_from, stop_reason }
+    }
+}
+
+impl PendingRequests {
+    pub fn on_lock_passed(&self, request: RequestId) {
+        // There may be no waiter.
+        let _ = self.passed.send(request);
+    }
+
+    pub fn lock_waits(&self) -> Timing {
+        *self.lock_waits.lock()
+    }
+
+    pub fn on_answer(&self, id: QuorumRequestId, outcome: QuorumResult) {
+        if let Some(waiter) = self.waiting.lock().remove(&id) {
+            // The waiter may be gone.
+            let _ = waiter.send(outcome);
+        }
+    }
+}
+
+impl Runtime {
+    /// Sends a request and returns its outcome.
+    pub async fn ask(&self, ask: impl FnOnce(&mut Replica, Now) -> QuorumRequestId) -> QuorumResult {
+        self.may_decide().await?;
+        let (answer, outcome) = oneshot::channel();
+        // Delivering the answer also needs the replica's lock. So the waiter is always registered before the answer
+        // arrives.
+        let asked = self.with_replica(|replica, now| {
+            let id = ask(replica, now);
+            self.asks.waiting.lock().insert(id, answer);
+        });
+        asked.map_err(|_| QuorumError::Broken)?;
+        tokio::select! {
+            outcome = outcome => outcome.unwrap_or(Err(QuorumError::Unknown)),
+            _ = self.supervisor.broken() => Err(QuorumError::Broken),
+        }
+    }
+
+    /// Waits until the claims of another cluster had time to arrive. Fails if a claim has stopped this node.
+    async fn may_decide(&self) -> Result<(), QuorumError> {
+        let PendingRequests { decides_from, stop_reason: reason, .. } = &self.asks;
+        if let Some(wait) = decides_from.get().and_then(|from| from.checked_duration_since(Instant::now())) {
+            self.wait_until(wait, || reason.get().is_some() || !self.is_alone(&self.replica.read())).await;
+        }
+        reason.get().map_or(Ok(()), |_| Err(QuorumError::NoVoters))
+    }
+
+    pub fn is_alone(&self, replica: &Replica) -> bool {
+        replica.has_caught_up() && replica.members().present().all(|id| id == self.id.node)
+    }
+}

@@ -1,0 +1,296 @@
+//! The names of the last changed documents, and notes about conflicts. Watches and background tasks read them here.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use folkmoot_contract::ConflictNote;
+use folkmoot_core::conflict::Conflict;
+use folkmoot_fleet::host::FellBehind;
+use parking_lot::Mutex;
+use tokio::sync::watch as signal;
+
+use super::sources::DataSources;
+use super::watchers::Watchers;
+use crate::runtime::names::{is_internal, is_record};
+use crate::runtime::watchers::{Follower, Wants, Watcher};
+
+/// The number of changes to keep, so that a watch can resume.
+pub const RING_MAX: usize = 65_536;
+
+/// The maximum number of watches that can be open at the same time.
+pub const WATCHES_MAX: usize = 65_536;
+
+/// An entry of the ring: the name of a document, or a conflict note of about 400 bytes.
+#[derive(Debug, Clone)]
+pub(crate) enum Entry {
+    Document(Arc<str>),
+    /// The position of the note is set when a watch reads it.
+    Conflict {
+        note: Arc<(ConflictNote, DataSources)>,
+        ended: bool,
+    },
+}
+
+impl Entry {
+    fn name(&self) -> &str {
+        match self {
+            Entry::Document(name) => name,
+            Entry::Conflict { note, .. } => &note.0.document,
+        }
+    }
+
+    fn is_in(&self, wants: Wants) -> bool {
+        match self {
+            Entry::Document(_) => wants != Wants::Conflicts,
+            Entry::Conflict { .. } => matches!(wants, Wants::Conflicts | Wants::DocumentsAndConflicts),
+        }
+    }
+}
+
+/// The number of entries so far, and the last ones.
+type Entries = (u64, VecDeque<Entry>);
+
+/// The last changes, numbered from 1.
+#[derive(Debug)]
+pub(crate) struct Ring {
+    pub run: u32,
+    entries: Mutex<Entries>,
+    moved: signal::Sender<u64>,
+    open: Mutex<Watchers>,
+    rule_changes: AtomicU64,
+}
+
+impl Ring {
+    pub fn new(run: u32) -> Self {
+        let (entries, open, rule_changes) = Default::default();
+        Self { run, entries, moved: signal::channel(0).0, open, rule_changes }
+    }
+
+    /// The number of open watches.
+    pub fn watches(&self) -> usize {
+        self.open.lock().count
+    }
+
+    /// Returns false if the ring has [`WATCHES_MAX`] watchers already.
+    pub fn insert(&self, watcher: &Arc<Watcher>) -> bool {
+        let mut open = self.open.lock();
+        let has_room = open.count < WATCHES_MAX;
+        if has_room {
+            open.insert(watcher.clone());
+        }
+        has_room
+    }
+
+    pub fn remove(&self, watcher: &Arc<Watcher>) {
+        self.open.lock().remove(watcher);
+    }
+
+    /// Wakes the filtered watches if a schema or a policy has changed.
+    pub fn set_rule_changes(&self, count: u64) {
+        if self.rule_changes.swap(count, Ordering::Relaxed) != count {
+            let open = self.open.lock();
+            open.all().filter(|it| it.wants == Wants::DocumentsAndRules).for_each(|it| it.wake.notify_one());
+        }
+    }
+
+    pub fn wake_all(&self) {
+        self.open.lock().all().for_each(|it| it.wake.notify_one());
+    }
+
+    pub fn push(&self, changed: &[Arc<str>]) {
+        self.extend(changed.iter().filter(|name| !is_record(name)).cloned().map(Entry::Document));
+    }
+
+    pub fn push_conflict(&self, conflict: &Conflict, sources: DataSources, ended: bool) {
+        self.extend([Entry::Conflict { note: Arc::new((note_of(conflict), sources)), ended }]);
+    }
+
+    /// All entries must be of one kind.
+    fn extend(&self, new: impl IntoIterator<Item = Entry>) {
+        let (mut entries, open) = (self.entries.lock(), self.open.lock());
+        // Only its first entry can wake a watch. The replica is locked, so do not visit each watch for each entry.
+        let mut seen = BTreeSet::new();
+        for entry in new {
+            entries.0 += 1;
+            open.visit(entry.name(), &mut seen, |watcher| {
+                if entry.is_in(watcher.wants) {
+                    watcher.on_entry(entries.0);
+                }
+            });
+            for follower in open.followers.iter().filter_map(Weak::upgrade) {
+                if entry.is_in(Wants::Documents) && (follower.is_wanted)(entry.name()) {
+                    follower.watcher.on_entry(entries.0);
+                }
+            }
+            // Remove first. A push to a full buffer would double its capacity.
+            if entries.1.len() == RING_MAX {
+                entries.1.pop_front();
+            }
+            entries.1.push_back(entry);
+        }
+        self.moved.send_replace(entries.0);
+    }
+
+    /// Returns the next entry for a watch after position `count`. If there is none, the watch may sleep until it is
+    /// woken. Returns an error if the ring has dropped an entry that the watch may need.
+    pub fn next(&self, count: &mut u64, watcher: &Watcher) -> Result<Option<Entry>, FellBehind> {
+        let entries = self.entries.lock();
+        *count = watcher.skip(*count, entries.0);
+        let entry = find(&entries, count, &watcher.prefix, watcher.wants)?;
+        if entry.is_none() {
+            watcher.sleep();
+        }
+        Ok(entry)
+    }
+
+    /// Returns the name of the next changed document after position `count` that starts with `prefix`.
+    pub fn next_document(&self, count: &mut u64, prefix: &str) -> Result<Option<Arc<str>>, FellBehind> {
+        find(&self.entries.lock(), count, prefix, Wants::Documents).map(document_of)
+    }
+
+    /// Only the documents that `is_wanted` accepts wake the follower. It runs inside each write, so it must be cheap.
+    pub fn follow(&self, is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static) -> Arc<Follower> {
+        let follower =
+            Arc::new(Follower { watcher: Watcher::new("", Wants::Documents), is_wanted: Box::new(is_wanted) });
+        let mut open = self.open.lock();
+        open.followers.retain(|other| other.strong_count() > 0);
+        open.followers.push(Arc::downgrade(&follower));
+        follower
+    }
+
+    /// Returns the newest position, and the follower's documents that changed after `since`, the position from its last
+    /// call. Returns no set if `since` is `None`, or if the ring has dropped a change that the follower needs.
+    pub fn documents_since(&self, since: Option<u64>, follower: &Follower) -> (u64, Option<BTreeSet<Arc<str>>>) {
+        let (entries, Follower { watcher, is_wanted }) = (self.entries.lock(), follower);
+        let (count, mut names) = (entries.0, Vec::new());
+        let since = since.map(|since| watcher.skip(since, count));
+        watcher.sleep();
+        let Some(start) = since.and_then(|since| entries.1.len().checked_sub((count - since) as usize)) else {
+            return (count, None);
+        };
+        for entry in entries.1.range(start..) {
+            if let Entry::Document(name) = entry
+                && is_wanted(name)
+            {
+                names.push(name.clone());
+            }
+        }
+        drop(entries);
+        (count, Some(names.into_iter().collect()))
+    }
+
+    /// The number of changes so far.
+    pub fn count(&self) -> u64 {
+        self.bounds().1
+    }
+
+    /// Returns a receiver that is notified of every new entry.
+    pub fn moved(&self) -> signal::Receiver<u64> {
+        self.moved.subscribe()
+    }
+
+    pub fn bounds(&self) -> (u64, u64) {
+        let entries = self.entries.lock();
+        (entries.0 - entries.1.len() as u64, entries.0)
+    }
+}
+
+/// Moves `count` to the next wanted entry whose document starts with `prefix`, or else to the end.
+fn find(entries: &Entries, count: &mut u64, prefix: &str, wants: Wants) -> Result<Option<Entry>, FellBehind> {
+    let oldest = entries.0 - entries.1.len() as u64;
+    if *count < oldest {
+        return Err(FellBehind);
+    }
+    for entry in entries.1.iter().skip((*count - oldest) as usize) {
+        *count += 1;
+        // Only a watch that names the collection sees an internal document.
+        let is_hidden = || !prefix.contains('/') && is_internal(entry.name());
+        if entry.is_in(wants) && entry.name().starts_with(prefix) && !is_hidden() {
+            return Ok(Some(entry.clone()));
+        }
+    }
+    Ok(None)
+}
+
+pub(crate) fn document_of(entry: Option<Entry>) -> Option<Arc<str>> {
+    if let Some(Entry::Document(name)) = entry { Some(name) } else { None }
+}
+
+/// The note has no position yet.
+pub(crate) fn note_of(conflict: &Conflict) -> ConflictNote {
+    ConflictNote {
+        id: conflict.id.clone(),
+        document: conflict.document.clone(),
+        field: conflict.field.clone(),
+        rule: conflict.rule.clone(),
+        class: conflict.class.name().to_owned(),
+        severity: conflict.severity.name().to_owned(),
+        status: conflict.status.name().to_owned(),
+        position: String::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_follower_sleeps_through_other_changes_and_misses_none_of_its_own() {
+        let (ring, own) = (Ring::new(0), [Arc::<str>::from("own/1")]);
+        let follower = ring.follow(|name| name.starts_with("own/"));
+        let is_woken = || futures::FutureExt::now_or_never(follower.changed()).is_some();
+        let overflow = || ring.push(&vec![Arc::from("other/1"); RING_MAX + 1]);
+        let (position, _) = ring.documents_since(None, &follower);
+        overflow();
+        assert!(!is_woken());
+        ring.push(&own);
+        assert!(is_woken());
+        let (position, changed) = ring.documents_since(Some(position), &follower);
+        assert_eq!(changed, Some(BTreeSet::from(own.clone())));
+        ring.push(&own);
+        overflow();
+        assert_eq!(ring.documents_since(Some(position), &follower).1, None);
+    }
+
+    #[test]
+    fn a_change_that_the_ring_dropped_is_reported_as_a_gap() {
+        let ring = Ring::new(1);
+        let names: Vec<Arc<str>> = (0..RING_MAX + 10).map(|n| format!("vms/{n}").into()).collect();
+        ring.push(&names);
+        assert!(ring.entries.lock().1.capacity() < 2 * RING_MAX);
+        let (mut lost, mut kept) = (9, 10);
+        let next = |count: &mut u64, prefix: &str, all: bool| {
+            let watcher = Watcher::new(prefix, if all { Wants::DocumentsAndConflicts } else { Wants::Documents });
+            ring.next(count, &watcher).map(|entry| entry.map(|entry| entry.name().to_owned()))
+        };
+        assert_eq!(next(&mut lost, "", false), Err(FellBehind));
+        assert_eq!(next(&mut kept, "", false).unwrap().as_deref(), Some("vms/10"));
+        let mut last = kept;
+        assert_eq!(next(&mut last, "vms/999", false).unwrap().as_deref(), Some("vms/999"));
+        let (_, mut newest) = ring.bounds();
+        let mut without = newest;
+        ring.push_conflict(&Conflict::past("c", "vms/a", "f"), DataSources::from("vms/a"), false);
+        assert_eq!(next(&mut newest, "vms/", true).unwrap().as_deref(), Some("vms/a"));
+        assert_eq!(next(&mut without, "vms/", false), Ok(None), "a watch without conflicts returns none");
+        assert_eq!(without, newest);
+    }
+
+    #[test]
+    fn a_watch_sleeps_through_other_changes_and_keeps_its_place() {
+        use futures::FutureExt;
+        let (ring, watcher, mut count) = (Ring::new(1), Arc::new(Watcher::new("vms/", Wants::Documents)), 0);
+        ring.open.lock().insert(watcher.clone());
+        let mut next = || ring.next(&mut count, &watcher).map(document_of);
+        assert_eq!(next(), Ok(None));
+        let others = vec![Arc::from("other/1"); RING_MAX + 1];
+        ring.push(&others);
+        assert!(watcher.wake.notified().now_or_never().is_none());
+        ring.push(&["vms/a".into(), "other/1".into(), "vms/b".into()]);
+        assert!(watcher.wake.notified().now_or_never().is_some());
+        assert_eq!([next(), next(), next()], [Ok(Some("vms/a".into())), Ok(Some("vms/b".into())), Ok(None)]);
+        ring.push(&["vms/c".into()]);
+        ring.push(&others);
+        assert_eq!(next(), Err(FellBehind));
+    }
+}

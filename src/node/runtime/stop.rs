@@ -1,0 +1,133 @@
+//! Stops the runtime: at a shutdown, or when its owner is dropped.
+//!
+//! A drop cannot wait for tasks, because it may run on the only thread of their tokio runtime. So it waits only for the
+//! threads of the disk. The transport is a task, and closes its ports a moment later.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use folkmoot_core::clock::Clock;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use crate::runtime::handle::Runtime;
+use crate::store::DataDir;
+
+/// The time limit for each step of a stop.
+pub(crate) const STEP_WAIT: Duration = Duration::from_secs(5);
+
+/// The transports of dropped nodes that may still have their ports. Ports belong to the whole process.
+static CLOSING: Mutex<Vec<watch::Receiver<bool>>> = Mutex::new(Vec::new());
+
+/// Stops the runtime when it is dropped. Tasks and handles share the runtime, but never its owner.
+pub(crate) struct Owner {
+    runtime: Arc<Runtime>,
+    dir: Weak<DataDir>,
+    is_closed: AtomicBool,
+}
+
+impl Owner {
+    pub fn new(runtime: Arc<Runtime>, dir: Weak<DataDir>) -> Self {
+        Self { runtime, dir, is_closed: AtomicBool::new(false) }
+    }
+
+    /// Closes the network and the store. A later drop does not wait for them again.
+    pub async fn close(&self) {
+        self.runtime.effects.stop().await;
+        self.is_closed.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Owner {
+    fn drop(&mut self) {
+        let (runtime, is_open) = (&self.runtime, !*self.is_closed.get_mut());
+        if is_open && let Some(flush) = LastFlush::begin(runtime) {
+            block_until(|| runtime.supervisor.check().is_err() || flush.is_done());
+            flush.is_saved();
+        }
+        runtime.supervisor.on_dropped();
+        runtime.wake_all();
+        let _ = runtime.effects.signed.try_send(None);
+        if !is_open {
+            return;
+        }
+        let mut closing = CLOSING.lock();
+        closing.retain(|stopped| !*stopped.borrow() && stopped.has_changed().is_ok());
+        closing.extend(runtime.effects.net.as_ref().map(|net| net.begin_shutdown()));
+        drop(closing);
+        runtime.effects.disk.begin_close();
+        if !block_until(|| runtime.effects.disk.is_closed() && self.dir.strong_count() == 0) {
+            tracing::error!("the node was dropped, but its disk does not answer: its data directory stays locked");
+        }
+    }
+}
+
+/// Returns false if `holds` is still false after [`STEP_WAIT`].
+fn block_until(holds: impl Fn() -> bool) -> bool {
+    let start = Instant::now();
+    while !holds() && start.elapsed() < STEP_WAIT {
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    holds()
+}
+
+/// Waits until the nodes that this process has dropped have closed their ports.
+pub(crate) async fn ports_closed() {
+    let closing = CLOSING.lock().clone();
+    let all = async {
+        for mut stopped in closing {
+            let _ = stopped.wait_for(|stopped| *stopped).await;
+        }
+    };
+    let _ = tokio::time::timeout(STEP_WAIT, all).await;
+}
+
+/// Puts everything written so far into the store. The next start then has no log to replay.
+struct LastFlush<'a> {
+    runtime: &'a Runtime,
+    commit: u64,
+    clock: Clock,
+}
+
+impl<'a> LastFlush<'a> {
+    /// The node refuses writes from now on. Returns `None` if it is broken.
+    fn begin(runtime: &'a Runtime) -> Option<Self> {
+        runtime.stopping.send_replace(true);
+        runtime.with_replica(|replica, now| replica.stop_counting(now)).ok()?;
+        let started = runtime.with_replica(|replica, now| (replica.flush_store(now), replica.state().clock.clone()));
+        started.ok().map(|(commit, clock)| Self { runtime, commit, clock })
+    }
+
+    fn is_done(&self) -> bool {
+        let replica = self.runtime.replica.read();
+        // If the store fails, it is enough that the log has the writes.
+        replica.is_flushed(self.commit) || replica.storage_failed() && replica.durable().covers_all(&self.clock)
+    }
+
+    /// Logs an error if some writes are not even in the log.
+    fn is_saved(&self) -> bool {
+        let is_saved = self.runtime.replica.read().durable().covers_all(&self.clock);
+        if !is_saved {
+            tracing::error!("the node stops, but some writes are not on the disk");
+        }
+        is_saved
+    }
+}
+
+impl Runtime {
+    /// Refuses writes from now on, and waits until the store has all earlier ones. Returns false if some of them are
+    /// not even in the log.
+    pub async fn flush_last(&self) -> bool {
+        let Some(flush) = LastFlush::begin(self) else { return false };
+        self.wait_until(STEP_WAIT, || flush.is_done()).await;
+        flush.is_saved()
+    }
+
+    /// Lets all who wait see that the node has stopped.
+    pub(super) fn wake_all(&self) {
+        self.moved();
+        self.wake_writers();
+        self.ring.wake_all();
+    }
+}
