@@ -165,11 +165,11 @@ increments count="1000000" sessions="32":
     export FOLKMOOT_PROGRAM="${CARGO_TARGET_DIR:-$PWD/target}/release/folkmoot" \
         FOLKMOOT_INCREMENTS={{count}} FOLKMOOT_SESSIONS={{sessions}}; {{it}} repeats::one_token
 
-# Time `folkmoot.start`, and compare the store for LangGraph with the one for SQLite. Needs `just install`.
-bench-python:
+# Compare the Python package with SQLite (`agent`), or also with redis-py (`client`). Needs `just install`.
+bench-python script="agent":
     cargo build --locked --release
     source .ci/env && FOLKMOOT_PROGRAM="${CARGO_TARGET_DIR:-target}/release/folkmoot" PYTHONPATH=clients/python \
-        python3 benches/python_agent.py
+        python3 benches/python_{{script}}.py
 
 # Test the store and the checkpointer for LangGraph. Needs `just install`.
 langgraph:

@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import * as fm from "folkmoot-client";
 
@@ -12,9 +13,20 @@ const ERRORS = {
   Untrusted: "untrusted",
   OutcomeUnknown: "outcome-unknown",
   QueueFull: "queue-full",
+  TaskFailed: "task-failed",
+  LockLost: "lock-lost",
 };
 const say = (n, message) => console.log(JSON.stringify({ n, ...message }));
+const stop = new AbortController();
 let client;
+
+async function cancelled(ms, take) {
+  const signal = AbortSignal.timeout(Math.round(ms));
+  return take(signal).then(
+    () => "got",
+    (error) => (error === signal.reason ? "cancelled" : Promise.reject(error)),
+  );
+}
 
 const verbs = {
   open({ nodes, token, ca_file, queue_max, failover_wait_ms, timeout_ms, first_ms, max_ms }) {
@@ -61,10 +73,23 @@ const verbs = {
       if (task.payload === "hang") {
         if (!signal.aborted) await once(signal, "abort");
         say(n, { event: "stopped" });
+        return;
       }
-      return "returned";
+      if (task.payload === "slow") await sleep(1_000);
+      return task.payload === "large" ? "x".repeat(2 << 20) : "returned";
     }
-    return client.queue(queue).work(handle, { leaseMs: lease_ms });
+    return client.queue(queue).work(handle, { leaseMs: lease_ms, signal: stop.signal });
+  },
+  stop: () => stop.abort(),
+  lock: ({ name, lease_ms: leaseMs, cancel_after_ms }) =>
+    cancelled(cancel_after_ms, (signal) => client.lock(name).run(() => {}, { leaseMs, signal })),
+  claim: ({ name, lease_ms: leaseMs, cancel_after_ms }) =>
+    cancelled(cancel_after_ms, async (signal) => (await client.queue(name).claim({ leaseMs, signal })).giveBack()),
+  result: ({ id }) => client.tasks.result(id),
+  cancel: ({ id }) => client.tasks.cancel(id),
+  run_vm({ n, name, lease_ms: leaseMs }) {
+    const run = (token, signal) => (say(n, { event: "started", token }), once(signal, "abort"));
+    return client.vms.hold(name).run(run, { leaseMs });
   },
 };
 

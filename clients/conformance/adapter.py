@@ -6,6 +6,7 @@ import logging
 import sys
 import threading
 from collections.abc import Awaitable
+from contextlib import suppress
 from typing import Any
 
 import folkmoot as fm
@@ -15,8 +16,11 @@ ERRORS: dict[type, str] = {
     fm.Untrusted: "untrusted",
     fm.OutcomeUnknown: "outcome-unknown",
     fm.QueueFull: "queue-full",
+    fm.TaskFailed: "task-failed",
+    fm.LockLost: "lock-lost",
 }
 client: fm.AsyncClient
+workers: list[asyncio.Task[None]] = []
 printing = threading.Lock()
 logging.getLogger("folkmoot").setLevel(logging.ERROR)
 
@@ -47,12 +51,12 @@ def failure(error: Exception) -> dict[str, str]:
 
 
 def options_of(args: dict[str, Any]) -> dict[str, Any]:
-    backoff = fm.Backoff(first=args.pop("first_ms") / 1000, max=args.pop("max_ms") / 1000)
+    backoff = fm.Backoff(**{name: ms / 1000 for name in ("first", "max") if (ms := args.pop(f"{name}_ms"))})
     waits = {name: args.pop(f"{name}_ms") / 1000 for name in ("failover_wait", "timeout")}
     return {**args, **waits, "backoff": backoff}
 
 
-def work(n: int, queue: str, lease_ms: int) -> Awaitable[None]:
+async def work(n: int, queue: str, lease_ms: int, is_main: bool = False) -> None:
     async def handle(task: fm.AsyncTask) -> str:
         await task.progress(task.attempt)
         if task.payload == "raise":
@@ -62,9 +66,27 @@ def work(n: int, queue: str, lease_ms: int) -> Awaitable[None]:
                 await asyncio.Event().wait()
             finally:
                 say(n, event="stopped")
-        return "returned"
+        await asyncio.sleep(task.payload == "slow")
+        return "x" * (2 << 20) if task.payload == "large" else "returned"
 
-    return client.queue(queue).work(handle, lease=lease_ms / 1000)
+    workers.append(worker := asyncio.create_task(client.queue(queue).work(handle, lease=lease_ms / 1000)))
+    with suppress(asyncio.CancelledError):
+        await worker
+
+
+async def take(do: str, name: str, lease_ms: int, cancel_after_ms: float) -> str:
+    """Takes a lock or a task, and returns it at once."""
+    try:
+        async with asyncio.timeout(cancel_after_ms / 1000):
+            if do == "lock":
+                async with client.lock(name, lease=lease_ms / 1000):
+                    return "got"
+            task = await client.queue(name).claim(lease=lease_ms / 1000)
+    except TimeoutError:
+        return "cancelled"
+    assert task
+    await task.give_back()
+    return "got"
 
 
 async def run(n: int, do: str, **args: Any) -> Any:
@@ -95,6 +117,17 @@ async def run(n: int, do: str, **args: Any) -> Any:
             return await client.queue(args["queue"]).push(args["payload"], max_attempts=2, backoff=0.001)
         case "work":
             await work(n, **args)
+        case "stop":
+            for worker in workers:
+                worker.cancel()
+        case "lock" | "claim":
+            return await take(do, **args)
+        case "result" | "cancel":
+            return await getattr(client.tasks, do)(**args)
+        case "run_vm":
+            async with client.vms.hold(args["name"], lease=args["lease_ms"] / 1000) as token:
+                say(n, event="started", token=token)
+                await asyncio.Event().wait()
         case "call":
             result = getattr(getattr(client, args["part"]), args["method"])(*args["arguments"], **args["options"])
             return await result if isinstance(result, Awaitable) else [item async for item in result]

@@ -1,33 +1,62 @@
 """The adapter of the blocking Python client. Each command has its own thread. driver.py describes the protocol."""
 
 import json
+import signal
 import sys
 import threading
 import time
+from contextlib import suppress
 from typing import Any
 
 import folkmoot as fm
 from adapter import failure, options_of, say, say_change, say_item
-from folkmoot import runner
+from folkmoot import runner, wire
 
 client: fm.Client
 command_state = threading.local()
 
 
-def work(n: int, queue: str, lease_ms: int) -> None:
+def interrupt(*_: object) -> None:
+    raise KeyboardInterrupt
+
+
+def until_lease_ends() -> None:
+    with suppress(fm.LeaseEnded):
+        while True:
+            fm.check_lease()
+            time.sleep(0.02)
+
+
+def work(n: int, queue: str, lease_ms: int, is_main: bool = False) -> None:
     def handle(task: fm.Task) -> str:
         task.progress(task.attempt)
         if task.payload == "raise":
             raise RuntimeError("raised")
-        try:
-            while task.payload == "hang":
-                fm.check_lease()
-                time.sleep(0.02)
-        except fm.LeaseEnded:
+        if task.payload == "hang":
+            until_lease_ends()
             say(n, event="stopped")
-        return "returned"
+            fm.check_lease()
+        time.sleep(task.payload == "slow")
+        return "x" * (2 << 20) if task.payload == "large" else "returned"
 
-    client.queue(queue).work(handle, lease=lease_ms / 1000)
+    with suppress(KeyboardInterrupt):
+        client.queue(queue).work(handle, lease=lease_ms / 1000)
+
+
+def take(do: str, name: str, lease_ms: int, cancel_after_ms: float) -> str:
+    """Takes a lock or a task, and returns it at once. Ctrl-C cancels the wait."""
+    task, outcome, is_main = None, "cancelled", threading.current_thread() is threading.main_thread()
+    with suppress(KeyboardInterrupt):
+        signal.setitimer(signal.ITIMER_REAL, cancel_after_ms / 1000 * is_main)
+        if do == "lock":
+            client.lock(name, lease=lease_ms / 1000).run(int)
+        else:
+            task = client.queue(name).claim(lease=lease_ms / 1000)
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        outcome = "got"
+    if task:
+        task.give_back()
+    return outcome
 
 
 def run(n: int, do: str, **args: Any) -> Any:
@@ -58,6 +87,14 @@ def run(n: int, do: str, **args: Any) -> Any:
             return client.queue(args["queue"]).push(args["payload"], max_attempts=2, backoff=0.001)
         case "work":
             work(n, **args)
+        case "lock" | "claim":
+            return take(do, **args)
+        case "result" | "cancel":
+            return getattr(client.tasks, do)(**args)
+        case "run_vm":
+            with client.vms.hold(args["name"], lease=args["lease_ms"] / 1000) as token:
+                say(n, event="started", token=token)
+                until_lease_ends()
         case "call":
             result = getattr(getattr(client, args["part"]), args["method"])(*args["arguments"], **args["options"])
             return result if isinstance(result, dict) else list(result)
@@ -72,15 +109,32 @@ def answer(command: dict[str, Any], started: threading.Event) -> None:
     started.set()
 
 
-def hand_over(*arguments: Any, schedule: Any = runner.loop().call_soon_threadsafe, **options: Any) -> Any:
-    """Commands must start in order. A command has started when its thread has handed it to the client's loop."""
-    handle = schedule(*arguments, **options)
-    if started := getattr(command_state, "started", None):
-        started.set()
-    return handle
+def starts_command(owner: Any, method: str, is_before: bool) -> None:
+    """Commands must start in order. A command has started when it sends a request, or is in the client's loop."""
+    original = getattr(owner, method)
+
+    def note_start() -> None:
+        if started := getattr(command_state, "started", None):
+            started.set()
+
+    def call(*arguments: Any, **options: Any) -> Any:
+        if is_before:
+            note_start()
+        result = original(*arguments, **options)
+        note_start()
+        return result
+
+    setattr(owner, method, call)
 
 
-setattr(runner.loop(), "call_soon_threadsafe", hand_over)
+starts_command(wire.BlockingConnection, "exchange", is_before=True)
+starts_command(runner.loop(), "call_soon_threadsafe", is_before=False)
+signal.signal(signal.SIGALRM, interrupt)
 for line in sys.stdin:
-    threading.Thread(target=answer, args=(json.loads(line), has_started := threading.Event()), daemon=True).start()
+    command, has_started = json.loads(line), threading.Event()
+    # Only the main thread gets signals.
+    if command.get("is_main") or command.get("cancel_after_ms", 1000) < 1000:
+        answer(command, has_started)
+    else:
+        threading.Thread(target=answer, args=(command, has_started), daemon=True).start()
     has_started.wait()

@@ -45,13 +45,13 @@ class Port:
 
 
 class Node:
-    def __init__(self, program: str, data: Path, first: "Node | None") -> None:
+    def __init__(self, program: str, data: Path, first: "Node | None", *flags: str) -> None:
         self.api, self.peers, self.log = Port(), Port(), data.with_suffix(".log")
         self.url = f"http://127.0.0.1:{self.api.number}"
         self.address = f"/ip4/127.0.0.1/tcp/{self.peers.number}"
         self._command = [program, "run", "--json", "--exit-with-parent", "--chaos", "--mdns=off", "--host-report=off"]
         # The nodes remember 100 clients.
-        self._command += ["--idempotency-keys=1000"]
+        self._command += ["--idempotency-keys=1000", *flags]
         self._command += [f"--data-dir={data}", f"--name={data.name}", f"--listen={self.address}"]
         self._command += [f"--api=127.0.0.1:{self.api.number}", *([f"--join={first.address}"] if first else [])]
 

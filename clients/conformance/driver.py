@@ -5,7 +5,8 @@ An adapter reads one JSON command from each line of stdin, until stdin ends. A c
 
     {"n": 1, "ok": VALUE}
     {"n": 1, "error": "refused", "code": "not-found", "detail": "…"}      also "unavailable", "untrusted",
-                                                                          "outcome-unknown" and "queue-full"
+                                                                          "outcome-unknown", "queue-full",
+                                                                          "task-failed" and "lock-lost"
     {"n": 1, "event": "enter", "id": "a", "fields": {…}}                  any number of times, before the result
 
 `open` makes the client for the following commands. Earlier clients keep running. adapter.py shows all verbs.
@@ -14,7 +15,9 @@ An adapter reads one JSON command from each line of stdin, until stdin ends. A c
 import asyncio
 import itertools
 import json
-from collections.abc import Callable
+import signal
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from typing import Any
 
 from cluster import ENVIRONMENT, LIMIT, expect
@@ -31,7 +34,7 @@ class Driver:
         self._listeners: dict[int, Callable[[Message], None]] = {}
 
     async def start(self, command: list[str], variables: dict[str, str]) -> None:
-        pipe = asyncio.subprocess.PIPE
+        self._adapter, pipe = (command, variables), asyncio.subprocess.PIPE
         self._process = await asyncio.create_subprocess_exec(
             *command, stdin=pipe, stdout=pipe, env=ENVIRONMENT | variables, limit=1 << 24
         )
@@ -43,6 +46,26 @@ class Driver:
         if self._process.returncode is None:
             self._process.kill()
         await self._process.wait()
+
+    @asynccontextmanager
+    async def another(self) -> AsyncIterator["Driver"]:
+        """A further process of the same adapter."""
+        await (other := Driver(self.name, self.network)).start(*self._adapter)
+        try:
+            yield other
+        finally:
+            await other.stop()
+
+    async def end_with(self, number: signal.Signals) -> int:
+        self._process.send_signal(number)
+        return await asyncio.wait_for(self._process.wait(), LIMIT)
+
+    async def interrupt(self) -> None:
+        """Cancels the running workers, in the usual way of the language."""
+        if self.name == "blocking":
+            self._process.send_signal(signal.SIGALRM)
+        else:
+            await self.ok("stop")
 
     def send(self, do: str, on_event: Callable[[Message], None] | None = None, **args: Any) -> asyncio.Future[Message]:
         n = next(self._numbers)

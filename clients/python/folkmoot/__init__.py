@@ -4,7 +4,21 @@ Without the word PYTEST_DONT_REWRITE, pytest warns if a program has imported thi
 """
 
 from .backlog import Priority
-from .blocking import Cache, Client, Conflicts, History, Inbox, Knowledge, Lock, Queue, Task, connect
+from .blocking import (
+    Cache,
+    Client,
+    Conflicts,
+    History,
+    Inbox,
+    Knowledge,
+    Lock,
+    Queue,
+    Task,
+    Tasks,
+    Vms,
+    Workers,
+    connect,
+)
 from .cache import AsyncCache, Hit
 from .client import AsyncClient
 from .documents import Document, Neighbour, Receipt, pack
@@ -16,9 +30,11 @@ from .errors import (
     QueueFull,
     Refused,
     StartError,
+    TaskFailed,
     Unavailable,
     Untrusted,
 )
+from .fleet import AsyncTasks, AsyncVms, AsyncWorkers
 from .leases import check_lease
 from .locks import AsyncLock
 from .messages import AsyncInbox, Dropped, Message, Sent
@@ -39,6 +55,9 @@ __all__ = [
     "AsyncNode",
     "AsyncQueue",
     "AsyncTask",
+    "AsyncTasks",
+    "AsyncVms",
+    "AsyncWorkers",
     "Backoff",
     "Cache",
     "Change",
@@ -69,9 +88,13 @@ __all__ = [
     "StartError",
     "Synced",
     "Task",
+    "TaskFailed",
+    "Tasks",
     "Unavailable",
     "Untrusted",
     "Update",
+    "Vms",
+    "Workers",
     "check_lease",
     "connect",
     "pack",

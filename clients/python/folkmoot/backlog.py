@@ -4,12 +4,13 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import chain, islice
 from typing import Any, Literal
 
 from . import batches
 from .errors import QueueFull
-from .nodes import Request
+from .request import Request
 
 Priority = Literal["low", "normal", "high", "urgent"]
 PRIORITIES = ("urgent", "high", "normal", "low")
@@ -25,9 +26,13 @@ class Write:
     result: asyncio.Future[Any]
     priority: Priority
     # Set if the write can travel with others.
-    part: batches.Part | None
+    make_part: Callable[[], batches.Part] | None
     # The caller can cancel `result`, so `flush` waits for this event.
     ended: asyncio.Event = field(default_factory=asyncio.Event)
+
+    @cached_property
+    def part(self) -> batches.Part | None:
+        return part if self.make_part and not (part := self.make_part()).travels_alone else None
 
     def shares_document(self, other: "Write") -> bool:
         path = self.request.path.partition("?")[0]
@@ -44,13 +49,17 @@ class Backlog:
     def __len__(self) -> int:
         return sum(map(len, self._lanes.values()))
 
+    def __bool__(self) -> bool:
+        return any(self._lanes.values())
+
     def __iter__(self) -> Iterator[Write]:
         return chain(*self._lanes.values())
 
-    def add(self, write: Write) -> None:
-        if write.priority not in PRIORITIES:
-            raise ValueError(f"{write.priority!r} is not a priority: choose 'low', 'normal', 'high' or 'urgent'")
-        self._make_room(write)
+    def add(self, write: Write, others: int) -> None:
+        """`others` is the number of further writes that count towards the limit."""
+        if self.takes_first(write.request) and not others:
+            return self.adopt(write)
+        self._make_room(write, others)
         # Earlier writes of the same document go first. Otherwise the older value would win.
         for lower in PRIORITIES[PRIORITIES.index(write.priority) + 1 :]:
             for earlier in list(filter(write.shares_document, self._lanes[lower])):
@@ -60,10 +69,19 @@ class Backlog:
         self._lanes[write.priority].append(write)
         self._bytes += len(write.request.body)
 
+    def adopt(self, write: Write) -> None:
+        """Takes a write for which `takes_first` was true. So it is the oldest, and had room."""
+        self._lanes[write.priority].appendleft(write)
+        self._bytes += len(write.request.body)
+
+    def takes_first(self, request: Request) -> bool:
+        """True if no write waits, and the request has room."""
+        return not self and self._writes_max > 0 and len(request.body) <= BYTES_MAX
+
     def next_group(self, calls_max: int) -> list[Write]:
         """The first write, and the following ones that can share its request."""
         first = next(iter(self))
-        if not first.part:
+        if len(self._lanes[first.priority]) == 1 or not first.part:
             return [first]
         group, names, count, size = list[Write](), set[str](), 0, 0
         for write in islice(self._lanes[first.priority], calls_max):
@@ -90,12 +108,12 @@ class Backlog:
         else:
             write.result.set_result(value)
 
-    def _make_room(self, write: Write) -> None:
+    def _make_room(self, write: Write, others: int) -> None:
         """Displaces the newest writes of the priority `low`, but only if that makes enough room."""
         low = () if write.priority == "low" else reversed(self._lanes["low"])
         spare = (it for it in low if it not in self.sent and not write.shares_document(it))
         displaced, size = list[Write](), self._bytes + len(write.request.body)
-        while len(self) - len(displaced) >= self._writes_max or size > BYTES_MAX:
+        while len(self) + others - len(displaced) >= self._writes_max or size > BYTES_MAX:
             if not (other := next(spare, None)):
                 raise QueueFull(
                     f"{len(self)} writes with {self._bytes} bytes wait for a node, and the limits are "

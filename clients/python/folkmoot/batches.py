@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from .nodes import Request, encode
+from .request import Request, encode
 
 # The limit of a node for the writes in one batch.
 WRITES_MAX = 1_000

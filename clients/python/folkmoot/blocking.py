@@ -7,13 +7,17 @@ from contextlib import AbstractContextManager
 from typing import Any, Self, TypeVar, Unpack
 
 from .cache import AsyncCache, ComputeOptions
+from .callbacks import Callbacks
 from .client import AsyncClient, Options
+from .fleet import AsyncTasks, AsyncVms, AsyncWorkers
 from .locks import AsyncLock, LockOptions
 from .messages import AsyncInbox
+from .nodes import WITHDRAWAL_WAIT
 from .resources import AsyncConflicts, AsyncHistory, AsyncKnowledge
-from .runner import Blocking, Callbacks, blocking, iterating, run, wrapping
+from .runner import Blocking, blocking, direct, directly, iterating, run, wrapping
+from .signals import delaying_sigterm
 from .target import Target
-from .tasks import CLAIM_WAIT_MAX, AsyncQueue, AsyncTask
+from .tasks import CLAIM_WAIT_MAX, AsyncQueue, AsyncTask, check_handler, return_task
 
 C = TypeVar("C", bound=AsyncClient)
 T = TypeVar("T")
@@ -68,30 +72,48 @@ class Task(Blocking[AsyncTask]):
 class Queue(Blocking[AsyncQueue]):
     """A queue of tasks."""
 
-    push = blocking(AsyncQueue.push)
+    push = direct(AsyncQueue.push)
 
     def claim(self, *, worker: str | None = None, lease: float = 30, wait: float = CLAIM_WAIT_MAX) -> Task | None:
         """Waits for a node with a quorum, and then up to `wait` seconds for a task. You must renew its lease."""
-        task = run(lambda: self._inner().claim(worker=worker, lease=lease, wait=wait))
-        return Task(task) if task else None
+        claimed = list[AsyncTask | None]()
+
+        async def claim() -> None:
+            claimed.append(await self._inner().claim(worker=worker, lease=lease, wait=wait))
+
+        async def undo() -> None:
+            for task in filter(None, claimed):
+                await return_task(task)
+            await self._inner()._nodes.holders.settle(WITHDRAWAL_WAIT)
+
+        try:
+            run(claim)
+            return Task(claimed[0]) if claimed[0] else None
+        except BaseException:
+            # Ctrl-C can come just after the claim.
+            run(undo)
+            raise
 
     def work(self, handler: Callable[[Task], Any], *, worker: str | None = None, lease: float = 30) -> None:
         """Runs `handler` for one task at a time, until the client is closed. The lease is renewed meanwhile.
 
         The value that the handler returns completes the task. An exception fails the attempt. Call `check_lease` before
-        each step: it raises if the task is cancelled or the lease is lost.
+        each step: it raises if the task is cancelled or the lease is lost, or if the worker stops. A worker that stops
+        gives an unfinished task back, and that attempt does not count.
         """
+        check_handler(handler)
         working = Callbacks[None](lambda handle: self._inner().work(handle, worker=worker, lease=lease))
-        working.serve(lambda task: handler(Task(task)))
+        with delaying_sigterm():
+            working.serve(lambda task: handler(Task(task)))
 
 
 class Cache(Blocking[AsyncCache]):
     """The entries of one tool."""
 
-    get = blocking(AsyncCache.get)
-    put = blocking(AsyncCache.put)
-    invalidate = blocking(AsyncCache.invalidate)
-    invalidate_all = blocking(AsyncCache.invalidate_all)
+    get = direct(AsyncCache.get)
+    put = direct(AsyncCache.put)
+    invalidate = direct(AsyncCache.invalidate)
+    invalidate_all = direct(AsyncCache.invalidate_all)
 
     def get_or_compute(self, key: str, compute: Callable[[], T], **options: Unpack[ComputeOptions]) -> T:
         """Returns the cached value, or computes and stores it. Other callers at this node wait for the computation."""
@@ -102,33 +124,73 @@ class Inbox(Blocking[AsyncInbox]):
     """The messages for one receiver."""
 
     subscribe = iterating(AsyncInbox.subscribe)
-    acknowledge = blocking(AsyncInbox.acknowledge)
+    acknowledge = direct(AsyncInbox.acknowledge)
 
 
 class Conflicts(Blocking[AsyncConflicts]):
     """The conflicts between concurrent writes."""
 
-    find = iterating(AsyncConflicts.find)
-    get = blocking(AsyncConflicts.get)
-    resolve = blocking(AsyncConflicts.resolve)
-    reopen = blocking(AsyncConflicts.reopen)
-    undo = blocking(AsyncConflicts.undo)
+    find = iterating(AsyncConflicts.find, directly)
+    get = direct(AsyncConflicts.get)
+    resolve = direct(AsyncConflicts.resolve)
+    reopen = direct(AsyncConflicts.reopen)
+    undo = direct(AsyncConflicts.undo)
 
 
 class History(Blocking[AsyncHistory]):
     """The past states of documents."""
 
-    versions = iterating(AsyncHistory.versions)
-    diff = iterating(AsyncHistory.diff)
-    restore = blocking(AsyncHistory.restore)
+    versions = iterating(AsyncHistory.versions, directly)
+    diff = iterating(AsyncHistory.diff, directly)
+    restore = direct(AsyncHistory.restore)
 
 
 class Knowledge(Blocking[AsyncKnowledge]):
     """The statements that agents share."""
 
-    add = blocking(AsyncKnowledge.add)
-    find = iterating(AsyncKnowledge.find)
-    similar = blocking(AsyncKnowledge.similar)
+    add = direct(AsyncKnowledge.add)
+    find = iterating(AsyncKnowledge.find, directly)
+    similar = direct(AsyncKnowledge.similar)
+
+
+class Tasks(Blocking[AsyncTasks]):
+    """The tasks of all queues."""
+
+    get = direct(AsyncTasks.get)
+    find = iterating(AsyncTasks.find, directly)
+    result = blocking(AsyncTasks.result)
+    cancel = direct(AsyncTasks.cancel)
+    retry = direct(AsyncTasks.retry)
+
+
+class Workers(Blocking[AsyncWorkers]):
+    """The workers of the cluster."""
+
+    get = direct(AsyncWorkers.get)
+    find = iterating(AsyncWorkers.find, directly)
+    register = direct(AsyncWorkers.register)
+    update = direct(AsyncWorkers.update)
+    heartbeat = direct(AsyncWorkers.heartbeat)
+    publish = direct(AsyncWorkers.publish)
+    drain = direct(AsyncWorkers.drain)
+    undrain = direct(AsyncWorkers.undrain)
+    leave = direct(AsyncWorkers.leave)
+    work = direct(AsyncWorkers.work)
+    assign = direct(AsyncWorkers.assign)
+
+
+class Vms(Blocking[AsyncVms]):
+    """The VMs of the cluster."""
+
+    get = direct(AsyncVms.get)
+    find = iterating(AsyncVms.find, directly)
+    create = direct(AsyncVms.create)
+    hold = wrapping(AsyncVms.hold, Lock)
+    stop = direct(AsyncVms.stop)
+    start = direct(AsyncVms.start)
+    migrate = direct(AsyncVms.migrate)
+    grow = direct(AsyncVms.grow)
+    snapshot = direct(AsyncVms.snapshot)
 
 
 class Client(Blocking[AsyncClient]):
@@ -155,23 +217,26 @@ class Client(Blocking[AsyncClient]):
         self.conflicts = Conflicts(lambda: self._inner().conflicts)
         self.history = History(lambda: self._inner().history)
         self.knowledge = Knowledge(lambda: self._inner().knowledge)
+        self.tasks = Tasks(lambda: self._inner().tasks)
+        self.workers = Workers(lambda: self._inner().workers)
+        self.vms = Vms(lambda: self._inner().vms)
 
-    get = blocking(AsyncClient.get)
-    find = iterating(AsyncClient.find)
-    nearest = blocking(AsyncClient.nearest)
-    put = blocking(AsyncClient.put)
-    patch = blocking(AsyncClient.patch)
-    delete = blocking(AsyncClient.delete)
-    batch = blocking(AsyncClient.batch)
+    get = direct(AsyncClient.get)
+    find = iterating(AsyncClient.find, directly)
+    nearest = direct(AsyncClient.nearest)
+    put = direct(AsyncClient.put)
+    patch = direct(AsyncClient.patch)
+    delete = direct(AsyncClient.delete)
+    batch = direct(AsyncClient.batch)
     subscribe = iterating(AsyncClient.subscribe)
     events = iterating(AsyncClient.events)
     queue = wrapping(AsyncClient.queue, Queue)
     lock = wrapping(AsyncClient.lock, Lock)
     cache = wrapping(AsyncClient.cache, Cache)
-    send = blocking(AsyncClient.send)
+    send = direct(AsyncClient.send)
     inbox = wrapping(AsyncClient.inbox, Inbox)
-    request = blocking(AsyncClient.request)
-    write = blocking(AsyncClient.write)
+    request = direct(AsyncClient.request)
+    write = direct(AsyncClient.write)
     flush = blocking(AsyncClient.flush)
 
     @property
@@ -180,7 +245,7 @@ class Client(Blocking[AsyncClient]):
         return self._inner().queued
 
     def close(self) -> None:
-        """Closes the client now. Queued writes fail, and running handlers lose their leases."""
+        """Closes the client. Queued writes fail. Workers give their tasks back, and locks are released."""
         run(self._inner().close)
 
     def __enter__(self) -> Self:

@@ -10,10 +10,10 @@ from typing import Any, TypedDict, TypeVar, cast
 from weakref import WeakValueDictionary
 
 from .errors import FolkmootError, Refused, is_crowded
-from .leases import RELEASE_MAX
-from .nodes import Nodes, Request, segment
+from .nodes import Nodes
+from .request import Request, segment
 from .retry import Session, log
-from .shutdown import Restarting
+from .shutdown import RELEASE_MAX, Restarting
 from .writes import Writes
 
 T = TypeVar("T")
@@ -83,7 +83,7 @@ class AsyncCache:
         self, key: str, value: Any, *, ttl: float | None = None, tags: Sequence[str] = (), replicate: bool = False
     ) -> None:
         """Stores a JSON value at the current node. With `replicate`, all nodes get a copy."""
-        await self._call("PUT", "entry", {**_entry(key, ttl, tags, replicate), "value": value})
+        await self._ask(Request.of("PUT", f"{self._path}/entry", {**_entry(key, ttl, tags, replicate), "value": value}))
 
     async def get_or_compute(
         self,
@@ -112,15 +112,14 @@ class AsyncCache:
             return await compute()
         lease = {"key": key, "lease": answer["lease"]}
         async with self._nodes.holders.hold():
-            renewing, is_stored = self._renewer(lease), False
+            renewing, store = self._renewer(lease), None
             try:
                 value = await compute()
-                is_stored = await self._try("PUT", "entry", {**entry, **lease, "value": value})
+                store = Request.of("PUT", f"{self._path}/entry", {**entry, **lease, "value": value})
                 return value
             finally:
                 renewing.stop()
-                if not is_stored:
-                    await self._release(lease)
+                await self._nodes.holders.finish(lambda: self._end_lease(lease, store))
 
     def invalidate(self, key: str | None = None, *, tag: str | None = None) -> asyncio.Future[int]:
         """Invalidates one key, or the entries with a tag, on all nodes.
@@ -153,7 +152,12 @@ class AsyncCache:
 
     async def _look_up(self, key: str, wait: float) -> Any:
         lookup = {"key": key, "lease_ms": round(LEASE * 1000), "wait_ms": round(wait * 1000)}
-        request = Request.of("POST", f"{self._path}/lookup", lookup)
+
+        async def undo(answer: Any) -> None:
+            if answer and answer["state"] == "fill":
+                await self._end_lease({"key": key, "lease": answer["lease"]}, None)
+
+        request = Request.of("POST", f"{self._path}/lookup", lookup)._replace(undo=undo)
         # Only this node knows the running computation. Another node would start a second one.
         return (await self._nodes.ask(request, self._session, stays_if_crowded=wait > 0)).body
 
@@ -165,13 +169,15 @@ class AsyncCache:
             nonlocal due
             while not self._nodes.is_closed:
                 await asyncio.sleep(due - monotonic())
-                await self._try("PUT", "lease", lease)
+                await self._try(Request.of("PUT", f"{self._path}/lease", lease))
                 due = monotonic() + LEASE / 3
 
         return Restarting(renew)
 
-    async def _release(self, lease: dict[str, str]) -> None:
-        """Makes one short attempt, because the caller may be cancelled, and no other node knows the lease."""
+    async def _end_lease(self, lease: dict[str, str], store: Request | None) -> None:
+        if store and await self._try(store):
+            return
+        # Make one short attempt, because the caller may be cancelled, and no other node knows the lease.
         node, request = self._nodes.current, Request.of("DELETE", f"{self._path}/lease", lease)
         try:
             await self._nodes.send(node, request, timeout=min(self._nodes.timeout, RELEASE_MAX), is_urgent=True)
@@ -180,16 +186,13 @@ class AsyncCache:
             if not isinstance(error, Refused):
                 self._nodes.leave(node)
 
-    async def _try(self, method: str, part: str, body: dict[str, Any]) -> bool:
+    async def _try(self, request: Request) -> bool:
         try:
-            await self._call(method, part, body)
+            await self._ask(request)
         except FolkmootError as error:
-            log.warning("%s %s/%s failed: %s", method, self._path, part, error)
+            log.warning("%s %s failed: %s", request.method, request.path, error)
             return False
         return True
-
-    async def _call(self, method: str, part: str, body: dict[str, Any]) -> Any:
-        return await self._ask(Request.of(method, f"{self._path}/{part}", body))
 
     async def _ask(self, request: Request) -> Any:
         return (await self._nodes.ask(request, self._session)).body

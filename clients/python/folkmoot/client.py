@@ -5,16 +5,20 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequenc
 from typing import Any, Self, TypedDict, Unpack
 from weakref import WeakSet
 
+from . import leases
 from .backlog import Priority
 from .batches import Part, request_of
 from .cache import AsyncCache, Waiters
 from .documents import Document, Neighbour, Receipt, path_of
 from .errors import Refused
+from .fleet import AsyncTasks, AsyncVms, AsyncWorkers
 from .locks import AsyncLock, LockOptions
 from .messages import AsyncInbox, Sent
-from .nodes import Nodes, Request, segment
+from .nodes import Nodes
+from .request import Request, encode, segment
 from .resources import AsyncConflicts, AsyncHistory, AsyncKnowledge, check_coverage, given, packed, pages
 from .retry import Backoff, Session, log
+from .shutdown import RELEASE_MAX
 from .subscription import Change, changes, events
 from .target import Target
 from .tasks import AsyncQueue
@@ -64,17 +68,21 @@ class AsyncClient:
         self.conflicts = AsyncConflicts(self.request)
         self.history = AsyncHistory(self.request)
         self.knowledge = AsyncKnowledge(self.request, self._writes)
+        self.tasks = AsyncTasks(self._nodes, self.request, self._writes)
+        self.workers = AsyncWorkers(self._nodes, self.request, self._writes)
+        self.vms = AsyncVms(self._nodes, self.request, self._writes)
 
     async def get(self, name: str, *, at: str | None = None) -> Document | None:
         """Reads the document `collection/id`. Returns None if it does not exist. `at` is a past time, as in `-2h`."""
+        request = Request.of("GET", path_of(name), params=None if at is None else {"at": at})
         try:
-            answer = await self._nodes.ask(Request.of("GET", path_of(name), params={"at": at}), self._session)
+            answer = await self._nodes.ask(request, self._session)
         except Refused as error:
             if error.code == "not-found":
                 return None
             raise
         check_coverage(answer.body.get("coverage"))
-        return Document.of({**answer.body, "etag": answer.headers.get("etag")})
+        return Document.of(answer.body, answer.headers.get("etag"))
 
     async def find(
         self, collection: str, where: str | None = None, *, prefix: str | None = None, sort: str | None = None
@@ -227,11 +235,13 @@ class AsyncClient:
         await self._writes.flush()
 
     async def close(self) -> None:
-        """Closes the client now. Queued writes fail, and running handlers lose their leases."""
-        while self._on_close:
-            self._on_close.pop()()
-        await self._writes.close()
-        await self._nodes.close()
+        """Closes the client. Queued writes fail. Workers give their tasks back, and locks are released.
+
+        It waits up to 5 s for the running handlers. If they take longer, the client stays open until they have ended.
+        """
+        # A handler would wait for itself.
+        await self._nodes.holders.stop(0 if leases.current.get() else RELEASE_MAX)
+        await self._nodes.holders.close_after_last(self._close)
 
     async def __aenter__(self) -> Self:
         return self
@@ -243,20 +253,36 @@ class AsyncClient:
             if error is None:
                 await self.flush()
         finally:
-            await self._nodes.holders.close_after_last(self.close)
+            await self._nodes.holders.close_after_last(self._close)
+
+    async def _close(self) -> None:
+        """Closes the client now. Running handlers lose their leases."""
+        await self._nodes.holders.stop(0)
+        while self._on_close:
+            self._on_close.pop()()
+        await self._writes.close()
+        await self._nodes.close()
 
     def _add_batch(self, part: Part, priority: Priority = "normal") -> Future[Receipt]:
-        return self._writes.add(request_of([part]), Receipt.of, priority, part)
+        return self._writes.add(request_of([part]), Receipt.of, priority, lambda: part)
 
     def _change(
         self, method: str, name: str, body: Any, media: str, if_match: str | None, priority: Priority, **params: Any
     ) -> Future[Receipt]:
-        headers = {} if body is None else {"content-type": f"application/{media}"}
-        headers |= {} if if_match is None else {"if-match": if_match}
-        request, (collection, _, id) = Request.of(method, path_of(name), body, params, headers), name.partition("/")
-        write = {"op": method.lower(), "collection": collection, "id": id, "upsert": params.get("upsert")}
-        write |= given(diff=params.get("diff"))
-        write["fields" if isinstance(body, Mapping) else "ops"] = body
+        headers = {} if body is None or media == "json" else {"content-type": f"application/{media}"}
+        if if_match is not None:
+            headers["if-match"] = if_match
+        request = Request.of(method, path_of(name), body, params, headers)
+
+        def part() -> Part:
+            collection, _, id = name.partition("/")
+            write = {"op": method.lower(), "collection": collection, "id": id, "upsert": params.get("upsert")}
+            write |= given(diff=params.get("diff"))
+            text = encode(write)
+            if request.body:
+                # The caller may have changed `body` meanwhile.
+                text = b'%b,"%b":%b}' % (text[:-1], b"ops" if "ops" in media else b"fields", request.body)
+            return Part([name], text, params["durability"])
+
         # A conditional write often fails, and the others would then have to travel again.
-        part = Part.of([write], params["durability"]) if if_match is None else None
-        return self._writes.add(request, Receipt.of, priority, part)
+        return self._writes.add(request, Receipt.of, priority, part if if_match is None else None)

@@ -6,9 +6,8 @@ import struct
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
-from urllib.parse import quote
 
-from .nodes import segment
+from .request import segment
 
 
 @dataclass(frozen=True)
@@ -26,8 +25,8 @@ class Document:
         return f"{self.collection}/{self.id}"
 
     @staticmethod
-    def of(body: dict[str, Any]) -> "Document":
-        return Document(body["collection"], body["id"], body["fields"], body["siblings"], body.get("etag"))
+    def of(body: dict[str, Any], etag: str | None = None) -> "Document":
+        return Document(body["collection"], body["id"], body["fields"], body["siblings"], etag or body.get("etag"))
 
 
 @dataclass(frozen=True)
@@ -61,4 +60,4 @@ def path_of(name: str) -> str:
     collection, _, id = name.partition("/")
     if not collection or not id:
         raise ValueError(f"the name of a document is `collection/id`, such as `vms/vm-1`, and not {name!r}")
-    return f"/v1/docs/{segment(collection)}/{quote(id)}"
+    return f"/v1/docs/{segment(collection)}/{segment(id, '/')}"

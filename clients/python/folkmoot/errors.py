@@ -1,5 +1,7 @@
 """The errors of the client. Each says whether anything was changed."""
 
+import json
+import ssl
 from typing import Any
 
 
@@ -42,6 +44,26 @@ class LockLost(LeaseEnded):
     """The client could not renew the lease of a lock. The handler may have done some or all of its work."""
 
 
+class TaskFailed(FolkmootError):
+    """A task has ended without a result. `task` has its `state`, which is `failed` or `cancelled`, and its `error`."""
+
+    def __init__(self, task: dict[str, Any]) -> None:
+        super().__init__(task)
+        self.task = task
+
+    def __str__(self) -> str:
+        how = f"has failed: {self.task['error']}" if self.task["state"] == "failed" else "was cancelled"
+        return f"the task {self.task['id']} {how}"
+
+
+class WrongHandler(TypeError):
+    """A plain function in place of `async def`, or the reverse. `results` has the result of a function that ran."""
+
+    def __init__(self, message: str, *results: Any) -> None:
+        super().__init__(message)
+        self.results = results
+
+
 class StartError(FolkmootError):
     """The node did not start. The message has its advice."""
 
@@ -57,4 +79,36 @@ def is_crowded(error: FolkmootError) -> bool:
 
 def is_temporary(error: FolkmootError) -> bool:
     """True if another node, or a later attempt, may succeed."""
-    return not isinstance(error, Refused) or error.status in (408, 429, 503)
+    return not isinstance(error, Refused) or error.status in (408, 429) or error.status >= 500
+
+
+def is_full(error: FolkmootError) -> bool:
+    return isinstance(error, Refused) and error.status == 507
+
+
+def is_lasting(error: FolkmootError) -> bool:
+    """True if another node may succeed, but this node will not until somebody repairs it."""
+    if not isinstance(error, Refused):
+        return isinstance(error, Untrusted)
+    return error.code in ("fenced", "too-new", "no-history") or (error.status >= 500 and error.status != 503)
+
+
+def refusal(status: int, body: bytes) -> FolkmootError:
+    try:
+        problem = dict(json.loads(body))
+    except (ValueError, TypeError):
+        problem = {"detail": body[:200].decode(errors="replace")}
+    refused = Refused(status, problem)
+    # A node answers 503 only before it changes anything. The 503 of a proxy has no code, and proves nothing.
+    is_certain = status < 500 or (status == 503 and refused.code) or refused.code in ("memory-full", "no-embeddings")
+    if not problem.get("applied", not is_certain):
+        return refused
+    unknown = OutcomeUnknown(str(refused))
+    unknown.__cause__ = refused
+    return unknown
+
+
+def unreachable(url: str, error: BaseException) -> Unavailable:
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return Untrusted(f"cannot trust {url}: {error}. Use a new client string from `folkmoot token create`")
+    return Unavailable(f"cannot reach {url}: {str(error) or type(error).__name__}")

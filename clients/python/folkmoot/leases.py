@@ -11,9 +11,10 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, TypeVar
 
-from .errors import FolkmootError, LeaseEnded
-from .nodes import Nodes, Request
-from .shutdown import Restarting
+from .errors import FolkmootError, LeaseEnded, WrongHandler
+from .nodes import Nodes
+from .request import Request
+from .shutdown import RELEASE_MAX, Restarting
 
 # The client renews the lease when this share of it has passed.
 RENEW = 1 / 3
@@ -21,8 +22,6 @@ RENEW = 1 / 3
 STOP = 4 / 5
 # The time limit of one decision, in seconds. A node waits 5 s for the voters, and then answers with an error.
 DECISION_TIME = 6.0
-# The time limit for releasing a lease, in seconds. If the release fails, the lease expires by itself.
-RELEASE_MAX = 5.0
 # Timers stop while the host is suspended. So a lease reads the clock at least this often, in seconds.
 LOOK = 0.1
 
@@ -72,31 +71,45 @@ class Lease:
         self._nodes, self._path, self._token, self._lost = nodes, path, token, lost
         self.length, self._asked, self._start = length, asked, now()
         self._stopped = threading.Event()
+        # The further members of a release.
+        self.members: dict[str, Any] = {}
+        # The handler, once it has started.
+        self.working: asyncio.Task[Any] | None = None
+        # Whether somebody has cancelled the task, and whether `check_lease` has raised.
+        self.is_cancelled = self._has_stopped_thread = False
 
-    async def guard(self, handler: Callable[[], Awaitable[T]]) -> asyncio.Task[T] | None:
+    @property
+    def has_interrupted(self) -> bool:
+        """True if the handler has learned that it must stop."""
+        return self._has_stopped_thread or bool(self.working and self.working.cancelling())
+
+    async def guard(self, handler: Callable[[], Awaitable[T]], stop: asyncio.Future[None]) -> asyncio.Task[T] | None:
         """Runs `handler`, and renews the lease until the handler has ended, also during its cleanup.
 
-        Returns the ended handler, or None if somebody has cancelled the task. Raises if the lease is lost.
+        Returns the ended handler, or None if somebody has cancelled the task. Raises if the lease is lost, or if the
+        handler had to end because `stop` is done.
         """
-        async with self._nodes.holders.hold() as closing:
-            if await self._begin():
-                return None
-            if closing.done():
-                raise self._lost("the client is closing")
-            return await self._guard(handler, closing)
+        if not stop.done() and await self._begin():
+            return None
+        if stop.done():
+            raise self._lost("the client is closing")
+        return await self._guard(handler, stop)
 
     async def renew(self) -> bool:
         """Returns True if somebody has cancelled the task."""
         asked = now()
-        answer = await self.call("PUT", self.until(1))
+        answer = await self._call("PUT", self.until(1), {})
         self._start = asked
         return bool(answer.get("cancel"))
 
-    async def call(self, method: str, seconds: float) -> Any:
+    async def release(self) -> None:
+        await self._call("DELETE", min(self.until(1), RELEASE_MAX), self.members)
+
+    async def _call(self, method: str, seconds: float, members: dict[str, Any]) -> Any:
         """Sends the token to any node, for at most `seconds`."""
         # Limit each attempt and each pause, so that there is time for further attempts.
         timeout = min(self._nodes.timeout, DECISION_TIME, max(seconds / 4, 1.0))
-        request = Request.of(method, self._path, {"token": self._token})
+        request = Request.of(method, self._path, {"token": self._token, **members})
         return await self._nodes.insist(request, timeout, seconds, self.length / 10)
 
     def until(self, share: float) -> float:
@@ -105,22 +118,21 @@ class Lease:
 
     async def _begin(self) -> bool:
         # The lease began at some point after `asked`. If that was long ago, a renewal gives it a known start.
-        is_cancelled = False
         if self._start - self._asked > self.length / 10:
-            is_cancelled = await self._renew_or_lose()
+            await self._renew_or_lose()
         else:
             self._start = self._asked
         self._check(STOP)
-        return is_cancelled
+        return self.is_cancelled
 
     async def _guard(
         self, handler: Callable[[], Awaitable[T]], closing: asyncio.Future[None]
     ) -> asyncio.Task[T] | None:
         context, cancelled = contextvars.copy_context(), asyncio.Event()
         context.run(current.set, self._check_thread)
-        working = asyncio.create_task(self._handle(handler), context=context)
+        self.working = working = asyncio.create_task(self._handle(handler), context=context)
         keepers = [Restarting(lambda: self._keep(cancelled)), Restarting(self._watch)]
-        failures, waiting = [keeper.failure for keeper in keepers], asyncio.create_task(cancelled.wait())
+        failures, waiting = [keeper.ended for keeper in keepers], asyncio.create_task(cancelled.wait())
         ends: list[asyncio.Future[Any]] = [working, waiting, closing, *failures]
         try:
             done, _ = await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
@@ -138,8 +150,8 @@ class Lease:
         if working in done:
             return working
         for failure in failures:
-            if failure.done():
-                raise failure.result()
+            if failure.done() and (error := failure.result()):
+                raise error
         if cancelled.is_set():
             return None
         raise self._lost("the client is closing" if closing.done() else "the handler was cancelled")
@@ -148,7 +160,8 @@ class Lease:
         self._check(STOP)
         work = handler()
         if not inspect.isawaitable(work):
-            raise TypeError("the handler must be `async def`. Run blocking code with `await asyncio.to_thread(…)`")
+            advice = "the handler must be `async def`. Run blocking code with `await asyncio.to_thread(…)`"
+            raise WrongHandler(advice, work)
         return await work
 
     async def _keep(self, cancelled: asyncio.Event) -> None:
@@ -166,7 +179,8 @@ class Lease:
     async def _renew_or_lose(self) -> bool:
         self._check(1)
         try:
-            return await self.renew()
+            self.is_cancelled |= await self.renew()
+            return self.is_cancelled
         except FolkmootError as error:
             raise self._lost(str(error)) from error
 
@@ -180,8 +194,9 @@ class Lease:
 
     def _check_thread(self) -> None:
         # The thread reads the clock itself, because the event loop may be late or blocked.
-        self._check(STOP)
-        if self._stopped.is_set():
+        if self._stopped.is_set() or self.until(STOP) <= 0:
+            self._has_stopped_thread = True
+            self._check(STOP)
             raise LeaseEnded("the handler was cancelled or has ended")
 
 

@@ -6,16 +6,16 @@ import os
 import secrets
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import partial
 from typing import Any, TypedDict, TypeVar, Unpack
 
 from . import leases
-from .errors import FolkmootError, LockLost, Refused, Unavailable, is_temporary
-from .nodes import Nodes, Request, segment
+from .errors import FolkmootError, LockLost, OutcomeUnknown, Refused, Unavailable, is_temporary
+from .nodes import WITHDRAWAL_WAIT, Nodes
+from .request import Request, segment
 from .retry import log
-
-# The longest time that a node waits for a lock, in seconds.
-WAIT_MAX = 30.0
+from .shutdown import RELEASE_MAX, until
 
 T = TypeVar("T")
 
@@ -32,8 +32,12 @@ class LockOptions(TypedDict, total=False):
 class AsyncLock:
     """A lock of the cluster. `async with` holds it, and treats your block as `run` treats a handler."""
 
+    _KIND, _PATH = "lock", "/v1/locks/{}"
+    # The longest time that one request waits at a node, in seconds.
+    _TURN_MAX = 30.0
+
     def __init__(self, nodes: Nodes, name: str, options: LockOptions) -> None:
-        self._nodes, self._name, self._path = nodes, name, f"/v1/locks/{segment(name)}"
+        self._nodes, self._name, self._path = nodes, name, self._PATH.format(segment(name))
         self._options = options
         self._blocks: dict[object, AbstractAsyncContextManager[int]] = {}
 
@@ -104,50 +108,75 @@ class AsyncLock:
     ) -> T:
         if self._nodes.holders.is_closing:
             raise Unavailable("the client is closing")
-        token = await self._acquire(holder or f"{socket.gethostname()}-{os.getpid()}", lease, wait)
-        held = leases.Lease(self._nodes, self._path, token, lease, self._lost)
-        # The release also needs an open client.
-        async with self._nodes.holders.hold():
+        async with self._nodes.holders.hold() as closing:
+            async with until(closing):
+                held, token = await self._acquire({**self._body(holder), "lease_ms": round(lease * 1000)}, wait)
             try:
-                working = await held.guard(lambda: handler(token))
-                assert working, "only a task can be cancelled"
+                if not (working := await held.guard(lambda: handler(token), closing)):
+                    raise self._lost("somebody has stopped or migrated it")
                 result = working.result()
                 if held.until(1) < 0:
                     raise self._lost("the lease ended before the handler. Did it block the event loop?")
                 return result
             finally:
-                await self._release(held)
+                await self._nodes.holders.finish(partial(self._release, held))
 
-    async def _acquire(self, holder: str, lease: float, wait: float) -> int:
+    def _body(self, holder: str | None) -> dict[str, Any]:
         # With the request id, a repeat at any node keeps the place in the queue, or gets the same grant.
-        body = {"holder": holder, "lease_ms": round(lease * 1000), "request": secrets.token_hex(16)}
-        deadline, nodes = leases.now() + wait, self._nodes
+        return {"holder": holder or f"{socket.gethostname()}-{os.getpid()}", "request": secrets.token_hex(16)}
+
+    def _lease(self, body: dict[str, Any], token: int) -> leases.Lease:
+        return leases.Lease(self._nodes, self._path, token, body["lease_ms"] / 1000, self._lost)
+
+    async def _acquire(self, body: dict[str, Any], wait: float) -> tuple[leases.Lease, int]:
+        deadline, nodes, is_unsure = leases.now() + wait, self._nodes, False
         node, retry, late_failures = nodes.current, nodes.retry(), 0
-        while True:
-            left = max(deadline - leases.now(), 0)
-            turn = min(left, WAIT_MAX)
-            request = Request.of("POST", self._path, {**body, "wait_ms": round(turn * 1000)})
-            try:
-                timeout = turn + min(nodes.timeout, leases.DECISION_TIME)
-                return int((await nodes.send(node, request, timeout=timeout, is_urgent=True)).body["token"])
-            except FolkmootError as error:
-                if isinstance(error, Refused) and error.code == "held" and left > WAIT_MAX:
-                    retry = nodes.retry()
-                    continue
-                # After the deadline, each node gets one more attempt. The first may fail on a broken connection.
-                late_failures += left == 0
-                if not is_temporary(error) or nodes.is_closed or late_failures > len(nodes.urls):
-                    raise
-                node = nodes.leave(node)
-                await retry.after(error, max(deadline - leases.now(), 0))
+        try:
+            while True:
+                left = max(deadline - leases.now(), 0)
+                try:
+                    token = await self._ask(node, body, min(left, self._TURN_MAX))
+                    return self._lease(body, token), token
+                except FolkmootError as error:
+                    is_held = isinstance(error, Refused) and error.code == "held"
+                    is_unsure = (is_unsure or isinstance(error, OutcomeUnknown)) and not is_held
+                    if is_held and left > self._TURN_MAX:
+                        retry = nodes.retry()
+                        continue
+                    # After the deadline, each node gets one more attempt. The first may fail on a broken connection.
+                    late_failures += left == 0
+                    if not is_temporary(error) or nodes.is_closed or late_failures > len(nodes.urls):
+                        raise
+                    node = nodes.leave(node)
+                    await retry.after(error, max(deadline - leases.now(), 0))
+        except (FolkmootError, asyncio.CancelledError):
+            if is_unsure:
+                await nodes.holders.finish(partial(self._undo, body, None), WITHDRAWAL_WAIT, is_awaited=False)
+            raise
+
+    async def _ask(self, node: int, body: dict[str, Any], wait: float) -> int:
+        request = Request.of("POST", self._path, {**body, "wait_ms": round(wait * 1000)})
+        timeout, undo = wait + min(self._nodes.timeout, leases.DECISION_TIME), partial(self._undo, body)
+        answer = await self._nodes.send(node, request._replace(undo=undo), timeout=timeout, is_urgent=True)
+        return int(answer.body["token"])
+
+    async def _undo(self, body: dict[str, Any], grant: Any) -> None:
+        if grant := grant or await self._fetch_grant(body):
+            await self._release(self._lease(body, grant["token"]))
+
+    async def _fetch_grant(self, body: dict[str, Any]) -> Any:
+        """Repeats a request whose answer was lost. If it has no grant, it leaves the queue after its short wait."""
+        with suppress(FolkmootError):
+            request = Request.of("POST", self._path, {**body, "wait_ms": 1})
+            return await self._nodes.insist(request, RELEASE_MAX / 4, RELEASE_MAX)
 
     async def _release(self, held: leases.Lease) -> None:
         try:
-            await held.call("DELETE", min(held.until(1), leases.RELEASE_MAX))
+            await held.release()
         except FolkmootError as error:
             # A repeat gets `not-holder` if the first attempt succeeded and the lock has a new holder.
             if not (isinstance(error, Refused) and error.code == "not-holder"):
-                log.warning("could not release the lock %s: it is free when its lease has ended", self._name)
+                log.warning("could not release the %s %s: it is free when its lease has ended", self._KIND, self._name)
 
     def _lost(self, reason: str) -> LockLost:
-        return LockLost(f"lost the lock {self._name}: {reason}")
+        return LockLost(f"lost the {self._KIND} {self._name}: {reason}")

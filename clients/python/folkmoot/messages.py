@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from .backlog import Priority
-from .nodes import Request, segment
+from .request import Request, segment
 from .writes import Writes
 
 Events = Callable[[Mapping[str, Any]], AsyncGenerator[dict[str, Any], None]]

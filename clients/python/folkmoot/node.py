@@ -64,9 +64,9 @@ class AsyncNode(AsyncClient):
         await self.request("POST", "/v1/leave")
         await self.close()
 
-    async def close(self) -> None:
-        """Closes the client now, and stops the node if it has no other users."""
-        await super().close()
+    async def _close(self) -> None:
+        """Also stops the node if it has no other users."""
+        await super()._close()
         # After the main thread has ended, Python starts no more work on threads. The node then stops at the exit.
         with suppress(RuntimeError):
             await asyncio.to_thread(self._process.stop)
@@ -117,7 +117,7 @@ def _watch(process: Process, clients: Clients) -> None:
 
 def _close(client: AsyncClient) -> None:
     if not client._nodes.is_closed:
-        asyncio.create_task(AsyncClient.close(client))
+        asyncio.create_task(AsyncClient._close(client))
 
 
 def _await_ready(node: Node, process: Process, seconds: float) -> None:

@@ -3,69 +3,34 @@
 import asyncio
 import json
 import math
-import re
-import ssl
+import secrets
 import time
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
-from urllib.parse import quote, urlencode
 
-import httpx
 from websockets.asyncio.client import ClientConnection
 
-from .connections import Connections
-from .errors import FolkmootError, OutcomeUnknown, Refused, Unavailable, Untrusted, is_crowded, is_temporary
+from .connections import CONNECT_TIMEOUT, Connections, Endpoint
+from .errors import FolkmootError, OutcomeUnknown, Refused, Unavailable, is_crowded, is_lasting, is_temporary, refusal
+from .request import Answer, Request
 from .retry import Backoff, Retry, Session
-from .shutdown import Holders
-from .target import Target, base_of
+from .runner import mode, run
+from .shutdown import RELEASE_MAX, Holders
+from .target import Target
 from .trust import Trust
+from .wire import SILENCE_MAX, Broken
 
 CLOCK = "folkmoot-clock"
-CONNECT_TIMEOUT = 3.0
-# After this many seconds without an answer, the client checks that the node still runs.
-SILENCE_MAX = 1.0
-# The time limit of that check. Even a busy node answers it at once.
+# The time limit of the check whether a node still runs. Even a busy node answers it at once.
 PROBE_TIMEOUT = 2.0
+PROBE = Request("GET", "/healthz")
 # A POST to these paths changes nothing.
-SEARCHES = ("/v1/nearest/", "/v1/knowledge/similar")
-_ENCODER = json.JSONEncoder(allow_nan=False, separators=(",", ":"))
-
-
-@dataclass(frozen=True)
-class Request:
-    method: str
-    path: str
-    body: bytes = b""
-    headers: Mapping[str, str] = field(default_factory=dict)
-
-    @staticmethod
-    def of(
-        method: str,
-        path: str,
-        body: Any = None,
-        params: Mapping[str, Any] | None = None,
-        headers: Mapping[str, str] | None = None,
-    ) -> "Request":
-        """Encodes the body now, so that each repeat has the same bytes. Leaves out parameters that are None."""
-        if not path.startswith("/") or {".", ".."} & set(path.split("/")):
-            raise ValueError(f"a path must start with a slash, and cannot have `.` or `..` between slashes: {path!r}")
-        given = {name: value for name, value in (params or {}).items() if value is not None}
-        texts = {name: value if isinstance(value, str) else json.dumps(value) for name, value in given.items()}
-        path += f"?{urlencode(texts, quote_via=quote)}" if texts else ""
-        named = {name.lower(): value for name, value in (headers or {}).items()}
-        if not all(re.fullmatch(r"[!-~]+: ([!-~]+( +[!-~]+)*)?", f"{name}: {value}") for name, value in named.items()):
-            raise ValueError("a header can have only printable ASCII characters")
-        if body is None:
-            return Request(method.upper(), path, b"", named)
-        return Request(method.upper(), path, encode(body), {"content-type": "application/json", **named})
-
-
-@dataclass(frozen=True)
-class Answer:
-    body: Any
-    headers: Mapping[str, str]
+SEARCHES = ("/v1/nearest/", "/v1/knowledge/similar", "/v1/assign")
+# A cancelled caller waits this many seconds for the withdrawal of its request. The rest happens in the background.
+WITHDRAWAL_WAIT = 0.2
 
 
 @dataclass
@@ -87,15 +52,16 @@ class Nodes:
         self.sockets: set[ClientConnection] = set()
         self.holders = Holders()
         self._backoff, self._closed = backoff, asyncio.Event()
-        self._connections = Connections(self.trust.context, self.headers)
+        self._connections = Connections(self.trust.context)
+        self._endpoints = [Endpoint(url, self.headers) for url in self.urls]
         self._checks = [_Check() for _ in self.urls]
 
     @property
     def is_closed(self) -> bool:
         return self._closed.is_set()
 
-    def retry(self, session: Session | None = None) -> Retry:
-        return Retry(self._backoff, len(self.urls), self._closed, session)
+    def retry(self, session: Session | None = None, is_patient: bool = False) -> Retry:
+        return Retry(self._backoff, len(self.urls), self._closed, session, is_patient)
 
     def leave(self, node: int) -> int:
         """Returns the node after `node`. New requests start there too."""
@@ -112,71 +78,67 @@ class Nodes:
         timeout: float | None = None,
         is_urgent: bool = False,
     ) -> Answer:
-        """One attempt at one node. A request about a lease is urgent: it does not wait behind other requests."""
-        url, headers = self.urls[node], {**request.headers, **({} if clock is None else {CLOCK: clock})}
+        """One attempt at one node. It ends early if this node hangs while another node answers.
+
+        A request about a lease is urgent: it does not wait behind other requests.
+        """
         if self.is_closed:
             raise Unavailable("the client is closed")
-        timeout = timeout or self.timeout
-        limits = httpx.Timeout(timeout, connect=min(timeout, CONNECT_TIMEOUT))
-        await self.trust.prepare(url, min(timeout, CONNECT_TIMEOUT))
+        if request.undo:
+            send = partial(self.send, node, clock=clock, timeout=timeout, is_urgent=is_urgent)
+            return await self._send_revocably(node, request, send, request.undo)
+        url, timeout = self.urls[node], timeout or self.timeout
+        if self.trust.is_incomplete:
+            prepare = partial(self.trust.prepare, url, min(timeout, CONNECT_TIMEOUT))
+            run(prepare) if mode.is_direct else await prepare()
+        watch = partial(self._until_hung, node) if len(self.urls) > 1 and request is not PROBE else None
+        message = self._endpoints[node].message(request, clock)
         try:
-            async with self._connections.lend(url, timeout, is_urgent) as http:
-                response = await http.request(
-                    request.method, base_of(url) + request.path, content=request.body, headers=headers, timeout=limits
-                )
-        except (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout) as error:
-            raise unreachable(url, error) from error
-        except (httpx.RequestError, OSError) as error:
-            raise OutcomeUnknown(f"{url} did not answer: {error!r}") from error
-        if not response.is_success:
-            raise refusal(response.status_code, response.content)
+            status, headers, body = await self._connections.exchange(url, message, timeout, watch, is_urgent)
+        except Broken as error:
+            raise OutcomeUnknown(f"{url} did not answer: {error}") from error
+        if not 200 <= status < 300:
+            raise refusal(status, body)
+        text = body.decode("utf-8", "replace")
         try:
-            is_json = response.headers.get("content-type", "").startswith("application/json")
-            return Answer(response.json() if is_json else response.text or None, response.headers)
+            is_json = text and headers.get("content-type", "").startswith("application/json")
+            return Answer(json.loads(text) if is_json else text or None, headers)
         except ValueError as error:
             raise OutcomeUnknown(f"{url} answered with malformed JSON") from error
 
-    async def send_watched(self, node: int, request: Request, clock: str | None) -> Answer:
-        """Like `send`, but ends early if this node hangs while another node answers."""
-        if len(self.urls) == 1:
-            return await self.send(node, request, clock)
-        try:
-            async with asyncio.timeout(None) as limit:
-                watcher = asyncio.create_task(self._end_if_hung(node, limit))
-                try:
-                    return await self.send(node, request, clock)
-                finally:
-                    watcher.cancel()
-        except TimeoutError:
-            raise OutcomeUnknown(f"{self.urls[node]} has stopped answering") from None
-
     async def ask(self, request: Request, session: Session, stays_if_crowded: bool = False) -> Answer:
         """Tries each node, without a pause. Only a read is repeated after a node may have received it."""
-        node, reads = self.current, request.method == "GET" or request.path.startswith(SEARCHES)
-        failures: list[FolkmootError] = []
-        # Allow one extra attempt, because the first may fail on an idle connection that is broken.
-        for _ in range(len(self.urls) + 1):
+        node, failures = self.current, list[FolkmootError]()
+        # Allow one extra attempt if the first got no answer. It may have used an idle connection that was broken.
+        while not failures or len(failures) < len(self.urls) + (not isinstance(failures[0], Refused)):
             try:
-                answer = await self.send_watched(node, request, session.clock)
+                answer = await self.send(node, request, session.clock)
             except FolkmootError as error:
                 if not is_temporary(error) or (stays_if_crowded and is_crowded(error)):
                     raise
                 failures.append(error)
-                node, last = self.leave(node), error
-                if isinstance(error, OutcomeUnknown) and not reads:
-                    raise
+                node = self.leave(node)
+                if isinstance(error, OutcomeUnknown) and request.method != "GET":
+                    if not request.path.startswith(SEARCHES):
+                        raise
             else:
                 session.succeeded()
                 return answer
         if session.forgets_clock_after(failures):
             return await self.ask(request, session, stays_if_crowded)
+        last = next(filter(is_lasting, failures), failures[-1])
         raise Unavailable(str(last)) if isinstance(last, OutcomeUnknown) else last
 
     async def insist(
-        self, request: Request, timeout: float, total: float | None = None, pause_max: float = math.inf
+        self,
+        request: Request,
+        timeout: float,
+        total: float | None = None,
+        pause_max: float = math.inf,
+        is_patient: bool = True,
     ) -> Any:
         """Repeats a request about a task or a lock at any node, until it gets a final answer. It must be repeatable."""
-        node, retry = self.current, self.retry()
+        node, retry = self.current, self.retry(is_patient=is_patient)
         with suppress(TimeoutError):
             async with asyncio.timeout(total):
                 while True:
@@ -204,57 +166,61 @@ class Nodes:
 
     async def close(self) -> None:
         self._closed.set()
-        await self._connections.close()
+        self._connections.close()
         await asyncio.gather(*(socket.close() for socket in self.sockets))
+
+    async def _send_revocably(
+        self,
+        node: int,
+        request: Request,
+        send: Callable[[Request], Any],
+        undo: Callable[[Any], Awaitable[None]],
+    ) -> Answer:
+        """A cancel does not close the connection, because a grant may be on its way, and somebody must release it."""
+        id = secrets.token_hex(16)
+        asking: asyncio.Task[Answer] = asyncio.create_task(send(request.with_header("folkmoot-wait", id)))
+
+        async def revoke() -> None:
+            await self._withdraw(node, id, asking)
+            if asking.cancel() or asking.cancelled() or isinstance(asking.exception(), OutcomeUnknown):
+                await undo(None)
+            elif not asking.exception():
+                await undo(asking.result().body)
+
+        try:
+            return await asyncio.shield(asking)
+        except asyncio.CancelledError:
+            await self.holders.finish(revoke, WITHDRAWAL_WAIT, is_awaited=False)
+            raise
+
+    async def _withdraw(self, node: int, id: str, asking: asyncio.Task[Answer]) -> None:
+        """Asks the node to answer now. The withdrawal can overtake the request, so it is repeated."""
+        request, pause = Request("DELETE", f"/v1/waits/{id}"), 0.01
+        with suppress(TimeoutError):
+            async with asyncio.timeout(RELEASE_MAX):
+                while not asking.done():
+                    try:
+                        await self.send(node, request, is_urgent=True)
+                    except FolkmootError as error:
+                        # A node of version 0.2 ends a wait only if its connection is closed.
+                        if not is_temporary(error) and pause > WITHDRAWAL_WAIT / 4:
+                            return
+                    await asyncio.wait([asking], timeout=(pause := 2 * pause))
 
     async def _answers(self, node: int) -> bool:
         try:
-            await self.send(node, Request("GET", "/healthz"), timeout=PROBE_TIMEOUT, is_urgent=True)
+            await self.send(node, PROBE, timeout=PROBE_TIMEOUT, is_urgent=True)
         except FolkmootError as error:
             return isinstance(error, Refused) and error.status < 500
         return True
 
-    async def _end_if_hung(self, node: int, limit: asyncio.Timeout) -> None:
+    async def _until_hung(self, node: int) -> None:
         check = self._checks[node]
         while True:
-            await asyncio.sleep(SILENCE_MAX)
             async with check.lock:
                 if time.monotonic() - check.ended >= SILENCE_MAX:
                     check.hangs = not await self._answers(node) and await self.any_answers(node)
                     check.ended = time.monotonic()
                 if check.hangs:
-                    return limit.reschedule(0)
-
-
-def encode(body: Any) -> bytes:
-    return _ENCODER.encode(body).encode()
-
-
-def segment(name: str) -> str:
-    """Encodes a name as one part of a path."""
-    if not name:
-        raise ValueError("a name is empty")
-    return quote(name, safe="")
-
-
-def refusal(status: int, body: bytes) -> FolkmootError:
-    try:
-        problem = dict(json.loads(body))
-    except (ValueError, TypeError):
-        problem = {"detail": body[:200].decode(errors="replace")}
-    refused = Refused(status, problem)
-    # A node answers 503 only before it changes anything. The 503 of a proxy has no code, and proves nothing.
-    if status < 500 or (status == 503 and refused.code):
-        return refused
-    unknown = OutcomeUnknown(str(refused))
-    unknown.__cause__ = refused
-    return unknown
-
-
-def unreachable(url: str, error: BaseException) -> Unavailable:
-    cause: BaseException | None = error
-    while cause and not isinstance(cause, ssl.SSLCertVerificationError):
-        cause = cause.__cause__ or cause.__context__
-    if cause:
-        return Untrusted(f"cannot trust {url}: {cause}. Use a new client string from `folkmoot token create`")
-    return Unavailable(f"cannot reach {url}: {str(error) or type(error).__name__}")
+                    return
+            await asyncio.sleep(SILENCE_MAX)

@@ -83,7 +83,7 @@ class Process:
         return False
 
     def unready(self) -> list[str]:
-        """The reasons why the node is not ready. The first request of httpx would double the time of a start."""
+        """The reasons why the node is not ready."""
         with closing(HTTPConnection("localhost")) as http:
             http.sock = socket.socket(socket.AF_UNIX)
             try:

@@ -5,7 +5,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Mappi
 from typing import Any
 
 from .documents import pack, path_of
-from .nodes import Request, segment
+from .request import Request, segment
 from .retry import log
 from .writes import Writes
 

@@ -8,35 +8,46 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 
-from .errors import FolkmootError, Refused, Untrusted
+from .errors import FolkmootError, Refused, Untrusted, is_full, is_lasting
 
 log = logging.getLogger("folkmoot")
+
+# One operation warns at most this often, in seconds.
+WARNING_INTERVAL = 30.0
 
 
 @dataclass(frozen=True)
 class Backoff:
     """The pauses between attempts, in seconds. Each pause is shortened at random by up to a half."""
 
-    first: float = 1.0
+    first: float = 0.1
     factor: float = 1.5
-    max: float = 60.0
+    max: float = 2.0
 
 
 class Retry:
-    """The failed attempts of one operation. It tries each node once, and then pauses."""
+    """The failed attempts of one operation. It tries each node once, and then pauses.
 
-    def __init__(self, backoff: Backoff, nodes: int, closed: asyncio.Event, session: "Session | None") -> None:
+    A patient operation also waits for the repair of a node. A worker does that, because nothing waits behind it.
+    """
+
+    def __init__(
+        self, backoff: Backoff, nodes: int, closed: asyncio.Event, session: "Session | None", is_patient: bool
+    ) -> None:
         self._backoff, self._nodes, self._closed, self._session = backoff, nodes, closed, session
         self._round: list[FolkmootError] = []
-        self._pause = backoff.first
+        self._pause, self._is_patient, self._warned = backoff.first, is_patient, -math.inf
 
     async def after(self, error: FolkmootError, pause_max: float = math.inf) -> None:
-        """Waits until the next attempt is due. Raises if no node is trusted, because waiting cannot fix that."""
+        """Waits until the next attempt is due. Raises if waiting cannot help."""
         self._round.append(error)
         if len(self._round) < self._nodes:
             return
         if all(isinstance(failure, Untrusted) for failure in self._round):
             raise error
+        if not self._is_patient and (any(map(is_full, self._round)) or all(map(is_lasting, self._round))):
+            # All nodes have the same data. So do not wait for another node: the deletion that helps would wait too.
+            raise next(filter(is_full, self._round), error)
         if self._session and self._session.forgets_clock_after(self._round):
             self._round = []
         else:
@@ -46,7 +57,9 @@ class Retry:
         # The jitter keeps clients from returning to a restarted node all at once.
         pause = min(self._pause, self._backoff.max, pause_max) * random.uniform(0.5, 1.0)
         self._round, self._pause = [], min(self._pause * self._backoff.factor, self._backoff.max)
-        log.warning("trying again in %.1f s: %s", pause, error)
+        if time.monotonic() - self._warned >= WARNING_INTERVAL:
+            self._warned = time.monotonic()
+            log.warning("trying again: %s", error)
         with suppress(TimeoutError):
             async with asyncio.timeout(pause):
                 await self._closed.wait()
@@ -61,7 +74,10 @@ class Session:
         self._behind_since: float | None = None
 
     def succeeded(self, clock: str | None = None) -> None:
-        self.clock, self._behind_since = clock or self.clock, None
+        # A read must not assign the clock, because another thread may be writing.
+        if clock:
+            self.clock = clock
+        self._behind_since = None
 
     def forgets_clock_after(self, failures: list[FolkmootError]) -> bool:
         """Forgets the clock if the nodes stay behind. The only node that has this data may be lost forever.
@@ -70,9 +86,8 @@ class Session:
         """
         if self.clock is None or not any(isinstance(it, Refused) and it.code == "behind" for it in failures):
             return False
-        if self._behind_since is None:
-            self._behind_since = time.monotonic()
-        if time.monotonic() - self._behind_since < self._failover_wait:
+        self._behind_since = since = self._behind_since or time.monotonic()
+        if time.monotonic() - since < self._failover_wait:
             return False
         log.warning("no reachable node has the latest data of this client: continuing with older data")
         self.clock = self._behind_since = None

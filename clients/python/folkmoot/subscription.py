@@ -12,15 +12,16 @@ from websockets.asyncio.client import ClientConnection, connect
 from websockets.exceptions import ConnectionClosed, InvalidStatus, WebSocketException
 from websockets.frames import CloseCode
 
+from .connections import CONNECT_TIMEOUT
 from .documents import Document
-from .errors import FolkmootError, Refused, Unavailable, is_temporary
-from .nodes import CONNECT_TIMEOUT, Nodes, refusal, unreachable
+from .errors import FolkmootError, Refused, Unavailable, is_temporary, refusal, unreachable
+from .nodes import Nodes
 from .retry import Session
 from .target import base_of, socket_of
+from .wire import GZIP
 
 # A node sends an error in place of a larger event.
 EVENT_BYTES_MAX = 16 << 20
-GZIP = 16 + zlib.MAX_WBITS
 
 
 @dataclass(frozen=True)

@@ -1,21 +1,29 @@
 """Task queues, and the loop of a worker."""
 
 import asyncio
+import inspect
 import os
 import socket
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from . import leases
-from .errors import FolkmootError, LeaseEnded, Refused, Unavailable
-from .nodes import Nodes, Request, segment
+from .errors import FolkmootError, LeaseEnded, Refused, Unavailable, WrongHandler, is_temporary
+from .nodes import Nodes
+from .request import Request, encode, segment
 from .retry import log
+from .shutdown import RELEASE_MAX, fire, until
+from .signals import delaying_sigterm
 from .writes import Writes
 
 # The longest time that a node waits for a task, in seconds.
 CLAIM_WAIT_MAX = 30.0
 # A worker reports at most this many characters of an error. Each takes up to 4 bytes.
 ERROR_LEN_MAX = 1_000
+# After SIGTERM, a handler has this many seconds to finish. Docker kills a program after 10 s.
+FINISH_TIME = 5.0
 
 
 class AsyncTask:
@@ -28,13 +36,16 @@ class AsyncTask:
         self.token: int = claim["token"]
         self._nodes, self._path = nodes, f"/v1/tasks/{segment(self.id)}"
         self._lease = leases.Lease(nodes, f"{self._path}/claim", self.token, lease, LeaseEnded, asked)
+        self._is_reported = False
 
     async def progress(self, progress: Any) -> None:
         """Reports any JSON value. The client drops the report if no node accepts it within a third of the lease."""
         seconds = min(self._lease.until(1), self._lease.length / 3)
         try:
             await self._call("POST", "progress", {"progress": progress}, seconds)
-        except Unavailable as error:
+        except FolkmootError as error:
+            if not is_temporary(error):
+                raise
             log.warning("dropped a progress report: %s", error)
 
     async def renew(self) -> bool:
@@ -43,22 +54,27 @@ class AsyncTask:
 
     async def complete(self, result: Any = None) -> None:
         """Reports that the task is done. Tries until a node accepts or refuses the report."""
-        await self._call("POST", "complete", {"token": self.token, "result": result})
+        await self._report("POST", "complete", {"token": self.token, "result": result})
 
     async def fail(self, error: str, *, retry: bool = True) -> None:
         """Ends this attempt. With `retry`, the task returns to its queue if it has attempts left."""
         # A node refuses a lone surrogate. Python puts one into a file name that is not UTF-8.
         error = error[:ERROR_LEN_MAX].encode(errors="replace").decode()
-        await self._call("POST", "fail", {"token": self.token, "error": error, "retry": retry})
+        await self._report("POST", "fail", {"token": self.token, "error": error, "retry": retry})
 
     async def give_back(self, *, cancelled: bool = False) -> None:
         """Returns the task to its queue, and the attempt does not count. With `cancelled`, the task ends instead."""
-        await self._call("DELETE", "claim", {"token": self.token, "cancelled": cancelled})
+        await self._report("DELETE", "claim", {"token": self.token, "cancelled": cancelled})
+
+    async def _report(self, method: str, action: str, body: Any) -> None:
+        await self._call(method, action, body)
+        self._is_reported = True
 
     async def _call(self, method: str, action: str, body: Any, seconds: float | None = None) -> Any:
         # A node that hangs must leave enough of the lease to ask another node.
         timeout = min(self._nodes.timeout, max(self._lease.length / 4, 1.0))
-        return await self._nodes.insist(Request.of(method, f"{self._path}/{action}", body), timeout, seconds)
+        request = Request.of(method, f"{self._path}/{action}", body)
+        return await self._nodes.insist(request, timeout, seconds, self._lease.length / 10, is_patient=seconds is None)
 
 
 Handler = Callable[[AsyncTask], Awaitable[Any]]
@@ -101,7 +117,13 @@ class AsyncQueue:
         worker = worker or f"{host}-{os.getpid()}"
         body = {"worker": worker, "host": host, "lease_ms": round(lease * 1000), "wait_ms": round(wait * 1000)}
         asked = leases.now()
-        claim = await self._nodes.insist(Request.of("POST", f"{self._path}/claim", body), wait + self._nodes.timeout)
+
+        async def undo(claim: Any) -> None:
+            if claim and claim["task"]:
+                await return_task(AsyncTask(self._nodes, claim, lease, asked))
+
+        request = Request.of("POST", f"{self._path}/claim", body)._replace(undo=undo)
+        claim = await self._nodes.insist(request, wait + self._nodes.timeout)
         if not claim.get("drained"):
             self._drained.discard(worker)
         elif worker not in self._drained:
@@ -112,42 +134,125 @@ class AsyncQueue:
     async def work(self, handler: Handler, *, worker: str | None = None, lease: float = 30) -> None:
         """Runs `handler` for one task at a time, and renews the lease meanwhile.
 
-        Ends when the client is closed, or when its `async with` block ends.
-
         The value that the handler returns completes the task. An exception fails the attempt. The handler is
         cancelled if the task is cancelled or the lease is lost. It must not block the event loop. Its threads must
         call `check_lease`.
+
+        The worker stops if you cancel it or close the client, at the end of `async with`, and 5 s after SIGTERM. It
+        then cancels the handler, and gives the task back. That attempt does not count.
         """
-        while not (self._nodes.is_closed or self._nodes.holders.is_closing):
-            task = None
-            try:
-                if task := await self.claim(worker=worker, lease=lease):
-                    # The report of the result also needs an open client.
-                    async with self._nodes.holders.hold() as closing:
-                        await (task.give_back() if closing.done() else _run(handler, task))
-            except FolkmootError as error:
-                if task:
-                    log.warning("lost the task %s: %s", task.id, error)
-                elif not self._nodes.is_closed:
-                    raise
+        check_handler(handler)
+        loop, holders = asyncio.get_running_loop(), self._nodes.holders
+        async with holders.hold() as stop:
+            # The worker claims tasks until this future is done. Its handler runs until `stop` is done.
+            idle = loop.create_future()
+            stop.add_done_callback(lambda _: fire(idle))
+
+            def on_sigterm() -> None:
+                loop.call_later(0 if idle.done() else FINISH_TIME, fire, stop)
+                fire(idle)
+
+            with delaying_sigterm(lambda: loop.is_closed() or loop.call_soon_threadsafe(on_sigterm)):
+                while not (idle.done() or stop.done()):
+                    if task := await self._claim_until(idle, worker, lease):
+                        await _work_on(task, handler, stop)
+                await holders.settle(RELEASE_MAX)
+
+    async def _claim_until(self, end: asyncio.Future[None], worker: str | None, lease: float) -> AsyncTask | None:
+        try:
+            async with until(end):
+                return await self.claim(worker=worker, lease=lease)
+        except FolkmootError:
+            if end.done() or self._nodes.is_closed:
+                return None
+            raise
 
 
-async def _run(handler: Handler, task: AsyncTask) -> None:
-    working = await task._lease.guard(lambda: handler(task))
-    if not working:
-        await task.give_back(cancelled=True)
-    elif error := asyncio.CancelledError() if working.cancelled() else working.exception():
-        log.warning("attempt %d of the task %s failed", task.attempt, task.id, exc_info=error)
-        await task.fail(repr(error))
-    else:
-        await _complete(task, working.result())
+def check_handler(handler: Callable[..., Any]) -> None:
+    """Such a mistake would otherwise fail each task of the queue."""
+    try:
+        # Some built-in functions have no signature.
+        with suppress(ValueError):
+            inspect.signature(handler).bind(None)
+    except TypeError as error:
+        raise TypeError(f"the handler must be a function that takes the task as its only argument: {error}") from None
+
+
+async def _work_on(task: AsyncTask, handler: Handler, stop: asyncio.Future[None]) -> None:
+    loss = None
+    try:
+        await task._lease.guard(lambda: handler(task), stop)
+    except LeaseEnded as error:
+        loss = error
+    except asyncio.CancelledError:
+        fire(stop)
+        raise
+    finally:
+        try:
+            await task._nodes.holders.finish(partial(_report, task, loss, stop, stop.done()))
+        except asyncio.CancelledError:
+            fire(stop)
+            raise
+    working = task._lease.working
+    if working and not working.cancelled() and isinstance(mistake := working.exception(), WrongHandler):
+        raise mistake
+
+
+async def _report(task: AsyncTask, loss: LeaseEnded | None, stop: asyncio.Future[None], is_stopped: bool) -> None:
+    """A node accepts a report until another worker has the task, so also after the end of the lease."""
+    try:
+        async with until(stop, lambda: min(max(task._lease.until(1), RELEASE_MAX), task._nodes.timeout)):
+            if not task._is_reported:
+                await _report_outcome(task, loss, is_stopped)
+    except FolkmootError as error:
+        log.warning("lost the task %s, so it may run again: %s", task.id, error)
+
+
+async def _report_outcome(task: AsyncTask, loss: LeaseEnded | None, is_stopped: bool) -> None:
+    lease, working = task._lease, task._lease.working
+    if not (working and working.done()):
+        return await task.give_back(cancelled=lease.is_cancelled)
+    error = asyncio.CancelledError() if working.cancelled() else working.exception()
+    if isinstance(error, WrongHandler):
+        return await (_complete(task, *error.results) if error.results else task.give_back())
+    # A handler that was told to stop may have returned early. Only a result shows that it has finished.
+    is_interrupted = lease.has_interrupted and (is_stopped or loss or lease.is_cancelled)
+    if not error and (not is_interrupted or (working.result() is not None and not lease.is_cancelled)):
+        return await _complete(task, working.result())
+    if lease.is_cancelled or is_stopped:
+        return await task.give_back(cancelled=lease.is_cancelled)
+    log.warning("attempt %d of the task %s failed", task.attempt, task.id, exc_info=loss or error)
+    await task.fail(_describe(loss or error))
 
 
 async def _complete(task: AsyncTask, result: Any) -> None:
+    """If the result cannot be stored, the task fails for good. Another attempt would only repeat the work."""
     try:
-        await task.complete(result)
-    except (TypeError, ValueError, Refused) as error:
-        if isinstance(error, Refused) and error.status not in (400, 413, 422):
-            raise
-        log.warning("cannot store the result of the task %s: %s", task.id, error)
-        await task.fail(f"cannot store the result: {error}")
+        encode(result)
+    except Exception as error:
+        cause = _describe(error)
+    else:
+        try:
+            return await task.complete(result)
+        except Refused as error:
+            if error.status not in (400, 413, 422):
+                raise
+            cause = str(error)
+    log.warning("cannot store the result of the task %s: %s", task.id, cause)
+    await task.fail(f"the work is done, but its result cannot be stored: {cause}", retry=False)
+
+
+async def return_task(task: AsyncTask) -> None:
+    """Gives back a task whose claimant has stopped waiting."""
+    try:
+        async with asyncio.timeout(RELEASE_MAX):
+            await task.give_back()
+    except (FolkmootError, TimeoutError):
+        log.warning("could not give the task %s back: it returns to its queue when its lease has ended", task.id)
+
+
+def _describe(error: BaseException | None) -> str:
+    try:
+        return repr(error)
+    except Exception:
+        return type(error).__name__

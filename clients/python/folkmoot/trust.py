@@ -5,10 +5,11 @@ import hashlib
 import ssl
 from collections import defaultdict
 
-import httpx
-
-from .errors import Unavailable, Untrusted
+from .connections import Endpoint
+from .errors import Untrusted, unreachable
+from .request import Request
 from .target import Target
+from .wire import AsyncConnection, Broken
 
 # The certificate of a cluster's CA has less than 1 KiB.
 CA_BYTES_MAX = 16 << 10
@@ -28,6 +29,10 @@ class Trust:
         self.context.check_hostname = not target.ca_hash
         self._missing, self._locks = target.ca_hash, defaultdict[str, asyncio.Lock](asyncio.Lock)
 
+    @property
+    def is_incomplete(self) -> bool:
+        return self._missing is not None
+
     async def prepare(self, url: str, timeout: float) -> None:
         """Fetches the CA of a client string. The string has only the hash of its key, but `ssl` needs a certificate."""
         if not self._missing or not url.startswith("https:"):
@@ -35,13 +40,13 @@ class Trust:
         try:
             async with asyncio.timeout(timeout), self._locks[url]:
                 if wanted := self._missing:
-                    self.context.load_verify_locations(cadata=with_key(await _fetch(url), wanted))
+                    self.context.load_verify_locations(cadata=with_key(await _fetch(url, timeout), wanted))
                     self._missing = None
         except (ValueError, IndexError, ssl.SSLError) as error:
             advice = "Get a new client string with `folkmoot token create`"
             raise Untrusted(f"cannot trust {url}: it does not have the CA of the client string. {advice}") from error
-        except (httpx.HTTPError, OSError) as error:
-            raise Unavailable(f"cannot reach {url}: {str(error) or type(error).__name__}") from error
+        except (Broken, OSError) as error:
+            raise unreachable(url, error) from error
 
 
 def with_key(data: bytes, key_hash: bytes) -> bytes:
@@ -66,16 +71,19 @@ def _element(data: bytes, at: int, tag: int) -> tuple[int, int]:
     return start, start + size
 
 
-async def _fetch(url: str) -> bytes:
+async def _fetch(url: str, timeout: float) -> bytes:
     """This connection is not verified, so it carries no token."""
-    text = b""
-    async with (
-        httpx.AsyncClient(verify=False, trust_env=False, headers={"accept-encoding": "identity"}) as http,
-        http.stream("GET", f"{url}/v1/ca") as response,
-    ):
-        if response.is_server_error:
-            response.raise_for_status()
-        async for piece in response.aiter_raw():
-            if len(text := text + piece) > CA_BYTES_MAX:
-                raise ValueError("the certificate is too large")
-    return ssl.PEM_cert_to_DER_cert(text.decode())
+    unverified = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    unverified.check_hostname, unverified.verify_mode = False, ssl.CERT_NONE
+    try:
+        connection = await AsyncConnection.open(url, unverified, timeout, CA_BYTES_MAX)
+    except ssl.SSLError as error:
+        raise Broken(str(error)) from error
+    try:
+        message = Endpoint(url, {"accept-encoding": "identity"}).message(Request("GET", "/v1/ca"))
+        status, _, body = await connection.exchange(message, timeout)
+    finally:
+        connection.close()
+    if status >= 500:
+        raise Broken(f"it answers with the status {status}")
+    return ssl.PEM_cert_to_DER_cert(body.decode())

@@ -9,7 +9,8 @@ from typing import Any
 
 import pytest
 
-from folkmoot.nodes import Answer, Nodes, Request
+from folkmoot.nodes import Nodes
+from folkmoot.request import Answer, Request
 
 
 @pytest.fixture(scope="session")

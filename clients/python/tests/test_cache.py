@@ -9,7 +9,8 @@ import pytest
 
 from folkmoot import AsyncClient, Refused
 from folkmoot.cache import WAITING_MAX, AsyncCache
-from folkmoot.nodes import Answer, Nodes, Request
+from folkmoot.nodes import Nodes
+from folkmoot.request import Answer, Request
 
 # A test that takes this many seconds hangs.
 HANG = 120

@@ -191,7 +191,7 @@ def cluster():
     return "ours"
 
 def test_it(cluster):
-    assert cluster == "ours" and not {"folkmoot", "httpx"} & set(sys.modules)
+    assert cluster == "ours" and not {"folkmoot", "httptools"} & set(sys.modules)
 """
 
 

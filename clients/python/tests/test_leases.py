@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from folkmoot import AsyncClient, LeaseEnded, LockLost, check_lease, leases
-from folkmoot.nodes import Answer, Nodes, Request
+from folkmoot.nodes import Nodes
+from folkmoot.request import Answer, Request
 
 LEASE = 600
 Handler = Callable[[Any], Awaitable[None]]

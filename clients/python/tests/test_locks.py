@@ -7,7 +7,9 @@ from typing import Any
 import pytest
 
 from folkmoot import Backoff, AsyncClient, LockLost, OutcomeUnknown, Refused, Unavailable, leases
-from folkmoot.nodes import Answer, Nodes, Request
+from folkmoot.nodes import Nodes
+from folkmoot.request import Answer, Request
+from folkmoot.shutdown import RELEASE_MAX
 
 
 async def same(token: int) -> int:
@@ -129,7 +131,7 @@ def test_a_node_that_hangs_leaves_time_to_release_at_another_node(monkeypatch: p
     async def send(nodes: Nodes, node: int, request: Request, timeout: float, **options: Any) -> Answer:
         if request.method == "DELETE" and node == 0:
             # A longer attempt would use up all the time for the release.
-            assert timeout < leases.RELEASE_MAX / 2
+            assert timeout < RELEASE_MAX / 2
             raise OutcomeUnknown("timed out")
         released.append(request.method == "DELETE")
         return Answer({"token": 1}, {})

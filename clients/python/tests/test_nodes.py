@@ -1,11 +1,17 @@
 """The client keeps its clock and its token, and does not repeat what cannot succeed."""
 
 import asyncio
+from typing import Any
 
 import pytest
 
-from folkmoot import AsyncClient, Refused, Unavailable
-from folkmoot.nodes import CLOCK, Answer, Nodes, Request
+from folkmoot import AsyncClient, OutcomeUnknown, Refused, Unavailable, connect
+from folkmoot.errors import refusal
+from folkmoot.nodes import CLOCK, Nodes
+from folkmoot.request import Answer, Request, encode
+from folkmoot.resources import given
+from folkmoot.retry import Retry
+from folkmoot.wire import BlockingConnection
 
 
 @pytest.mark.parametrize("writes", [False, True])
@@ -64,3 +70,81 @@ def test_the_copies_of_a_forked_client_lose_no_write(nodes: list[str]) -> None:
             assert (document := await parent.get("forked/a")) and document.fields == {"n": 5}
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("blocks", [False, True])
+@pytest.mark.parametrize(
+    "status, code, applied, error, expected",
+    [
+        (507, "memory-full", None, Refused, [0, 1]),
+        (507, "storage-full", False, Refused, [0, 1]),
+        (500, "storage", False, Refused, [0, 1]),
+        (503, "fenced", None, Refused, [0, 1]),
+        (502, "no-embeddings", None, Refused, [0, 1]),
+        (422, "does-not-fit", None, Refused, [0]),
+        (507, "storage-full", True, OutcomeUnknown, [0]),
+        (504, "not-replicated", None, OutcomeUnknown, [0]),
+        (500, "internal", None, OutcomeUnknown, [0, 0]),
+    ],
+)
+def test_a_write_that_cannot_succeed_ends_without_a_pause(
+    monkeypatch: pytest.MonkeyPatch,
+    blocks: bool,
+    status: int,
+    code: str,
+    applied: bool | None,
+    error: type[Exception],
+    expected: list[int],
+) -> None:
+    attempts, client = list[int](), connect(["http://127.0.0.1:1", "http://127.0.0.1:2"])
+
+    async def send(nodes: Nodes, node: int, request: Request, clock: str | None) -> Answer:
+        if request.path.startswith("/v1/ticket"):
+            return Answer({"ticket": "t"}, {})
+        attempts.append(node)
+        raise refusal(status, encode(given(type=f"urn:folkmoot:problem:{code}", applied=applied)))
+
+    async def put() -> None:
+        async with client as entered:
+            await entered.put("a/b", {})
+
+    monkeypatch.setattr(Nodes, "send", send)
+    monkeypatch.delattr(Retry, "pause")
+    with pytest.raises(error):
+        client.put("a/b", {}) if blocks else asyncio.run(put())
+    assert attempts == expected
+
+
+def test_a_full_node_takes_the_deletion_that_travelled_with_a_refused_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def send(nodes: Nodes, node: int, request: Request, clock: str | None) -> Answer:
+        if b"large" in request.body:
+            raise Refused(507, {"type": "memory-full"})
+        return Answer({"ticket": "t", "dot": None, "clock": "", "durability": "local"}, {})
+
+    async def main() -> None:
+        async with AsyncClient("http://127.0.0.1:1") as client:
+            deletion, write = client.delete("a/old"), client.put("a/new", {"large": 1})
+            await deletion
+            with pytest.raises(Refused):
+                await write
+
+    monkeypatch.setattr(Nodes, "send", send)
+    asyncio.run(main())
+
+
+def test_an_interrupted_blocking_write_counts_once(nodes: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    exchange = BlockingConnection.exchange
+
+    def interrupt(connection: BlockingConnection, message: bytes, *arguments: Any) -> Any:
+        response = exchange(connection, message, *arguments)
+        if message.startswith(b"PATCH"):
+            raise KeyboardInterrupt
+        return response
+
+    monkeypatch.setattr(BlockingConnection, "exchange", interrupt)
+    with connect(nodes[0]) as client:
+        with pytest.raises(KeyboardInterrupt):
+            client.patch("interrupted/a", [{"field": "n", "incr": 1}], upsert=True)
+        client.flush()
+        client.put("interrupted/b", {})
+        assert [it.fields for it in client.find("interrupted")] == [{"n": 1}, {}]

@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from folkmoot import AsyncClient, LockLost, OutcomeUnknown, Unavailable, cache, leases
-from folkmoot.nodes import Answer, Nodes, Request
+from folkmoot.nodes import Nodes
+from folkmoot.request import Answer, Request
 
 LEASE = 0.9
 URL = "http://127.0.0.1:1"
@@ -89,7 +90,7 @@ def test_a_program_that_stops_renews_the_lease_during_the_cleanup(
     finally:
         signal.signal(signal.SIGINT, before)
     assert node.is_clean and not node.interruptions
-    assert node.requests[-1] == ("PUT" if kind == "task" else "DELETE")
+    assert node.requests[-1] == "DELETE"
 
 
 @pytest.mark.parametrize("kind", ["lock", "task"])
@@ -156,7 +157,7 @@ def test_no_handler_starts_after_the_end_of_the_block(node: Node, monkeypatch: p
         raise AssertionError("the handler has started")
 
     async def lead(client: AsyncClient) -> None:
-        with pytest.raises(LockLost, match="the client is closing"):
+        with pytest.raises(Unavailable, match="the client is closing"):
             await client.lock("late").run(never)
         with pytest.raises(Unavailable):
             await client.lock("later").run(never)
@@ -171,7 +172,8 @@ def test_no_handler_starts_after_the_end_of_the_block(node: Node, monkeypatch: p
 
     monkeypatch.setattr(node, "send", grant_late)
     asyncio.run(main())
-    assert node.requests.count("POST") == 2
+    # The only grant is that of the task. The wait for the lock has ended without one.
+    assert node.requests.count("POST") == 1
 
 
 def test_the_end_of_the_block_waits_for_the_result_of_a_task(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,11 +1,21 @@
 """Workers of a queue."""
 
 import asyncio
+import functools
+import inspect
+import itertools
 import os
 import socket
+import time
+import uuid
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any
 
 import pytest
 
+import folkmoot
 from folkmoot import AsyncClient, AsyncTask
 
 
@@ -76,5 +86,125 @@ def test_a_worker_is_listed_and_follows_the_drain_of_its_host(
             assert await client.get(f"workers/yew-{os.getpid()}")
             await client.put("workers/yew", {"status": "active"})
             assert await queue.claim(wait=5)
+
+    asyncio.run(main())
+
+
+class Unprintable(Exception):
+    def __repr__(self) -> str:
+        raise ValueError
+
+
+def outcome(nodes: list[str], handler: Callable[..., Any], blocks: bool) -> tuple[str, int]:
+    """Runs one task with two attempts, and returns its last state and its attempts."""
+    client, name = folkmoot.connect(nodes[0]), uuid.uuid4().hex
+    id = client.queue(name).push(None, max_attempts=2, backoff=0.001)
+
+    async def handle(task: AsyncTask) -> Any:
+        return await result if inspect.isawaitable(result := handler(task)) else result
+
+    async def work() -> None:
+        async with AsyncClient(nodes[0]) as other:
+            worker = asyncio.create_task(other.queue(name).work(handle))
+            await other.tasks.result(id, wait=60)
+        await worker
+
+    with client, ThreadPoolExecutor() as threads:
+        with suppress(folkmoot.TaskFailed):
+            if blocks:
+                threads.submit(client.queue(name).work, handler)
+                client.tasks.result(id, wait=60)
+            else:
+                asyncio.run(work())
+        task = client.tasks.get(id)
+        client.close()
+    return task["state"], task["attempt"]
+
+
+def throw(error: BaseException) -> None:
+    raise error
+
+
+@pytest.mark.parametrize("blocks", [False, True])
+@pytest.mark.parametrize(
+    "handler, expected",
+    [
+        (lambda _: None, ("done", 1)),
+        (lambda _: throw(Unprintable()), ("failed", 2)),
+        (lambda _: throw(TypeError()), ("failed", 2)),
+        (lambda _: {1}, ("failed", 1)),
+        (lambda _: functools.reduce(lambda inner, _: [inner], range(100_000), list[Any]()), ("failed", 1)),
+        (lambda _: "\udcff", ("failed", 1)),
+        (lambda task: task.fail("hopeless", retry=False), ("failed", 1)),
+    ],
+)
+def test_only_work_that_may_succeed_runs_again(
+    nodes: list[str], handler: Callable[..., Any], expected: tuple[str, int], blocks: bool
+) -> None:
+    assert outcome(nodes, handler, blocks) == expected
+
+
+def test_a_handler_of_the_wrong_kind_fails_no_task(nodes: list[str]) -> None:
+    async def handle(_: object) -> None:
+        pass
+
+    async def work(handler: Any) -> None:
+        async with AsyncClient(nodes[0]) as other:
+            await other.queue("wrong").work(handler)
+
+    with folkmoot.connect(nodes[0]) as client:
+        id = client.queue("wrong").push(None, max_attempts=1)
+        with pytest.raises(TypeError, match="plain function"):
+            client.queue("wrong").work(handle)
+        with pytest.raises(TypeError, match="only argument"):
+            asyncio.run(work(lambda: None))
+        with pytest.raises(TimeoutError, match="pending"):
+            client.tasks.result(id, wait=0)
+        with pytest.raises(TypeError, match="async def"):
+            asyncio.run(work(lambda _: "ran"))
+        assert client.tasks.result(id, wait=0) == "ran"
+
+
+def test_a_blocking_handler_that_never_learns_of_a_stop_completes_its_task(nodes: list[str]) -> None:
+    worker = folkmoot.connect(nodes[0])
+    id = worker.queue("unaware").push(None)
+    worker.queue("unaware").work(lambda _: worker.close())
+    with folkmoot.connect(nodes[0]) as client:
+        assert client.tasks.get(id)["state"] == "done"
+
+
+@pytest.mark.parametrize("kind", ["lock", "claim", "cache"])
+def test_a_cancel_at_any_step_leaves_nothing_held(nodes: list[str], kind: str) -> None:
+    """Cancels the call in each turn of the event loop, until a call ends by itself."""
+
+    async def compute(*_: object) -> None:
+        raise LookupError
+
+    async def call(client: AsyncClient, name: str) -> Any:
+        with suppress(LookupError):
+            if kind == "claim":
+                return await client.queue(name).claim(lease=600, wait=0)
+            if kind == "cache":
+                await client.cache(name).get_or_compute("k", compute)
+            async with client.lock(name, lease=600):
+                pass
+
+    async def main() -> None:
+        async with AsyncClient(nodes[0]) as observer, asyncio.timeout(120):
+            for turns in itertools.count():
+                id = await observer.queue(name := f"stepped-{kind}-{turns}").push(None)
+                async with AsyncClient(nodes[0]) as client:
+                    calling = asyncio.create_task(call(client, name))
+                    for _ in range(turns):
+                        await asyncio.sleep(0)
+                        time.sleep(0.003)
+                    if not calling.cancel():
+                        return
+                    await asyncio.wait([calling])
+                task = await observer.tasks.get(id)
+                assert (task["state"], task["attempt"]) == ("pending", 0)
+                assert (await observer.request("GET", f"/v1/locks/{name}"))["holder"] is None
+                lookup = {"key": "k", "lease_ms": 100, "wait_ms": 0}
+                assert (await observer.request("POST", f"/v1/cache/{name}/lookup", lookup))["state"] == "fill"
 
     asyncio.run(main())

@@ -1,7 +1,7 @@
 // The cache of a node: the results of slow tools.
 
 import { FolkmootError, Refused, isCrowded } from "./errors.js";
-import { RELEASE_MS_MAX } from "./leases.js";
+import { RELEASE_MS_MAX } from "./holders.js";
 import { type Nodes, type RequestOptions, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
 import { type Session, scope, sleep } from "./retry.js";
@@ -32,6 +32,8 @@ export interface EntryOptions {
 export interface ComputeOptions extends EntryOptions {
   /** The longest wait for another caller. Then this caller computes, but does not store. The default is 10 minutes. */
   waitMs?: number;
+  /** Ends the wait for another caller: `getOrCompute` throws the signal's reason. */
+  signal?: AbortSignal;
 }
 
 /** Limits the waiting lookups of one client, because a node refuses a lookup if too many wait. */
@@ -42,13 +44,13 @@ export class Waiters {
    * Each name takes at most one place, so that a popular key does not delay the others.
    * At the deadline, the caller continues without a place. Its lookup then does not wait.
    */
-  async inTurn<T>(name: string, deadline: number, lookUp: () => Promise<T>): Promise<T> {
+  async inTurn<T>(name: string, deadline: number, lookUp: () => Promise<T>, signal?: AbortSignal): Promise<T> {
     // A timer fires at once if its time is too long.
-    const timer = scope([], Math.min(deadline - performance.now(), 2 ** 31 - 1));
+    const timer = scope([signal], Math.min(deadline - performance.now(), 2 ** 31 - 1));
     const late = new Promise((resolve) => timer.signal.addEventListener("abort", resolve));
     while (this.#running.has(name) || this.#running.size >= WAITING_MAX) {
-      await Promise.race([late, this.#running.get(name) ?? Promise.race(this.#running.values())]);
       if (timer.signal.aborted) return lookUp();
+      await Promise.race([late, this.#running.get(name) ?? Promise.race(this.#running.values())]);
     }
     timer.abort();
     const [answer, leave] = [lookUp(), () => this.#running.delete(name)];
@@ -94,25 +96,17 @@ export class Cache<V = unknown> {
    * The value must be JSON. If the request to store it fails, the client warns and returns the value.
    */
   async getOrCompute(key: string, compute: () => Promise<V>, options: ComputeOptions = {}): Promise<V> {
-    checkOptions("getOrCompute", options, ["ttlMs", "tags", "replicate", "waitMs"]);
+    checkOptions("getOrCompute", options, ["ttlMs", "tags", "replicate", "waitMs", "signal"]);
+    const { signal } = options;
     const [entry, deadline] = [entryOf(key, options), performance.now() + (options.waitMs ?? 600_000)];
-    let answer = await this.#lookUp(key, 0);
+    let answer = await this.#lookUp(key, 0, signal);
     while (answer.state === "busy" && performance.now() < deadline) {
-      answer = await this.waiters.inTurn(`${this.#path}/${key}`, deadline, () => this.#waitFor(key, deadline));
+      const lookUp = () => this.#waitFor(key, deadline, signal);
+      answer = await this.waiters.inTurn(`${this.#path}/${key}`, deadline, lookUp, signal);
     }
     if (answer.state === "hit") return answer.value;
     if (answer.state !== "fill") return compute();
-    const lease = { key, lease: answer.lease };
-    const renewing = setInterval(() => void this.#try("PUT", "lease", lease), LEASE_MS / 3);
-    let isStored = false;
-    try {
-      const value = await compute();
-      isStored = await this.#try("PUT", "entry", { ...entry, ...lease, value });
-      return value;
-    } finally {
-      clearInterval(renewing);
-      if (!isStored) await this.#release(lease);
-    }
+    return this.nodes.holders.hold(this.#fill(entry, { key, lease: answer.lease }, compute));
   }
 
   /**
@@ -137,23 +131,40 @@ export class Cache<V = unknown> {
     return (await this.writes.add(request("DELETE", this.#path, { body: selection }))).removed;
   }
 
+  async #fill(entry: object, lease: object, compute: () => Promise<V>): Promise<V> {
+    const renewing = setInterval(() => void this.#try("PUT", "lease", lease), LEASE_MS / 3);
+    let isStored = false;
+    try {
+      const value = await compute();
+      isStored = await this.#try("PUT", "entry", { ...entry, ...lease, value });
+      return value;
+    } finally {
+      clearInterval(renewing);
+      if (!isStored) await this.#release(lease);
+    }
+  }
+
   /** Sends one lookup that waits. If the node is too busy, it answers at once, and this call pauses instead. */
-  async #waitFor(key: string, deadline: number): Promise<any> {
+  async #waitFor(key: string, deadline: number, signal?: AbortSignal): Promise<any> {
     const until = Math.min(deadline, performance.now() + Math.min(LEASE_MS, this.nodes.timeoutMs / 2));
     const leftMs = () => Math.max(0, Math.ceil(until - performance.now()));
-    const answer = await this.#lookUp(key, leftMs()).catch((error) => {
+    const answer = await this.#lookUp(key, leftMs(), signal).catch((error) => {
       if (isCrowded(error)) return { state: "busy" };
       throw error;
     });
     const pauseMs = PAUSE_MS_MIN + Math.random() * (PAUSE_MS_MAX - PAUSE_MS_MIN);
-    if (answer.state === "busy") await sleep(Math.min(pauseMs, leftMs()), this.nodes.closing.signal);
+    if (answer.state === "busy") await sleep(Math.min(pauseMs, leftMs()), signal ?? this.nodes.closing.signal);
     return answer;
   }
 
-  async #lookUp(key: string, waitMs: number): Promise<any> {
+  async #lookUp(key: string, waitMs: number, signal?: AbortSignal): Promise<any> {
+    signal?.throwIfAborted();
     const lookup = request("POST", `${this.#path}/lookup`, { body: { key, lease_ms: LEASE_MS, wait_ms: waitMs } });
+    lookup.undo = async (answer) => {
+      if (answer?.state === "fill") await this.#release({ key, lease: answer.lease });
+    };
     // Only this node knows the running computation. Another node would start a second one.
-    return (await this.nodes.ask(lookup, this.session, waitMs > 0)).body;
+    return (await this.nodes.ask(lookup, this.session, waitMs > 0, signal)).body;
   }
 
   /** Makes one short attempt, because the caller waits for its error, and no other node knows the lease. */

@@ -2,6 +2,8 @@ import { Cache, Waiters } from "./cache.js";
 import type { Document, Fields, NearestOptions, Neighbour, Operation, Receipt, WriteOptions } from "./documents.js";
 import { pack, pathOf } from "./documents.js";
 import { Refused } from "./errors.js";
+import { Tasks, Vms, Workers } from "./fleet.js";
+import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
 import { Lock } from "./locks.js";
 import { Inbox, type InboxOptions, type Priority, type SendOptions, type Sent } from "./messages.js";
 import { Nodes, type Platform, type RequestOptions, request, segment, socketUrl } from "./nodes.js";
@@ -26,9 +28,9 @@ export interface ClientOptions {
   failoverWaitMs?: number;
   /** The time to wait for one answer. The default, 45 s, is longer than the timeouts of a node. */
   timeoutMs?: number;
-  /** By default, the pauses start at 1 s, and grow by the factor 1.5 up to 60 s. */
+  /** By default, the pauses start at 100 ms, and grow by the factor 1.5 up to 2 s. */
   backoff?: Partial<Backoff>;
-  /** Gets a message before each pause, and for each failed task. The default is `console.warn`. */
+  /** Gets a message while no node answers, and for each failed task. The default is `console.warn`. */
   onWarning?: (message: string) => void;
 }
 
@@ -57,16 +59,22 @@ export class Client {
   readonly conflicts: Conflicts = new Conflicts(this);
   readonly history: History = new History(this, (message) => this.#nodes.warn(message));
   readonly knowledge: Knowledge = new Knowledge(this);
+  readonly tasks: Tasks;
+  readonly workers: Workers;
+  readonly vms: Vms;
 
   constructor(options: ClientOptions = {}, platform = BROWSER) {
     checkOptions("new Client", options, OPTIONS);
     const { nodes = location.origin, queueMax = 1_000, failoverWaitMs = 5_000, timeoutMs = 45_000 } = options;
-    const { firstMs = 1_000, factor = 1.5, maxMs = 60_000 } = options.backoff ?? {};
+    const { firstMs = 100, factor = 1.5, maxMs = 2_000 } = options.backoff ?? {};
     const warn = options.onWarning ?? ((message) => console.warn(`folkmoot: ${message}`));
     this.#nodes = new Nodes(platform, [nodes].flat(), options.token, { firstMs, factor, maxMs }, timeoutMs, warn);
     this.#session = new Session(failoverWaitMs, warn);
     this.#writes = new Writes(this.#nodes, this.#session, queueMax);
-    platform.attach?.(this.#nodes.closing.signal);
+    this.tasks = new Tasks(this, this.#nodes);
+    this.workers = new Workers(this, this.#nodes);
+    this.vms = new Vms(this, this.#nodes);
+    platform.attach?.(this.#nodes.closing.signal, this.#nodes.holders.stopping.signal);
   }
 
   /** Reads the document `collection/id`. Returns undefined if it does not exist. `at` is a past time, as in `-2h`. */
@@ -201,9 +209,15 @@ export class Client {
     return this.#writes.flush();
   }
 
-  /** Closes the client now. Queued writes fail. */
+  /**
+   * Closes the client. Queued writes fail. Workers give their tasks back, and locks are released.
+   * It waits up to 5 s for the running handlers. If they take longer, the client stays open until they have ended.
+   */
   async close(): Promise<void> {
-    this.#nodes.closing.abort();
-    await this.flush();
+    const closed = this.#nodes.holders.stop().then(() => {
+      this.#nodes.closing.abort();
+      return this.flush();
+    });
+    await endsWithin(closed, RELEASE_MS_MAX);
   }
 }

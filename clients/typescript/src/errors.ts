@@ -31,12 +31,29 @@ export class OutcomeUnknown extends FolkmootError {}
 /** The client could not renew the lease of a lock. The handler may have done some or all of its work. */
 export class LockLost extends FolkmootError {}
 
+/** A task has ended without a result. `task` has its `state`, which is `failed` or `cancelled`, and its `error`. */
+export class TaskFailed extends FolkmootError {
+  constructor(readonly task: Record<string, any>) {
+    super(`the task ${task.id} ${task.state === "failed" ? `has failed: ${task.error}` : "was cancelled"}`);
+  }
+}
+
 /** Too many writes wait for a node. This write will not be sent. */
 export class QueueFull extends FolkmootError {}
 
 /** True if no other node and no later attempt can succeed. */
 export function isFinal(refused: Refused): boolean {
-  return ![408, 429, 503].includes(refused.status);
+  return refused.status < 500 && ![408, 429].includes(refused.status);
+}
+
+export function isFull(error: unknown): boolean {
+  return error instanceof Refused && error.status === 507;
+}
+
+/** True if another node may succeed, but this node will not until somebody repairs it. */
+export function isLasting(error: unknown): boolean {
+  if (!(error instanceof Refused)) return error instanceof Untrusted;
+  return ["fenced", "too-new", "no-history"].includes(error.code) || (error.status >= 500 && error.status !== 503);
 }
 
 /** Returns the error if another node, or a later attempt, may succeed. Throws any other error. */
@@ -56,8 +73,9 @@ export function refusal(status: number, body: string): FolkmootError {
   }
   const refused = new Refused(status, problem);
   // A node answers 503 only before it changes anything. The 503 of a proxy has no code, and proves nothing.
-  const isCertain = status < 500 || (status === 503 && refused.code);
-  return isCertain ? refused : new OutcomeUnknown(refused.message, { cause: refused });
+  const isCertain =
+    status < 500 || (status === 503 && refused.code) || ["memory-full", "no-embeddings"].includes(refused.code);
+  return (problem.applied ?? !isCertain) ? new OutcomeUnknown(refused.message, { cause: refused }) : refused;
 }
 
 /** True if the node works, but is too busy for this request. */

@@ -2,11 +2,10 @@
 
 import { now, sleepUntil } from "./clock.js";
 import { FolkmootError } from "./errors.js";
+import { RELEASE_MS_MAX } from "./holders.js";
 import { type Nodes, request } from "./nodes.js";
 import { scope } from "./retry.js";
 
-/** The longest time that the client tries to release a lease. If the release fails, the lease expires by itself. */
-export const RELEASE_MS_MAX = 5_000;
 /** The client renews the lease when this share of it has passed. */
 const RENEW = 1 / 3;
 /** The handler must stop when this share of the lease has passed. It can clean up in the remaining time. */
@@ -19,11 +18,18 @@ export const DECISION_MS = 6_000;
  * `asked` is the time just before the request that got the token. Without it, `guard` starts with a renewal.
  */
 export class Lease {
+  /** The further members of a release. */
+  members: object = {};
+  /** The outcome of the handler, once it has ended, and whether its signal had aborted by then. */
+  outcome?: PromiseSettledResult<any>;
+  hasInterrupted = false;
+  /** True if somebody has cancelled the task. */
+  isCancelled = false;
   private start = now();
 
   constructor(
-    private nodes: Nodes,
-    private path: string,
+    protected nodes: Nodes,
+    protected path: string,
     private token: number,
     readonly lengthMs: number,
     private lost: (reason: string) => FolkmootError,
@@ -32,44 +38,44 @@ export class Lease {
 
   /**
    * Runs `handler`, and renews the lease until the handler has ended, also during its cleanup.
-   * Returns the outcome of the handler, or undefined if somebody has cancelled the task. Throws if the lease is lost.
+   * It does not start the handler if somebody has cancelled the task. Throws if the lease is lost.
    */
-  async guard<T>(handler: (signal: AbortSignal) => T | Promise<T>, signal?: AbortSignal) {
-    let isCancelled = await this.begin(signal).finally(() => signal?.throwIfAborted());
-    if (isCancelled) return undefined;
+  async guard(handler: (signal: AbortSignal) => unknown, signal: AbortSignal): Promise<void> {
+    await this.begin(signal).finally(() => signal.throwIfAborted());
+    if (this.isCancelled) return;
     // `work` tells the handler to stop. Only the end of the handler aborts `renewals`.
-    const [work, renewals] = [scope([signal, this.nodes.closing.signal]), new AbortController()];
+    const [work, renewals] = [scope([signal]), new AbortController()];
     let lost: unknown;
-    const onCancel = () => {
-      isCancelled = true;
-      work.abort();
-    };
+    const onCancel = () => work.abort();
     const onLoss = (error: unknown) => {
       if (!renewals.signal.aborted) work.abort((lost ??= error));
     };
     const watchers = [this.keep(renewals.signal, onCancel).catch(onLoss), this.watch(renewals.signal).catch(onLoss)];
-    const [settled] = await Promise.allSettled([(async () => handler(work.signal))()]);
-    const outcome = isCancelled ? undefined : settled;
+    [this.outcome] = await Promise.allSettled([(async () => handler(work.signal))()]);
+    this.hasInterrupted = work.signal.aborted;
     renewals.abort();
     work.abort();
     await Promise.all(watchers);
     if (lost) throw lost;
-    return outcome;
   }
 
   /** Returns true if somebody has cancelled the task. */
   async renew(signal?: AbortSignal): Promise<boolean> {
     const asked = now();
-    const answer = await this.call("PUT", this.untilMs(1), signal);
+    const answer = await this.call("PUT", this.untilMs(1), {}, signal);
     this.start = asked;
     return Boolean(answer.cancel);
   }
 
+  release(): Promise<unknown> {
+    return this.call("DELETE", Math.min(this.untilMs(1), RELEASE_MS_MAX), this.members);
+  }
+
   /** Sends the token to any node, for at most `totalMs`. */
-  call(method: string, totalMs: number, signal?: AbortSignal) {
+  private call(method: string, totalMs: number, members: object, signal?: AbortSignal) {
     // Limit each attempt and each pause, so that there is time for further attempts.
     const timeoutMs = Math.min(this.nodes.timeoutMs, DECISION_MS, Math.max(totalMs / 4, 1_000));
-    const call = request(method, this.path, { body: { token: this.token } });
+    const call = request(method, this.path, { body: { token: this.token, ...members } });
     return this.nodes.insist(call, timeoutMs, signal, totalMs, this.lengthMs / 10);
   }
 
@@ -78,13 +84,11 @@ export class Lease {
     return this.start + this.lengthMs * share - now();
   }
 
-  private async begin(signal?: AbortSignal): Promise<boolean> {
+  private async begin(signal: AbortSignal): Promise<void> {
     // The lease began at some point after `asked`. If that was long ago, a renewal gives it a known start.
-    let isCancelled = false;
-    if (this.start - this.asked > this.lengthMs / 10) isCancelled = await this.renewOrLose(signal);
+    if (this.start - this.asked > this.lengthMs / 10) await this.renewOrLose(signal);
     else this.start = this.asked;
     this.check(STOP);
-    return isCancelled;
   }
 
   private async keep(signal: AbortSignal, onCancel: () => void): Promise<void> {
@@ -103,11 +107,12 @@ export class Lease {
     }
   }
 
-  private renewOrLose(signal?: AbortSignal): Promise<boolean> {
+  private async renewOrLose(signal?: AbortSignal): Promise<boolean> {
     this.check(1);
-    return this.renew(signal).catch((error) => {
+    const cancel = await this.renew(signal).catch((error) => {
       throw error instanceof FolkmootError ? this.lost(error.message) : error;
     });
+    return (this.isCancelled ||= cancel);
   }
 
   private check(share: number): void {

@@ -1,13 +1,32 @@
 // Runs a function under a lock.
 
-import { LockLost, Refused, temporary } from "./errors.js";
-import { DECISION_MS, Lease, RELEASE_MS_MAX } from "./leases.js";
-import { type Nodes, request, segment } from "./nodes.js";
+import { LockLost, OutcomeUnknown, Refused, Unavailable, temporary } from "./errors.js";
+import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
+import { DECISION_MS, Lease } from "./leases.js";
+import { type Nodes, WITHDRAWAL_WAIT_MS, randomHex, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
 import { scope } from "./retry.js";
 
-/** The longest time that a node waits for a lock. */
-const WAIT_MS_MAX = 30_000;
+/** What differs between a lock and the right to run a VM. */
+export interface Kind {
+  noun: string;
+  path(name: string): string;
+  /** The longest time that one request waits at a node. */
+  turnMsMax: number;
+  body(holder?: string): { holder?: string; request?: string; worker?: string };
+  Lease: typeof Lease;
+}
+
+type Body = ReturnType<Kind["body"]> & { lease_ms: number };
+
+const LOCK: Kind = {
+  noun: "lock",
+  path: (name) => `/v1/locks/${name}`,
+  turnMsMax: 30_000,
+  // With the request id, a repeat at any node keeps the place in the queue, or gets the same grant.
+  body: (holder = `client-${randomHex(4)}`) => ({ holder, request: randomHex(16) }),
+  Lease,
+};
 
 export interface LockOptions {
   /** The name that other users see. The default is random. */
@@ -28,11 +47,13 @@ export class Lock {
   #nodes: Nodes;
   #name: string;
   #path: string;
+  #kind: Kind;
 
-  constructor(nodes: Nodes, name: string) {
+  constructor(nodes: Nodes, name: string, kind = LOCK) {
     this.#nodes = nodes;
-    this.#name = name;
-    this.#path = `/v1/locks/${segment(name)}`;
+    this.#name = `the ${kind.noun} ${name}`;
+    this.#path = kind.path(segment(name));
+    this.#kind = kind;
   }
 
   /**
@@ -43,65 +64,97 @@ export class Lock {
    */
   async run<T>(handler: LockHandler<T>, options: LockOptions = {}): Promise<T> {
     checkOptions("run", options, ["holder", "leaseMs", "waitMs", "signal"]);
-    const { holder = `client-${randomHex(4)}`, leaseMs = 30_000, waitMs = Infinity, signal } = options;
-    const token = await this.#acquire(holder, leaseMs, waitMs, signal);
-    const lost = (reason: string) => new LockLost(`lost the lock ${this.#name}: ${reason}`);
-    const lease = new Lease(this.#nodes, this.#path, token, leaseMs, lost);
+    const { holder, leaseMs = 30_000, waitMs = Infinity, signal } = options;
+    const { holders } = this.#nodes;
+    const [stop, body] = [scope([holders.stopping.signal, signal]), { ...this.#kind.body(holder), lease_ms: leaseMs }];
     try {
-      // Only a task can be cancelled, so there is an outcome.
-      const outcome = (await lease.guard((stop) => handler(token, stop), signal))!;
+      return await holders.hold(this.#run(handler, body, waitMs, stop.signal));
+    } catch (error) {
+      if (!stop.signal.aborted || error !== stop.signal.reason) throw error;
+      throw signal?.aborted ? signal.reason : new Unavailable("the client is closing");
+    } finally {
+      stop.abort();
+    }
+  }
+
+  async #run<T>(handler: LockHandler<T>, body: Body, waitMs: number, stop: AbortSignal): Promise<T> {
+    const token = await this.#acquire(body, waitMs, stop);
+    const lease = this.#lease(body, token);
+    try {
+      await lease.guard((signal) => handler(token, signal), stop);
+      const { outcome } = lease;
+      if (!outcome || (lease.isCancelled && lease.hasInterrupted)) {
+        throw this.#lost("somebody has stopped or migrated it");
+      }
       if (outcome.status === "rejected") throw outcome.reason;
-      if (lease.untilMs(1) < 0) throw lost("the lease ended before the handler. Did it block the event loop?");
+      if (lease.untilMs(1) < 0) throw this.#lost("the lease ended before the handler. Did it block the event loop?");
       return outcome.value;
     } finally {
       await this.#release(lease);
     }
   }
 
-  async #acquire(holder: string, leaseMs: number, waitMs: number, signal?: AbortSignal): Promise<number> {
-    // With the request id, a repeat at any node keeps the place in the queue, or gets the same grant.
-    const body = { holder, lease_ms: leaseMs, request: randomHex(16) };
-    const [deadline, nodes] = [performance.now() + waitMs, this.#nodes];
+  async #acquire(body: Body, waitMs: number, stop: AbortSignal): Promise<number> {
+    const [deadline, nodes, { turnMsMax }] = [performance.now() + waitMs, this.#nodes, this.#kind];
     const untilDeadlineMs = () => Math.max(deadline - performance.now(), 0);
-    const life = scope([nodes.closing.signal, signal]);
-    let [node, retry, lateFailures] = [nodes.current, nodes.retry(life.signal), 0];
+    let [node, retry, lateFailures, isUnsure] = [nodes.current, nodes.retry(stop), 0, false];
     try {
       for (;;) {
-        signal?.throwIfAborted();
+        stop.throwIfAborted();
         const leftMs = untilDeadlineMs();
-        const turnMs = Math.round(Math.min(leftMs, WAIT_MS_MAX));
-        const call = request("POST", this.#path, { body: { ...body, wait_ms: turnMs } });
-        const timeoutMs = turnMs + Math.min(nodes.timeoutMs, DECISION_MS);
         try {
-          return (await nodes.send(node, call, undefined, timeoutMs, signal)).body.token;
+          return await this.#ask(node, body, Math.round(Math.min(leftMs, turnMsMax)), stop);
         } catch (error) {
-          signal?.throwIfAborted();
-          if (error instanceof Refused && error.code === "held" && leftMs > WAIT_MS_MAX) {
-            retry = nodes.retry(life.signal);
+          const isHeld = error instanceof Refused && error.code === "held";
+          isUnsure = (isUnsure || error instanceof OutcomeUnknown) && !isHeld;
+          stop.throwIfAborted();
+          if (isHeld && leftMs > turnMsMax) {
+            retry = nodes.retry(stop);
             continue;
           }
           const failure = temporary(error);
           // After the deadline, each node gets one more attempt. The first may fail on a broken connection.
-          if (nodes.isClosed || (leftMs === 0 && ++lateFailures > nodes.urls.length)) throw failure;
+          if (leftMs === 0 && ++lateFailures > nodes.urls.length) throw failure;
           node = nodes.leave(node);
           await retry.after(failure, untilDeadlineMs());
         }
       }
-    } finally {
-      life.abort();
+    } catch (error) {
+      if (isUnsure) await endsWithin(nodes.holders.hold(this.#undo(body)), WITHDRAWAL_WAIT_MS);
+      throw error;
     }
   }
 
+  async #ask(node: number, body: Body, waitMs: number, stop: AbortSignal): Promise<number> {
+    const call = request("POST", this.#path, { body: { ...body, wait_ms: waitMs } });
+    call.undo = (grant) => this.#undo(body, grant);
+    const timeoutMs = waitMs + Math.min(this.#nodes.timeoutMs, DECISION_MS);
+    return (await this.#nodes.sendWatched(node, call, undefined, timeoutMs, stop)).body.token;
+  }
+
+  async #undo(body: Body, grant?: { token: number }): Promise<void> {
+    if (!grant && body.request) {
+      // Repeat the request whose answer was lost. If it has no grant, it leaves the queue after its short wait.
+      const call = request("POST", this.#path, { body: { ...body, wait_ms: 1 } });
+      grant = await this.#nodes.insist(call, RELEASE_MS_MAX / 4, undefined, RELEASE_MS_MAX).catch(() => {});
+    }
+    if (grant) await this.#release(this.#lease(body, grant.token));
+  }
+
+  #lease({ lease_ms, worker }: Body, token: number): Lease {
+    const lease = new this.#kind.Lease(this.#nodes, this.#path, token, lease_ms, (reason) => this.#lost(reason));
+    return Object.assign(lease, { members: { worker } });
+  }
+
   async #release(lease: Lease): Promise<void> {
-    await lease.call("DELETE", Math.min(lease.untilMs(1), RELEASE_MS_MAX)).catch((error) => {
+    await lease.release().catch((error) => {
       // A repeat gets `not-holder` if the first attempt succeeded and the lock has a new holder.
       if (error instanceof Refused && error.code === "not-holder") return;
-      this.#nodes.warn(`could not release the lock ${this.#name}: it is free when its lease has ended`);
+      this.#nodes.warn(`could not release ${this.#name}: it is free when its lease has ended`);
     });
   }
-}
 
-function randomHex(bytes: number): string {
-  const random = crypto.getRandomValues(new Uint8Array(bytes));
-  return Array.from(random, (byte) => byte.toString(16).padStart(2, "0")).join("");
+  #lost(reason: string): LockLost {
+    return new LockLost(`lost ${this.#name}: ${reason}`);
+  }
 }

@@ -9,6 +9,7 @@ import * as portable from "./client.js";
 import { Unavailable, Untrusted } from "./errors.js";
 import { CONNECT_TIMEOUT_MS, type Platform, isLocal, socketUrl } from "./nodes.js";
 import { checkOptions } from "./options.js";
+import { delayExit } from "./signals.js";
 import { distrust, targetOf } from "./target.js";
 
 export * from "./index.js";
@@ -76,9 +77,10 @@ function platform(caFile: string | undefined, caHash: Buffer | undefined): Platf
     },
     needsLogin: false,
     hasUnixSockets: true,
-    attach(closing) {
-      // Each open request and subscription listens to this signal.
-      setMaxListeners(0, closing);
+    delayExit,
+    attach(closing, stopping) {
+      // Each open request and subscription listens to these signals.
+      setMaxListeners(0, closing, stopping);
       closing.addEventListener("abort", () => agents.forEach((agent) => void agent.destroy()));
     },
   };

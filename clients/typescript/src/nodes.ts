@@ -1,6 +1,8 @@
 // Sends requests to the nodes, and moves to the next node after a failure.
 
-import { type FolkmootError, OutcomeUnknown, Refused, Unavailable, isCrowded, refusal, temporary } from "./errors.js";
+import { type FolkmootError, OutcomeUnknown, Refused, Unavailable } from "./errors.js";
+import { isCrowded, isFinal, isLasting, refusal, temporary } from "./errors.js";
+import { Holders, RELEASE_MS_MAX, endsWithin } from "./holders.js";
 import { parse, stringify } from "./json.js";
 import { type Backoff, Retry, type Session, type Warn, scope, sleep } from "./retry.js";
 
@@ -10,6 +12,10 @@ export const CONNECT_TIMEOUT_MS = 3_000;
 export const SILENCE_MS_MAX = 1_000;
 /** The time limit of that check. Even a busy node answers it at once. */
 const PROBE_TIMEOUT_MS = 2_000;
+/** After an abort, the caller waits this long for the withdrawal of its request. The rest happens in the background. */
+export const WITHDRAWAL_WAIT_MS = 200;
+/** A POST to these paths changes nothing. */
+const SEARCHES = /^\/v1\/(nearest\/|knowledge\/similar|assign)/;
 
 /** The parts that differ between a browser and Node. */
 export interface Platform {
@@ -21,8 +27,10 @@ export interface Platform {
   /** True if `socket` cannot send headers. */
   needsLogin: boolean;
   hasUnixSockets: boolean;
-  /** Gets the signal that aborts when the client is closed. */
-  attach?(closing: AbortSignal): void;
+  /** Gets the signals that abort when the client is closed, and when its handlers must stop. */
+  attach?(closing: AbortSignal, stopping: AbortSignal): void;
+  /** Calls `listener` if the program is told to end. The program ends after you have called the result. */
+  delayExit?(listener: (isUrgent: boolean) => void): () => void;
 }
 
 export interface RequestOptions {
@@ -36,6 +44,8 @@ export interface Request {
   path: string;
   body?: Uint8Array<ArrayBuffer>;
   headers: Record<string, string>;
+  /** Releases what the answer grants, after an abort. It gets the body, or nothing if no answer came. */
+  undo?: (body?: any) => Promise<void>;
 }
 
 export interface Answer {
@@ -67,6 +77,11 @@ export function segment(name: string): string {
   return encodeURIComponent(name);
 }
 
+export function randomHex(bytes: number): string {
+  const random = crypto.getRandomValues(new Uint8Array(bytes));
+  return Array.from(random, (byte) => byte.toString(16).padStart(2, "0")).join("");
+}
+
 export function socketUrl(url: string): string {
   return `${url.replace("http", "ws")}/v1/ws`;
 }
@@ -79,6 +94,7 @@ export class Nodes {
   readonly urls: string[];
   readonly headers: Record<string, string>;
   readonly closing = new AbortController();
+  readonly holders = new Holders();
   current = 0;
   /** The last check of each node. All waiting requests share it. */
   private checks = new Map<number, { hangs: Promise<boolean>; endedMs: number }>();
@@ -109,8 +125,8 @@ export class Nodes {
     return this.closing.signal.aborted;
   }
 
-  retry(signal = this.closing.signal, session?: Session): Retry {
-    return new Retry(this.backoff, this.urls.length, this.warn, signal, session);
+  retry(signal = this.closing.signal, session?: Session, isPatient = false): Retry {
+    return new Retry(this.backoff, this.urls.length, this.warn, signal, session, isPatient);
   }
 
   /** Returns the node after `node`. New requests start there too. */
@@ -141,51 +157,69 @@ export class Nodes {
   }
 
   /** Like `send`, but ends early if this node hangs while another node answers. */
-  async sendWatched(node: number, request: Request, clock?: string): Promise<Answer> {
-    if (this.urls.length === 1) return this.send(node, request, clock);
-    const attempt = new AbortController();
+  async sendWatched(node: number, request: Request, clock?: string, timeoutMs?: number, signal?: AbortSignal) {
+    if (request.undo && signal && !signal.aborted) {
+      const [id, cut] = [randomHex(16), new AbortController()];
+      const named = { ...request, undo: undefined, headers: { ...request.headers, "folkmoot-wait": id } };
+      const asking: Promise<Answer> = this.sendWatched(node, named, clock, timeoutMs, cut.signal);
+      if (await endsWithin(asking, undefined, signal)) return asking;
+      await endsWithin(this.holders.hold(this.revoke(node, id, asking, cut, request.undo)), WITHDRAWAL_WAIT_MS);
+      throw new Unavailable("the request was withdrawn");
+    }
+    if (this.urls.length === 1) return this.send(node, request, clock, timeoutMs, signal);
+    const attempt = scope([signal]);
     void this.abortIfHung(node, attempt);
     try {
-      return await this.send(node, request, clock, this.timeoutMs, attempt.signal);
+      return await this.send(node, request, clock, timeoutMs, attempt.signal);
     } catch (error) {
-      throw attempt.signal.aborted ? new OutcomeUnknown(`${this.urls[node]} has stopped answering`) : error;
+      const hangs = attempt.signal.aborted && !signal?.aborted;
+      throw hangs ? new OutcomeUnknown(`${this.urls[node]} has stopped answering`) : error;
     } finally {
       attempt.abort();
     }
   }
 
   /** Tries each node, without a pause. Only a read is repeated after a node may have received it. */
-  async ask(request: Request, session: Session, staysIfCrowded = false): Promise<Answer> {
+  async ask(request: Request, session: Session, staysIfCrowded = false, signal?: AbortSignal): Promise<Answer> {
     const failures: FolkmootError[] = [];
-    // Allow one extra attempt, because the first may fail on an idle connection that is broken.
-    for (let node = this.current; failures.length <= this.urls.length; ) {
+    // Allow one extra attempt if the first got no answer. It may have used an idle connection that was broken.
+    for (let node = this.current; failures.length < this.urls.length + (failures[0] instanceof Refused ? 0 : 1); ) {
       try {
-        const answer = await this.sendWatched(node, request, session.clock);
+        const answer = await this.sendWatched(node, request, session.clock, this.timeoutMs, signal);
         session.succeeded();
         return answer;
       } catch (error) {
+        signal?.throwIfAborted();
         if (staysIfCrowded && isCrowded(error)) throw error;
         failures.push(temporary(error));
         node = this.leave(node);
-        const reads = request.method === "GET" || /^\/v1\/(nearest\/|knowledge\/similar)/.test(request.path);
-        if (error instanceof OutcomeUnknown && !reads) throw error;
+        if (error instanceof OutcomeUnknown && request.method !== "GET" && !SEARCHES.test(request.path)) throw error;
       }
     }
-    if (session.forgetsClockAfter(failures)) return this.ask(request, session, staysIfCrowded);
-    const last = failures.at(-1);
+    if (session.forgetsClockAfter(failures)) return this.ask(request, session, staysIfCrowded, signal);
+    const last = failures.find(isLasting) ?? failures.at(-1);
     throw last instanceof OutcomeUnknown ? new Unavailable(last.message) : last;
   }
 
   /** Repeats a request at any node until it gets a final answer. A repeat of this request must do no harm. */
-  async insist(request: Request, timeoutMs: number, signal?: AbortSignal, totalMs?: number, pauseMsMax?: number) {
+  async insist(
+    request: Request,
+    timeoutMs: number,
+    signal?: AbortSignal,
+    totalMs?: number,
+    pauseMsMax?: number,
+    isPatient = true,
+  ) {
     const all = scope([this.closing.signal, signal], totalMs);
-    const retry = this.retry(all.signal);
+    const retry = this.retry(all.signal, undefined, isPatient);
     try {
-      for (let node = this.current; !all.signal.aborted; node = this.leave(node)) {
+      for (let node = this.current; !all.signal.aborted; ) {
         try {
-          return (await this.send(node, request, undefined, timeoutMs, all.signal)).body;
+          return (await this.sendWatched(node, request, undefined, timeoutMs, all.signal)).body;
         } catch (error) {
-          await retry.after(temporary(error), pauseMsMax);
+          const failure = temporary(error);
+          if (!signal?.aborted) node = this.leave(node);
+          await retry.after(failure, pauseMsMax);
         }
       }
     } finally {
@@ -198,6 +232,25 @@ export class Nodes {
   anyAnswers(besides?: number): Promise<boolean> {
     const others = [...this.urls.keys()].filter((node) => node !== besides);
     return Promise.any(others.map(async (node) => (await this.answers(node)) || Promise.reject())).catch(() => false);
+  }
+
+  /** An abort does not close the connection, because a grant may be on its way, and somebody must release it. */
+  private async revoke(node: number, id: string, asking: Promise<Answer>, cut: AbortController, undo: Request["undo"]) {
+    const [withdrawal, limit] = [request("DELETE", `/v1/waits/${id}`), scope([], RELEASE_MS_MAX)];
+    const ended = asking.finally(() => limit.abort()).catch(() => {});
+    // The withdrawal asks the node to answer now. It can overtake the request, so it is repeated.
+    for (let pauseMs = 20; !limit.signal.aborted; pauseMs *= 2) {
+      const failure = await this.send(node, withdrawal, undefined, RELEASE_MS_MAX).catch((error) => error);
+      // A node of version 0.2 ends a wait only if its connection is closed.
+      if (failure instanceof Refused && isFinal(failure) && pauseMs > WITHDRAWAL_WAIT_MS / 2) break;
+      await sleep(pauseMs, limit.signal);
+    }
+    cut.abort();
+    await ended;
+    await asking.then(
+      ({ body }) => undo?.(body),
+      (error) => (error instanceof OutcomeUnknown ? undo?.() : undefined),
+    );
   }
 
   private answers(node: number): Promise<boolean> {

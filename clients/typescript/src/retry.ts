@@ -1,6 +1,9 @@
 // Decides when and where to try again.
 
-import { type FolkmootError, Refused, Untrusted } from "./errors.js";
+import { type FolkmootError, Refused, Untrusted, isFull, isLasting } from "./errors.js";
+
+/** One operation warns at most this often. */
+const WARNING_INTERVAL_MS = 30_000;
 
 /** The pauses between attempts. Each pause is shortened at random by up to a half. */
 export interface Backoff {
@@ -11,10 +14,14 @@ export interface Backoff {
 
 export type Warn = (message: string) => void;
 
-/** The failed attempts of one operation. It tries each node once, and then pauses. */
+/**
+ * The failed attempts of one operation. It tries each node once, and then pauses.
+ * A patient operation also waits for the repair of a node. A worker does that, because nothing waits behind it.
+ */
 export class Retry {
   private round: FolkmootError[] = [];
   private pauseMs: number;
+  private warnedMs = -Infinity;
 
   constructor(
     private backoff: Backoff,
@@ -22,14 +29,18 @@ export class Retry {
     private warn: Warn,
     private signal: AbortSignal,
     private session?: Session,
+    private isPatient = false,
   ) {
     this.pauseMs = Math.min(backoff.firstMs, backoff.maxMs);
   }
 
-  /** Waits until the next attempt is due. Throws if no node is trusted, because waiting cannot fix that. */
+  /** Waits until the next attempt is due. Throws if waiting cannot help. */
   async after(error: FolkmootError, pauseMsMax = Infinity): Promise<void> {
     if (this.round.push(error) < this.nodes) return;
-    if (this.round.every((failure) => failure instanceof Untrusted)) throw error;
+    if (!this.round.some((failure) => !(failure instanceof Untrusted))) throw error;
+    // All nodes have the same data. So do not wait for another node: the deletion that helps would wait too.
+    const full = this.round.find(isFull);
+    if (!this.isPatient && (full || this.round.every(isLasting))) throw full ?? error;
     if (this.session?.forgetsClockAfter(this.round)) this.round = [];
     else await this.pause(error, pauseMsMax);
   }
@@ -40,7 +51,10 @@ export class Retry {
     const pauseMs = (Math.min(this.pauseMs, pauseMsMax) * (1 + Math.random())) / 2;
     this.round = [];
     this.pauseMs = Math.min(this.pauseMs * this.backoff.factor, this.backoff.maxMs);
-    this.warn(`trying again in ${(pauseMs / 1000).toFixed(1)} s: ${error.message}`);
+    if (performance.now() - this.warnedMs >= WARNING_INTERVAL_MS) {
+      this.warnedMs = performance.now();
+      this.warn(`trying again: ${error.message}`);
+    }
     await sleep(pauseMs, this.signal);
   }
 }

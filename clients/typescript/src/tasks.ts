@@ -1,21 +1,25 @@
 // Task queues, and the loop of a worker.
 
 import { now } from "./clock.js";
-import { FolkmootError, Refused, Unavailable } from "./errors.js";
+import { FolkmootError, Refused, Unavailable, temporary } from "./errors.js";
+import { RELEASE_MS_MAX } from "./holders.js";
+import { stringify } from "./json.js";
 import { Lease } from "./leases.js";
 import { type Nodes, request, segment } from "./nodes.js";
 import { checkOptions } from "./options.js";
-import { scope } from "./retry.js";
+import { scope, sleep } from "./retry.js";
 import type { Writes } from "./writes.js";
 
 /** The longest time that a node waits for a task. */
 const CLAIM_WAIT_MS_MAX = 30_000;
 /** A worker reports at most this many characters of an error. Each takes up to 4 bytes. */
 const ERROR_LENGTH_MAX = 1_000;
+/** After SIGTERM, a handler has this time to finish. Docker kills a program after 10 s. */
+const FINISH_MS = 5_000;
 const WORK_OPTIONS = ["worker", "leaseMs", "signal"];
 /** A browser does not know its host, and must not import a module of Node. */
-const HOST: string | undefined = globalThis.process?.getBuiltinModule?.("node:os").hostname();
-const WORKER_DEFAULT = HOST ? `${HOST}-${process.pid}` : `worker-${Math.random().toString(36).slice(2, 10)}`;
+export const HOST: string | undefined = globalThis.process?.getBuiltinModule?.("node:os").hostname();
+export const WORKER_DEFAULT = HOST ? `${HOST}-${process.pid}` : `worker-${Math.random().toString(36).slice(2, 10)}`;
 
 export interface PushOptions {
   priority?: number;
@@ -29,7 +33,7 @@ export interface WorkOptions {
   worker?: string;
   /** The default is 30 s. */
   leaseMs?: number;
-  /** Stops the worker. */
+  /** Stops the worker. It aborts the signal of its handler, and gives an unfinished task back. */
   signal?: AbortSignal;
 }
 
@@ -46,6 +50,7 @@ export class Task<P = unknown> {
   #nodes: Nodes;
   #path: string;
   #lease: Lease;
+  #isReported = false;
 
   constructor(nodes: Nodes, claim: any, leaseMs: number, asked: number) {
     ({ id: this.id, payload: this.payload, attempt: this.attempt } = claim.task);
@@ -57,8 +62,8 @@ export class Task<P = unknown> {
   }
 
   /** Only `Queue` can call this: the package exports `Task` as a type. */
-  static leaseOf(task: Task): Lease {
-    return task.#lease;
+  static stateOf(task: Task): { lease: Lease; isReported: boolean } {
+    return { lease: task.#lease, isReported: task.#isReported };
   }
 
   /** Reports any JSON value. The client drops the report if no node accepts it within a third of the lease. */
@@ -67,8 +72,7 @@ export class Task<P = unknown> {
     try {
       await this.#call("POST", "progress", { progress }, undefined, totalMs);
     } catch (error) {
-      if (!(error instanceof Unavailable)) throw error;
-      this.#nodes.warn(`dropped a progress report: ${error.message}`);
+      this.#nodes.warn(`dropped a progress report: ${temporary(error).message}`);
     }
   }
 
@@ -80,7 +84,7 @@ export class Task<P = unknown> {
   /** Reports that the task is done. Tries until a node accepts or refuses the report, or until `signal` aborts. */
   async complete(result?: unknown, options: { signal?: AbortSignal } = {}): Promise<void> {
     checkOptions("complete", options, ["signal"]);
-    await this.#call("POST", "complete", { token: this.token, result }, options.signal);
+    await this.#report("POST", "complete", { token: this.token, result }, options.signal);
   }
 
   /** Ends this attempt. With `retry`, the task returns to its queue if it has attempts left. */
@@ -89,20 +93,26 @@ export class Task<P = unknown> {
     const { retry = true, signal } = options;
     // A node refuses half of a surrogate pair, as `slice` can leave it.
     error = [...error].slice(0, ERROR_LENGTH_MAX).join("").replace(/\p{Surrogate}/gu, "\uFFFD");
-    await this.#call("POST", "fail", { token: this.token, error, retry }, signal);
+    await this.#report("POST", "fail", { token: this.token, error, retry }, signal);
   }
 
   /** Returns the task to its queue, and the attempt does not count. With `cancelled`, the task ends instead. */
   async giveBack(options: { cancelled?: boolean; signal?: AbortSignal } = {}): Promise<void> {
     checkOptions("giveBack", options, ["cancelled", "signal"]);
     const { cancelled = false, signal } = options;
-    await this.#call("DELETE", "claim", { token: this.token, cancelled }, signal);
+    await this.#report("DELETE", "claim", { token: this.token, cancelled }, signal);
+  }
+
+  async #report(method: string, action: string, body: object, signal?: AbortSignal): Promise<void> {
+    await this.#call(method, action, body, signal);
+    this.#isReported = true;
   }
 
   #call(method: string, action: string, body: object, signal?: AbortSignal, totalMs?: number) {
     // A node that hangs must leave enough of the lease to ask another node.
     const timeoutMs = Math.min(this.#nodes.timeoutMs, Math.max(this.#lease.lengthMs / 4, 1_000));
-    return this.#nodes.insist(request(method, `${this.#path}/${action}`, { body }), timeoutMs, signal, totalMs);
+    const call = request(method, `${this.#path}/${action}`, { body });
+    return this.#nodes.insist(call, timeoutMs, signal, totalMs, this.#lease.lengthMs / 10, totalMs === undefined);
   }
 }
 
@@ -134,7 +144,12 @@ export class Queue<P = unknown> {
     const body = { worker, host: HOST, lease_ms: leaseMs, wait_ms: waitMs };
     const call = request("POST", `${this.#path}/claim`, { body });
     const asked = now();
-    const claim = await this.#nodes.insist(call, waitMs + this.#nodes.timeoutMs, signal);
+    call.undo = async (claim) => claim?.task && this.#return(new Task<P>(this.#nodes, claim, leaseMs, asked));
+    const stop = scope([this.#nodes.holders.stopping.signal, signal]);
+    const claim = await this.#nodes.holders
+      .hold(this.#nodes.insist(call, waitMs + this.#nodes.timeoutMs, stop.signal))
+      .catch((error) => Promise.reject(signal?.aborted ? signal.reason : error))
+      .finally(() => stop.abort());
     if (!claim.drained) {
       this.#drained.delete(worker);
     } else if (!this.#drained.has(worker)) {
@@ -145,45 +160,101 @@ export class Queue<P = unknown> {
   }
 
   /**
-   * Runs `handler` for one task at a time, and renews the lease meanwhile. Ends when the client is closed.
+   * Runs `handler` for one task at a time, and renews the lease meanwhile.
    * The value that the handler returns completes the task. An exception fails the attempt.
+   *
+   * The worker stops when `signal` aborts or the client is closed. In Node, it also stops after Ctrl-C, and 5 s after
+   * SIGTERM. It then gives the task back, unless the handler still returns a value. That attempt does not count.
    */
   async work(handler: Handler<P>, options: WorkOptions = {}): Promise<void> {
     checkOptions("work", options, WORK_OPTIONS);
-    const life = scope([this.#nodes.closing.signal, options.signal]);
+    // Such a mistake would otherwise fail each task of the queue.
+    if (typeof handler !== "function") throw new TypeError("the handler must be a function that takes the task");
+    const stop = scope([this.#nodes.holders.stopping.signal, options.signal]);
+    // The worker claims tasks until `idle` aborts. Its handler runs until `stop` aborts.
+    const idle = scope([stop.signal]);
+    const allowExit = this.#nodes.platform.delayExit?.((isUrgent) => {
+      void sleep(isUrgent || idle.signal.aborted ? 0 : FINISH_MS, stop.signal).then(() => stop.abort());
+      idle.abort();
+    });
     try {
-      while (!life.signal.aborted) {
-        const task = await this.claim(options);
-        if (!task) continue;
-        await this.#run(handler, task, life.signal).catch((error) => {
-          if (!(error instanceof FolkmootError)) throw error;
-          this.#nodes.warn(`lost the task ${task.id}: ${error.message}`);
-        });
-      }
-    } catch (error) {
-      if (!life.signal.aborted) throw error;
+      await this.#nodes.holders.hold(this.#serve(handler, { ...options, signal: idle.signal }, stop.signal));
     } finally {
-      life.abort();
+      stop.abort();
+      allowExit?.();
     }
   }
 
-  async #run(handler: Handler<P>, task: Task<P>, life: AbortSignal): Promise<void> {
-    const result = await Task.leaseOf(task).guard((signal) => handler(task, signal), life);
-    // If the worker stops, its task returns to the queue when the lease ends.
-    if (life.aborted) return;
-    if (!result) return task.giveBack({ cancelled: true, signal: life });
+  async #serve(handler: Handler<P>, options: WorkOptions & { signal: AbortSignal }, stop: AbortSignal): Promise<void> {
+    while (!options.signal.aborted) {
+      const task = await this.claim(options).catch((error) => {
+        if (!options.signal.aborted) throw error;
+      });
+      if (task) await this.#run(handler, task, stop);
+    }
+  }
+
+  /** A node accepts a report until another worker has the task, so also after the end of the lease. */
+  async #run(handler: Handler<P>, task: Task<P>, stop: AbortSignal): Promise<void> {
+    const { lease } = Task.stateOf(task);
+    const loss = await lease.guard((signal) => handler(task, signal), stop).catch((error) => error);
+    const [reporting, stopped] = [new AbortController(), scope([stop])];
+    const limit = () => {
+      const leftMs = Math.min(Math.max(lease.untilMs(1), RELEASE_MS_MAX), this.#nodes.timeoutMs);
+      void sleep(leftMs, reporting.signal).then(() => reporting.abort());
+    };
+    stopped.signal.aborted ? limit() : stopped.signal.addEventListener("abort", limit);
     try {
-      if (result.status === "fulfilled") return await task.complete(result.value, { signal: life });
+      if (!Task.stateOf(task).isReported) await this.#report(task, loss, stop.aborted, reporting.signal);
     } catch (error) {
-      const isBad = error instanceof Refused ? [400, 413, 422].includes(error.status) : error instanceof TypeError;
-      if (!isBad) throw error;
-      return this.#fail(task, `cannot store the result: ${error}`, life);
+      if (!(error instanceof FolkmootError)) throw error;
+      this.#nodes.warn(`lost the task ${task.id}, so it may run again: ${error.message}`);
+    } finally {
+      reporting.abort();
+      stopped.abort();
     }
-    await this.#fail(task, String(result.reason), life);
   }
 
-  #fail(task: Task<P>, error: string, signal: AbortSignal): Promise<void> {
+  async #report(task: Task<P>, loss: unknown, isStopped: boolean, signal: AbortSignal): Promise<void> {
+    const { outcome, hasInterrupted, isCancelled } = Task.stateOf(task).lease;
+    // A handler that was told to stop may have returned early. Only a result shows that it has finished.
+    if (outcome?.status === "fulfilled" && (!hasInterrupted || (outcome.value !== undefined && !isCancelled))) {
+      return this.#complete(task, outcome.value, signal);
+    }
+    if (!outcome || isCancelled || isStopped) return task.giveBack({ cancelled: isCancelled, signal });
+    await this.#fail(task, describe(loss ?? (outcome as PromiseRejectedResult).reason), true, signal);
+  }
+
+  /** If the result cannot be stored, the task fails for good. Another attempt would only repeat the work. */
+  async #complete(task: Task<P>, result: unknown, signal: AbortSignal): Promise<void> {
+    let isEncoded = false;
+    try {
+      isEncoded = Boolean(stringify({ result }));
+      await task.complete(result, { signal });
+    } catch (error) {
+      if (isEncoded && !(error instanceof Refused && [400, 413, 422].includes(error.status))) throw error;
+      await this.#fail(task, `the work is done, but its result cannot be stored: ${describe(error)}`, false, signal);
+    }
+  }
+
+  #fail(task: Task<P>, error: string, retry: boolean, signal: AbortSignal): Promise<void> {
     this.#nodes.warn(`the task ${task.id} failed: ${error}`);
-    return task.fail(error, { signal });
+    return task.fail(error, { retry, signal });
+  }
+
+  /** Gives back a task whose claimant has stopped waiting. */
+  async #return(task: Task<P>): Promise<void> {
+    await task.giveBack({ signal: AbortSignal.timeout(RELEASE_MS_MAX) }).catch(() => {
+      this.#nodes.warn(`could not give the task ${task.id} back: it returns to its queue when its lease has ended`);
+    });
+  }
+}
+
+/** JavaScript can throw any value, also one that has no text. */
+function describe(error: unknown): string {
+  try {
+    return String(error);
+  } catch {
+    return "an error without a text";
   }
 }

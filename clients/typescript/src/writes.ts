@@ -4,7 +4,7 @@
 // lost answer, the write is repeated only at the same node. Any other node could be on the other side of a partition.
 
 import { Backlog, Write } from "./backlog.js";
-import { OutcomeUnknown, Refused, Unavailable, isFinal, temporary } from "./errors.js";
+import { OutcomeUnknown, Refused, Unavailable, isFinal, isFull, isLasting, temporary } from "./errors.js";
 import type { Priority } from "./messages.js";
 import { type Answer, CLOCK, type Nodes, type Request, SILENCE_MS_MAX, request } from "./nodes.js";
 import type { Session } from "./retry.js";
@@ -85,7 +85,10 @@ export class Writes {
         this.confirmed = { node, atMs: performance.now() };
         return answer;
       } catch (error) {
-        if (attempt && error instanceof OutcomeUnknown) return await this.repeat(attempt);
+        if (attempt && error instanceof OutcomeUnknown) {
+          if (endsRepeats(error, false)) throw error;
+          return await this.repeat(attempt);
+        }
         const failure = isStale(error) ? (error as Refused) : temporary(error);
         this.backlog.sent = undefined;
         if (isStale(error)) {
@@ -124,7 +127,8 @@ export class Writes {
         return await this.nodes.sendWatched(node, request, this.session.clock ?? "");
       } catch (error) {
         cause = error;
-        if (error instanceof Refused && isFinal(error) && !coversFirstAttempt(error)) break;
+        if (error instanceof Refused && coversFirstAttempt(error)) throw error;
+        if (endsRepeats(error, true)) break;
         const [failure, ageMs] = [temporary(error), Date.now() - since];
         // Giving up early helps only if the next write has another node to go to.
         const besides = ageMs < this.nodes.timeoutMs ? node : undefined;
@@ -146,6 +150,16 @@ function isStale(error: unknown): boolean {
 }
 
 /** A refusal of the token or of the ticket says nothing about the first attempt. Nor does that of a proxy. */
-function coversFirstAttempt({ status, problem }: Refused): boolean {
-  return ![401, 403, 410].includes(status) && String(problem.type).startsWith("urn:folkmoot:");
+function coversFirstAttempt(error: Refused): boolean {
+  const isAboutWrite = isFull(error) || (isFinal(error) && ![401, 403, 410].includes(error.status));
+  return isAboutWrite && String(error.problem.type).startsWith("urn:folkmoot:");
+}
+
+/** True if the node would give each further repeat the same answer. The later writes must not wait for that. */
+function endsRepeats(error: unknown, isRepeat: boolean): boolean {
+  if (error instanceof Refused) return isLasting(error) || isFinal(error);
+  const cause = error instanceof OutcomeUnknown ? error.cause : undefined;
+  if (!(cause instanceof Refused)) return false;
+  const isApplied = cause.problem.applied === true || cause.code === "not-replicated";
+  return isApplied || (isRepeat && ["internal", "storage", "storage-full"].includes(cause.code));
 }

@@ -19,12 +19,13 @@ function wallClock(t) {
 }
 
 /** A node with a lock and a task. `onRequest` gets the method. If it returns true, the node hangs. */
-function fake(t, onRequest, cancel = false) {
+function fake(t, onRequest, cancel = false, timeoutMs = undefined) {
   async function fetch(_url, { method, signal }) {
     if (await onRequest(method)) throw signal.aborted || (await once(signal, "abort"));
     return Response.json({ token: 7, task: { id: "t" }, expires_in_ms: leaseMs, cancel });
   }
-  const client = new Client({ nodes: "http://127.0.0.1:1", onWarning() {} }, { fetch, unsent: () => undefined });
+  const options = { nodes: "http://127.0.0.1:1", timeoutMs, onWarning() {} };
+  const client = new Client(options, { fetch, unsent: () => undefined });
   t.after(() => client.close());
   return client;
 }
@@ -125,7 +126,7 @@ test("a worker stops while no node takes its report", LIMIT, async (t) => {
     const stop = new AbortController();
     let requests = 0;
     const hangsAtReport = (method) => method !== "PUT" && ++requests > 1 && (stop.abort(), true);
-    await STOPPABLE.task(fake(t, hangsAtReport, name === "cancel"), handler, stop.signal);
+    await STOPPABLE.task(fake(t, hangsAtReport, name === "cancel", 100), handler, stop.signal);
     assert.equal(requests, 2, name);
   }
 });
@@ -146,8 +147,9 @@ test("a worker renews a late claim before it starts", LIMIT, async (t) => {
   for (const [claimMs, expected] of [[0, ["POST"]], [HOUR_MS, ["POST", "PUT"]]]) {
     const sent = [];
     const client = fake(t, (method) => void (sent.push(method) === 1 && step(claimMs)));
-    await workOnce(client, async () => {});
-    assert.deepEqual(sent, expected);
+    let before;
+    await workOnce(client, async () => void (before = [...sent]));
+    assert.deepEqual(before, expected);
   }
 });
 

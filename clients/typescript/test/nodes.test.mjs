@@ -79,3 +79,31 @@ test("a value that JSON would turn into null or {} is refused", async () => {
   }
   assert.deepEqual(sent, []);
 });
+
+// The status, the code, the member `applied`, the result of a write, and its attempts at two nodes.
+const PROBLEMS = [
+  [507, "memory-full", undefined, "Refused", 2],
+  [507, "storage-full", false, "Refused", 2],
+  [500, "storage", false, "Refused", 2],
+  [503, "fenced", undefined, "Refused", 2],
+  [502, "no-embeddings", undefined, "Refused", 2],
+  [422, "does-not-fit", undefined, "Refused", 1],
+  [507, "storage-full", true, "OutcomeUnknown", 1],
+  [504, "not-replicated", undefined, "OutcomeUnknown", 1],
+  [500, "internal", undefined, "OutcomeUnknown", 2],
+];
+
+for (const [status, code, applied, name, expected] of PROBLEMS) {
+  test(`a write that gets ${code} (applied: ${applied}) ends without a pause`, async () => {
+    let attempts = 0;
+    async function fetch(url) {
+      if (url.includes("/v1/ticket")) return Response.json({ ticket: "t" });
+      attempts++;
+      return Response.json({ type: `urn:folkmoot:problem:${code}`, applied }, { status });
+    }
+    const nodes = ["http://127.0.0.1:1", "http://127.0.0.1:2"];
+    const client = new Portable({ nodes, onWarning: assert.fail }, { fetch });
+    await assert.rejects(client.put("a/b", {}), { name });
+    assert.equal(attempts, expected);
+  });
+}

@@ -11,7 +11,7 @@ from ..blocking import Client
 from ..client import AsyncClient
 from ..documents import Receipt
 from ..errors import FolkmootError, QueueFull, Refused
-from ..nodes import encode
+from ..request import encode
 from ..retry import log
 from ..runner import submit
 

@@ -11,7 +11,7 @@ from langgraph.store.base import GetOp, ListNamespacesOp, PutOp, SearchItem, Sea
 
 from ..client import AsyncClient
 from ..errors import FolkmootError, Refused
-from ..nodes import segment
+from ..request import segment
 from ..retry import log
 from . import layout
 from .connection import Writer

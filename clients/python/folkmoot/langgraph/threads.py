@@ -23,7 +23,7 @@ from typing import Any
 from .. import batches
 from ..client import AsyncClient
 from ..errors import FolkmootError, Refused
-from ..nodes import segment
+from ..request import segment
 from ..resources import pages
 from ..retry import log
 from .connection import Writer

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from ..blocking import Client
 from ..errors import Refused
-from ..nodes import segment
+from ..request import segment
 
 # A story shows at most this many conflicts, and this many documents of each. It counts the others.
 SHOWN_MAX = 10

@@ -1,0 +1,207 @@
+// Tasks, workers and VMs. The results are the objects of the HTTP API, which `/openapi.json` describes.
+
+import type { Client } from "./client.js";
+import { FolkmootError, TaskFailed, temporary } from "./errors.js";
+import { endsWithin } from "./holders.js";
+import { Lease } from "./leases.js";
+import { type Kind, Lock } from "./locks.js";
+import { type Nodes, request, segment } from "./nodes.js";
+import { checkOptions } from "./options.js";
+import { type ApiObject, pages } from "./resources.js";
+import { scope, sleep } from "./retry.js";
+import { HOST, WORKER_DEFAULT } from "./tasks.js";
+
+/** The first and the longest pause between two looks at a task. */
+const [LOOK_MS_FIRST, LOOK_MS_MAX] = [5, 250];
+
+abstract class Resource {
+  protected abstract path: string;
+  // This is hidden at run time too, so that a log does not show the access token.
+  #nodes: Nodes;
+
+  constructor(
+    protected client: Client,
+    nodes: Nodes,
+  ) {
+    this.#nodes = nodes;
+  }
+
+  /** Rejects with `Refused` and the code `not-found` if it does not exist. */
+  get(id: string): Promise<ApiObject> {
+    return this.call("GET", id);
+  }
+
+  /** Yields all that match the filters, such as `state` for tasks, `status` for workers, `condition` for VMs. */
+  find(filters: ApiObject = {}): AsyncGenerator<ApiObject, void> {
+    return pages(this.client, this.path, filters);
+  }
+
+  protected get nodes(): Nodes {
+    return this.#nodes;
+  }
+
+  protected async call(method: string, id: string, action = "", body?: object): Promise<ApiObject> {
+    return this.client.request(method, `${this.path}/${segment(id)}${action}`, { body });
+  }
+
+  protected async write(method: string, id: string, action = "", body?: object): Promise<ApiObject> {
+    return this.client.write(method, `${this.path}/${segment(id)}${action}`, { body });
+  }
+}
+
+/** The tasks of all queues. */
+export class Tasks extends Resource {
+  protected path = "/v1/tasks";
+
+  /**
+   * Waits until the task is done, also through an outage, and returns its result.
+   * Rejects with `TaskFailed` if it has failed for good or is cancelled, and with the reason of `signal`.
+   */
+  async result<R = unknown>(id: string, options: { signal?: AbortSignal } = {}): Promise<R> {
+    checkOptions("result", options, ["signal"]);
+    const life = scope([this.nodes.closing.signal, options.signal]);
+    const retry = this.nodes.retry(life.signal);
+    try {
+      for (let pauseMs = LOOK_MS_FIRST; ; pauseMs = Math.min(pauseMs * 1.5, LOOK_MS_MAX)) {
+        const reading = this.get(id);
+        await endsWithin(reading, undefined, options.signal);
+        options.signal?.throwIfAborted();
+        const task = await reading.catch((error) => {
+          if (this.nodes.isClosed) throw error;
+          return retry.after(temporary(error));
+        });
+        if (task?.state === "done") return task.result;
+        if (task?.state === "failed" || task?.state === "cancelled") throw new TaskFailed(task);
+        await sleep(pauseMs, life.signal);
+      }
+    } finally {
+      life.abort();
+    }
+  }
+
+  /** Cancels a pending task at once. A worker that has the task learns of it at its next renewal. */
+  cancel(id: string): Promise<ApiObject> {
+    return this.call("POST", id, "/cancel");
+  }
+
+  /** Puts a failed task back into its queue. */
+  retry(id: string): Promise<ApiObject> {
+    return this.call("POST", id, "/retry");
+  }
+}
+
+export interface WorkerSpec {
+  capacity?: Record<string, number>;
+  /** In an update, null removes a label. */
+  labels?: Record<string, string | null>;
+}
+
+/** The workers of the cluster. docs/fleet/workers.md says what each call means. */
+export class Workers extends Resource {
+  protected path = "/v1/workers";
+
+  /** Adds a worker, or brings it back. It must send a heartbeat at least every 15 s. */
+  register(id: string, spec: WorkerSpec = {}): Promise<ApiObject> {
+    return this.write("PUT", id, "", spec);
+  }
+
+  update(id: string, spec: WorkerSpec): Promise<ApiObject> {
+    return this.write("PATCH", id, "", spec);
+  }
+
+  async heartbeat(id: string, options: { runningTasks?: string[] } = {}): Promise<ApiObject> {
+    checkOptions("heartbeat", options, ["runningTasks"]);
+    return this.call("POST", id, "/heartbeat", { running_tasks: options.runningTasks });
+  }
+
+  /** A metric is stale after 15 s. Null removes it. */
+  publish(id: string, metrics: Record<string, number | null>): Promise<ApiObject> {
+    return this.call("POST", id, "/metrics", { metrics });
+  }
+
+  /** The worker gets no new work. */
+  drain(id: string): Promise<ApiObject> {
+    return this.write("POST", id, "/drain");
+  }
+
+  undrain(id: string): Promise<ApiObject> {
+    return this.write("DELETE", id, "/drain");
+  }
+
+  leave(id: string): Promise<ApiObject> {
+    return this.write("DELETE", id);
+  }
+
+  /** Counts the `tasks` and `vms` of a worker. A drain is complete when both are 0, and `stale` is false. */
+  work(id: string): Promise<ApiObject> {
+    return this.call("GET", id, "/work");
+  }
+
+  /** Lists the workers that have these resources free, the best first. The options are `labels`, `by` and `limit`. */
+  assign(needs: Record<string, number>, options: ApiObject = {}): Promise<ApiObject> {
+    return this.client.request("POST", "/v1/assign", { body: { ...options, needs } });
+  }
+}
+
+/** The VMs of the cluster. docs/fleet/vms.md says what each call means. */
+export class Vms extends Resource {
+  protected path = "/v1/vms";
+
+  /** Defines a stopped VM, with `cpus`, `memory_mb`, `disks` and `network`. */
+  create(id: string, spec: ApiObject = {}): Promise<ApiObject> {
+    return this.write("POST", id, "", spec);
+  }
+
+  /**
+   * The right to run the VM. Use it like a lock. `holder` is the worker, by default the name of this host.
+   * The lock counts as lost if somebody stops or migrates the VM. It stays held until your handler has ended.
+   */
+  hold(id: string): Lock {
+    return new Lock(this.nodes, id, VM);
+  }
+
+  /** Orders the worker to stop the VM, and lets no worker run it. Does not wait. */
+  stop(id: string): Promise<ApiObject> {
+    return this.call("POST", id, "/stop");
+  }
+
+  /** Ends the order to stop. */
+  start(id: string): Promise<ApiObject> {
+    return this.call("POST", id, "/start");
+  }
+
+  /** Orders the worker that has this token to stop the VM, so that the worker `to` can run it. */
+  migrate(id: string, to: string, options: { token: number }): Promise<ApiObject> {
+    return this.call("POST", id, "/migrate", { ...options, to });
+  }
+
+  /** Adds a disk, or makes it larger. */
+  grow(id: string, disk: string, sizeMb: number): Promise<ApiObject> {
+    return this.write("POST", id, "/disks", { disk, size_mb: sizeMb });
+  }
+
+  snapshot(id: string, name: string, options: { hidden?: boolean } = {}): Promise<ApiObject> {
+    return this.write("POST", id, "/snapshots", { ...options, name });
+  }
+}
+
+class VmLease extends Lease {
+  override async renew(signal?: AbortSignal): Promise<boolean> {
+    await super.renew(signal);
+    const body = { ...this.members, host: HOST ?? WORKER_DEFAULT };
+    const [beat, limitMs] = [request("POST", this.path.replace(/run$/, "heartbeat"), { body }), this.lengthMs / 10];
+    const vm = await this.nodes.insist(beat, limitMs, signal, limitMs).catch((error) => {
+      if (!(error instanceof FolkmootError)) throw error;
+    });
+    return Boolean(vm?.keep_stopped || vm?.migration);
+  }
+}
+
+const VM: Kind = {
+  noun: "VM",
+  path: (name) => `/v1/vms/${name}/run`,
+  // A node cannot withdraw the wait for a VM. So each wait is short.
+  turnMsMax: 500,
+  body: (worker = HOST ?? WORKER_DEFAULT) => ({ worker }),
+  Lease: VmLease,
+};
