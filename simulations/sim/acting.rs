@@ -132,7 +132,7 @@ fn writes_of(action: &Action, replica: &Replica) -> Result<Vec<(Address, Write)>
         Change::Put(Json::Object(fields)) => Ok(Write::Put(fields)),
         Change::Put(other) => Err(format!("a document must be an object, not {other}")),
         Change::Patch(patch) => {
-            let (shown, schema) = (replica.view(address.as_str()), replica.schema(address.collection()).0);
+            let (shown, schema) = (replica.view(address.as_str()), replica.schemas().of(address.collection()).0);
             Revision::new(Patch::Merge(patch), shown, schema, false).map(Write::Revision).map_err(|it| it.to_string())
         }
         Change::Incr(field, by) => Ok(Write::Upsert(vec![Edit::Incr { field, by }])),
@@ -388,5 +388,7 @@ fn documents_at(world: &World, host: usize, is_chosen: impl Fn(&str) -> bool) ->
     let Some(replica) = world.hosts[host].replica() else { return Documents::new() };
     let collections = replica.state().collections().filter(|(collection, _)| is_chosen(collection));
     let stored = collections.flat_map(|(collection, _)| replica.state().collection(collection));
-    stored.filter_map(|(name, stored)| Some((name.to_string(), replica.show(name, stored)?.fields))).collect()
+    stored
+        .filter_map(|(name, stored)| Some((name.to_string(), replica.documents().show(name, stored)?.fields)))
+        .collect()
 }

@@ -175,14 +175,14 @@ fn among_forty_members_all_nodes_report_the_one_that_is_off_and_no_other() {
     // A gateway has the most links. Its loss changes the relay trees.
     let replica = |host: &usize| cluster.world().hosts[*host].replica().unwrap();
     let others = (0..40).filter(|host| !replica(host).ballots().is_voter(&replica(host).id().node));
-    let off = others.max_by_key(|host| replica(host).wanted_links().len()).unwrap();
+    let off = others.max_by_key(|host| replica(host).membership().wanted_links().len()).unwrap();
     cluster.simulation.driver.stop(off, true);
     let wanted = (0..40).filter(|host| *host != off).map(|host| ("partition".to_owned(), host));
     assert_eq!(cluster.run_until(50).fired, wanted.collect());
     for second in 51..75 {
         let world = cluster.run_until(second).world();
         assert!(
-            world.other_replicas(off).all(|replica| replica.unreachable() == [world.hosts[off].node]),
+            world.other_replicas(off).all(|replica| replica.membership().unreachable() == [world.hosts[off].node]),
             "{second} s"
         );
     }

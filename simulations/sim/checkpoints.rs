@@ -56,7 +56,7 @@ impl Checkpoints {
         let Some(process) = &mut world.hosts[host].process else { return };
         let held = process.replica.ballots().acceptor().registers();
         let accepted = held.filter_map(|(name, held)| Some((name.to_string(), held.accepted.clone()?)));
-        let registers = process.replica.has_quorum().then_some(Arc::new(accepted.collect::<Registers>()));
+        let registers = process.replica.membership().has_quorum().then_some(Arc::new(accepted.collect::<Registers>()));
         let Ok(snapshot) = process.replica.checkpoint(self.mark.as_ref(), registers.clone(), now) else { return };
         if snapshot.header.parent.is_none() {
             self.chain.clear();

@@ -172,10 +172,10 @@ impl World {
         let me = self.ledger.number(&process.replica.id());
         let replica = &process.replica;
         let own = replica.state().replica_table.slot(&replica.id());
-        let here = own.map_or(0, |own| replica.durable().get(own));
+        let here = own.map_or(0, |own| replica.disk().durable().get(own));
         let is_done = |waiting: &Waiting| match waiting.disks {
             1 => here >= waiting.seq,
-            disks => replica.replicated(waiting.seq) >= disks,
+            disks => replica.membership().replicated(waiting.seq) >= disks,
         };
         let done: Vec<Waiting> = process.waiting.iter().copied().filter(is_done).collect();
         if done.is_empty() {
@@ -204,7 +204,7 @@ impl World {
             None => true,
             Some(process) => {
                 let slot = process.shadow.slots().slot(dot.0);
-                slot.is_some_and(|slot| process.replica.durable().get(slot) >= dot.1)
+                slot.is_some_and(|slot| process.replica.disk().durable().get(slot) >= dot.1)
             }
         };
         let copies = self.hosts.iter().filter(|host| host.copy_of.is_none()).filter(has).count();
@@ -225,11 +225,11 @@ impl World {
         let reported = |index: &usize| {
             let other = &self.hosts[*index];
             if *index == host {
-                return replica.durable().get(own) >= seq;
+                return replica.disk().durable().get(own) >= seq;
             }
             // Reports do not count if the disk was tampered with afterwards, or if its host was cloned.
             let is_bound = other.disk.epoch == 0 && other.stays && !self.has_twin(*index);
-            is_bound && replica.reported_of_us(&other.node) >= seq
+            is_bound && replica.membership().reported_of_us(&other.node) >= seq
         };
         (0..self.hosts.len()).filter(reported).map(|index| self.disk_epoch(index)).collect()
     }

@@ -48,7 +48,7 @@ impl ConflictActions {
         let edits = match action {
             ConflictAction::Settle => {
                 let collection = conflict.document.split('/').next().unwrap_or_default();
-                let (schema, _) = world.hosts[home].replica()?.schema(collection);
+                let (schema, _) = world.hosts[home].replica()?.schemas().of(collection);
                 Edit::overrule(schema, field, None, value.clone())
             }
             ConflictAction::Reopen => {

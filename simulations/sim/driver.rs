@@ -106,7 +106,10 @@ impl Driver {
             Input::Message { bytes, .. } => Message::is_ballot(bytes),
             input => matches!(input, Input::Persisted { .. } | Input::RedoSynced { .. } | Input::Tick),
         };
-        let asked = self.world.hosts[host].replica().filter(|_| may_decide).map(|replica| replica.documents_asked());
+        let asked = self.world.hosts[host]
+            .replica()
+            .filter(|_| may_decide)
+            .map(|replica| replica.ballots().documents_asked(replica.state()));
         if let Some(asked) = asked.filter(|asked| !asked.is_empty()) {
             self.locally(host, &asked, |replica, now| replica.handle(input, now));
         } else if let Some(process) = &mut self.world.hosts[host].process {
@@ -132,7 +135,7 @@ impl Driver {
             self.world.probes.reached_if(Probe::Anchored, own == OwnWrite::Anchor);
             self.world.probes.reached_if(Probe::SettledByVote, matches!(own, OwnWrite::Vote(_)));
             let documents =
-                self.world.hosts[host].replica().map(|replica| replica.documents_of(&own)).unwrap_or_default();
+                self.world.hosts[host].replica().map(|replica| replica.documents_of(&own, now)).unwrap_or_default();
             self.locally(host, &documents, |replica, now| replica.write_own(&own, now));
         }
     }

@@ -89,7 +89,7 @@ impl Evictions {
         let request = RequestId(self.requests);
         let replica = world.hosts[by].replica()?;
         // The node refuses the eviction if the member still answers, or has left.
-        let (address, change) = replica.plan_eviction(&member, "operator", request, now).ok()?;
+        let (address, change) = replica.membership().plan_eviction(&member, "operator", request, now).ok()?;
         let voters = replica.ballots().voters().cloned();
         let asked = world.decided.asks(address.as_str(), change.clone());
         world.note(by, None, What::Write, || format!("asks to evict {address}"));
@@ -126,7 +126,7 @@ impl Evictions {
             }
             _ => {}
         }
-        if world.hosts[host].replica().is_some_and(|replica| replica.agreed_to_evict(&outcome).is_ok()) {
+        if world.hosts[host].replica().is_some_and(|replica| replica.membership().agreed_to_evict(&outcome).is_ok()) {
             self.agreed.push(attempt);
         }
         world.due_at(host, world.now_us, Due::Workflows);
@@ -155,7 +155,7 @@ impl Driver {
     /// An evicted member that is running announces itself again.
     pub(super) fn come_back(&mut self, host: usize) {
         let at = &self.world.hosts[host];
-        if !at.stays || !at.replica().is_some_and(|replica| replica.is_written_off()) {
+        if !at.stays || !at.replica().is_some_and(|replica| replica.membership().is_written_off()) {
             return;
         }
         self.world.probes.reached(Probe::CameBack);

@@ -83,7 +83,7 @@ impl Expectations {
         let Some((hosts, owed)) = self.owed.remove(&expect) else {
             let mut owed: BTreeMap<ReplicaId, u64> = BTreeMap::new();
             for replica in world.staying_replicas() {
-                for (slot, seq) in replica.durable().iter() {
+                for (slot, seq) in replica.disk().durable().iter() {
                     let most = owed.entry(*replica.state().replica_table.id(slot)).or_default();
                     *most = seq.max(*most);
                 }
@@ -111,7 +111,8 @@ impl Expectations {
 
     /// Notes the nodes that lack the data of the cluster when the faults end.
     pub(super) fn on_calm(&mut self, world: &mut World) {
-        let lacks_data = |host: &usize| world.hosts[*host].replica().is_some_and(|replica| !replica.has_data());
+        let lacks_data =
+            |host: &usize| world.hosts[*host].replica().is_some_and(|replica| !replica.membership().has_data());
         self.not_joined = world.stayers().into_iter().filter(lacks_data).collect();
     }
 
@@ -120,7 +121,7 @@ impl Expectations {
         let state = |host: usize| match world.hosts[host].replica() {
             None => "is down".to_owned(),
             Some(replica) if replica.cluster().is_none() => "has no cluster".to_owned(),
-            Some(replica) if !replica.has_data() => "has no data".to_owned(),
+            Some(replica) if !replica.membership().has_data() => "has no data".to_owned(),
             Some(replica) => format!("has {} ops", replica.state().clock.iter().map(|(_, seq)| seq).sum::<u64>()),
         };
         let (stayers, within) = (world.stayers(), world.plan.scenario.converged_within());

@@ -9,6 +9,7 @@ use folkmoot_core::document::plan::{Edit, Write};
 use folkmoot_core::engine::consensus::lock::RequestId;
 use folkmoot_core::engine::consensus::{FieldsChange, FieldsOutcome, QuorumReply, QuorumResult};
 use folkmoot_core::engine::members::fence::{FIELD, Fence, FenceState};
+use folkmoot_core::engine::write::WriteError;
 use serde_json::json;
 
 use super::driver::Driver;
@@ -70,7 +71,7 @@ impl Fences {
             return None;
         }
         let slot = at.state().replica_table.slot(&replica)?;
-        let (before, covered) = (at.fence(slot).cloned(), at.state().clock.get(slot));
+        let (before, covered) = (at.fences().get(slot).cloned(), at.state().clock.get(slot));
         let seq = (covered + 3).saturating_sub(self.rng.below(6));
         let next = Fence {
             replica: replica.to_string(),
@@ -136,8 +137,8 @@ impl Fences {
 impl Driver {
     /// An operator restarts a node whose writes were discarded.
     pub(super) fn restart_discarded(&mut self, host: usize) {
-        let fence = self.world.hosts[host].replica().and_then(|replica| replica.fenced(1));
-        if fence.is_some_and(|fence| fence.state == FenceState::Discarded) {
+        let write = self.world.hosts[host].replica().map(|replica| replica.fences().check_write(1, replica.state()));
+        if let Some(Err(WriteError::Fenced { state: FenceState::Discarded, .. })) = write {
             self.stop(host, false);
             self.world.after(0, Next::Start { host });
         }
@@ -194,7 +195,8 @@ impl Simulation {
 
 fn fences_known(world: &World, home: usize) -> Vec<Fence> {
     let me = world.hosts[home].node;
-    let replicas = world.hosts[home].replica().into_iter().flat_map(|replica| replica.replicas());
+    let replicas =
+        world.hosts[home].replica().into_iter().flat_map(|replica| replica.fences().replicas(replica.state()));
     replicas.filter(|status| status.replica.node != me).filter_map(|status| status.fence).collect()
 }
 
@@ -215,7 +217,7 @@ fn awaits_a_fence(world: &World) -> bool {
 fn can_write_down(world: &World, home: usize, replica: &ReplicaId) -> bool {
     let Some(at) = world.hosts[home].replica().filter(|_| world.hosts[home].stays) else { return false };
     let is_visible = Fence::address(replica).is_ok_and(|address| world.is_visible(home, address.as_str()));
-    is_visible && at.id().node != replica.node && at.fenced(1).is_none()
+    is_visible && at.id().node != replica.node && at.fences().check_write(1, at.state()).is_ok()
 }
 
 fn request(host: usize, replica: ReplicaId, change: FieldsChange, next: Option<FenceState>) -> Option<Request> {

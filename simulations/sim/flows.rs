@@ -278,7 +278,7 @@ impl Host for SimHost {
         let seq = self.look(Replica::own_seq);
         poll_fn(|context| {
             let own = |replica: &Replica| replica.state().replica_table.slot(&replica.id());
-            if self.look(|replica| own(replica).map_or(0, |own| replica.durable().get(own))) >= seq {
+            if self.look(|replica| own(replica).map_or(0, |own| replica.disk().durable().get(own))) >= seq {
                 return Poll::Ready(Ok(()));
             }
             locked(&self.0.disk).push(context.waker().clone());

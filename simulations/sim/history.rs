@@ -57,7 +57,7 @@ impl World {
             (Some(history), DiskWrite::Append(append), true) => archive_record(&history.archive, &append.record),
             (Some(history), DiskWrite::Flush(flush), false) => {
                 archive_record(&history.archive, &flush.record);
-                history.archive.save(&process.replica.omitted_fields()).expect("files in memory do not fail");
+                history.archive.save(&process.replica.schemas().omitted_fields()).expect("files in memory do not fail");
             }
             _ => {}
         }
@@ -156,7 +156,7 @@ impl Simulation {
 
 fn could_know_more(world: &World, host: usize, at: HybridTime) -> bool {
     let (Some(replica), Some(view)) = (world.hosts[host].replica(), world.view(host)) else { return false };
-    let is_neighbour = |other: &usize| replica.neighbours().any(|node| node == world.hosts[*other].node);
+    let is_neighbour = |other: &usize| replica.peers().neighbours().any(|node| node == world.hosts[*other].node);
     let peers =
         || Vec::from_iter(world.stayers().into_iter().filter(is_neighbour).filter_map(|other| world.view(other)));
     !view.at(at).is_complete() && view.could_complete(at, peers().iter())

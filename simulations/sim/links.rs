@@ -44,8 +44,8 @@ impl World {
     fn wanted(&self, host: usize) -> Vec<usize> {
         let large = self.is_large();
         match self.hosts[host].replica() {
-            Some(replica) if replica.in_tree() || (large && replica.cluster().is_some()) => {
-                let wanted = replica.wanted_links();
+            Some(replica) if replica.membership().in_tree() || (large && replica.cluster().is_some()) => {
+                let wanted = replica.membership().wanted_links();
                 (0..self.hosts.len()).filter(|peer| wanted.contains(&self.hosts[*peer].node)).collect()
             }
             _ if large => vec![0],

@@ -149,7 +149,8 @@ impl Messages {
         let Some(replica) = driver.world.hosts[home].replica() else { return };
         let monotonic = Now { wall_ms: 0, ..driver.world.now(home) };
         let expired = replica.state().collection(messages::COLLECTION);
-        let expired = expired.filter(|(_, it)| messages::is_over(it, |field| replica.age_ms(it, field, monotonic)));
+        let expired =
+            expired.filter(|(_, it)| messages::is_over(it, |field| replica.arrivals().age_ms(it, field, monotonic)));
         let writes = expired.filter_map(|(name, _)| Some((Address::parse(name).ok()?, Write::Delete))).collect();
         let removed = Self::write_mailboxes(driver, home, client, writes, Durability::Local);
         driver.world.probes.reached_if(Probe::MessageExpired, removed.is_some());

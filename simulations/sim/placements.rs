@@ -140,7 +140,7 @@ impl Placements {
             _ => {
                 let Some(here) = world.hosts[home].replica() else { return };
                 let rights = read.escrow.rights.keys().filter_map(|replica| replica.parse::<ReplicaId>().ok());
-                let silent = rights.filter(|replica| here.liveness(&replica.node) != Liveness::Alive);
+                let silent = rights.filter(|replica| here.membership().liveness(&replica.node) != Liveness::Alive);
                 let silent: Vec<ReplicaId> = silent.collect();
                 if let Some(gone) = self.rng.pick(&silent).copied() {
                     world.begin_flow(home, None, documents, move |sim_host| reclaim(sim_host, at, gone));

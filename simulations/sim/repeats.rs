@@ -113,7 +113,7 @@ impl Repeats {
                 driver.world.probes.reached(Probe::RepeatRecognised);
                 let replica = driver.world.hosts[host].replica()?;
                 let writer = driver.world.ledger.number(replica.state().replica_table.id(dot.slot()));
-                replica.durable().covers(dot).then_some(Ok(((writer, dot.seq()), driver.world.disk_epoch(host))))
+                replica.disk().durable().covers(dot).then_some(Ok(((writer, dot.seq()), driver.world.disk_epoch(host))))
             }
             Err(refusal) => {
                 driver.world.probes.reached_if(Probe::RepeatExpired, refusal == Refusal::Expired);

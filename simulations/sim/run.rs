@@ -294,7 +294,7 @@ impl Simulation {
 }
 
 fn disks_write(world: &World) -> bool {
-    let will_commit = |replica: &Replica| !replica.durable().covers_all(&replica.state().clock);
+    let will_commit = |replica: &Replica| !replica.disk().durable().covers_all(&replica.state().clock);
     world.hosts.iter().any(|host| host.stays && !host.disk.in_flight.is_empty())
         || world.staying_replicas().any(will_commit)
 }
@@ -304,7 +304,8 @@ fn nodes_agree(world: &World) -> bool {
     let up = replicas.clone().count() == world.stayers().len();
     let members = replicas.clone().all(|replica| replica.cluster().is_some());
     // If one node has the data of the cluster, all nodes must get it.
-    let data_spread = replicas.clone().all(Replica::has_data) || !replicas.clone().any(Replica::has_data);
+    let data_spread = replicas.clone().all(|replica| replica.membership().has_data())
+        || !replicas.clone().any(|replica| replica.membership().has_data());
     up && members && data_spread && agreement::agree(replicas)
 }
 
@@ -317,7 +318,7 @@ fn planned_cut(world: &World) -> Option<Cut> {
     let [fault] = &world.plan.scenario.faults[..] else { return None };
     let (groups, heal) = (fault.groups.as_ref()?, fault.heal?);
     let calm = |host: &Host| {
-        host.generation == 1 && !host.disturbed && host.replica().is_some_and(|replica| !replica.in_tree())
+        host.generation == 1 && !host.disturbed && host.replica().is_some_and(|replica| !replica.membership().in_tree())
     };
     let covered = groups.iter().map(Vec::len).sum::<usize>() == world.hosts.len();
     let long = fault.at.0 >= CUT_MS_MIN.0 && heal.0 >= fault.at.0 + CUT_MS_MIN.1;

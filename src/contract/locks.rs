@@ -71,7 +71,7 @@ pub struct Lock {
 impl Lock {
     /// Converts a lock to its API form, with its lease as this replica knows it.
     pub fn of(name: &str, lock: &consensus::Lock, replica: &Replica, now: Now) -> Self {
-        let (held, lease) = (lock.held.as_ref(), replica.lease(name, now));
+        let (held, lease) = (lock.held.as_ref(), replica.membership().lease(name, now));
         let left_ms = replica.ballots().watch().left_ms(name, lock, now.mono_us);
         Self {
             name: name.to_owned(),

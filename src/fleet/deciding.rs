@@ -108,7 +108,7 @@ pub async fn decide_ahead<H: Host>(
     address: &Address,
     decision: &Decision,
 ) -> Result<Decided<H::Time>, DecideError> {
-    let change = host.look(|replica| decision.change(request, replica.schema(address.collection()).0));
+    let change = host.look(|replica| decision.change(request, replica.schemas().of(address.collection()).0));
     let change = change.map_err(|unfit| match unfit {
         Unfit::Field(field) => DecideError::Field { field, collection: address.collection().to_owned() },
         Unfit::Invalid(why) => DecideError::Invalid(why),

@@ -126,7 +126,7 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
 pub(super) fn fields<H: Host>(host: &H, address: &Address) -> Option<(Map<String, Json>, Vec<String>)> {
     host.look(|replica| {
         let view = replica.view(address.as_str())?;
-        let stale = if replica.has_quorum() { Vec::new() } else { view.decided };
+        let stale = if replica.membership().has_quorum() { Vec::new() } else { view.decided };
         Some((view.fields, stale))
     })
 }

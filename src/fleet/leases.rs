@@ -103,10 +103,10 @@ pub async fn read_lock<H: Host>(host: &H, name: &str) -> Result<Lock, LockError>
 /// Returns the state of a worker's lease, as far as this node knows. `name` is the document name of the task or VM.
 pub fn lease_of<H: Host>(host: &H, name: &str) -> LeaseState {
     let now = host.now();
-    host.look(|replica| match replica.has_quorum() && !replica.ballots().is_voter(&replica.id().node) {
+    host.look(|replica| match replica.membership().has_quorum() && !replica.ballots().is_voter(&replica.id().node) {
         // If the lease had ended, the voters would have taken the task or VM back.
         true => LeaseState::Held,
-        false => replica.lease(name, now),
+        false => replica.membership().lease(name, now),
     })
 }
 

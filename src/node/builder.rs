@@ -626,7 +626,7 @@ mod tests {
     use super::*;
 
     async fn until_reached(node: &Node, voters: usize) {
-        let reached = || node.data().inner.replica.read().voters_reached();
+        let reached = || node.data().inner.replica.read().membership().voters_reached();
         let mut due = tokio::time::interval(Duration::from_millis(20));
         let waiting = async { while reached() != (voters, 5) && node.data().tick(&mut due).await {} };
         assert!(tokio::time::timeout(Duration::from_secs(60), waiting).await.is_ok(), "{:?}", reached());

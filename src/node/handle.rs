@@ -100,7 +100,7 @@ impl Node {
     /// still too long, it drops the oldest writes: see [`SessionToken::dropped`].
     pub fn compact(&self, token: &mut SessionToken) {
         let inner = &self.data().inner;
-        inner.replica.read().shorten_token(token, &inner.stable.read());
+        inner.replica.read().sessions().shorten_token(token, &inner.stable.read());
     }
 
     /// A warning for readers, until a new or rebuilt node has the data of its cluster.

@@ -163,7 +163,7 @@ impl Pair {
     }
 
     pub fn agree(&self) -> bool {
-        self.replicas[0].digests() == self.replicas[1].digests()
+        self.replicas[0].state().digests() == self.replicas[1].state().digests()
     }
 
     fn handle(&mut self, side: usize, input: Input, now: Now) {

@@ -9,7 +9,7 @@ use super::{Verdict, differing, wrong};
 
 /// True if the digests of all nodes are equal.
 pub fn agree<'a>(replicas: impl Iterator<Item = &'a Replica>) -> bool {
-    differing(replicas.map(Replica::digests)).is_none()
+    differing(replicas.map(|replica| replica.state().digests())).is_none()
 }
 
 /// All entries that have a value. The keys contain replica ids instead of slots, so they are the same on every node.

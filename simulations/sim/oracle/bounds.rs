@@ -9,16 +9,16 @@ pub fn check(replica: &Replica, limits: &Limits) -> Verdict {
     let held = [
         ("parked batches", replica.parked().len(), limits.parked_batches),
         ("bytes of parked batches", replica.parked().bytes(), limits.parked_bytes),
-        ("sessions served", replica.server().len(), limits.serves),
-        ("bytes staged", replica.puller().current().map_or(0, |(_, bytes)| bytes), limits.staged_bytes),
+        ("sessions served", replica.sync().server().len(), limits.serves),
+        ("bytes staged", replica.sync().puller().current().map_or(0, |(_, bytes)| bytes), limits.staged_bytes),
         ("incidents", replica.incidents().count(), limits.incidents),
-        ("peers", replica.peers().count(), limits.peers),
-        ("bytes in the journal", replica.journal_bytes(), limits.record_bytes),
+        ("peers", replica.peers().iter().count(), limits.peers),
+        ("bytes in the journal", replica.state().journal_bytes(), limits.record_bytes),
     ];
     if let Some((what, held, allowed)) = held.into_iter().find(|(_, held, allowed)| held > allowed) {
         return wrong("bounds", format!("the node has {held} {what}, but at most {allowed} are allowed"));
     }
-    let windows = replica.peers().filter_map(|(_, peer)| peer.link.as_ref()).map(|link| link.window_bytes());
+    let windows = replica.peers().iter().filter_map(|(_, peer)| peer.link.as_ref()).map(|link| link.window_bytes());
     match windows.max() {
         // The batch that fills a window is still sent.
         Some(bytes) if bytes > limits.live_window_bytes + BATCH_BYTES_MAX => wrong(

@@ -48,7 +48,7 @@ pub fn check_list(replica: &Replica) -> Verdict {
         }
     }
     for (name, document) in replica.state().names_from(Bound::Unbounded) {
-        let (kept, anew) = (replica.conflicts().of(name), replica.detect_conflicts(name));
+        let (kept, anew) = (replica.conflicts().of(name), replica.documents().detect_conflicts(name));
         if kept != anew {
             return wrong("conflicts", format!("{name}: the list has {kept:?}, but the state gives {anew:?}"));
         }
@@ -61,7 +61,7 @@ pub fn check_list(replica: &Replica) -> Verdict {
 /// reads are checked.
 pub fn check_open(replica: &Replica) -> Verdict {
     for conflict in replica.conflicts().within() {
-        let anew = replica.detect_conflicts(&conflict.document);
+        let anew = replica.documents().detect_conflicts(&conflict.document);
         if !replica.conflicts().is_behind() && !anew.iter().any(|other| **other == *conflict) {
             return wrong("conflicts", format!("the list has {conflict:?}, but the state gives {anew:?}"));
         }
@@ -73,7 +73,7 @@ pub fn check_open(replica: &Replica) -> Verdict {
 }
 
 fn check_read(replica: &Replica, name: &str, document: &Document) -> Verdict {
-    let (read, anew) = (replica.show(name, document), replica.show_anew(name, document));
+    let (read, anew) = (replica.documents().show(name, document), replica.documents().show_anew(name, document));
     let fields = |view: &Option<DocumentView>| view.as_ref().map(|view| view.fields.clone());
     let (read, anew) = (fields(&read), fields(&anew));
     if read == anew {

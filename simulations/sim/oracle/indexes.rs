@@ -38,7 +38,7 @@ type Scanned = (Arc<str>, Document, Vec<Key>);
 
 impl Scan {
     pub fn check(&mut self, replica: &Replica, probes: &mut Probes) -> Verdict {
-        let now = (replica.state().digest(), replica.rule_changes(), replica.index_version());
+        let now = (replica.state().digest(), replica.schemas().rule_changes(), replica.indexes().version());
         let before = std::mem::replace(&mut self.seen, now);
         if before == now {
             return Ok(());
@@ -46,20 +46,22 @@ impl Scan {
         if before.1 != now.1 {
             self.read.clear();
         }
-        for (collection, schema) in replica.state().collections().map(|(name, _)| (name, replica.schema(name).0)) {
-            let kept = replica.all_indexes().filter(|(name, _)| *name == collection).flat_map(|(_, indexes)| indexes);
+        for (collection, schema) in replica.state().collections().map(|(name, _)| (name, replica.schemas().of(name).0))
+        {
+            let kept =
+                replica.indexes().iter().filter(|(name, _)| *name == collection).flat_map(|(_, indexes)| indexes);
             if !schema.index.is_empty() && !kept.map(|field| field.path.to_string()).eq(schema.index.iter().cloned()) {
                 return wrong("indexes", format!("{collection} lacks some of the indexes {:?}", schema.index));
             }
         }
-        replica.all_indexes().try_for_each(|(name, indexes)| self.check_collection(replica, name, indexes, probes))
+        replica.indexes().iter().try_for_each(|(name, indexes)| self.check_collection(replica, name, indexes, probes))
     }
 
     fn check_collection(&mut self, replica: &Replica, name: &str, all: &[FieldIndex], probes: &mut Probes) -> Verdict {
-        let (is_used, prefix) = (!replica.indexes(name).is_empty(), format!("{name}/"));
+        let (is_used, prefix) = (!replica.indexes().of(name, replica.documents()).is_empty(), format!("{name}/"));
         let mut documents = 0;
         for (name, number) in replica.state().numbers(&prefix, None) {
-            if !is_used && replica.awaits_indexing(name, number) {
+            if !is_used && replica.indexes().awaits(name, number, replica.documents()) {
                 continue;
             }
             let scanned = self.keys(replica, number, all);
@@ -74,7 +76,10 @@ impl Scan {
         }
         probes.reached_if(Probe::IndexBehind, !is_used);
         probes.reached_if(Probe::IndexScanned, is_used && documents > 0);
-        probes.reached_if(Probe::IndexDeclared, is_used && documents > 0 && !replica.schema(name).0.index.is_empty());
+        probes.reached_if(
+            Probe::IndexDeclared,
+            is_used && documents > 0 && !replica.schemas().of(name).0.index.is_empty(),
+        );
         match all.iter().find(|field| is_used && !has_only(field, documents)) {
             Some(field) => wrong("indexes", format!("{name} has {documents} documents, but its index is {field:?}")),
             None => Ok(()),
@@ -88,7 +93,7 @@ impl Scan {
         let read = &mut self.read[number as usize];
         read.take_if(|(known, copy, _)| !Arc::ptr_eq(known, name) || !copy.is_same(document));
         let scan = || {
-            let fields = replica.show(name, document).unwrap_or_default().fields;
+            let fields = replica.documents().show(name, document).unwrap_or_default().fields;
             let whole = (name.split('/').next().unwrap_or_default(), id_of(name), &fields);
             let keys = indexes.iter().map(|field| Key::of(&field.path.read(&whole)));
             (name.clone(), document.clone(), keys.collect())

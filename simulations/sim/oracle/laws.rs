@@ -47,7 +47,7 @@ impl History {
         // The manual does not say which of two writes with the same stamp is later.
         let time = |n: &usize| self.writes[*n].1.time;
         let has_tie = covered.iter().any(|a| covered.iter().any(|b| a < b && time(a) == time(b)));
-        let has_schema = schema.0.iter().any(|field| replica.schema(COLLECTION).0.field(field.name).is_some());
+        let has_schema = schema.0.iter().any(|field| replica.schemas().of(COLLECTION).0.field(field.name).is_some());
         if has_tie || !has_schema || shadow.is_blind() || !self.model.is_closed(seen) {
             return Ok(None);
         }

@@ -36,7 +36,7 @@ pub fn check(name: &str, replica: &Replica, shadow: &Shadow, ledger: &Ledger, pr
         }
         let (found, values) = (siblings[0].base(), Vec::from_iter(siblings.iter().map(|sibling| &sibling.value)));
         let mut checked = history.check_base(found, probes);
-        if name.starts_with(COLLECTION) && replica.schema(COLLECTION).0.field(key.field).is_some() {
+        if name.starts_with(COLLECTION) && replica.schemas().of(COLLECTION).0.field(key.field).is_some() {
             checked =
                 checked.and_then(|()| check_result(key.field, found.ok(), &values, &view.fields[key.field], probes));
         }

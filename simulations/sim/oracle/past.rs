@@ -39,13 +39,13 @@ pub fn check_final(at: HybridTime, replica: &Replica, writer: &ReplicaId, ledger
 }
 
 fn committed(replica: &Replica, writer: &ReplicaId) -> u64 {
-    replica.state().replica_table.slot(writer).map_or(0, |slot| replica.durable().get(slot))
+    replica.state().replica_table.slot(writer).map_or(0, |slot| replica.disk().durable().get(slot))
 }
 
 fn has_history(op: &Op, replica: &Replica) -> bool {
     let (collection, field) =
         (op.cell.split('/').next().unwrap_or_default(), op.cell.rsplit(' ').next().unwrap_or_default());
-    replica.schema(collection).0.field(field.trim_end_matches("[…]")).is_none_or(|field| field.has_history)
+    replica.schemas().of(collection).0.field(field.trim_end_matches("[…]")).is_none_or(|field| field.has_history)
 }
 
 /// The hashes of all entries.

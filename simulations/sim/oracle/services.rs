@@ -91,7 +91,7 @@ impl History {
             let is_witness = mock.spec.is_owner(me) || checks.contains(&Truth::Up);
             let counts = |truth: &&Truth| **truth == Truth::Down || **truth == Truth::CutOff && is_witness;
             let failures = checks.iter().rev().take_while(counts).count();
-            if failures < needed || checks.last() == Some(&Truth::CutOff) && !replica.has_quorum() {
+            if failures < needed || checks.last() == Some(&Truth::CutOff) && !replica.membership().has_quorum() {
                 let last = &checks[checks.len().saturating_sub(needed)..];
                 return wrong("services", format!("{me} opened the breaker of {} after {last:?}", mock.address));
             }
@@ -109,7 +109,8 @@ impl Services {
             up().flat_map(|a| (0..world.hosts.len()).map(move |b| (a, b))).map(|(a, b)| world.network.has_route(a, b));
         let topology =
             (world.tally.faults, processes, world.network.between.values().copied().collect(), routes.collect());
-        let is_pulling = up().filter_map(|host| world.hosts[host].replica()).any(|it| it.puller().current().is_some());
+        let is_pulling =
+            up().filter_map(|host| world.hosts[host].replica()).any(|it| it.sync().puller().current().is_some());
         let group = settled_group(world, host);
         let history = &mut self.history;
         if is_pulling || history.topology != topology {
@@ -191,7 +192,8 @@ fn settled_group(world: &World, host: usize) -> Option<Vec<usize>> {
         true => a >= b || world.network.has_route(a, b) && world.network.between.contains_key(&(a, b)),
         false => !world.network.has_route(a, b),
     };
-    let is_mesh = |a: usize| world.hosts[a].replica().is_some_and(|it| it.has_data() && !it.in_tree());
+    let is_mesh =
+        |a: usize| world.hosts[a].replica().is_some_and(|it| it.membership().has_data() && !it.membership().in_tree());
     let is_settled = group.iter().all(|a| is_mesh(*a) && up().all(|b| fits(*a, b)));
     let is_fenced = world.probes.count(Probe::Fenced) > 0;
     (is_settled && !is_fenced && world.plan.scenario.faults.iter().all(is_plain)).then_some(group)

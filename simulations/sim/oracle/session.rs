@@ -50,7 +50,7 @@ impl Session {
         let was_member = self.members.as_ref().is_none_or(|members| members.contains(&host.node));
         let has_stable = || self.stable.iter().all(|(replica, seq)| process.shadow.covers((*replica, *seq)));
         let is_bound = was_member && host.stays && host.disk.epoch == 0 && !has_twin;
-        process.replica.satisfies(&self.token) && (is_bound || has_stable())
+        process.replica.sessions().satisfies(&self.token) && (is_bound || has_stable())
     }
 
     /// Checks the clock of a node that serves this client.
@@ -74,10 +74,12 @@ impl Session {
         }
         self.reads += 1;
         if !self.reads.is_multiple_of(LIST_EVERY) {
-            return self.answered(replica, shadow, |stable| replica.token_of(replica.state().document(name), stable));
+            return self.answered(replica, shadow, |stable| {
+                replica.sessions().token_of(replica.state().document(name), stable)
+            });
         }
         join(&mut self.listed, &replica.state().clock, shadow);
-        self.answered(replica, shadow, |stable| replica.token_of_all(stable))
+        self.answered(replica, shadow, |stable| replica.sessions().token_of_all(stable))
     }
 
     /// The client must see its own write from now on.
@@ -89,9 +91,9 @@ impl Session {
 
     /// Advances the token as the API does, and passes it through its text form.
     fn answered(&mut self, replica: &Replica, shadow: &Shadow, seen: impl Fn(&Clock) -> SessionToken) -> Verdict {
-        let (stable, before) = (replica.stable(), self.token.dropped());
+        let (stable, before) = (replica.membership().stable(), self.token.dropped());
         self.token.merge(&seen(&stable));
-        replica.shorten_token(&mut self.token, &stable);
+        replica.sessions().shorten_token(&mut self.token, &stable);
         self.token = self.token.to_string().parse().unwrap_or_default();
         if !stable.is_empty() {
             join(&mut self.stable, &stable, shadow);

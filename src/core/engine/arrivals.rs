@@ -9,10 +9,11 @@
 
 use std::collections::BTreeMap;
 
+use super::hooks::Hooks;
 use crate::clock::{Clock, Dot, HybridTime, Slot};
 use crate::document::cell::is_removed_shares;
 use crate::document::{CellRef, Document};
-use crate::engine::{Mutant, Now, Replica};
+use crate::engine::{Mutant, Now};
 
 /// If ops of one replica arrive within this number of microseconds, they count as one arrival.
 const STEP_US: u64 = 100_000;
@@ -39,11 +40,16 @@ pub struct Arrivals {
     by_replica: BTreeMap<Slot, Vec<Arrival>>,
     /// The clock after the last catch-up.
     caught_up: Clock,
+    hooks: Hooks,
 }
 
 impl Arrivals {
+    pub(super) fn new(hooks: Hooks) -> Self {
+        Self { hooks, ..Self::default() }
+    }
+
     /// Records when the ops of a replica up to `seq` arrived.
-    pub fn note(&mut self, replica: Slot, seq: u64, live: bool, now: Now) {
+    pub(super) fn note(&mut self, replica: Slot, seq: u64, live: bool, now: Now) {
         // Most replicas have ended, and get no second arrival.
         let arrivals = self.by_replica.entry(replica).or_insert_with(|| Vec::with_capacity(1));
         match arrivals.last_mut() {
@@ -70,10 +76,30 @@ impl Arrivals {
         self.of(dot).map(|arrival| arrival.at_us)
     }
 
-    /// Returns the age of an op in ms. `at` is the timestamp that the writer gave the op.
-    pub fn age_ms(&self, dot: Dot, at: HybridTime, now: Now) -> u64 {
+    /// Returns the age of a field's newest write in ms, as this node measures it. `None` if the field has no value.
+    pub fn age_ms(&self, document: &Document, field: &str, now: Now) -> Option<u64> {
+        let entries = document.cells_of(field).filter(|cell| !is_removed_shares(cell.key)).flat_map(|it| it.valued());
+        entries.map(|entry| self.op_age_ms(entry.dot, entry.at, now)).min()
+    }
+
+    /// Returns the age of a cell's value in ms, as this node measures it. If the cell has concurrent values, the oldest
+    /// one counts, because readers may see any of them.
+    pub fn cell_age_ms(&self, cell: CellRef<'_>, now: Now) -> Option<u64> {
+        cell.valued().map(|entry| self.op_age_ms(entry.dot, entry.at, now)).max()
+    }
+
+    /// Records the arrival of ops that did not come in live batches. Call this after a start and after a catch-up.
+    pub(super) fn note_caught_up(&mut self, clock: &Clock, now: Now) {
+        let before = std::mem::replace(&mut self.caught_up, clock.clone());
+        for (replica, seq) in clock.above(&before) {
+            self.note(replica, seq, false, now);
+        }
+    }
+
+    /// Returns the age of an op in ms, as this node measures it. `at` is the timestamp that the writer gave the op.
+    pub fn op_age_ms(&self, dot: Dot, at: HybridTime, now: Now) -> u64 {
         let by_stamp = now.wall_ms.saturating_sub(at.ms());
-        match self.of(dot) {
+        match self.of(dot).filter(|_| !self.hooks.planted(Mutant::WritersClock)) {
             Some(arrival) => {
                 let [least, most] = [arrival.at_us, arrival.first_us].map(|us| now.mono_us.saturating_sub(us) / 1_000);
                 match arrival.live {
@@ -104,36 +130,6 @@ fn thin(arrivals: &mut Vec<Arrival>, now_us: u64) {
     }
 }
 
-impl Replica {
-    /// Returns the age of a field's newest write in ms, as this node measures it. `None` if the field has no value.
-    pub fn age_ms(&self, document: &Document, field: &str, now: Now) -> Option<u64> {
-        let entries = document.cells_of(field).filter(|cell| !is_removed_shares(cell.key)).flat_map(|it| it.valued());
-        entries.map(|entry| self.op_age_ms(entry.dot, entry.at, now)).min()
-    }
-
-    /// Returns the age of a cell's value in ms, as this node measures it. If the cell has concurrent values, the oldest
-    /// one counts, because readers may see any of them.
-    pub fn cell_age_ms(&self, cell: CellRef<'_>, now: Now) -> Option<u64> {
-        cell.valued().map(|entry| self.op_age_ms(entry.dot, entry.at, now)).max()
-    }
-
-    /// Returns the age of an op in ms, as this node measures it. `at` is the timestamp that the writer gave the op.
-    pub fn op_age_ms(&self, dot: Dot, at: HybridTime, now: Now) -> u64 {
-        if self.config.hooks.planted(Mutant::WritersClock) {
-            return now.wall_ms.saturating_sub(at.ms());
-        }
-        self.arrivals.age_ms(dot, at, now)
-    }
-
-    /// Records the arrival of ops that did not come in live batches. Call this after a start and after a catch-up.
-    pub(in crate::engine) fn note_caught_up(&mut self, now: Now) {
-        let before = std::mem::replace(&mut self.arrivals.caught_up, self.state.clock.clone());
-        for (replica, seq) in self.state.clock.above(&before) {
-            self.arrivals.note(replica, seq, false, now);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -153,7 +149,7 @@ mod tests {
         let mut arrivals = Arrivals::default();
         arrivals.note(Slot(1), 5, true, now(1_000));
         for stamp_ms in [0, now(0).wall_ms - HOUR_MS, now(0).wall_ms + HOUR_MS] {
-            assert_eq!(arrivals.age_ms(dot(5), HybridTime::from_ms(stamp_ms), now(8_000)), 7_000);
+            assert_eq!(arrivals.op_age_ms(dot(5), HybridTime::from_ms(stamp_ms), now(8_000)), 7_000);
         }
     }
 
@@ -161,7 +157,7 @@ mod tests {
     fn an_op_that_arrives_soon_after_another_keeps_its_own_age() {
         let mut arrivals = Arrivals::default();
         [(1, 1_000), (2, 1_090)].into_iter().for_each(|(seq, ms)| arrivals.note(Slot(1), seq, true, now(ms)));
-        let age_ms = |seq, ms| arrivals.age_ms(dot(seq), HybridTime::from_ms(now(ms).wall_ms), now(5_000));
+        let age_ms = |seq, ms| arrivals.op_age_ms(dot(seq), HybridTime::from_ms(now(ms).wall_ms), now(5_000));
         assert_eq!((age_ms(1, 1_000), age_ms(2, 1_090)), (4_000, 3_910));
     }
 
@@ -169,7 +165,7 @@ mod tests {
     fn an_op_from_a_catch_up_has_the_higher_age_of_stamp_and_arrival() {
         let mut arrivals = Arrivals::default();
         arrivals.note(Slot(1), 5, false, now(1_000));
-        let age_ms = |stamp_ms| arrivals.age_ms(dot(3), HybridTime::from_ms(stamp_ms), now(8_000));
+        let age_ms = |stamp_ms| arrivals.op_age_ms(dot(3), HybridTime::from_ms(stamp_ms), now(8_000));
         assert_eq!(age_ms(now(0).wall_ms - HOUR_MS), HOUR_MS + 8_000);
         assert_eq!(age_ms(now(0).wall_ms + HOUR_MS), 7_000, "the writer's clock is ahead");
     }
@@ -186,10 +182,10 @@ mod tests {
         assert!(arrivals.by_replica[&Slot(1)].len() < 200, "{}", arrivals.by_replica[&Slot(1)].len());
         let end = now(8_760 * HOUR_MS);
         for (seq, at_ms) in (1..).zip(&times) {
-            let (age_ms, real_ms) = (arrivals.age_ms(dot(seq), HybridTime::default(), end), end.mono_ms() - at_ms);
+            let (age_ms, real_ms) = (arrivals.op_age_ms(dot(seq), HybridTime::default(), end), end.mono_ms() - at_ms);
             assert!(age_ms <= real_ms && age_ms >= real_ms - real_ms / 4, "{seq}: {age_ms} of {real_ms}");
             let right_stamp = HybridTime::from_ms(now(*at_ms).wall_ms);
-            assert_eq!(arrivals.age_ms(dot(seq), right_stamp, end), real_ms);
+            assert_eq!(arrivals.op_age_ms(dot(seq), right_stamp, end), real_ms);
         }
     }
 }

@@ -115,7 +115,7 @@ fn founders(world: &mut TestCluster, lists: &[&[usize]]) -> Vec<usize> {
     for _ in 0..3 {
         let founds = |world: &mut TestCluster, node: usize| {
             let listed: Vec<NodeId> = lists[node].iter().map(|other| world.id(*other)).collect();
-            let founds = world.nodes[node].replica.founds_for(Some(&listed));
+            let founds = world.nodes[node].replica.founds_for(Some(&listed), world.now);
             world.carry_out(node);
             founds
         };
@@ -169,8 +169,8 @@ fn both_sides_of_a_partition_accept_writes_and_converge_afterwards() {
     world.set(0, "disks/1", "state", 1);
     world.set(2, "disks/1", "state", 2);
     world.settle();
-    assert_eq!(world.replica(0).unreachable().len(), 3);
-    assert_eq!(world.replica(4).unreachable().len(), 2);
+    assert_eq!(world.replica(0).membership().unreachable().len(), 3);
+    assert_eq!(world.replica(4).membership().unreachable().len(), 2);
     assert!(!world.agree());
     world.heal();
     world.settle();
@@ -178,7 +178,7 @@ fn both_sides_of_a_partition_accept_writes_and_converge_afterwards() {
     assert_eq!(world.get(4, "vms/c"), json!({"n": 220}));
     assert_eq!(world.get(0, "vms/right-19"), json!({"n": 19}));
     assert_eq!(world.replica(3).view("disks/1").unwrap().siblings["state"].len(), 2);
-    assert!(world.replica(0).unreachable().is_empty());
+    assert!(world.replica(0).membership().unreachable().is_empty());
 }
 
 #[test]
@@ -300,9 +300,9 @@ fn a_write_that_was_planned_without_the_lock_is_applied_as_planned() {
     world.put(1, "docs/3", json!({ "a": 1 }));
     let now = world.now;
     let replica = &mut world.nodes[1].replica;
-    assert!(planned.is_current(replica));
+    assert!(planned.is_current(replica.documents()));
     replica.write_planned(&writes, planned, Awaited::Here, now).unwrap();
-    assert!(!late.is_current(replica));
+    assert!(!late.is_current(replica.documents()));
     world.carry_out(1);
     world.settle();
     for node in 0..2 {
@@ -320,7 +320,7 @@ fn a_batch_that_writes_a_document_twice_is_applied_after_another_write() {
     world.put(0, "docs/2", json!({ "a": 0 }));
     let now = world.now;
     let replica = &mut world.nodes[0].replica;
-    assert!(planned.is_current(replica));
+    assert!(planned.is_current(replica.documents()));
     replica.write_planned(&twice, planned, Awaited::Here, now).unwrap();
     world.carry_out(0);
     world.settle();
@@ -338,7 +338,7 @@ fn a_write_is_planned_again_after_a_policy_changed() {
     world.put(0, "docs/1", json!({ "a": 1 }));
     let planned = plan_apart(&world.nodes[0].replica, &writes);
     world.put(0, "policies/1", json!({ "definition": { "rules": [] } }));
-    assert!(!planned.is_current(&world.nodes[0].replica));
+    assert!(!planned.is_current(world.nodes[0].replica.documents()));
 }
 
 #[test]
@@ -357,10 +357,10 @@ fn an_edit_of_a_large_text_is_prepared_in_advance_and_merges_with_concurrent_edi
     assert_eq!(replica.own_seq(), before);
 
     let planned = plan_apart(replica, &writes);
-    assert!(planned.is_current(replica));
+    assert!(planned.is_current(replica.documents()));
     world.edit(1, "disks/1", splice(text.len(), "last"));
     world.settle();
-    assert!(!planned.is_current(&world.nodes[0].replica));
+    assert!(!planned.is_current(world.nodes[0].replica.documents()));
     let drafts = planned.into_drafts();
     world.nodes[0].replica.write_drafted(&writes, &drafts, Awaited::Here, now).unwrap();
     world.carry_out(0);

@@ -2,7 +2,7 @@
 //!
 //! The writes of peers and the decisions of the voters are never refused.
 
-use super::Replica;
+use super::state::State;
 use super::write::WriteError;
 use crate::document::cell::is_removed_shares;
 use crate::document::collections::{self, Property};
@@ -11,38 +11,36 @@ use crate::document::{Address, PlannedOp};
 /// A smaller value counts as this size. So a full node still takes the next value of a number or of a short status.
 const VALUE_BYTES_MIN: usize = 32;
 
-impl Replica {
-    /// Refuses local writes that grow the state beyond this [size](super::state::State::bytes).
-    pub fn limit_growth(&mut self, state_bytes_max: usize) {
-        self.state_bytes_max = state_bytes_max;
+/// Fails if the ops would grow the state beyond this [size](State::bytes).
+pub(super) fn check(
+    planned: &[(&Address, PlannedOp)],
+    state: &State,
+    state_bytes_max: usize,
+) -> Result<(), WriteError> {
+    let added = |(_, op): &(&Address, PlannedOp)| op.value.as_ref().map_or(0, |value| size(&op.key, value));
+    let room = state_bytes_max.saturating_sub(state.bytes());
+    if planned.iter().map(added).sum::<usize>() <= room {
+        return Ok(());
     }
+    // A removal must always work, and its copies of shares are freed soon.
+    let counted =
+        || planned.iter().filter(|(address, op)| !is_essential(address, state) && !is_removed_shares(&op.key));
+    let freed: usize = counted().map(|(address, op)| freed_by(address, op, state)).sum();
+    if counted().map(added).sum::<usize>() <= room + freed { Ok(()) } else { Err(WriteError::MemoryFull) }
+}
 
-    pub(super) fn check_growth(&self, planned: &[(&Address, PlannedOp)]) -> Result<(), WriteError> {
-        let added = |(_, op): &(&Address, PlannedOp)| op.value.as_ref().map_or(0, |value| size(&op.key, value));
-        let room = self.state_bytes_max.saturating_sub(self.state.bytes());
-        if planned.iter().map(added).sum::<usize>() <= room {
-            return Ok(());
-        }
-        // A removal must always work, and its copies of shares are freed soon.
-        let counted =
-            || planned.iter().filter(|(address, op)| !self.is_essential(address) && !is_removed_shares(&op.key));
-        let freed: usize = counted().map(|(address, op)| self.freed_by(address, op)).sum();
-        if counted().map(added).sum::<usize>() <= room + freed { Ok(()) } else { Err(WriteError::MemoryFull) }
-    }
+fn freed_by(address: &Address, op: &PlannedOp, state: &State) -> usize {
+    let cell = state.document(address.as_str()).and_then(|document| document.cell(&op.key));
+    let entries = cell.into_iter().flat_map(|cell| cell.entries());
+    let replaced = entries.filter(|entry| op.supersedes.contains(&entry.dot));
+    replaced.filter_map(|entry| entry.value).map(|value| size(&op.key, value)).sum()
+}
 
-    fn freed_by(&self, address: &Address, op: &PlannedOp) -> usize {
-        let cell = self.state.document(address.as_str()).and_then(|document| document.cell(&op.key));
-        let entries = cell.into_iter().flat_map(|cell| cell.entries());
-        let replaced = entries.filter(|entry| op.supersedes.contains(&entry.dot));
-        replaced.filter_map(|entry| entry.value).map(|value| size(&op.key, value)).sum()
-    }
-
-    /// True if the cluster needs this document to keep running, or to finish the work that it has accepted.
-    fn is_essential(&self, address: &Address) -> bool {
-        match address.collection() {
-            collection if Property::Bulk.holds_for(collection) => self.state.is_visible(address.as_str()),
-            collection => collections::find(collection).is_some(),
-        }
+/// True if the cluster needs this document to keep running, or to finish the work that it has accepted.
+fn is_essential(address: &Address, state: &State) -> bool {
+    match address.collection() {
+        collection if Property::Bulk.holds_for(collection) => state.is_visible(address.as_str()),
+        collection => collections::find(collection).is_some(),
     }
 }
 

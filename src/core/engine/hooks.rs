@@ -3,6 +3,9 @@
 //! The hooks work only with debug assertions, so that one build runs every mutant. In a release build, the compiler
 //! removes them. A cargo feature would not be safe: any crate of a build could turn it on for all others.
 
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+
 /// True if this build can plant bugs.
 pub const ENABLED: bool = cfg!(debug_assertions);
 
@@ -11,16 +14,26 @@ pub const ENABLED: bool = cfg!(debug_assertions);
 pub struct Hooks {
     mutant: Option<Mutant>,
     rare: u8,
-    rng: u64,
+    dice: Dice,
     indexes: &'static [(&'static str, &'static [&'static str])],
     is_version_0_2: bool,
+}
+
+/// The state of a random generator. It is atomic only so that a part needs no write access to its settings.
+#[derive(Debug, Default)]
+struct Dice(AtomicU64);
+
+impl Clone for Dice {
+    fn clone(&self) -> Self {
+        Self(AtomicU64::new(self.0.load(Relaxed)))
+    }
 }
 
 impl Hooks {
     /// Some code paths are always allowed but rarely needed. `rare / 256` is the probability of taking such a path. If
     /// `rare` is 0, the path is taken only when it is needed.
     pub fn new(mutant: Option<Mutant>, rare: u8, seed: u64) -> Self {
-        Self { mutant, rare, rng: seed, ..Self::default() }
+        Self { mutant, rare, dice: Dice(AtomicU64::new(seed)), ..Self::default() }
     }
 
     /// Gives indexes to collections whose schemas declare none. This hook also works in a release build.
@@ -56,13 +69,14 @@ impl Hooks {
 
     /// True if a test wants the rare path to be taken this time.
     #[inline(always)]
-    pub fn rare(&mut self) -> bool {
+    pub fn rare(&self) -> bool {
         if !ENABLED || self.rare == 0 {
             return false;
         }
         // A multiplier of Steele and Vigna for 64-bit congruential generators; the upper bits are good enough here.
-        self.rng = self.rng.wrapping_mul(0xd134_2543_de82_ef95).wrapping_add(1);
-        ((self.rng >> 56) as u8) < self.rare
+        let next = self.dice.0.load(Relaxed).wrapping_mul(0xd134_2543_de82_ef95).wrapping_add(1);
+        self.dice.0.store(next, Relaxed);
+        ((next >> 56) as u8) < self.rare
     }
 }
 
@@ -186,7 +200,7 @@ mutants! {
     MetricsShareAge, "metrics-share-age", "each metric of a worker counts as fresh if any of its metrics is";
     EndedReplicaForgotten, "ended-replica-forgotten", "the row of a replica without entries is dropped from the clock";
     EndedReplicaSealed, "ended-replica-sealed", "late writes of a replica without entries count as seen";
-    EstateUnclaimed, "estate-unclaimed", "a start takes over the counter shares on its disk without asking a quorum";
+    SharesUnclaimed, "shares-unclaimed", "a start takes over the counter shares on its disk without asking a quorum";
     CrashedShareInherited, "crashed-share-inherited", "a start takes over the counter share of a replica that crashed";
     BaseUnchecked, "base-unchecked", "a new link compares only the newest rows, and takes the older ones as equal";
     DifferenceOnlyRaises, "difference-only-raises", "the clock of a catch-up cannot be lower than that of its request";

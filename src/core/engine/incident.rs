@@ -3,7 +3,6 @@
 
 use serde::Serialize;
 
-use super::{Now, Replica};
 use crate::clock::{NodeId, ReplicaId};
 
 /// An abnormal event that an operator should know about.
@@ -162,18 +161,6 @@ impl Incident {
     /// True if this node keeps refusing the writes of a replica after the incident.
     pub(super) fn lasts(&self) -> bool {
         matches!(self, Self::Fenced { .. } | Self::Discarded { .. } | Self::Forked { .. } | Self::Forged { .. })
-    }
-}
-
-impl Replica {
-    /// True if this node refuses the batches of a replica because of a fork or a forged signature.
-    pub fn is_frozen(&self, replica: &ReplicaId) -> bool {
-        self.state.replica_table.slot(replica).is_some_and(|slot| self.frozen.contains_key(&slot))
-    }
-
-    /// The time by which the host's clock is behind this node's timestamps. `None` within the allowed skew.
-    pub fn clock_behind_ms(&self, now: Now) -> Option<u64> {
-        self.hybrid.behind_ms(now.wall_ms)
     }
 }
 

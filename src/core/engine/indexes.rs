@@ -10,8 +10,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use super::conflicts::collection_of;
-use super::{Mutant, Replica};
+use super::conflicts::{Conflicts, Documents, collection_of};
+use super::hooks::Hooks;
+use super::schemas::Schemas;
+use super::state::State;
+use super::{Config, Mutant};
 use crate::document::{Document, Schema};
 use crate::query::{Index, Key, Path, Reader, Source};
 
@@ -33,12 +36,13 @@ pub struct FieldIndex {
     pub index: Index,
 }
 
+/// The indexes of all collections.
 #[derive(Debug, Default)]
-pub(super) struct Indexes {
+pub struct Indexes {
     tables: BTreeMap<Box<str>, Table>,
     /// True if a table is new. A small collection then gets its indexes in the same step.
     has_new: bool,
-    /// The approximate size of the documents that wait for [`Replica::index_touched`].
+    /// The approximate size of the documents that wait for [`Indexes::index_touched`].
     group_bytes: usize,
     dropped: Vec<Dropped>,
     /// Counts the steps that changed an index.
@@ -69,195 +73,202 @@ struct Pending {
 /// An index that is freed in portions. Freeing a million keys at once would stop the node for too long.
 struct Dropped(Box<dyn Iterator<Item = ()> + Send + Sync>);
 
-impl Replica {
+/// Indexing takes the touched documents from the state. It changes no cell.
+pub(super) struct Context<'a> {
+    pub config: &'a Config,
+    pub schemas: &'a Schemas,
+    pub conflicts: &'a Conflicts,
+    pub state: &'a mut State,
+}
+
+impl Indexes {
     /// The indexes of a collection that a search may use. Empty while they are behind, so call
-    /// [`Replica::index_recent`] first.
-    pub fn indexes(&self, collection: &str) -> &[FieldIndex] {
-        let is_settled = !self.has_touched();
-        let is_ready = |table: &&Table| is_settled && !table.has_work() && !self.conflicts.is_behind_in(&table.prefix);
-        self.indexes.tables.get(collection).filter(is_ready).map_or(&[], |table| &table.indexes)
+    /// [`Replica::index_recent`](super::Replica::index_recent) first.
+    pub fn of(&self, collection: &str, documents: Documents<'_>) -> &[FieldIndex] {
+        let is_settled = !has_touched(documents.state);
+        let is_ready =
+            |table: &&Table| is_settled && !table.has_work() && !documents.conflicts.is_behind_in(&table.prefix);
+        self.tables.get(collection).filter(is_ready).map_or(&[], |table| &table.indexes)
     }
 
     /// True if the indexes of a collection lack only recent writes. [`Replica::index_recent`] then has work to do.
-    pub fn lacks_recent(&self, collection: &str) -> bool {
-        let few = self.config.limits.indexed_at_once;
+    pub fn lacks_recent(&self, collection: &str, documents: Documents<'_>) -> bool {
+        let few = documents.config.limits.indexed_at_once;
         let is_near = |table: &&Table| table.built_to.is_none() && table.pending.numbers.len() <= few;
-        self.indexes.tables.get(collection).filter(is_near).is_some_and(|table| table.has_work() || self.has_touched())
-    }
-
-    /// Indexes one portion of the recent writes, for a search of this collection. Call this only between two steps.
-    pub fn index_recent(&mut self, collection: &str) {
-        let mut left = self.index_touched();
-        let mut tables = std::mem::take(&mut self.indexes.tables);
-        if let Some(table) = tables.get_mut(collection) {
-            self.indexes.version += 1;
-            self.index_pending(table, &mut left);
-            table.set_staged();
-        }
-        self.indexes.tables = tables;
-    }
-
-    fn has_touched(&self) -> bool {
-        self.state.touched.as_ref().is_some_and(|touched| !touched.is_empty())
+        self.tables
+            .get(collection)
+            .filter(is_near)
+            .is_some_and(|table| table.has_work() || has_touched(documents.state))
     }
 
     /// All indexes by collection, also those that are behind. The simulator checks them.
-    pub fn all_indexes(&self) -> impl Iterator<Item = (&str, &[FieldIndex])> {
-        self.indexes.tables.iter().map(|(collection, table)| (&**collection, &table.indexes[..]))
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &[FieldIndex])> {
+        self.tables.iter().map(|(collection, table)| (&**collection, &table.indexes[..]))
     }
 
     /// Returns true if this document waits to be indexed, so its keys may be out of date.
-    pub fn awaits_indexing(&self, name: &str, number: u32) -> bool {
+    pub fn awaits(&self, name: &str, number: u32, documents: Documents<'_>) -> bool {
         let awaits =
             |table: &Table| table.pending.contains(number) || table.built_to.as_deref().is_some_and(|last| name > last);
-        let is_touched = self.state.touched.iter().flatten().any(|(_, touched)| *touched == number);
-        is_touched
-            || self.conflicts.is_waiting(name)
-            || self.indexes.tables.get(collection_of(name)).is_some_and(awaits)
+        let is_touched = documents.state.touched.iter().flatten().any(|(_, touched)| *touched == number);
+        is_touched || documents.conflicts.is_waiting(name) || self.tables.get(collection_of(name)).is_some_and(awaits)
     }
 
     /// Changes whenever an index may have changed.
-    pub fn index_version(&self) -> u64 {
-        self.indexes.version
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Indexes one portion of the recent writes, for a search of this collection. Call this only between two steps.
+    pub(super) fn index_recent(&mut self, collection: &str, cx: &mut Context<'_>) {
+        let mut left = self.index_touched(cx);
+        if let Some(table) = self.tables.get_mut(collection) {
+            self.version += 1;
+            index_pending(table, &mut left, cx);
+            table.set_staged();
+        }
     }
 
     /// Declares the indexes of all collections, after a start.
-    pub(super) fn declare_all_indexes(&mut self) {
-        let with_schema = self.schemas.active().map(|(collection, _)| collection);
-        let collections: Vec<String> = with_schema.chain(self.config.hooks.indexed()).map(str::to_owned).collect();
-        collections.iter().for_each(|collection| self.declare_indexes(collection));
+    pub(super) fn declare_all(&mut self, cx: &mut Context<'_>) {
+        let with_schema = cx.schemas.active().map(|(collection, _)| collection);
+        let collections: Vec<String> = with_schema.chain(cx.config.hooks.indexed()).map(str::to_owned).collect();
+        collections.iter().for_each(|collection| self.declare(collection, cx));
     }
 
     /// Follows a change of a schema. All documents are read again, because a new type can change their values.
-    pub(super) fn declare_indexes(&mut self, collection: &str) {
-        let schema = self.schemas.of(collection).0.clone();
+    pub(super) fn declare(&mut self, collection: &str, cx: &mut Context<'_>) {
+        let schema = cx.schemas.of(collection).0.clone();
         let names: Vec<&str> = match &schema.index[..] {
-            [] => self.config.hooks.indexes(collection, self.schema_hash(collection)).to_vec(),
+            [] => cx.config.hooks.indexes(collection, cx.schemas.hash(collection)).to_vec(),
             declared => declared.iter().map(String::as_str).collect(),
         };
-        let Table { indexes: mut old, pending, .. } = self.indexes.tables.remove(collection).unwrap_or_default();
+        let Table { indexes: mut old, pending, .. } = self.tables.remove(collection).unwrap_or_default();
         let keep_or_create = |path: Path| match old.iter().position(|index| index.path == path) {
             Some(at) => old.swap_remove(at),
             None => FieldIndex { path, index: Index::default() },
         };
         let indexes: Vec<FieldIndex> = names.into_iter().map(Path::dotted).map(keep_or_create).collect();
-        self.indexes.dropped.extend(old.into_iter().map(|old| Dropped(Box::new(old.index.dismantle()))));
+        self.dropped.extend(old.into_iter().map(|old| Dropped(Box::new(old.index.dismantle()))));
         if !indexes.is_empty() {
             let (prefix, built_to) = (format!("{collection}/"), Some("".into()));
             let table = Table { prefix, schema, indexes, built_to, pending, staged: Vec::new() };
-            self.indexes.tables.insert(collection.into(), table);
-            self.state.touched.get_or_insert_default();
-            self.indexes.has_new = true;
-        } else if self.indexes.tables.is_empty() {
-            self.state.touched = None;
+            self.tables.insert(collection.into(), table);
+            cx.state.touched.get_or_insert_default();
+            self.has_new = true;
+        } else if self.tables.is_empty() {
+            cx.state.touched = None;
         }
     }
 
     /// Indexes one portion of the documents that changed since the last call. The others become pending. Returns the
     /// unused part of the portion.
-    fn index_touched(&mut self) -> usize {
-        let mut left = self.config.limits.indexed_at_once;
-        let Some(mut touched) = self.state.touched.take() else { return left };
-        let mut tables = std::mem::take(&mut self.indexes.tables);
+    fn index_touched(&mut self, cx: &mut Context<'_>) -> usize {
+        let mut left = cx.config.limits.indexed_at_once;
+        let Some(mut touched) = cx.state.touched.take() else { return left };
         for group in touched.chunk_by(|a, b| collection_of(&a.0) == collection_of(&b.0)) {
-            let Some(table) = tables.get_mut(collection_of(&group[0].0)) else { continue };
-            self.indexes.version += 1;
+            let Some(table) = self.tables.get_mut(collection_of(&group[0].0)) else { continue };
+            self.version += 1;
             for &(_, number) in group {
                 match left {
                     0 => table.pending.push(number),
-                    _ => left = left.saturating_sub(self.index_document(table, number)),
+                    _ => left = left.saturating_sub(index_document(table, number, cx)),
                 }
             }
             table.set_staged();
         }
-        self.indexes.group_bytes = 0;
+        self.group_bytes = 0;
         touched.clear();
-        touched.shrink_to(self.config.limits.indexed_at_once);
-        (self.indexes.tables, self.state.touched) = (tables, Some(touched));
+        touched.shrink_to(cx.config.limits.indexed_at_once);
+        cx.state.touched = Some(touched);
         left
     }
 
     /// Does the indexing that is due at the end of a step. Call this after the changed documents were checked.
-    pub(super) fn index_if_due(&mut self) {
-        let Some(touched) = &self.state.touched else { return };
-        let last = touched.last().and_then(|(_, number)| self.state.numbered(*number));
-        self.indexes.group_bytes += last.map_or(0, |(_, document)| document.live_bytes());
-        if touched.len() >= self.config.limits.indexed_together || self.indexes.group_bytes >= GROUP_BYTES_MAX {
-            self.index_touched();
+    pub(super) fn index_if_due(&mut self, cx: &mut Context<'_>) {
+        let Some(touched) = &cx.state.touched else { return };
+        let last = touched.last().and_then(|(_, number)| cx.state.numbered(*number));
+        self.group_bytes += last.map_or(0, |(_, document)| document.live_bytes());
+        if touched.len() >= cx.config.limits.indexed_together || self.group_bytes >= GROUP_BYTES_MAX {
+            self.index_touched(cx);
         }
         // Extra ticks would change the simulator's runs. So its own indexes catch up in every step instead.
-        if std::mem::take(&mut self.indexes.has_new) || self.config.hooks.indexed().next().is_some() {
-            self.index_backlog();
+        if std::mem::take(&mut self.has_new) || cx.config.hooks.indexed().next().is_some() {
+            self.index_backlog(cx);
         }
     }
 
-    /// True if [`Replica::index_backlog`] has work to do.
-    pub(super) fn has_index_backlog(&self) -> bool {
+    /// True if [`Indexes::index_backlog`] has work to do.
+    pub(super) fn has_backlog(&self, hooks: &Hooks) -> bool {
         let is_due = |table: &Table| table.has_work() && !table.schema.index.is_empty();
-        let is_simulated = self.config.hooks.indexed().next().is_some();
-        !is_simulated && !self.indexes.dropped.is_empty() || self.indexes.tables.values().any(is_due)
+        let is_simulated = hooks.indexed().next().is_some();
+        !is_simulated && !self.dropped.is_empty() || self.tables.values().any(is_due)
     }
 
     /// Does one portion of the remaining work.
-    pub(super) fn index_backlog(&mut self) {
-        let mut left = self.config.limits.indexed_at_once;
-        if self.indexes.dropped.last_mut().is_some_and(|dropped| dropped.0.nth(left).is_none()) {
-            self.indexes.dropped.pop();
+    pub(super) fn index_backlog(&mut self, cx: &mut Context<'_>) {
+        let mut left = cx.config.limits.indexed_at_once;
+        if self.dropped.last_mut().is_some_and(|dropped| dropped.0.nth(left).is_none()) {
+            self.dropped.pop();
         }
-        let mut tables = std::mem::take(&mut self.indexes.tables);
-        for table in tables.values_mut().filter(|table| table.has_work()) {
-            self.indexes.version += 1;
-            self.index_pending(table, &mut left);
-            self.build(table, &mut left);
+        for table in self.tables.values_mut().filter(|table| table.has_work()) {
+            self.version += 1;
+            index_pending(table, &mut left, cx);
+            build(table, &mut left, cx);
             table.set_staged();
         }
-        self.indexes.tables = tables;
     }
+}
 
-    fn index_pending(&self, table: &mut Table, left: &mut usize) {
-        while *left > 0
-            && let Some(number) = table.pending.pop()
-        {
-            *left = left.saturating_sub(self.index_document(table, number));
-        }
+fn index_pending(table: &mut Table, left: &mut usize, cx: &Context<'_>) {
+    while *left > 0
+        && let Some(number) = table.pending.pop()
+    {
+        *left = left.saturating_sub(index_document(table, number, cx));
     }
+}
 
-    fn build(&self, table: &mut Table, left: &mut usize) {
-        let Some(last) = table.built_to.take() else { return };
-        let mut done = &last;
-        for (name, number) in self.state.numbers(&table.prefix, Some(&last)) {
-            if *left == 0 {
-                table.built_to = Some(done.clone());
-                return;
-            }
-            *left = left.saturating_sub(self.index_document(table, number));
-            done = name;
+fn build(table: &mut Table, left: &mut usize, cx: &Context<'_>) {
+    let Some(last) = table.built_to.take() else { return };
+    let mut done = &last;
+    for (name, number) in cx.state.numbers(&table.prefix, Some(&last)) {
+        if *left == 0 {
+            table.built_to = Some(done.clone());
+            return;
         }
+        *left = left.saturating_sub(index_document(table, number, cx));
+        done = name;
     }
+}
 
-    /// Stages the keys of one document, or its removal. Returns the cost, in plain fields.
-    fn index_document(&self, table: &mut Table, number: u32) -> usize {
-        if table.staged.len() >= STAGED_MAX {
-            table.set_staged();
-        }
-        let Some((name, document)) = self.state.numbered(number).filter(|(name, _)| name.starts_with(&table.prefix))
-        else {
-            if !self.config.hooks.planted(Mutant::IndexKeepsDeleted) {
-                table.staged.extend(table.indexes.iter().map(|_| (number, None)));
-            }
-            return 1;
-        };
-        // Resolving is slow. Detection caches the result and then indexes the document again, so wait for that.
-        if self.conflicts.is_waiting(name) {
-            return 1;
-        }
-        let resolve = |name: &str, document: &Document| self.show(name, document);
-        let source = Source { schema: &table.schema, replica_table: &self.state.replica_table, resolve: &resolve };
-        let reader = Reader::new(source, name, document);
-        table.staged.extend(table.indexes.iter().map(|field| (number, Some(reader.index_key(&field.path)))));
-        let resolving = if reader.was_resolved() { document.pages().len() * CONTESTED_COST } else { 0 };
-        table.indexes.len() + reader.decoded_bytes() / BYTES_PER_COST + resolving
+/// Stages the keys of one document, or its removal. Returns the cost, in plain fields.
+fn index_document(table: &mut Table, number: u32, cx: &Context<'_>) -> usize {
+    if table.staged.len() >= STAGED_MAX {
+        table.set_staged();
     }
+    let Some((name, document)) = cx.state.numbered(number).filter(|(name, _)| name.starts_with(&table.prefix)) else {
+        if !cx.config.planted(Mutant::IndexKeepsDeleted) {
+            table.staged.extend(table.indexes.iter().map(|_| (number, None)));
+        }
+        return 1;
+    };
+    // Resolving is slow. Detection caches the result and then indexes the document again, so wait for that.
+    if cx.conflicts.is_waiting(name) {
+        return 1;
+    }
+    let resolve = |name: &str, document: &Document| {
+        Documents { config: cx.config, state: cx.state, schemas: cx.schemas, conflicts: cx.conflicts }
+            .show(name, document)
+    };
+    let source = Source { schema: &table.schema, replica_table: &cx.state.replica_table, resolve: &resolve };
+    let reader = Reader::new(source, name, document);
+    table.staged.extend(table.indexes.iter().map(|field| (number, Some(reader.index_key(&field.path)))));
+    let resolving = if reader.was_resolved() { document.pages().len() * CONTESTED_COST } else { 0 };
+    table.indexes.len() + reader.decoded_bytes() / BYTES_PER_COST + resolving
+}
+
+fn has_touched(state: &State) -> bool {
+    state.touched.as_ref().is_some_and(|touched| !touched.is_empty())
 }
 
 impl Table {
@@ -306,21 +317,20 @@ impl fmt::Debug for Dropped {
 mod tests {
     use serde_json::json;
 
-    use crate::engine::test_cluster::TestCluster;
+    use super::*;
+    use crate::engine::fixture::Fixture;
+    use crate::engine::replica::lend;
 
     #[test]
     fn a_step_indexes_fewer_documents_if_their_fields_are_large() {
         for (list, is_built_at_once) in [(vec![0; 1], true), (vec![0; 1_900], false)] {
-            let mut cluster = TestCluster::new(1);
-            (0..40).for_each(|n| cluster.put(0, &format!("c/{n}"), json!({ "x": list })));
-            let replica = &mut cluster.nodes[0].replica;
-            let index = ["x.a", "x.b"]
-                .map(|name| super::FieldIndex { path: super::Path::dotted(name), index: super::Index::default() });
+            let (mut node, mut indexes) = (Fixture::new(1), Indexes::default());
+            (0..40).for_each(|n| node.put(&format!("c/{n}"), json!({ "x": list })));
+            let index = ["x.a", "x.b"].map(|name| FieldIndex { path: Path::dotted(name), index: Index::default() });
             let (prefix, built_to) = ("c/".to_owned(), Some("".into()));
-            let table = super::Table { prefix, built_to, indexes: index.into(), ..Default::default() };
-            replica.indexes.tables.insert("c".into(), table);
-            replica.index_backlog();
-            assert_eq!(!replica.indexes("c").is_empty(), is_built_at_once);
+            indexes.tables.insert("c".into(), Table { prefix, built_to, indexes: index.into(), ..Default::default() });
+            indexes.index_backlog(&mut lend!(indexes, node));
+            assert_eq!(!indexes.of("c", lend!(documents, node)).is_empty(), is_built_at_once);
         }
     }
 }

@@ -2,12 +2,12 @@
 //!
 //! An increment may replace another replica's share only if two things hold:
 //!
-//! - **The share is final, and this node has it.** At a clean stop, a replica stops counting and adds itself to the
-//!   *estate* on its disk. After a crash, peers may have a later share than the disk, so that share stays.
-//! - **Nobody else takes it over.** A disk can be copied or rolled back. So a replica first claims the estate: a quorum
-//!   changes the field `heir` of the member's document, if it still has the value that the estate names.
+//! - **The share is final, and this node has it.** At a clean stop, a replica stops counting and adds itself to a
+//!   list of stopped replicas on its disk. After a crash, peers may have a later share than the disk, so that share stays.
+//! - **Nobody else takes it over.** A disk can be copied or rolled back. So a replica first claims the list: a quorum
+//!   changes the field `heir` of the member's document, if it still has the value that the list names.
 //!
-//! No write waits for the claim. Without a quorum, the estate passes on to the next start.
+//! No write waits for the claim. Without a quorum, the list passes on to the next start.
 
 use std::collections::BTreeSet;
 
@@ -15,19 +15,20 @@ use serde::{Deserialize, Serialize};
 
 use super::consensus::lock::RequestId;
 use super::consensus::{FieldsChange, FieldsOutcome, QuorumReply, QuorumRequestId, QuorumResult};
+use super::context::Context;
 use super::disk::persist::{Tree, WriteBatch};
-use super::members::member;
+use super::members::MembershipView;
 use super::write::WriteError;
-use super::{Mutant, Now, Replica};
+use super::{Mutant, Now};
 use crate::clock::{Dot, Slot};
 use crate::crdt::{Value, counter};
 use crate::document::codec::encode_serde;
 use crate::document::{Address, CellRef, PlannedOp, removed_shares};
 
-/// The key of the estate's row.
-pub(super) const ESTATE: &[u8] = b"estate";
+/// The key of the row with the [`StoppedReplicas`].
+pub(super) const STOPPED: &[u8] = b"estate";
 const HEIR: &str = "heir";
-/// A smaller estate is not worth a decision.
+/// A shorter list is not worth a decision.
 const CLAIMED_MIN: usize = 3;
 /// The row has at most 20 KB. The shares of older replicas stay as they are.
 const REPLICAS_MAX: usize = 4_096;
@@ -36,7 +37,7 @@ const RETRY_MS: u64 = 5_000;
 
 /// The replicas that have counted and then stopped cleanly on this disk.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Estate {
+pub(super) struct StoppedReplicas {
     slots: BTreeSet<u32>,
     /// The last known value of [`HEIR`]. No value is set twice, so only one claim can name it successfully.
     heir: Option<Vec<u8>>,
@@ -46,7 +47,7 @@ pub(super) struct Estate {
 
 #[derive(Debug, Default)]
 pub(super) struct Inheritance {
-    estate: Estate,
+    stopped: StoppedReplicas,
     claim: Claim,
     retry_ms: u64,
     has_counted: bool,
@@ -59,104 +60,107 @@ enum Claim {
     #[default]
     Open,
     Asked(QuorumRequestId),
-    /// After a refusal, the estate is empty.
+    /// After a refusal, the list is empty.
     Answered,
 }
 
 impl Inheritance {
-    pub fn new(estate: Estate) -> Self {
-        Self { estate, ..Self::default() }
+    pub fn new(stopped: StoppedReplicas) -> Self {
+        Self { stopped, ..Self::default() }
     }
 
     pub fn take_rows(&mut self, rows: &mut WriteBatch) {
         if std::mem::take(&mut self.is_unsaved) {
-            rows.put(Tree::Quarantine, ESTATE, encode_serde(&self.estate));
-        }
-    }
-}
-
-impl Replica {
-    /// Call this at a clean stop, before the last commit. From now on, writes to counters fail.
-    pub fn stop_counting(&mut self, now: Now) {
-        self.inheritance.has_stopped = true;
-        if self.inheritance.has_counted || self.inheritance.claim == Claim::Answered {
-            self.save_estate();
-            self.settle(now);
+            rows.put(Tree::Quarantine, STOPPED, encode_serde(&self.stopped));
         }
     }
 
-    fn save_estate(&mut self) {
-        let Inheritance { estate: Estate { slots, .. }, has_counted, is_unsaved, .. } = &mut self.inheritance;
-        slots.retain(|slot| self.state.has_entries_of(Slot(*slot)));
-        slots.extend(has_counted.then_some(self.slot.0));
+    /// Call this at a clean stop, before the last commit. From now on, writes to counters fail. Returns true if
+    /// it has asked for a commit.
+    pub fn stop_counting(&mut self, cx: &mut Context<'_>) -> bool {
+        self.has_stopped = true;
+        let has_changed = self.has_counted || self.claim == Claim::Answered;
+        if has_changed {
+            self.save(cx);
+        }
+        has_changed
+    }
+
+    fn save(&mut self, cx: &mut Context<'_>) {
+        let Inheritance { stopped: StoppedReplicas { slots, .. }, has_counted, is_unsaved, .. } = self;
+        slots.retain(|slot| cx.state.has_entries_of(Slot(*slot)));
+        slots.extend(has_counted.then_some(cx.own.slot.0));
         if slots.len() > REPLICAS_MAX {
             slots.pop_first();
         }
         *is_unsaved = true;
-        self.persistence.touch();
+        cx.out.commit.touch();
     }
 
-    pub(super) fn claim_estate_if_due(&mut self, now: Now) {
-        let Inheritance { estate, claim: Claim::Open, retry_ms, has_stopped: false, .. } = &self.inheritance else {
-            return;
-        };
-        if estate.slots.len() < CLAIMED_MIN || now.mono_ms() < *retry_ms || !self.has_caught_up() || !self.has_quorum()
-        {
-            return;
+    /// The claim that is due. Ask a quorum for this change of the own member document, and call [`Self::on_asked`].
+    pub fn claim_if_due(&mut self, membership: MembershipView<'_>, now: Now) -> Option<FieldsChange> {
+        let is_open = self.claim == Claim::Open && !self.has_stopped && self.stopped.slots.len() >= CLAIMED_MIN;
+        if !is_open || now.mono_ms() < self.retry_ms || !membership.has_caught_up() || !membership.has_quorum() {
+            return None;
         }
-        let incarnation = self.id.incarnation.0;
-        let change = FieldsChange {
-            tests: vec![(HEIR.into(), estate.heir.clone())],
+        self.retry_ms = now.mono_ms() + RETRY_MS;
+        let incarnation = membership.own.id.incarnation.0;
+        Some(FieldsChange {
+            tests: vec![(HEIR.into(), self.stopped.heir.clone())],
             set: vec![(HEIR.into(), Some(Value::Str(hex::encode(incarnation)).encode()))],
             ..FieldsChange::read(RequestId(u128::from_le_bytes(incarnation)))
-        };
-        self.inheritance.retry_ms = now.mono_ms() + RETRY_MS;
-        let name = format!("{}/{}", member::COLLECTION, self.id.node);
-        self.inheritance.claim = Claim::Asked(self.ask_fields(&name, change, now));
+        })
     }
 
-    /// Returns true if this is the answer to the claim.
-    pub(super) fn on_estate_claimed(&mut self, id: QuorumRequestId, answer: &QuorumResult) -> bool {
-        let Inheritance { estate, claim, has_stopped, .. } = &mut self.inheritance;
+    pub fn on_asked(&mut self, id: QuorumRequestId) {
+        self.claim = Claim::Asked(id);
+    }
+
+    /// Returns true if this is the answer to the claim. `recovery`: see `Consensus::last_recovery`.
+    pub fn on_answer(&mut self, id: QuorumRequestId, answer: &QuorumResult, recovery: u64) -> bool {
+        let Inheritance { stopped, claim, has_stopped, .. } = self;
         if *claim != Claim::Asked(id) {
             return false;
         }
         *claim = Claim::Open;
-        // A stopped replica is in the estate already. It must not get into a second one with another heir.
+        // A stopped replica is in the list already. It must not get into a second one with another heir.
         if let (Ok(QuorumReply::Fields(verdict)), false) = (answer, *has_stopped) {
-            let recovery = self.consensus.last_recovery();
-            if verdict.outcome != FieldsOutcome::Done || estate.recovery != recovery {
-                estate.slots.clear();
+            if verdict.outcome != FieldsOutcome::Done || stopped.recovery != recovery {
+                stopped.slots.clear();
             }
-            (estate.heir, estate.recovery) = (verdict.guard.fields.get(HEIR).map(<[u8]>::to_vec), recovery);
+            (stopped.heir, stopped.recovery) = (verdict.guard.fields.get(HEIR).map(<[u8]>::to_vec), recovery);
             *claim = Claim::Answered;
         }
         true
     }
 
     /// Adds the inherited shares of each written counter to this replica's share, which then replaces them.
-    pub(super) fn take_over_shares(&mut self, planned: &mut [(&Address, PlannedOp)]) -> Result<(), WriteError> {
+    pub fn take_over_shares(
+        &mut self,
+        planned: &mut [(&Address, PlannedOp)],
+        cx: &mut Context<'_>,
+    ) -> Result<(), WriteError> {
         if !planned.iter().any(|(_, op)| op.value.as_deref().is_some_and(Value::is_count)) {
             return Ok(());
         }
-        if self.inheritance.has_stopped {
+        if self.has_stopped {
             return Err(WriteError::Stopping);
         }
-        self.inheritance.has_counted = true;
-        if self.config.hooks.planted(Mutant::CrashedShareInherited) {
-            self.save_estate();
+        self.has_counted = true;
+        if cx.config.planted(Mutant::CrashedShareInherited) {
+            self.save(cx);
         }
-        let Inheritance { estate, claim, .. } = &self.inheritance;
-        if *claim != Claim::Answered && !self.config.hooks.planted(Mutant::EstateUnclaimed) {
+        let Inheritance { stopped, claim, .. } = &*self;
+        if *claim != Claim::Answered && !cx.config.planted(Mutant::SharesUnclaimed) {
             return Ok(());
         }
-        let is_inherited = |dot: &Dot| estate.slots.contains(&dot.slot().0);
+        let is_inherited = |dot: &Dot| stopped.slots.contains(&dot.slot().0);
         let replaced = planned.iter().flat_map(|(_, op)| op.supersedes.iter().copied());
         let mut replaced = BTreeSet::from_iter(replaced.filter(is_inherited));
         // Only the last op on a cell may take them, because the plans of later ops would not know of it.
         for (address, op) in planned.iter_mut().rev() {
             let Some(share) = op.value.as_mut().filter(|value| Value::is_count(value)) else { continue };
-            let Some(document) = self.state.document(address.as_str()) else { continue };
+            let Some(document) = cx.state.document(address.as_str()) else { continue };
             // The copies of removed shares name their replicas. They would not count against the heir's share.
             let is_free = |cell: &CellRef<'_>| {
                 cell.valued().any(|entry| is_inherited(&entry.dot)) && !removed_shares::exist_for(document, &op.key)
@@ -166,7 +170,7 @@ impl Replica {
                 if let Some(sum) = entry.value.and_then(|inherited| counter::add_shares(share, inherited)) {
                     *share = sum;
                     op.supersedes.push(entry.dot);
-                    self.tally.shares_inherited += 1;
+                    cx.out.tally.shares_inherited += 1;
                 }
             }
         }

@@ -2,12 +2,12 @@
 //!
 //! | | |
 //! |---|---|
-//! | [`replica`], [`io`] | the struct, its inputs and its outputs |
+//! | [`replica`], [`io`] | the struct that owns the parts below; its inputs and its outputs |
+//! | `config`, `context`, `outbox` | what a part gets, and what it gives back |
 //! | [`state`], [`index`], [`fingerprint`] | the documents, an index of their dots, and their digest |
-//! | [`write`](mod@write), [`own`] | local writes, and the documents that a node writes about itself |
+//! | [`write`](mod@write), `growth` | local writes, and their limit in memory |
 //! | [`session`] | the tokens with which clients read their own writes on any node |
 //! | [`inheritance`] | merges the counter shares of earlier starts |
-//! | [`expiry`] | deletes documents after their time to live |
 //! | [`message`], [`wire`] | the messages between nodes, and how they carry clocks |
 //! | [`gossip`] | new batches on their way to every node |
 //! | [`sync`] | catch-up and repair between two nodes |
@@ -19,7 +19,7 @@
 //! | [`past`] | the link to the archive, and when a past time is final |
 //! | [`audit`] | a hash chain of findings and decisions |
 //! | [`disk`] | the log, the rows of the store, and removal of old data |
-//! | [`checkpoint`] | files with the whole state, and starting a new cluster from them |
+//! | [`checkpoint`] | files with the whole state |
 //! | [`keys`], [`incident`], [`arrivals`] | signatures, incidents, ages of ops |
 //! | [`limits`], [`timing`], [`hooks`] | bounds, durations, planted bugs |
 //!
@@ -28,11 +28,12 @@
 pub mod arrivals;
 pub mod audit;
 pub mod checkpoint;
+mod config;
 pub mod conflicts;
 pub mod consensus;
+mod context;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod disk;
-pub(crate) mod expiry;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod fingerprint;
 pub(crate) mod gossip;
@@ -48,8 +49,7 @@ pub mod limits;
 pub mod members;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod message;
-#[allow(missing_docs, reason = "only our own crates use it")]
-pub mod own;
+mod outbox;
 pub mod partition;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod past;
@@ -65,15 +65,21 @@ pub mod write;
 
 #[cfg(test)]
 mod cluster_tests;
+#[cfg(test)]
+mod fixture;
+#[cfg(test)]
+mod part_tests;
 #[doc(hidden)]
 pub mod test_cluster;
 
+pub use config::Config;
 pub use disk::rows::{LoadError, Loaded, Loader};
 pub use hooks::Mutant;
 pub use incident::Incident;
 pub use io::{Event, Input, LinkId, Now, Output, Ticket};
 pub use limits::Limits;
-pub use replica::{Config, Replica};
+pub use outbox::Tally;
+pub use replica::{Replica, own};
 pub use sync::pace::Progress;
 pub use sync::{chunk, iblt};
 pub use write::Awaited;

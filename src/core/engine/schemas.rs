@@ -7,15 +7,13 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::conflicts::collection_of;
-use super::members::fence;
-use super::{Event, Now, Replica};
 use crate::conflict::advisor::TrainedModel;
 use crate::conflict::detect::across;
 use crate::conflict::{ConflictDetector, Policies, Policy};
-use crate::document::address::split_name;
 use crate::document::builtin::{builtins, in_force};
 use crate::document::collections::Property;
 use crate::document::{CellKey, DocumentView, Schema};
+use crate::history::archive::Omitted;
 
 /// The collection that holds the declared schemas.
 pub const COLLECTION: &str = "schemas";
@@ -42,14 +40,14 @@ pub enum Origin {
 
 /// The documents that must be checked for conflicts again.
 #[derive(Debug)]
-enum ToCheck {
+pub(super) enum ToCheck {
     Nothing,
     Collection(String),
     Everything,
 }
 
 impl ToCheck {
-    fn and(self, other: Self) -> Self {
+    pub fn and(self, other: Self) -> Self {
         match (self, other) {
             (ToCheck::Nothing, other) | (other, ToCheck::Nothing) => other,
             (ToCheck::Collection(a), ToCheck::Collection(b)) if a == b => ToCheck::Collection(a),
@@ -67,19 +65,19 @@ pub struct Schemas {
     /// The detector of each collection that has a schema.
     detectors: BTreeMap<Box<str>, Arc<ConflictDetector>>,
     default_detector: Arc<ConflictDetector>,
-    pub(super) policies: Policies,
+    policies: Policies,
     /// The collections that have rules, and the collections that these rules read.
-    pub(super) with_rules: BTreeSet<Box<str>>,
+    with_rules: BTreeSet<Box<str>>,
     /// The collections that have renamed fields.
-    pub(super) with_renames: BTreeSet<Box<str>>,
+    with_renames: BTreeSet<Box<str>>,
     /// The collections with new names or defaults, until watchers have been told about all their documents.
-    pub(super) reshaped: BTreeSet<Box<str>>,
+    reshaped: BTreeSet<Box<str>>,
     /// The hash of each declared schema.
     hashes: BTreeMap<Box<str>, u64>,
     /// `None`: no model was trained, and the advisor is off.
-    pub(super) advisor: Option<Arc<TrainedModel>>,
-    /// See [`Replica::rule_changes`].
-    pub(super) changes: u64,
+    advisor: Option<Arc<TrainedModel>>,
+    /// See [`Schemas::rule_changes`].
+    changes: u64,
 }
 
 impl Default for Schemas {
@@ -143,7 +141,89 @@ impl Schemas {
         self.detectors.iter().filter(|(_, detector)| looks(detector)).map(|(name, _)| name.clone()).collect()
     }
 
-    fn declare(&mut self, collection: &str, schema: Option<(Schema, u64)>) {
+    /// The hash of the schema that is declared for a collection, or 0.
+    pub fn hash(&self, collection: &str) -> u64 {
+        self.hashes.get(collection).copied().unwrap_or_default()
+    }
+
+    /// The policies in use.
+    pub fn policies(&self) -> &Policies {
+        &self.policies
+    }
+
+    /// The number of times that a schema, a policy or the advisor's model changed since the start, or a vote timed
+    /// out. Such a change can affect the values that readers see, even if nobody wrote to the document.
+    pub fn rule_changes(&self) -> u64 {
+        self.changes
+    }
+
+    /// The current model of the advisor. `None`: the advisor is off.
+    pub fn advisor(&self) -> Option<&Arc<TrainedModel>> {
+        self.advisor.as_ref()
+    }
+
+    /// Returns true if the schema declares the field of a cell, or declares no fields at all. Only a planted bug uses
+    /// this.
+    pub(super) fn declares(&self, document: &str, key: &[u8]) -> bool {
+        let schema = self.of(collection_of(document)).0;
+        let field = CellKey::decode(key).map_or("", |key| key.field);
+        field.is_empty() || schema.fields.is_empty() || schema.field(field).is_some()
+    }
+
+    /// The fields that today's schemas declare with `history = false`.
+    pub fn omitted_fields(&self) -> Omitted {
+        let mut omitted = Omitted::default();
+        for (collection, schema) in self.active() {
+            let fields = schema.fields.iter().filter(|(_, field)| !field.has_history);
+            fields.flat_map(|(field, _)| schema.names(field)).for_each(|field| omitted.insert(collection, field));
+        }
+        omitted
+    }
+
+    /// True if the collection has rules, or if the rules of another collection read it.
+    pub(super) fn is_under_rules(&self, collection: &str) -> bool {
+        self.with_rules.contains(collection)
+    }
+
+    pub(super) fn with_renames(&self) -> &BTreeSet<Box<str>> {
+        &self.with_renames
+    }
+
+    /// The collections with new names or defaults, until [`Schemas::forget_reshaped`] is called.
+    pub(super) fn reshaped(&self) -> &BTreeSet<Box<str>> {
+        &self.reshaped
+    }
+
+    pub(super) fn forget_reshaped(&mut self) {
+        self.reshaped.clear();
+    }
+
+    pub(super) fn count_rule_change(&mut self) {
+        self.changes += 1;
+    }
+
+    pub(super) fn set_policy(&mut self, policy: &str, view: Option<DocumentView>) {
+        match definition(view).and_then(|text| Policy::parse(&text).ok()) {
+            Some(definition) => self.policies.put(policy, definition),
+            None => self.policies.remove(policy),
+        }
+    }
+
+    /// A model from a newer version may not parse here. Then the advisor is off on this node.
+    pub(super) fn set_advisor(&mut self, view: Option<DocumentView>) {
+        self.advisor = definition(view).and_then(|text| TrainedModel::parse(&text).ok()).map(Arc::new);
+    }
+
+    /// Policies may depend on the number of members.
+    pub(super) fn set_members(&mut self, members: usize) -> ToCheck {
+        let has_changed = std::mem::replace(&mut self.policies.members, members) != members;
+        if has_changed && !self.policies.is_empty() { ToCheck::Everything } else { ToCheck::Nothing }
+    }
+
+    /// Follows a change of the document `schemas/<collection>`.
+    pub(super) fn declare(&mut self, collection: &str, view: Option<DocumentView>) {
+        // The types of the system's own collections are fixed, even if somebody wrote a schema for them.
+        let schema = view.filter(|_| !Property::System.holds_for(collection)).and_then(|it| declared(&it));
         let before = self.of(collection).0.clone();
         match schema {
             Some((schema, hash)) => {
@@ -184,147 +264,6 @@ fn collections_with_rules(detectors: &BTreeMap<Box<str>, Arc<ConflictDetector>>)
     with_rules.flat_map(|(name, detector)| across::looks_at(detector).map(Box::from).chain([name.clone()])).collect()
 }
 
-impl Replica {
-    /// The current schema of a collection.
-    pub fn schema(&self, collection: &str) -> (&Arc<Schema>, Origin) {
-        self.schemas.of(collection)
-    }
-
-    /// The hash of the schema that is declared for a collection, or 0.
-    pub fn schema_hash(&self, collection: &str) -> u64 {
-        self.schemas.hashes.get(collection).copied().unwrap_or_default()
-    }
-
-    /// The policies in use.
-    pub fn policies(&self) -> &Policies {
-        &self.schemas.policies
-    }
-
-    /// The number of times that a schema, a policy or the advisor's model changed since the start, or a vote timed
-    /// out. Such a change can affect the values that readers see, even if nobody wrote to the document.
-    pub fn rule_changes(&self) -> u64 {
-        self.schemas.changes
-    }
-
-    /// The detector of a collection. It finds and resolves the conflicts of the collection's documents.
-    pub fn detector(&self, collection: &str) -> Arc<ConflictDetector> {
-        self.schemas.detector(collection)
-    }
-
-    /// The current model of the advisor. `None`: the advisor is off.
-    pub fn advisor(&self) -> Option<&Arc<TrainedModel>> {
-        self.schemas.advisor.as_ref()
-    }
-
-    /// The current fields of a document. `None` if the document is hidden.
-    pub fn view(&self, name: &str) -> Option<DocumentView> {
-        self.show(name, self.state.document(name)?)
-    }
-
-    /// Returns true if the schema declares the field of a cell, or declares no fields at all. Only a planted bug uses
-    /// this.
-    pub(super) fn declares(&self, document: &str, key: &[u8]) -> bool {
-        let schema = self.schemas.of(collection_of(document)).0;
-        let field = CellKey::decode(key).map_or("", |key| key.field);
-        field.is_empty() || schema.fields.is_empty() || schema.field(field).is_some()
-    }
-
-    fn definition(&self, name: &str) -> Option<String> {
-        let view = self.view(name)?;
-        view.fields.get(DEFINITION).map(|json| json.to_string())
-    }
-
-    fn reread_schema(&mut self, collection: &str, name: &str) {
-        // The types of the system's own collections are fixed, even if somebody wrote a schema for them.
-        let schema = self.view(name).filter(|_| !Property::System.holds_for(collection)).and_then(|it| declared(&it));
-        self.schemas.declare(collection, schema);
-        self.declare_indexes(collection);
-    }
-
-    fn reread_policy(&mut self, policy: &str, name: &str) {
-        match self.definition(name).and_then(|text| Policy::parse(&text).ok()) {
-            Some(definition) => self.schemas.policies.put(policy, definition),
-            None => self.schemas.policies.remove(policy),
-        }
-    }
-
-    fn reread_advisor(&mut self, name: &str) {
-        // A model from a newer version may not parse here. Then the advisor is off on this node.
-        let trained_model = self.definition(name).and_then(|text| TrainedModel::parse(&text).ok());
-        self.schemas.advisor = trained_model.map(Arc::new);
-    }
-
-    /// Reads all documents that the engine itself uses. Runs when the node starts.
-    pub(super) fn reread_system_documents(&mut self, now: Now) {
-        for collection in [super::members::member::COLLECTION, COLLECTION, POLICIES, ADVISOR, fence::COLLECTION] {
-            let names: Vec<_> = self.state.collection(collection).map(|(name, _)| name.clone()).collect();
-            names.iter().for_each(|name| drop(self.reread(name, now)));
-        }
-        self.detect_in_all(now);
-        self.declare_all_indexes();
-    }
-
-    /// Counts the members again, because policies may depend on their number.
-    fn recount_members(&mut self) -> ToCheck {
-        let members = self.members.present().count();
-        if std::mem::replace(&mut self.schemas.policies.members, members) == members || self.schemas.policies.is_empty()
-        {
-            return ToCheck::Nothing;
-        }
-        ToCheck::Everything
-    }
-
-    /// Reads a changed document, if the engine uses it. Returns the documents that must now be checked for conflicts
-    /// again.
-    fn reread(&mut self, name: &str, now: Now) -> ToCheck {
-        match split_name(name) {
-            Some((super::members::member::COLLECTION, _)) => {
-                self.reread_member(name, now);
-                self.recount_members()
-            }
-            Some((fence::COLLECTION, _)) => {
-                self.reread_fence(name, now);
-                ToCheck::Nothing
-            }
-            Some((COLLECTION, collection)) => {
-                self.reread_schema(collection, name);
-                ToCheck::Collection(collection.to_owned())
-            }
-            Some((POLICIES, policy)) => {
-                self.reread_policy(policy, name);
-                ToCheck::Everything
-            }
-            Some((ADVISOR, ADVISOR_MODEL)) => {
-                self.reread_advisor(name);
-                ToCheck::Everything
-            }
-            _ => ToCheck::Nothing,
-        }
-    }
-
-    /// Emits the names of the changed documents. Before that, the engine reads those that it uses itself.
-    pub(super) fn tell_changes(&mut self, now: Now) {
-        let mut changed = self.state.take_changed();
-        if changed.is_empty() {
-            if self.state.has_unsifted() {
-                self.detect_in_changed(&[], now);
-            }
-            return;
-        }
-        let mut to_check = ToCheck::Nothing;
-        for name in &changed {
-            to_check = to_check.and(self.reread(name, now));
-            self.record_document(name, now);
-        }
-        self.schemas.changes += u64::from(!matches!(to_check, ToCheck::Nothing));
-        match &to_check {
-            ToCheck::Nothing => {}
-            ToCheck::Collection(collection) => self.queue_detection(Some(collection)),
-            ToCheck::Everything => self.queue_detection(None),
-        }
-        self.detect_in_changed(&changed, now);
-        // A join may change a document many times. Only consecutive duplicates are removed.
-        changed.dedup();
-        self.emit(Event::Changed(changed));
-    }
+fn definition(view: Option<DocumentView>) -> Option<String> {
+    view?.fields.get(DEFINITION).map(|json| json.to_string())
 }

@@ -16,8 +16,11 @@ use std::str::FromStr;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
+use super::arrivals::Arrivals;
 use super::limits::TOKEN_REPLICAS_MAX;
-use super::{Mutant, Replica};
+use super::members::MembershipView;
+use super::state::State;
+use super::{Config, Mutant};
 use crate::clock::{Clock, Dot, ReplicaId, ReplicaTable};
 use crate::crdt::named::named;
 use crate::document::Document;
@@ -142,8 +145,16 @@ impl Entry {
     }
 }
 
-/// In these methods, `stable` is a recent result of [`Replica::stable`].
-impl Replica {
+/// Makes and checks session tokens. In its methods, `stable` is a recent result of [`MembershipView::stable`].
+#[derive(Clone, Copy, Debug)]
+pub struct Sessions<'a> {
+    pub(super) membership: MembershipView<'a>,
+    pub(super) config: &'a Config,
+    pub(super) state: &'a State,
+    pub(super) arrivals: &'a Arrivals,
+}
+
+impl Sessions<'_> {
     /// The token of a read of one document. It also covers the collection floor, because the reader sees the effect of
     /// removals whose records are gone. An absent member may still lack these removals.
     pub fn token_of(&self, document: Option<&Document>, stable: &Clock) -> SessionToken {
@@ -182,7 +193,8 @@ impl Replica {
             return SessionToken::of_read(seen, &self.state.replica_table, stable);
         }
         // While a member is away, every start adds an unstable replica. Do not visit those that cannot fit anyway.
-        let newest = [self.slot].into_iter().chain(self.state.newest_rows()).map(|slot| (slot, seen.get(slot)));
+        let newest =
+            [self.membership.own.slot].into_iter().chain(self.state.newest_rows()).map(|slot| (slot, seen.get(slot)));
         let newest = newest.filter(|(slot, seq)| *seq > stable.get(*slot)).take(TOKEN_REPLICAS_MAX + 1).collect();
         let token = SessionToken::of_read(&newest, &self.state.replica_table, stable);
         SessionToken { dropped: Some(Dropped::Reads), ..token }
@@ -200,7 +212,7 @@ impl Replica {
         if token.entries.len() <= limit {
             return;
         }
-        if self.config.hooks.planted(Mutant::SessionCutByHash) {
+        if self.config.planted(Mutant::SessionCutByHash) {
             token.entries.sort_by_key(|entry| entry.key);
             return token.entries.truncate(limit);
         }
@@ -221,7 +233,7 @@ impl Replica {
     /// True if this node may answer a client with this token. A token leaves out what every member has. So a node that
     /// returns with an old disk cannot tell by the token that it is behind, and must catch up first.
     pub fn satisfies(&self, token: &SessionToken) -> bool {
-        self.has_caught_up() && self.missing_of(token) == 0
+        self.membership.has_caught_up() && self.missing_of(token) == 0
     }
 }
 
@@ -300,8 +312,8 @@ mod tests {
             world.run(200);
             let (replica, none) = (world.replica(0), Clock::new());
             let mut token = SessionToken::of_write(&replica.id(), 1);
-            token.merge(&replica.token_of_all(&none));
-            replica.shorten_token(&mut token, &none);
+            token.merge(&replica.sessions().token_of_all(&none));
+            replica.sessions().shorten_token(&mut token, &none);
             let keys = Vec::from_iter(token.entries.iter().map(|entry| entry.key));
             assert_eq!(keys, [0, writer].map(|node| world.replica(node).id().key()));
             assert_eq!(token.dropped(), Some(Dropped::Reads));
@@ -319,7 +331,10 @@ mod tests {
         world.run(6_000);
         let replica = world.replica(0);
         assert!(replica.state().document("notes/1").is_none());
-        assert_eq!(world.replica(1).missing_of(&replica.token_of(None, &replica.stable())), 1);
+        assert_eq!(
+            world.replica(1).sessions().missing_of(&replica.sessions().token_of(None, &replica.membership().stable())),
+            1
+        );
     }
 
     #[test]

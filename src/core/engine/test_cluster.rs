@@ -277,7 +277,7 @@ impl TestCluster {
                         self.wires.entry((node, to)).or_default().push_back((link, message.to_vec()));
                     }
                 }
-                Output::Disconnect { peer, .. } if !self.replica(node).wants_link(&peer) => {
+                Output::Disconnect { peer, .. } if !self.replica(node).membership().wants_link(&peer) => {
                     self.unlink(node, (0..self.nodes.len()).find(|n| self.id(*n) == peer).unwrap());
                 }
                 Output::Disconnect { peer, reason, .. } => panic!("{node} hung up on {peer:?}: {reason}"),
@@ -358,7 +358,7 @@ impl TestCluster {
     fn dial(&mut self) {
         for a in 0..self.nodes.len() {
             for b in 0..self.nodes.len() {
-                if self.replica(a).in_tree() && self.replica(a).wants_link(&self.id(b)) {
+                if self.replica(a).membership().in_tree() && self.replica(a).membership().wants_link(&self.id(b)) {
                     self.link(a, b);
                 }
             }
@@ -366,8 +366,8 @@ impl TestCluster {
     }
 
     pub fn agree(&self) -> bool {
-        let digests = self.nodes[0].replica.digests();
-        self.nodes.iter().all(|node| node.replica.digests() == digests)
+        let digests = self.nodes[0].replica.state().digests();
+        self.nodes.iter().all(|node| node.replica.state().digests() == digests)
     }
 
     pub fn disk(&self, node: usize) -> Rows {

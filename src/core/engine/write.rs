@@ -4,8 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::conflicts::Documents;
+use super::context::Context;
+use super::inheritance::Inheritance;
+use super::members::Membership;
 use super::members::fence::FenceState;
-use super::{Incident, Mutant, Now, Replica};
+use super::{Incident, Mutant, growth};
 use crate::clock::{Clock, Dot, HybridTime, ReplicaTable, Slot};
 use crate::crdt::based::{self, Tips, Versioning};
 use crate::crdt::register;
@@ -39,10 +43,10 @@ pub enum WriteError {
         /// The state of the fence.
         state: FenceState,
     },
-    /// See [`Replica::limit_growth`].
+    /// See [`Replica::limit_growth`](super::Replica::limit_growth).
     #[error("this node has reached its memory budget, and the write would add data")]
     MemoryFull,
-    /// See [`Replica::stop_counting`].
+    /// See [`Replica::stop_counting`](super::Replica::stop_counting).
     #[error("this node is stopping: send the write to another node")]
     Stopping,
     /// The transaction exceeds the limits of a batch.
@@ -87,7 +91,7 @@ pub struct WriteSnapshot {
     next_seq: u64,
     awaits_creation: bool,
     is_gate_open: bool,
-    /// See [`Replica::rule_changes`].
+    /// See [`Schemas::rule_changes`].
     rule_changes: u64,
 }
 
@@ -101,7 +105,7 @@ pub struct Planned {
 }
 
 impl WriteSnapshot {
-    /// Plans all writes. Pass the result to [`Replica::write_planned`].
+    /// Plans all writes. Pass the result to [`Replica::write_planned`](super::Replica::write_planned).
     pub fn plan(self, writes: &[(Address, Write)]) -> Result<Planned, WriteError> {
         let drafts = Drafts::recording();
         let none = Schema::default();
@@ -123,10 +127,10 @@ impl WriteSnapshot {
 
 impl Planned {
     /// True if the ops can be applied as planned, because the documents, schemas and policies have not changed.
-    pub fn is_current(&self, replica: &Replica) -> bool {
+    pub fn is_current(&self, current: Documents<'_>) -> bool {
         let WriteSnapshot { documents, schemas, rule_changes, .. } = &self.snapshot;
-        *rule_changes == replica.rule_changes()
-            && schemas.keys().all(|address| match (documents.get(address), replica.state.document(address.as_str())) {
+        *rule_changes == current.schemas.rule_changes()
+            && schemas.keys().all(|address| match (documents.get(address), current.state.document(address.as_str())) {
                 (Some(then), Some(now)) => then.is_same(now),
                 (then, now) => then.is_none() && now.is_none(),
             })
@@ -134,7 +138,7 @@ impl Planned {
 
     /// Returns the ops, adjusted so that the first op can have the seq `next_seq`. An op can name the dots of earlier
     /// ops in the same batch, so these dots are shifted.
-    fn ops_from(mut self, next_seq: u64) -> Vec<(usize, PlannedOp)> {
+    pub(super) fn ops_from(mut self, next_seq: u64) -> Vec<(usize, PlannedOp)> {
         let (me, first) = (self.snapshot.me, self.snapshot.next_seq);
         let dots = self.ops.iter_mut().flat_map(|(_, op)| &mut op.supersedes);
         for dot in dots.filter(|dot| dot.slot() == me && dot.seq() >= first) {
@@ -225,192 +229,67 @@ pub enum Awaited {
     Members,
 }
 
-impl Replica {
-    /// Applies `writes` as one transaction: either all succeed or none does. They are visible on this node when the
-    /// call returns.
-    pub fn write(&mut self, writes: &[(Address, Write)], awaited: Awaited, now: Now) -> Result<Written, WriteError> {
-        self.write_drafted(writes, &Drafts::inline(), awaited, now)
+/// Plans and applies the writes of this node.
+#[derive(Debug)]
+pub(super) struct LocalWrites {
+    /// Write snapshots share it.
+    tips: Arc<Tips>,
+    /// See [`growth`].
+    state_bytes_max: usize,
+}
+
+impl LocalWrites {
+    pub fn new() -> Self {
+        Self { tips: Arc::default(), state_bytes_max: usize::MAX }
     }
 
-    /// Like [`Replica::write`], but uses the edits in `drafts`. Fails with [`PlanError::Undrafted`] if a slow edit is
-    /// missing there. In that case, plan the write with a [`WriteSnapshot`].
-    pub fn write_drafted(
-        &mut self,
-        writes: &[(Address, Write)],
-        drafts: &Drafts,
-        awaited: Awaited,
-        now: Now,
-    ) -> Result<Written, WriteError> {
-        let planned = self.plan_all(writes, drafts)?;
-        self.commit_all(writes, planned, awaited, now)
+    pub fn limit_growth(&mut self, state_bytes_max: usize) {
+        self.state_bytes_max = state_bytes_max;
     }
 
-    /// Applies writes that were planned on a [`WriteSnapshot`]. Call this only if [`Planned::is_current`] is true.
-    pub fn write_planned(
-        &mut self,
-        writes: &[(Address, Write)],
-        planned: Planned,
-        awaited: Awaited,
-        now: Now,
-    ) -> Result<Written, WriteError> {
-        let ops = planned.ops_from(self.own_seq() + 1);
-        self.commit_all(writes, ops, awaited, now)
-    }
-
-    fn commit_all(
-        &mut self,
-        writes: &[(Address, Write)],
-        planned: Vec<(usize, PlannedOp)>,
-        awaited: Awaited,
-        now: Now,
-    ) -> Result<Written, WriteError> {
-        if planned.is_empty() {
-            return Ok(Written { seq: None });
-        }
-        let mut planned: Vec<(&Address, PlannedOp)> = planned.into_iter().map(|(n, op)| (&writes[n].0, op)).collect();
-        if self.config.hooks.planted(Mutant::StableBase) {
-            for (address, op) in &mut planned {
-                op.value = self.with_stable_base(address, op).or(op.value.take());
-            }
-        }
-        self.take_over_shares(&mut planned)?;
-        self.check_growth(&planned)?;
-        let seq = self.commit(&planned, awaited, now)?;
-        self.settle(now);
-        Ok(Written { seq: Some(seq) })
-    }
-
-    fn with_stable_base(&self, address: &Address, op: &PlannedOp) -> Option<Vec<u8>> {
-        let state = reading::state(self.state.document(address.as_str())?.cell(&op.key)?, &self.state.replica_table);
-        let replaced = register::latest(&state.live)?;
-        based::with_stable_base(op.value.as_ref()?, replaced, self.overviews.own.stable.covers(replaced.dot))
-    }
-
-    /// Copies the documents at these addresses, so that writes can be planned on the copies.
-    pub fn write_snapshot<'a>(&self, addresses: impl Iterator<Item = &'a Address> + Clone) -> WriteSnapshot {
-        let document = |address: &Address| Some((address.clone(), self.state.document(address.as_str())?.clone()));
-        let schema = |address: &Address| (address.clone(), self.schemas.of(address.collection()).0.clone());
+    pub fn snapshot<'a>(
+        &self,
+        addresses: impl Iterator<Item = &'a Address> + Clone,
+        me: Slot,
+        documents: Documents<'_>,
+        membership: &Membership,
+    ) -> WriteSnapshot {
+        let Documents { config, state, schemas, .. } = documents;
+        let document = |address: &Address| Some((address.clone(), state.document(address.as_str())?.clone()));
+        let schema = |address: &Address| (address.clone(), schemas.of(address.collection()).0.clone());
         WriteSnapshot {
             documents: addresses.clone().filter_map(document).collect(),
             schemas: addresses.map(schema).collect(),
-            replica_table: self.state.replica_table.clone(),
-            me: self.slot,
-            stable: self.overviews.own.stable.clone(),
+            replica_table: state.replica_table.clone(),
+            me,
+            stable: membership.overview().stable.clone(),
             tips: self.tips.clone(),
-            next_seq: self.own_seq() + 1,
-            awaits_creation: self.awaits_creation(),
-            is_gate_open: self.is_gate_open(),
-            rule_changes: self.rule_changes(),
+            next_seq: state.clock.get(me) + 1,
+            awaits_creation: !config.planted(Mutant::CreationNotAwaited),
+            is_gate_open: membership.members().is_gate_open(),
+            rule_changes: schemas.rule_changes(),
         }
-    }
-
-    /// Gives the planned ops a timestamp, then applies and sends them as one transaction. Returns the last op's seq.
-    pub(super) fn commit(
-        &mut self,
-        planned: &[(&Address, PlannedOp)],
-        awaited: Awaited,
-        now: Now,
-    ) -> Result<u64, WriteError> {
-        let ops = || planned.iter().map(|(address, op)| (*address, op));
-        let is_large =
-            planned.len() > self.config.limits.batch_ops || ops().map(op_bytes).sum::<usize>() > BATCH_BYTES_MAX;
-        if is_large {
-            check_size(ops())?;
-        }
-        self.check_fence(planned.len())?;
-        let at = self.hybrid.stamp_after(self.latest_replaced(planned), now.wall_ms);
-        self.check_own_clock(now);
-        if is_large || !self.group.has_room_for(planned.len(), &self.config.limits) {
-            self.flush_group(now);
-        }
-        let is_burst = self.group.is_burst(&self.config.limits, now);
-        let seq = self.apply_own(planned, is_large, at, now);
-        self.group.prompt |= awaited == Awaited::Members;
-        if awaited != Awaited::No || !is_burst {
-            self.persistence.touch();
-        }
-        Ok(seq)
-    }
-
-    /// The latest stamp of the entries that the ops replace. In the history, a value must not end before it begins.
-    fn latest_replaced(&self, planned: &[(&Address, PlannedOp)]) -> HybridTime {
-        // Usually the clock has seen every stamp, so no cell must be read.
-        if self.hybrid.has_seen(self.state.latest) || self.config.hooks.planted(Mutant::StampBelowReplaced) {
-            return HybridTime(0);
-        }
-        let of_op = |(address, op): &(&Address, PlannedOp)| {
-            let entries = self.state.document(address.as_str())?.cell(&op.key)?.entries();
-            entries.filter(|entry| op.supersedes.contains(&entry.dot)).map(|entry| entry.at).max()
-        };
-        planned.iter().filter_map(of_op).max().unwrap_or_default()
-    }
-
-    /// Returns a stamp that separates the earlier writes of this node from its later writes.
-    pub fn next_stamp(&mut self, now: Now) -> HybridTime {
-        self.hybrid.stamp(now.wall_ms)
-    }
-
-    /// Keeps an incident raised while the host's clock is behind the timestamps that this node gives its writes.
-    fn check_own_clock(&mut self, now: Now) {
-        let is_behind = |incident: &Incident| matches!(incident, Incident::ClockBehind { .. });
-        let Some(behind_ms) = self.hybrid.behind_ms(now.wall_ms) else { return self.lift_incidents(is_behind) };
-        if !self.has_incident(is_behind) {
-            self.raise(Incident::ClockBehind { host: self.config.name.clone(), behind_ms }, now);
-        }
-    }
-
-    /// Fails if a fence forbids the next ops of this node. `more` is the number of these ops.
-    pub fn check_fence(&self, more: usize) -> Result<(), WriteError> {
-        let Some(fence) = self.fenced(more) else { return Ok(()) };
-        let (replica, seq, state) = (fence.replica.clone(), fence.seq, fence.state);
-        Err(WriteError::Fenced { replica, seq, state })
-    }
-
-    fn apply_own(&mut self, planned: &[(&Address, PlannedOp)], is_large: bool, at: HybridTime, now: Now) -> u64 {
-        let mut seq = self.state.clock.get(self.slot);
-        for (n, (address, op)) in planned.iter().enumerate() {
-            seq += 1;
-            let dot = Dot::new(self.slot, seq);
-            let op = OpRef {
-                document: address.as_str(),
-                key: &op.key,
-                value: op.value.as_deref(),
-                at,
-                supersedes: Dots::from_slice(&op.supersedes),
-            };
-            if let Some(value) = op.value.filter(|value| based::has_ancestry(value)) {
-                Arc::make_mut(&mut self.tips).note(value);
-            }
-            self.state.apply(dot, &op);
-            self.group.push(dot, &op);
-            if is_large && n + 1 == planned.len() {
-                self.seal_group(Some(&op), now);
-            }
-            if self.config.hooks.planted(Mutant::TornTransaction) {
-                self.state.clock.set(self.slot, seq);
-                self.flush_group(now);
-            }
-        }
-        self.state.clock.set(self.slot, seq);
-        self.arrivals.note(self.slot, seq, true, now);
-        self.tally.ops_written += planned.len() as u64;
-        seq
     }
 
     /// Plans the writes on the documents as they are now.
-    fn plan_all(&self, writes: &[(Address, Write)], drafts: &Drafts) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
+    pub fn plan(
+        &self,
+        writes: &[(Address, Write)],
+        drafts: &Drafts,
+        cx: &Context<'_>,
+    ) -> Result<Vec<(usize, PlannedOp)>, WriteError> {
         let basis = Basis {
-            document: &|address| self.state.document(address.as_str()),
-            schema: &|address| self.schemas.of(address.collection()).0,
-            replica_table: &self.state.replica_table,
-            me: self.slot,
-            stable: &self.overviews.own.stable,
+            document: &|address| cx.state.document(address.as_str()),
+            schema: &|address| cx.schemas.of(address.collection()).0,
+            replica_table: &cx.state.replica_table,
+            me: cx.own.slot,
+            stable: &cx.membership.overview().stable,
             tips: &self.tips,
-            next_seq: self.own_seq() + 1,
-            awaits_creation: self.awaits_creation(),
-            is_gate_open: self.is_gate_open() && !self.config.hooks.planted(Mutant::CounterSetByDifference),
+            next_seq: cx.state.clock.get(cx.own.slot) + 1,
+            awaits_creation: !cx.config.planted(Mutant::CreationNotAwaited),
+            is_gate_open: cx.membership.members().is_gate_open() && !cx.config.planted(Mutant::CounterSetByDifference),
         };
-        let planted = |mutant| self.config.hooks.planted(mutant);
+        let planted = |mutant| cx.config.planted(mutant);
         let mut ops = match planted(Mutant::ShownValueDropped) || planted(Mutant::PutLeavesHalf) {
             true => {
                 basis.plan_all(&Vec::from_iter(writes.iter().cloned().map(|(at, write)| (at, write.diff()))), drafts)?
@@ -427,14 +306,120 @@ impl Replica {
         Ok(ops)
     }
 
-    fn awaits_creation(&self) -> bool {
-        !self.config.hooks.planted(Mutant::CreationNotAwaited)
+    /// Applies the result of a plan, which must have ops. Returns the last op's seq.
+    pub fn commit_all(
+        &mut self,
+        writes: &[(Address, Write)],
+        planned: Vec<(usize, PlannedOp)>,
+        inheritance: &mut Inheritance,
+        awaited: Awaited,
+        cx: &mut Context<'_>,
+    ) -> Result<u64, WriteError> {
+        let mut planned: Vec<(&Address, PlannedOp)> = planned.into_iter().map(|(n, op)| (&writes[n].0, op)).collect();
+        if cx.config.planted(Mutant::StableBase) {
+            for (address, op) in &mut planned {
+                op.value = with_stable_base(address, op, cx).or(op.value.take());
+            }
+        }
+        inheritance.take_over_shares(&mut planned, cx)?;
+        growth::check(&planned, cx.state, self.state_bytes_max)?;
+        self.commit(&planned, awaited, cx)
     }
 
-    pub(super) fn build_on_existence(&self, document: &Document, supersedes: &mut Vec<Dot>) {
-        if self.awaits_creation() {
-            build_on_existence(document, self.slot, &self.overviews.own.stable, supersedes);
+    /// Gives the planned ops a timestamp, then applies and sends them as one transaction. Returns the last op's seq.
+    pub fn commit(
+        &mut self,
+        planned: &[(&Address, PlannedOp)],
+        awaited: Awaited,
+        cx: &mut Context<'_>,
+    ) -> Result<u64, WriteError> {
+        let ops = || planned.iter().map(|(address, op)| (*address, op));
+        let is_large =
+            planned.len() > cx.config.limits.batch_ops || ops().map(op_bytes).sum::<usize>() > BATCH_BYTES_MAX;
+        if is_large {
+            check_size(ops())?;
         }
+        cx.fences.check_write(planned.len(), cx.state)?;
+        let replaced = latest_replaced(planned, cx);
+        let at = cx.hybrid.stamp_after(replaced, cx.now.wall_ms);
+        check_own_clock(cx);
+        if is_large || !cx.group.has_room_for(planned.len(), &cx.config.limits) {
+            cx.flush_group();
+        }
+        let is_burst = cx.group.is_burst(&cx.config.limits, cx.now);
+        let seq = self.apply_own(planned, is_large, at, cx);
+        if awaited == Awaited::Members {
+            cx.group.ask_for_reports();
+        }
+        if awaited != Awaited::No || !is_burst {
+            cx.out.commit.touch();
+        }
+        Ok(seq)
+    }
+
+    fn apply_own(
+        &mut self,
+        planned: &[(&Address, PlannedOp)],
+        is_large: bool,
+        at: HybridTime,
+        cx: &mut Context<'_>,
+    ) -> u64 {
+        let mut seq = cx.state.clock.get(cx.own.slot);
+        for (n, (address, op)) in planned.iter().enumerate() {
+            seq += 1;
+            let dot = Dot::new(cx.own.slot, seq);
+            let op = OpRef {
+                document: address.as_str(),
+                key: &op.key,
+                value: op.value.as_deref(),
+                at,
+                supersedes: Dots::from_slice(&op.supersedes),
+            };
+            if let Some(value) = op.value.filter(|value| based::has_ancestry(value)) {
+                Arc::make_mut(&mut self.tips).note(value);
+            }
+            cx.state.apply(dot, &op);
+            cx.group.push(dot, &op);
+            if is_large && n + 1 == planned.len() {
+                cx.seal_group(Some(&op));
+            }
+            if cx.config.planted(Mutant::TornTransaction) {
+                cx.state.clock.set(cx.own.slot, seq);
+                cx.flush_group();
+            }
+        }
+        cx.state.clock.set(cx.own.slot, seq);
+        cx.arrivals.note(cx.own.slot, seq, true, cx.now);
+        cx.out.tally.ops_written += planned.len() as u64;
+        seq
+    }
+}
+
+fn with_stable_base(address: &Address, op: &PlannedOp, cx: &Context<'_>) -> Option<Vec<u8>> {
+    let state = reading::state(cx.state.document(address.as_str())?.cell(&op.key)?, &cx.state.replica_table);
+    let replaced = register::latest(&state.live)?;
+    based::with_stable_base(op.value.as_ref()?, replaced, cx.membership.overview().stable.covers(replaced.dot))
+}
+
+/// The latest stamp of the entries that the ops replace. In the history, a value must not end before it begins.
+fn latest_replaced(planned: &[(&Address, PlannedOp)], cx: &Context<'_>) -> HybridTime {
+    // Usually the clock has seen every stamp, so no cell must be read.
+    if cx.hybrid.has_seen(cx.state.latest) || cx.config.planted(Mutant::StampBelowReplaced) {
+        return HybridTime(0);
+    }
+    let of_op = |(address, op): &(&Address, PlannedOp)| {
+        let entries = cx.state.document(address.as_str())?.cell(&op.key)?.entries();
+        entries.filter(|entry| op.supersedes.contains(&entry.dot)).map(|entry| entry.at).max()
+    };
+    planned.iter().filter_map(of_op).max().unwrap_or_default()
+}
+
+/// Keeps an incident raised while the host's clock is behind the timestamps that this node gives its writes.
+fn check_own_clock(cx: &mut Context<'_>) {
+    let is_behind = |incident: &Incident| matches!(incident, Incident::ClockBehind { .. });
+    let Some(behind_ms) = cx.hybrid.behind_ms(cx.now.wall_ms) else { return cx.out.lift_incidents(is_behind) };
+    if !cx.out.has_incident(is_behind) {
+        cx.out.raise(Incident::ClockBehind { host: cx.config.name.clone(), behind_ms }, cx.now);
     }
 }
 
@@ -454,7 +439,7 @@ fn check_size<'a>(ops: impl Iterator<Item = (&'a Address, &'a PlannedOp)>) -> Re
 /// `supersedes`. So no node applies the write before the creation (rule R1). The write does not remove the creation,
 /// which is in another cell. Without these dots, a node could apply an increment before the document exists there. If
 /// the document were then created on that node, the increment would be lost.
-fn build_on_existence(document: &Document, me: Slot, stable: &Clock, supersedes: &mut Vec<Dot>) {
+pub(super) fn build_on_existence(document: &Document, me: Slot, stable: &Clock, supersedes: &mut Vec<Dot>) {
     let creation = document.cell(EXISTENCE_KEY).into_iter().flat_map(|cell| cell.valued()).map(|entry| entry.dot);
     // Skip stable dots, because every member has them. Skip this replica's own dots, because its ops apply in order.
     let unstable = creation.filter(|dot| dot.slot() != me && !stable.covers(*dot));

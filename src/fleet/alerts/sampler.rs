@@ -97,9 +97,14 @@ impl Sampler {
                 Incident::RolledBack { replica: of, .. }
                 | Incident::SetBack { replica: of, .. }
                 | Incident::Cloned { replica: of } => (of.0.clone(), is_new),
-                Incident::Forked { replica: of, .. } | Incident::Forged { replica: of, .. } => {
-                    (of.0.clone(), is_new || id(of).is_some_and(|id| replica.is_frozen(&id) && runs(&id)))
-                }
+                Incident::Forked { replica: of, .. } | Incident::Forged { replica: of, .. } => (
+                    of.0.clone(),
+                    is_new
+                        || id(of).is_some_and(|id| {
+                            replica.state().replica_table.slot(&id).is_some_and(|slot| replica.fences().is_frozen(slot))
+                                && runs(&id)
+                        }),
+                ),
                 Incident::Fenced { replica: of, .. } => (of.0.clone(), true),
                 Incident::Discarded { replica: of, .. } => (of.0.clone(), id(of).is_some_and(|id| runs(&id))),
                 Incident::Diverged { peer } | Incident::Mended { peer, by_majority: true, .. } => (host(peer), is_new),
@@ -121,8 +126,9 @@ impl Sampler {
             self.connected_ms.insert(*node, now.mono_ms());
         }
         self.connected_ms.retain(|_, at_ms| now.mono_ms().saturating_sub(*at_ms) < LINK_GAP_MS);
-        let members: Vec<_> = self.connected_ms.keys().filter_map(|node| Some((node, replica.peer(node)?))).collect();
-        self.marks.advance(replica.durable(), members.iter().map(|(_, peer)| &peer.durable), now.mono_ms());
+        let members: Vec<_> =
+            self.connected_ms.keys().filter_map(|node| Some((node, replica.peers().get(node)?))).collect();
+        self.marks.advance(replica.disk().durable(), members.iter().map(|(_, peer)| &peer.durable), now.mono_ms());
         for (node, peer) in members {
             let lag_ms = self.marks.lag_ms(&peer.durable, now.mono_ms());
             sample.lag_ms = sample.lag_ms.max(lag_ms);
@@ -139,12 +145,12 @@ impl Sampler {
 /// The members that have sent a heartbeat on their current link, and are not down.
 fn connected(replica: &Replica) -> impl Iterator<Item = (&NodeId, &Peer)> + Clone {
     let members = replica.members().current();
-    let peers = members.filter_map(|(node, _)| Some((node, replica.peer(node)?)));
+    let peers = members.filter_map(|(node, _)| Some((node, replica.peers().get(node)?)));
     peers.filter(|(_, peer)| peer.liveness != Liveness::Down && peer.established().is_some_and(|link| link.contacted))
 }
 
 fn partition(replica: &Replica) -> Option<Condition> {
-    let mut hosts: Vec<String> = replica.unreachable().iter().map(|node| name_of(replica, node)).collect();
+    let mut hosts: Vec<String> = replica.membership().unreachable().iter().map(|node| name_of(replica, node)).collect();
     let count = Some(hosts.len()).filter(|count| *count > 0)?;
     hosts.sort();
     hosts.truncate(NAMES_MAX);
@@ -158,7 +164,7 @@ fn partition(replica: &Replica) -> Option<Condition> {
 }
 
 fn quorum(replica: &Replica) -> Option<Condition> {
-    match replica.check_quorum() {
+    match replica.membership().check_quorum() {
         Err(QuorumError::NoQuorum { reached, voters }) => {
             let text = format!(
                 "this node reaches {reached} of {voters} voters, so it cannot grant locks, VMs or tasks. Start the \
@@ -177,14 +183,14 @@ fn quorum(replica: &Replica) -> Option<Condition> {
 
 fn not_joined(replica: &Replica) -> Option<Condition> {
     let text = "this node has not received the data of its cluster yet. `folkmoot status` shows what it waits for";
-    (replica.cluster().is_none() || !replica.has_data()).then(|| Condition::new("not_joined", text))
+    (replica.cluster().is_none() || !replica.membership().has_data()).then(|| Condition::new("not_joined", text))
 }
 
 fn lost_voters(replica: &Replica, facts: &HostFacts) -> impl Iterator<Item = Condition> {
-    let (reached, voters) = replica.voters_reached();
-    replica.ballots().gone().keys().filter(|node| replica.liveness(node) == Liveness::Down).map(move |node| {
+    let (reached, voters) = replica.membership().voters_reached();
+    replica.ballots().gone().keys().filter(|node| replica.membership().liveness(node) == Liveness::Down).map(move |node| {
         let (host, needed) = (name_of(replica, node), voters / 2 + 1);
-        let advice = if replica.has_quorum() { REPLACE } else { RECOVER };
+        let advice = if replica.membership().has_quorum() { REPLACE } else { RECOVER };
         let old_key = match facts.missed_rotation.contains(node) {
             true => "It has missed a rotation of the key, so it needs a new join string. ",
             false => "",
@@ -200,7 +206,8 @@ fn lost_voters(replica: &Replica, facts: &HostFacts) -> impl Iterator<Item = Con
 
 /// A member that is down shows no values, and `partition` names it.
 fn outdated_members(replica: &Replica) -> impl Iterator<Item = Condition> {
-    let runs = |node: &NodeId| replica.is_gate_open() && replica.liveness(node) != Liveness::Down;
+    let runs =
+        |node: &NodeId| replica.members().is_gate_open() && replica.membership().liveness(node) != Liveness::Down;
     replica.members().outdated().filter(runs).map(|node| {
         let host = name_of(replica, &node);
         let text = format!(
@@ -214,7 +221,7 @@ fn outdated_members(replica: &Replica) -> impl Iterator<Item = Condition> {
 
 fn measure_clocks(replica: &Replica, sample: &mut Sample, now: Now) {
     for (node, peer) in connected(replica) {
-        let ahead_ms = replica.clock_ahead_ms(node);
+        let ahead_ms = replica.clock_reports().clock_ahead_ms(node);
         sample.clock_ahead_ms = sample.clock_ahead_ms.max(ahead_ms);
         if let Some(id) = peer.replica.filter(|_| ahead_ms > replica.config().max_clock_skew_ms) {
             let host = name_of(replica, node);
@@ -222,7 +229,7 @@ fn measure_clocks(replica: &Replica, sample: &mut Sample, now: Now) {
             sample.conditions.push(of_incident(&incident, host));
         }
     }
-    if let Some(behind_ms) = replica.clock_behind_ms(now) {
+    if let Some(behind_ms) = replica.hybrid_clock().behind_ms(now.wall_ms) {
         let incident = Incident::ClockBehind { host: replica.config().name.clone(), behind_ms };
         sample.conditions.push(of_incident(&incident, String::new()));
     }
@@ -239,7 +246,7 @@ fn backlog(replica: &Replica) -> Option<Condition> {
 }
 
 fn storage(replica: &Replica, host: &HostFacts) -> Option<Condition> {
-    let failed = replica.storage_failed().then_some("a write to the disk failed");
+    let failed = replica.disk().storage_failed().then_some("a write to the disk failed");
     let cause = host.storage_trouble.as_deref().or(failed)?;
     Some(Condition::new("storage_failed", format!("this node cannot store writes: {cause}")))
 }

@@ -96,7 +96,7 @@ pub(super) fn write(key: &Key, entry: &Entry, id: u128) -> Write {
 /// version. The result always fits into one transaction.
 pub(super) fn cleanup(replica: &Replica, delay_ms: u64, now: Now) -> Vec<(Address, u64)> {
     // A newer value may be on its way to this node.
-    let behind_ms = replica.synced(now).map_or(u64::MAX, |synced| now.mono_ms() - synced.mono_ms());
+    let behind_ms = replica.membership().synced(now).map_or(u64::MAX, |synced| now.mono_ms() - synced.mono_ms());
     let is_over = |copy: &Listed<'_>| copy.age_ms >= copy.ttl_ms.saturating_add(delay_ms).saturating_add(behind_ms);
     let (over, others): (Vec<_>, Vec<_>) = listed(replica, now).partition(is_over);
     let names = over.iter().map(|copy| copy.name).chain(beyond(others, COPIES_MAX, COPIES_BYTES_MAX));
@@ -144,11 +144,11 @@ fn documents(replica: &Replica) -> impl Iterator<Item = (&str, &Document)> {
 }
 
 fn age_ms(replica: &Replica, document: &Document, now: Now) -> Option<u64> {
-    document.cells_of(ENTRY).filter_map(|cell| replica.cell_age_ms(cell, now)).max()
+    document.cells_of(ENTRY).filter_map(|cell| replica.arrivals().cell_age_ms(cell, now)).max()
 }
 
 fn field(replica: &Replica, document: &Document, name: &str) -> Option<Json> {
-    match FieldValue::of(document, name, replica.schema(COLLECTION).0, &replica.state().replica_table) {
+    match FieldValue::of(document, name, replica.schemas().of(COLLECTION).0, &replica.state().replica_table) {
         FieldValue::Plain(value) => Some(value),
         FieldValue::Missing | FieldValue::Contested => None,
     }

@@ -165,5 +165,5 @@ fn is_gone(here: &Replica, gone: &ReplicaId) -> bool {
     let view = here.view(&format!("{}/{}", member::COLLECTION, gone.node));
     let runs_as = view.and_then(|view| view.fields.get("replica")?.as_str()?.parse::<ReplicaId>().ok());
     let is_earlier = is_known && runs_as.is_some_and(|runs_as| runs_as != *gone);
-    is_earlier || here.liveness(&gone.node) != Liveness::Alive
+    is_earlier || here.membership().liveness(&gone.node) != Liveness::Alive
 }

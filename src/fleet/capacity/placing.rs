@@ -165,7 +165,7 @@ impl<H: Host> Capacities<H> {
             capacity.placements().0.into_iter().find(is_so)
         };
         let mut capacity = self.read(worker)?;
-        if find(&capacity).is_none() || !self.host.look(Replica::has_quorum) {
+        if find(&capacity).is_none() || !self.host.look(|replica| replica.membership().has_quorum()) {
             return Ok(None);
         }
         let (_, escrow) = self.decide(worker, |_, escrow| Ok(escrow.clone())).await?;
@@ -268,7 +268,7 @@ impl<H: Host> Capacities<H> {
     /// True if an earlier process of this host made the placement.
     pub fn is_left_behind(&self, placed: &Placed) -> bool {
         let by = placed.by.parse::<ReplicaId>();
-        placed.settled && by.is_ok_and(|by| self.host.look(|replica| replica.is_predecessor(&by)))
+        placed.settled && by.is_ok_and(|by| self.host.look(|replica| replica.membership().is_predecessor(&by)))
     }
 
     fn held(&self, worker: &str) -> Result<Arc<WorkerAccount<H::Time>>, EscrowError> {
@@ -287,13 +287,17 @@ impl<H: Host> Capacities<H> {
         // This node must first catch up with the other members. Otherwise `reclaim` would invalidate all placements
         // that this node does not know yet.
         let now = self.host.now();
-        if !self.host.look(|replica| replica.has_quorum() && replica.has_caught_up() && replica.is_up_to_date(now)) {
+        if !self.host.look(|replica| {
+            replica.membership().has_quorum()
+                && replica.membership().has_caught_up()
+                && replica.membership().is_up_to_date(now)
+        }) {
             return Ok(());
         }
         let replicas = || read.escrow.rights.keys().filter_map(|replica| replica.parse::<ReplicaId>().ok());
-        let earlier = self
-            .host
-            .look(|replica| replicas().filter(|earlier| replica.is_predecessor(earlier)).collect::<Vec<ReplicaId>>());
+        let earlier = self.host.look(|replica| {
+            replicas().filter(|earlier| replica.membership().is_predecessor(earlier)).collect::<Vec<ReplicaId>>()
+        });
         for gone in earlier {
             self.reclaim(&read.worker, gone).await?;
         }
@@ -365,9 +369,9 @@ impl<H: Host> Capacities<H> {
 fn capacity_in(replica: &Replica, worker: &str, address: &Address) -> Result<(Capacity, u64), EscrowError> {
     let missing = || EscrowError::NoWorker(worker.to_owned());
     let document = replica.state().document(address.as_str()).ok_or_else(missing)?;
-    let view = replica.show(address.as_str(), document).ok_or_else(missing)?;
+    let view = replica.documents().show(address.as_str(), document).ok_or_else(missing)?;
     let version = published(document, &replica.state().replica_table, ESCROW).map_or(0, |decided| decided.version);
-    Ok((Capacity::of(worker, &view.fields, !replica.has_quorum())?, version))
+    Ok((Capacity::of(worker, &view.fields, !replica.membership().has_quorum())?, version))
 }
 
 pub(super) fn address(worker: &str) -> Result<Address, AddressError> {

@@ -72,7 +72,10 @@ impl<'s> Entry<'s> {
 
     /// True if the time to live has ended.
     pub fn is_over(&self, replica: &Replica, now: Now) -> bool {
-        replica.state().document(self.name).is_some_and(|it| is_over(it, |field| replica.age_ms(it, field, now)))
+        replica
+            .state()
+            .document(self.name)
+            .is_some_and(|it| is_over(it, |field| replica.arrivals().age_ms(it, field, now)))
     }
 
     pub fn mark(&self) -> Mark {

@@ -26,7 +26,7 @@ pub use sides::{OneWay, Side};
 
 /// Builds the reports from all observations that this node has. The oldest partition comes first.
 pub fn partitions(replica: &Replica) -> Vec<Partition> {
-    let mut partitions = accounts(&replica.observations());
+    let mut partitions = accounts(&replica.documents().observations());
     for partition in &mut partitions {
         partition.tell_names(|node| Some(replica.members().get(node)?.name.clone()));
         partition.conflicts =

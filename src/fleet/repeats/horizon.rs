@@ -34,9 +34,11 @@ pub fn plan_expiry(replica: &Replica, retention: Retention, now: Now) -> Vec<(Ad
     let planted = |mutant| replica.config().hooks.planted(mutant);
     let surplus = (count(replica) + 1).saturating_sub(retention.clients_max);
     let surplus = if planted(Mutant::ClientsPileUp) { 0 } else { surplus };
-    let synced = replica.synced(now);
+    let synced = replica.membership().synced(now);
     let is_idle = |record: &Document| {
-        synced.and_then(|then| replica.age_ms(record, LAST, then)).is_some_and(|age| age >= retention.idle_ms)
+        synced
+            .and_then(|then| replica.arrivals().age_ms(record, LAST, then))
+            .is_some_and(|age| age >= retention.idle_ms)
     };
     // Stop at the first active client, because the horizon would end its id too.
     let oldest = replica.state().visible(RECORDS, None).take(DELETIONS_MAX).enumerate();

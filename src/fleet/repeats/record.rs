@@ -126,9 +126,10 @@ impl NumberedWrite {
 
 /// True if this node has all writes that its earlier processes sent to any member.
 fn has_earlier_writes(replica: &Replica, uptime_ms: u64, now: Now) -> bool {
-    let ahead_ms = replica.members().present().map(|member| replica.clock_ahead_ms(&member)).max().unwrap_or(0);
+    let ahead_ms =
+        replica.members().present().map(|member| replica.clock_reports().clock_ahead_ms(&member)).max().unwrap_or(0);
     let since_ms = now.wall_ms.saturating_sub(uptime_ms) + ahead_ms + IN_FLIGHT_MS;
-    replica.has_caught_up() && replica.unheard(HybridTime::from_ms(since_ms)).next().is_none()
+    replica.membership().has_caught_up() && replica.unheard(HybridTime::from_ms(since_ms)).next().is_none()
 }
 
 /// The highest of the concurrent values of a document, with the last op of its writer in this document.

@@ -160,7 +160,7 @@ impl Record {
             let report = Report::deserialize(report).ok().filter(|report| report.subject == subject)?;
             let sub = map::encode_key(FieldKind::Lww, &node);
             let cell = document.cell(&CellKey { field: REPORTS, tag: FieldKind::Map.tag(), sub: &sub }.encode())?;
-            let age_ms = replica.cell_age_ms(cell, now)?;
+            let age_ms = replica.arrivals().cell_age_ms(cell, now)?;
             // A copy of an old report would look fresh. So a report counts only if its own node wrote it.
             let mut writers = cell.valued().map(|entry| &replica.state().replica_table.id(entry.dot.slot()).node);
             let is_own = writers.all(|writer| replica.members().get(writer).is_none_or(|member| member.name == node));

@@ -117,7 +117,7 @@ impl Watcher {
         let (duty, spec, me) = (self.duty.as_mut()?, &self.record.spec, &replica.config().name);
         let Checked { answer, took_ms, was_recovering } = checked;
         let is_owner = spec.is_owner(me);
-        let is_connected = || is_owner && spec.check.is_local() || replica.has_quorum();
+        let is_connected = || is_owner && spec.check.is_local() || replica.membership().has_quorum();
         let health = match answer.outcome {
             CheckOutcome::Passed => Health::Healthy,
             outcome if outcome.is_blocked() => Health::Blocked,
@@ -182,7 +182,7 @@ impl Watcher {
             self.heard_ms + spec.takeover_ms(places.filter(|place| (1..own).contains(place)).count())
         });
         // The reports of the owner may be on their way to this node.
-        now.mono_ms() >= takeover_ms && replica.is_up_to_date(now)
+        now.mono_ms() >= takeover_ms && replica.membership().is_up_to_date(now)
     }
 }
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::consensus::decision::check_lease;
 
 use super::{Claim, TaskError, Tasks, TasksError, check_queue, check_worker};
@@ -51,7 +50,7 @@ impl<H: Host> Queue<H> {
         check_worker(worker)?;
         check_queue(&self.name)?;
         check_lease(lease).map_err(LockError::from)?;
-        self.host.look(Replica::check_quorum).map_err(DecideError::from)?;
+        self.host.look(|replica| replica.membership().check_quorum()).map_err(DecideError::from)?;
         let deadline = self.host.clock() + wait.min(WAIT_MAX);
         loop {
             // Read the change counter before trying to claim, so that every later change wakes this request.
@@ -122,7 +121,7 @@ impl<H: Host> Queue<H> {
     /// The position of this node among the members that it sees. In a contended queue, the position decides which task
     /// the node tries first.
     fn rank(&self) -> usize {
-        self.host.look(|replica| replica.neighbours().filter(|other| *other < replica.id().node).count())
+        self.host.look(|replica| replica.peers().neighbours().filter(|other| *other < replica.id().node).count())
     }
 }
 

@@ -145,7 +145,7 @@ impl QueueIndex {
         let Some(task) = task else { return self.set(address.id(), None) };
         let [age_ms, state_age_ms, queue_age_ms] = host.look(|replica| {
             let document = replica.state().document(name);
-            ["created_ms", "state", "queue"].map(|field| replica.age_ms(document?, field, now))
+            ["created_ms", "state", "queue"].map(|field| replica.arrivals().age_ms(document?, field, now))
         });
         let state_age_ms = state_age_ms.or(queue_age_ms).unwrap_or_default();
         self.set(address.id(), Some(Brief::of(&task, age_ms.unwrap_or_default(), state_age_ms, now)));

@@ -256,7 +256,7 @@ pub(super) fn read<H: Host>(host: &H, id: &str, fields: &Map<String, Json>, stal
         && let Some((field, delay_ms)) = task.delay(fields)
     {
         let (name, now) = (format!("{COLLECTION}/{id}"), host.now());
-        let age_ms = host.look(|replica| replica.age_ms(replica.state().document(&name)?, field, now));
+        let age_ms = host.look(|replica| replica.arrivals().age_ms(replica.state().document(&name)?, field, now));
         let left_ms = delay_ms.saturating_sub(age_ms.unwrap_or_default());
         task.not_before_ms = if left_ms > 0 { now.wall_ms + left_ms } else { task.not_before_ms.min(now.wall_ms) };
     }

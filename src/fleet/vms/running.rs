@@ -7,7 +7,6 @@
 use std::time::Duration;
 
 use folkmoot_core::document::{Address, AddressError, Edit};
-use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::consensus::{Decision, Lock, QuorumError, Take};
 use folkmoot_core::engine::hooks::Mutant;
 use serde_json::{Map, Value as Json};
@@ -256,7 +255,7 @@ impl<H: Host> Vms<H> {
     async fn is_unused(&self, placed: &Placed, worker: &str) -> Result<bool, EscrowError> {
         let Some((COLLECTION, id)) = placed.thing.split_once('/') else { return Ok(false) };
         let runs = self.get(id).is_ok_and(|vm| vm.running_on.contains(worker));
-        if runs || !self.host.look(Replica::has_quorum) {
+        if runs || !self.host.look(|replica| replica.membership().has_quorum()) {
             return Ok(false);
         }
         // A process may have got the lock, and then died before it marked the VM as running.

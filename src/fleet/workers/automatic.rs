@@ -36,7 +36,10 @@ impl Contact<'_> {
             let has_room = state.visible_in(COLLECTION).nth(AUTOMATIC_MAX - 1).is_none();
             return has_room.then(|| vec![self.mark(replica), Status::Active.set(), beat(now.wall_ms)]);
         }
-        let is_due = replica.age_ms(state.document(name)?, "heartbeat", now).is_none_or(|ms| ms >= ttl_ms(replica) / 3);
+        let is_due = replica
+            .arrivals()
+            .age_ms(state.document(name)?, "heartbeat", now)
+            .is_none_or(|ms| ms >= ttl_ms(replica) / 3);
         if !is_due {
             return None;
         }
@@ -55,10 +58,10 @@ impl Contact<'_> {
 
 /// True if the document is that of an automatic worker which has been silent for too long.
 pub fn is_abandoned(replica: &Replica, name: &str, document: &Document, now: Now) -> bool {
-    let Some(added_ms) = replica.age_ms(document, FIELD, now) else { return false };
-    let silent_ms = replica.age_ms(document, "heartbeat", now).unwrap_or(added_ms);
+    let Some(added_ms) = replica.arrivals().age_ms(document, FIELD, now) else { return false };
+    let silent_ms = replica.arrivals().age_ms(document, "heartbeat", now).unwrap_or(added_ms);
     silent_ms > ttl_ms(replica).saturating_mul(KEPT_TTLS)
-        && replica.show(name, document).is_some_and(|view| {
+        && replica.documents().show(name, document).is_some_and(|view| {
             let worker = Worker::of(name, &view.fields, false);
             worker.automatic && (worker.status != Status::Draining || silent_ms > DRAINED_KEPT_MS)
         })
@@ -68,12 +71,15 @@ pub fn is_abandoned(replica: &Replica, name: &str, document: &Document, now: Now
 fn node_on<'r>(replica: &'r Replica, host: &str) -> Option<&'r str> {
     let mut nodes = replica.state().visible_in(COLLECTION).filter(|(name, document)| {
         document.cells_of(HOSTNAME).next().is_some()
-            && replica.show(name, document).is_some_and(|view| view.fields.get(HOSTNAME).is_some_and(|it| it == host))
+            && replica
+                .documents()
+                .show(name, document)
+                .is_some_and(|view| view.fields.get(HOSTNAME).is_some_and(|it| it == host))
     });
     let (name, _) = nodes.next().filter(|_| nodes.next().is_none())?;
     name.split_once('/').map(|(_, id)| id)
 }
 
 fn ttl_ms(replica: &Replica) -> u64 {
-    replica.schema(COLLECTION).0.field("heartbeat").and_then(|field| field.ttl_ms).unwrap_or(u64::MAX)
+    replica.schemas().of(COLLECTION).0.field("heartbeat").and_then(|field| field.ttl_ms).unwrap_or(u64::MAX)
 }

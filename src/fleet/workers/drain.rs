@@ -31,7 +31,9 @@ pub enum Withheld {
 pub async fn admit<H: Host>(host: &H, worker: &str) -> Result<(), Withheld> {
     let (name, deadline) = (format!("{COLLECTION}/{worker}"), host.clock() + CATCH_UP_WAIT);
     let is_behind = |replica: &Replica| {
-        replica.state().is_visible(&name) && replica.has_quorum() && !replica.is_up_to_date(host.now())
+        replica.state().is_visible(&name)
+            && replica.membership().has_quorum()
+            && !replica.membership().is_up_to_date(host.now())
     };
     while host.look(is_behind) && host.clock() < deadline {
         host.sleep(LOOK).await;

@@ -82,7 +82,8 @@ pub struct Ranking {
 /// Reads the metrics of a worker, and the measurements of its host.
 pub fn read(replica: &Replica, worker: &str, fields: &Map<String, Json>, now: Now) -> BTreeMap<String, Metric> {
     let Some(document) = replica.state().document(&format!("{COLLECTION}/{worker}")) else { return BTreeMap::new() };
-    let ttl_ms = replica.schema(COLLECTION).0.field("heartbeat").and_then(|field| field.ttl_ms).unwrap_or(u64::MAX);
+    let ttl_ms =
+        replica.schemas().of(COLLECTION).0.field("heartbeat").and_then(|field| field.ttl_ms).unwrap_or(u64::MAX);
     let metric = |name: &str, value: &Json, age_ms: Option<u64>| {
         let (value, age_ms) = (value.as_f64().filter(|value| value.abs() <= VALUE_MAX)?, age_ms?);
         Some((name.to_owned(), Metric { value, age_ms, stale: age_ms > ttl_ms }))
@@ -91,18 +92,18 @@ pub fn read(replica: &Replica, worker: &str, fields: &Map<String, Json>, now: No
     let published =
         published.filter_map(|(name, at)| metric(name, at.get("value")?, age(replica, document, name, now)));
     // A host takes all measurements together, but writes only those that changed. Its uptime always changes.
-    let measured_ms = HOST_METRICS.into_iter().filter_map(|name| replica.age_ms(document, name, now)).min();
+    let measured_ms = HOST_METRICS.into_iter().filter_map(|name| replica.arrivals().age_ms(document, name, now)).min();
     // A host writes its measurements with a heartbeat. Without one, they come from an import, and their age is unknown.
-    let measured_ms = replica.age_ms(document, "heartbeat", now).and(measured_ms);
+    let measured_ms = replica.arrivals().age_ms(document, "heartbeat", now).and(measured_ms);
     let measured = HOST_METRICS.into_iter().filter_map(|name| metric(name, fields.get(name)?, measured_ms));
     published.chain(measured).collect()
 }
 
 fn age(replica: &Replica, document: &Document, name: &str, now: Now) -> Option<u64> {
     if replica.config().hooks.planted(Mutant::MetricsShareAge) {
-        return replica.age_ms(document, FIELD, now);
+        return replica.arrivals().age_ms(document, FIELD, now);
     }
-    replica.cell_age_ms(document.cell(&key_cell(FIELD, FieldKind::Lww, name))?, now)
+    replica.arrivals().cell_age_ms(document.cell(&key_cell(FIELD, FieldKind::Lww, name))?, now)
 }
 
 /// Sets the metrics in `values`, and removes those without a value. `fields` are the current fields of the worker.

@@ -229,7 +229,7 @@ impl<'a> AccessTokens<'a> {
         let lacking = || -> Vec<_> {
             let replica = self.0.inner.replica.read();
             let others = replica.members().current().filter(|(id, _)| **id != self.0.id());
-            let lacking = others.filter(|(id, _)| replica.reported_of_us(id) < seq);
+            let lacking = others.filter(|(id, _)| replica.membership().reported_of_us(id) < seq);
             lacking.map(|(id, member)| (member.name.clone(), state_of(&replica, id) == "alive")).collect()
         };
         self.0.inner.wait_until(MEMBERS_WAIT, || !lacking().iter().any(|(_, is_alive)| *is_alive)).await;

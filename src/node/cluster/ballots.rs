@@ -54,7 +54,7 @@ impl Quorum {
             changing: voters.is_some_and(|voters| voters.next.is_some()),
             voters: voters.iter().flat_map(|voters| &voters.set).map(|voter| voter.node.to_string()).collect(),
             is_voter: replica.ballots().is_voter(&self.node.inner.id.node),
-            quorum: replica.has_quorum(),
+            quorum: replica.membership().has_quorum(),
         }
     }
 

@@ -38,6 +38,6 @@ impl Members {
 
 /// `None` until the node has the data of its cluster.
 pub(crate) fn view(replica: &Replica) -> Option<GateView> {
-    let waits_for = names_of(replica, replica.gate_waits_for());
-    replica.has_data().then(|| GateView { open: replica.is_gate_open(), waits_for })
+    let waits_for = names_of(replica, replica.membership().gate_waits_for());
+    replica.membership().has_data().then(|| GateView { open: replica.members().is_gate_open(), waits_for })
 }

@@ -65,11 +65,11 @@ impl Members {
         let mut reasons = Vec::new();
         if self.keys().is_locked_out(&replica) {
             reasons.push(crate::KeysError::LockedOut.to_string());
-        } else if replica.is_written_off() {
+        } else if replica.membership().is_written_off() {
             reasons.push("this node is not a member: it was evicted, or it has left".to_owned());
         } else if replica.cluster().is_none() {
             reasons.push(NO_CLUSTER.to_owned());
-        } else if !replica.has_data() {
+        } else if !replica.membership().has_data() {
             reasons.push(CATCHING_UP.to_owned());
         }
         reasons.extend(self.node.inner.asks.stop_reason.get().cloned());
@@ -91,6 +91,6 @@ impl Members {
     pub fn member_count(&self) -> Option<usize> {
         let replica = self.node.inner.replica.read();
         let others = replica.members().present().filter(|member| *member != self.node.inner.id.node);
-        replica.has_caught_up().then(|| 1 + others.count())
+        replica.membership().has_caught_up().then(|| 1 + others.count())
     }
 }

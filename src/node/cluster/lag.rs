@@ -97,7 +97,7 @@ impl Members {
         let rows = members.iter().zip(written).map(|(&(id, member), written)| {
             let mut clock = clock_of(&replica, self.node.id(), id).cloned();
             // A member's writes can arrive before its next report. But it has everything that its process wrote.
-            let own = replica.peer(id).and_then(|peer| table.slot(peer.replica.as_ref()?));
+            let own = replica.peers().get(id).and_then(|peer| table.slot(peer.replica.as_ref()?));
             if let (Some(clock), Some(own)) = (&mut clock, own) {
                 clock.raise(own, newest.get(own));
             }
@@ -144,10 +144,10 @@ impl Members {
 
 /// The report of the voters counts only without a link, because it depends on the clocks of two hosts.
 fn last_contact_ms(replica: &Replica, id: &NodeId, now: Now) -> Option<u64> {
-    let direct = replica.peer(id).map(|peer| now.mono_ms().saturating_sub(peer.heard_ms));
-    let reported_at = Some(replica.heard_until(id).ms()).filter(|ms| *ms > 0);
+    let direct = replica.peers().get(id).map(|peer| now.mono_ms().saturating_sub(peer.heard_ms));
+    let reported_at = Some(replica.clock_reports().heard_until(id).ms()).filter(|ms| *ms > 0);
     let reported = reported_at.map(|ms| now.wall_ms.saturating_sub(ms));
-    if replica.wants_link(id) { direct.or(reported) } else { direct.into_iter().chain(reported).min() }
+    if replica.membership().wants_link(id) { direct.or(reported) } else { direct.into_iter().chain(reported).min() }
 }
 
 /// The writes that a member has, as far as the node `own` knows.
@@ -155,7 +155,7 @@ fn clock_of<'r>(replica: &'r Replica, own: NodeId, id: &NodeId) -> Option<&'r Cl
     if *id == own {
         return Some(&replica.state().clock);
     }
-    replica.peer(id).map(|peer| &peer.durable).filter(|clock| !clock.is_empty() && !is_unlinked(replica, id))
+    replica.peers().get(id).map(|peer| &peer.durable).filter(|clock| !clock.is_empty() && !is_unlinked(replica, id))
 }
 
 /// The writes that at least one member has.

@@ -81,7 +81,7 @@ impl Members {
         }
         let storage = |detail: String| LeaveError::Storage { detail };
         // After a call that failed halfway, the node is no longer a member. So skip the errors that say it is.
-        let has_begun = self.node.inner.replica.read().is_written_off();
+        let has_begun = self.node.inner.replica.read().membership().is_written_off();
         if let Some(trouble) = self.node.inner.storage_trouble() {
             return Err(if has_begun { LeaveError::NotDurable(trouble) } else { storage(trouble.to_string()) });
         }
@@ -124,7 +124,7 @@ async fn stop_when_confirmed(inner: &Runtime) -> Result<(), LeaveError> {
     let last = inner.replica.read().state().clock.clone();
     let is_confirmed = || {
         let replica = inner.replica.read();
-        let has_all = |id: NodeId| replica.peer(&id).is_some_and(|peer| peer.durable.covers_all(&last));
+        let has_all = |id: NodeId| replica.peers().get(&id).is_some_and(|peer| peer.durable.covers_all(&last));
         others(&replica).next().is_none() || others(&replica).any(has_all)
     };
     if !inner.wait_until(CONFIRM_MAX, is_confirmed).await {
@@ -149,10 +149,10 @@ fn is_vote_needed(replica: &Replica) -> bool {
 /// Fails if no member could take over the writes or the vote of this node, because members are down.
 fn check_handover(replica: &Replica) -> Result<(), LeaveError> {
     let is_cut_off = others(replica).next().is_some() && !others(replica).any(|id| is_alive(replica, &id));
-    if is_cut_off || !replica.has_caught_up() {
+    if is_cut_off || !replica.membership().has_caught_up() {
         return Err(LeaveError::CutOff);
     }
-    if is_vote_needed(replica) && others(replica).all(|id| replica.standing(&id).abstains) {
+    if is_vote_needed(replica) && others(replica).all(|id| replica.membership().standing(&id).abstains) {
         return Err(LeaveError::NoSuccessor);
     }
     let down = names_of(replica, others(replica).filter(|id| !is_alive(replica, id) && is_voter(replica, id)));
@@ -170,5 +170,5 @@ fn is_voter(replica: &Replica, node: &NodeId) -> bool {
 }
 
 fn is_alive(replica: &Replica, node: &NodeId) -> bool {
-    replica.liveness(node) == Liveness::Alive
+    replica.membership().liveness(node) == Liveness::Alive
 }

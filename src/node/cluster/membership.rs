@@ -100,7 +100,8 @@ pub(crate) async fn correct_announcement(members: Members) {
     while node.tick(&mut due).await {
         let is_foreign = |replica: &Replica| {
             let announcer = replica.view(&name).and_then(|mut view| view.fields.remove("replica"));
-            let may_announce = !replica.is_written_off() && replica.check_fence(1).is_ok();
+            let may_announce =
+                !replica.membership().is_written_off() && replica.fences().check_write(1, replica.state()).is_ok();
             may_announce && announcer.is_some_and(|announcer| announcer != own)
         };
         if is_foreign(&node.inner.replica.read()) {
@@ -120,7 +121,7 @@ pub(crate) async fn come_back(members: Members) {
             () = node.stopping() => return,
         }
         // A node that leaves must not announce itself.
-        if !node.inner.replica.read().is_written_off() || members.state.announced_api.lock().is_none() {
+        if !node.inner.replica.read().membership().is_written_off() || members.state.announced_api.lock().is_none() {
             continue;
         }
         if members.replaced_by().is_none() {
@@ -152,7 +153,7 @@ pub(crate) async fn found_with_others(members: Members) {
         // A new cluster has no members yet, so it would admit two hosts with the same name at once.
         let listed = net.seed_peers().filter(|listed| have_different_names(&node.inner.replica.read(), listed));
         let _ = node.inner.with_replica(|replica, now| {
-            looks = if replica.founds_for(listed.as_deref()) { looks + 1 } else { 0 };
+            looks = if replica.founds_for(listed.as_deref(), now) { looks + 1 } else { 0 };
             if looks == LOOKS {
                 tracing::info!("no host that this node joins has a cluster, so this node creates one");
                 replica.found(target.map_or_else(|| ClusterId(rand::random()), |target| target.draw_cluster()), now);
@@ -165,7 +166,8 @@ pub(crate) async fn found_with_others(members: Members) {
 fn have_different_names(replica: &Replica, peers: &[NodeId]) -> bool {
     let mut owners = BTreeMap::from([(replica.config().name.as_str(), None)]);
     // A list can name one peer by several addresses.
-    let is_owner = |id| replica.peer(id).is_some_and(|peer| *owners.entry(&peer.name).or_insert(Some(id)) == Some(id));
+    let is_owner =
+        |id| replica.peers().get(id).is_some_and(|peer| *owners.entry(&peer.name).or_insert(Some(id)) == Some(id));
     peers.iter().all(is_owner)
 }
 
@@ -173,7 +175,7 @@ fn have_different_names(replica: &Replica, peers: &[NodeId]) -> bool {
 pub(crate) fn shared_names(replica: &Replica) -> BTreeMap<&str, Vec<NodeId>> {
     let mut names: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
     for (id, member) in replica.members().current() {
-        if replica.liveness(id) == Liveness::Alive {
+        if replica.membership().liveness(id) == Liveness::Alive {
             names.entry(&member.name).or_default().push(*id);
         }
     }
@@ -185,11 +187,13 @@ impl Members {
     /// The live member that took over this node's name, if this node was evicted.
     pub(crate) fn replaced_by(&self) -> Option<NodeId> {
         let replica = self.node.inner.replica.read();
-        if !replica.is_written_off() {
+        if !replica.membership().is_written_off() {
             return None;
         }
-        let mut others =
-            replica.members().present().filter(|id| *id != self.node.id() && !replica.unreachable().contains(id));
+        let mut others = replica
+            .members()
+            .present()
+            .filter(|id| *id != self.node.id() && !replica.membership().unreachable().contains(id));
         others.find(|id| replica.members().get(id).is_some_and(|member| *member.name == *self.node.inner.name))
     }
 
@@ -197,8 +201,9 @@ impl Members {
     fn yield_name(&self) {
         let peers = self.node.inner.effects.net.as_ref().map(|net| net.peers()).unwrap_or_default();
         let replica = self.node.inner.replica.read();
-        let has_name =
-            |id: &NodeId| replica.peer(id).is_some_and(|it| it.link.is_some() && it.name == self.node.inner.name);
+        let has_name = |id: &NodeId| {
+            replica.peers().get(id).is_some_and(|it| it.link.is_some() && it.name == self.node.inner.name)
+        };
         if let Some(by) = peers.iter().map(|info| info.peer).filter(|id| *id < self.node.id()).find(has_name) {
             self.node.inner.refused.send_replace(Some(Refusal::NameTaken { name: self.node.inner.name.clone(), by }));
         }
@@ -226,10 +231,11 @@ impl Members {
     async fn stays_refused(&self, owner: NodeId) -> bool {
         for _ in 0..NAME_RETRIES {
             let refusals = self.node.inner.refused.subscribe();
-            let _ = self.node.inner.with_replica(|replica, _| replica.greet_all());
+            let _ = self.node.inner.with_replica(|replica, now| replica.greet_all(now));
             tokio::time::sleep(NAME_RETRY_PAUSE).await;
             // A peer that is cut off from the owner may have admitted this node.
-            let is_connected = self.node.inner.replica.read().peer(&owner).is_some_and(|peer| peer.link.is_some());
+            let is_connected =
+                self.node.inner.replica.read().peers().get(&owner).is_some_and(|peer| peer.link.is_some());
             if !is_connected && !refusals.has_changed().unwrap_or_default() {
                 self.node.inner.refused.send_replace(None);
                 return false;
@@ -294,14 +300,15 @@ impl Members {
 
     fn is_alone_and_joins(&self) -> bool {
         let replica = self.node.inner.replica.read();
-        let is_alone = replica.neighbour_count() == 0 && replica.members().present().all(|id| id == self.node.id());
+        let is_alone =
+            replica.peers().neighbours().count() == 0 && replica.members().present().all(|id| id == self.node.id());
         is_alone && replica.config().joins
     }
 
     /// See [`Cluster::evict`].
     pub async fn evict(&self, member: NodeId, by: &str) -> Result<(), EvictError> {
         let (request, now) = (self.node.draw(), self.node.now());
-        let (address, change) = self.node.inner.replica.read().plan_eviction(&member, by, request, now)?;
+        let (address, change) = self.node.inner.replica.read().membership().plan_eviction(&member, by, request, now)?;
         if self.node.inner.is_stopping() {
             return Err(DecideError::ShuttingDown.into());
         }
@@ -310,7 +317,7 @@ impl Members {
         self.node
             .to_end(async move {
                 let outcome = node.inner.ask(|replica, now| replica.ask_fields(address.as_str(), change, now)).await;
-                let agreed = node.inner.replica.read().agreed_to_evict(&outcome);
+                let agreed = node.inner.replica.read().membership().agreed_to_evict(&outcome);
                 agreed.map_err(|error| match error {
                     NotAgreed::Quorum(error) => DecideError::Quorum(error),
                     NotAgreed::Held { holder, token } => DecideError::Held { address: address.clone(), holder, token },
@@ -339,8 +346,8 @@ impl Quorum {
             if now_at != version {
                 return Err(RecoverError::Changed { given: version, now: now_at });
             }
-            let (reached, voters) = replica.voters_reached();
-            if replica.has_quorum() {
+            let (reached, voters) = replica.membership().voters_reached();
+            if replica.membership().has_quorum() {
                 return Err(RecoverError::NotLost { reached, voters });
             }
             let own = Voter { node: self.node.id(), store: replica.ballots().store() };
@@ -415,12 +422,14 @@ impl Members {
 
 /// The state of a member that has not left.
 pub(crate) fn state_of(replica: &Replica, id: &NodeId) -> &'static str {
-    if is_unlinked(replica, id) { "unlinked" } else { liveness_name(replica.liveness(id)) }
+    if is_unlinked(replica, id) { "unlinked" } else { liveness_name(replica.membership().liveness(id)) }
 }
 
 /// In a large cluster, a node connects only to some members. The others are unlinked, unless they are down.
 pub(crate) fn is_unlinked(replica: &Replica, id: &NodeId) -> bool {
-    replica.link_liveness(id) == Liveness::Down && !replica.wants_link(id) && !replica.unreachable().contains(id)
+    replica.membership().link_liveness(id) == Liveness::Down
+        && !replica.membership().wants_link(id)
+        && !replica.membership().unreachable().contains(id)
 }
 
 pub(crate) fn liveness_name(liveness: Liveness) -> &'static str {

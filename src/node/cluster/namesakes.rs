@@ -72,11 +72,11 @@ impl Members {
 
     fn unreachable_namesakes(&self) -> Vec<NodeId> {
         let replica = self.node.inner.replica.read();
-        if !replica.is_up_to_date(self.node.now()) {
+        if !replica.membership().is_up_to_date(self.node.now()) {
             return Vec::new();
         }
         let is_namesake =
             |id: &&NodeId| replica.members().get(id).is_some_and(|member| *member.name == *self.node.inner.name);
-        replica.unreachable().iter().filter(is_namesake).copied().collect()
+        replica.membership().unreachable().iter().filter(is_namesake).copied().collect()
     }
 }

@@ -91,7 +91,8 @@ impl Replicas {
         limit: usize,
     ) -> Result<(Vec<Replica>, Option<String>), Broken> {
         let replica = self.node.inner.replica.read_intact()?;
-        let mut all: Vec<Replica> = replica.replicas().map(|status| shown(&replica, status)).collect();
+        let mut all: Vec<Replica> =
+            replica.fences().replicas(replica.state()).map(|status| shown(&replica, status)).collect();
         all.retain(|replica| of.is_none_or(|of| replica.node == of || replica.name == of));
         all.retain(|replica| after.is_none_or(|after| replica.id.as_str() > after));
         all.sort_by(|a, b| a.id.cmp(&b.id));
@@ -113,8 +114,11 @@ impl Replicas {
 
     fn status(&self, id: &str) -> Result<ReplicaStatus, FenceError> {
         let replica = self.node.inner.replica.read();
-        let mut found: Vec<_> =
-            replica.replicas().filter(|status| incarnation(&status.replica).starts_with(id)).collect();
+        let mut found: Vec<_> = replica
+            .fences()
+            .replicas(replica.state())
+            .filter(|status| incarnation(&status.replica).starts_with(id))
+            .collect();
         match (found.pop(), found.len()) {
             (Some(only), 0) if !id.is_empty() => Ok(only),
             (Some(_), more) => Err(FenceError::Ambiguous { id: id.to_owned(), count: more + 1 }),
@@ -191,7 +195,7 @@ impl Replicas {
 }
 
 fn shown(replica: &engine::Replica, status: ReplicaStatus) -> Replica {
-    let ReplicaStatus { replica: id, seq, fence, told, quarantine } = status;
+    let ReplicaStatus { replica: id, seq, fence, reported, quarantine } = status;
     let name = replica.members().get(&id.node).map(|member| member.name.clone()).unwrap_or_default();
     let aside =
         Aside { batches: quarantine.batches as u64, bytes: quarantine.bytes as u64, dropped: quarantine.dropped };
@@ -199,7 +203,7 @@ fn shown(replica: &engine::Replica, status: ReplicaStatus) -> Replica {
     let is_announced = member.is_some_and(|member| member.fields.get("replica") == Some(&id.to_string().into()));
     // If a node restarts while it is fenced, its member document still names the fenced replica.
     let current = is_announced && fence.as_ref().is_none_or(|fence| fence.state == FenceState::Released);
-    Replica { id: incarnation(&id), node: id.node.to_string(), name, current, seq, fence, told, aside }
+    Replica { id: incarnation(&id), node: id.node.to_string(), name, current, seq, fence, told: reported, aside }
 }
 
 fn incarnation(replica: &ReplicaId) -> String {

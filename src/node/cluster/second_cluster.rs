@@ -119,8 +119,12 @@ fn claims(replica: &Replica) -> Vec<(Claim, SocketAddr)> {
     let Some(cluster) = replica.cluster() else { return Vec::new() };
     let mut claims = Vec::new();
     // In a large cluster, the claims of a member's neighbours are enough.
-    for member in
-        replica.unreachable().iter().filter(|id| replica.wants_link(id)).filter_map(|id| replica.members().get(id))
+    for member in replica
+        .membership()
+        .unreachable()
+        .iter()
+        .filter(|id| replica.membership().wants_link(id))
+        .filter_map(|id| replica.members().get(id))
     {
         let claim = Claim::new(cluster, &member.name);
         claims.extend(Claim::sockets(&member.addresses).into_iter().map(|to| (claim, to)));

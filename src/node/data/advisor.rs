@@ -130,7 +130,7 @@ impl Advisor {
     }
 
     fn model(&self) -> Option<Arc<TrainedModel>> {
-        self.node.inner.replica.read().advisor().cloned()
+        self.node.inner.replica.read().schemas().advisor().cloned()
     }
 
     async fn activate(
@@ -147,7 +147,7 @@ impl Advisor {
     /// Asks the advisor about a current conflict. The advisor does not have to be the resolver of that conflict.
     pub fn explain(&self, id: &str) -> Result<AdvisorExplanation, AdvisorError> {
         let replica = self.node.inner.replica.read();
-        let trained_model = replica.advisor().ok_or(AdvisorError::Off)?;
+        let trained_model = replica.schemas().advisor().ok_or(AdvisorError::Off)?;
         let conflict = replica.conflicts().get(id).ok_or_else(|| AdvisorError::NoConflict(id.to_owned()))?;
         let register = of_conflict(conflict, contested(&replica, &conflict.document));
         let register = register.ok_or_else(|| AdvisorError::OfRule(id.to_owned()))?;
@@ -192,7 +192,8 @@ impl Advisor {
     }
 
     fn trained(&self, by: &str, mut recorded: Vec<Recorded>) -> Result<TrainedModel, AdvisorError> {
-        let version = self.node.inner.replica.read().advisor().map_or(0, |trained_model| trained_model.version) + 1;
+        let version =
+            self.node.inner.replica.read().schemas().advisor().map_or(0, |trained_model| trained_model.version) + 1;
         let (decisions, habits) = told(&mut recorded, usize::MAX);
         let model = train(&decisions)?;
         let evaluation = evaluation(&mut recorded);
@@ -229,7 +230,7 @@ impl Advisor {
         }
         let (document, field) = (fields.get("document")?.as_str()?, fields.get("field")?.as_str()?);
         let collection = collection_of(document);
-        let detector = self.node.inner.replica.read().detector(collection);
+        let detector = self.node.inner.replica.read().schemas().detector(collection);
         let unprepared = Prepared::default();
         Recorded::read(fields, detector.prepared(field).unwrap_or(&unprepared))
     }
@@ -242,7 +243,7 @@ pub(crate) async fn retrain_on_decisions(node: DataNode) {
             let turn = turn(&node.inner.replica.read()).min(TURNS_MAX);
             tokio::time::sleep(RETRAIN_AFTER * (1 + turn as u32)).await;
             // A node that is behind may lack decisions, or the removal of the model.
-            if node.inner.replica.read().synced(node.now()).is_none() {
+            if node.inner.replica.read().membership().synced(node.now()).is_none() {
                 continue;
             }
             let Ok(mut decisions) = node.watch(&format!("{COLLECTION}/"), Some(node.newest_position())) else {

@@ -191,7 +191,7 @@ pub(crate) fn decided_fields(node: &DataNode, address: &Address) -> BTreeSet<Str
 /// The names of the declared fields whose type matches the predicate `wanted`.
 fn fields_of(node: &DataNode, address: &Address, wanted: impl Fn(FieldKind) -> bool) -> BTreeSet<String> {
     let replica = node.inner.replica.read();
-    let fields = replica.schema(address.collection()).0.fields.iter();
+    let fields = replica.schemas().of(address.collection()).0.fields.iter();
     fields.filter(|(_, field)| wanted(field.kind)).map(|(name, _)| name.clone()).collect()
 }
 

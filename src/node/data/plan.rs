@@ -28,7 +28,7 @@ pub(crate) fn refuse_frozen(
     let shown = LazyCell::new(|| replica.view(write.address.as_str()).map(|view| view.fields).unwrap_or_default());
     for conflict in replica.conflicts().of(write.address.as_str()).iter().filter(|conflict| conflict.is_frozen()) {
         let register = conflict.field.as_deref().unwrap_or_default();
-        let schema = replica.schema(write.address.collection()).0;
+        let schema = replica.schemas().of(write.address.collection()).0;
         let names = |field: &str| path::field(register) == schema.current_name(field);
         let touches = match &write.body {
             WriteBody::Edits(edits) => edits.iter().any(|edit| names(edit.field())),
@@ -66,7 +66,7 @@ impl<'a> Before<'a> {
         let document = replica.state().document(name);
         Self {
             exists: replica.state().is_visible(name),
-            schema: replica.schema(collection_of(name)).0.clone(),
+            schema: replica.schemas().of(collection_of(name)).0.clone(),
             shown: Box::new(move || show(replica, name, document?, now)),
         }
     }

@@ -142,8 +142,8 @@ impl Copied {
         Self {
             name: name.to_owned(),
             document: document.clone(),
-            schema: replica.schema(collection).0.clone(),
-            schema_hash: replica.schema_hash(collection),
+            schema: replica.schemas().of(collection).0.clone(),
+            schema_hash: replica.schemas().hash(collection),
             replica_table: replica.state().replica_table.clone(),
         }
     }
@@ -212,7 +212,7 @@ impl DataNode {
 
     /// See [`Node::token`].
     pub(crate) fn token(&self) -> SessionToken {
-        self.inner.replica.read().token_of_all(&self.inner.stable.read())
+        self.inner.replica.read().sessions().token_of_all(&self.inner.stable.read())
     }
 
     /// See [`Node::written_token`].
@@ -222,11 +222,11 @@ impl DataNode {
 
     /// See [`Node::wait_for`].
     pub(crate) async fn wait_for(&self, token: &SessionToken, wait: Duration) -> Result<(), Behind> {
-        self.inner.wait_until(wait, || self.inner.replica.read().satisfies(token)).await;
+        self.inner.wait_until(wait, || self.inner.replica.read().sessions().satisfies(token)).await;
         self.check_intact().map_err(|broken| Behind { reason: broken.to_string() })?;
         let replica = self.inner.replica.read();
-        let reason = match replica.missing_of(token) {
-            0 if !replica.has_caught_up() => {
+        let reason = match replica.sessions().missing_of(token) {
+            0 if !replica.membership().has_caught_up() => {
                 "this node has not caught up with any other member since its start, so it may lack some writes".into()
             }
             0 => return Ok(()),
@@ -247,7 +247,7 @@ pub fn read_with<R>(node: &DataNode, address: &Address, then: impl FnOnce(Read) 
     let stored = replica.state().document(name);
     if let Some(copied) = stored.and_then(|document| copy_if_large(&replica, name, document)) {
         let (has_removed_pages, stable) = (copied.document.has_removed_pages(), node.inner.stable.read().clone());
-        let mut token = replica.token_of(stored.filter(|_| has_removed_pages), &stable);
+        let mut token = replica.sessions().token_of(stored.filter(|_| has_removed_pages), &stable);
         drop(replica);
         return block_in_place(|| {
             if !has_removed_pages {
@@ -257,7 +257,7 @@ pub fn read_with<R>(node: &DataNode, address: &Address, then: impl FnOnce(Read) 
             Ok(then(Read { document, token }))
         });
     }
-    let token = replica.token_of(stored, &node.inner.stable.read());
+    let token = replica.sessions().token_of(stored, &node.inner.stable.read());
     let document = stored.and_then(|document| show(&replica, name, document, now));
     drop(replica);
     Ok(then(Read { document, token }))
@@ -307,24 +307,25 @@ pub(crate) fn page<T>(
 
 /// A document as readers see it. `None` if it is hidden.
 pub(crate) fn show(replica: &Replica, name: &str, document: &Document, now: Now) -> Option<Shown> {
-    let merged = replica.merged(name, document)?;
+    let merged = replica.documents().merged(name, document)?;
     Some(show_merged(replica, name, document, merged, held(replica, name, document), now))
 }
 
 /// Like [`show`], for a document whose fields are already merged. `held` identifies its content: see [`held`].
 fn show_merged(replica: &Replica, name: &str, document: &Document, merged: DocumentView, held: u64, now: Now) -> Shown {
-    let view = replica.settled(name, document, merged);
-    let stale = if view.decided.is_empty() || replica.has_quorum() { Vec::new() } else { view.decided.clone() };
+    let view = replica.documents().settled(name, document, merged);
+    let stale =
+        if view.decided.is_empty() || replica.membership().has_quorum() { Vec::new() } else { view.decided.clone() };
     let expired = view.expired(|field| {
-        let names = replica.schema(collection_of(name)).0.names(field);
-        names.filter_map(|field| replica.age_ms(document, field, now)).min()
+        let names = replica.schemas().of(collection_of(name)).0.names(field);
+        names.filter_map(|field| replica.arrivals().age_ms(document, field, now)).min()
     });
     Shown { expired, etag: tag(held, &view), view, stale }
 }
 
 /// A hash of the document's entries and of the schema that they are read with.
 fn held(replica: &Replica, name: &str, document: &Document) -> u64 {
-    let schema = replica.schema_hash(collection_of(name));
+    let schema = replica.schemas().hash(collection_of(name));
     document::etag(document, &replica.state().replica_table).wrapping_add(schema)
 }
 

@@ -33,7 +33,7 @@ impl DataNode {
 
     /// The active schema of a collection. Do not call this under the replica's lock.
     pub(crate) fn schema_of(&self, collection: &str) -> Arc<Schema> {
-        self.inner.replica.read().schema(collection).0.clone()
+        self.inner.replica.read().schemas().of(collection).0.clone()
     }
 }
 
@@ -41,7 +41,7 @@ impl Schemas {
     /// The active schema of a collection, and its origin.
     pub fn get(&self, collection: &str) -> (Schema, Origin) {
         let replica = self.node.inner.replica.read();
-        let (schema, origin) = replica.schema(collection);
+        let (schema, origin) = replica.schemas().of(collection);
         (Schema::clone(schema), origin)
     }
 

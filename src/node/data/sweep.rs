@@ -62,7 +62,8 @@ pub(crate) fn sweep_step(
     select: impl Fn(&Replica, Now) -> Step,
     remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), WriteError>,
 ) -> Option<String> {
-    let select = |replica: &Replica, now| replica.synced(now).map(|then| select(replica, then)).unwrap_or_default();
+    let select =
+        |replica: &Replica, now| replica.membership().synced(now).map(|then| select(replica, then)).unwrap_or_default();
     let step = select(&node.inner.replica.read(), node.now());
     if step.selected.is_empty() || node.check_writable().is_err() {
         return step.next;
@@ -82,11 +83,11 @@ pub(crate) fn sweep_step(
 /// usually only the first member removes a document, and the others take over if it cannot.
 pub(crate) fn turn(replica: &Replica) -> u64 {
     let earlier = replica.members().present().filter(|member| *member < replica.id().node);
-    earlier.filter(|member| replica.liveness(member) != Liveness::Down).count() as u64
+    earlier.filter(|member| replica.membership().liveness(member) != Liveness::Down).count() as u64
 }
 
 /// The time since the newest write of a field arrived in this process. No wall clock can change it. `None` if the field
 /// has no value.
 pub(crate) fn held_ms(replica: &Replica, document: &Document, field: &str, now: Now) -> Option<u64> {
-    replica.age_ms(document, field, Now { wall_ms: 0, ..now })
+    replica.arrivals().age_ms(document, field, Now { wall_ms: 0, ..now })
 }

@@ -51,7 +51,7 @@ impl Capacities {
         limits.check()?;
         if self.read(worker).is_err() {
             // Check for a quorum first. Without a quorum, the new document would be left without limits.
-            self.0.host.inner.replica.read().check_quorum().map_err(DecideError::from)?;
+            self.0.host.inner.replica.read().membership().check_quorum().map_err(DecideError::from)?;
             self.0.host.create(Address::new(COLLECTION, worker)?, Map::new()).await?;
         }
         self.0.limit(worker, limits).await

@@ -60,7 +60,10 @@ fn next_due(node: &DataNode, limit: usize) -> Vec<Task> {
     Tasks::of(node).with_index(|index| {
         let replica = node.inner.replica.read();
         // A node that is cut off or behind may have missed a longer retention.
-        let then = replica.synced(node.now()).filter(|_| replica.has_quorum() && replica.is_up_to_date(node.now()));
+        let then = replica
+            .membership()
+            .synced(node.now())
+            .filter(|_| replica.membership().has_quorum() && replica.membership().is_up_to_date(node.now()));
         then.map(|then| select(index, &replica, &ages, then, limit)).unwrap_or_default()
     })
 }

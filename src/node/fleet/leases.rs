@@ -14,7 +14,7 @@ pub(crate) async fn tidy(node: DataNode) {
     let mut every = tokio::time::interval(EVERY);
     let mut quorum_since = Instant::now();
     while node.tick(&mut every).await {
-        if !node.inner.replica.read().has_quorum() {
+        if !node.inner.replica.read().membership().has_quorum() {
             quorum_since = Instant::now();
         }
         Tasks::of(&node).tidy().await;

@@ -24,7 +24,7 @@ pub(crate) async fn remove_silent_workers(node: DataNode) {
             () = node.stopping() => return,
         }
         // A node that is cut off may have missed a drain.
-        let is_responsible = node.look(|replica| replica.has_quorum() && turn(replica) == 0);
+        let is_responsible = node.look(|replica| replica.membership().has_quorum() && turn(replica) == 0);
         after = if is_responsible { step(&node, after.as_deref()) } else { None };
     }
 }

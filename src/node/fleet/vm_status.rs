@@ -63,7 +63,7 @@ impl<'a> Hosts<'a> {
         let (replica, mut unreachable) = (node.inner.replica.read(), BTreeMap::new());
         // The worker of a host has the name of its node. A reinstalled host can be two members for a while.
         for (id, member) in replica.members().current() {
-            *unreachable.entry(member.name.clone()).or_insert(true) &= replica.unreachable().contains(id);
+            *unreachable.entry(member.name.clone()).or_insert(true) &= replica.membership().unreachable().contains(id);
         }
         Self { node, unreachable }
     }

@@ -45,7 +45,7 @@ impl Vms {
     /// VM may still exist.
     async fn end_old_stop(&self, id: &str) -> Result<(), VmsError> {
         let now = self.0.host.now();
-        if self.0.host.look(|replica| replica.has_quorum() && replica.is_up_to_date(now))
+        if self.0.host.look(|replica| replica.membership().has_quorum() && replica.membership().is_up_to_date(now))
             && read_decided(&self.0.host, &address(id)?).await?.fields.contains_key("keep_stopped")
         {
             self.keep_stopped(id, false).await?;

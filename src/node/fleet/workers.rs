@@ -149,7 +149,9 @@ impl Workers {
     /// Counts the tasks and VMs that a worker has. A host also has those of its automatic workers.
     pub fn work(&self, id: &str) -> Result<WorkerWork, WorkersError> {
         self.get(id)?;
-        let stale = !self.node.look(|replica| replica.has_quorum() && replica.is_up_to_date(self.node.now()));
+        let stale = !self
+            .node
+            .look(|replica| replica.membership().has_quorum() && replica.membership().is_up_to_date(self.node.now()));
         let (mut names, mut tasks) = (BTreeSet::new(), BTreeSet::new());
         for (name, shown) in self.node.documents(COLLECTION, None) {
             let worker = self.worker(&name, &shown);

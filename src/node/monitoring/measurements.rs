@@ -93,7 +93,7 @@ fn engine_metrics(monitor: &Monitor) -> Vec<Metric> {
     let records =
         keys + state.collections().find(|(name, _)| *name == repeats::COLLECTION).map_or(0, |(_, count)| count);
     let lock_waits = monitor.node.inner.asks.lock_waits();
-    let storage_failed = replica.storage_failed() || monitor.node.inner.storage_trouble().is_some();
+    let storage_failed = replica.disk().storage_failed() || monitor.node.inner.storage_trouble().is_some();
     let members = |state: &str| {
         let count = replica.members().present().filter(|id| state_of(&replica, id) == state).count();
         let help = "Members by state, as this node sees them";
@@ -109,12 +109,12 @@ fn engine_metrics(monitor: &Monitor) -> Vec<Metric> {
         gauge("folkmoot_state_bytes", "Estimated memory of the state", state.bytes() as f64),
         gauge("folkmoot_replicas", "Replicas in the clock", state.writer_count() as f64),
         gauge("folkmoot_parked_batches", "Batches that wait for an earlier one", replica.parked().len() as f64),
-        flag("folkmoot_partitioned", "1 if a member cannot be reached", !replica.unreachable().is_empty()),
+        flag("folkmoot_partitioned", "1 if a member cannot be reached", !replica.membership().unreachable().is_empty()),
         members("alive"),
         members("suspect"),
         members("down"),
         members("unlinked"),
-        gauge("folkmoot_log_bytes", "Size of the write-ahead log", replica.log_bytes() as f64),
+        gauge("folkmoot_log_bytes", "Size of the write-ahead log", replica.disk().log_bytes() as f64),
         gauge(
             "folkmoot_history_bytes",
             "Size of the history",
@@ -234,7 +234,7 @@ fn ballot_metrics(replica: &Replica) -> Vec<Metric> {
     let registers = "Registers that this voter keeps for locks, documents and tasks; at most 1,048,576";
     vec![
         gauge("folkmoot_voters", "Voters, as this node knows them", voters as f64),
-        flag("folkmoot_quorum", "1 if this node reaches a majority of the voters", replica.has_quorum()),
+        flag("folkmoot_quorum", "1 if this node reaches a majority of the voters", replica.membership().has_quorum()),
         outcome("decided", tally.decided),
         outcome("no_quorum", tally.no_quorum),
         outcome("undecided", tally.unknown),

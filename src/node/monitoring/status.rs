@@ -21,13 +21,13 @@ impl Cluster {
         // The evaluation takes the replica's lock, so it must run before this function takes the lock.
         let alerts = Alerts::of(&self.monitor).firing();
         let replica = self.monitor.node.inner.replica.read();
-        let (state, digests, counts) = (replica.state(), replica.digests(), replica.state().counts());
+        let (state, digests, counts) = (replica.state(), replica.state().digests(), replica.state().counts());
         let (own, now) = (replica.own_seq(), self.monitor.node.now());
         // A member that left long ago has only a reduced document.
         let listed = replica.members().iter().filter(|(_, member)| !member.left || !member.software.is_empty());
         let members = listed.map(|(id, member)| {
             let is_self = *id == self.monitor.node.id();
-            let has = if is_self { own } else { replica.reported_of_us(id) };
+            let has = if is_self { own } else { replica.membership().reported_of_us(id) };
             MemberView {
                 node: id.to_string(),
                 name: member.name.clone(),
@@ -35,7 +35,7 @@ impl Cluster {
                 is_self,
                 addresses: member.addresses.clone(),
                 api: member.api.clone(),
-                behind_nat: replica.standing(id).is_behind_nat(),
+                behind_nat: replica.membership().standing(id).is_behind_nat(),
                 has_of_us: has,
                 lacks_of_us: own.saturating_sub(has),
             }
@@ -55,8 +55,8 @@ impl Cluster {
             joining: if replica.cluster().is_some() { Vec::new() } else { self.joining() },
             incompatible: incompatible.collect(),
             gate: gate::view(&replica),
-            partitioned: !replica.unreachable().is_empty(),
-            unreachable: replica.unreachable().iter().map(NodeId::to_string).collect(),
+            partitioned: !replica.membership().unreachable().is_empty(),
+            unreachable: replica.membership().unreachable().iter().map(NodeId::to_string).collect(),
             clock_digest: format!("{:032x}", digests.clock),
             state_digest: format!("{:032x}", digests.state),
             members: members.collect(),
@@ -73,15 +73,15 @@ impl Cluster {
             parked_batches: replica.parked().len() as u64,
             replicas: state.writer_count() as u64,
             lacks_data: self.monitor.node.lacks_data().is_some(),
-            pulling: replica.puller().current().is_some(),
-            catch_up: replica.puller().progress(now).map(|progress| CatchUpView {
-                from: progress.peer.and_then(|peer| replica.peer(&peer)).map(|peer| peer.name.clone()),
+            pulling: replica.sync().puller().current().is_some(),
+            catch_up: replica.sync().puller().progress(now).map(|progress| CatchUpView {
+                from: progress.peer.and_then(|peer| replica.peers().get(&peer)).map(|peer| peer.name.clone()),
                 received_bytes: progress.received_bytes,
                 left_bytes: progress.left_bytes,
                 left_ms: progress.left_ms,
             }),
-            serving: replica.server().len() as u64,
-            storage_failed: replica.storage_failed() || self.monitor.node.inner.storage_trouble().is_some(),
+            serving: replica.sync().server().len() as u64,
+            storage_failed: replica.disk().storage_failed() || self.monitor.node.inner.storage_trouble().is_some(),
             checkpoints: self.monitor.checkpoints.status_in(&replica),
             alerts,
             uptime_ms: now.mono_ms(),
@@ -98,7 +98,7 @@ impl Cluster {
         let known = self.monitor.node.inner.effects.net.as_ref().map(net::Handle::peers).unwrap_or_default();
         let replica = self.monitor.node.inner.replica.read();
         let row = |info: net::PeerInfo| {
-            let peer = replica.peer(&info.peer);
+            let peer = replica.peers().get(&info.peer);
             let link = peer.and_then(|peer| peer.link.as_ref());
             let member = replica.members().get(&info.peer).map(|member| member.name.clone());
             PeerView {
@@ -111,7 +111,7 @@ impl Cluster {
                     net::PeerState::Idle => "idle",
                 }
                 .to_owned(),
-                liveness: liveness_name(replica.link_liveness(&info.peer)).to_owned(),
+                liveness: liveness_name(replica.membership().link_liveness(&info.peer)).to_owned(),
                 relay: info.relay.map(|relay| name_of(&replica, &relay)),
                 version: info.version,
                 protocol: info.protocol,

@@ -62,7 +62,7 @@ impl Audit {
 
     /// Checks an audit against its anchors. Uses all anchors that this node knows.
     pub fn verify(&self, node: Option<&str>) -> Result<Verified, AuditError> {
-        self.audited(node, Replica::verify_audit)
+        self.audited(node, |replica, id| replica.audit().verify(id))
     }
 
     /// The most frequent conflicts, and the conflicts that occur repeatedly.

@@ -115,7 +115,7 @@ pub(crate) async fn restore(checkpoint: Checkpoint, config: Config, keys: Arc<dy
 /// Waits until the restored cluster is on the disk. Stops the node if the disk fails.
 pub(crate) async fn wait_restored(node: &DataNode) -> Result<(), RunError> {
     let is_stored = || node.inner.replica.read().cluster().is_some();
-    node.inner.wait_until(STORE_WAIT, || is_stored() || node.inner.replica.read().storage_failed()).await;
+    node.inner.wait_until(STORE_WAIT, || is_stored() || node.inner.replica.read().disk().storage_failed()).await;
     if is_stored() {
         node.history().begin().await;
         return Ok(());

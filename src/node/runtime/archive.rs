@@ -91,7 +91,7 @@ impl Archiver {
 
     /// Saves the ops that are only in memory. After a failure, the history thread tries again.
     pub fn save(&self, node: &Runtime) {
-        let Ok(omitted) = node.replica.read_intact().map(|replica| replica.omitted_fields()) else { return };
+        let Ok(omitted) = node.replica.read_intact().map(|replica| replica.schemas().omitted_fields()) else { return };
         let error = self.archive.save(&omitted).err();
         error.iter().for_each(|error| tracing::warn!(%error, "cannot save the history; trying again later"));
         self.health.lock().unsaved = error.map(|error| (Instant::now() + Duration::from_millis(PATIENCE_MS), error));

@@ -207,7 +207,7 @@ impl Runtime {
         let _ = self.with_replica(|replica, now| match result {
             Ok(()) => {
                 replica.handle(Input::Persisted { ticket }, now);
-                *self.stable.write() = replica.stable();
+                *self.stable.write() = replica.membership().stable();
             }
             Err(error) => {
                 let is_full = matches!(error, StoreError::Full { .. });

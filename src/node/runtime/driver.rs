@@ -172,7 +172,7 @@ impl Runtime {
             }
             Output::Disconnect { peer, link, reason } => {
                 // A large cluster closes spare links in normal operation. The log still shows `link down`.
-                if replica.wants_link(&peer) || !replica.members().contains_key(&peer) {
+                if replica.membership().wants_link(&peer) || !replica.members().contains_key(&peer) {
                     tracing::warn!(peer = %peer.short(), reason, "closing the link");
                 }
                 if let Some(net) = &self.effects.net {
@@ -206,7 +206,7 @@ impl Runtime {
                     self.members_changed.notify_one();
                 }
                 self.ring.push(&names);
-                self.ring.set_rule_changes(replica.rule_changes());
+                self.ring.set_rule_changes(replica.schemas().rule_changes());
             }
             Event::Durable { seq } => _ = self.durable.fetch_max(seq, Ordering::Release),
             Event::Reported { .. } => {}
@@ -218,10 +218,10 @@ impl Runtime {
             Event::Liveness { peer, liveness } => {
                 self.effects.net.iter().for_each(|net| net.set_relays(relays(replica)));
                 // A new peer tells its name before this node has its member document.
-                let name = replica.peer(&peer).map(|peer| peer.name.clone()).filter(|name| !name.is_empty());
+                let name = replica.peers().get(&peer).map(|peer| peer.name.clone()).filter(|name| !name.is_empty());
                 let name = name.unwrap_or_else(|| name_of(replica, &peer));
                 // A member is not down just because a spare link to it was closed.
-                if replica.liveness(&peer) == liveness {
+                if replica.membership().liveness(&peer) == liveness {
                     tracing::info!(peer = %peer.short(), name, ?liveness, "the state of a peer changed");
                 }
             }
@@ -285,7 +285,7 @@ impl Runtime {
     pub fn write_book(&self, replica: &Replica) {
         let Some(net) = &self.effects.net else { return };
         // Every member needs a link to each voter. Only the node with the smaller id opens it, so both must want it.
-        let (wanted, is_voter) = (replica.wanted_links(), replica.ballots().is_voter(&self.id.node));
+        let (wanted, is_voter) = (replica.membership().wanted_links(), replica.ballots().is_voter(&self.id.node));
         let members = replica.members().current().filter(|(id, _)| **id != self.id.node);
         let (book, spared): (BTreeMap<_, _>, BTreeMap<_, _>) = members
             .map(|(id, member)| (*id, member.addresses.clone()))

@@ -89,7 +89,7 @@ impl Runtime {
             id,
             first_write: WriteId::new(id, 1),
             name: replica.config().name.clone(),
-            has_data: AtomicBool::new(replica.has_data()),
+            has_data: AtomicBool::new(replica.membership().has_data()),
             memory,
             disk_budget,
             pressure: Pressure::new(replica.config().limits.flush_bytes),
@@ -143,9 +143,9 @@ impl Runtime {
     fn finish_step(&self, replica: &mut Replica) {
         #[cfg(debug_assertions)]
         super::supervisor::planted::in_step(replica);
-        self.has_data.store(replica.has_data(), Ordering::Relaxed);
+        self.has_data.store(replica.membership().has_data(), Ordering::Relaxed);
         self.memory.after_step(replica);
-        self.pressure.note_backlog(replica.backlog_bytes());
+        self.pressure.note_backlog(replica.disk().backlog_bytes(replica.state()));
         if let Some(write) = replica.take_disk_write() {
             self.carry_out(write, replica);
         }

@@ -84,6 +84,6 @@ impl Runtime {
     }
 
     pub fn is_alone(&self, replica: &Replica) -> bool {
-        replica.has_caught_up() && replica.members().present().all(|id| id == self.id.node)
+        replica.membership().has_caught_up() && replica.members().present().all(|id| id == self.id.node)
     }
 }

@@ -93,7 +93,7 @@ impl Shared {
     pub fn read_indexed(&self, collection: &str) -> Reading<'_> {
         let mut reading = self.read();
         for _ in 0..INDEX_PORTIONS_MAX {
-            if !reading.lacks_recent(collection) {
+            if !reading.indexes().lacks_recent(collection, reading.documents()) {
                 break;
             }
             drop(reading);

@@ -25,7 +25,7 @@ pub(crate) async fn follow(node: Arc<Runtime>) {
             );
         }
         let _ = node.with_replica(|replica, _| {
-            let own = replica.standing(&replica.id().node);
+            let own = replica.membership().standing(&replica.id().node);
             replica.set_standing(Standing { reachability, ..own });
             net.set_relays(relays(replica));
         });
@@ -38,16 +38,21 @@ pub(crate) async fn follow(node: Arc<Runtime>) {
 
 /// The peers that this node may ask for circuits. A spare link does not count, because it will be closed.
 pub(crate) fn relays(replica: &Replica) -> BTreeMap<NodeId, RelayRank> {
-    let is_reachable = |node: &NodeId| replica.standing(node).reachability == Reachability::Reachable;
+    let is_reachable = |node: &NodeId| replica.membership().standing(node).reachability == Reachability::Reachable;
     if is_reachable(&replica.id().node) {
         return BTreeMap::new();
     }
     let rank = |peer: &NodeId| match replica.members().get(peer) {
-        _ if replica.link_liveness(peer) == Liveness::Down => RelayRank::Down,
+        _ if replica.membership().link_liveness(peer) == Liveness::Down => RelayRank::Down,
         _ if !is_reachable(peer) => RelayRank::Doubtful,
         Some(member) if member.region == replica.config().region => RelayRank::Near,
         _ => RelayRank::Far,
     };
     let is_voter = replica.ballots().is_voter(&replica.id().node);
-    replica.neighbours().filter(|peer| is_voter || replica.wants_link(peer)).map(|peer| (peer, rank(&peer))).collect()
+    replica
+        .peers()
+        .neighbours()
+        .filter(|peer| is_voter || replica.membership().wants_link(peer))
+        .map(|peer| (peer, rank(&peer)))
+        .collect()
 }

@@ -102,12 +102,13 @@ impl<'a> LastFlush<'a> {
     fn is_done(&self) -> bool {
         let replica = self.runtime.replica.read();
         // If the store fails, it is enough that the log has the writes.
-        replica.is_flushed(self.commit) || replica.storage_failed() && replica.durable().covers_all(&self.clock)
+        replica.disk().is_flushed(self.commit)
+            || replica.disk().storage_failed() && replica.disk().durable().covers_all(&self.clock)
     }
 
     /// Logs an error if some writes are not even in the log.
     fn is_saved(&self) -> bool {
-        let is_saved = self.runtime.replica.read().durable().covers_all(&self.clock);
+        let is_saved = self.runtime.replica.read().disk().durable().covers_all(&self.clock);
         if !is_saved {
             tracing::error!("the node stops, but some writes are not on the disk");
         }

@@ -3,7 +3,7 @@
 
 use serde_json::{Map, Value as Json, json};
 
-use crate::engine::{Now, Replica};
+use super::{Audit, Context};
 use crate::history::audit::{Entry, Finding, Kind};
 
 /// Details about a damaged store. Empty if nothing is known.
@@ -34,27 +34,27 @@ const TEXT: &str = "the store was damaged, and this node set it aside. It gets t
                     them its own writes that it could still read. The ledger is lost, and so are all other writes that \
                     only this node had";
 
-impl Replica {
-    pub(super) fn record_loss(&mut self, loss: Loss, now: Now) {
-        let trees: Map<String, Json> = loss.trees.iter().map(ReadBack::told).collect();
-        let missing = self.audit.at_start.findings.iter().map(|finding| match finding {
+impl Audit {
+    pub(super) fn record_loss(&mut self, loss: Loss, own_batches: usize, cx: &mut Context<'_>) {
+        let trees: Map<String, Json> = loss.trees.iter().map(ReadBack::json_entry).collect();
+        let missing = self.at_start.findings.iter().map(|finding| match finding {
             Finding::Deleted { first, last } => last - first + 1,
             _ => 0,
         });
         let detail = json!({
             "alarm": "store_rebuilt", "text": TEXT, "reason": loss.reason, "set_aside": loss.set_aside,
-            "read_back": trees, "own_batches": self.salvaged.count(),
+            "read_back": trees, "own_batches": own_batches,
             "audit": {
-                "records": self.audit.at_start.records, "missing": missing.sum::<u64>(),
-                "findings": self.audit.at_start.findings.len() as u64 + self.audit.at_start.more_findings,
+                "records": self.at_start.records, "missing": missing.sum::<u64>(),
+                "findings": self.at_start.findings.len() as u64 + self.at_start.more_findings,
             },
         });
-        self.record(Entry::new(Kind::Damage, self.id.node.to_string(), now.wall_ms).detail(detail));
+        self.record(Entry::new(Kind::Damage, self.chain.node().to_string(), cx.now.wall_ms).detail(detail), cx);
     }
 }
 
 impl ReadBack {
-    fn told(&self) -> (String, Json) {
+    fn json_entry(&self) -> (String, Json) {
         (self.tree.to_owned(), json!({ "rows": self.rows, "bad": self.bad, "whole": self.whole }))
     }
 }

@@ -7,37 +7,37 @@ use serde_json::{Map, Value as Json, json};
 
 use super::events::{MANUAL, nodes, present, text};
 use super::log::brief;
+use super::{Audit, Context};
 use crate::clock::{Dot, HybridTime, NodeId};
 use crate::conflict::policy::To;
 use crate::document::address::split_name;
 use crate::engine::conflicts::TOKENS;
 use crate::engine::conflicts::escalation::{COLLECTION, ESCALATED};
-use crate::engine::{Now, Replica};
 use crate::history::audit::detail::{BEFORE, NODES, STRATEGY, VALUE};
 use crate::history::audit::mark::MARK_REPLICAS_MAX;
 use crate::history::audit::{Kind, Mark};
 
-impl Replica {
+impl Audit {
     /// Records the change if the document is a policy, a schema, a token or a conflict note.
-    pub(in crate::engine) fn record_document(&mut self, name: &Arc<str>, now: Now) {
-        if !self.audit.awake {
+    pub(in crate::engine) fn record_document(&mut self, name: &Arc<str>, cx: &mut Context<'_>) {
+        if !self.awake {
             return;
         }
         match split_name(name) {
-            Some((COLLECTION, id)) => self.record_decision(id, name, now),
-            Some(("policies" | "schemas", _)) => self.record_definition(name, now),
-            Some((TOKENS, _)) => self.record_token(name, now),
+            Some((COLLECTION, id)) => self.record_decision(id, name, cx),
+            Some(("policies" | "schemas", _)) => self.record_definition(name, cx),
+            Some((TOKENS, _)) => self.record_token(name, cx),
             _ => {}
         }
     }
 
-    fn record_decision(&mut self, id: &str, name: &Arc<str>, now: Now) {
-        let Some(decision) = self.decision(id) else { return };
+    fn record_decision(&mut self, id: &str, name: &Arc<str>, cx: &mut Context<'_>) {
+        let Some(decision) = decision_of(id, cx) else { return };
         let kind = match decision.get("status").and_then(Json::as_str) {
             Some("resolved") => Kind::Resolved,
             Some("reopened") => Kind::Reopened,
             Some("undone") => Kind::Undone,
-            Some(ESCALATED) => return self.record_escalated(id, name, &decision, now),
+            Some(ESCALATED) => return self.record_escalated(id, name, &decision, cx),
             _ => return,
         };
         // If a decision was taken back, the note names two people. Record the person who took the decision back.
@@ -46,15 +46,15 @@ impl Replica {
             Kind::Undone => text(&decision, "undone_by").or_else(|| text(&decision, "by")),
             _ => text(&decision, "by"),
         };
-        let writer = self.writer_of(name).map(|node| node.to_string());
+        let writer = writer_of(name, cx).map(|node| node.to_string());
         let (document, field) = (text(&decision, "document"), text(&decision, "field"));
-        let before = self.mark_before(&[name, document.as_deref().unwrap_or_default()]);
+        let before = mark_before(&[name, document.as_deref().unwrap_or_default()], cx);
         let outcome = match kind {
             Kind::Resolved => "decided",
             Kind::Reopened => "reopened",
             _ => "undone",
         };
-        self.audit.counts.resolved(MANUAL, outcome);
+        self.counts.resolved(MANUAL, outcome);
         let siblings = decision.get("siblings").and_then(Json::as_array);
         let replicas = siblings.into_iter().flatten().filter_map(|sibling| sibling["replica"].as_str());
         let detail = json!({
@@ -62,75 +62,75 @@ impl Replica {
             NODES: nodes(replicas), "dot": decision.get("dot"), "written_at": writer,
             BEFORE: before.map(|mark| mark.to_value()),
         });
-        let mut entry = self.entry(kind, now).conflict(id);
+        let mut entry = self.entry(kind, cx.now).conflict(id);
         (entry.document, entry.field) = (document, field);
         entry.actor = by.or(writer).unwrap_or(entry.actor);
-        self.record(entry.detail(present(detail)));
+        self.record(entry.detail(present(detail)), cx);
     }
 
     /// Records an escalation. The note contains the action and the policy.
-    fn record_escalated(&mut self, id: &str, name: &Arc<str>, note: &Map<String, Json>, now: Now) {
+    fn record_escalated(&mut self, id: &str, name: &Arc<str>, note: &Map<String, Json>, cx: &mut Context<'_>) {
         let Some(to) = text(note, "to").and_then(|to| To::named(&to)) else { return };
-        let writer = self.writer_of(name).map(|node| node.to_string());
-        self.audit.counts.resolved(to.name(), ESCALATED);
-        let mut entry = self.entry(Kind::Escalated, now).conflict(id);
+        let writer = writer_of(name, cx).map(|node| node.to_string());
+        self.counts.resolved(to.name(), ESCALATED);
+        let mut entry = self.entry(Kind::Escalated, cx.now).conflict(id);
         (entry.document, entry.field) = (text(note, "document"), text(note, "field"));
         entry.actor = text(note, "by").or_else(|| writer.clone()).unwrap_or(entry.actor);
         let detail = json!({
             "to": to.name(), "policy": note.get("policy"), "noted_ms": note.get("at_ms"), "written_at": writer,
         });
-        self.record(entry.detail(present(detail)));
+        self.record(entry.detail(present(detail)), cx);
     }
 
-    fn record_definition(&mut self, name: &Arc<str>, now: Now) {
-        let view = self.view(name);
+    fn record_definition(&mut self, name: &Arc<str>, cx: &mut Context<'_>) {
+        let view = cx.documents.view(name);
         let definition = view.as_ref().and_then(|view| view.fields.get(crate::engine::schemas::DEFINITION));
         let hash = definition.map(|json| blake3::hash(json.to_string().as_bytes()).to_hex()[..32].to_owned());
-        let before = self.mark_before(&[name]).map(|mark| mark.to_value());
-        let mut entry = self.entry(Kind::PolicyChanged, now).document(&**name);
-        entry.actor = self.writer_of(name).map_or(entry.actor, |node| node.to_string());
+        let before = mark_before(&[name], cx).map(|mark| mark.to_value());
+        let mut entry = self.entry(Kind::PolicyChanged, cx.now).document(&**name);
+        entry.actor = writer_of(name, cx).map_or(entry.actor, |node| node.to_string());
         let detail = json!({
             "definition": definition.map(brief), "hash": hash, "removed": definition.is_none(), BEFORE: before,
         });
-        self.record(entry.detail(present(detail)));
+        self.record(entry.detail(present(detail)), cx);
     }
+}
 
-    pub(super) fn decision(&self, id: &str) -> Option<Map<String, Json>> {
-        Some(self.view(&decision_name(id))?.fields)
-    }
+pub(super) fn decision_of(id: &str, cx: &Context<'_>) -> Option<Map<String, Json>> {
+    Some(cx.documents.view(&decision_name(id))?.fields)
+}
 
-    /// The newest op of a document.
-    fn newest_of(&self, name: &str) -> Option<(Dot, HybridTime)> {
-        let entries = self.state.document(name)?.cells().flat_map(|cell| cell.entries());
-        let rank = |entry: &crate::document::cell::EntryRef<'_>| {
-            (entry.at, *self.state.replica_table.id(entry.dot.slot()), entry.dot.seq())
-        };
-        entries.max_by_key(rank).map(|entry| (entry.dot, entry.at))
-    }
+/// The newest op of a document.
+fn newest_of(name: &str, cx: &Context<'_>) -> Option<(Dot, HybridTime)> {
+    let entries = cx.documents.state.document(name)?.cells().flat_map(|cell| cell.entries());
+    let rank = |entry: &crate::document::cell::EntryRef<'_>| {
+        (entry.at, *cx.documents.state.replica_table.id(entry.dot.slot()), entry.dot.seq())
+    };
+    entries.max_by_key(rank).map(|entry| (entry.dot, entry.at))
+}
 
-    /// The node that last wrote this document.
-    pub(super) fn writer_of(&self, name: &str) -> Option<NodeId> {
-        self.newest_of(name).map(|(dot, _)| self.state.replica_table.id(dot.slot()).node)
-    }
+/// The node that last wrote this document.
+pub(super) fn writer_of(name: &str, cx: &Context<'_>) -> Option<NodeId> {
+    newest_of(name, cx).map(|(dot, _)| cx.documents.state.replica_table.id(dot.slot()).node)
+}
 
-    /// Returns a mark for the state just before the latest transaction that wrote `names[0]`.
-    ///
-    /// All ops of a transaction have the same replica and timestamp. This function searches all documents in `names`
-    /// for these ops. The op with the lowest seq is the start of the transaction.
-    pub(super) fn mark_before(&self, names: &[&str]) -> Option<Mark> {
-        let (newest, at) = self.newest_of(names.first()?)?;
-        let documents = names.iter().filter_map(|name| self.state.document(name));
-        let entries = documents.flat_map(|document| document.cells()).flat_map(|cell| cell.entries());
-        let same = entries.filter(|entry| entry.at == at && entry.dot.slot() == newest.slot());
-        let first = same.map(|entry| entry.dot.seq()).min()?;
-        let clock = self.state.clock.iter().map(|(slot, seq)| {
-            let seq = if slot == newest.slot() { seq.min(first - 1) } else { seq };
-            (*self.state.replica_table.id(slot), seq)
-        });
-        // One row too many is enough to make the mark leave out its clock.
-        let clock = clock.filter(|(_, seq)| *seq > 0).take(MARK_REPLICAS_MAX + 1);
-        Some(Mark::new(HybridTime(at.0.saturating_sub(1)), clock.collect()))
-    }
+/// Returns a mark for the state just before the latest transaction that wrote `names[0]`.
+///
+/// All ops of a transaction have the same replica and timestamp. This function searches all documents in `names`
+/// for these ops. The op with the lowest seq is the start of the transaction.
+pub(super) fn mark_before(names: &[&str], cx: &Context<'_>) -> Option<Mark> {
+    let (newest, at) = newest_of(names.first()?, cx)?;
+    let documents = names.iter().filter_map(|name| cx.documents.state.document(name));
+    let entries = documents.flat_map(|document| document.cells()).flat_map(|cell| cell.entries());
+    let same = entries.filter(|entry| entry.at == at && entry.dot.slot() == newest.slot());
+    let first = same.map(|entry| entry.dot.seq()).min()?;
+    let clock = cx.documents.state.clock.iter().map(|(slot, seq)| {
+        let seq = if slot == newest.slot() { seq.min(first - 1) } else { seq };
+        (*cx.documents.state.replica_table.id(slot), seq)
+    });
+    // One row too many is enough to make the mark leave out its clock.
+    let clock = clock.filter(|(_, seq)| *seq > 0).take(MARK_REPLICAS_MAX + 1);
+    Some(Mark::new(HybridTime(at.0.saturating_sub(1)), clock.collect()))
 }
 
 pub(super) fn decision_name(id: &str) -> String {

@@ -17,17 +17,18 @@
 
 use serde_json::{Map, Value as Json, json};
 
-use super::decisions::decision_name;
+use super::decisions::{decision_name, decision_of, mark_before, writer_of};
 use super::log::brief;
+use super::{Audit, Context};
 use crate::clock::NodeId;
 use crate::conflict::Conflict;
 use crate::conflict::policy::To;
 use crate::document::rule::Severity;
 use crate::document::{Sibling, path};
+use crate::engine::Now;
 use crate::engine::checkpoint::Header;
 use crate::engine::consensus::Voters;
 use crate::engine::members::member::Member;
-use crate::engine::{Incident, Now, Replica};
 use crate::history::audit::detail::{BEFORE, NODES, STRATEGY, VALUE};
 use crate::history::audit::{Entry, Kind};
 
@@ -42,120 +43,120 @@ const GOING_BACK: [&str; 2] = ["rollback", "discard"];
 /// The maximum number of nodes that one record lists.
 const NODES_MAX: usize = 16;
 
-impl Replica {
+impl Audit {
     pub(super) fn entry(&self, kind: Kind, now: Now) -> Entry {
-        Entry::new(kind, self.id.node.to_string(), now.wall_ms)
+        Entry::new(kind, self.chain.node().to_string(), now.wall_ms)
     }
 
-    pub(super) fn record_detected(&mut self, conflict: &Conflict, now: Now) {
-        self.record_found(conflict, conflict.status.waits() || conflict.severity == Severity::Critical, now);
+    pub(super) fn record_detected(&mut self, conflict: &Conflict, cx: &mut Context<'_>) {
+        self.record_found(conflict, conflict.status.waits() || conflict.severity == Severity::Critical, cx);
     }
 
     /// Records a conflict that may be one of thousands, such as a conflict across documents. The record may be grouped.
-    pub(super) fn record_one_of_many(&mut self, conflict: &Conflict, now: Now) {
-        self.record_found(conflict, false, now);
+    pub(super) fn record_one_of_many(&mut self, conflict: &Conflict, cx: &mut Context<'_>) {
+        self.record_found(conflict, false, cx);
     }
 
     /// If `always` is true, the conflict gets its own record even if the rate limit is exceeded.
-    fn record_found(&mut self, conflict: &Conflict, always: bool, now: Now) {
-        if !self.audit.awake {
+    fn record_found(&mut self, conflict: &Conflict, always: bool, cx: &mut Context<'_>) {
+        if !self.awake {
             return;
         }
-        self.audit.counts.detected(conflict);
+        self.counts.detected(conflict);
         let settled = !conflict.status.waits();
         let strategy = conflict.resolver.unwrap_or("none");
-        self.audit.counts.resolved(strategy, if settled { "settled" } else { "waits" });
+        self.counts.resolved(strategy, if settled { "settled" } else { "waits" });
         if settled {
-            self.audit.counts.timed(strategy, conflict, now);
+            self.counts.timed(strategy, conflict, cx.now);
         }
-        let mono_ms = now.mono_ms();
-        if !always && !self.audit.flood.takes(1 + u64::from(settled), mono_ms) {
-            return self.audit.flood.group(Kind::Detected, conflict, strategy, mono_ms);
+        let mono_ms = cx.now.mono_ms();
+        if !always && !self.flood.takes(1 + u64::from(settled), mono_ms) {
+            return self.flood.group(Kind::Detected, conflict, strategy, mono_ms);
         }
         let detail = json!({
             NODES: nodes_of(conflict), "class": conflict.class, "severity": conflict.severity, "status": conflict.status,
             "resolver": conflict.resolver, "policy": conflict.policy, "rule": conflict.rule, "cause": conflict.cause,
             "others": conflict.others.iter().take(NODES_MAX).collect::<Vec<_>>(),
         });
-        self.record(about(self.entry(Kind::Detected, now), conflict).detail(present(detail)));
+        self.record(about(self.entry(Kind::Detected, cx.now), conflict).detail(present(detail)), cx);
         if settled {
-            self.record_settled(conflict, now);
+            self.record_settled(conflict, cx);
         }
     }
 
-    fn record_settled(&mut self, conflict: &Conflict, now: Now) {
+    fn record_settled(&mut self, conflict: &Conflict, cx: &mut Context<'_>) {
         let value = conflict.value.as_ref().map(brief);
         let detail = json!({ STRATEGY: conflict.resolver, VALUE: value, "policy": conflict.policy });
         let kind = if went_back(conflict) { Kind::RolledBack } else { Kind::Resolved };
-        let mut entry = about(self.entry(kind, now), conflict).detail(present(detail));
+        let mut entry = about(self.entry(kind, cx.now), conflict).detail(present(detail));
         if let Some(policy) = &conflict.policy {
             entry.actor = format!("policy/{policy}");
         }
-        self.record(entry);
+        self.record(entry, cx);
     }
 
     /// Records a change of a known conflict. Either a resolver chose a value, or the conflict needs a decision again.
-    pub(super) fn record_turned(&mut self, before: &Conflict, conflict: &Conflict, now: Now) {
+    pub(super) fn record_turned(&mut self, before: &Conflict, conflict: &Conflict, cx: &mut Context<'_>) {
         match (before.status.waits(), conflict.status.waits()) {
             (_, false) if before.has_changed(conflict) => {
-                let (strategy, mono_ms) = (conflict.resolver.unwrap_or("none"), now.mono_ms());
-                self.audit.counts.resolved(strategy, "settled");
-                self.audit.counts.applied(conflict);
+                let (strategy, mono_ms) = (conflict.resolver.unwrap_or("none"), cx.now.mono_ms());
+                self.counts.resolved(strategy, "settled");
+                self.counts.applied(conflict);
                 if before.status.waits() {
-                    self.audit.counts.timed(strategy, conflict, now);
+                    self.counts.timed(strategy, conflict, cx.now);
                 }
                 // A change of a policy can resolve thousands of conflicts in one step.
-                match self.audit.flood.takes(1, mono_ms) {
-                    true => self.record_settled(conflict, now),
-                    false => self.audit.flood.group(Kind::Resolved, conflict, strategy, mono_ms),
+                match self.flood.takes(1, mono_ms) {
+                    true => self.record_settled(conflict, cx),
+                    false => self.flood.group(Kind::Resolved, conflict, strategy, mono_ms),
                 }
             }
             (false, true) => {
                 let detail =
                     json!({ "status": conflict.status, "resolver": conflict.resolver, "cause": conflict.cause });
-                self.record(about(self.entry(Kind::Reopened, now), conflict).detail(present(detail)));
+                self.record(about(self.entry(Kind::Reopened, cx.now), conflict).detail(present(detail)), cx);
             }
             _ => {}
         }
     }
 
-    pub(super) fn record_ended(&mut self, conflict: &Conflict, now: Now) {
-        if !self.audit.awake {
+    pub(super) fn record_ended(&mut self, conflict: &Conflict, cx: &mut Context<'_>) {
+        if !self.awake {
             return;
         }
         // If the wait timed out after a decision on the other side of a partition, the note has the status and the
         // author of the timeout.
         let is_late = |note: &Map<String, Json>| conflict.escalated == Some(To::Fallback) && note.contains_key("how");
         let decision =
-            self.decision(&conflict.id).filter(|note| by_somebody(note) || !conflict.status.waits() && is_late(note));
+            decision_of(&conflict.id, cx).filter(|note| by_somebody(note) || !conflict.status.waits() && is_late(note));
         if conflict.status.waits() {
             let is_vote = |decision: &Map<String, Json>| decision.get("how").is_some_and(|how| how == VOTE);
             let strategy = decision.as_ref().map_or(WRITE, |decision| if is_vote(decision) { VOTE } else { MANUAL });
-            self.audit.counts.timed(strategy, conflict, now);
+            self.counts.timed(strategy, conflict, cx.now);
         }
         match (conflict.status.waits(), decision) {
             // The decision has its own record.
             (true, Some(_)) => {}
             (true, None) => {
-                self.audit.counts.resolved(WRITE, "settled");
-                let mut entry = about(self.entry(Kind::Resolved, now), conflict);
-                entry.actor = self.writer_of(&conflict.document).map_or(entry.actor, |node| node.to_string());
+                self.counts.resolved(WRITE, "settled");
+                let mut entry = about(self.entry(Kind::Resolved, cx.now), conflict);
+                entry.actor = writer_of(&conflict.document, cx).map_or(entry.actor, |node| node.to_string());
                 let field = conflict.field.as_deref().unwrap_or_default();
-                let view = self.view(&conflict.document);
+                let view = cx.documents.view(&conflict.document);
                 let value = view.as_ref().and_then(|view| path::get(&view.fields, field)).map(brief);
-                self.record(entry.detail(present(json!({ STRATEGY: WRITE, VALUE: value }))));
+                self.record(entry.detail(present(json!({ STRATEGY: WRITE, VALUE: value }))), cx);
             }
             (false, Some(decision)) if conflict.value.as_ref() != decision.get("value") => {
-                let mut entry = about(self.entry(Kind::Overruled, now), conflict);
-                let writer = || self.writer_of(&conflict.document).map(|node| node.to_string());
+                let mut entry = about(self.entry(Kind::Overruled, cx.now), conflict);
+                let writer = || writer_of(&conflict.document, cx).map(|node| node.to_string());
                 let by = text(&decision, "by").filter(|_| by_somebody(&decision));
                 entry.actor = by.or_else(writer).unwrap_or(entry.actor);
                 let shown = conflict.value.as_ref().map(brief);
                 let value = decision.get("value").map(brief);
-                let before = self.mark_before(&[&decision_name(&conflict.id), &conflict.document]);
+                let before = mark_before(&[&decision_name(&conflict.id), &conflict.document], cx);
                 let before = before.map(|mark| mark.to_value());
-                self.audit.counts.resolved(MANUAL, "overruled");
-                self.record(entry.detail(present(json!({ "shown": shown, VALUE: value, BEFORE: before }))));
+                self.counts.resolved(MANUAL, "overruled");
+                self.record(entry.detail(present(json!({ "shown": shown, VALUE: value, BEFORE: before }))), cx);
             }
             (false, _) => {}
         }
@@ -163,22 +164,22 @@ impl Replica {
 
     /// Records the end of a conflict. The record may be grouped. `missed` is true if an earlier process stopped before
     /// it recorded the end. In that case, the writer that ended the conflict is unknown.
-    pub(super) fn record_end_of_many(&mut self, conflict: &Conflict, missed: bool, now: Now) {
+    pub(super) fn record_end_of_many(&mut self, conflict: &Conflict, missed: bool, cx: &mut Context<'_>) {
         // The decision has its own record.
-        if missed && self.decision(&conflict.id).is_some_and(|decision| by_somebody(&decision)) {
+        if missed && decision_of(&conflict.id, cx).is_some_and(|decision| by_somebody(&decision)) {
             return;
         }
-        let mono_ms = now.mono_ms();
-        if !self.audit.flood.takes(1, mono_ms) {
-            self.audit.counts.resolved(WRITE, "settled");
-            return self.audit.flood.group(Kind::Resolved, conflict, WRITE, mono_ms);
+        let mono_ms = cx.now.mono_ms();
+        if !self.flood.takes(1, mono_ms) {
+            self.counts.resolved(WRITE, "settled");
+            return self.flood.group(Kind::Resolved, conflict, WRITE, mono_ms);
         }
         if !missed {
-            return self.record_ended(conflict, now);
+            return self.record_ended(conflict, cx);
         }
-        self.audit.counts.resolved(WRITE, "settled");
+        self.counts.resolved(WRITE, "settled");
         let detail = json!({ STRATEGY: WRITE, "rule": conflict.rule, "missed": true });
-        self.record(about(self.entry(Kind::Resolved, now), conflict).detail(present(detail)));
+        self.record(about(self.entry(Kind::Resolved, cx.now), conflict).detail(present(detail)), cx);
     }
 
     pub(in crate::engine) fn record_member(
@@ -186,14 +187,14 @@ impl Replica {
         node: &NodeId,
         before: Option<&Member>,
         after: Option<&Member>,
-        now: Now,
+        cx: &mut Context<'_>,
     ) {
-        if !self.audit.awake {
+        if !self.awake || before == after {
             return;
         }
         let is_in = |member: Option<&Member>| member.is_some_and(|member| !member.left);
         let name = format!("members/{node}");
-        let by = self.writer_of(&name);
+        let by = writer_of(&name, cx);
         let change = match (before, is_in(before), is_in(after)) {
             (None, _, true) => "joined",
             (Some(_), false, true) => "back",
@@ -202,33 +203,36 @@ impl Replica {
             _ => return,
         };
         let called = after.or(before).map(|member| member.name.clone());
-        let mut entry = self.entry(Kind::MemberChanged, now).document(name);
+        let mut entry = self.entry(Kind::MemberChanged, cx.now).document(name);
         entry.actor = by.map_or(entry.actor, |node| node.to_string());
-        self.record(entry.detail(present(json!({ "change": change, "name": called }))));
+        self.record(entry.detail(present(json!({ "change": change, "name": called }))), cx);
     }
 
     /// Records that an operator used this node to replace lost voters.
-    pub(in crate::engine) fn record_recovery(&mut self, voters: &Voters, now: Now) {
-        let entry = self.entry(Kind::MemberChanged, now);
-        self.record(entry.detail(json!({ "change": "voters_recovered", "version": voters.version })));
+    pub(in crate::engine) fn record_recovery(&mut self, voters: &Voters, cx: &mut Context<'_>) {
+        let entry = self.entry(Kind::MemberChanged, cx.now);
+        self.record(entry.detail(json!({ "change": "voters_recovered", "version": voters.version })), cx);
     }
 
     /// Records that this node created its cluster from a checkpoint.
-    pub(in crate::engine) fn record_restore(&mut self, checkpoint: &Header, voters: &Voters, now: Now) {
-        let entry = self.entry(Kind::MemberChanged, now);
+    pub(in crate::engine) fn record_restore(&mut self, checkpoint: &Header, voters: &Voters, cx: &mut Context<'_>) {
+        let entry = self.entry(Kind::MemberChanged, cx.now);
         let detail = json!({ "change": "cluster_restored", "checkpoint": checkpoint.id, "version": voters.version });
-        self.record(entry.detail(detail));
+        self.record(entry.detail(detail), cx);
     }
 
-    pub(in crate::engine) fn record_incident(&mut self, incident: &Incident, now: Now) {
-        let entry = self.entry(Kind::Damage, now);
-        self.record(entry.detail(json!({ "alarm": incident.kind(), "text": incident.to_string() })));
+    pub(super) fn close_flood(&mut self, cx: &mut Context<'_>) {
+        while let Some((kind, detail)) = self.flood.close(cx.now.mono_ms()) {
+            let entry = self.entry(kind, cx.now);
+            self.record(entry.detail(detail), cx);
+        }
     }
 
-    pub(super) fn close_flood(&mut self, now: Now) {
-        while let Some((kind, detail)) = self.audit.flood.close(now.mono_ms()) {
-            let entry = self.entry(kind, now);
-            self.record(entry.detail(detail));
+    /// Records the incidents that were raised since the last call.
+    pub(in crate::engine) fn record_incidents(&mut self, cx: &mut Context<'_>) {
+        for (at_ms, incident) in cx.out.take_unrecorded() {
+            let entry = Entry::new(Kind::Damage, self.chain.node().to_string(), at_ms);
+            self.record(entry.detail(json!({ "alarm": incident.kind(), "text": incident.to_string() })), cx);
         }
     }
 }

@@ -4,6 +4,7 @@
 //! many records wait for the disk, new records are dropped. A later record reports how many were dropped.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use serde_json::{Value as Json, json};
 
@@ -15,8 +16,12 @@ use super::imported_chains::{ChainImportError, ImportedChains};
 use super::recorded_conflicts::{self, RecordedConflicts};
 use super::rows::Rows;
 use super::tokens::RecordedTokens;
-use crate::clock::NodeId;
-use crate::engine::{Mutant, Now, Replica};
+use crate::engine::conflicts::Documents;
+use crate::engine::disk::persist::{StoreWrite, Tree, WriteBatch};
+use crate::engine::keys::Keys;
+use crate::engine::members::Membership;
+use crate::engine::outbox::Outbox;
+use crate::engine::{Mutant, Now};
 use crate::history::audit::chain::Appended;
 use crate::history::audit::row::{own_range, split_imported};
 use crate::history::audit::{Anchor, Chain, Check, Entry, Imported, Index, Kind, RecordRef, Report, verify};
@@ -34,6 +39,7 @@ const MARK_RECORDS: u64 = 4_096;
 /// The audit log of this node.
 #[derive(Debug)]
 pub struct Audit {
+    pub(super) keys: Arc<dyn Keys>,
     pub(super) chain: Chain,
     /// This node's own rows by key, including the base row.
     pub(super) records: BTreeMap<Vec<u8>, Vec<u8>>,
@@ -45,7 +51,7 @@ pub struct Audit {
     pub(super) recorded_conflicts: RecordedConflicts,
     pub(super) tokens: RecordedTokens,
     pub(super) flood: Flood,
-    pub(in crate::engine) counts: Counts,
+    pub(super) counts: Counts,
     /// False until startup is complete. Events during startup are not recorded, because they are already in the store.
     pub(super) awake: bool,
     /// The previous process may have left some changes unrecorded. True once this process has recorded them.
@@ -53,7 +59,7 @@ pub struct Audit {
     /// The earliest time to publish the next anchor, on the monotonic clock.
     pub(super) due_ms: u64,
     /// The newest anchor that this node wrote to its member document. Other nodes may not have received it yet.
-    pub(in crate::engine) published: Option<Anchor>,
+    pub(super) published: Option<Anchor>,
     /// The newest signed anchor, if it is not published yet.
     pub(super) marked: Option<Anchor>,
     /// The index of the newest record that has an anchor. An earlier process may have signed this anchor.
@@ -63,12 +69,22 @@ pub struct Audit {
     left_out: u64,
     /// The time of the next check for records that are too old, on the monotonic clock.
     pub(super) aged_ms: u64,
-    pub(in crate::engine) rows: Rows,
+    pub(super) rows: Rows,
+}
+
+/// The audit reads the documents, and asks for commits.
+pub(in crate::engine) struct Context<'a> {
+    pub now: Now,
+    pub documents: Documents<'a>,
+    pub membership: &'a Membership,
+    pub out: &'a mut Outbox,
 }
 
 impl Audit {
     /// Loads the rows of the tree. Reports damage, but never fails.
-    pub(in crate::engine) fn load(node: NodeId, held: BTreeMap<Vec<u8>, Vec<u8>>, check: Check<'_>) -> Self {
+    pub(in crate::engine) fn load(keys: Arc<dyn Keys>, held: BTreeMap<Vec<u8>, Vec<u8>>) -> Self {
+        let node = keys.node();
+        let check: Check<'_> = &|node, message, signature| keys.verify(node, message, signature);
         let (first, end) = own_range();
         let (mut records, mut imported) = (BTreeMap::new(), BTreeMap::new());
         let (mut anchors, mut recorded_conflicts) = (Anchors::default(), RecordedConflicts::default());
@@ -112,6 +128,7 @@ impl Audit {
             left_out: 0,
             aged_ms: 0,
             rows: Rows::default(),
+            keys,
         }
     }
 
@@ -158,94 +175,98 @@ impl Audit {
         next.saturating_sub(self.stored.map_or(first, |stored| stored + 1)) >= UNSTORED_MAX
     }
 
-    /// The index of the newest record. After the disk has stored the record, this index is passed to `on_audit_stored`.
+    /// The index of the newest record. After the disk has stored the record, this index is passed to `on_stored`.
     pub(in crate::engine) fn head(&self) -> Option<u64> {
         self.chain.head().map(|head| head.index)
     }
-}
 
-impl Replica {
-    /// The audit log of this node.
-    pub fn audit(&self) -> &Audit {
-        &self.audit
+    /// Adds the changed rows.
+    pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) {
+        rows.writes.extend(self.rows.take().into_iter().map(|(key, value)| StoreWrite {
+            tree: Tree::Audit,
+            key,
+            value,
+        }));
     }
 
     /// Imports the exported chain of another node.
-    pub fn import_audit(&mut self, text: &str, now: Now) -> Result<Imported, ChainImportError> {
-        let (keys, audit) = (self.keys.clone(), &mut self.audit);
-        let known: Vec<Anchor> = audit.anchors.iter().copied().collect();
-        let check: Check<'_> = &|node, message, signature| keys.verify(node, message, signature);
-        let imported = audit.imported_chains.import(text, &known, check, &mut audit.rows)?;
-        let own = audit.chain.node();
-        imported.anchors.iter().for_each(|anchor| audit.anchors.hold(anchor, anchor.node == own, &mut audit.rows));
-        self.persistence.touch();
-        self.settle(now);
+    pub(in crate::engine) fn import(&mut self, text: &str, out: &mut Outbox) -> Result<Imported, ChainImportError> {
+        let known: Vec<Anchor> = self.anchors.iter().copied().collect();
+        let check: Check<'_> = &|node, message, signature| self.keys.verify(node, message, signature);
+        let imported = self.imported_chains.import(text, &known, check, &mut self.rows)?;
+        let own = self.chain.node();
+        imported.anchors.iter().for_each(|anchor| self.anchors.hold(anchor, anchor.node == own, &mut self.rows));
+        out.commit.touch();
         Ok(imported)
     }
 
     /// Appends a record, unless the disk is far behind.
-    pub(in crate::engine) fn record(&mut self, entry: Entry) {
-        if !self.audit.awake {
+    pub(super) fn record(&mut self, entry: Entry, cx: &mut Context<'_>) {
+        if !self.awake {
             return;
         }
-        if self.audit.is_stuck() {
-            self.audit.left_out += 1;
+        // Keep the order of the events.
+        self.record_incidents(cx);
+        if self.is_stuck() {
+            self.left_out += 1;
             return;
         }
-        let left_out = std::mem::take(&mut self.audit.left_out);
+        let left_out = std::mem::take(&mut self.left_out);
         if left_out > 0 {
             let detail = json!({ "alarm": "audit_left_out", "records": left_out, "why": "the disk took nothing" });
-            self.append(&Entry::new(Kind::Damage, self.id.node.to_string(), entry.at_ms).detail(detail));
+            self.append(&Entry::new(Kind::Damage, self.chain.node().to_string(), entry.at_ms).detail(detail), cx);
         }
-        self.append(&entry);
+        self.append(&entry, cx);
     }
 
-    fn append(&mut self, entry: &Entry) {
-        let appended = self.audit.chain.append(entry);
-        let skipped = self.config.hooks.planted(Mutant::AuditSkips) && appended.head.index % 5 == 4;
-        self.audit.keep(appended, skipped);
-        self.persistence.touch();
+    fn append(&mut self, entry: &Entry, cx: &mut Context<'_>) {
+        let appended = self.chain.append(entry);
+        let skipped = cx.documents.config.planted(Mutant::AuditSkips) && appended.head.index % 5 == 4;
+        self.keep(appended, skipped);
+        cx.out.commit.touch();
     }
 
-    /// Starts recording at the end of startup. `loss` describes a damaged store, if there was one.
-    pub(in crate::engine) fn wake_audit(&mut self, loss: Option<Loss>, now: Now) {
-        self.audit.awake = true;
-        self.recall_tokens();
-        let started = self.audit.chain.start(&self.config.incarnation, now.wall_ms);
-        self.audit.keep(started, false);
-        self.persistence.touch();
-        if self.config.rebuilt {
-            self.record_loss(loss.unwrap_or_default(), now);
+    /// Starts recording at the end of startup. `loss` describes a damaged store, if there was one. `own_batches`
+    /// were recovered from it.
+    pub(in crate::engine) fn wake(&mut self, loss: Option<Loss>, own_batches: usize, cx: &mut Context<'_>) {
+        cx.out.take_unrecorded();
+        self.awake = true;
+        self.recall_tokens(cx);
+        let started = self.chain.start(&cx.documents.config.incarnation, cx.now.wall_ms);
+        self.keep(started, false);
+        cx.out.commit.touch();
+        if cx.documents.config.rebuilt {
+            self.record_loss(loss.unwrap_or_default(), own_batches, cx);
         }
-        self.end_conflicts_without_rules(now);
-        self.recall_within(now);
-        self.plan_anchor(now);
+        self.end_conflicts_without_rules(cx);
+        self.recall_within(cx);
+        self.plan_anchor(cx);
     }
 
     /// Called when the disk has stored all records up to `index`.
-    pub(in crate::engine) fn on_audit_stored(&mut self, index: u64, now: Now) {
-        self.audit.chain.stored(index);
-        self.audit.stored = self.audit.stored.max(Some(index));
-        if index >= self.audit.signed + MARK_RECORDS {
-            self.mark_head(now);
+    pub(in crate::engine) fn on_stored(&mut self, index: u64, cx: &mut Context<'_>) {
+        self.chain.stored(index);
+        self.stored = self.stored.max(Some(index));
+        if index >= self.signed + MARK_RECORDS {
+            self.mark_head(cx);
         }
-        self.retain_if_full(now);
+        self.retain_if_full(cx);
     }
 
     /// Called on every tick. If nothing is due, it only makes a few comparisons.
-    pub(in crate::engine) fn tick_audit(&mut self, now: Now) {
-        self.recall_within(now);
-        self.close_flood(now);
-        self.retain_if_old(now);
+    pub(in crate::engine) fn on_tick(&mut self, cx: &mut Context<'_>) {
+        self.record_incidents(cx);
+        self.recall_within(cx);
+        self.close_flood(cx);
+        self.retain_if_old(cx);
     }
 
     /// Signs the newest stored record, without publishing the anchor.
-    pub(super) fn mark_head(&mut self, now: Now) -> Option<Anchor> {
-        let keys = self.keys.clone();
-        let anchor = self.audit.chain.anchor(now.wall_ms, &|message| keys.sign(message))?;
-        self.audit.anchors.hold(&anchor, true, &mut self.audit.rows);
-        (self.audit.signed, self.audit.marked) = (anchor.index, Some(anchor));
-        self.persistence.touch();
+    pub(super) fn mark_head(&mut self, cx: &mut Context<'_>) -> Option<Anchor> {
+        let anchor = self.chain.anchor(cx.now.wall_ms, &|message| self.keys.sign(message))?;
+        self.anchors.hold(&anchor, true, &mut self.rows);
+        (self.signed, self.marked) = (anchor.index, Some(anchor));
+        cx.out.commit.touch();
         Some(anchor)
     }
 }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use super::log::Audit;
 use crate::clock::NodeId;
-use crate::engine::Replica;
 use crate::history::audit::export::ExportError;
 use crate::history::audit::row::{index_of, key_of};
 use crate::history::audit::survey::Patterns;
@@ -78,7 +77,9 @@ impl Audit {
         })
     }
 
-    fn verify(&self, node: &NodeId, check: Check<'_>) -> Option<Verified> {
+    /// Verifies the chain of `node`. Returns `None` if the chain is not stored here.
+    pub fn verify(&self, node: &NodeId) -> Option<Verified> {
+        let check: Check<'_> = &|node, message, signature| self.keys.verify(node, message, signature);
         self.span_of(node)?;
         let anchors: Vec<Anchor> = self.anchors.of(node).copied().collect();
         let own = *node == self.chain.node();
@@ -90,12 +91,5 @@ impl Audit {
         let at_start = own.then(|| self.at_start.clone());
         let whole = now.is_whole() && at_start.as_ref().is_none_or(Report::is_whole);
         Some(Verified { node: node.to_string(), whole, at_start, now })
-    }
-}
-
-impl Replica {
-    /// Verifies the chain of `node`. Returns `None` if the chain is not stored here.
-    pub fn verify_audit(&self, node: &NodeId) -> Option<Verified> {
-        self.audit.verify(node, &|node, message, signature| self.keys.verify(node, message, signature))
     }
 }

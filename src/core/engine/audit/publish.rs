@@ -2,9 +2,10 @@
 
 use serde_json::Value as Json;
 
+use super::{Audit, Context};
 use crate::clock::NodeId;
-use crate::document::{Edit, Write};
-use crate::engine::{Awaited, Now, Replica};
+use crate::engine::Now;
+use crate::engine::members::Membership;
 use crate::history::audit::Anchor;
 use crate::history::audit::chain::ANCHOR_MS;
 
@@ -20,56 +21,19 @@ const SPREAD_MS_MAX: u64 = 50_000;
 /// The retry delay if the write of an anchor is refused. This can happen if the clock has fallen behind.
 const AGAIN_MS: u64 = 1_000;
 
-impl Replica {
+impl Audit {
     /// Schedules the first anchor. It comes at least a minute after the last anchor of the previous process.
-    pub(super) fn plan_anchor(&mut self, now: Now) {
-        let own = self.id.node;
-        let last_ms = self.audit.anchors.of(&own).map(|anchor| anchor.at_ms).max().unwrap_or(0);
-        let since_ms = now.wall_ms.saturating_sub(last_ms);
-        self.audit.due_ms = now.mono_ms() + ANCHOR_MS.saturating_sub(since_ms).max(FIRST_MS);
-        self.audit.published = self.published_anchor_of(&own);
-    }
-
-    /// If an anchor is due, writes it to this node's member document. An anchor is due at most once a minute, and only
-    /// if there are new records.
-    pub(in crate::engine) fn publish_anchor_if_due(&mut self, now: Now) {
-        if !self.is_anchor_due(now) {
-            return;
-        }
-        self.audit.due_ms = now.mono_ms() + ANCHOR_MS - self.spread_ms();
-        self.mark_head(now);
-        let Some(anchor) = self.audit.marked else { return };
-        let Ok(address) = self.member_address(self.id.node) else { return };
-        let set = Edit::Set { field: FIELD.into(), value: anchor.to_hex().into() };
-        match self.write(&[(address, Write::Edits(vec![set]))], Awaited::Here, now) {
-            Ok(_) => (self.audit.published, self.audit.marked) = (Some(anchor), None),
-            Err(_) => self.audit.due_ms = now.mono_ms() + AGAIN_MS,
-        }
-    }
-
-    /// Returns true if this node would write an anchor now.
-    pub fn is_anchor_due(&self, now: Now) -> bool {
-        let audit = &self.audit;
-        if now.mono_ms() < audit.due_ms
-            || now.mono_ms() < audit.due_ms.saturating_add(self.spread_ms())
-            || self.cluster().is_none()
-        {
-            return false;
-        }
-        let member = self.members.get(&self.id.node).is_some_and(|member| !member.left);
-        member && (audit.chain.anchor_due(u64::MAX) || audit.marked.is_some())
-    }
-
-    /// The extra delay of this node. It keeps nodes that started together from publishing their anchors together.
-    fn spread_ms(&self) -> u64 {
-        let [high, low, ..] = self.id.node.0;
-        let over_ms = (self.members.present().count() as u64 * SPREAD_MS).min(SPREAD_MS_MAX);
-        (over_ms * u64::from(u16::from_be_bytes([high, low]))) >> 16
+    pub(super) fn plan_anchor(&mut self, cx: &Context<'_>) {
+        let own = self.chain.node();
+        let last_ms = self.anchors.of(&own).map(|anchor| anchor.at_ms).max().unwrap_or(0);
+        let since_ms = cx.now.wall_ms.saturating_sub(last_ms);
+        self.due_ms = cx.now.mono_ms() + ANCHOR_MS.saturating_sub(since_ms).max(FIRST_MS);
+        self.published = self.published_anchor_of(&own, cx);
     }
 
     /// Returns the anchor from a member's document. Returns `None` unless the anchor has that member's valid signature.
-    fn published_anchor_of(&self, node: &NodeId) -> Option<Anchor> {
-        let view = self.view(&format!("{}/{node}", crate::engine::members::member::COLLECTION))?;
+    fn published_anchor_of(&self, node: &NodeId, cx: &Context<'_>) -> Option<Anchor> {
+        let view = cx.documents.view(&format!("{}/{node}", crate::engine::members::member::COLLECTION))?;
         let anchor = view.fields.get(FIELD).and_then(Json::as_str).and_then(|hex| Anchor::from_hex(hex).ok())?;
         let check =
             |node: &NodeId, message: &[u8; 32], signature: &[u8; 64]| self.keys.verify(node, message, signature);
@@ -77,15 +41,53 @@ impl Replica {
     }
 
     /// Stores the anchor from a member's document.
-    pub(in crate::engine) fn hold_anchor(&mut self, node: &NodeId) {
-        if let Some(anchor) = self.published_anchor_of(node) {
-            self.audit.anchors.make_room(
+    pub(in crate::engine) fn hold_anchor(&mut self, node: &NodeId, cx: &mut Context<'_>) {
+        if let Some(anchor) = self.published_anchor_of(node, cx) {
+            self.anchors.make_room(
                 node,
-                |node| self.members.get(node).is_some_and(|it| it.left),
-                &mut self.audit.rows,
+                |node| cx.membership.members().get(node).is_some_and(|it| it.left),
+                &mut self.rows,
             );
-            self.audit.anchors.hold(&anchor, *node == self.id.node, &mut self.audit.rows);
-            self.persistence.touch();
+            self.anchors.hold(&anchor, *node == self.chain.node(), &mut self.rows);
+            cx.out.commit.touch();
         }
+    }
+
+    /// The newest anchor that this node wrote to its member document.
+    pub(in crate::engine) fn published(&self) -> Option<&Anchor> {
+        self.published.as_ref()
+    }
+
+    /// An anchor is due at most once a minute, and only if there are new records.
+    pub(in crate::engine) fn is_anchor_due(&self, membership: &Membership, now: Now) -> bool {
+        now.mono_ms() >= self.due_ms.saturating_add(self.spread_ms(membership))
+            && membership.cluster().is_some()
+            && membership.members().is_present(&self.chain.node())
+            && (self.chain.anchor_due(u64::MAX) || self.marked.is_some())
+    }
+
+    /// Signs the anchor that is due. Write it to this node's member document, and call [`Audit::on_published`].
+    pub(in crate::engine) fn next_anchor(&mut self, cx: &mut Context<'_>) -> Option<Anchor> {
+        if !self.is_anchor_due(cx.membership, cx.now) {
+            return None;
+        }
+        self.due_ms = cx.now.mono_ms() + ANCHOR_MS - self.spread_ms(cx.membership);
+        self.mark_head(cx);
+        self.marked
+    }
+
+    /// `anchor` is `None` if the write was refused.
+    pub(in crate::engine) fn on_published(&mut self, anchor: Option<Anchor>, now: Now) {
+        match anchor {
+            Some(_) => (self.published, self.marked) = (anchor, None),
+            None => self.due_ms = now.mono_ms() + AGAIN_MS,
+        }
+    }
+
+    /// The extra delay of this node. It keeps nodes that started together from publishing their anchors together.
+    fn spread_ms(&self, membership: &Membership) -> u64 {
+        let [high, low, ..] = self.chain.node().0;
+        let over_ms = (membership.members().present_len() as u64 * SPREAD_MS).min(SPREAD_MS_MAX);
+        (over_ms * u64::from(u16::from_be_bytes([high, low]))) >> 16
     }
 }

@@ -14,11 +14,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::rows::Rows;
+use super::{Audit, Context};
 use crate::conflict::detect::across;
 use crate::conflict::{Conflict, Status};
 use crate::document::codec::{DecodeError, Reader, Writer};
-use crate::engine::conflicts::Difference;
-use crate::engine::{Now, Replica};
+use crate::engine::conflicts::{Difference, Finding};
 
 const PREFIX: u8 = 2;
 const VERSION: u8 = 1;
@@ -31,7 +31,7 @@ pub const RECORDED_CONFLICTS_MAX: usize = 65_536;
 #[derive(Debug, Default)]
 pub struct RecordedConflicts {
     /// The recorded conflicts. The outer key is the collection whose rules found the conflict. The inner key is the id.
-    told: BTreeMap<String, BTreeMap<String, Conflict>>,
+    recorded: BTreeMap<String, BTreeMap<String, Conflict>>,
     len: usize,
 }
 
@@ -45,7 +45,7 @@ fn key_of(id: &str) -> Vec<u8> {
 
 impl RecordedConflicts {
     fn holds(&self, collection: &str, id: &str) -> bool {
-        self.told.get(collection).is_some_and(|told| told.contains_key(id))
+        self.recorded.get(collection).is_some_and(|recorded| recorded.contains_key(id))
     }
 
     fn begin(&mut self, collection: &str, conflict: &Conflict, rows: &mut Rows) {
@@ -56,25 +56,25 @@ impl RecordedConflicts {
     }
 
     fn insert(&mut self, collection: &str, conflict: Conflict) {
-        let told = self.told.entry(collection.to_owned()).or_default();
-        self.len += usize::from(told.insert(conflict.id.clone(), conflict).is_none());
+        let recorded = self.recorded.entry(collection.to_owned()).or_default();
+        self.len += usize::from(recorded.insert(conflict.id.clone(), conflict).is_none());
     }
 
     fn end(&mut self, collection: &str, id: &str, rows: &mut Rows) {
-        let Some(told) = self.told.get_mut(collection) else { return };
-        if told.remove(id).is_some() {
+        let Some(recorded) = self.recorded.get_mut(collection) else { return };
+        if recorded.remove(id).is_some() {
             self.len -= 1;
             rows.remove(key_of(id));
         }
-        if told.is_empty() {
-            self.told.remove(collection);
+        if recorded.is_empty() {
+            self.recorded.remove(collection);
         }
     }
 
     /// The remembered conflicts of a collection that are not among `found`.
     fn gone(&self, collection: &str, found: &BTreeSet<&str>) -> Vec<Conflict> {
-        let told = self.told.get(collection).into_iter().flatten();
-        told.filter(|(id, _)| !found.contains(id.as_str())).map(|(_, conflict)| conflict.clone()).collect()
+        let recorded = self.recorded.get(collection).into_iter().flatten();
+        recorded.filter(|(id, _)| !found.contains(id.as_str())).map(|(_, conflict)| conflict.clone()).collect()
     }
 
     /// Loads a row. Returns `None` if it is invalid.
@@ -119,112 +119,119 @@ fn decode(id: &str, row: &[u8]) -> Result<(String, Conflict), DecodeError> {
     Ok((collection, Conflict { field, rule, status: Status::Open, ..Conflict::past(id, &document, "") }))
 }
 
-impl Replica {
+impl Audit {
+    /// Records a result of the search for conflicts.
+    pub(in crate::engine) fn record_finding(&mut self, finding: &Finding, cx: &mut Context<'_>) {
+        match finding {
+            Finding::Within(difference) => self.record_within(difference, cx),
+            Finding::Across(collection, difference) => self.record_across(collection, difference, cx),
+            Finding::Merged(kind) => self.counts.merged(*kind),
+        }
+    }
+
     /// Records how the conflicts within one document have changed.
-    pub(in crate::engine) fn record_within(&mut self, difference: &Difference, now: Now) {
-        if !self.audit.awake {
+    fn record_within(&mut self, difference: &Difference, cx: &mut Context<'_>) {
+        if !self.awake {
             return;
         }
         for (conflict, earlier) in &difference.found {
-            let told = self.audit.recorded_conflicts.holds(WITHIN, &conflict.id);
+            let recorded = self.recorded_conflicts.holds(WITHIN, &conflict.id);
             match earlier {
                 // An earlier process recorded this conflict, and the store was rebuilt afterwards.
-                None if told => {}
-                None => self.record_detected(conflict, now),
-                Some(earlier) => self.record_turned(earlier, conflict, now),
+                None if recorded => {}
+                None => self.record_detected(conflict, cx),
+                Some(earlier) => self.record_turned(earlier, conflict, cx),
             }
             match conflict.status.waits() {
-                true if !told => self.begin_one(WITHIN, conflict),
-                false if told => self.audit.recorded_conflicts.end(WITHIN, &conflict.id, &mut self.audit.rows),
+                true if !recorded => self.begin_one(WITHIN, conflict, cx),
+                false if recorded => self.recorded_conflicts.end(WITHIN, &conflict.id, &mut self.rows),
                 _ => {}
             }
         }
         for conflict in &difference.ended {
-            self.record_ended(conflict, now);
-            self.audit.recorded_conflicts.end(WITHIN, &conflict.id, &mut self.audit.rows);
+            self.record_ended(conflict, cx);
+            self.recorded_conflicts.end(WITHIN, &conflict.id, &mut self.rows);
         }
     }
 
     /// The previous process may have stopped before it recorded the start or the end of some conflicts. This function
     /// adds the missing records for conflicts within one document. It runs once after startup.
-    pub(super) fn recall_within(&mut self, now: Now) {
-        if self.audit.recalled || self.lacks_documents() || self.conflicts.is_behind() {
+    pub(super) fn recall_within(&mut self, cx: &mut Context<'_>) {
+        if self.recalled || lacks_documents(cx) || cx.documents.conflicts.is_behind() {
             return;
         }
-        self.audit.recalled = true;
+        self.recalled = true;
         let waits = |conflict: &&Conflict| conflict.status.waits();
-        let listed: Vec<Conflict> = self.conflicts.within().filter(waits).cloned().collect();
-        for conflict in listed
-            .iter()
-            .filter(|conflict| !self.audit.recorded_conflicts.holds(WITHIN, &conflict.id))
-            .collect::<Vec<_>>()
+        let listed: Vec<Conflict> = cx.documents.conflicts.within().filter(waits).cloned().collect();
+        for conflict in
+            listed.iter().filter(|conflict| !self.recorded_conflicts.holds(WITHIN, &conflict.id)).collect::<Vec<_>>()
         {
-            self.record_one_of_many(conflict, now);
-            self.begin_one(WITHIN, conflict);
+            self.record_one_of_many(conflict, cx);
+            self.begin_one(WITHIN, conflict, cx);
         }
-        let stands = listed.iter().map(|conflict| conflict.id.as_str()).collect();
-        self.end_missed(WITHIN, &stands, now);
+        let current = listed.iter().map(|conflict| conflict.id.as_str()).collect();
+        self.end_missed(WITHIN, &current, cx);
     }
 
-    fn begin_one(&mut self, collection: &str, conflict: &Conflict) {
-        self.audit.recorded_conflicts.begin(collection, conflict, &mut self.audit.rows);
-        self.persistence.touch();
+    fn begin_one(&mut self, collection: &str, conflict: &Conflict, cx: &mut Context<'_>) {
+        self.recorded_conflicts.begin(collection, conflict, &mut self.rows);
+        cx.out.commit.touch();
     }
 
     /// Records which conflicts across documents began or ended. Call this after checking the rules of a collection.
-    pub(in crate::engine) fn record_across(&mut self, collection: &str, difference: &Difference, now: Now) {
+    fn record_across(&mut self, collection: &str, difference: &Difference, cx: &mut Context<'_>) {
         for (conflict, earlier) in &difference.found {
-            if earlier.is_none() && !self.audit.recorded_conflicts.holds(collection, &conflict.id) {
-                self.record_one_of_many(conflict, now);
-                self.begin_one(collection, conflict);
+            if earlier.is_none() && !self.recorded_conflicts.holds(collection, &conflict.id) {
+                self.record_one_of_many(conflict, cx);
+                self.begin_one(collection, conflict, cx);
             }
         }
         for conflict in &difference.ended {
-            self.end_one(collection, conflict, false, now);
+            self.end_one(collection, conflict, false, cx);
         }
-        let stands = difference.found.iter().map(|(conflict, _)| conflict.id.as_str()).collect();
-        self.end_missed(collection, &stands, now);
+        let current = difference.found.iter().map(|(conflict, _)| conflict.id.as_str()).collect();
+        self.end_missed(collection, &current, cx);
     }
 
-    fn end_one(&mut self, collection: &str, conflict: &Conflict, missed: bool, now: Now) {
+    fn end_one(&mut self, collection: &str, conflict: &Conflict, missed: bool, cx: &mut Context<'_>) {
         // The buffer is full only if the disk has stored nothing for days. The end of the conflict is recorded when the
         // disk works again, or at the next startup.
-        if self.audit.rows.is_full() {
+        if self.rows.is_full() {
             return;
         }
-        self.record_end_of_many(conflict, missed, now);
-        self.audit.recorded_conflicts.end(collection, &conflict.id, &mut self.audit.rows);
-        self.persistence.touch();
+        self.record_end_of_many(conflict, missed, cx);
+        self.recorded_conflicts.end(collection, &conflict.id, &mut self.rows);
+        cx.out.commit.touch();
     }
 
-    /// Records the end of each remembered conflict that no longer exists. `stands` has the ids of the current
+    /// Records the end of each remembered conflict that no longer exists. `current` has the ids of the current
     /// conflicts.
-    fn end_missed(&mut self, collection: &str, stands: &BTreeSet<&str>, now: Now) {
-        if self.lacks_documents() {
+    fn end_missed(&mut self, collection: &str, current: &BTreeSet<&str>, cx: &mut Context<'_>) {
+        if lacks_documents(cx) {
             return;
         }
-        for conflict in self.audit.recorded_conflicts.gone(collection, stands) {
-            self.end_one(collection, &conflict, true, now);
+        for conflict in self.recorded_conflicts.gone(collection, current) {
+            self.end_one(collection, &conflict, true, cx);
         }
-    }
-
-    /// Returns true while a rebuilt store waits for its documents. Missing documents do not mean that their conflicts
-    /// have ended.
-    fn lacks_documents(&self) -> bool {
-        self.config.rebuilt && !(self.met && self.has_data())
     }
 
     /// A collection may have lost its last rule across documents. Such a collection is no longer checked. So this
     /// function records the end of the conflicts that the removed rules had found.
-    pub(super) fn end_conflicts_without_rules(&mut self, now: Now) {
+    pub(super) fn end_conflicts_without_rules(&mut self, cx: &mut Context<'_>) {
         let with_rules =
-            |collection: &String| collection == WITHIN || across::has_rules(&self.schemas.detector(collection));
+            |collection: &String| collection == WITHIN || across::has_rules(&cx.documents.schemas.detector(collection));
         let gone: Vec<String> =
-            self.audit.recorded_conflicts.told.keys().filter(|name| !with_rules(name)).cloned().collect();
+            self.recorded_conflicts.recorded.keys().filter(|name| !with_rules(name)).cloned().collect();
         for collection in gone {
-            self.end_missed(&collection, &BTreeSet::new(), now);
+            self.end_missed(&collection, &BTreeSet::new(), cx);
         }
     }
+}
+
+/// Returns true while a rebuilt store waits for its documents. Missing documents do not mean that their conflicts
+/// have ended.
+fn lacks_documents(cx: &Context<'_>) -> bool {
+    cx.documents.config.rebuilt && !cx.membership.has_current_data()
 }
 
 #[cfg(test)]
@@ -246,7 +253,7 @@ mod tests {
         let disk: BTreeMap<_, _> = rows.take().into_iter().filter_map(|(key, row)| Some((key, row?))).collect();
         let mut read = RecordedConflicts::default();
         disk.iter().for_each(|(key, row)| assert!(is_key(key) && read.load(key, row).is_some()));
-        assert_eq!((&read.told, read.len), (&recorded_conflicts.told, 9));
+        assert_eq!((&read.recorded, read.len), (&recorded_conflicts.recorded, 9));
         assert_eq!(read.gone("vms", &BTreeSet::from([conflict(1).id.as_str()])).len(), 7);
         assert_eq!(read.load(&key_of("x"), &[9]), None);
     }

@@ -56,7 +56,7 @@ fn a_restart_records_only_new_and_ended_conflicts_across_documents() {
     world.restart(0, None);
     world.settle();
     assert_eq!((told(&world, 0, Kind::Detected), told(&world, 0, Kind::Resolved)), (4, 4));
-    assert!(world.replica(0).verify_audit(&world.id(0)).unwrap().whole);
+    assert!(world.replica(0).audit().verify(&world.id(0)).unwrap().whole);
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn an_anchor_at_another_node_reveals_deleted_records() {
     disk.retain(|(tree, key), _| *tree != Tree::Audit || (*key >= first && *key < end && *key != key_of(1)));
     world.restart(0, Some(disk));
     world.settle();
-    let verified = world.replica(0).verify_audit(&own).unwrap();
+    let verified = world.replica(0).audit().verify(&own).unwrap();
     let says: Vec<String> = verified.now.findings.iter().map(ToString::to_string).collect();
     assert!(!verified.whole && says.iter().any(|text| text.contains("records 1 to 1 were deleted")), "{says:?}");
 }
@@ -160,13 +160,13 @@ fn an_imported_chain_may_end_before_the_newest_anchor_but_a_local_chain_may_not(
     (0..9).for_each(|_| world.settle());
     let imported = world.nodes[1].replica.import_audit(&older, now).unwrap();
     assert!(imported.report.later > imported.report.last, "{imported:?}");
-    let verified = world.replica(1).verify_audit(&own).unwrap();
+    let verified = world.replica(1).audit().verify(&own).unwrap();
     assert!(verified.whole && verified.now.later == imported.report.later, "{verified:?}");
     // Cut off the newest records of the node's own log.
     let (mut disk, last) = (world.disk(0), imported.report.last.unwrap());
     disk.retain(|(tree, key), _| *tree != Tree::Audit || key[0] != 0 || *key <= key_of(last).to_vec());
     world.restart(0, Some(disk));
-    let verified = world.replica(0).verify_audit(&own).unwrap();
+    let verified = world.replica(0).audit().verify(&own).unwrap();
     for report in [verified.at_start.as_ref().unwrap(), &verified.now] {
         assert!(report.later.is_none() && report.findings[0].to_string().contains("is missing"), "{report:?}");
     }

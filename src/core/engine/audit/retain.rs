@@ -2,8 +2,8 @@
 //! always ends at one of this node's own anchors, so the remaining records can still be verified. See
 //! [`retention`](crate::history::audit::retention).
 
+use super::Context;
 use super::log::{Audit, BYTES_MAX, RECORDS_MAX};
-use crate::engine::{Now, Replica};
 use crate::history::audit::row::{BASE_KEY, key_of};
 use crate::history::audit::{Anchor, Check, Kind, RecordRef, Retention};
 
@@ -46,55 +46,52 @@ impl Audit {
         });
         fits.take(KEPT_RECORDS).count()
     }
-}
 
-impl Replica {
-    pub(super) fn retain_if_full(&mut self, now: Now) {
-        if self.audit.records.len() > RECORDS_MAX || self.audit.bytes > BYTES_MAX {
-            let records_max = self.audit.fitting() as u64;
-            self.cut_audit(Retention { records_max, ..Retention::default() }, now);
+    pub(super) fn retain_if_full(&mut self, cx: &mut Context<'_>) {
+        if self.records.len() > RECORDS_MAX || self.bytes > BYTES_MAX {
+            let records_max = self.fitting() as u64;
+            self.cut(Retention { records_max, ..Retention::default() }, cx);
         }
     }
 
-    pub(super) fn retain_if_old(&mut self, now: Now) {
-        if now.mono_ms() < self.audit.aged_ms {
+    pub(super) fn retain_if_old(&mut self, cx: &mut Context<'_>) {
+        if cx.now.mono_ms() < self.aged_ms {
             return;
         }
-        self.audit.aged_ms = now.mono_ms() + LOOK_MS;
+        self.aged_ms = cx.now.mono_ms() + LOOK_MS;
         let retention = Retention { records_max: u64::MAX, ..Retention::default() };
-        if self.audit.is_old(retention.keep_ms, now.wall_ms) {
-            self.cut_audit(retention, now);
+        if self.is_old(retention.keep_ms, cx.now.wall_ms) {
+            self.cut(retention, cx);
         }
     }
 
-    fn cut_audit(&mut self, retention: Retention, now: Now) {
-        let (keys, own) = (self.keys.clone(), self.id.node);
-        let audit = &mut self.audit;
-        let Some(head) = audit.chain.head() else { return };
-        let first = audit.chain.span().0;
+    fn cut(&mut self, retention: Retention, cx: &mut Context<'_>) {
+        let (keys, own) = (self.keys.clone(), self.chain.node());
+        let Some(head) = self.chain.head() else { return };
+        let first = self.chain.span().0;
         // After a disk was restored from a backup, there may be anchors of a chain that no longer exists.
-        let row_hash = |index: u64| RecordRef::decode(audit.records.get(&key_of(index)[..])?).ok().map(|row| row.hash);
+        let row_hash = |index: u64| RecordRef::decode(self.records.get(&key_of(index)[..])?).ok().map(|row| row.hash);
         let holds = |anchor: &&Anchor| anchor.index >= first && row_hash(anchor.index) == Some(anchor.hash);
-        let anchors: Vec<Anchor> = audit.anchors.of(&own).filter(holds).copied().collect();
-        let Some(anchor) = retention.due(&anchors, head.index, now.wall_ms) else { return };
-        if !audit.is_worth_cutting(anchor.index) {
+        let anchors: Vec<Anchor> = self.anchors.of(&own).filter(holds).copied().collect();
+        let Some(anchor) = retention.due(&anchors, head.index, cx.now.wall_ms) else { return };
+        if !self.is_worth_cutting(anchor.index) {
             return;
         }
-        let Some(row) = audit.records.get(&key_of(anchor.index)[..]).cloned() else { return };
+        let Some(row) = self.records.get(&key_of(anchor.index)[..]).cloned() else { return };
         let check: Check<'_> = &|node, message, signature| keys.verify(node, message, signature);
         let by = own.to_string();
-        let cut = audit.chain.cut(anchor, &row, &by, now.wall_ms, &|message| keys.sign(message), check);
+        let cut = self.chain.cut(anchor, &row, &by, cx.now.wall_ms, &|message| keys.sign(message), check);
         // The cut fails if the row does not match its anchor. Keep the whole chain, so that somebody can examine it.
         let Ok(cut) = cut else { return };
-        audit.rows.put(cut.base_row.key.clone(), cut.base_row.bytes.clone());
+        self.rows.put(cut.base_row.key.clone(), cut.base_row.bytes.clone());
         for key in cut.removals() {
-            audit.bytes -= audit.records.remove(&key[..]).map_or(0, |row| row.len());
-            audit.rows.remove(key.to_vec());
+            self.bytes -= self.records.remove(&key[..]).map_or(0, |row| row.len());
+            self.rows.remove(key.to_vec());
         }
-        audit.bytes += cut.base_row.bytes.len();
-        audit.bytes -= audit.records.insert(BASE_KEY.to_vec(), cut.base_row.bytes).map_or(0, |row| row.len());
-        audit.index.cut(cut.last + 1);
-        audit.keep(cut.record, false);
-        self.persistence.touch();
+        self.bytes += cut.base_row.bytes.len();
+        self.bytes -= self.records.insert(BASE_KEY.to_vec(), cut.base_row.bytes).map_or(0, |row| row.len());
+        self.index.cut(cut.last + 1);
+        self.keep(cut.record, false);
+        cx.out.commit.touch();
     }
 }

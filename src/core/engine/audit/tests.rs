@@ -5,6 +5,8 @@ use serde_json::{Value as Json, json};
 use crate::document::{Edit, Write};
 use crate::engine::Awaited;
 use crate::engine::disk::persist::Tree;
+use crate::engine::fixture::Fixture;
+use crate::engine::replica::lend;
 use crate::engine::test_cluster::TestCluster;
 use crate::history::audit::retention::Retention;
 use crate::history::audit::{Kind, Query, Record};
@@ -112,7 +114,7 @@ fn a_restart_is_recorded_but_known_events_are_not_recorded_again() {
     let after = records(&world, 1, &[]);
     assert_eq!(after.len(), before + 1, "{after:?}");
     assert_eq!(after.last().unwrap().kind, Kind::Started);
-    assert!(world.replica(1).verify_audit(&world.id(1)).unwrap().whole);
+    assert!(world.replica(1).audit().verify(&world.id(1)).unwrap().whole);
 }
 
 #[test]
@@ -149,10 +151,10 @@ fn the_oldest_records_are_cut_at_an_anchor_and_the_rest_still_verifies() {
     assert!(audit.chain().span().0 > 0, "some records were removed");
     let on_disk = world.disk(0).keys().filter(|(tree, key)| *tree == Tree::Audit && key[0] == 0).count();
     assert_eq!(on_disk, audit.records().len());
-    let verified = world.replica(0).verify_audit(&world.id(0)).unwrap();
+    let verified = world.replica(0).audit().verify(&world.id(0)).unwrap();
     assert!(verified.whole && verified.now.base.is_some(), "{verified:?}");
     world.restart(0, None);
-    assert!(world.replica(0).verify_audit(&world.id(0)).unwrap().whole);
+    assert!(world.replica(0).audit().verify(&world.id(0)).unwrap().whole);
 }
 
 pub(super) fn rules(world: &mut TestCluster, collection: &str, definition: Json) {
@@ -227,10 +229,10 @@ fn old_records_are_removed_even_if_there_are_few() {
     let of_policy = records(&world, 0, &[Kind::PolicyChanged]);
     assert!(kept > 0 && of_policy.len() == 1, "only the older record was removed: {of_policy:?}");
     assert_eq!(records(&world, 0, &[Kind::Retained]).len(), 1);
-    assert!(world.replica(0).verify_audit(&world.id(0)).unwrap().whole);
+    assert!(world.replica(0).audit().verify(&world.id(0)).unwrap().whole);
     world.restart(0, None);
     world.settle();
-    assert!(world.replica(0).verify_audit(&world.id(0)).unwrap().whole);
+    assert!(world.replica(0).audit().verify(&world.id(0)).unwrap().whole);
     // Years later, only `Retained` records remain. They cause no further cuts.
     (0..6).for_each(|_| (world.pass(year_ms / 2), (0..9).for_each(|_| world.settle())).1);
     assert!(records(&world, 0, &[Kind::PolicyChanged]).is_empty());
@@ -241,20 +243,24 @@ fn old_records_are_removed_even_if_there_are_few() {
 
 #[test]
 fn a_tick_looks_for_old_records_once_a_minute_and_a_quiet_node_has_no_output() {
-    let mut world = TestCluster::new(1);
-    (0..18).for_each(|_| world.settle());
-    let mut now = world.now;
-    let replica = &mut world.nodes[0].replica;
-    replica.tick_audit(now);
+    let mut node = Fixture::new(1);
+    node.add_member(node.own.id.node);
+    let mut audit = super::Audit::load(node.own.keys.clone(), Default::default());
+    audit.wake(None, 0, &mut lend!(audit, node, node.now));
+    audit.on_stored(audit.head().unwrap(), &mut lend!(audit, node, node.now));
+    node.pass(120_000);
+    let first = audit.next_anchor(&mut lend!(audit, node, node.now));
+    audit.on_published(Some(first.unwrap()), node.now);
+    audit.on_tick(&mut lend!(audit, node, node.now));
+    audit.rows.take();
     let mut looks = Vec::new();
     for _ in 0..1_800 {
-        let due_ms = replica.audit.aged_ms;
-        now.mono_us += 100_000;
-        now.wall_ms += 100;
-        replica.publish_anchor_if_due(now);
-        replica.tick_audit(now);
-        looks.extend((replica.audit.aged_ms != due_ms).then_some(replica.audit.aged_ms));
+        let due_ms = audit.aged_ms;
+        node.pass(100);
+        assert_eq!(audit.next_anchor(&mut lend!(audit, node, node.now)), None);
+        audit.on_tick(&mut lend!(audit, node, node.now));
+        looks.extend((audit.aged_ms != due_ms).then_some(audit.aged_ms));
     }
     assert!((2..=3).contains(&looks.len()), "three minutes: {looks:?}");
-    assert_eq!((replica.drain().count(), replica.audit.rows.take().len()), (0, 0));
+    assert_eq!((node.out.drain().count(), audit.rows.take().len()), (0, 0));
 }

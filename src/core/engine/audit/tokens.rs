@@ -8,9 +8,10 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value as Json, json};
 
+use super::decisions::writer_of;
 use super::events::present;
+use super::{Audit, Context};
 use crate::engine::conflicts::TOKENS;
-use crate::engine::{Now, Replica};
 use crate::history::audit::{Entry, Kind};
 
 /// The last recorded state of each token that this node stores.
@@ -33,23 +34,24 @@ impl RecordedToken {
     }
 }
 
-impl Replica {
+impl Audit {
     /// Notes the tokens of the store at a start. An earlier process has recorded them.
-    pub(super) fn recall_tokens(&mut self) {
-        let names = self.state.collection(TOKENS).map(|(name, _)| name.clone());
-        let tokens = names.filter_map(|name| RecordedToken::of(&self.view(&name)?.fields).map(|token| (name, token)));
-        self.audit.tokens = tokens.collect();
+    pub(super) fn recall_tokens(&mut self, cx: &Context<'_>) {
+        let names = cx.documents.state.collection(TOKENS).map(|(name, _)| name.clone());
+        let tokens =
+            names.filter_map(|name| RecordedToken::of(&cx.documents.view(&name)?.fields).map(|token| (name, token)));
+        self.tokens = tokens.collect();
     }
 
-    pub(super) fn record_token(&mut self, name: &Arc<str>, now: Now) {
-        let fields = self.view(name).map(|view| view.fields).unwrap_or_default();
+    pub(super) fn record_token(&mut self, name: &Arc<str>, cx: &mut Context<'_>) {
+        let fields = cx.documents.view(name).map(|view| view.fields).unwrap_or_default();
         let Some(token) = RecordedToken::of(&fields) else {
-            if self.audit.tokens.remove(name).is_some() {
-                self.record_token_change(name, None, json!({ "change": "deleted" }), now);
+            if self.tokens.remove(name).is_some() {
+                self.record_token_change(name, None, json!({ "change": "deleted" }), cx);
             }
             return;
         };
-        let before = self.audit.tokens.insert(name.clone(), token);
+        let before = self.tokens.insert(name.clone(), token);
         let [grant, revocation] = ["grant", "revocation"].map(|field| fields.get(field).unwrap_or(&Json::Null));
         let rights = |change: &str| {
             json!({
@@ -58,23 +60,23 @@ impl Replica {
             })
         };
         match before {
-            None => self.record_token_change(name, grant["by"].as_str(), rights("created"), now),
+            None => self.record_token_change(name, grant["by"].as_str(), rights("created"), cx),
             // Only a plain write of the document can change the rights, or undo a revocation.
             Some(old) if old.grant != token.grant || old.revocation.is_some() && token.revocation.is_none() => {
-                self.record_token_change(name, None, rights("edited"), now);
+                self.record_token_change(name, None, rights("edited"), cx);
             }
             Some(_) => {}
         }
         if token.revocation.is_some() && before.is_none_or(|old| old.revocation != token.revocation) {
             let detail = json!({ "change": "revoked", "revoked_ms": revocation["at_ms"] });
-            self.record_token_change(name, revocation["by"].as_str(), detail, now);
+            self.record_token_change(name, revocation["by"].as_str(), detail, cx);
         }
     }
 
     /// Without `by`, the actor is the node that wrote the document.
-    fn record_token_change(&mut self, name: &str, by: Option<&str>, detail: Json, now: Now) {
-        let actor = by.map(str::to_owned).or_else(|| self.writer_of(name).map(|node| node.to_string()));
-        let entry = Entry::new(Kind::TokenChanged, actor.as_deref().unwrap_or("unknown"), now.wall_ms);
-        self.record(entry.document(name).detail(present(detail)));
+    fn record_token_change(&mut self, name: &str, by: Option<&str>, detail: Json, cx: &mut Context<'_>) {
+        let actor = by.map(str::to_owned).or_else(|| writer_of(name, cx).map(|node| node.to_string()));
+        let entry = Entry::new(Kind::TokenChanged, actor.as_deref().unwrap_or("unknown"), cx.now.wall_ms);
+        self.record(entry.document(name).detail(present(detail)), cx);
     }
 }

@@ -26,9 +26,9 @@ const MISMATCH: &str = "its contents do not match its header";
 /// A verified chain, in memory.
 #[derive(Debug)]
 pub struct Checkpoint {
-    pub(super) header: Header,
-    pub(super) state: State,
-    pub(super) registers: Arc<Registers>,
+    pub(in crate::engine) header: Header,
+    pub(in crate::engine) state: State,
+    pub(in crate::engine) registers: Arc<Registers>,
 }
 
 impl Checkpoint {

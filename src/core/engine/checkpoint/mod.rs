@@ -13,7 +13,6 @@
 //! | `pages` | leaves out the unchanged pages of large documents |
 //! | `cursor` | reads one file |
 //! | `chain` | verifies a [`Chain`], or loads it into memory as a [`Checkpoint`] |
-//! | `restore` | starts a replica from a checkpoint: to read its [`Contents`], or as a new cluster |
 //!
 //! Nothing here knows where the files are, or when a checkpoint is due.
 
@@ -23,18 +22,17 @@ mod cursor;
 mod format;
 mod news;
 mod pages;
-mod restore;
 mod snapshot;
 
 #[cfg(test)]
 mod tests;
 
+pub use super::replica::restore::{Contents, Restoring};
 pub use chain::{Chain, Checkpoint};
 pub(super) use change_log::ChangeLog;
 pub use cursor::check_file;
 pub use format::{Blocks, FileWriter, HEADER_BYTES_MAX, Header};
 pub use news::Seen;
-pub use restore::{Contents, Restoring};
 pub use snapshot::{Mark, Part, Snapshot};
 
 /// The reason why a checkpoint cannot be taken or read. Nothing was changed.

@@ -7,14 +7,15 @@ use crate::clock::Clock;
 use crate::document::address::collection_of;
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellKey, Document};
-use crate::engine::Replica;
+use crate::engine::schemas::Schemas;
+use crate::engine::state::State;
 
 /// In these collections, the fields without history are reports.
 const REPORTING: [&str; 3] = ["agents", "services", "workers"];
 /// Any change of a larger document counts, because a search for its new entries would delay writers.
 const SEARCHED_PAGES_MAX: usize = 16;
 
-/// The state of a replica at the last call of [`Replica::has_news`].
+/// The state of a replica at the last call of [`Replica::has_news`](crate::engine::Replica::has_news).
 #[derive(Debug, Default)]
 pub struct Seen {
     /// See [`Header::ops`](super::Header::ops).
@@ -25,27 +26,27 @@ pub struct Seen {
     removals: u64,
 }
 
-impl Replica {
-    /// True if more than reports have changed since `seen`. Then moves `seen` to the present.
-    pub fn has_news(&mut self, seen: &mut Seen) -> bool {
+impl Seen {
+    /// Moves to the present. Returns true if more than reports have changed.
+    pub(in crate::engine) fn advance(&mut self, state: &mut State, schemas: &Schemas) -> bool {
         // The document may show no trace of a removal, because its removal record is collected already.
-        let (documents, removals) = (self.state.counts().documents, self.state.change_log.removals);
-        let counts_differ = (documents, removals) != (seen.documents, seen.removals);
-        let is_news = |name: &str| self.state.document(name).is_some_and(|it| self.is_news(name, it, &seen.clock));
-        let changed = seen.position.and_then(|position| self.state.change_log.since(position));
-        let has_news = changed.is_none_or(|mut names| counts_differ || names.any(|name| is_news(name)));
-        let (log, clock) = (&mut self.state.change_log, self.state.clock.clone());
-        *seen = Seen { ops: log.count_ops(&clock), position: Some(log.cut()), clock, documents, removals };
-        has_news
+        let (documents, removals) = (state.counts().documents, state.change_log.removals);
+        let counts_differ = (documents, removals) != (self.documents, self.removals);
+        let has_news = |name: &str| state.document(name).is_some_and(|it| is_news(name, it, &self.clock, schemas));
+        let changed = self.position.and_then(|position| state.change_log.since(position));
+        let found = changed.is_none_or(|mut names| counts_differ || names.any(|name| has_news(name)));
+        let (log, clock) = (&mut state.change_log, state.clock.clone());
+        *self = Seen { ops: log.count_ops(&clock), position: Some(log.cut()), clock, documents, removals };
+        found
     }
+}
 
-    fn is_news(&self, name: &str, document: &Document, seen: &Clock) -> bool {
-        let collection = collection_of(name);
-        let is_report = |key: &[u8]| {
-            let field = CellKey::decode(key).and_then(|key| self.schema(collection).0.field(key.field));
-            REPORTING.contains(&collection) && (key == EXISTENCE_KEY || field.is_some_and(|field| !field.has_history))
-        };
-        let mut written = document.cells().filter(|cell| cell.entries().any(|entry| !seen.covers(entry.dot)));
-        document.pages().len() > SEARCHED_PAGES_MAX || written.any(|cell| !is_report(cell.key))
-    }
+fn is_news(name: &str, document: &Document, seen: &Clock, schemas: &Schemas) -> bool {
+    let collection = collection_of(name);
+    let is_report = |key: &[u8]| {
+        let field = CellKey::decode(key).and_then(|key| schemas.of(collection).0.field(key.field));
+        REPORTING.contains(&collection) && (key == EXISTENCE_KEY || field.is_some_and(|field| !field.has_history))
+    };
+    let mut written = document.cells().filter(|cell| cell.entries().any(|entry| !seen.covers(entry.dot)));
+    document.pages().len() > SEARCHED_PAGES_MAX || written.any(|cell| !is_report(cell.key))
 }

@@ -9,12 +9,13 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::format::{BLOCK_BYTES, BlockWriter, Blocks, FileWriter, Record};
 use super::pages::SavedPages;
 use super::{CheckpointError, Header};
-use crate::clock::{HybridTime, ReplicaId};
+use crate::clock::ReplicaId;
 use crate::document::Document;
 use crate::document::codec::encode_serde;
 use crate::engine::consensus::{Consensus, Registers};
+use crate::engine::context::Context;
 use crate::engine::disk::rows::ReplicaMark;
-use crate::engine::{Loaded, Mutant, Now, Replica};
+use crate::engine::{Loaded, Mutant};
 
 /// A part ends after the document that brings it to this size. A thread compresses a part in about a millisecond.
 const PART_BYTES: usize = 8 * BLOCK_BYTES;
@@ -49,56 +50,14 @@ pub struct Snapshot {
 #[derive(Debug)]
 pub struct Part(Vec<(Arc<str>, Document)>, Arc<SavedPages>);
 
-impl Replica {
-    /// A checkpoint needs the writes of all members up to this time. The wall clock is not enough: if a member's clock
-    /// is a little ahead, its old clock report would count as a new one.
-    pub fn checkpoint_stamp(&mut self, now: Now) -> HybridTime {
-        self.hybrid.stamp(now.wall_ms).max(HybridTime::end_of_ms(now.wall_ms))
+fn changed_since(mark: &Mark, cx: &Context<'_>) -> Option<Vec<(Arc<str>, Document)>> {
+    let (_, position) = mark.position.filter(|(replica, _)| *replica == cx.own.id)?;
+    let mut names = cx.state.changed_after(position)?;
+    if cx.config.planted(Mutant::CheckpointForgetsDeletion) {
+        names.retain(|name| cx.state.document(name).is_some());
     }
-
-    /// Takes a snapshot of the changes since a mark. Without a valid mark, the snapshot is a full one. `registers` is
-    /// the result of [`Replica::read_registers`], or `None` if no majority answered.
-    pub fn checkpoint(
-        &mut self,
-        since: Option<&Mark>,
-        registers: Option<Arc<Registers>>,
-        now: Now,
-    ) -> Result<Snapshot, CheckpointError> {
-        let cluster = self.cluster().ok_or(CheckpointError::NoCluster)?;
-        let (parent, changed) = since.and_then(|mark| Some((mark, self.changed_since(mark)?))).unzip();
-        let documents = changed.unwrap_or_else(|| self.state.snapshot());
-        let position = Some((self.id, self.state.change_log.cut()));
-        let parent_id = parent.map(|mark| mark.id.clone());
-        let header = Header {
-            id: format!("cp-{}-{:08x}", now.wall_ms, xxh3_64(&encode_serde(&(position, &parent_id))) as u32),
-            parent: parent_id,
-            cluster,
-            node: self.config.name.clone(),
-            at_ms: now.wall_ms,
-            documents: self.state.counts().documents as u64,
-            changed: documents.len() as u64,
-            digest: self.state.digest(),
-            registers: registers.as_ref().map(|registers| registers.len() as u64),
-            quorum: registers.is_some(),
-            ops: self.state.change_log.count_ops(&self.state.clock),
-            token_max: self.consensus.token_max(),
-            missing: Vec::new(),
-            last_seen_ms: BTreeMap::new(),
-        };
-        let (parent, replicas) = (parent.cloned().unwrap_or_default(), self.state.replica_mark());
-        let (meta, registers) = (self.state.meta_rows_since(&parent.replicas), registers.unwrap_or_default());
-        Ok(Snapshot { header, meta, documents, registers, replicas, parent, position })
-    }
-
-    fn changed_since(&self, mark: &Mark) -> Option<Vec<(Arc<str>, Document)>> {
-        let (_, position) = mark.position.filter(|(replica, _)| *replica == self.id)?;
-        let mut names = self.state.changed_after(position)?;
-        if self.config.hooks.planted(Mutant::CheckpointForgetsDeletion) {
-            names.retain(|name| self.state.document(name).is_some());
-        }
-        let share = |name: &Arc<str>| (name.clone(), self.state.document(name).cloned().unwrap_or_default());
-        Some(names.into_iter().map(share).collect())
-    }
+    let share = |name: &Arc<str>| (name.clone(), cx.state.document(name).cloned().unwrap_or_default());
+    Some(names.into_iter().map(share).collect())
 }
 
 impl Loaded {
@@ -130,6 +89,39 @@ impl Loaded {
 }
 
 impl Snapshot {
+    /// See [`Replica::checkpoint`](crate::engine::Replica::checkpoint).
+    pub(in crate::engine) fn take(
+        since: Option<&Mark>,
+        registers: Option<Arc<Registers>>,
+        token_max: u64,
+        cx: &mut Context<'_>,
+    ) -> Result<Self, CheckpointError> {
+        let cluster = cx.membership.cluster().ok_or(CheckpointError::NoCluster)?;
+        let (parent, changed) = since.and_then(|mark| Some((mark, changed_since(mark, cx)?))).unzip();
+        let documents = changed.unwrap_or_else(|| cx.state.snapshot());
+        let position = Some((cx.own.id, cx.state.change_log.cut()));
+        let parent_id = parent.map(|mark| mark.id.clone());
+        let header = Header {
+            id: format!("cp-{}-{:08x}", cx.now.wall_ms, xxh3_64(&encode_serde(&(position, &parent_id))) as u32),
+            parent: parent_id,
+            cluster,
+            node: cx.config.name.clone(),
+            at_ms: cx.now.wall_ms,
+            documents: cx.state.counts().documents as u64,
+            changed: documents.len() as u64,
+            digest: cx.state.digest(),
+            registers: registers.as_ref().map(|registers| registers.len() as u64),
+            quorum: registers.is_some(),
+            ops: cx.state.change_log.count_ops(&cx.state.clock),
+            token_max,
+            missing: Vec::new(),
+            last_seen_ms: BTreeMap::new(),
+        };
+        let (parent, replicas) = (parent.cloned().unwrap_or_default(), cx.state.replica_mark());
+        let (meta, registers) = (cx.state.meta_rows_since(&parent.replicas), registers.unwrap_or_default());
+        Ok(Snapshot { header, meta, documents, registers, replicas, parent, position })
+    }
+
     /// Keep the mark once the file is stored. If the file cannot be stored, the previous mark is still valid.
     pub fn mark(&self) -> Mark {
         let changed = if self.header.parent.is_some() { &self.documents[..] } else { &[] };

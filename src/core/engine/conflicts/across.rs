@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::detection::emit_difference;
+use super::{Conflicts, Context, Documents, Finding};
 use crate::conflict::detect::across::{self, Collection};
-use crate::engine::{Now, Replica};
 
 /// The interval between checks of rules over whole collections, in ms. Each check reads all documents of these
 /// collections.
@@ -13,43 +14,45 @@ const ACROSS_MS: u64 = 1_000;
 /// starts later. At about 5 µs per document, the checks use at most a twentieth of a core.
 const READ_A_MS: u64 = 10;
 
-impl Replica {
+impl Conflicts {
     /// Marks all collections whose rules read the collection `changed`. These rules must be checked again.
-    pub(super) fn note_due(&mut self, changed: &str) {
-        if across::has_rules(&self.schemas.detector(changed)) {
-            self.conflicts.due.insert(changed.into());
+    pub(super) fn note_due(&mut self, changed: &str, cx: &Context<'_>) {
+        if across::has_rules(&cx.schemas.detector(changed)) {
+            self.due.insert(changed.into());
         }
-        let lookers = self.schemas.collections_that_sum(changed);
-        self.conflicts.due.extend(lookers);
+        let lookers = cx.schemas.collections_that_sum(changed);
+        self.due.extend(lookers);
     }
 
     /// The time of the next check, in µs.
     pub(in crate::engine) fn across_due_us(&self) -> u64 {
-        if self.conflicts.due.is_empty() { u64::MAX } else { self.conflicts.look_at_ms * 1_000 }
+        if self.due.is_empty() { u64::MAX } else { self.look_at_ms * 1_000 }
     }
 
-    pub(in crate::engine) fn detect_across_if_due(&mut self, now: Now) {
-        if now.mono_us < self.across_due_us() {
+    pub(in crate::engine) fn detect_across_if_due(&mut self, cx: &mut Context<'_>) {
+        if cx.now.mono_us < self.across_due_us() {
             return;
         }
         let mut read = 0;
-        for collection in std::mem::take(&mut self.conflicts.due) {
-            let detector = self.schemas.detector(&collection);
-            let own = self.collection(&collection);
+        for collection in std::mem::take(&mut self.due) {
+            let detector = cx.schemas.detector(&collection);
+            let own = self.reader(cx).collection(&collection);
             let others: BTreeMap<&str, Collection> =
-                across::looks_at(&detector).map(|other| (other, self.collection(other))).collect();
+                across::looks_at(&detector).map(|other| (other, self.reader(cx).collection(other))).collect();
             // Each rule reads all of these documents once.
             read += (own.len() + others.values().map(Collection::len).sum::<usize>()) * detector.rules().len().max(1);
             let found = across::across(&detector, &own, |other| others.get(other));
             let found = found.into_iter().map(Arc::new).collect();
-            let difference = self.conflicts.put_across(collection.clone(), found);
-            self.record_across(&collection, &difference, now);
-            self.tell_difference(difference);
+            let difference = self.put_across(collection.clone(), found);
+            emit_difference(&difference, cx.out);
+            self.findings.push(Finding::Across(collection, difference));
         }
-        self.conflicts.looks += 1;
-        self.conflicts.look_at_ms = now.mono_ms() + ACROSS_MS.max(read as u64 / READ_A_MS);
+        self.looks += 1;
+        self.look_at_ms = cx.now.mono_ms() + ACROSS_MS.max(read as u64 / READ_A_MS);
     }
+}
 
+impl<'a> Documents<'a> {
     fn collection(&self, collection: &str) -> Collection {
         let documents = self.state.visible_in(collection);
         let shown =

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::list::{Detection, Difference};
-use super::{collection_of, escalation};
+use super::{Conflicts, Context, Documents, Finding, collection_of, escalation};
 use crate::conflict::advice::suggest;
 use crate::conflict::detect::across::has_rules;
 use crate::conflict::detect::{of_deletion, within};
@@ -20,173 +20,190 @@ use crate::conflict::{Conflict, Policy, dispute};
 use crate::document::Document;
 use crate::document::collections::Property;
 use crate::document::leftovers::LostEdits;
+use crate::engine::outbox::Outbox;
 use crate::engine::schemas::Schemas;
 use crate::engine::state::{Deleted, State};
-use crate::engine::{Event, Mutant, Now, Replica};
+use crate::engine::{Event, Mutant};
 
 /// The cost of merging one byte of siblings, in steps. A step takes about 200 ns, so 1 MB takes about half a second.
 const STEPS_PER_BYTE: u64 = 2;
 
-impl Replica {
+impl Conflicts {
     /// Checks the documents that changed. This costs nothing if they have no siblings and no rule reads them.
-    pub(in crate::engine) fn detect_in_changed(&mut self, changed: &[Arc<str>], now: Now) {
-        let mut due: BTreeSet<Arc<str>> = std::mem::take(&mut self.state.to_check).into_iter().collect();
-        due.extend(self.state.sift_leftovers(Deleted::At(now.mono_ms())));
+    pub(in crate::engine) fn detect_in_changed(&mut self, changed: &[Arc<str>], cx: &mut Context<'_>) {
+        let mut due: BTreeSet<Arc<str>> = std::mem::take(&mut cx.state.to_check).into_iter().collect();
+        due.extend(cx.state.sift_leftovers(Deleted::At(cx.now.mono_ms())));
         for id in changed.iter().filter_map(|name| name.strip_prefix(escalation::COLLECTION)?.strip_prefix('/')) {
             // A note about a conflict changes the state of the conflict.
-            let Some(conflict) = self.conflicts.get(id) else { continue };
+            let Some(conflict) = self.get(id) else { continue };
             let name: Arc<str> = conflict.document.as_str().into();
             if conflict.escalate.is_some_and(Escalate::is_timeout) {
                 // It also changes what readers see, like a new policy.
-                self.schemas.changes += 1;
-                self.state.set_stale(&name);
-                self.note_due(collection_of(&name));
-                self.conflicts.waiting.insert(name);
+                cx.schemas.count_rule_change();
+                cx.state.set_stale(&name);
+                self.note_due(collection_of(&name), cx);
+                self.waiting.insert(name);
             } else {
                 due.insert(name);
             }
         }
         for name in changed {
             let collection = collection_of(name);
-            if collection == dispute::COLLECTION || self.has_strays(name) {
+            if collection == dispute::COLLECTION || self.reader(cx).has_strays(name) {
                 due.insert(name.clone());
             }
-            if !self.schemas.with_rules.contains(collection) {
+            if !cx.schemas.is_under_rules(collection) {
                 continue;
             }
-            if self.schemas.detector(collection).has_rules_within() {
+            if cx.schemas.detector(collection).has_rules_within() {
                 due.insert(name.clone());
             }
-            self.note_due(collection);
+            self.note_due(collection, cx);
         }
         if !due.is_empty() {
-            self.detect_in_due(due, now);
+            self.detect_in_due(due, cx);
         }
-        self.record_siblings(now);
-        self.conflicts.ledger.count_overruled();
-    }
-
-    /// The state counts the siblings within each cell. It does not see those between two names of a renamed field.
-    pub(super) fn has_strays(&self, name: &str) -> bool {
-        let has = |document: &Document| self.schemas.of(collection_of(name)).0.strays(document).next().is_some();
-        !self.schemas.with_renames.is_empty()
-            && self.schemas.with_renames.contains(collection_of(name))
-            && self.state.document(name).is_some_and(has)
+        self.record_siblings(cx);
+        self.ledger.count_overruled();
     }
 
     /// Checks one portion of these documents. The others wait.
-    fn detect_in_due(&mut self, due: BTreeSet<Arc<str>>, now: Now) {
+    fn detect_in_due(&mut self, due: BTreeSet<Arc<str>>, cx: &mut Context<'_>) {
         let mut due = due.into_iter();
-        let mut portion = Portion::new(self.config.limits.checked_at_once);
+        let mut portion = Portion::new(cx.config.limits.checked_at_once);
         while !portion.is_full()
             && let Some(name) = due.next()
         {
-            portion.add(self.detect_in_document(&name, now));
+            portion.add(self.detect_in_document(&name, cx));
         }
-        self.conflicts.waiting.extend(due);
+        self.waiting.extend(due);
     }
 
     /// Queues the documents that are affected by a change of a schema or policy. They are checked later, in portions.
-    pub(in crate::engine) fn queue_detection(&mut self, collection: Option<&str>) {
+    pub(in crate::engine) fn queue_detection(&mut self, collection: Option<&str>, cx: &mut Context<'_>) {
+        cx.schemas.count_rule_change();
         // Include documents whose siblings did not count as a conflict before.
-        let contested = self.state.contested(collection).cloned();
-        let affected: BTreeSet<Arc<str>> = self.conflicts.documents(collection).cloned().chain(contested).collect();
-        affected.iter().for_each(|name| self.state.set_stale(name));
-        self.conflicts.waiting.extend(affected);
+        let contested = cx.state.contested(collection).cloned();
+        let affected: BTreeSet<Arc<str>> = self.documents(collection).cloned().chain(contested).collect();
+        affected.iter().for_each(|name| cx.state.set_stale(name));
+        self.waiting.extend(affected);
         // The schema says which leftovers are heartbeats. A policy does not matter for them.
         if let Some(collection) = collection {
-            self.conflicts.waiting.extend(self.state.deleted_with_leftovers(collection).cloned());
+            self.waiting.extend(cx.state.deleted_with_leftovers(collection).cloned());
         }
-        let with_rules = documents_with_rules(&self.schemas, &self.state, collection);
-        self.conflicts.waiting.extend(with_rules);
-        for reshaped in self.schemas.reshaped.iter().filter(|it| collection.is_none_or(|own| own == &***it)) {
-            self.conflicts.waiting.extend(self.state.collection(reshaped).map(|(name, _)| name.clone()));
+        let with_rules = documents_with_rules(cx.schemas, cx.state, collection);
+        self.waiting.extend(with_rules);
+        for reshaped in cx.schemas.reshaped().iter().filter(|it| collection.is_none_or(|own| own == &***it)) {
+            self.waiting.extend(cx.state.collection(reshaped).map(|(name, _)| name.clone()));
         }
-        self.forget_reshaped_if_told();
-        self.note_rules(collection);
+        self.forget_reshaped_if_done(cx);
+        self.note_rules(collection, cx);
     }
 
-    fn forget_reshaped_if_told(&mut self) {
-        if self.conflicts.waiting.is_empty() {
-            self.schemas.reshaped.clear();
+    fn forget_reshaped_if_done(&self, cx: &mut Context<'_>) {
+        if self.waiting.is_empty() {
+            cx.schemas.forget_reshaped();
         }
     }
 
     /// Checks all documents after a start.
-    pub(in crate::engine) fn detect_in_all(&mut self, now: Now) {
-        self.schemas.reshaped.clear();
-        let renamed = self.schemas.with_renames.iter().flat_map(|collection| self.state.collection(collection));
-        let with_strays = renamed.map(|(name, _)| name).filter(|name| self.has_strays(name));
-        let contested: Vec<Arc<str>> = self.state.contested(None).chain(with_strays).cloned().collect();
-        self.conflicts.waiting.extend(contested);
-        self.conflicts.waiting.extend(self.state.sift_leftovers(Deleted::BeforeStart));
-        let with_rules = documents_with_rules(&self.schemas, &self.state, None);
-        self.conflicts.waiting.extend(with_rules);
-        self.note_rules(None);
-        while self.conflicts.is_behind() {
-            self.detect_in_waiting(now);
+    pub(in crate::engine) fn detect_in_all(&mut self, cx: &mut Context<'_>) {
+        cx.schemas.forget_reshaped();
+        let renamed = cx.schemas.with_renames().iter().flat_map(|collection| cx.state.collection(collection));
+        let with_strays = renamed.map(|(name, _)| name).filter(|name| self.reader(cx).has_strays(name));
+        let contested: Vec<Arc<str>> = cx.state.contested(None).chain(with_strays).cloned().collect();
+        self.waiting.extend(contested);
+        self.waiting.extend(cx.state.sift_leftovers(Deleted::BeforeStart));
+        let with_rules = documents_with_rules(cx.schemas, cx.state, None);
+        self.waiting.extend(with_rules);
+        self.note_rules(None, cx);
+        while self.is_behind() {
+            self.detect_in_waiting(cx);
+            // An earlier process has recorded these conflicts.
+            self.findings.clear();
         }
     }
 
     /// Checks some of the waiting documents.
-    pub(in crate::engine) fn detect_in_waiting(&mut self, now: Now) {
+    pub(in crate::engine) fn detect_in_waiting(&mut self, cx: &mut Context<'_>) {
         let mut read_anew = Vec::new();
-        let mut portion = Portion::new(self.config.limits.checked_at_once);
+        let mut portion = Portion::new(cx.config.limits.checked_at_once);
         while !portion.is_full()
-            && let Some(name) = self.conflicts.waiting.pop_first()
+            && let Some(name) = self.waiting.pop_first()
         {
             let before = self.shown_for(&name);
-            portion.add(self.detect_in_document(&name, now));
-            let is_reshaped = self.schemas.reshaped.contains(collection_of(&name)) && self.state.is_visible(&name);
+            portion.add(self.detect_in_document(&name, cx));
+            let is_reshaped = cx.schemas.reshaped().contains(collection_of(&name)) && cx.state.is_visible(&name);
             if is_reshaped || before != self.shown_for(&name) {
                 read_anew.push(name);
             }
         }
-        self.forget_reshaped_if_told();
+        self.forget_reshaped_if_done(cx);
         // The new policy or schema changed the values that clients read.
         if !read_anew.is_empty() {
-            self.emit(Event::Changed(read_anew));
+            cx.out.emit(Event::Changed(read_anew));
         }
     }
 
     /// The values that the contested registers of a document show.
     fn shown_for(&self, name: &str) -> Vec<(String, Option<serde_json::Value>)> {
-        let settlements = self.conflicts.settlements(name).unwrap_or_default();
+        let settlements = self.settlements(name).unwrap_or_default();
         settlements.iter().map(|settled| (settled.field.clone(), settled.verdict.value().cloned())).collect()
     }
 
-    fn note_rules(&mut self, collection: Option<&str>) {
+    fn note_rules(&mut self, collection: Option<&str>, cx: &Context<'_>) {
         let collections: Vec<Box<str>> = match collection {
             Some(collection) => vec![collection.into()],
-            None => self.schemas.detectors().map(|(name, _)| name.into()).collect(),
+            None => cx.schemas.detectors().map(|(name, _)| name.into()).collect(),
         };
-        collections.iter().for_each(|collection| self.note_due(collection));
+        collections.iter().for_each(|collection| self.note_due(collection, cx));
         // If a rule was removed, its conflicts must end.
-        let is_under_rules = |name: &str| has_rules(&self.schemas.detector(name));
-        let gone: Vec<Box<str>> = self.conflicts.across().filter(|name| !is_under_rules(name)).cloned().collect();
-        self.conflicts.due.extend(gone);
+        let is_under_rules = |name: &str| has_rules(&cx.schemas.detector(name));
+        let gone: Vec<Box<str>> = self.across().filter(|name| !is_under_rules(name)).cloned().collect();
+        self.due.extend(gone);
     }
 
     /// Checks a document. Returns the cost, in steps.
-    fn detect_in_document(&mut self, name: &Arc<str>, now: Now) -> u64 {
-        if self.config.hooks.planted(Mutant::DetectedOnce) && !self.conflicts.of(name).is_empty() {
+    fn detect_in_document(&mut self, name: &Arc<str>, cx: &mut Context<'_>) -> u64 {
+        if cx.config.planted(Mutant::DetectedOnce) && !self.of(name).is_empty() {
             return 0;
         }
-        self.conflicts.waiting.remove(name);
-        let detection = self.detect_anew(name);
+        self.waiting.remove(name);
+        let detection = self.reader(cx).detect_anew(name);
         let steps = detection.steps;
-        self.state.set_checked(name, !detection.is_empty());
-        if !self.config.hooks.planted(Mutant::IndexMissesResolution) {
-            self.state.touch_named(name);
+        cx.state.set_checked(name, !detection.is_empty());
+        if !cx.config.planted(Mutant::IndexMissesResolution) {
+            cx.state.touch_named(name);
         }
-        let difference = self.conflicts.put_within(name, detection);
-        self.record_within(&difference, now);
-        self.tell_difference(difference);
-        if self.has_unnoted_siblings(name) {
-            self.record_unnoted_siblings(name, now);
-            self.conflicts.ledger.count_overruled();
+        let difference = self.put_within(name, detection);
+        if !difference.found.is_empty() || !difference.ended.is_empty() {
+            emit_difference(&difference, cx.out);
+            self.findings.push(Finding::Within(difference));
+        }
+        if self.reader(cx).has_unnoted_siblings(name) {
+            self.record_unnoted_siblings(name, cx);
+            self.ledger.count_overruled();
         }
         steps
+    }
+
+    /// A planted bug: treats the ops on these documents as applied, although they still wait for other ops.
+    pub(in crate::engine) fn detect_beyond(&mut self, names: &[String], cx: &Context<'_>) {
+        for name in names {
+            let Some(conflict) = self.reader(cx).detect_conflicts(name).into_iter().next() else { continue };
+            let conflicts = vec![Arc::new(Conflict { id: format!("{:032}", 0), ..(*conflict).clone() })];
+            self.put_within(&name.as_str().into(), Detection { conflicts, ..Detection::default() });
+        }
+    }
+}
+
+impl<'a> Documents<'a> {
+    /// The state counts the siblings within each cell. It does not see those between two names of a renamed field.
+    pub(super) fn has_strays(&self, name: &str) -> bool {
+        let has = |document: &Document| self.schemas.of(collection_of(name)).0.strays(document).next().is_some();
+        !self.schemas.with_renames().is_empty()
+            && self.schemas.with_renames().contains(collection_of(name))
+            && self.state.document(name).is_some_and(has)
     }
 
     /// The conflicts within a document as it is now.
@@ -210,7 +227,7 @@ impl Replica {
                 conflict.escalate(to);
             }
         }
-        suggest(self.schemas.advisor.as_deref(), &mut found);
+        suggest(self.schemas.advisor().map(Arc::as_ref), &mut found);
         let bytes = document.filter(|_| has_siblings).map_or(0, Document::bytes) as u64;
         Detection {
             settlements,
@@ -229,7 +246,7 @@ impl Replica {
     /// The conflicts that a new policy would change. Each pair holds a conflict before and after the change. The new
     /// policy takes precedence over the existing ones.
     pub fn preview(&self, policy: Policy) -> Vec<(Conflict, Conflict)> {
-        let policies = self.schemas.policies.with_first(policy);
+        let policies = self.schemas.policies().with_first(policy);
         let mut changed = Vec::new();
         for name in self.conflicts.documents(None).filter(|name| !Property::System.holds_for(collection_of(name))) {
             let detector = self.schemas.detector(collection_of(name));
@@ -239,43 +256,35 @@ impl Replica {
             let spent = Spent::default();
             let settlements = detector.settle(name, &mut view, self.in_force(&policies, &spent));
             let mut then = within(name, &view, &settlements, &detector, &spent);
-            suggest(self.schemas.advisor.as_deref(), &mut then);
+            suggest(self.schemas.advisor().map(Arc::as_ref), &mut then);
             let now = self.conflicts.of(name).iter();
             let pairs = now.filter_map(|now| Some((&**now, then.iter().find(|then| then.id == now.id)?)));
             changed.extend(pairs.filter(|(now, then)| now != then).map(|(now, then)| (now.clone(), then.clone())));
         }
         changed
     }
+}
 
-    /// A planted bug: treats an op as applied, although it still waits for other ops.
-    pub(in crate::engine) fn detect_beyond(&mut self, name: &str) {
-        let Some(conflict) = self.detect_conflicts(name).into_iter().next() else { return };
-        let conflicts = vec![Arc::new(Conflict { id: format!("{:032}", 0), ..(*conflict).clone() })];
-        self.conflicts.put_within(&name.into(), Detection { conflicts, ..Detection::default() });
+pub(super) fn emit_difference(difference: &Difference, out: &mut Outbox) {
+    for (conflict, earlier) in &difference.found {
+        let has_escalated = earlier.as_ref().is_none_or(|earlier| earlier.escalated != conflict.escalated);
+        match earlier {
+            None => {
+                out.tally.conflicts_detected += 1;
+                out.emit(Event::ConflictDetected(conflict.clone()));
+            }
+            Some(earlier) if earlier.has_changed(conflict) || has_escalated => {
+                out.emit(Event::ConflictTurned(conflict.clone()));
+            }
+            Some(_) => {}
+        }
+        if conflict.escalated.is_some() && has_escalated {
+            out.emit(Event::ConflictEscalated(conflict.clone()));
+        }
     }
-
-    pub(super) fn tell_difference(&mut self, difference: Difference) {
-        let Difference { found, ended } = difference;
-        for (conflict, earlier) in found {
-            self.cuts.note_conflict(&conflict);
-            match &earlier {
-                None => {
-                    self.tally.conflicts_detected += 1;
-                    self.emit(Event::ConflictDetected(conflict.clone()));
-                }
-                Some(earlier) if earlier.has_changed(&conflict) || earlier.escalated != conflict.escalated => {
-                    self.emit(Event::ConflictTurned(conflict.clone()));
-                }
-                Some(_) => {}
-            }
-            if conflict.escalated.is_some() && earlier.is_none_or(|earlier| earlier.escalated != conflict.escalated) {
-                self.emit(Event::ConflictEscalated(conflict));
-            }
-        }
-        for conflict in ended {
-            self.tally.conflicts_ended += 1;
-            self.emit(Event::ConflictEnded(conflict));
-        }
+    for conflict in &difference.ended {
+        out.tally.conflicts_ended += 1;
+        out.emit(Event::ConflictEnded(conflict.clone()));
     }
 }
 

@@ -4,8 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use super::Documents;
 use crate::conflict::detector::Settlement;
 use crate::conflict::{Conflict, Status};
+use crate::crdt::FieldKind;
+use crate::engine::disk::persist::{Tree, WriteBatch};
+use crate::engine::outbox::Outbox;
+use crate::engine::schemas::Schemas;
+use crate::engine::state::State;
+use crate::engine::{Config, Now};
 use crate::history::ledger::{Ledger, Rows};
 
 type ById = BTreeMap<Box<str>, Arc<Conflict>>;
@@ -29,9 +36,31 @@ pub struct Conflicts {
     pub(super) look_at_ms: u64,
     /// The number of checks of rules across documents so far.
     pub(super) looks: u64,
-    pub(in crate::engine) escalated_ms: u64,
-    pub(in crate::engine) ledger: Ledger,
-    pub(in crate::engine) rows: Rows,
+    /// The time of the last search for overdue conflicts, in ms.
+    pub(super) escalated_ms: u64,
+    pub(super) ledger: Ledger,
+    pub(super) rows: Rows,
+    pub(super) findings: Vec<Finding>,
+}
+
+/// A check marks documents as checked, and emits events. It changes no cell.
+pub(in crate::engine) struct Context<'a> {
+    pub now: Now,
+    pub config: &'a Config,
+    pub schemas: &'a mut Schemas,
+    pub state: &'a mut State,
+    pub out: &'a mut Outbox,
+}
+
+/// A result of a check, for the audit and for the reports of partitions.
+#[derive(Debug)]
+pub(in crate::engine) enum Finding {
+    /// The conflicts within one document have changed.
+    Within(Difference),
+    /// The rules over this collection were checked.
+    Across(Box<str>, Difference),
+    /// Concurrent values of this type were merged.
+    Merged(FieldKind),
 }
 
 /// The work that is left until the list is up to date.
@@ -77,6 +106,22 @@ pub(in crate::engine) struct Difference {
 impl Conflicts {
     pub(in crate::engine) fn new(ledger: Ledger) -> Self {
         Self { ledger, ..Self::default() }
+    }
+
+    pub(super) fn reader<'a>(&'a self, cx: &'a Context<'_>) -> Documents<'a> {
+        Documents { config: cx.config, state: cx.state, schemas: cx.schemas, conflicts: self }
+    }
+
+    /// The findings since the last call, in order.
+    pub(in crate::engine) fn take_findings(&mut self) -> Vec<Finding> {
+        std::mem::take(&mut self.findings)
+    }
+
+    /// Adds the changed rows of the ledger.
+    pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) {
+        let Rows { put, remove } = std::mem::take(&mut self.rows);
+        put.into_iter().for_each(|(key, row)| rows.put(Tree::History, key, row));
+        remove.into_iter().for_each(|key| rows.remove(Tree::History, key));
     }
 
     /// All conflicts, sorted by document. Conflicts across documents come last.

@@ -6,7 +6,7 @@
 //! | `list` | the list of conflicts: by id, by document, by collection |
 //! | `detection` | finds the conflicts of documents after a change |
 //! | `across` | checks rules over whole collections, from time to time |
-//! | `reading` | reads documents and resolves their conflicts |
+//! | `reading` | [`Documents`]: reads documents and resolves their conflicts |
 //! | [`escalation`] | acts on conflicts that wait for too long |
 //! | `siblings` | records overruled values in the ledger |
 
@@ -19,8 +19,9 @@ mod siblings;
 #[cfg(test)]
 mod tests;
 
-pub(super) use list::Difference;
 pub use list::{Conflicts, Progress};
+pub(super) use list::{Context, Difference, Finding};
+pub use reading::Documents;
 
 pub(super) use crate::document::address::collection_of;
 

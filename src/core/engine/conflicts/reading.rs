@@ -4,18 +4,31 @@
 //! is expensive, so the node caches the results when it checks a document. Reads use the cached results. If the
 //! document has changed since it was checked, a read computes the results again.
 
+use std::sync::Arc;
+
 use super::{Conflicts, collection_of};
 use crate::conflict::detector::{InForce, Settlement, put_settled};
 use crate::conflict::variables::Spent;
 use crate::conflict::{Policies, dispute};
 use crate::document::collections::Property;
 use crate::document::{Document, DocumentView, Sibling};
-use crate::engine::{Mutant, Replica};
+use crate::engine::schemas::Schemas;
+use crate::engine::state::State;
+use crate::engine::{Config, Mutant};
 
-impl Replica {
-    /// The conflicts that this node currently lists.
-    pub fn conflicts(&self) -> &Conflicts {
-        &self.conflicts
+/// Reads documents as clients see them.
+#[derive(Clone, Copy, Debug)]
+pub struct Documents<'a> {
+    pub(in crate::engine) config: &'a Config,
+    pub(in crate::engine) state: &'a State,
+    pub(in crate::engine) schemas: &'a Schemas,
+    pub(in crate::engine) conflicts: &'a Conflicts,
+}
+
+impl<'a> Documents<'a> {
+    /// The current fields of a document. `None` if the document is hidden.
+    pub fn view(&self, name: &str) -> Option<DocumentView> {
+        self.show(name, self.state.document(name)?)
     }
 
     /// A document as clients read it. `None` if it is hidden.
@@ -45,14 +58,14 @@ impl Replica {
     /// The cached results for a document. `None` if the document has changed since it was checked, or if `document`
     /// differs from the stored document.
     fn settlements_of(&self, name: &str, document: &Document) -> Option<&[Settlement]> {
-        let is_checked = self.state.is_checked(name, document) || self.config.hooks.planted(Mutant::SettledOnce);
-        if self.config.hooks.planted(Mutant::ResolvedByArrival) || !is_checked {
+        let is_checked = self.state.is_checked(name, document) || self.config.planted(Mutant::SettledOnce);
+        if self.config.planted(Mutant::ResolvedByArrival) || !is_checked {
             return None;
         }
         self.conflicts.settlements(name)
     }
 
-    /// Like [`Replica::show`], but does not use the cached results.
+    /// Like [`Self::show`], but does not use the cached results.
     pub fn show_anew(&self, name: &str, document: &Document) -> Option<DocumentView> {
         let mut view = self.merged(name, document)?;
         self.settle_view(name, &mut view, &Spent::default());
@@ -65,7 +78,7 @@ impl Replica {
             return Vec::new();
         }
         let collection = collection_of(name);
-        if self.config.hooks.planted(Mutant::ResolvedByArrival) {
+        if self.config.planted(Mutant::ResolvedByArrival) {
             let slot = |sibling: &Sibling| {
                 self.state.replica_table.iter().position(|(_, id)| id.to_string() == sibling.replica)
             };
@@ -73,15 +86,15 @@ impl Replica {
         }
         // Policies do not apply to system collections, such as the policies themselves.
         let none = Policies::default();
-        let policies = if Property::System.holds_for(collection) { &none } else { &self.schemas.policies };
+        let policies = if Property::System.holds_for(collection) { &none } else { self.schemas.policies() };
         self.schemas.detector(collection).settle(name, view, self.in_force(policies, spent))
     }
 
-    pub(in crate::engine) fn in_force<'a>(&'a self, policies: &'a Policies, spent: &'a Spent) -> InForce<'a> {
+    pub(in crate::engine) fn in_force<'b>(&'b self, policies: &'b Policies, spent: &'b Spent) -> InForce<'b> {
         InForce {
             policies,
             custom_resolvers: &self.config.custom_resolvers,
-            advisor: self.schemas.advisor.as_deref(),
+            advisor: self.schemas.advisor().map(Arc::as_ref),
             spent: Some(spent),
             escalations: Some(self),
         }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use serde_json::Value as Json;
 use smallvec::smallvec;
 
-use super::{MAILBOXES, REPEATS, collection_of};
+use super::{Conflicts, Context, Documents, Finding, MAILBOXES, REPEATS, collection_of};
 use crate::clock::Dot;
 use crate::conflict::dispute::COLLECTION as DISPUTES;
 use crate::crdt::collaborative::Cells;
@@ -13,45 +13,122 @@ use crate::crdt::{FieldKind, Live, State, Value, json, map};
 use crate::document::view::print_dot;
 use crate::document::{CellKey, EntryRef, Sibling, path, reading};
 use crate::engine::state::NewSibling;
-use crate::engine::{Mutant, Now, Replica};
+use crate::engine::{Mutant, Now};
 use crate::history::ledger::Entry;
 
 /// The rule in the ledger for an edit that lost against a removal.
 const REMOVED: &str = "removed";
 
-impl Replica {
+impl Conflicts {
     /// Records new concurrent values in the ledger.
-    pub(super) fn record_siblings(&mut self, now: Now) {
-        if !self.state.anchored.is_empty() {
-            std::mem::take(&mut self.state.anchored)
-                .iter()
-                .for_each(|(name, field)| self.enter_edits(name, field, now));
+    pub(super) fn record_siblings(&mut self, cx: &mut Context<'_>) {
+        if !cx.state.anchored.is_empty() {
+            std::mem::take(&mut cx.state.anchored).iter().for_each(|(name, field)| self.enter_edits(name, field, cx));
         }
-        let mut siblings = std::mem::take(&mut self.state.siblings);
+        let mut siblings = std::mem::take(&mut cx.state.siblings);
         // Readers of these collections use all concurrent values. So no value is overruled. Listing them would flood
         // the ledger.
         siblings.retain(|sibling| ![MAILBOXES, REPEATS, DISPUTES].contains(&collection_of(&sibling.document)));
-        let mixed = self.state.take_mixed();
+        let mixed = cx.state.take_mixed();
         if siblings.is_empty() && mixed.is_empty() {
             return;
         }
         for (document, registers) in mixed {
-            self.enter_mixed(&document, &registers, now);
+            self.enter_mixed(&document, &registers, cx);
         }
         for sibling in siblings {
-            if self.config.hooks.planted(Mutant::LedgerForgets) && sibling.dot.seq().is_multiple_of(2) {
+            if cx.config.planted(Mutant::LedgerForgets) && sibling.dot.seq().is_multiple_of(2) {
                 continue;
             }
             if let Some(kind) = CellKey::decode(&sibling.key).and_then(|key| FieldKind::from_tag(key.tag)) {
-                self.audit.counts.merged(kind);
+                self.findings.push(Finding::Merged(kind));
             }
-            if let Some(entry) = self.entry_of(&sibling, now) {
-                self.conflicts.ledger.enter(entry, &mut self.conflicts.rows);
+            if let Some(entry) = self.reader(cx).entry_of(&sibling, cx.now) {
+                self.ledger.enter(entry, &mut self.rows);
             }
         }
-        self.persistence.touch();
+        cx.out.commit.touch();
     }
 
+    /// See [`Documents::has_unnoted_siblings`].
+    pub(super) fn record_unnoted_siblings(&mut self, name: &Arc<str>, cx: &mut Context<'_>) {
+        let schema = cx.schemas.of(collection_of(name)).0.clone();
+        let Some(document) = cx.state.document(name).cloned() else { return };
+        let (gathered, rows) = (schema.gather(&document), self.rows.put.len());
+        let cells = schema.strays(&document).filter_map(|(key, _)| gathered.cell(&key));
+        for sibling in cells.flat_map(|cell| NewSibling::all_of(name, cell)) {
+            if let Some(entry) = self.reader(cx).entry_of(&sibling, cx.now) {
+                self.ledger.enter(entry, &mut self.rows);
+            }
+        }
+        let listed = self.of(name).iter().filter_map(|conflict| conflict.field.as_deref());
+        let registers: Vec<Box<str>> = listed.map(Box::from).collect();
+        self.enter_mixed(name, &registers, cx);
+        if self.rows.put.len() > rows {
+            cx.out.commit.touch();
+        }
+    }
+
+    /// Records the edits of a `text` or `json` field that lost against its removal.
+    fn enter_edits(&mut self, name: &str, field: &str, cx: &mut Context<'_>) {
+        let (schema, replica_table) = (cx.schemas.of(collection_of(name)).0, &cx.state.replica_table);
+        let Some(document) = cx.state.document(name).map(|document| schema.gather(document)) else { return };
+        let seen = reading::cells(&document, schema.names(field).next().unwrap_or(field), replica_table);
+        let field = &*path::join(schema.current_name(field), None);
+        let is_new = |tie: &Live<'_>| !self.reader(cx).is_recorded(name, &print_dot(tie.dot, replica_table), field);
+        let entry = |(tie, value): (Live<'_>, Json)| Entry {
+            document: name.to_owned(),
+            field: field.to_owned(),
+            dot: print_dot(tie.dot, replica_table),
+            at_ms: tie.at.ms(),
+            value: value.to_string(),
+            seen_ms: cx.now.wall_ms,
+            winner: None,
+            rule: REMOVED.to_owned(),
+            policy: None,
+        };
+        let entries: Vec<Entry> = reading::overruled_edits(&seen, is_new).into_iter().map(entry).collect();
+        for entry in entries {
+            self.ledger.enter(entry, &mut self.rows);
+            cx.out.commit.touch();
+        }
+    }
+
+    /// Records the values of registers that have several types. Each type contributes one value. This value has the dot
+    /// of the newest entry of that type.
+    fn enter_mixed(&mut self, name: &str, registers: &[Box<str>], cx: &mut Context<'_>) {
+        let Some(view) = cx.state.document(name).and_then(|document| self.reader(cx).show(name, document)) else {
+            return;
+        };
+        for register in registers {
+            let register = &cx.schemas.of(collection_of(name)).0.current_register(register);
+            let siblings = view.siblings.get(&**register).map_or(&[][..], Vec::as_slice);
+            let conflict =
+                self.of(name).iter().find(|conflict| conflict.field.as_deref() == Some(&**register)).cloned();
+            let shown = conflict.as_ref().and_then(|conflict| conflict.value.as_ref());
+            let winner = siblings.iter().find(|sibling| shown.is_none_or(|shown| sibling.value == *shown));
+            for sibling in siblings {
+                if self.reader(cx).is_recorded(name, &sibling.dot, register) {
+                    continue;
+                }
+                let entry = Entry {
+                    document: name.to_owned(),
+                    field: register.clone(),
+                    dot: sibling.dot.clone(),
+                    at_ms: sibling.at,
+                    value: sibling.value.to_string(),
+                    seen_ms: cx.now.wall_ms,
+                    winner: winner.map(|winner| winner.dot.clone()),
+                    rule: conflict.as_ref().and_then(|conflict| conflict.resolver).unwrap_or("contested").to_owned(),
+                    policy: conflict.as_ref().and_then(|conflict| conflict.policy.clone()),
+                };
+                self.ledger.enter(entry, &mut self.rows);
+            }
+        }
+    }
+}
+
+impl<'a> Documents<'a> {
     /// The state notes different values within one cell. Only a check finds these siblings: values under two names of a
     /// renamed field, a set or a counter that continues from one of several values, and equal values that add up.
     pub(super) fn has_unnoted_siblings(&self, name: &str) -> bool {
@@ -62,85 +139,10 @@ impl Replica {
             || !listed.is_empty() && self.state.had_mixed_types(name)
     }
 
-    /// See [`Replica::has_unnoted_siblings`].
-    pub(super) fn record_unnoted_siblings(&mut self, name: &Arc<str>, now: Now) {
-        let schema = self.schemas.of(collection_of(name)).0.clone();
-        let Some(document) = self.state.document(name).cloned() else { return };
-        let (gathered, rows) = (schema.gather(&document), self.conflicts.rows.put.len());
-        let cells = schema.strays(&document).filter_map(|(key, _)| gathered.cell(&key));
-        for sibling in cells.flat_map(|cell| NewSibling::all_of(name, cell)) {
-            if let Some(entry) = self.entry_of(&sibling, now) {
-                self.conflicts.ledger.enter(entry, &mut self.conflicts.rows);
-            }
-        }
-        let listed = self.conflicts.of(name).iter().filter_map(|conflict| conflict.field.as_deref());
-        let registers: Vec<Box<str>> = listed.map(Box::from).collect();
-        self.enter_mixed(name, &registers, now);
-        if self.conflicts.rows.put.len() > rows {
-            self.persistence.touch();
-        }
-    }
-
-    /// Records the edits of a `text` or `json` field that lost against its removal.
-    fn enter_edits(&mut self, name: &str, field: &str, now: Now) {
-        let (schema, replica_table) = (self.schemas.of(collection_of(name)).0, &self.state.replica_table);
-        let Some(document) = self.state.document(name).map(|document| schema.gather(document)) else { return };
-        let seen = reading::cells(&document, schema.names(field).next().unwrap_or(field), replica_table);
-        let field = &*path::join(schema.current_name(field), None);
-        let is_new = |tie: &Live<'_>| !self.is_recorded(name, &print_dot(tie.dot, replica_table), field);
-        let entry = |(tie, value): (Live<'_>, Json)| Entry {
-            document: name.to_owned(),
-            field: field.to_owned(),
-            dot: print_dot(tie.dot, replica_table),
-            at_ms: tie.at.ms(),
-            value: value.to_string(),
-            seen_ms: now.wall_ms,
-            winner: None,
-            rule: REMOVED.to_owned(),
-            policy: None,
-        };
-        let entries: Vec<Entry> = reading::overruled_edits(&seen, is_new).into_iter().map(entry).collect();
-        for entry in entries {
-            self.conflicts.ledger.enter(entry, &mut self.conflicts.rows);
-            self.persistence.touch();
-        }
-    }
-
     /// True if the ledger has this write, under any name of its register.
     fn is_recorded(&self, document: &str, dot: &str, register: &str) -> bool {
         let names = self.schemas.of(collection_of(document)).0.register_names(register);
         names.iter().any(|name| self.conflicts.ledger.knows(dot, name))
-    }
-
-    /// Records the values of registers that have several types. Each type contributes one value. This value has the dot
-    /// of the newest entry of that type.
-    fn enter_mixed(&mut self, name: &str, registers: &[Box<str>], now: Now) {
-        let Some(view) = self.state.document(name).and_then(|document| self.show(name, document)) else { return };
-        for register in registers {
-            let register = &self.schemas.of(collection_of(name)).0.current_register(register);
-            let siblings = view.siblings.get(&**register).map_or(&[][..], Vec::as_slice);
-            let conflict =
-                self.conflicts.of(name).iter().find(|conflict| conflict.field.as_deref() == Some(&**register)).cloned();
-            let shown = conflict.as_ref().and_then(|conflict| conflict.value.as_ref());
-            let winner = siblings.iter().find(|sibling| shown.is_none_or(|shown| sibling.value == *shown));
-            for sibling in siblings {
-                if self.is_recorded(name, &sibling.dot, register) {
-                    continue;
-                }
-                let entry = Entry {
-                    document: name.to_owned(),
-                    field: register.clone(),
-                    dot: sibling.dot.clone(),
-                    at_ms: sibling.at,
-                    value: sibling.value.to_string(),
-                    seen_ms: now.wall_ms,
-                    winner: winner.map(|winner| winner.dot.clone()),
-                    rule: conflict.as_ref().and_then(|conflict| conflict.resolver).unwrap_or("contested").to_owned(),
-                    policy: conflict.as_ref().and_then(|conflict| conflict.policy.clone()),
-                };
-                self.conflicts.ledger.enter(entry, &mut self.conflicts.rows);
-            }
-        }
     }
 
     fn entry_of(&self, sibling: &NewSibling, now: Now) -> Option<Entry> {

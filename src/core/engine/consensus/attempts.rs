@@ -79,7 +79,12 @@ impl Running {
 
 impl Consensus {
     /// Asks a quorum to change a lock, or the decided fields of the document with that name.
-    pub(super) fn ask_about(&mut self, name: &str, mut request: QuorumRequest, cx: &Context<'_>) -> QuorumRequestId {
+    pub(in crate::engine) fn ask_about(
+        &mut self,
+        name: &str,
+        mut request: QuorumRequest,
+        cx: &Context<'_>,
+    ) -> QuorumRequestId {
         match &mut request {
             QuorumRequest::Lock(change) => self.note_expired(name, change, cx),
             QuorumRequest::Fields(change) => {
@@ -113,19 +118,19 @@ impl Consensus {
             } else if running.queue.len() < QUEUED_MAX {
                 running.queue.push_back(queued);
             } else {
-                self.tell(&register, id, Err(QuorumError::Busy), cx);
+                self.answer_request(&register, id, Err(QuorumError::Busy), cx);
             }
         } else if self.running.len() < RUNNING_MAX {
             self.run(&register, queued, VecDeque::new(), cx);
         } else {
-            self.tell(&register, id, Err(QuorumError::Busy), cx);
+            self.answer_request(&register, id, Err(QuorumError::Busy), cx);
         }
         id
     }
 
     /// The id of the next request. The result of a request can arrive before `ask` returns, so some callers need the id
     /// in advance.
-    pub(super) fn next_ask(&self) -> QuorumRequestId {
+    pub(in crate::engine) fn next_ask(&self) -> QuorumRequestId {
         QuorumRequestId(self.asked + 1)
     }
 
@@ -314,13 +319,13 @@ impl Consensus {
             Ok(QuorumReply::Fields(verdict)) => self.note_lock(register, &verdict.guard.lock, cx),
             _ => {}
         }
-        self.tell(register, running.at.id, outcome, cx);
+        self.answer_request(register, running.at.id, outcome, cx);
         if let Some(next) = next {
             self.run(register, next, running.queue, cx);
         }
     }
 
-    fn tell(&mut self, register: &Arc<str>, id: QuorumRequestId, outcome: QuorumResult, cx: &Context<'_>) {
+    fn answer_request(&mut self, register: &Arc<str>, id: QuorumRequestId, outcome: QuorumResult, cx: &Context<'_>) {
         match &outcome {
             Ok(_) => {}
             Err(QuorumError::NoQuorum { .. } | QuorumError::LostVote | QuorumError::NoVoters) => {

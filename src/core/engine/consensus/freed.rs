@@ -14,6 +14,7 @@ use super::request::GUARD;
 use super::{Consensus, Context, Fields};
 use crate::clock::{Clock, Slot};
 use crate::engine::hooks::Mutant;
+use crate::engine::members::peer::Link;
 
 /// What a voter remembers about the registers that it has freed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -62,6 +63,15 @@ impl Consensus {
 
     pub(in crate::engine) fn freed_clock(&self) -> &Clock {
         &self.freed.clock
+    }
+
+    /// The freed clock, if the peer on this link lacks it. Send it before the next ballot message.
+    pub(in crate::engine) fn freed_for(&self, link: &mut Link) -> Option<Freed> {
+        let is_old = link.established && link.freed_revision != self.freed_revision;
+        is_old.then(|| {
+            link.freed_revision = self.freed_revision;
+            self.freed.clone()
+        })
     }
 
     pub(in crate::engine) fn raise_freed(&mut self, other: &Freed, cx: &Context<'_>) {

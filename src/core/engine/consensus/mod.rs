@@ -19,7 +19,6 @@
 //! | `survey` | reads all registers from a majority, for a checkpoint |
 //! | [`sweep`], `freed` | frees unused registers; tells whether a document is new enough to rebuild its register |
 //! | `storage`, `rollback` | the rows on the disk; detects that a voter's disk was rolled back |
-//! | `driving` | how the replica passes in events and carries out actions |
 //! | `publish`, [`vote`] | writes decided fields into their document; votes on conflicts |
 //!
 //! [`Consensus`] does no I/O and never waits: it returns actions. The models in `tests/ballots` check ballots, voters,
@@ -30,7 +29,6 @@ pub mod acceptor;
 mod answers;
 mod attempts;
 pub mod decision;
-mod driving;
 pub(crate) mod fields;
 mod freed;
 pub(crate) mod guard;
@@ -41,7 +39,7 @@ pub(crate) mod message;
 pub(crate) mod number;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub(crate) mod proposal;
-mod publish;
+pub(in crate::engine) mod publish;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod request;
 mod rollback;
@@ -70,7 +68,7 @@ pub use number::Ballot;
 pub use proposal::{Applied, Change, Promise, Proposal, Step};
 pub use request::{QuorumReply, QuorumRequest};
 pub use rollback::DurabilityEvidence;
-pub(in crate::engine) use state::Context;
+pub(in crate::engine) use state::{Action, Context};
 pub use state::{BallotTally, Consensus, Due, QuorumError, QuorumRequestId, QuorumResult};
 pub use survey::Registers;
 pub use vote::OUTCOME;

@@ -11,10 +11,10 @@ use serde::{Deserialize, Serialize};
 
 use super::state::Action;
 use super::{Consensus, Context, StoreId, Voter};
-use crate::clock::{Incarnation, NodeId, ReplicaId, Slot};
+use crate::clock::{Incarnation, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::engine::hooks::Mutant;
 use crate::engine::incident::Incident;
-use crate::engine::replica::Replica;
+use crate::engine::members::peer::Peer;
 
 /// The last report of a node: the number of its own ops that are durable. Reports from its earlier starts are not
 /// needed. A disk that was rolled back to an earlier start lacks all ops in the last report.
@@ -60,30 +60,32 @@ impl Consensus {
             self.actions.push(Action::Resigned(incident));
         }
     }
-}
 
-impl Replica {
     /// Records a peer's report of its durable ops.
-    pub(in crate::engine) fn note_evidence(&mut self, peer: NodeId, report: &[(Slot, u64)]) {
-        let Some(record) = self.peers.get_mut(&peer) else { return };
+    pub(in crate::engine) fn note_evidence(
+        &mut self,
+        peer: NodeId,
+        record: &mut Peer,
+        report: &[(Slot, u64)],
+        table: &ReplicaTable,
+    ) {
         let (Some(replica), Some(store)) = (record.replica, record.store) else { return };
-        let own = report.iter().find(|(slot, _)| *self.state.replica_table.id(*slot) == replica);
+        let own = report.iter().find(|(slot, _)| *table.id(*slot) == replica);
         if let Some((_, seq)) = own {
             record.evidence = Some(DurabilityEvidence { store, incarnation: replica.incarnation, seq: *seq });
         }
         // Reports of voters are also kept on the disk.
         if let Some(evidence) = record.evidence
-            && self.consensus.voters().is_some_and(|voters| voters.has(&Voter { node: peer, store: evidence.store }))
+            && self.voters().is_some_and(|voters| voters.has(&Voter { node: peer, store: evidence.store }))
         {
-            self.consensus.keep_evidence(peer, evidence);
+            self.keep_evidence(peer, evidence);
         }
     }
 
     /// The last report of a peer. This node sends it back to the peer. Prefers the last report that the peer made as a
     /// voter: a rollback can undo the peer's resignation, and the peer then returns with its old store id.
-    pub(in crate::engine) fn evidence_of(&self, peer: &NodeId) -> Option<DurabilityEvidence> {
-        let record = self.peers.get(peer)?;
-        self.consensus.evidence.get(peer).copied().or(record.evidence)
+    pub(in crate::engine) fn evidence_of(&self, peer: &NodeId, record: &Peer) -> Option<DurabilityEvidence> {
+        self.evidence.get(peer).copied().or(record.evidence)
     }
 }
 

@@ -19,41 +19,6 @@ use crate::engine::members::standing::{Reachability, Standing};
 const VOTERS_MIN: usize = 3;
 
 impl Consensus {
-    /// The next set of voters, if a change is due. A majority of the new set must be able to answer. Otherwise the
-    /// change would never end.
-    pub(super) fn wanted_voters(&self, voters: &Voters, cx: &Context<'_>) -> Option<Vec<Voter>> {
-        let can_answer =
-            |set: &Vec<Voter>| set.iter().filter(|voter| self.can_answer(voter, cx)).count() > set.len() / 2;
-        let candidates = self.candidates(voters, cx);
-        let replaced = voters.set.iter().filter_map(|voter| self.replaced_voter(voter, voters, &candidates, cx));
-        replaced
-            .chain(self.voters_without_gone(voters, &candidates, cx))
-            .chain(self.better_voters(voters, &candidates, cx))
-            .chain(self.grown_voters(voters, &candidates, cx))
-            .find(can_answer)
-    }
-
-    /// The next set, if this voter has left, abstains, or has a new store.
-    fn replaced_voter(
-        &self,
-        voter: &Voter,
-        voters: &Voters,
-        candidates: &[Voter],
-        cx: &Context<'_>,
-    ) -> Option<Vec<Voter>> {
-        let (member, mut set) = (cx.members.get(&voter.node)?, without(voters, voter));
-        let has_new_store = member.acceptor.is_some_and(|store| store != voter.store);
-        if member.left || self.standing(voter, cx).abstains || has_new_store && cx.members.is_barred(&voter.node) {
-            // Add the replacement in the same change. A smaller set may not survive the next failure.
-            set.extend(self.best(candidates, &set, cx));
-        } else {
-            let store =
-                member.acceptor.filter(|store| *store != voter.store && self.is_ready(&voter.node, voters, cx))?;
-            set.push(Voter { node: voter.node, store });
-        }
-        Some(set)
-    }
-
     /// Records when each voter went down. If a voter was already down when this node started, the time of the first
     /// check is used.
     pub(in crate::engine) fn note_gone(&mut self, is_up_to_date: bool, cx: &Context<'_>) {
@@ -72,121 +37,164 @@ impl Consensus {
         }
     }
 
-    /// The set of voters in which a member replaces one voter that is down. A member with the same host name replaces
-    /// the voter at once. Any other member waits for `replace_voters_after_ms`, because the voter may come back.
-    fn voters_without_gone(&self, voters: &Voters, candidates: &[Voter], cx: &Context<'_>) -> Option<Vec<Voter>> {
-        let name = |node: &NodeId| cx.members.get(node).map(|member| member.name.as_str());
-        let is_over = |node: &NodeId| {
-            let since_ms = self.gone.get(node);
-            since_ms.is_some_and(|since_ms| {
-                self.gone_checked_ms >= since_ms.saturating_add(cx.config.replace_voters_after_ms)
-            })
-        };
-        let replace = |gone: &Voter| {
-            let mut set = without(voters, gone);
-            let namesake = candidates.iter().find(|candidate| name(&candidate.node) == name(&gone.node));
-            set.push(namesake.copied().or_else(|| self.best(candidates, &set, cx).filter(|_| is_over(&gone.node)))?);
-            Some(set)
-        };
-        let replaced = voters.set.iter().filter(|voter| self.gone.contains_key(&voter.node)).find_map(replace);
-        // Voters free registers only while all voters are reachable. So remove a lost voter even without a replacement.
-        let is_lost = |gone: &&Voter| {
-            let blocks = cx.overview.away.contains(&gone.node) && self.acceptor.len() > cx.config.limits.registers;
-            voters.set.len() > VOTERS_MIN && is_over(&gone.node) && (blocks || self.is_crowded(cx))
-        };
-        replaced.or_else(|| voters.set.iter().find(is_lost).map(|gone| without(voters, gone)))
-    }
-
     /// True if this voter has more than half of the maximum number of registers.
     pub(super) fn is_crowded(&self, cx: &Context<'_>) -> bool {
         self.acceptor.len() > cx.config.limits.registers_max / 2
+    }
+}
+
+/// The choice of the set that follows `voters`.
+pub(super) struct Selection<'a> {
+    pub consensus: &'a Consensus,
+    pub voters: &'a Voters,
+    pub cx: &'a Context<'a>,
+}
+
+impl Selection<'_> {
+    /// The next set of voters, if a change is due. A majority of the new set must be able to answer. Otherwise the
+    /// change would never end.
+    pub(super) fn wanted_voters(&self) -> Option<Vec<Voter>> {
+        let can_answer = |set: &Vec<Voter>| set.iter().filter(|voter| self.can_answer(voter)).count() > set.len() / 2;
+        let candidates = self.candidates();
+        let replaced = self.voters.set.iter().filter_map(|voter| self.replaced_voter(voter, &candidates));
+        replaced
+            .chain(self.voters_without_gone(&candidates))
+            .chain(self.better_voters(&candidates))
+            .chain(self.grown_voters(&candidates))
+            .find(can_answer)
+    }
+
+    /// The next set, if this voter has left, abstains, or has a new store.
+    fn replaced_voter(&self, voter: &Voter, candidates: &[Voter]) -> Option<Vec<Voter>> {
+        let (member, mut set) = (self.cx.members.get(&voter.node)?, without(self.voters, voter));
+        let has_new_store = member.acceptor.is_some_and(|store| store != voter.store);
+        if member.left || self.standing(voter).abstains || has_new_store && self.cx.members.is_barred(&voter.node) {
+            // Add the replacement in the same change. A smaller set may not survive the next failure.
+            set.extend(self.best(candidates, &set));
+        } else {
+            let store = member.acceptor.filter(|store| *store != voter.store && self.is_ready(&voter.node))?;
+            set.push(Voter { node: voter.node, store });
+        }
+        Some(set)
+    }
+
+    /// The set of voters in which a member replaces one voter that is down. A member with the same host name replaces
+    /// the voter at once. Any other member waits for `replace_voters_after_ms`, because the voter may come back.
+    fn voters_without_gone(&self, candidates: &[Voter]) -> Option<Vec<Voter>> {
+        let name = |node: &NodeId| self.cx.members.get(node).map(|member| member.name.as_str());
+        let is_over = |node: &NodeId| {
+            let since_ms = self.consensus.gone.get(node);
+            since_ms.is_some_and(|since_ms| {
+                self.consensus.gone_checked_ms >= since_ms.saturating_add(self.cx.config.replace_voters_after_ms)
+            })
+        };
+        let replace = |gone: &Voter| {
+            let mut set = without(self.voters, gone);
+            let namesake = candidates.iter().find(|candidate| name(&candidate.node) == name(&gone.node));
+            set.push(namesake.copied().or_else(|| self.best(candidates, &set).filter(|_| is_over(&gone.node)))?);
+            Some(set)
+        };
+        let replaced =
+            self.voters.set.iter().filter(|voter| self.consensus.gone.contains_key(&voter.node)).find_map(replace);
+        // Voters free registers only while all voters are reachable. So remove a lost voter even without a replacement.
+        let is_lost = |gone: &&Voter| {
+            let blocks = self.cx.overview.away.contains(&gone.node)
+                && self.consensus.acceptor.len() > self.cx.config.limits.registers;
+            self.voters.set.len() > VOTERS_MIN && is_over(&gone.node) && (blocks || self.consensus.is_crowded(self.cx))
+        };
+        replaced.or_else(|| self.voters.set.iter().find(is_lost).map(|gone| without(self.voters, gone)))
     }
 
     /// True if the node can become a voter, or return as a voter with a new store. It must have reported the current
     /// version of the voters. This report proves that the node has caught up with the voters and has removed any old
     /// registers.
-    fn is_ready(&self, node: &NodeId, voters: &Voters, cx: &Context<'_>) -> bool {
-        let of_peer = || cx.peers.get(node).map_or(0, |peer| peer.voters);
-        voters.version == if *node == self.id.node { self.version_reported } else { of_peer() }
+    fn is_ready(&self, node: &NodeId) -> bool {
+        let of_peer = || self.cx.peers.get(node).map_or(0, |peer| peer.voters);
+        self.voters.version == if *node == self.consensus.id.node { self.consensus.version_reported } else { of_peer() }
     }
 
     /// The members that can become voters, in order of ids.
-    fn candidates(&self, voters: &Voters, cx: &Context<'_>) -> Vec<Voter> {
+    fn candidates(&self) -> Vec<Voter> {
         let as_voter = |node: NodeId| {
-            let store = cx.members.get(&node)?.acceptor?;
-            let is_voter = voters.at(&node).next().is_some();
-            Some(Voter { node, store })
-                .filter(|voter| !is_voter && self.is_ready(&node, voters, cx) && self.can_answer(voter, cx))
+            let store = self.cx.members.get(&node)?.acceptor?;
+            let is_voter = self.voters.at(&node).next().is_some();
+            Some(Voter { node, store }).filter(|voter| !is_voter && self.is_ready(&node) && self.can_answer(voter))
         };
         let stands = |voter: &Voter| {
-            let standing = self.standing(voter, cx);
+            let standing = self.standing(voter);
             !standing.abstains && standing.reachability != Reachability::Unknown
         };
-        cx.members.present().filter(|node| !cx.members.is_barred(node)).filter_map(as_voter).filter(stands).collect()
+        self.cx
+            .members
+            .present()
+            .filter(|node| !self.cx.members.is_barred(node))
+            .filter_map(as_voter)
+            .filter(stands)
+            .collect()
     }
 
     /// Adds two voters to an odd set, or one voter to an even set. So the new size is odd. An even size has no benefit:
     /// four voters are slower than three, and do not tolerate more failures.
-    fn grown_voters(&self, voters: &Voters, candidates: &[Voter], cx: &Context<'_>) -> Option<Vec<Voter>> {
-        let size = Some((voters.set.len() + 1) | 1).filter(|size| *size <= cx.config.limits.voters)?;
-        let mut set = voters.set.clone();
+    fn grown_voters(&self, candidates: &[Voter]) -> Option<Vec<Voter>> {
+        let size = Some((self.voters.set.len() + 1) | 1).filter(|size| *size <= self.cx.config.limits.voters)?;
+        let mut set = self.voters.set.clone();
         while set.len() < size {
-            set.push(self.best(candidates, &set, cx)?);
+            set.push(self.best(candidates, &set)?);
         }
         // One member behind NAT can break a tie. Two would add nothing, because they depend on the same relay.
-        let behind_nat = set[voters.set.len()..].iter().filter(|new| self.standing(new, cx).is_behind_nat()).count();
+        let behind_nat = set[self.voters.set.len()..].iter().filter(|new| self.standing(new).is_behind_nat()).count();
         (behind_nat == 0 || behind_nat == 1 && size == VOTERS_MIN).then_some(set)
     }
 
     /// The set in which a better member replaces a voter, or which drops needless voters behind NAT. This is not
     /// urgent, so it waits until all voters answer.
-    fn better_voters(&self, voters: &Voters, candidates: &[Voter], cx: &Context<'_>) -> Option<Vec<Voter>> {
-        let is_known = |voter: &Voter| self.standing(voter, cx).reachability != Reachability::Unknown;
-        if !voters.set.iter().all(|voter| self.can_answer(voter, cx) && is_known(voter)) {
+    fn better_voters(&self, candidates: &[Voter]) -> Option<Vec<Voter>> {
+        let is_known = |voter: &Voter| self.standing(voter).reachability != Reachability::Unknown;
+        if !self.voters.set.iter().all(|voter| self.can_answer(voter) && is_known(voter)) {
             return None;
         }
-        let worst = voters.set.iter().max_by_key(|voter| self.rank(voter, &without(voters, voter), cx))?;
-        let mut set = without(voters, worst);
-        let is_better = |new: &Voter| self.rank(new, &set, cx) < self.rank(worst, &set, cx);
-        if let Some(new) = self.best(candidates, &set, cx).filter(is_better) {
+        let worst = self.voters.set.iter().max_by_key(|voter| self.rank(voter, &without(self.voters, voter)))?;
+        let mut set = without(self.voters, worst);
+        let is_better = |new: &Voter| self.rank(new, &set) < self.rank(worst, &set);
+        if let Some(new) = self.best(candidates, &set).filter(is_better) {
             set.push(new);
             return Some(set);
         }
-        Some(self.reachable(&voters.set, cx)).filter(|set| (VOTERS_MIN..voters.set.len()).contains(&set.len()))
+        Some(self.reachable(&self.voters.set)).filter(|set| (VOTERS_MIN..self.voters.set.len()).contains(&set.len()))
     }
 
     /// The candidate that should join `set`.
-    fn best(&self, candidates: &[Voter], set: &[Voter], cx: &Context<'_>) -> Option<Voter> {
-        let best = candidates.iter().filter(|new| !set.contains(new)).min_by_key(|new| self.rank(new, set, cx))?;
-        (!self.standing(best, cx).is_behind_nat() || self.reachable(set, cx).len() < VOTERS_MIN).then_some(*best)
+    fn best(&self, candidates: &[Voter], set: &[Voter]) -> Option<Voter> {
+        let best = candidates.iter().filter(|new| !set.contains(new)).min_by_key(|new| self.rank(new, set))?;
+        (!self.standing(best).is_behind_nat() || self.reachable(set).len() < VOTERS_MIN).then_some(*best)
     }
 
     /// How well a voter suits beside the `others`. Lower is better.
-    fn rank(&self, voter: &Voter, others: &[Voter], cx: &Context<'_>) -> (bool, usize) {
-        let region = |voter: &Voter| cx.members.get(&voter.node).map(|member| &member.region);
+    fn rank(&self, voter: &Voter, others: &[Voter]) -> (bool, usize) {
+        let region = |voter: &Voter| self.cx.members.get(&voter.node).map(|member| &member.region);
         let near = others.iter().filter(|other| region(other) == region(voter)).count();
-        (self.standing(voter, cx).is_behind_nat(), if cx.planted(Mutant::RegionsIgnored) { 0 } else { near })
+        (self.standing(voter).is_behind_nat(), if self.cx.planted(Mutant::RegionsIgnored) { 0 } else { near })
     }
 
-    fn reachable(&self, set: &[Voter], cx: &Context<'_>) -> Vec<Voter> {
-        set.iter().filter(|voter| !self.standing(voter, cx).is_behind_nat()).copied().collect()
+    fn reachable(&self, set: &[Voter]) -> Vec<Voter> {
+        set.iter().filter(|voter| !self.standing(voter).is_behind_nat()).copied().collect()
     }
 
-    fn standing(&self, voter: &Voter, cx: &Context<'_>) -> Standing {
-        let of_peer = || cx.peers.get(&voter.node).map(|peer| peer.standing).unwrap_or_default();
-        let mut standing = if voter.node == self.id.node { cx.standing } else { of_peer() };
-        standing.abstains &= !cx.planted(Mutant::AbstainerVotes);
-        if cx.planted(Mutant::NatIgnored) {
+    fn standing(&self, voter: &Voter) -> Standing {
+        let of_peer = || self.cx.peers.get(&voter.node).map(|peer| peer.standing).unwrap_or_default();
+        let mut standing = if voter.node == self.consensus.id.node { self.cx.standing } else { of_peer() };
+        standing.abstains &= !self.cx.planted(Mutant::AbstainerVotes);
+        if self.cx.planted(Mutant::NatIgnored) {
             standing.reachability = Reachability::Reachable;
         }
         standing
     }
 
     /// True if the node is alive and has the store of this voter.
-    fn can_answer(&self, voter: &Voter, cx: &Context<'_>) -> bool {
-        let store = cx.members.get(&voter.node).and_then(|member| member.acceptor);
-        let is_alive = || cx.peers.get(&voter.node).is_some_and(|peer| peer.liveness == Liveness::Alive);
-        store == Some(voter.store) && (voter.node == self.id.node || is_alive())
+    fn can_answer(&self, voter: &Voter) -> bool {
+        let store = self.cx.members.get(&voter.node).and_then(|member| member.acceptor);
+        let is_alive = || self.cx.peers.get(&voter.node).is_some_and(|peer| peer.liveness == Liveness::Alive);
+        store == Some(voter.store) && (voter.node == self.consensus.id.node || is_alive())
     }
 }
 

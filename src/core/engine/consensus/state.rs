@@ -12,9 +12,9 @@ use super::storage::Storage;
 use super::survey::Survey;
 use super::sweep::Sweep;
 use super::transfer::Transfer;
-use super::vote::Votes;
 use super::{Acceptor, BallotMessage, DurabilityEvidence, Freed, Promise, QuorumReply, StoreId, Voter, Voters};
 use crate::clock::{Clock, Incarnation, NodeId, ReplicaId};
+use crate::engine::Config;
 use crate::engine::hooks::Mutant;
 use crate::engine::incident::Incident;
 use crate::engine::io::{Event, Now};
@@ -23,7 +23,6 @@ use crate::engine::members::member::Members;
 use crate::engine::members::overview::Overview;
 use crate::engine::members::peer::{Peer, Peers};
 use crate::engine::members::standing::Standing;
-use crate::engine::replica::Config;
 use crate::engine::state::State;
 use crate::engine::timing::Timing;
 
@@ -175,7 +174,6 @@ pub struct Consensus {
     /// The documents in which this voter must check that its accepted values were published. Each has the time of its
     /// check, in µs.
     pub(super) publish_checks: BTreeMap<String, u64>,
-    pub(super) votes: Votes,
     /// The last report of each voter. This node sends the report back, so that the voter can detect a rollback of its
     /// disk.
     pub(super) evidence: BTreeMap<NodeId, DurabilityEvidence>,
@@ -283,13 +281,13 @@ impl Consensus {
     }
 
     /// The number of voters that this node can ask now, and the number of all voters.
-    pub(super) fn voters_reached(&self, peers: &Peers) -> (usize, usize) {
+    pub(in crate::engine) fn voters_reached(&self, peers: &Peers) -> (usize, usize) {
         let all = self.voters.as_ref().map(Voters::all).unwrap_or_default();
         (all.iter().filter(|voter| self.reaches(peers, voter)).count(), all.len())
     }
 
     /// Returns an error if this node cannot ask a quorum now.
-    pub(super) fn check_quorum(&self, peers: &Peers) -> Result<(), QuorumError> {
+    pub(in crate::engine) fn check_quorum(&self, peers: &Peers) -> Result<(), QuorumError> {
         let voters = self.voters.as_ref().ok_or(QuorumError::NoVoters)?;
         if voters.is_quorum(|voter| self.reaches(peers, voter)) {
             return Ok(());
@@ -307,6 +305,11 @@ impl Consensus {
     pub(in crate::engine) fn due_us(&self) -> u64 {
         let running = self.running.values().map(|running| running.due_us).min().unwrap_or(u64::MAX);
         running.min(self.sweep.due_us())
+    }
+
+    /// The actions since the last call, in order.
+    pub(in crate::engine) fn take_actions(&mut self) -> Vec<Action> {
+        std::mem::take(&mut self.actions)
     }
 
     /// Handles a message. `peer` is the sender that the connection authenticated.
@@ -346,7 +349,7 @@ impl Consensus {
     }
 
     /// Sends a message, if there is an established link. A message to this node itself is handled at once.
-    pub(super) fn say(&mut self, to: NodeId, message: BallotMessage, cx: &Context<'_>) {
+    pub(in crate::engine) fn say(&mut self, to: NodeId, message: BallotMessage, cx: &Context<'_>) {
         if to == self.id.node {
             self.handle_message(to, message, cx);
         } else if cx.peers.get(&to).is_some_and(|peer| peer.established().is_some()) {

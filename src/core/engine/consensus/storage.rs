@@ -15,7 +15,6 @@ use super::request::GUARD;
 use super::state::Action;
 use super::sweep::Sweep;
 use super::transfer::Transfer;
-use super::vote::Votes;
 use super::{Acceptor, BallotMessage, BallotTally, Consensus, Due, DurabilityEvidence, Freed, StoreId, Voter, Voters};
 use crate::clock::{NodeId, ReplicaId};
 use crate::document::codec::{DecodeError, decode_serde, encode_serde};
@@ -110,7 +109,6 @@ impl Consensus {
             version_on_disk: 0,
             version_reported: 0,
             publish_checks: BTreeMap::new(),
-            votes: Votes::default(),
             evidence: BTreeMap::new(),
             past: own.map(|(replica, seq)| (replica.incarnation, seq)).collect(),
             tally: BallotTally::default(),

@@ -40,7 +40,7 @@ impl Consensus {
         self.acceptor.version().max(self.round).max(self.sweep.round)
     }
 
-    pub(super) fn begin_survey(&mut self, cx: &Context<'_>) -> QuorumRequestId {
+    pub(in crate::engine) fn begin_survey(&mut self, cx: &Context<'_>) -> QuorumRequestId {
         let id = self.next_ask();
         self.asked = id.0;
         match self.check_quorum(cx.peers).and_then(|()| self.voters.clone().ok_or(QuorumError::NoVoters)) {
@@ -116,7 +116,7 @@ impl Consensus {
     }
 
     /// Runs on every tick.
-    pub(super) fn expire_surveys(&mut self, cx: &Context<'_>) {
+    pub(in crate::engine) fn expire_surveys(&mut self, cx: &Context<'_>) {
         let expired = self.surveys.iter().filter(|(_, survey)| survey.due_us <= cx.now.mono_us);
         for id in expired.map(|(id, _)| *id).collect::<Vec<QuorumRequestId>>() {
             self.end_survey(id, Err(QuorumError::Unknown));

@@ -347,7 +347,7 @@ fn a_voter_with_a_rolled_back_disk_resigns_and_is_admitted_again() {
         assert!(world.is_voter(1), "the voter was admitted again");
         assert_eq!(world.voters(0).len(), 3);
         world.partition(&[0], &[1, 2]);
-        assert!(world.replica(2).has_quorum(), "the others know of its store");
+        assert!(world.replica(2).membership().has_quorum(), "the others know of its store");
         assert_eq!(world.refused(1, acquire(2)), 1);
     }
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::message::LISTED_MAX;
 use super::request::{VOTERS, VotersChange};
+use super::selection::Selection;
 use super::state::Action;
 use super::{
     BallotMessage, Consensus, Context, Freed, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult, Voter, Voters,
@@ -59,7 +60,7 @@ impl Consensus {
     }
 
     /// Makes this node the only voter.
-    pub(super) fn recover_voters(&mut self, cx: &Context<'_>) -> Voters {
+    pub(in crate::engine) fn recover_voters(&mut self, cx: &Context<'_>) -> Voters {
         while self.has_old_registers() {
             self.remove_old_registers();
         }
@@ -115,7 +116,7 @@ impl Consensus {
         let change = match &voters.next {
             Some(_) if !self.transfer(&voters, cx) => return,
             Some(_) => VotersChange::Complete { from: voters },
-            None => match self.wanted_voters(&voters, cx) {
+            None => match (Selection { consensus: self, voters: &voters, cx }).wanted_voters() {
                 Some(set) => VotersChange::Begin { from: voters, set },
                 None => return,
             },

@@ -13,10 +13,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value as Json, json};
 
 use super::lock::RequestId;
-use super::{
-    BallotMessage, Consensus, FieldsChange, FieldsOutcome, QuorumReply, QuorumRequest, QuorumRequestId, QuorumResult,
-    Voter, Voters,
-};
+use super::{FieldsChange, FieldsOutcome, QuorumReply, QuorumRequestId, QuorumResult, Voter, Voters};
 use crate::clock::NodeId;
 use crate::conflict::Conflict;
 use crate::conflict::detect::Status;
@@ -24,11 +21,10 @@ use crate::conflict::variables::Spent;
 use crate::crdt::Value;
 use crate::document::plan::{Edit, Write};
 use crate::document::{Address, AddressError, path};
-use crate::engine::Awaited;
-use crate::engine::conflicts::collection_of;
 use crate::engine::conflicts::escalation::COLLECTION;
+use crate::engine::conflicts::{Conflicts, Documents, collection_of};
 use crate::engine::io::Now;
-use crate::engine::replica::Replica;
+use crate::engine::members::MembershipView;
 
 /// The field of `conflicts/<id>` that holds the outcome.
 pub const OUTCOME: &str = "vote";
@@ -41,8 +37,9 @@ pub const NOMINATION_MAX: usize = 16 << 10;
 /// The timeout of a vote, in µs. A vote that has not ended its conflict by then is repeated.
 const PATIENCE_US: u64 = 2_000_000;
 
+/// The votes that this node leads, and the requests for its nominations.
 #[derive(Debug, Default)]
-pub struct Votes {
+pub(in crate::engine) struct Votes {
     running: BTreeMap<String, Vote>,
     /// Outcomes to write over the siblings.
     decided: BTreeMap<String, Vec<u8>>,
@@ -60,170 +57,134 @@ struct Vote {
     asked: Option<QuorumRequestId>,
 }
 
-impl Consensus {
-    /// The conflicts whose outcomes this node must write.
-    pub(in crate::engine) fn votes_decided(&self) -> impl Iterator<Item = String> {
-        self.votes.decided.keys().cloned()
-    }
-}
-
-impl Replica {
+impl Votes {
     /// The time of the next step of a vote, in µs.
-    pub(in crate::engine) fn votes_due_us(&self) -> u64 {
-        let votes = &self.consensus.votes;
-        if !votes.decided.is_empty() || self.nominations_due().next().is_some() || self.next_vote().is_some() {
+    pub fn due_us(&self, conflicts: &Conflicts, membership: MembershipView<'_>) -> u64 {
+        let has_arrived = |id: &String| conflicts.get(id).is_some();
+        if !self.decided.is_empty() || self.early.keys().any(has_arrived) || self.next(conflicts, membership).is_some()
+        {
             return 0;
         }
-        votes.running.values().map(|vote| vote.begun_us + PATIENCE_US).min().unwrap_or(u64::MAX)
+        self.running.values().map(|vote| vote.begun_us + PATIENCE_US).min().unwrap_or(u64::MAX)
     }
 
-    /// Runs on every tick. Sends the nominations that were waiting, and starts votes.
-    pub(super) fn tick_votes(&mut self, now: Now) {
-        let votes = &mut self.consensus.votes;
-        let is_open = |conflict: &str| self.conflicts.get(conflict).is_some();
+    /// Runs on every tick. Returns the requests for a nomination whose conflicts have arrived, with their leaders.
+    pub fn on_tick(&mut self, conflicts: &Conflicts, now: Now) -> Vec<(String, NodeId)> {
+        let is_open = |conflict: &str| conflicts.get(conflict).is_some();
         // Keep a vote with a pending request, so that its answer is recognized.
-        votes
-            .running
+        self.running
             .retain(|id, vote| now.mono_us < vote.begun_us + PATIENCE_US && (vote.asked.is_some() || is_open(id)));
-        votes.early.retain(|_, (_, asked_us)| now.mono_us < *asked_us + PATIENCE_US);
-        for (conflict, leader) in Vec::from_iter(self.nominations_due()) {
-            self.consensus.votes.early.remove(&conflict);
-            self.nominate(leader, conflict, now);
-        }
-        while let Some(conflict) = self.next_vote() {
-            self.begin_vote(conflict.id.clone(), now);
-        }
-    }
-
-    fn nominations_due(&self) -> impl Iterator<Item = (String, NodeId)> {
-        let arrived = self.consensus.votes.early.iter().filter(|(id, _)| self.conflicts.get(id).is_some());
-        arrived.map(|(id, (leader, _))| (id.clone(), *leader))
+        self.early.retain(|_, (_, asked_us)| now.mono_us < *asked_us + PATIENCE_US);
+        self.early.extract_if(.., |id, _| is_open(id)).map(|(id, (leader, _))| (id, leader)).collect()
     }
 
     /// A conflict on which this node must start a vote now.
-    fn next_vote(&self) -> Option<&Conflict> {
-        let votes = &self.consensus.votes;
-        if votes.running.len() >= VOTES_MAX {
+    fn next<'a>(&self, conflicts: &'a Conflicts, membership: MembershipView<'_>) -> Option<&'a Conflict> {
+        if self.running.len() >= VOTES_MAX {
             return None;
         }
-        let after = |id| self.conflicts.with_status(Status::NoQuorum, id);
-        let next = after(votes.latest.as_deref()).chain(after(None)).find(|it| !votes.running.contains_key(&it.id));
-        next.filter(|_| self.has_quorum() && self.leads())
+        let after = |id| conflicts.with_status(Status::NoQuorum, id);
+        let next = after(self.latest.as_deref()).chain(after(None)).find(|it| !self.running.contains_key(&it.id));
+        next.filter(|_| membership.has_quorum() && membership.leads())
     }
 
-    fn begin_vote(&mut self, conflict: String, now: Now) {
-        let nodes = self.consensus.voters().map(Voters::nodes).unwrap_or_default();
-        self.consensus.votes.latest = Some(conflict.clone());
-        let vote = Vote { begun_us: now.mono_us, nominations: BTreeMap::new(), asked: None };
-        self.consensus.votes.running.insert(conflict.clone(), vote);
-        for node in nodes {
-            let nominate = BallotMessage::Nominate { conflict: conflict.clone() };
-            self.drive(now, |consensus, cx| consensus.say(node, nominate, cx));
+    /// Starts a vote, if one is due. Returns its conflict. Ask every voter for a nomination.
+    pub fn begin_next(&mut self, conflicts: &Conflicts, membership: MembershipView<'_>, now: Now) -> Option<String> {
+        let conflict = self.next(conflicts, membership)?.id.clone();
+        self.latest = Some(conflict.clone());
+        self.running
+            .insert(conflict.clone(), Vote { begun_us: now.mono_us, nominations: BTreeMap::new(), asked: None });
+        Some(conflict)
+    }
+
+    /// Keeps a request for a nomination until its conflict arrives.
+    pub fn postpone(&mut self, conflict: String, leader: NodeId, now: Now) {
+        if self.early.len() < EARLY_MAX {
+            self.early.insert(conflict, (leader, now.mono_us));
         }
     }
 
-    pub(super) fn on_vote(&mut self, peer: NodeId, message: BallotMessage, now: Now) {
-        match message {
-            BallotMessage::Nominate { conflict } if self.consensus.is_voter(&self.id.node) => {
-                if self.conflicts.get(&conflict).is_some() {
-                    self.nominate(peer, conflict, now);
-                } else if self.consensus.votes.early.len() < EARLY_MAX {
-                    self.consensus.votes.early.insert(conflict, (peer, now.mono_us));
-                }
-            }
-            BallotMessage::Nominated { conflict, store, value } => {
-                self.on_nominated(Voter { node: peer, store }, &conflict, value, now);
-            }
-            _ => {}
-        }
-    }
-
-    fn nominate(&mut self, leader: NodeId, conflict: String, now: Now) {
-        let (store, value) = (self.consensus.store(), self.nominee(&conflict));
-        let nominated = BallotMessage::Nominated { conflict, store, value };
-        self.drive(now, |consensus, cx| consensus.say(leader, nominated, cx));
-    }
-
-    /// This node's nomination, from its own policies. `None` if it does not see the conflict or has no policy for it.
-    fn nominee(&self, conflict: &str) -> Option<Vec<u8>> {
-        let conflict = self.conflicts.get(conflict)?;
-        let (name, field) = (conflict.document.as_str(), conflict.field.as_deref()?);
-        let view = self.merged(name, self.state.document(name)?)?;
-        let spent = Spent::default();
-        let in_force = self.in_force(&self.schemas.policies, &spent);
-        let nominee = self.schemas.detector(collection_of(name)).nominate(name, field, &view, in_force)?;
-        Some(Value::encode_json(&nominee)).filter(|value| value.len() <= NOMINATION_MAX)
-    }
-
-    fn on_nominated(&mut self, voter: Voter, conflict: &str, value: Option<Vec<u8>>, now: Now) {
-        let id = self.consensus.next_ask();
-        let Some(voters) = self.consensus.voters.as_ref().filter(|voters| voters.has(&voter)) else { return };
-        let Some(vote) = self.consensus.votes.running.get_mut(conflict).filter(|vote| vote.asked.is_none()) else {
-            return;
-        };
+    /// Once a quorum has nominated, returns the change to propose for the conflict's note. `id` is the id that this
+    /// request will get: its result may arrive before the call that makes it returns.
+    pub fn on_nominated(
+        &mut self,
+        conflict: &str,
+        (voter, value): (Voter, Option<Vec<u8>>),
+        voters: &Voters,
+        id: QuorumRequestId,
+    ) -> Option<FieldsChange> {
+        let vote = self.running.get_mut(conflict).filter(|vote| vote.asked.is_none() && voters.has(&voter))?;
         vote.nominations.insert(voter, value);
-        let has_nominated = |voter: &Voter| vote.nominations.get(voter).is_some_and(Option::is_some);
-        if !voters.is_quorum(has_nominated) {
-            return;
+        if !voters.is_quorum(|voter| vote.nominations.get(voter).is_some_and(Option::is_some)) {
+            return None;
         }
-        let Some(value) = most_nominated(vote.nominations.values().flatten()) else { return };
-        // Store the id first, because the result may arrive before `ask_about` returns.
+        let value = most_nominated(vote.nominations.values().flatten())?;
         vote.asked = Some(id);
-        let first = FieldsChange {
+        Some(FieldsChange {
             tests: vec![(OUTCOME.to_owned(), None)],
             set: vec![(OUTCOME.to_owned(), Some(value))],
             ..FieldsChange::read(RequestId(u128::from(id.0)))
-        };
-        let register = format!("{COLLECTION}/{conflict}");
-        self.drive(now, |consensus, cx| consensus.ask_about(&register, QuorumRequest::Fields(first), cx));
+        })
     }
 
     /// Handles the result of a request. Returns true if the request belongs to a vote.
-    pub(super) fn on_voted(&mut self, id: QuorumRequestId, outcome: &QuorumResult) -> bool {
-        let votes = &mut self.consensus.votes;
-        let Some((conflict, _)) = votes.running.iter().find(|(_, vote)| vote.asked == Some(id)) else { return false };
+    pub fn on_answer(&mut self, id: QuorumRequestId, outcome: &QuorumResult) -> bool {
+        let Some((conflict, _)) = self.running.iter().find(|(_, vote)| vote.asked == Some(id)) else { return false };
         let conflict = conflict.clone();
         if let Ok(QuorumReply::Fields(verdict)) = outcome
             && matches!(verdict.outcome, FieldsOutcome::Done | FieldsOutcome::Differs(_))
             && let Some(value) = verdict.guard.fields.get(OUTCOME)
         {
-            votes.decided.insert(conflict, value.to_vec());
+            self.decided.insert(conflict, value.to_vec());
         }
         true
     }
 
-    /// Writes the outcome of a vote over the siblings, and records it in the conflict's document.
-    pub(in crate::engine) fn settle_vote(&mut self, id: &str, now: Now) {
-        let Some(value) = self.consensus.votes.decided.remove(id) else { return };
-        // The conflict may have ended by now.
-        if let Some(conflict) = self.conflicts.get(id).filter(|conflict| conflict.status == Status::NoQuorum)
-            && let Ok(value) = Value::decode(&value).map(Value::into_json)
-            && let Ok(writes) = self.settlement_of(conflict, value, now)
-        {
-            // This write can fail, for example if this node is fenced. The vote is then repeated, with the same
-            // outcome.
-            let _ = self.write(&writes, Awaited::Here, now);
-        }
-        if self.conflicts.get(id).is_none() {
-            self.consensus.votes.running.remove(id);
-        }
+    /// The conflicts whose outcomes this node must write.
+    pub fn decided(&self) -> impl Iterator<Item = String> {
+        self.decided.keys().cloned()
     }
 
-    fn settlement_of(&self, conflict: &Conflict, value: Json, now: Now) -> Result<Vec<(Address, Write)>, AddressError> {
-        let register = conflict.field.as_deref().unwrap_or_default();
-        let edit = match path::split(register) {
-            (field, None) => Edit::Set { field: field.into(), value: value.clone() },
-            (field, Some(key)) => Edit::SetKey { field: field.into(), key: key.into(), value: value.clone() },
-        };
-        let note = json!({
-            "status": "resolved", "document": conflict.document, "field": register, "class": conflict.class,
-            "siblings": conflict.siblings, "value": value, "shown": conflict.value, "by": OUTCOME, "how": OUTCOME,
-            "at_ms": now.wall_ms, "score": conflict.score,
-        });
-        let Json::Object(note) = note else { return Ok(Vec::new()) };
-        let settled = (Address::parse(&conflict.document)?, Write::Edits(vec![edit]));
-        Ok(vec![settled, (Address::new(COLLECTION, &conflict.id)?, Write::Put(note))])
+    /// The writes that put the outcome of a vote over the siblings, and record it in the conflict's note. `None` if
+    /// the conflict has ended by now. If they fail, the vote is repeated, with the same outcome.
+    pub fn take_outcome(&mut self, id: &str, conflicts: &Conflicts, now: Now) -> Option<Vec<(Address, Write)>> {
+        let value = self.decided.remove(id)?;
+        let conflict = conflicts.get(id).filter(|conflict| conflict.status == Status::NoQuorum)?;
+        settlement_of(conflict, Value::decode(&value).ok()?.into_json(), now).ok()
     }
+
+    pub fn forget_if_ended(&mut self, id: &str, conflicts: &Conflicts) {
+        if conflicts.get(id).is_none() {
+            self.running.remove(id);
+        }
+    }
+}
+
+/// This node's nomination, from its own policies. `None` if it does not see the conflict or has no policy for it.
+pub(in crate::engine) fn nominee(conflict: &str, documents: Documents<'_>) -> Option<Vec<u8>> {
+    let conflict = documents.conflicts.get(conflict)?;
+    let (name, field) = (conflict.document.as_str(), conflict.field.as_deref()?);
+    let view = documents.merged(name, documents.state.document(name)?)?;
+    let spent = Spent::default();
+    let in_force = documents.in_force(documents.schemas.policies(), &spent);
+    let nominee = documents.schemas.detector(collection_of(name)).nominate(name, field, &view, in_force)?;
+    Some(Value::encode_json(&nominee)).filter(|value| value.len() <= NOMINATION_MAX)
+}
+
+fn settlement_of(conflict: &Conflict, value: Json, now: Now) -> Result<Vec<(Address, Write)>, AddressError> {
+    let register = conflict.field.as_deref().unwrap_or_default();
+    let edit = match path::split(register) {
+        (field, None) => Edit::Set { field: field.into(), value: value.clone() },
+        (field, Some(key)) => Edit::SetKey { field: field.into(), key: key.into(), value: value.clone() },
+    };
+    let note = json!({
+        "status": "resolved", "document": conflict.document, "field": register, "class": conflict.class,
+        "siblings": conflict.siblings, "value": value, "shown": conflict.value, "by": OUTCOME, "how": OUTCOME,
+        "at_ms": now.wall_ms, "score": conflict.score,
+    });
+    let Json::Object(note) = note else { return Ok(Vec::new()) };
+    let settled = (Address::parse(&conflict.document)?, Write::Edits(vec![edit]));
+    Ok(vec![settled, (Address::new(COLLECTION, &conflict.id)?, Write::Put(note))])
 }
 
 /// The most frequent value. If several are equally frequent, the first in byte order wins. So all nodes choose the same

@@ -5,7 +5,7 @@
 //!
 //! | | |
 //! |---|---|
-//! | [`persistence`] | when to commit and when to flush |
+//! | [`persistence`], [`timer`] | when to commit and when to flush |
 //! | [`persist`] | the writes that the replica asks for |
 //! | [`journal`] | the changes in a record |
 //! | [`log`] | the files of the log, and how to tell damage from a torn write |
@@ -22,6 +22,7 @@ pub(crate) mod removal;
 pub mod replay;
 pub mod rows;
 pub mod salvage;
+pub(crate) mod timer;
 
 #[cfg(test)]
 mod tests;

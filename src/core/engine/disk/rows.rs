@@ -35,7 +35,7 @@ use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer, decode
 use crate::document::page::Page;
 use crate::engine::audit::Loss;
 use crate::engine::hooks::Hooks;
-use crate::engine::inheritance::{ESTATE, Estate};
+use crate::engine::inheritance::{STOPPED, StoppedReplicas};
 use crate::engine::members::fence::WROTE;
 use crate::engine::members::has_data::HAS_DATA;
 use crate::engine::state::State;
@@ -298,7 +298,7 @@ pub struct Loaded {
     pub(in crate::engine) quarantine: BTreeMap<(Slot, u64), Vec<u8>>,
     /// The incarnations of this node that wrote into this store.
     pub(in crate::engine) wrote: BTreeSet<Incarnation>,
-    pub(in crate::engine) estate: Estate,
+    pub(in crate::engine) stopped: StoppedReplicas,
     /// See [`Loaded::has_data`].
     pub(in crate::engine) data_flag: Option<bool>,
     /// The batches of this node that were recovered from a damaged store. The node applies them again after it has
@@ -314,7 +314,7 @@ impl Loaded {
         let invalid = |error| LoadError::of_row(tree, &key, error);
         match tree {
             Tree::Quarantine if key == HAS_DATA => self.data_flag = Some(value == [1]),
-            Tree::Quarantine if key == ESTATE => self.estate = decode_serde(&value).map_err(invalid)?,
+            Tree::Quarantine if key == STOPPED => self.stopped = decode_serde(&value).map_err(invalid)?,
             Tree::Quarantine => self.quarantine_row(&key, value).map_err(invalid)?,
             Tree::History if ledger::is_key(&key) => self.ledger.load(&key, &value).map_err(invalid)?,
             // The audit reports its own damage.

@@ -21,7 +21,7 @@ fn a_write_is_one_append_and_reaches_the_store_within_a_minute() {
     world.put(0, "vms/1", json!({"a": 1}));
     assert!(matches!(world.nodes[0].pending.make_contiguous(), [(_, DiskWrite::Append(_))]));
     world.sync(0);
-    assert_eq!(world.replica(0).durable(), &world.replica(0).state().clock);
+    assert_eq!(world.replica(0).disk().durable(), &world.replica(0).state().clock);
     assert!(!load(&world.disk(0)).unwrap().state.is_visible("vms/1"));
     world.run(60_200);
     assert!(load(&world.disk(0)).unwrap().state.is_visible("vms/1"));
@@ -65,7 +65,7 @@ fn a_stuck_store_limits_the_log_and_the_journal() {
             let (ticket, write) = world.nodes[0].pending.remove(at).unwrap();
             world.complete(0, ticket, write);
         }
-        assert!(world.replica(0).journal_bytes() <= 8_192);
+        assert!(world.replica(0).state().journal_bytes() <= 8_192);
     }
     assert!(world.nodes[0].log.values().map(Vec::len).sum::<usize>() <= 5 * 4_096);
     world.sync(0);
@@ -77,7 +77,8 @@ fn a_stuck_store_limits_the_log_and_the_journal() {
 fn commits_use_the_log_again_as_soon_as_the_redo_file_is_synced() {
     let mut world = TestCluster::with_limits(1, Limits { record_bytes: 2_048, ..Limits::default() });
     world.slow_disks = true;
-    let is_durable = |world: &TestCluster| world.replica(0).durable().covers_all(&world.replica(0).state().clock);
+    let is_durable =
+        |world: &TestCluster| world.replica(0).disk().durable().covers_all(&world.replica(0).state().clock);
     world.put(0, "a/large", json!({"v": "x".repeat(4_000)}));
     let (ticket, flush) = world.nodes[0].pending.pop_front().unwrap();
     assert!(matches!(flush, DiskWrite::Flush(_)) && !is_durable(&world));
@@ -145,8 +146,8 @@ fn the_only_voter_does_not_take_its_new_writes_for_the_data_of_its_cluster() {
         .drive(now, |consensus, cx| consensus.handle_message(peer, BallotMessage::Voters(voters), cx));
     world.put(0, "vms/2", json!({"a": 2}));
     world.restart(0, None);
-    assert!(world.replica(0).ballots().voters().is_some() && !world.replica(0).has_data());
-    assert!(!world.replica(0).has_caught_up(), "it knows no other member, but it is not the only one");
+    assert!(world.replica(0).ballots().voters().is_some() && !world.replica(0).membership().has_data());
+    assert!(!world.replica(0).membership().has_caught_up(), "it knows no other member, but it is not the only one");
     // A new node learns the voters from node 0, and each of the two gets the ops of the other.
     world.partition(&[2], &[1]);
     let new = world.join_as("new");
@@ -154,20 +155,20 @@ fn the_only_voter_does_not_take_its_new_writes_for_the_data_of_its_cluster() {
     world.settle();
     assert_eq!((world.get(new, "vms/2"), world.get(0, "vms/3")), (json!({"a": 2}), json!({"a": 3})));
     assert!(world.replica(new).ballots().voters().is_some());
-    assert_eq!([0, new].map(|node| world.replica(node).has_data()), [false; 2]);
+    assert_eq!([0, new].map(|node| world.replica(node).membership().has_data()), [false; 2]);
     // After a second rebuild, the voter gets the ops of its first rebuild back.
     world.damaged = Some(Loaded { cluster: world.replica(1).cluster(), ..Loaded::default() });
     world.restart(0, Some(Default::default()));
     world.settle();
     assert_eq!(world.get(0, "vms/2"), json!({"a": 2}));
-    assert_eq!([0, new].map(|node| world.replica(node).has_data()), [false; 2]);
+    assert_eq!([0, new].map(|node| world.replica(node).membership().has_data()), [false; 2]);
     // The new node gets the data through node 0.
     world.heal_but(&[(1, new)]);
     world.run(3_000);
-    assert_eq!([0, 1, new].map(|node| world.replica(node).has_caught_up()), [true; 3]);
+    assert_eq!([0, 1, new].map(|node| world.replica(node).membership().has_caught_up()), [true; 3]);
     world.partition(&[0], &[1, new]);
     world.restart(0, None);
-    assert!(world.replica(0).has_data());
+    assert!(world.replica(0).membership().has_data());
 }
 
 #[test]
@@ -185,13 +186,13 @@ fn a_node_keeps_its_data_if_it_stores_newer_voters_and_restarts_alone() {
     world.put(1, "vms/1", json!({"a": 1}));
     world.restart(1, None);
     assert_eq!(world.replica(1).ballots().voters(), Some(&voters));
-    assert!(world.replica(1).has_data());
+    assert!(world.replica(1).membership().has_data());
 }
 
 #[test]
 fn the_creator_of_a_cluster_has_the_data_after_a_crash_before_its_first_op() {
     let mut world = TestCluster::without_cluster(1);
-    assert!(!world.replica(0).has_data());
+    assert!(!world.replica(0).membership().has_data());
     let now = world.now;
     world.nodes[0].replica.found(ClusterId([7; 16]), now);
     world.carry_out(0);
@@ -251,5 +252,5 @@ fn a_peer_reports_an_awaited_batch_that_arrived_during_a_commit() {
         world.sync(node);
         world.drain_wires();
     }
-    assert_eq!(world.replica(0).replicated(seq), 2);
+    assert_eq!(world.replica(0).membership().replicated(seq), 2);
 }

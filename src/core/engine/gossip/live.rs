@@ -7,14 +7,17 @@
 
 use std::collections::BTreeMap;
 
-use crate::clock::{Dot, HybridTime, NodeId, Slot};
-use crate::document::batch::{Batch, FullIds, OpRef, OwnSlots, PeerSlots, chain};
+use super::outgoing::relay;
+use crate::clock::{Dot, HybridTime, NodeId, ReplicaId, Slot};
+use crate::document::batch::{Batch, FullIds, OpReader, OpRef, OwnSlots, PeerSlots, chain};
 use crate::document::codec::DecodeError;
-use crate::engine::disk::journal::Change;
+use crate::engine::context::Context;
 use crate::engine::disk::rows::PortableBatch;
 use crate::engine::io::Signed;
 use crate::engine::members::fence::FenceState;
-use crate::engine::{Incident, Limits, Mutant, Now, Output, Replica};
+use crate::engine::sync::Synchronizer;
+use crate::engine::sync::asked::check_twin;
+use crate::engine::{Incident, Limits, Mutant, Output};
 
 /// Batches that wait for missing dots, by replica and first seq. Their ops contain the slots of this node.
 #[derive(Debug, Default)]
@@ -80,238 +83,277 @@ enum NotYet {
     Quarantined(bool),
 }
 
-impl Replica {
+impl Parked {
+    /// Handles a batch from a peer. `prompt`: its writer waits for this node's disk.
     pub(in crate::engine) fn on_batch(
         &mut self,
         from: NodeId,
         batch: &Batch<'_>,
         prompt: bool,
         table: &PeerSlots,
-        now: Now,
+        sync: &mut Synchronizer,
+        cx: &mut Context<'_>,
     ) -> Result<(), DecodeError> {
-        let Some(link) = self.peers.get_mut(&from).and_then(|peer| peer.link.as_mut()) else { return Ok(()) };
-        link.untold_bytes += batch.ops.len();
+        let Some(link) = cx.peers.link_mut(&from) else { return Ok(()) };
+        link.unreported_bytes += batch.ops.len();
         if prompt {
             link.awaited = Some(Dot::new(batch.replica, batch.last()));
-            self.persistence.hurry();
+            cx.out.commit.hurry();
         }
-        if batch.last() <= self.state.clock.get(batch.replica) && !self.config.hooks.planted(Mutant::AppliedTwice) {
-            self.tally.batches_duplicate += 1;
+        if batch.last() <= applied_until(batch, cx) {
+            cx.out.tally.batches_duplicate += 1;
             return Ok(());
         }
         // The slot in the header is already one of this node's slots. The ops still contain the slots of the peer.
         let ops = batch.read_ops(table)?;
-        match self.try_apply(from, batch, &ops, now) {
-            Ok(()) => {
-                self.relay(from, batch, &ops);
-                self.unpark(now);
-            }
-            Err(NotYet::Missing) => {
-                if self.park(from, batch, &ops, now) {
-                    self.relay(from, batch, &ops);
-                }
-            }
-            Err(NotYet::Quarantined(true)) => self.relay(from, batch, &ops),
-            Err(NotYet::Duplicate | NotYet::Refused | NotYet::Quarantined(false)) => {}
+        let applied = try_apply(from, batch, &ops, cx);
+        let is_new = match applied {
+            Ok(()) | Err(NotYet::Quarantined(true)) => true,
+            Err(NotYet::Missing) => self.park(from, batch, &ops, sync, cx),
+            Err(NotYet::Duplicate | NotYet::Refused | NotYet::Quarantined(false)) => false,
+        };
+        if is_new {
+            relay(from, batch, &ops, cx);
+        }
+        if applied.is_ok() {
+            self.unpark(cx);
         }
         Ok(())
-    }
-
-    /// The received batches that wait for earlier ones.
-    pub fn parked(&self) -> &Parked {
-        &self.parked
-    }
-
-    fn try_apply(&mut self, from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], now: Now) -> Result<(), NotYet> {
-        let covered = self.state.clock.get(batch.replica);
-        if batch.last() <= covered && !self.config.hooks.planted(Mutant::AppliedTwice) {
-            self.tally.batches_duplicate += 1;
-            return Err(NotYet::Duplicate);
-        }
-        if self.frozen.contains_key(&batch.replica) || batch.replica == self.slot {
-            self.tally.refused += 1;
-            return Err(NotYet::Refused);
-        }
-        match self.fences.bars(batch.replica, batch.last()) {
-            Some(_) if self.config.hooks.planted(Mutant::FenceIgnored) => {}
-            Some(FenceState::Fenced) => return Err(NotYet::Quarantined(self.quarantine(batch, ops))),
-            Some(_) => {
-                self.tally.refused += 1;
-                return Err(NotYet::Refused);
-            }
-            None => {}
-        }
-        let hooks = &self.config.hooks;
-        let next = batch.first == covered + 1
-            || (hooks.planted(Mutant::SkipGap) && batch.first > covered)
-            || (hooks.planted(Mutant::AppliedTwice) && batch.last() <= covered);
-        if !next || !ops.iter().zip(batch.first..).all(|(op, seq)| self.may_supersede(batch.replica, seq, op)) {
-            return Err(NotYet::Missing);
-        }
-        self.check_signature(from, batch, ops, now)?;
-        for (op, seq) in ops.iter().zip(batch.first..) {
-            if self.config.hooks.planted(Mutant::UnknownFieldLost) && !self.declares(op.document, op.key) {
-                continue;
-            }
-            self.state.apply(Dot::new(batch.replica, seq), op);
-        }
-        self.state.clock.raise(batch.replica, batch.last());
-        self.arrivals.note(batch.replica, batch.last(), true, now);
-        let report_bytes = self.config.limits.report_bytes;
-        match self.peers.get(&from).and_then(|peer| peer.established()) {
-            Some(link) if !link.waits_for_report(report_bytes) => self.touch_lazily(),
-            _ => self.persistence.touch(),
-        }
-        self.tally.batches_applied += 1;
-        self.tally.ops_applied += ops.len() as u64;
-        if let Some(latest) = ops.iter().map(|op| op.at).filter(|at| !at.is_raised()).max() {
-            self.observe_stamp(batch.replica, latest, now);
-            self.check_twin(batch.replica, latest.ms(), now);
-        }
-        Ok(())
-    }
-
-    /// True if this node has every op that `op` supersedes. Earlier ops of the same replica count as present, because
-    /// they may be in the same batch. `seq`: the sequence number of `op`.
-    fn may_supersede(&self, replica: Slot, seq: u64, op: &OpRef<'_>) -> bool {
-        let earlier = |dot: &Dot| dot.slot() == replica && dot.seq() < seq;
-        let hooks = &self.config.hooks;
-        let nearly = |dot: &Dot| dot.seq() <= self.state.clock.get(dot.slot()) + 1;
-        hooks.planted(Mutant::NoCausalWait)
-            || (hooks.planted(Mutant::CoversOneMore) && op.supersedes.iter().all(nearly))
-            || op.supersedes.iter().all(|dot| earlier(dot) || self.state.clock.covers(*dot))
-    }
-
-    /// Appends the batch to its replica's chain. If the author sent the batch, the connection authenticates it, so the
-    /// signature is checked later. If another node forwarded the batch, the signature is checked now.
-    fn check_signature(&mut self, from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], now: Now) -> Result<(), NotYet> {
-        let signed = batch.encode_ops(ops, FullIds { replica_table: &self.state.replica_table });
-        let replica = *self.state.replica_table.id(batch.replica);
-        let (head_seq, previous) = self.state.heads[batch.replica.index()];
-        let hash = chain(&previous, &replica, batch.first, batch.count, &signed);
-        // The signature also covers the previous batch. If this node does not know the hash of that batch, it cannot
-        // check the signature. In that case, the chain restarts with the new batch.
-        // Batches from this node's own log have no signature.
-        let checkable = head_seq + 1 == batch.first && (from, replica.node) != (self.id.node, self.id.node);
-        // A peer vouches only for its current replica. It relays the batches of its node's other replicas unchecked.
-        let is_from_author = self.peers.get(&from).is_some_and(|peer| peer.replica == Some(replica));
-        if checkable && is_from_author {
-            let claim = Signed { replica, seq: batch.last(), hash, signature: batch.signature };
-            self.output(Output::Verify(claim));
-        } else if checkable
-            && !self.config.hooks.planted(Mutant::SignatureUnchecked)
-            && !self.keys.verify(&replica.node, &hash, &batch.signature)
-        {
-            self.tally.refused += 1;
-            self.raise(Incident::Forged { replica: (&replica).into(), seq: batch.last() }, now);
-            return Err(NotYet::Refused);
-        }
-        // The log must have each op before the ops that replace it. A hostile peer can guess a dot that is not sent yet.
-        let is_unsent = |dot: &Dot| dot.slot() == self.slot && dot.seq() > self.state.head(self.slot).0;
-        if ops.iter().flat_map(|op| &op.supersedes).any(is_unsent) {
-            self.flush_group(now);
-        }
-        self.extend_chain(batch, &signed, hash);
-        Ok(())
-    }
-
-    /// Makes `head` the end of the replica's chain, and logs the batch. `ops` are its ops with full ids.
-    pub(super) fn extend_chain(&mut self, batch: &Batch<'_>, ops: &[u8], head: [u8; 32]) {
-        let (_, previous) = std::mem::replace(&mut self.state.heads[batch.replica.index()], (batch.last(), head));
-        let replica = *self.state.replica_table.id(batch.replica);
-        let batch = PortableBatch { first: batch.first, count: batch.count, signature: batch.signature, ops };
-        self.state.journal.push(&Change::Batch { replica, previous, batch });
-    }
-
-    /// Raises an incident if two processes write as this node. An op reveals a second process if it comes from another
-    /// replica of this node and was written after this process started. An earlier run of this node cannot have written
-    /// such an op.
-    pub(in crate::engine) fn check_twin(&mut self, replica: Slot, latest_ms: u64, now: Now) {
-        let id = *self.state.replica_table.id(replica);
-        let since_start = latest_ms > self.started_ms + self.config.max_clock_skew_ms;
-        if id.node == self.id.node && replica != self.slot && since_start {
-            self.raise(Incident::Cloned { replica: (&id).into() }, now);
-        }
-    }
-
-    fn observe_stamp(&mut self, replica: Slot, latest: HybridTime, now: Now) {
-        if self.config.hooks.planted(Mutant::FutureFolded) {
-            let _ = self.hybrid.observe(latest, latest.ms());
-        }
-        if !self.hybrid.observe(latest, now.wall_ms) {
-            let replica = *self.state.replica_table.id(replica);
-            let text = (&replica).into();
-            let known = |incident: &Incident| matches!(incident, Incident::Skewed { replica, .. } if *replica == text);
-            if !self.has_incident(known) {
-                let ahead_ms = latest.ms() - now.wall_ms;
-                let host = self.members.get(&replica.node).map_or_else(String::new, |member| member.name.clone());
-                self.raise(Incident::Skewed { host, replica: (&replica).into(), ahead_ms }, now);
-            }
-        } else if self.has_incident(|incident| matches!(incident, Incident::Skewed { .. }))
-            // Use half the limit, so that a clock near the limit does not raise the incident again and again.
-            && latest.ms() <= now.wall_ms + self.config.max_clock_skew_ms / 2
-        {
-            let node = self.state.replica_table.id(replica).node.to_string();
-            self.lift_incidents(
-                |incident| matches!(incident, Incident::Skewed { replica, .. } if replica.0.starts_with(&node)),
-            );
-        }
     }
 
     /// Returns true if the batch was parked now. Returns false if it was parked before, or if it would exceed a limit.
-    pub(in crate::engine) fn park(&mut self, from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], now: Now) -> bool {
+    fn park(
+        &mut self,
+        from: NodeId,
+        batch: &Batch<'_>,
+        ops: &[OpRef<'_>],
+        sync: &mut Synchronizer,
+        cx: &mut Context<'_>,
+    ) -> bool {
         let parked =
             ParkedBatch { count: batch.count, signature: batch.signature, ops: batch.encode_ops(ops, OwnSlots), from };
-        let unbounded = self.config.hooks.planted(Mutant::ParkingUnbounded);
-        let done = self.parked.insert((batch.replica, batch.first), parked, &self.config.limits, unbounded);
-        self.tally.batches_parked += u64::from(done == Some(true));
-        if self.config.hooks.planted(Mutant::DetectedBeyondClock) {
-            ops.iter().for_each(|op| self.detect_beyond(op.document));
-        }
-        self.tally.batches_dropped += u64::from(done.is_none());
+        let unbounded = cx.config.planted(Mutant::ParkingUnbounded);
+        let done = self.insert((batch.replica, batch.first), parked, &cx.config.limits, unbounded);
+        cx.out.tally.batches_parked += u64::from(done == Some(true));
+        cx.out.tally.batches_dropped += u64::from(done.is_none());
         // If the author sent this batch after a gap, request the missing batches from the author. A missing superseded
         // dot may still arrive from a third node. If that dot never arrives, the reports of the peers reveal the gap.
-        let asks = !self.config.hooks.planted(Mutant::NeverAskedAgain);
-        if asks
-            && self.state.replica_table.id(batch.replica).node == from
-            && batch.first > self.state.clock.get(batch.replica) + 1
-        {
-            self.want_pull(from, now);
+        let is_from_author = cx.state.replica_table.id(batch.replica).node == from;
+        let follows_gap = batch.first > cx.state.clock.get(batch.replica) + 1;
+        if is_from_author && follows_gap && !cx.config.planted(Mutant::NeverAskedAgain) {
+            sync.want_pull(from, cx);
         }
         done == Some(true)
     }
 
+    /// Parks a batch from this node's disk like one that was just received.
+    pub(in crate::engine) fn park_stored(
+        &mut self,
+        replica: ReplicaId,
+        row: &[u8],
+        sync: &mut Synchronizer,
+        cx: &mut Context<'_>,
+    ) {
+        let Ok(PortableBatch { first, count, signature, ops }) = PortableBatch::decode(row) else { return };
+        let Some(slot) = cx.state.intern(replica).filter(|slot| *slot != cx.own.slot) else { return };
+        let batch = Batch { replica: slot, first, count, signature, ops };
+        let names = FullIds { replica_table: &cx.state.replica_table };
+        // Drop the batch if one of its ops supersedes an op of an unknown replica, because nobody has that op.
+        let Ok(ops) = OpReader::new(&batch, names).collect::<Result<Vec<_>, _>>() else { return };
+        if batch.last() > cx.state.clock.get(slot) {
+            self.park(cx.own.id.node, &batch, &ops, sync, cx);
+        }
+    }
+
+    /// Applies the quarantined batches of released replicas, and pulls the batches that did not fit into the
+    /// quarantine.
+    pub(in crate::engine) fn take_in_released(&mut self, sync: &mut Synchronizer, cx: &mut Context<'_>) {
+        for slot in cx.fences.take_released() {
+            let replica = *cx.state.replica_table.id(slot);
+            // The rows stay on the disk until the clock covers them.
+            cx.fences.quarantined(slot).iter().for_each(|row| self.park_stored(replica, row, sync, cx));
+            self.unpark(cx);
+            cx.fences.forget_covered(&cx.state.clock, cx.out);
+            if replica.node != cx.own.id.node {
+                sync.want_pull(replica.node, cx);
+            }
+        }
+    }
+
+    /// The documents that the parked batches change. Only a planted bug reads them.
+    pub(in crate::engine) fn documents(&self) -> Vec<String> {
+        let mut names = Vec::new();
+        for (&(replica, first), ParkedBatch { count, signature, ops, .. }) in &self.batches {
+            let batch = Batch { replica, first, count: *count, signature: *signature, ops };
+            names.extend(OpReader::new(&batch, OwnSlots).flatten().map(|op| op.document.to_owned()));
+        }
+        names
+    }
+
     /// Applies the parked batches that no longer wait for anything. Drops those that a catch-up has brought meanwhile.
-    pub(in crate::engine) fn unpark(&mut self, now: Now) {
-        let mut progress = !self.parked.is_empty();
+    pub(in crate::engine) fn unpark(&mut self, cx: &mut Context<'_>) {
+        let mut progress = !self.is_empty();
         while progress {
             progress = false;
-            let mut keys: Vec<(Slot, u64)> = self.parked.batches.keys().copied().collect();
-            if self.config.hooks.rare() {
+            let mut keys: Vec<(Slot, u64)> = self.batches.keys().copied().collect();
+            if cx.config.hooks.rare() {
                 keys.reverse();
             }
             for key in keys {
                 let (slot, first) = key;
-                if first > self.state.clock.get(slot) + 1 {
+                if first > cx.state.clock.get(slot) + 1 {
                     continue;
                 }
-                let Some(parked) = self.parked.remove(key) else { continue };
-                if self.config.hooks.planted(Mutant::ParkedLost) && first == self.state.clock.get(slot) + 1 {
-                    self.state.clock.set(slot, first + parked.count as u64 - 1);
+                let Some(parked) = self.remove(key) else { continue };
+                if cx.config.planted(Mutant::ParkedLost) && first == cx.state.clock.get(slot) + 1 {
+                    cx.state.clock.set(slot, first + parked.count as u64 - 1);
                     continue;
                 }
                 let batch =
                     Batch { replica: slot, first, count: parked.count, signature: parked.signature, ops: &parked.ops };
                 // This node encoded the ops itself, so decoding them does not fail.
                 let Ok(ops) = batch.read_ops(OwnSlots) else { continue };
-                match self.try_apply(parked.from, &batch, &ops, now) {
+                match try_apply(parked.from, &batch, &ops, cx) {
                     Ok(()) => progress = true,
-                    Err(NotYet::Missing) if first == self.state.clock.get(slot) + 1 => {
-                        self.parked.insert(key, parked, &self.config.limits, false);
+                    Err(NotYet::Missing) if first == cx.state.clock.get(slot) + 1 => {
+                        self.insert(key, parked, &cx.config.limits, false);
                     }
                     Err(_) => {}
                 }
             }
         }
+    }
+}
+
+/// Rule R1: applies the batch as a whole, or not at all.
+fn try_apply(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) -> Result<(), NotYet> {
+    let applied = applied_until(batch, cx);
+    if batch.last() <= applied {
+        cx.out.tally.batches_duplicate += 1;
+        return Err(NotYet::Duplicate);
+    }
+    check_author(batch, ops, cx)?;
+    let dots = (batch.first..).map(|seq| Dot::new(batch.replica, seq));
+    if batch.first != applied + 1 || !ops.iter().zip(dots.clone()).all(|(op, dot)| may_supersede(dot, op, cx)) {
+        return Err(NotYet::Missing);
+    }
+    check_signature(from, batch, ops, cx)?;
+    ops.iter().zip(dots).for_each(|(op, dot)| apply(dot, op, cx));
+    cx.state.clock.raise(batch.replica, batch.last());
+    on_applied(from, batch, ops, cx);
+    Ok(())
+}
+
+/// The seq up to which this node has applied the ops of the batch's replica.
+fn applied_until(batch: &Batch<'_>, cx: &Context<'_>) -> u64 {
+    match cx.state.clock.get(batch.replica) {
+        seq if cx.config.planted(Mutant::SkipGap) && batch.first > seq => batch.first - 1,
+        seq if cx.config.planted(Mutant::AppliedTwice) && batch.last() <= seq => batch.first - 1,
+        seq => seq,
+    }
+}
+
+/// Refuses the batches of a frozen replica, and those that claim to be this replica's. Enforces the fences.
+fn check_author(batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) -> Result<(), NotYet> {
+    let is_trusted = !cx.fences.is_frozen(batch.replica) && batch.replica != cx.own.slot;
+    match cx.fences.bars(batch.replica, batch.last()).filter(|_| !cx.config.planted(Mutant::FenceIgnored)) {
+        None if is_trusted => Ok(()),
+        Some(FenceState::Fenced) if is_trusted => {
+            Err(NotYet::Quarantined(cx.fences.quarantine(batch, ops, cx.state, &cx.config.limits, cx.out)))
+        }
+        _ => {
+            cx.out.tally.refused += 1;
+            Err(NotYet::Refused)
+        }
+    }
+}
+
+/// True if this node has every op that the op with this dot supersedes. Earlier ops of the same replica count as
+/// present, because they may be in the same batch.
+fn may_supersede(own: Dot, op: &OpRef<'_>, cx: &Context<'_>) -> bool {
+    let slack = u64::from(cx.config.planted(Mutant::CoversOneMore));
+    let is_earlier = |dot: &Dot| dot.slot() == own.slot() && dot.seq() < own.seq();
+    let is_covered = |dot: &Dot| dot.seq() <= cx.state.clock.get(dot.slot()) + slack;
+    op.supersedes.iter().all(|dot| is_earlier(dot) || is_covered(dot)) || cx.config.planted(Mutant::NoCausalWait)
+}
+
+fn apply(dot: Dot, op: &OpRef<'_>, cx: &mut Context<'_>) {
+    if !cx.config.planted(Mutant::UnknownFieldLost) || cx.schemas.declares(op.document, op.key) {
+        cx.state.apply(dot, op);
+    }
+}
+
+/// Notes the arrival, asks for a commit, and checks the stamps.
+fn on_applied(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) {
+    cx.arrivals.note(batch.replica, batch.last(), true, cx.now);
+    match cx.peers.established(&from) {
+        Some(link) if !link.waits_for_report(cx.config.limits.report_bytes) => {
+            cx.out.commit.touch_lazily(cx.membership.members().present_len());
+        }
+        _ => cx.out.commit.touch(),
+    }
+    cx.out.tally.batches_applied += 1;
+    cx.out.tally.ops_applied += ops.len() as u64;
+    if let Some(latest) = ops.iter().map(|op| op.at).filter(|at| !at.is_raised()).max() {
+        observe_stamp(batch.replica, latest, cx);
+        check_twin(batch.replica, latest.ms(), cx);
+    }
+}
+
+/// Appends the batch to its replica's chain. If the author sent the batch, the connection authenticates it, so the
+/// signature is checked later. If another node forwarded the batch, the signature is checked now.
+fn check_signature(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) -> Result<(), NotYet> {
+    let signed = batch.encode_ops(ops, FullIds { replica_table: &cx.state.replica_table });
+    let replica = *cx.state.replica_table.id(batch.replica);
+    let (head_seq, previous) = cx.state.heads[batch.replica.index()];
+    let hash = chain(&previous, &replica, batch.first, batch.count, &signed);
+    // The signature also covers the previous batch. If this node does not know the hash of that batch, it cannot
+    // check the signature. In that case, the chain restarts with the new batch.
+    // Batches from this node's own log have no signature.
+    let checkable = head_seq + 1 == batch.first && (from, replica.node) != (cx.own.id.node, cx.own.id.node);
+    // A peer vouches only for its current replica. It relays the batches of its node's other replicas unchecked.
+    let is_from_author = cx.peers.get(&from).is_some_and(|peer| peer.replica == Some(replica));
+    if checkable && is_from_author {
+        let claim = Signed { replica, seq: batch.last(), hash, signature: batch.signature };
+        cx.out.push(Output::Verify(claim));
+    } else if checkable
+        && !cx.config.planted(Mutant::SignatureUnchecked)
+        && !cx.own.keys.verify(&replica.node, &hash, &batch.signature)
+    {
+        cx.out.tally.refused += 1;
+        cx.out.raise(Incident::Forged { replica: (&replica).into(), seq: batch.last() }, cx.now);
+        return Err(NotYet::Refused);
+    }
+    // The log must have each op before the ops that replace it. A hostile peer can guess a dot that is not sent yet.
+    let is_unsent = |dot: &Dot| dot.slot() == cx.own.slot && dot.seq() > cx.state.head(cx.own.slot).0;
+    if ops.iter().flat_map(|op| &op.supersedes).any(is_unsent) {
+        cx.flush_group();
+    }
+    cx.state.extend_chain(batch, &signed, hash);
+    Ok(())
+}
+
+fn observe_stamp(replica: Slot, latest: HybridTime, cx: &mut Context<'_>) {
+    if cx.config.planted(Mutant::FutureFolded) {
+        let _ = cx.hybrid.observe(latest, latest.ms());
+    }
+    if !cx.hybrid.observe(latest, cx.now.wall_ms) {
+        let replica = *cx.state.replica_table.id(replica);
+        let text = (&replica).into();
+        let known = |incident: &Incident| matches!(incident, Incident::Skewed { replica, .. } if *replica == text);
+        if !cx.out.has_incident(known) {
+            let ahead_ms = latest.ms() - cx.now.wall_ms;
+            let host =
+                cx.membership.members().get(&replica.node).map_or_else(String::new, |member| member.name.clone());
+            cx.out.raise(Incident::Skewed { host, replica: (&replica).into(), ahead_ms }, cx.now);
+        }
+    } else if cx.out.has_incident(|incident| matches!(incident, Incident::Skewed { .. }))
+        // Use half the limit, so that a clock near the limit does not raise the incident again and again.
+        && latest.ms() <= cx.now.wall_ms + cx.config.max_clock_skew_ms / 2
+    {
+        let node = cx.state.replica_table.id(replica).node.to_string();
+        cx.out.lift_incidents(
+            |incident| matches!(incident, Incident::Skewed { replica, .. } if replica.0.starts_with(&node)),
+        );
     }
 }

@@ -7,10 +7,15 @@
 
 use std::sync::Arc;
 
+use super::tree::Tree;
 use crate::clock::{Dot, NodeId, Slot};
 use crate::document::batch::{Batch, FullIds, OpReader, OpRef, OpWriter, OwnSlots, chain};
+use crate::engine::context::{Context, Identity};
+use crate::engine::members::peer::Peers;
 use crate::engine::message::Message;
-use crate::engine::{Limits, Now, Replica};
+use crate::engine::outbox::Outbox;
+use crate::engine::state::State;
+use crate::engine::{Config, Limits, Now};
 
 /// Ops that are applied here and not yet signed.
 #[derive(Debug)]
@@ -19,7 +24,7 @@ pub struct Group {
     count: usize,
     ops: OpWriter<OwnSlots>,
     /// True if a writer waits for the disks of other members.
-    pub prompt: bool,
+    prompt: bool,
     sent_us: u64,
     /// The previous group, if it is not sent yet.
     sealed: Option<Sealed>,
@@ -58,96 +63,115 @@ impl Group {
     pub fn has_room_for(&self, ops: usize, limits: &Limits) -> bool {
         self.count + ops <= limits.batch_ops && self.ops.len() < limits.group_bytes
     }
-}
 
-impl Replica {
-    /// The time at which the group must be sent. `None` if the group is empty.
-    pub(in crate::engine) fn group_due_us(&self) -> Option<u64> {
-        (self.group.count > 0).then_some(self.group.sent_us + self.config.limits.group_us)
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
     }
 
-    /// Seals the group if it is full or due. After an idle period, the first write is sent at once. Writes that follow
+    /// Asks the receivers of the group to report as soon as it is on their disks.
+    pub fn ask_for_reports(&mut self) {
+        self.prompt = true;
+    }
+
+    /// The time at which the group must be sent, in µs.
+    pub fn due_us(&self, limits: &Limits) -> u64 {
+        if self.is_empty() { u64::MAX } else { self.sent_us + limits.group_us }
+    }
+
+    /// True if the group is full or due. After an idle period, the first write is sent at once. Writes that follow
     /// quickly are grouped.
-    pub(in crate::engine) fn flush_group_if_due(&mut self, now: Now) {
-        let full = self.group.ops.len() >= self.config.limits.group_bytes;
-        if full || self.group_due_us().is_some_and(|due| due <= now.mono_us) {
-            self.seal_group(None, now);
-        }
-    }
-
-    /// Signs and sends the group. Call this before you show this node's clock to anybody, so that the clock covers only
-    /// whole batches.
-    pub(in crate::engine) fn flush_group(&mut self, now: Now) {
-        self.seal_group(None, now);
-        self.send_sealed();
+    pub fn is_due(&self, limits: &Limits, now: Now) -> bool {
+        self.ops.len() >= limits.group_bytes || self.due_us(limits) <= now.mono_us
     }
 
     /// Turns the group into a batch, and adds it to the journal. The batch is sent with the next outputs. If the group
     /// is one large transaction, `last` is its last op, and only this op is sent. The receivers cannot apply it, but
     /// they notice the gap before it and catch up at once.
-    pub(in crate::engine) fn seal_group(&mut self, last: Option<&OpRef<'_>>, now: Now) {
-        if self.group.count == 0 {
-            return;
-        }
-        self.send_sealed();
-        let group = std::mem::replace(&mut self.group, Group::new(self.slot));
+    pub(in crate::engine) fn seal(
+        &mut self,
+        last: Option<&OpRef<'_>>,
+        own: &Identity,
+        state: &mut State,
+        out: &mut Outbox,
+        now: Now,
+    ) {
+        let group = std::mem::replace(self, Group::new(own.slot));
         let ops = group.ops.into_bytes();
-        let batch = Batch { replica: self.slot, first: group.first, count: group.count, signature: [0; 64], ops: &ops };
-        let mut full = OpWriter::new(self.slot, FullIds { replica_table: &self.state.replica_table });
+        let batch = Batch { replica: own.slot, first: group.first, count: group.count, signature: [0; 64], ops: &ops };
+        let mut full = OpWriter::new(own.slot, FullIds { replica_table: &state.replica_table });
         for (op, seq) in OpReader::new(&batch, OwnSlots).zip(batch.first..) {
             // This node's own ops always decode.
-            let Ok(op) = op else { return self.state.journal.stop() };
+            let Ok(op) = op else { return state.journal.stop() };
             full.push(seq, &op);
         }
         let full = full.into_bytes();
-        let (_, previous) = self.state.heads[self.slot.index()];
-        let head = chain(&previous, &self.id, batch.first, batch.count, &full);
-        self.extend_chain(&batch, &full, head);
+        let head = chain(&state.head(own.slot).1, &own.id, batch.first, batch.count, &full);
+        state.extend_chain(&batch, &full, head);
         let (first, count, ops) = match last {
-            Some(last) => (
-                batch.last(),
-                1,
-                Batch { first: batch.last(), ..batch }.encode_ops(std::slice::from_ref(last), OwnSlots),
-            ),
+            Some(last) => {
+                let only = Batch { first: batch.last(), ..batch };
+                (only.first, 1, only.encode_ops(std::slice::from_ref(last), OwnSlots))
+            }
             None => (group.first, group.count, ops),
         };
-        self.group.sealed = Some(Sealed { first, count, ops, head, prompt: group.prompt });
-        self.group.sent_us = now.mono_us;
-        self.persistence.touch();
-        self.tally.batches_sent += 1;
+        self.sealed = Some(Sealed { first, count, ops, head, prompt: group.prompt });
+        self.sent_us = now.mono_us;
+        out.commit.touch();
+        out.tally.batches_sent += 1;
     }
 
     /// Signs and sends the sealed batch. A signature takes about 40 µs, so the commit starts before this call.
-    pub(in crate::engine) fn send_sealed(&mut self) {
-        let Some(Sealed { first, count, ops, head, prompt }) = self.group.sealed.take() else { return };
-        let to = self.receivers(None, &self.id.node);
+    pub(in crate::engine) fn send_sealed(
+        &mut self,
+        own: &Identity,
+        tree: Option<&Tree>,
+        state: &State,
+        peers: &mut Peers,
+        config: &Config,
+        out: &mut Outbox,
+    ) {
+        let Some(Sealed { first, count, ops, head, prompt }) = self.sealed.take() else { return };
+        // Neighbours that this node does not know as members yet get its own batches too.
+        let mut to = tree.map(|tree| tree.passes_on(None, &own.id.node)).unwrap_or_default();
+        to.extend(peers.neighbours().filter(|id| tree.is_none_or(|tree| !tree.knows(id))));
         if !to.is_empty() {
-            let batch = Batch { replica: self.slot, first, count, signature: self.keys.sign(&head), ops: &ops };
-            self.send_live(Dot::new(self.slot, batch.last()), &to, &Message::Batch { batch, prompt });
+            let batch = Batch { replica: own.slot, first, count, signature: own.keys.sign(&head), ops: &ops };
+            send_live(batch, prompt, &to, state, peers, config, out);
         }
     }
+}
 
-    /// Sends a batch to the nodes in `to`. Skips nodes that have no link or are lagging. `last` is the last dot of the
-    /// batch. Returns the number of receivers.
-    pub(in crate::engine) fn send_live(&mut self, last: Dot, to: &[NodeId], message: &Message<'_>) -> usize {
-        let (named, message) = (message.slots(), Arc::<[u8]>::from(message.encode()));
-        let mut sent = 0;
-        for peer in to {
-            let shed = self.config.hooks.rare();
-            let link = self.peers.get_mut(peer).and_then(|peer| peer.link.as_mut());
-            let Some(link) = link.filter(|link| link.established) else { continue };
-            if !link.lagging && !shed {
-                link.sent(last, message.len());
-                self.tally.windows_closed += u64::from(link.lagging);
-                self.send_bytes(*peer, &named, message.clone());
-                sent += 1;
-            }
+/// Forwards a batch along the tree, with the signature of its origin. In a full mesh, nobody forwards.
+pub(super) fn relay(from: NodeId, batch: &Batch<'_>, ops: &[OpRef<'_>], cx: &mut Context<'_>) {
+    let origin = cx.state.replica_table.id(batch.replica).node;
+    let to = cx.membership.tree().map(|tree| tree.passes_on(Some(&from), &origin)).unwrap_or_default();
+    if !to.is_empty() {
+        let batch = Batch { ops: &batch.encode_ops(ops, OwnSlots), ..*batch };
+        cx.out.tally.batches_relayed += send_live(batch, false, &to, cx.state, cx.peers, cx.config, cx.out);
+    }
+}
+
+/// Sends a batch to the nodes in `to`. Skips nodes that have no link or are lagging. Returns the number of receivers.
+fn send_live(
+    batch: Batch<'_>,
+    prompt: bool,
+    to: &[NodeId],
+    state: &State,
+    peers: &mut Peers,
+    config: &Config,
+    out: &mut Outbox,
+) -> u64 {
+    let (last, message) = (Dot::new(batch.replica, batch.last()), Message::Batch { batch, prompt });
+    let (named, message) = (message.slots(), Arc::<[u8]>::from(message.encode()));
+    let mut sent = 0;
+    for peer in to {
+        let shed = config.hooks.rare();
+        if let Some(link) = peers.link_mut(peer).filter(|link| link.established && !link.lagging && !shed) {
+            link.sent(last, message.len());
+            out.tally.windows_closed += u64::from(link.lagging);
+            link.send_bytes(*peer, &named, message.clone(), &state.replica_table, out);
+            sent += 1;
         }
-        sent
     }
-
-    /// The nodes with an established link.
-    pub fn neighbours(&self) -> impl Iterator<Item = NodeId> {
-        self.peers.iter().filter(|(_, peer)| peer.established().is_some()).map(|(id, _)| *id)
-    }
+    sent
 }

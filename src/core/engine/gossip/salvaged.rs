@@ -4,10 +4,13 @@
 
 use std::collections::VecDeque;
 
+use super::live::Parked;
 use crate::clock::ReplicaId;
+use crate::engine::context::Context;
 use crate::engine::disk::rows::PortableBatch;
 use crate::engine::members::fence::FenceState;
-use crate::engine::{Now, Replica};
+use crate::engine::state::State;
+use crate::engine::sync::Synchronizer;
 
 /// The recovered batches that the node has not applied yet. The size of the damaged logs limits them.
 #[derive(Debug)]
@@ -15,7 +18,7 @@ pub struct Salvaged {
     /// The batches of each replica, oldest first. Only the first batch of a queue can be applied.
     queues: Vec<(ReplicaId, VecDeque<Vec<u8>>)>,
     /// True if the node should try again. Each catch-up and each heartbeat sets this.
-    pub is_due: bool,
+    is_due: bool,
 }
 
 impl Salvaged {
@@ -33,43 +36,48 @@ impl Salvaged {
     pub fn count(&self) -> usize {
         self.queues.iter().map(|(_, rows)| rows.len()).sum()
     }
-}
 
-impl Replica {
-    /// True if this node has the data of its cluster, but still lacks some of its recovered batches.
-    pub fn has_waiting_salvage(&self) -> bool {
-        let waits = |(replica, rows): &(ReplicaId, VecDeque<Vec<u8>>)| {
-            let applied = self.state.replica_table.slot(replica).map_or(0, |slot| self.state.clock.get(slot));
+    /// Call this when something may have changed that a batch waits for.
+    pub fn retry(&mut self) {
+        self.is_due = true;
+    }
+
+    /// True if the state still lacks some of the recovered batches.
+    pub fn is_waiting(&self, state: &State) -> bool {
+        self.queues.iter().any(|(replica, rows)| {
+            let applied = state.replica_table.slot(replica).map_or(0, |slot| state.clock.get(slot));
             rows.back().is_some_and(|row| PortableBatch::decode(row).is_ok_and(|batch| batch.last() > applied))
-        };
-        self.has_data() && self.salvaged.queues.iter().any(waits)
+        })
     }
 
     /// Waits until the node has the data of its cluster, because that data contains the fences.
-    pub(in crate::engine) fn offer_salvaged_if_due(&mut self, now: Now) {
-        if !self.has_data() || !self.met || !std::mem::take(&mut self.salvaged.is_due) {
+    pub(in crate::engine) fn offer_if_due(
+        &mut self,
+        parked: &mut Parked,
+        sync: &mut Synchronizer,
+        cx: &mut Context<'_>,
+    ) {
+        if !cx.membership.has_current_data() || !std::mem::take(&mut self.is_due) {
             return;
         }
-        let mut queues = std::mem::take(&mut self.salvaged.queues);
-        for (replica, rows) in &mut queues {
-            while rows.front().is_some_and(|row| self.offer_salvaged(*replica, row, now)) {
+        for (replica, rows) in &mut self.queues {
+            while rows.front().is_some_and(|row| offer(*replica, row, parked, sync, cx)) {
                 rows.pop_front();
             }
         }
-        queues.retain(|(_, rows)| !rows.is_empty());
-        self.salvaged.queues = queues;
+        self.queues.retain(|(_, rows)| !rows.is_empty());
     }
+}
 
-    /// Returns true if the node no longer needs the batch.
-    fn offer_salvaged(&mut self, replica: ReplicaId, row: &[u8], now: Now) -> bool {
-        let (Ok(batch), Some(slot)) = (PortableBatch::decode(row), self.state.intern(replica)) else { return true };
-        if self.fences.bars(slot, batch.last()) == Some(FenceState::Discarded) || self.frozen.contains_key(&slot) {
-            return true;
-        }
-        if batch.first == self.state.clock.get(slot) + 1 {
-            self.park_portable(self.id.node, replica, row, now);
-            self.unpark(now);
-        }
-        batch.last() <= self.state.clock.get(slot)
+/// Returns true if the node no longer needs the batch.
+fn offer(replica: ReplicaId, row: &[u8], parked: &mut Parked, sync: &mut Synchronizer, cx: &mut Context<'_>) -> bool {
+    let (Ok(batch), Some(slot)) = (PortableBatch::decode(row), cx.state.intern(replica)) else { return true };
+    if cx.fences.bars(slot, batch.last()) == Some(FenceState::Discarded) || cx.fences.is_frozen(slot) {
+        return true;
     }
+    if batch.first == cx.state.clock.get(slot) + 1 {
+        parked.park_stored(replica, row, sync, cx);
+        parked.unpark(cx);
+    }
+    batch.last() <= cx.state.clock.get(slot)
 }

@@ -5,6 +5,7 @@
 use serde_json::json;
 
 use super::detector::Liveness;
+use super::{MembershipView, member};
 use crate::clock::NodeId;
 use crate::crdt::Value;
 use crate::document::plan::Edit;
@@ -13,7 +14,6 @@ use crate::engine::consensus::lock::RequestId;
 use crate::engine::consensus::{FieldsChange, FieldsOutcome, QuorumError, QuorumReply, QuorumResult};
 use crate::engine::hooks::Mutant;
 use crate::engine::io::Now;
-use crate::engine::replica::Replica;
 
 /// The decided field of the member's document. It records who evicted the member, and when.
 const EVICTED: &str = "evicted";
@@ -59,7 +59,7 @@ pub fn departure() -> Edit {
     Edit::Set { field: "status".into(), value: json!("left") }
 }
 
-impl Replica {
+impl<'a> MembershipView<'a> {
     /// Returns the address of the member's document, and the change to send to a quorum. Fails if this node hears from
     /// the member.
     pub fn plan_eviction(
@@ -69,21 +69,21 @@ impl Replica {
         request: RequestId,
         now: Now,
     ) -> Result<(Address, FieldsChange), NotLost> {
-        let known = self.members().get(member).ok_or(NotLost::NoSuchMember(*member))?;
+        let known = self.membership.members.get(member).ok_or(NotLost::NoSuchMember(*member))?;
         match self.liveness(member) {
-            _ if *member == self.id().node => return Err(NotLost::Itself),
+            _ if *member == self.own.id.node => return Err(NotLost::Itself),
             _ if known.left => return Err(NotLost::Gone(*member)),
             Liveness::Alive => return Err(NotLost::Alive(*member)),
             Liveness::Suspect | Liveness::Down => {}
         }
         let evicted = Value::encode_json(&json!({ "by": by, "at_ms": now.wall_ms }));
         let set = vec![(EVICTED.to_owned(), Some(evicted))];
-        Ok((self.member_address(*member)?, FieldsChange { set, ..FieldsChange::read(request) }))
+        Ok((member::address(*member)?, FieldsChange { set, ..FieldsChange::read(request) }))
     }
 
     /// Checks that the quorum decided the eviction. Write the departure only after this succeeds.
     pub fn agreed_to_evict(&self, outcome: &QuorumResult) -> Result<(), NotAgreed> {
-        if self.config.hooks.planted(Mutant::EvictedAlone) {
+        if self.config.planted(Mutant::EvictedAlone) {
             return Ok(());
         }
         match outcome {
@@ -99,8 +99,8 @@ impl Replica {
     }
 
     /// True if the cluster counts this node as gone. If the node is still running, it announces itself again, see
-    /// [`Replica::announce_self`].
+    /// [`Replica::announce_self`](crate::engine::Replica::announce_self).
     pub fn is_written_off(&self) -> bool {
-        self.members().get(&self.id().node).is_some_and(|member| member.left)
+        self.membership.members.get(&self.own.id.node).is_some_and(|member| member.left)
     }
 }

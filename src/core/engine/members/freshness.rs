@@ -8,9 +8,11 @@
 //! a TCP timestamp (RFC 7323, section 3). When this node has all ops that a heartbeat reports, it is *synced* with the
 //! peer up to the repeated time.
 
+use super::membership::Context;
 use super::peer::Peer;
-use crate::clock::{Clock, NodeId};
-use crate::engine::{Mutant, Now, Replica};
+use super::{Membership, MembershipView};
+use crate::clock::Clock;
+use crate::engine::{Mutant, Now};
 
 /// A longer pause between two ticks means that the process was frozen, in ms.
 const FROZEN_MS: u64 = 2_000;
@@ -33,7 +35,7 @@ pub struct Timestamps {
 }
 
 #[derive(Debug)]
-pub(in crate::engine) struct Freshness {
+pub(super) struct Freshness {
     ticked_ms: u64,
     /// The time of the start or of the end of a freeze, until the node has synced with all peers that it hears.
     woke_ms: Option<u64>,
@@ -44,28 +46,21 @@ impl Freshness {
         Self { ticked_ms: now.mono_ms(), woke_ms: Some(now.mono_ms()) }
     }
 
-    pub fn on_tick(&mut self, now: Now) {
-        if self.was_frozen(now) {
-            self.woke_ms = Some(now.mono_ms());
-        }
-        self.ticked_ms = now.mono_ms();
-    }
-
     fn was_frozen(&self, now: Now) -> bool {
         now.mono_ms() > self.ticked_ms + FROZEN_MS
     }
 }
 
-impl Replica {
+impl<'a> MembershipView<'a> {
     /// The latest time up to which this node has the writes of at least half of the peers that it hears. A timer that
     /// deletes or expires must measure ages at this time. So one slow peer stops no timer here, and both sides of a
     /// partition go on. `None` after a start or a freeze, until the node has caught up.
     pub fn synced(&self, now: Now) -> Option<Now> {
-        let is_alone = self.members.present().all(|node| node == self.id.node);
-        if is_alone || self.config.hooks.planted(Mutant::StaleTimers) {
+        let is_alone = self.membership.members.present().all(|node| node == self.own.id.node);
+        if is_alone || self.config.planted(Mutant::StaleTimers) {
             return Some(now);
         }
-        if self.freshness.woke_ms.is_some() || self.freshness.was_frozen(now) {
+        if self.membership.freshness.woke_ms.is_some() || self.membership.freshness.was_frozen(now) {
             return None;
         }
         let mut times: Vec<u64> = self.heard_peers(now).map(|peer| peer.synced_ms).collect();
@@ -74,35 +69,47 @@ impl Replica {
         Some(Now { wall_ms: now.wall_ms.saturating_sub(behind_ms), mono_us: now.mono_us - behind_ms * 1_000 })
     }
 
-    /// True if this node is [synced](Replica::synced) up to a moment ago. A timer that takes over must check this.
+    /// True if this node is [synced](Self::synced) up to a moment ago. A timer that takes over must check this.
     pub fn is_up_to_date(&self, now: Now) -> bool {
         self.synced(now).is_some_and(|synced| now.mono_ms() <= synced.mono_ms() + UP_TO_DATE_MS)
     }
 
     /// The peers that have sent something lately. After a link breaks, its peer counts while its ops are missing here.
-    fn heard_peers(&self, now: Now) -> impl Iterator<Item = &Peer> {
+    fn heard_peers(self, now: Now) -> impl Iterator<Item = &'a Peer> {
         let heard = self.peers.values().filter(move |peer| now.mono_ms() < peer.heard_ms + SILENT_MS);
-        heard.filter(|peer| peer.established().is_some() || !self.state.clock.covers_all(&peer.durable))
+        heard.filter(move |peer| peer.established().is_some() || !self.state.clock.covers_all(&peer.durable))
+    }
+}
+
+impl Membership {
+    /// Call this on every tick, to notice a freeze.
+    pub fn on_tick(&mut self, now: Now) {
+        if self.freshness.was_frozen(now) {
+            self.freshness.woke_ms = Some(now.mono_ms());
+        }
+        self.freshness.ticked_ms = now.mono_ms();
     }
 
     /// Ends the wait after a start or a freeze. Half of the peers are not enough here: they may have been frozen too.
-    pub(in crate::engine) fn finish_waking(&mut self, now: Now) {
+    pub fn finish_waking(&mut self, cx: &Context<'_>) {
         let Some(woke_ms) = self.freshness.woke_ms else { return };
         let is_synced = |peer: &Peer| peer.synced_ms >= woke_ms;
-        let wait_ms = if self.heard_peers(now).next().is_some() { DIAL_MS } else { ALONE_MS };
-        let has_all = || self.wanted_links().iter().all(|node| self.peers.get(node).is_some_and(is_synced));
-        if self.heard_peers(now).all(is_synced) && (now.mono_ms() >= woke_ms + wait_ms || has_all()) {
+        let wait_ms = if self.view(cx).heard_peers(cx.now).next().is_some() { DIAL_MS } else { ALONE_MS };
+        let has_all = || self.view(cx).wanted_links().iter().all(|node| cx.peers.get(node).is_some_and(is_synced));
+        if self.view(cx).heard_peers(cx.now).all(is_synced) && (cx.now.mono_ms() >= woke_ms + wait_ms || has_all()) {
             self.freshness.woke_ms = None;
         }
     }
+}
 
-    /// Call this after the report of the same heartbeat.
-    pub(in crate::engine) fn on_timestamps(&mut self, peer: NodeId, times: Timestamps, now: Now) {
-        let Some(Peer { link: Some(link), durable, synced_ms, .. }) = self.peers.get_mut(&peer) else { return };
+impl Peer {
+    /// Call this after the report of the same heartbeat. `own` is this node's clock.
+    pub(in crate::engine) fn on_timestamps(&mut self, times: Timestamps, own: &Clock, now: Now) {
+        let Peer { link: Some(link), durable, synced_ms, .. } = self else { return };
         link.echo_ms = link.echo_ms.max(times.sent_ms);
         // The first heartbeat has no echo, but it follows this node's hello.
         let at_ms = times.echo_ms.max(link.since_ms).min(now.mono_ms());
-        let has = |clock: &Clock| self.state.clock.covers_all(clock);
+        let has = |clock: &Clock| own.covers_all(clock);
         // While writes go on, the latest report can always be ahead. So keep an earlier one until it is covered.
         if let Some((earlier_ms, _)) = link.syncing.take_if(|(_, clock)| has(clock)) {
             *synced_ms = earlier_ms.max(*synced_ms);

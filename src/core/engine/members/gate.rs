@@ -11,9 +11,10 @@
 use std::collections::BTreeSet;
 
 use super::member::{Member, Members};
+use super::{Membership, MembershipView};
 use crate::clock::NodeId;
-use crate::document::{Edit, Write};
-use crate::engine::{Awaited, Now, Replica};
+use crate::document::Edit;
+use crate::engine::{Config, Now};
 
 /// The feature level of this version.
 pub const FEATURE_LEVEL: u64 = 1;
@@ -42,7 +43,23 @@ impl Member {
     }
 }
 
+impl Gate {
+    /// Call this after the member's document has changed. Returns true if the document records the opening.
+    pub(super) fn note(&mut self, node: NodeId, member: Option<&Member>) -> bool {
+        self.recorded_by.remove(&node);
+        self.outdated.remove(&node);
+        let Some(member) = member else { return false };
+        self.outdated.extend((!member.left && !member.has_level()).then_some(node));
+        member.gate >= FEATURE_LEVEL && self.recorded_by.insert(node)
+    }
+}
+
 impl Members {
+    /// True if this node may write what version 0.2 does not understand. Once true, it stays true.
+    pub fn is_gate_open(&self) -> bool {
+        self.gate.is_open
+    }
+
     /// The present members that run an older version, in the order of their ids.
     pub fn outdated(&self) -> impl Iterator<Item = NodeId> {
         self.gate.outdated.iter().copied()
@@ -55,34 +72,20 @@ impl Members {
     }
 }
 
-impl Replica {
-    /// True if this node may write what version 0.2 does not understand. Once true, it stays true.
-    pub fn is_gate_open(&self) -> bool {
-        self.members.gate.is_open
-    }
-
-    /// The other members that keep the gate closed.
-    pub fn gate_waits_for(&self) -> impl Iterator<Item = NodeId> {
-        let blocks = |node: &NodeId| !self.is_gate_open() && *node != self.id.node && !self.is_away(node);
-        self.members.outdated().filter(blocks)
-    }
-
-    /// Call this after the member's document has changed.
-    pub(super) fn note_level(&mut self, node: NodeId, member: Option<&Member>) {
-        let Gate { recorded_by, outdated, .. } = &mut self.members.gate;
-        recorded_by.remove(&node);
-        outdated.remove(&node);
-        let Some(member) = member else { return };
-        outdated.extend((!member.left && !member.has_level()).then_some(node));
-        if member.gate >= FEATURE_LEVEL {
-            recorded_by.insert(node);
-            self.open_gate_here();
-        }
-    }
-
+impl Membership {
     /// Opens the gate for this process. The record follows as soon as this node has a member document.
-    pub(in crate::engine) fn open_gate_here(&mut self) {
-        self.members.gate.is_open = !self.config.hooks.is_version_0_2();
+    pub fn open_gate(&mut self, config: &Config) {
+        self.members.gate.is_open = !config.hooks.is_version_0_2();
+    }
+}
+
+impl<'a> MembershipView<'a> {
+    /// The other members that keep the gate closed.
+    pub fn gate_waits_for(self) -> impl Iterator<Item = NodeId> {
+        let blocks = move |node: &NodeId| {
+            !self.membership.members.is_gate_open() && *node != self.own.id.node && !self.is_away(node)
+        };
+        self.membership.members.outdated().filter(blocks)
     }
 
     /// True if this node is a voter that knows all members, and waits for none of them.
@@ -94,14 +97,8 @@ impl Replica {
     /// True if this node must record the opening now. A record can also disappear: a member that goes back to version
     /// 0.2 removes its own.
     pub(in crate::engine) fn is_gate_record_due(&self, now: Now) -> bool {
-        let is_missing = self.members.gate.recorded_by.is_empty() && self.members.is_present(&self.id.node);
-        is_missing && (self.is_gate_open() || self.may_open_gate(now))
-    }
-
-    pub(in crate::engine) fn record_gate(&mut self, now: Now) {
-        let Ok(address) = self.member_address(self.id.node) else { return };
-        // The write fails if this node is fenced. The next tick tries again.
-        let _ = self.write(&[(address, Write::Edits(vec![opening()]))], Awaited::Here, now);
+        let is_missing = self.membership.members.gate.recorded_by.is_empty() && self.is_member();
+        is_missing && (self.membership.members.is_gate_open() || self.may_open_gate(now))
     }
 }
 
@@ -118,7 +115,7 @@ mod tests {
     }
 
     fn open(world: &TestCluster) -> Vec<bool> {
-        world.nodes.iter().map(|node| node.replica.is_gate_open()).collect()
+        world.nodes.iter().map(|node| node.replica.members().is_gate_open()).collect()
     }
 
     fn voters(world: &TestCluster, node: usize) -> BTreeSet<NodeId> {
@@ -138,7 +135,7 @@ mod tests {
         world.nodes[0].replica.found(crate::clock::ClusterId([7; 16]), now);
         world.carry_out(0);
         assert_eq!(open(&world), [true, false]);
-        while !world.replica(1).has_data() {
+        while !world.replica(1).membership().has_data() {
             assert!(world.now.wall_ms < now.wall_ms + 8_000);
             world.run(100);
         }
@@ -154,7 +151,7 @@ mod tests {
             world.run(2 * AWAY_MS);
             assert_eq!(open(&world), [false; 3]);
         }
-        assert_eq!(Vec::from_iter(world.replica(0).gate_waits_for()), [world.id(2)]);
+        assert_eq!(Vec::from_iter(world.replica(0).membership().gate_waits_for()), [world.id(2)]);
         world.upgrade(2);
         world.settle();
         assert_eq!(open(&world), [true; 3]);
@@ -196,7 +193,7 @@ mod tests {
         world.settle();
         world.partition(&[0], &[1, 2]);
         world.run(3 * AWAY_MS);
-        assert!(!world.replica(0).is_gate_open());
+        assert!(!world.replica(0).members().is_gate_open());
     }
 
     #[test]
@@ -212,7 +209,7 @@ mod tests {
         world.settle();
         assert!(world.get(1, &format!("members/{}", world.id(0)))[OPENED].is_null());
         world.restart(1, None);
-        assert!(world.replica(1).is_gate_open());
+        assert!(world.replica(1).members().is_gate_open());
     }
 
     #[test]

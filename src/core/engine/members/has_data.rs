@@ -4,7 +4,7 @@
 //! A catch-up from another node is no proof, because that node may have lost its store too. The cluster id is no proof
 //! either, because a node stores the id before it catches up.
 
-use crate::engine::Replica;
+use super::{Membership, MembershipView};
 use crate::engine::disk::persist::{Tree, WriteBatch};
 use crate::engine::disk::rows::Loaded;
 
@@ -12,7 +12,7 @@ use crate::engine::disk::rows::Loaded;
 pub(in crate::engine) const HAS_DATA: &[u8] = b"has-data";
 
 #[derive(Debug)]
-pub(in crate::engine) struct DataFlag {
+pub(super) struct DataFlag {
     /// This node has the data.
     pub is_set: bool,
     /// The value of the row [`HAS_DATA`].
@@ -23,34 +23,52 @@ impl DataFlag {
     pub fn load(loaded: &Loaded) -> Self {
         Self { is_set: loaded.has_data(), stored: loaded.data_flag }
     }
-
-    /// Adds the row, if the flag has changed.
-    pub fn take_rows(&mut self, rows: &mut WriteBatch) {
-        if self.stored.replace(self.is_set) != Some(self.is_set) {
-            rows.put(Tree::Quarantine, HAS_DATA, vec![u8::from(self.is_set)]);
-        }
-    }
 }
 
 impl Loaded {
-    /// Like [`Replica::has_data`], for a store.
+    /// Like [`MembershipView::has_data`], for a store.
     pub fn has_data(&self) -> bool {
         // The row is missing in a new store.
         self.data_flag.unwrap_or(false)
     }
 }
 
-impl Replica {
+impl Membership {
+    /// See [`MembershipView::has_data`].
+    pub fn has_data(&self) -> bool {
+        self.data.is_set
+    }
+
+    /// True if this node has the data, and has caught up with another member since its start.
+    pub fn has_current_data(&self) -> bool {
+        self.has_data() && self.has_synced
+    }
+
+    /// Call this when this node has all ops of a peer. `brings_data`: a catch-up has brought the data of the cluster.
+    pub fn on_synced(&mut self, brings_data: bool) {
+        self.has_synced = true;
+        self.data.is_set |= brings_data;
+    }
+
+    /// Adds the row of the flag, if it has changed.
+    pub fn take_rows(&mut self, rows: &mut WriteBatch) {
+        if self.data.stored.replace(self.has_data()) != Some(self.has_data()) {
+            rows.put(Tree::Quarantine, HAS_DATA, vec![u8::from(self.has_data())]);
+        }
+    }
+}
+
+impl MembershipView<'_> {
     /// True if this node has had the whole state of its cluster at some time. The state may be old. The result stays
     /// true for as long as the store exists.
     pub fn has_data(&self) -> bool {
-        self.data.is_set
+        self.membership.has_data()
     }
 
     /// True if this node has the data, and has met another member since its start or is the only member. Until then,
     /// the node may lack acknowledged writes, because its disk may have been restored from a copy.
     pub fn has_caught_up(&self) -> bool {
-        let alone = || !self.members.present().any(|id| id != self.id.node);
-        self.cluster().is_some() && self.has_data() && (self.met || alone())
+        let alone = || !self.members().present().any(|id| id != self.own.id.node);
+        self.membership.cluster().is_some() && self.has_data() && (self.membership.has_synced || alone())
     }
 }

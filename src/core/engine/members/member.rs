@@ -7,19 +7,16 @@ use serde_json::{Map, Value as Json, json};
 
 use super::departed::Departures;
 use super::detector::Liveness;
-use super::eviction::departure;
 use super::gate::{self, FEATURE_LEVEL, Gate};
+use super::{Membership, MembershipView};
 use crate::clock::{NodeId, ReplicaId};
-use crate::document::plan::Write;
 use crate::document::view::DocumentView;
-use crate::document::{Address, AddressError, builtin};
-use crate::engine::Awaited;
+use crate::document::{Address, AddressError, Document, builtin};
+use crate::engine::Config;
 use crate::engine::audit::FIELD;
 use crate::engine::consensus::StoreId;
 use crate::engine::disk::rows::Loaded;
-use crate::engine::io::Now;
-use crate::engine::replica::Replica;
-use crate::engine::write::WriteError;
+use crate::history::audit::Anchor;
 
 /// The collection with one document for each member.
 pub const COLLECTION: &str = "members";
@@ -76,6 +73,16 @@ impl Members {
         self.present.iter().filter_map(|node| self.all.get_key_value(node))
     }
 
+    /// The number of members that have not left.
+    pub fn present_len(&self) -> usize {
+        self.present.len()
+    }
+
+    /// The number of rows of a clock that usually change: one for each member, and a few for the last restarts.
+    pub(in crate::engine) fn active_rows(&self) -> usize {
+        self.present_len() + 4
+    }
+
     /// True if the node is a member, and has not left.
     pub fn is_present(&self, node: &NodeId) -> bool {
         self.present.contains(node)
@@ -87,7 +94,7 @@ impl Members {
         !self.present().any(|node| node < *own && liveness(&node) == Liveness::Alive)
     }
 
-    pub(in crate::engine) fn set(&mut self, node: NodeId, member: Option<Member>) {
+    pub(super) fn set(&mut self, node: NodeId, member: Option<Member>) {
         match &member {
             Some(member) if !member.left => self.present.insert(node),
             _ => self.present.remove(&node),
@@ -100,7 +107,7 @@ impl Members {
 }
 
 impl Member {
-    fn from_view(view: &DocumentView) -> Self {
+    pub(in crate::engine) fn from_view(view: &DocumentView) -> Self {
         let text = |field: &str| view.fields.get(field).and_then(Json::as_str).unwrap_or_default().to_owned();
         let number = |field: &str| view.fields.get(field).and_then(Json::as_u64).unwrap_or_default();
         let addresses = view.fields.get("addresses").and_then(Json::as_array);
@@ -129,21 +136,21 @@ impl Loaded {
     }
 }
 
-impl Replica {
-    /// The members that this node knows.
-    pub fn members(&self) -> &Members {
-        &self.members
-    }
-
-    /// Writes this node's own member document, with its name and addresses.
-    pub fn announce_self(&mut self, addresses: &[String], api: &str, now: Now) -> Result<(), WriteError> {
+impl<'a> MembershipView<'a> {
+    /// The fields of this node's own member document. `anchor`: the last audit anchor that it has published.
+    pub(in crate::engine) fn own_document(
+        &self,
+        addresses: &[String],
+        api: &str,
+        anchor: Option<&Anchor>,
+    ) -> Map<String, Json> {
         let fields = [
             ("name", json!(self.config.name)),
             ("status", json!("joined")),
             ("addresses", json!(addresses)),
             ("api", json!(api)),
             ("software", json!(self.config.software)),
-            ("replica", json!(self.id.to_string())),
+            ("replica", json!(self.own.id.to_string())),
             ("acceptor", json!(self.consensus.store().to_string())),
         ]
         .map(|(field, value)| (field.to_owned(), value));
@@ -154,45 +161,42 @@ impl Replica {
         if !self.config.hooks.is_version_0_2() {
             fields.insert(gate::LEVEL.into(), json!(FEATURE_LEVEL));
         }
-        if self.is_gate_open() {
+        if self.membership.members.is_gate_open() {
             fields.insert(gate::OPENED.into(), json!(FEATURE_LEVEL));
         }
-        if let Some(anchor) = &self.audit.published {
+        if let Some(anchor) = anchor {
             fields.insert(FIELD.into(), json!(anchor.to_hex()));
         }
-        let address = self.member_address(self.id.node)?;
-        self.write(&[(address, Write::Put(fields))], Awaited::Here, now).map(|_| ())
-    }
-
-    /// Records that this node leaves permanently, so that nobody waits for it.
-    pub fn announce_leaving(&mut self, now: Now) -> Result<Option<u64>, WriteError> {
-        let address = self.member_address(self.id.node)?;
-        self.write(&[(address, Write::Edits(vec![departure()]))], Awaited::Members, now).map(|written| written.seq)
-    }
-
-    pub(in crate::engine) fn member_address(&self, node: NodeId) -> Result<Address, AddressError> {
-        Address::new(COLLECTION, &node.to_string())
-    }
-
-    pub(in crate::engine) fn reread_member(&mut self, name: &str, now: Now) {
-        let Some(node) = name.strip_prefix("members/").and_then(|id| id.parse::<NodeId>().ok()) else { return };
-        let member = self.view(name).map(|view| Member::from_view(&view));
-        let before = self.members.get(&node).cloned();
-        if before != member {
-            self.tree_due = true;
-            self.record_member(&node, before.as_ref(), member.as_ref(), now);
-        }
-        self.note_level(node, member.as_ref());
-        self.members.set(node, member);
-        self.note_departure(node, name);
-        self.hold_anchor(&node);
+        fields
     }
 
     /// True if the replica ran on this host before. Such a replica belongs to an earlier start of this node, or to a
     /// lost node that this node replaced under the same name.
     pub fn is_predecessor(&self, replica: &ReplicaId) -> bool {
         let is_replaced = |member: &Member| member.left && member.name == self.config.name;
-        let is_of_host = replica.node == self.id.node || self.members.get(&replica.node).is_some_and(is_replaced);
-        is_of_host && *replica != self.id
+        let is_of_host =
+            replica.node == self.own.id.node || self.membership.members.get(&replica.node).is_some_and(is_replaced);
+        is_of_host && *replica != self.own.id
     }
+}
+
+impl Membership {
+    /// Follows a change of a member's document. `member` is what `document` now says.
+    pub fn set_member(&mut self, node: NodeId, member: Option<Member>, document: Option<&Document>, config: &Config) {
+        self.tree_due |= self.members.get(&node) != member.as_ref();
+        if self.members.gate.note(node, member.as_ref()) {
+            self.open_gate(config);
+        }
+        self.members.departures.note(node, document.filter(|_| member.as_ref().is_some_and(|member| member.left)));
+        self.members.set(node, member);
+    }
+}
+
+/// The name of a member's document.
+pub(in crate::engine) fn name(node: NodeId) -> String {
+    format!("{COLLECTION}/{node}")
+}
+
+pub(in crate::engine) fn address(node: NodeId) -> Result<Address, AddressError> {
+    Address::new(COLLECTION, &node.to_string())
 }

@@ -2,9 +2,11 @@
 //!
 //! | | |
 //! |---|---|
+//! | `membership` | the state of this folder, and [`MembershipView`], which answers questions about it |
 //! | [`member`] | the documents that describe members |
 //! | [`gate`] | whether the cluster may use the features of this version |
 //! | [`peer`], [`link`] | the state of one peer; hello, heartbeats and reports on its link |
+//! | `topology` | the members that this node keeps links to |
 //! | `has_data` | whether this node has the data of its cluster |
 //! | [`overview`] | the members that this node has no link to; the stable clock and the clean-up clock |
 //! | `reach` | the members without a link, while this node hears no voter |
@@ -27,10 +29,15 @@ pub mod gate;
 pub(in crate::engine) mod has_data;
 pub(crate) mod link;
 pub mod member;
+pub(in crate::engine) mod membership;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub(crate) mod overview;
 pub mod peer;
-pub(in crate::engine) mod reach;
+mod reach;
 pub mod standing;
 #[cfg(test)]
 mod tests;
+mod topology;
+
+pub(in crate::engine) use membership::Membership;
+pub use membership::MembershipView;

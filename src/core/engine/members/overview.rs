@@ -15,11 +15,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::detector::Liveness;
+use super::membership::Context;
 use super::peer::Peer;
+use super::{Membership, MembershipView};
 use crate::clock::{Clock, NodeId};
+use crate::engine::Mutant;
 use crate::engine::consensus::Voters;
 use crate::engine::message::Message;
-use crate::engine::{Mutant, Now, Replica};
 
 /// The members as one voter sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,7 +38,7 @@ pub struct Overview {
 }
 
 #[derive(Debug, Default)]
-pub(in crate::engine) struct Overviews {
+pub(super) struct Overviews {
     /// This node's own view. Its sets are empty unless this node is a voter.
     pub own: Overview,
     /// The overview that this voter sent last.
@@ -47,21 +49,21 @@ pub(in crate::engine) struct Overviews {
     deadlines: BTreeMap<NodeId, (u64, Arc<Clock>)>,
 }
 
-impl Replica {
+impl<'a> MembershipView<'a> {
     /// The status of a member. If this node needs no link to the member, the view of the voters counts, or else that of
     /// the neighbours. A member about which nothing is known counts as down.
     pub fn liveness(&self, node: &NodeId) -> Liveness {
         match self.link_liveness(node) {
             Liveness::Alive => Liveness::Alive,
             _ if !self.wants_link(node) && self.voters_reach(node) == Some(true) => Liveness::Alive,
-            _ if self.reach.members.contains(node) && !self.wants_link(node) => Liveness::Alive,
+            _ if self.membership.reach.members.contains(node) && !self.wants_link(node) => Liveness::Alive,
             liveness => liveness,
         }
     }
 
     /// The status of this node's own link to a member.
     pub fn link_liveness(&self, node: &NodeId) -> Liveness {
-        if *node == self.id.node {
+        if *node == self.own.id.node {
             return Liveness::Alive;
         }
         self.peers.get(node).map_or(Liveness::Down, |peer| peer.liveness)
@@ -69,20 +71,23 @@ impl Replica {
 
     /// True if this node is a voter, or has the overview of one.
     pub(super) fn hears_voter(&self) -> bool {
-        self.consensus.votes_here() || !self.overviews.received.is_empty()
+        self.consensus.votes_here() || !self.membership.overviews.received.is_empty()
     }
 
     /// True if any voter counts the member as away.
     pub(super) fn is_away(&self, node: &NodeId) -> bool {
-        let Overviews { own, received, .. } = &self.overviews;
+        let Overviews { own, received, .. } = &self.membership.overviews;
         own.away.contains(node) || received.values().any(|overview| overview.away.contains(node))
     }
 
     /// True if any voter reaches the member. `None` if this node hears from no voter, or if `node` is not a member.
-    pub(in crate::engine) fn voters_reach(&self, node: &NodeId) -> Option<bool> {
-        self.members.get(node).filter(|member| !member.left && !self.config.hooks.planted(Mutant::UnlinkedIsDown))?;
+    pub(super) fn voters_reach(&self, node: &NodeId) -> Option<bool> {
+        self.membership
+            .members
+            .get(node)
+            .filter(|member| !member.left && !self.config.planted(Mutant::UnlinkedIsDown))?;
         let own = self.consensus.votes_here().then(|| self.link_liveness(node) != Liveness::Down);
-        let others = self.overviews.received.values().map(|overview| overview.reached.contains(node));
+        let others = self.membership.overviews.received.values().map(|overview| overview.reached.contains(node));
         others.chain(own).reduce(|a, b| a || b)
     }
 
@@ -95,45 +100,54 @@ impl Replica {
     /// The ops that all nodes except `skipped` have on their disks. `of_voter` stands in for the members without a
     /// link.
     fn common_clock(&self, skipped: &BTreeSet<NodeId>, of_voter: impl Fn(&Overview) -> &Clock) -> Clock {
-        let mut clock = self.persistence.durable.clone();
-        for node in self.members.present().filter(|node| *node != self.id.node && !skipped.contains(node)) {
+        let mut clock = self.durable.clone();
+        for node in
+            self.membership.members.present().filter(|node| *node != self.own.id.node && !skipped.contains(node))
+        {
             let Some(peer) = self.peers.get(&node) else {
                 clock = Clock::new();
                 break;
             };
             clock.meet(&peer.durable);
         }
-        self.overviews.received.values().for_each(|overview| clock.join(of_voter(overview)));
+        self.membership.overviews.received.values().for_each(|overview| clock.join(of_voter(overview)));
         let linked = self.peers.iter().filter(|(node, peer)| peer.established().is_some() && !skipped.contains(*node));
         linked.for_each(|(_, peer)| clock.meet(&peer.durable));
-        clock.meet(&self.persistence.durable);
+        clock.meet(self.durable);
         clock
     }
 
+    /// True if the member is alive, but this node needs no link to it any more.
+    pub(in crate::engine) fn is_reached_elsewhere(&self, node: &NodeId) -> bool {
+        !self.membership.tree_due && self.liveness(node) != self.link_liveness(node)
+    }
+}
+
+impl Membership {
     /// Computes both clocks again.
-    pub(in crate::engine) fn update_clocks(&mut self, now: Now) {
-        self.update_away(now);
+    pub fn update_clocks(&mut self, cx: &Context<'_>) {
+        self.update_away(cx);
         let Overviews { own, received, .. } = &self.overviews;
         let skipped = received.values().flat_map(|overview| &overview.away).chain(&own.away).copied().collect();
-        self.overviews.own.cleanup = self.common_clock(&skipped, |overview| &overview.cleanup);
-        self.overviews.own.stable = self.stable();
+        self.overviews.own.cleanup = self.view(cx).common_clock(&skipped, |overview| &overview.cleanup);
+        self.overviews.own.stable = self.view(cx).stable();
     }
 
     /// A member is away if it is off or cut off, but also if its disk hangs. So the test is its progress, not its link.
-    fn update_away(&mut self, now: Now) {
+    fn update_away(&mut self, cx: &Context<'_>) {
         // A voter without a quorum may be the one that is away.
-        if !self.consensus.votes_here() || !self.has_quorum() {
+        if !cx.consensus.votes_here() || !self.view(cx).has_quorum() {
             self.overviews.deadlines.clear();
             return self.overviews.own.away.clear();
         }
-        if !self.is_up_to_date(now) {
+        if !self.view(cx).is_up_to_date(cx.now) {
             return;
         }
-        let next = (now.mono_ms().saturating_add(self.config.limits.away_ms), Arc::new(self.durable().clone()));
+        let next = (cx.now.mono_ms().saturating_add(cx.config.limits.away_ms), Arc::new(cx.durable.clone()));
         let Overviews { own, received, deadlines, .. } = &mut self.overviews;
         let mut earlier = std::mem::take(deadlines);
-        for node in self.members.present().filter(|node| *node != self.id.node) {
-            let peer = self.peers.get(&node).filter(|peer| peer.liveness != Liveness::Down);
+        for node in self.members.present().filter(|node| *node != cx.own.id.node) {
+            let peer = cx.peers.get(&node).filter(|peer| peer.liveness != Liveness::Down);
             let is_open = |(_, clock): &(u64, Arc<Clock>)| !peer.is_some_and(|peer| peer.durable.covers_all(clock));
             let (mut at_ms, clock) = earlier.remove(&node).filter(is_open).unwrap_or_else(|| next.clone());
             // So a restart of this voter does not start the wait again.
@@ -142,17 +156,18 @@ impl Replica {
             }
             deadlines.insert(node, (at_ms, clock));
         }
-        own.away = deadlines.iter().filter(|(_, (at_ms, _))| *at_ms <= now.mono_ms()).map(|(node, _)| *node).collect();
+        own.away =
+            deadlines.iter().filter(|(_, (at_ms, _))| *at_ms <= cx.now.mono_ms()).map(|(node, _)| *node).collect();
     }
 
     /// If this node is a voter, sends its overview to the peers that lack it.
-    pub(in crate::engine) fn send_overview(&mut self) {
-        if !self.consensus.votes_here() {
+    pub fn send_overview(&mut self, cx: &mut Context<'_>) {
+        if !cx.consensus.votes_here() {
             self.overviews.own.reached = Arc::default();
-            return self.peers.values_mut().flat_map(|peer| &mut peer.link).for_each(|link| link.has_overview = false);
+            return cx.peers.iter_mut().flat_map(|(_, peer)| &mut peer.link).for_each(|link| link.has_overview = false);
         }
-        let peers = self.peers.iter().filter(|(_, peer)| peer.liveness != Liveness::Down).map(|(node, _)| *node);
-        let reached = BTreeSet::from_iter(peers.chain([self.id.node]));
+        let peers = cx.peers.iter().filter(|(_, peer)| peer.liveness != Liveness::Down).map(|(node, _)| *node);
+        let reached = BTreeSet::from_iter(peers.chain([cx.own.id.node]));
         // The links share this set, and compare its address first.
         if reached != *self.overviews.own.reached {
             self.overviews.own.reached = Arc::new(reached);
@@ -162,27 +177,21 @@ impl Replica {
             let link = peer.link.as_mut().filter(|link| link.established)?;
             (!std::mem::replace(&mut link.has_overview, true) || is_new).then_some(*node)
         };
-        let receivers: Vec<NodeId> = self.peers.iter_mut().filter_map(lacks).collect();
+        let receivers: Vec<NodeId> = cx.peers.iter_mut().filter_map(lacks).collect();
         if !receivers.is_empty() {
             self.overviews.sent = self.overviews.own.clone();
             let message = Message::Overview(self.overviews.own.clone());
-            receivers.into_iter().for_each(|peer| self.send(peer, &message));
-        }
-    }
-
-    pub(in crate::engine) fn on_overview(&mut self, peer: NodeId, overview: Overview) {
-        if let Some(link) = self.peers.get_mut(&peer).and_then(|peer| peer.link.as_mut()) {
-            link.overview = Some(Arc::new(overview));
+            receivers.into_iter().for_each(|peer| cx.send(peer, &message));
         }
     }
 
     /// Selects the overviews that count: those of the current voters that are not down.
-    pub(in crate::engine) fn select_overviews(&mut self) {
+    pub(super) fn select_overviews(&mut self, cx: &Context<'_>) {
         let of = |node: NodeId| {
-            let peer = self.peers.get(&node).filter(|peer| peer.liveness != Liveness::Down)?;
+            let peer = cx.peers.get(&node).filter(|peer| peer.liveness != Liveness::Down)?;
             Some((node, peer.established()?.overview.clone()?))
         };
-        let voters = self.consensus.voters().map(Voters::nodes).unwrap_or_default();
+        let voters = cx.consensus.voters().map(Voters::nodes).unwrap_or_default();
         let received: BTreeMap<_, _> = voters.into_iter().filter_map(of).collect();
         let before = self.overviews.received.values().map(|overview| &overview.reached);
         self.tree_due |= !before.eq(received.values().map(|overview| &overview.reached));

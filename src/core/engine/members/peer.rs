@@ -4,17 +4,104 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use super::detector::{Detector, Liveness};
+use super::member::Members;
 use super::overview::Overview;
 use super::standing::Standing;
-use crate::clock::{Clock, Dot, NodeId, ReplicaId};
+use crate::clock::{Clock, Dot, NodeId, ReplicaId, ReplicaTable, Slot};
+use crate::engine::Now;
 use crate::engine::consensus::{DurabilityEvidence, StoreId};
 use crate::engine::io::LinkId;
 use crate::engine::limits::{HEARTBEAT_MS, LINK_DOWN_MS};
-use crate::engine::message::Founding;
+use crate::engine::message::{Founding, Message};
+use crate::engine::outbox::Outbox;
 use crate::engine::wire::messages::Wire;
 
 /// The members that this node has met since it started, and other nodes that had a link lately.
-pub type Peers = BTreeMap<NodeId, Peer>;
+#[derive(Debug, Default)]
+pub struct Peers(BTreeMap<NodeId, Peer>);
+
+impl Peers {
+    /// What this node knows about another node.
+    pub fn get(&self, id: &NodeId) -> Option<&Peer> {
+        self.0.get(id)
+    }
+
+    /// All peers, sorted by id.
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = (&NodeId, &Peer)> + Clone {
+        self.0.iter()
+    }
+
+    /// The nodes with an established link.
+    pub fn neighbours(&self) -> impl Iterator<Item = NodeId> {
+        self.iter().filter(|(_, peer)| peer.established().is_some()).map(|(id, _)| *id)
+    }
+
+    /// The peers with a link, established or not.
+    pub(in crate::engine) fn linked(&self) -> Vec<NodeId> {
+        self.iter().filter(|(_, peer)| peer.link.is_some()).map(|(id, _)| *id).collect()
+    }
+
+    pub(in crate::engine) fn values(&self) -> impl Iterator<Item = &Peer> {
+        self.0.values()
+    }
+
+    pub(in crate::engine) fn established(&self, id: &NodeId) -> Option<&Link> {
+        self.get(id)?.established()
+    }
+
+    pub(in crate::engine) fn get_mut(&mut self, id: &NodeId) -> Option<&mut Peer> {
+        self.0.get_mut(id)
+    }
+
+    pub(in crate::engine) fn iter_mut(&mut self) -> impl Iterator<Item = (&NodeId, &mut Peer)> {
+        self.0.iter_mut()
+    }
+
+    /// The link to a peer, established or not.
+    pub(in crate::engine) fn link_mut(&mut self, id: &NodeId) -> Option<&mut Link> {
+        self.get_mut(id)?.link.as_mut()
+    }
+
+    /// Does nothing without a link.
+    pub(in crate::engine) fn send(
+        &mut self,
+        peer: NodeId,
+        message: &Message<'_>,
+        table: &ReplicaTable,
+        out: &mut Outbox,
+    ) {
+        self.link_mut(&peer).into_iter().for_each(|link| link.send(peer, message, table, out));
+    }
+
+    /// Adds a link. It replaces an earlier one to the same peer.
+    pub(in crate::engine) fn open(&mut self, peer: NodeId, link: Link) {
+        let record = self.0.entry(peer).or_insert_with(|| Peer::new(link.since_ms));
+        record.link = Some(link);
+    }
+
+    /// Removes a link. Returns false if another one has replaced it.
+    pub(in crate::engine) fn close(&mut self, peer: &NodeId, link: LinkId, now: Now) -> bool {
+        let Some(record) = self.get_mut(peer) else { return false };
+        if record.link.take_if(|open| open.id == link).is_none() {
+            return false;
+        }
+        // A peer that is already down must not become suspect again.
+        if record.liveness != Liveness::Down {
+            record.link_down_ms = now.mono_ms();
+        }
+        record.missing = None;
+        true
+    }
+
+    /// Forgets the nodes that are not members, and have been silent for this long. Returns them.
+    pub(in crate::engine) fn forget_strangers(&mut self, members: &Members, silent_ms: u64, now: Now) -> Vec<NodeId> {
+        let gone = self.0.extract_if(.., |node, peer| {
+            let is_gone = peer.link.is_none() && peer.liveness == Liveness::Down;
+            is_gone && now.mono_ms() >= peer.heard_ms + silent_ms && !members.is_present(node)
+        });
+        gone.map(|(node, _)| node).collect()
+    }
+}
 
 /// What this node knows about another node.
 #[derive(Debug)]
@@ -79,6 +166,33 @@ impl Peer {
         self.link.as_ref().filter(|link| link.established)
     }
 
+    /// Establishes the link. `base` covers the ops that both sides have on their disks.
+    pub(in crate::engine) fn establish(&mut self, base: &Clock, now: Now) {
+        self.link.iter_mut().for_each(|link| (link.established, link.reported) = (true, base.clone()));
+        self.durable.join(base);
+        self.detector = Detector::new(HEARTBEAT_MS, now.mono_ms());
+    }
+
+    /// Returns true for the first heartbeat of the link.
+    pub(in crate::engine) fn on_heartbeat(&mut self, voters: u64, has_data: bool, now: Now) -> bool {
+        self.voters = voters;
+        self.detector.heartbeat(now.mono_ms());
+        self.link.as_mut().is_some_and(|link| {
+            link.has_data = has_data;
+            !std::mem::replace(&mut link.contacted, true)
+        })
+    }
+
+    /// Notes ops that are durable at the peer. `clock` is this node's clock.
+    pub(in crate::engine) fn on_report(&mut self, report: impl Iterator<Item = (Slot, u64)>, clock: &Clock, now: Now) {
+        report.for_each(|(slot, seq)| self.durable.raise(slot, seq));
+        self.link.iter_mut().for_each(|link| link.acknowledged(&self.durable));
+        self.missing.take_if(|(_, mark)| clock.covers_all(mark));
+        if self.missing.is_none() && !clock.covers_all(&self.durable) {
+            self.missing = Some((now.mono_ms(), self.durable.clone()));
+        }
+    }
+
     /// The state of the peer at this monotonic time.
     pub fn liveness_at(&self, now_ms: u64) -> Liveness {
         match &self.link {
@@ -108,7 +222,7 @@ pub struct Link {
     pub has_data: bool,
     pub(in crate::engine) wire: Wire,
     /// The ops that this node reported to the peer as durable.
-    pub told: Clock,
+    pub reported: Clock,
     /// The time in the peer's last heartbeat, in ms of the peer's clock.
     pub echo_ms: u64,
     /// The next value of [`Peer::synced_ms`], and the ops that this node needs for it.
@@ -120,11 +234,11 @@ pub struct Link {
     /// The members that the peer reaches, if it hears no voter.
     pub reach: BTreeSet<NodeId>,
     /// The last such report that this node sent to the peer.
-    pub told_reach: BTreeSet<NodeId>,
+    pub sent_reach: BTreeSet<NodeId>,
     /// The revision of the freed clock that this node has sent to the peer.
     pub freed_revision: u64,
     /// The size of the live batches that the peer has sent since this node last reported to it.
-    pub untold_bytes: usize,
+    pub unreported_bytes: usize,
     /// The peer waits for reports up to this dot, because its write asked for `replicas:N`.
     pub awaited: Option<Dot>,
     window: VecDeque<(Dot, usize)>,
@@ -149,15 +263,15 @@ impl Link {
             contacted: false,
             has_data: false,
             wire: Wire::default(),
-            told: Clock::new(),
+            reported: Clock::new(),
             echo_ms: 0,
             syncing: None,
             overview: None,
             has_overview: false,
             reach: BTreeSet::new(),
-            told_reach: BTreeSet::new(),
+            sent_reach: BTreeSet::new(),
             freed_revision: 0,
-            untold_bytes: 0,
+            unreported_bytes: 0,
             awaited: None,
             window: VecDeque::new(),
             window_bytes: 0,
@@ -182,9 +296,18 @@ impl Link {
         self.lagging &= self.window_bytes > self.window_bytes_max / 2;
     }
 
+    /// The ops that became durable here since the last report on this link.
+    pub(in crate::engine) fn next_report(&mut self, durable: &Clock) -> Vec<(Slot, u64)> {
+        let report = durable.above(&self.reported).collect();
+        self.reported.clone_from(durable);
+        self.unreported_bytes = 0;
+        self.awaited.take_if(|dot| durable.covers(*dot));
+        report
+    }
+
     /// True if a writer at the peer waits for this node's disk, or if the peer has sent `report_bytes` or more.
     pub fn waits_for_report(&self, report_bytes: usize) -> bool {
-        self.awaited.is_some() || self.untold_bytes >= report_bytes
+        self.awaited.is_some() || self.unreported_bytes >= report_bytes
     }
 
     /// The bytes that were sent, but are not yet confirmed.

@@ -6,17 +6,18 @@
 
 use std::collections::BTreeSet;
 
+use super::Membership;
 use super::detector::Liveness;
+use super::membership::Context;
 use crate::clock::NodeId;
 use crate::engine::message::Message;
-use crate::engine::{Now, Replica};
 
 /// After this time without a voter, the reports decide who is a gateway, in ms. A node that starts has dialed the
 /// voters three times by then.
 const VOTERLESS_MS: u64 = 3_000;
 
 #[derive(Debug, Default)]
-pub(in crate::engine) struct Reach {
+pub(super) struct Reach {
     /// The time since which this node hears no voter, in ms.
     since_ms: Option<u64>,
     /// True if that has lasted for [`VOTERLESS_MS`].
@@ -25,24 +26,24 @@ pub(in crate::engine) struct Reach {
     pub members: BTreeSet<NodeId>,
 }
 
-impl Replica {
-    pub(in crate::engine) fn on_reach(&mut self, peer: NodeId, mut members: BTreeSet<NodeId>) {
+impl Membership {
+    pub fn on_reach(&self, peer: NodeId, mut members: BTreeSet<NodeId>, cx: &mut Context<'_>) {
         members.retain(|node| self.members.contains_key(node));
-        if let Some(link) = self.peers.get_mut(&peer).and_then(|peer| peer.link.as_mut()) {
+        if let Some(link) = cx.peers.link_mut(&peer) {
             link.reach = members;
         }
     }
 
     /// Collects the reports of the neighbours, and sends the own reports that have changed.
-    pub(in crate::engine) fn exchange_reach(&mut self, now: Now) {
-        let hears_none = || self.consensus.voters().is_some() && !self.hears_voter();
+    pub(super) fn exchange_reach(&mut self, cx: &mut Context<'_>) {
+        let hears_none = || cx.consensus.voters().is_some() && !self.view(cx).hears_voter();
         let tree = self.tree.as_ref().filter(|_| hears_none());
         if tree.is_none() && self.reach.since_ms.is_none() {
             return;
         }
         let is_mate = |node: &NodeId| tree.is_some_and(|tree| tree.is_mate(node));
         let [mut members, mut within, mut beyond] = <[BTreeSet<NodeId>; 3]>::default();
-        for (node, peer) in self.peers.iter().filter(|(_, peer)| tree.is_some() && peer.liveness != Liveness::Down) {
+        for (node, peer) in cx.peers.iter().filter(|(_, peer)| tree.is_some() && peer.liveness != Liveness::Down) {
             let Some(link) = peer.established() else { continue };
             members.extend(&link.reach);
             match is_mate(node) {
@@ -51,19 +52,19 @@ impl Replica {
             }
         }
         let mut reports = Vec::new();
-        for (node, peer) in &mut self.peers {
+        for (node, peer) in cx.peers.iter_mut() {
             let report = if is_mate(node) { &beyond } else { &within };
-            if let Some(link) = peer.link.as_mut().filter(|link| link.established && link.told_reach != *report) {
-                link.told_reach.clone_from(report);
+            if let Some(link) = peer.link.as_mut().filter(|link| link.established && link.sent_reach != *report) {
+                link.sent_reach.clone_from(report);
                 reports.push((*node, Message::Reach(report.clone())));
             }
         }
-        let since_ms = tree.map(|_| self.reach.since_ms.unwrap_or(now.mono_ms()));
-        let is_voterless = since_ms.is_some_and(|since_ms| now.mono_ms() >= since_ms + VOTERLESS_MS);
+        let since_ms = tree.map(|_| self.reach.since_ms.unwrap_or(cx.now.mono_ms()));
+        let is_voterless = since_ms.is_some_and(|since_ms| cx.now.mono_ms() >= since_ms + VOTERLESS_MS);
         self.tree_due |= is_voterless != self.reach.is_voterless || members != self.reach.members;
         self.reach = Reach { since_ms, is_voterless, members };
         for (peer, report) in reports {
-            self.send(peer, &report);
+            cx.send(peer, &report);
         }
     }
 }

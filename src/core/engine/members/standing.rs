@@ -2,9 +2,11 @@
 //!
 //! This is not a part of the member's document. It describes the running process, and is known only after the start.
 
+use super::membership::Context;
+use super::{Membership, MembershipView};
 use crate::clock::NodeId;
 use crate::document::codec::DecodeError;
-use crate::engine::{Event, Replica};
+use crate::engine::Event;
 
 /// Whether other members can open a connection to a node. The variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,7 +30,7 @@ pub struct Standing {
 }
 
 impl Standing {
-    /// The standing of a new replica, until [`Replica::set_standing`] is called.
+    /// The standing of a new replica, until [`Replica::set_standing`](crate::engine::Replica::set_standing) is called.
     pub const ORDINARY: Self = Self { reachability: Reachability::Reachable, abstains: false };
 
     /// True if at least one peer cannot dial the node.
@@ -51,23 +53,29 @@ impl Standing {
     }
 }
 
-impl Replica {
+impl<'a> MembershipView<'a> {
+    /// The standing of this node, or the last one that a peer has sent. It is the default for all other nodes.
+    pub fn standing(&self, node: &NodeId) -> Standing {
+        let of_peer = || self.peers.get(node).map(|peer| peer.standing).unwrap_or_default();
+        if *node == self.own.id.node { self.membership.standing } else { of_peer() }
+    }
+}
+
+impl Membership {
+    pub fn own_standing(&self) -> Standing {
+        self.standing
+    }
+
     /// Sets the standing that the next heartbeats carry.
     pub fn set_standing(&mut self, standing: Standing) {
         self.standing = standing;
     }
 
-    /// The standing of this node, or the last one that a peer has sent. It is the default for all other nodes.
-    pub fn standing(&self, node: &NodeId) -> Standing {
-        let of_peer = || self.peers.get(node).map(|peer| peer.standing).unwrap_or_default();
-        if *node == self.id.node { self.standing } else { of_peer() }
-    }
-
-    pub(in crate::engine) fn on_standing(&mut self, peer: NodeId, standing: Standing) {
-        let before = self.peers.get_mut(&peer).map(|peer| std::mem::replace(&mut peer.standing, standing));
+    pub fn on_standing(&self, peer: NodeId, standing: Standing, cx: &mut Context<'_>) {
+        let before = cx.peers.get_mut(&peer).map(|peer| std::mem::replace(&mut peer.standing, standing));
         // A reachable node needs no relays.
         if before != Some(standing) && self.standing.reachability != Reachability::Reachable {
-            self.emit(Event::Neighbours);
+            cx.out.emit(Event::Neighbours);
         }
     }
 }

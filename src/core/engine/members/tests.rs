@@ -19,7 +19,8 @@ fn large() -> (TestCluster, usize, usize) {
     let mut world = TestCluster::with_limits(NODES, limits);
     world.run(12_000);
     let mut pairs = (0..NODES).flat_map(|a| (0..a).map(move |b| (a, b)));
-    let (a, b) = pairs.find(|(a, b)| world.replica(*a).link_liveness(&world.id(*b)) == Liveness::Down).unwrap();
+    let (a, b) =
+        pairs.find(|(a, b)| world.replica(*a).membership().link_liveness(&world.id(*b)) == Liveness::Down).unwrap();
     (world, a, b)
 }
 
@@ -33,14 +34,15 @@ fn cut_off(world: &mut TestCluster, node: usize) -> Vec<usize> {
 fn a_member_without_a_link_is_alive_until_the_voters_lose_it() {
     let (mut world, a, b) = large();
     let id = world.id(b);
-    let evict = |world: &TestCluster| world.replica(a).plan_eviction(&id, "ada", RequestId(1), world.now).err();
+    let evict =
+        |world: &TestCluster| world.replica(a).membership().plan_eviction(&id, "ada", RequestId(1), world.now).err();
     assert_eq!(evict(&world), Some(NotLost::Alive(id)));
-    assert_eq!((0..NODES).filter(|node| world.replica(*node).leads()).count(), 1);
-    assert!((0..NODES).all(|node| world.replica(node).unreachable().is_empty()));
+    assert_eq!((0..NODES).filter(|node| world.replica(*node).membership().leads()).count(), 1);
+    assert!((0..NODES).all(|node| world.replica(node).membership().unreachable().is_empty()));
     let others = cut_off(&mut world, b);
     world.run(4_000);
     assert_eq!(evict(&world), None);
-    others.into_iter().for_each(|node| assert_eq!(world.replica(node).unreachable(), [id], "n{node}"));
+    others.into_iter().for_each(|node| assert_eq!(world.replica(node).membership().unreachable(), [id], "n{node}"));
 }
 
 #[test]
@@ -50,10 +52,13 @@ fn a_lost_member_stays_down_if_a_voter_does_not_know_it() {
     world.run(4_000);
     // A voter on a new host is in this state until it has caught up. So is one that learns of an eviction first.
     let lost = world.id(b);
-    world.nodes[voter].replica.members.set(lost, None);
+    world.nodes[voter].replica.membership.members.set(lost, None);
     world.run(2_000);
     assert!(!world.replica(voter).members().is_present(&lost));
-    assert_eq!((world.replica(a).liveness(&lost), world.replica(a).unreachable()), (Liveness::Down, &[lost][..]));
+    assert_eq!(
+        (world.replica(a).membership().liveness(&lost), world.replica(a).membership().unreachable()),
+        (Liveness::Down, &[lost][..])
+    );
 }
 
 #[test]
@@ -64,14 +69,16 @@ fn a_side_without_a_voter_knows_exactly_its_members() {
     // Each round loses one more member, so the gateways change too.
     while side.len() > 1 {
         for _ in 0..20 {
-            let wants = |a: usize, b: usize| side.contains(&a) && world.replica(a).wants_link(&world.id(b));
+            let wants =
+                |a: usize, b: usize| side.contains(&a) && world.replica(a).membership().wants_link(&world.id(b));
             let pairs = (0..NODES).flat_map(|b| (0..b).map(move |a| (a, b)));
             let unwanted: Vec<_> = pairs.filter(|(a, b)| !(wants(*a, *b) && wants(*b, *a))).collect();
             world.heal_but(&unwanted);
             world.run(500);
         }
         for node in &side {
-            let is_alive = |other: &usize| world.replica(*node).liveness(&world.id(*other)) != Liveness::Down;
+            let is_alive =
+                |other: &usize| world.replica(*node).membership().liveness(&world.id(*other)) != Liveness::Down;
             assert_eq!(Vec::from_iter((0..NODES).filter(is_alive)), side, "n{node}");
         }
         cut_off(&mut world, side.remove(0));
@@ -83,17 +90,23 @@ fn only_the_clean_up_clock_skips_a_member_that_is_away() {
     let (mut world, a, b) = large();
     world.put(a, "c/x", json!({ "v": 1 }));
     world.run(12_000);
-    assert!(world.replica(a).stable().covers_all(&world.replica(a).own_ops(world.replica(a).own_seq())));
+    assert!(
+        world
+            .replica(a)
+            .membership()
+            .stable()
+            .covers_all(&world.replica(a).membership().own_ops(world.replica(a).own_seq()))
+    );
     let others = cut_off(&mut world, b);
     world.write(a, "c/x", Write::Delete);
     world.put(b, "c/offline", json!({ "v": 2 }));
-    let deletion = world.replica(a).own_ops(world.replica(a).own_seq());
+    let deletion = world.replica(a).membership().own_ops(world.replica(a).own_seq());
     let has_records = |world: &TestCluster, node: usize| world.replica(node).state().document("c/x").is_some();
     world.run(AWAY_MS - 10_000);
     assert!(others.iter().all(|node| has_records(&world, *node)));
     world.run(25_000);
     assert!(!others.iter().any(|node| has_records(&world, *node)));
-    assert!(!world.replica(a).stable().covers_all(&deletion));
+    assert!(!world.replica(a).membership().stable().covers_all(&deletion));
     world.heal();
     world.settle();
     for node in 0..NODES {
@@ -108,7 +121,7 @@ fn a_voter_that_restarts_learns_who_is_away() {
     world.run(AWAY_MS + 10_000);
     world.restart(voter, None);
     world.settle();
-    assert_eq!(Vec::from_iter(&world.replica(voter).overviews.own.away), [&world.id(b)]);
+    assert_eq!(Vec::from_iter(&world.replica(voter).membership.overview().away), [&world.id(b)]);
 }
 
 #[test]
@@ -131,13 +144,16 @@ fn the_voters_count_the_copies_that_a_writer_cannot_see() {
     world.put(a, "c/x", json!({ "v": 1 }));
     let seq = world.replica(a).own_seq();
     world.run(3_000);
-    assert!(world.replica(a).replicated(seq) < NODES - 1);
-    let ops = world.replica(a).own_ops(seq);
-    world.nodes[a].replica.ask_for_copies(&ops);
+    assert!(world.replica(a).membership().replicated(seq) < NODES - 1);
+    let ops = world.replica(a).membership().own_ops(seq);
+    world.nodes[a].replica.ask_for_copies(&ops, world.now);
     world.run(200);
-    assert_eq!(world.replica(a).replicated(seq), NODES - 1);
+    assert_eq!(world.replica(a).membership().replicated(seq), NODES - 1);
     world.put(a, "c/x", json!({ "v": 2 }));
-    assert!(world.replica(a).replicated(world.replica(a).own_seq()) <= 1, "the count is only about the first write");
+    assert!(
+        world.replica(a).membership().replicated(world.replica(a).own_seq()) <= 1,
+        "the count is only about the first write"
+    );
 }
 
 /// Node 0 renews a document every 100 ms. The messages to the `late` nodes wait.
@@ -163,12 +179,15 @@ fn a_node_never_counts_as_synced_beyond_the_renewals_that_it_has() {
             late.iter().for_each(|node| _ = world.deliver(0, *node));
             while world.deliver(1, 2) || world.deliver(2, 1) {}
             let renewed_ms = world.get(2, "c/session")["at"].as_u64().unwrap();
-            let synced_ms = world.replica(2).synced(world.now).map_or(0, |then| then.mono_ms());
+            let synced_ms = world.replica(2).membership().synced(world.now).map_or(0, |then| then.mono_ms());
             assert!(synced_ms <= renewed_ms + 100, "{late:?}: synced to {synced_ms}, renewed at {renewed_ms}");
         }
-        assert!(late.len() > 1 || world.replica(0).is_up_to_date(world.now), "one slow peer stops no timer");
+        assert!(
+            late.len() > 1 || world.replica(0).membership().is_up_to_date(world.now),
+            "one slow peer stops no timer"
+        );
         renew(&mut world, &[], false, 3_000);
-        assert!(world.replica(2).is_up_to_date(world.now));
+        assert!(world.replica(2).membership().is_up_to_date(world.now));
     }
 }
 
@@ -177,10 +196,10 @@ fn the_timers_go_on_in_a_partition() {
     let mut world = TestCluster::new(3);
     cut_off(&mut world, 2);
     world.run(1_000);
-    assert!((0..3).all(|node| world.replica(node).is_up_to_date(world.now)));
+    assert!((0..3).all(|node| world.replica(node).membership().is_up_to_date(world.now)));
     world.restart(2, None);
     world.run(5_000);
-    assert!(world.replica(2).synced(world.now).is_none(), "its peers may answer soon");
+    assert!(world.replica(2).membership().synced(world.now).is_none(), "its peers may answer soon");
     world.run(6_000);
-    assert!(world.replica(2).is_up_to_date(world.now));
+    assert!(world.replica(2).membership().is_up_to_date(world.now));
 }

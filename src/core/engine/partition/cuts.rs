@@ -9,6 +9,9 @@ use std::sync::Arc;
 use super::observation::{ConflictRef, NAMES_MAX};
 use crate::clock::{Clock, NodeId, ReplicaId};
 use crate::conflict::Conflict;
+use crate::engine::Now;
+use crate::engine::conflicts::{Documents, Finding};
+use crate::engine::members::MembershipView;
 
 /// The maximum number of changed documents to remember for the report. Their names are shared with the state. Each
 /// takes 64 bytes, so together they take 16 MB.
@@ -36,6 +39,13 @@ pub struct Cuts {
     pub(super) found: BTreeMap<String, Found>,
     /// The earliest time for the next report, in ms.
     pub(super) not_before_ms: u64,
+}
+
+/// The reports only read.
+pub(in crate::engine) struct Context<'a> {
+    pub now: Now,
+    pub documents: Documents<'a>,
+    pub membership: MembershipView<'a>,
 }
 
 /// A conflict, as it was when this node found it.
@@ -70,7 +80,7 @@ pub(super) struct Back {
     /// The upper bound of the search: the clock that the member reported when it came back.
     pub high: Clock,
     /// True once the other side's changes have arrived and this node has found their documents.
-    pub met: bool,
+    pub has_arrived: bool,
     pub changed: Changed,
 }
 
@@ -128,19 +138,24 @@ impl Cuts {
         !self.back.is_empty()
     }
 
-    /// Remembers a conflict if a member has just come back.
-    pub(in crate::engine) fn note_conflict(&mut self, conflict: &Conflict) {
-        if self.back.is_empty() || self.found.len() >= FOUND_MAX {
-            return;
+    /// Remembers the conflicts of a finding if a member has just come back.
+    pub(in crate::engine) fn note_finding(&mut self, finding: &Finding) {
+        if let Finding::Within(difference) | Finding::Across(_, difference) = finding {
+            difference.found.iter().for_each(|(conflict, _)| self.note_conflict(conflict));
         }
-        self.found.entry(conflict.id.clone()).or_insert_with(|| Found::of(conflict));
+    }
+
+    fn note_conflict(&mut self, conflict: &Conflict) {
+        if !self.back.is_empty() && self.found.len() < FOUND_MAX {
+            self.found.entry(conflict.id.clone()).or_insert_with(|| Found::of(conflict));
+        }
     }
 
     /// Returns true if the partition can be reported. The members must have been back for `SETTLE_MS`. Their changes
     /// must have been received and checked for conflicts, unless `PATIENCE_MS` has passed.
     pub(super) fn is_due(&self, detection: bool, now_ms: u64) -> bool {
         let Some(last_ms) = self.back.values().map(|back| back.until_ms).max() else { return false };
-        let seen = detection && self.back.values().all(|back| back.met) || now_ms >= last_ms + PATIENCE_MS;
+        let seen = detection && self.back.values().all(|back| back.has_arrived) || now_ms >= last_ms + PATIENCE_MS;
         now_ms >= self.not_before_ms && now_ms >= last_ms + SETTLE_MS && seen
     }
 
@@ -170,7 +185,7 @@ mod tests {
 
     fn back(since_ms: u64, until_ms: u64) -> Back {
         let (low, high) = (Clock::new(), Clock::new());
-        Back { since_ms, until_ms, restarted: false, low, high, met: true, changed: Changed::default() }
+        Back { since_ms, until_ms, restarted: false, low, high, has_arrived: true, changed: Changed::default() }
     }
 
     #[test]
@@ -189,7 +204,7 @@ mod tests {
     #[test]
     fn the_wait_for_missing_changes_times_out() {
         let mut cuts = Cuts::default();
-        cuts.back.insert(NODE, Back { met: false, ..back(0, 1_000) });
+        cuts.back.insert(NODE, Back { has_arrived: false, ..back(0, 1_000) });
         assert!(!cuts.is_due(true, 1_000 + PATIENCE_MS - 1));
         assert!(cuts.is_due(true, 1_000 + PATIENCE_MS));
     }

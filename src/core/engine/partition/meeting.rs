@@ -8,119 +8,126 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::Cuts;
 use super::cuts::{Away, Back, Changed};
+use super::{Context, Cuts};
 use crate::clock::{Clock, Dot, NodeId};
 use crate::document::collections::Property;
+use crate::engine::Mutant;
 use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::members::detector::Liveness;
-use crate::engine::{Mutant, Now, Replica};
 
 /// The maximum number of locks to remember when a partition begins. It is enough for a large fleet. Each lock takes 100
 /// bytes.
 const TOKENS_MAX: usize = 4_096;
 
-impl Replica {
-    /// Partitions that this node has not reported yet.
-    pub fn cuts(&self) -> &Cuts {
-        &self.cuts
-    }
-
+impl Cuts {
     /// Notes that a member cannot be reached any more.
-    pub(in crate::engine) fn on_lost(&mut self, peer: NodeId, now: Now) {
-        let member = self.members.get(&peer).is_some_and(|member| !member.left);
-        let Some(record) = self.peers.get(&peer).filter(|_| member) else { return };
-        if self.cuts.away.contains_key(&peer) {
+    pub(in crate::engine) fn on_lost(&mut self, peer: NodeId, cx: &Context<'_>) {
+        let Some(record) = cx.membership.peers.get(&peer).filter(|_| cx.membership.members().is_present(&peer)) else {
+            return;
+        };
+        if self.away.contains_key(&peer) {
             return;
         }
-        let since_ms = record.detector.last_heard_ms().min(now.mono_ms());
-        let away =
-            Away { since_ms, replica: record.replica, clock: self.state.clock.clone(), changed: Changed::default() };
-        if self.cuts.is_empty() {
-            self.cuts.tokens = self.tokens();
+        let since_ms = record.detector.last_heard_ms().min(cx.now.mono_ms());
+        let away = Away {
+            since_ms,
+            replica: record.replica,
+            clock: cx.documents.state.clock.clone(),
+            changed: Changed::default(),
+        };
+        if self.is_empty() {
+            self.tokens = lock_tokens(cx);
         }
-        self.cuts.lose(peer, away);
+        self.lose(peer, away);
     }
 
     /// Notes a heartbeat. `contact` is true for the first heartbeat on its link.
-    pub(in crate::engine) fn on_heard(&mut self, peer: NodeId, contact: bool, now: Now) {
-        if self.cuts.is_empty() {
+    pub(in crate::engine) fn on_heard(&mut self, peer: NodeId, contact: bool, cx: &Context<'_>) {
+        if self.is_empty() {
             return;
         }
-        if self.cuts.away.contains_key(&peer) {
-            self.on_met(peer, contact, now);
-        } else if let Some((back, record)) = self.cuts.back.get_mut(&peer).zip(self.peers.get(&peer))
-            && !back.met
-            && now.mono_ms() < back.until_ms + HEARTBEAT_MS
+        if self.away.contains_key(&peer) {
+            self.on_back(peer, contact, cx);
+        } else if let Some((back, record)) = self.back.get_mut(&peer).zip(cx.membership.peers.get(&peer))
+            && !back.has_arrived
+            && cx.now.mono_ms() < back.until_ms + HEARTBEAT_MS
         {
             // Old heartbeats may arrive in one burst. The last one counts.
             back.high.join(&record.durable);
         }
-        self.find_remote_changes();
+        self.find_remote_changes(cx);
     }
 
-    fn on_met(&mut self, peer: NodeId, contact: bool, now: Now) {
-        let Some((away, record)) = self.cuts.away.get(&peer).zip(self.peers.get(&peer)) else { return };
+    fn on_back(&mut self, peer: NodeId, contact: bool, cx: &Context<'_>) {
+        let Some((away, record)) = self.away.get(&peer).zip(cx.membership.peers.get(&peer)) else { return };
         let restarted = away.replica != record.replica;
         let high = record.durable.clone();
         // If the link survived the partition, batches may have arrived on it before this heartbeat.
-        let mut low = if contact { self.state.clock.clone() } else { away.clock.clone() };
+        let mut low = if contact { cx.documents.state.clock.clone() } else { away.clock.clone() };
         let mut lacked = high.clone();
-        let table = &self.state.replica_table;
+        let table = &cx.documents.state.replica_table;
         // Later heartbeats can still raise the rows of running replicas.
-        let running = self.peers.values().filter_map(|peer| table.slot(&peer.replica?)).chain([self.slot]);
-        let differing = Vec::from_iter(high.above(&low).chain(self.state.clock.above(&high)).map(|(slot, _)| slot));
+        let running =
+            cx.membership.peers.values().filter_map(|peer| table.slot(&peer.replica?)).chain([cx.membership.own.slot]);
+        let differing =
+            Vec::from_iter(high.above(&low).chain(cx.documents.state.clock.above(&high)).map(|(slot, _)| slot));
         for slot in differing.into_iter().chain(running) {
-            match self.is_of_this_side(&table.id(slot).node) {
+            match self.is_of_this_side(&table.id(slot).node, cx) {
                 true => low.set(slot, Dot::SEQ_MAX),
                 false => lacked.set(slot, Dot::SEQ_MAX),
             }
         }
-        let lacked = self.changed_between(&lacked, &self.state.clock);
-        let Some(Away { since_ms, mut changed, .. }) = self.cuts.away.remove(&peer) else { return };
-        changed.here.extend(lacked.into_iter().take(self.cuts.room()));
-        let back = Back { since_ms, until_ms: now.mono_ms(), restarted, low, high, met: false, changed };
-        self.cuts.back.insert(peer, back);
+        let lacked = changed_between(&lacked, &cx.documents.state.clock, cx);
+        let Some(Away { since_ms, mut changed, .. }) = self.away.remove(&peer) else { return };
+        changed.here.extend(lacked.into_iter().take(self.room()));
+        let back = Back { since_ms, until_ms: cx.now.mono_ms(), restarted, low, high, has_arrived: false, changed };
+        self.back.insert(peer, back);
     }
 
     /// Returns true if this node could reach `node` all the time. Unknown nodes belong to the other side.
-    fn is_of_this_side(&self, node: &NodeId) -> bool {
-        let reached = || self.peers.get(node).is_some_and(|peer| peer.liveness != Liveness::Down);
-        *node == self.id.node || (reached() && !self.cuts.is_apart(node))
+    fn is_of_this_side(&self, node: &NodeId, cx: &Context<'_>) -> bool {
+        let reached = || cx.membership.peers.get(node).is_some_and(|peer| peer.liveness != Liveness::Down);
+        *node == cx.membership.own.id.node || (reached() && !self.is_apart(node))
     }
 
     /// Finds the documents that each returning member had changed. Skips a member until all its changes have arrived.
-    pub(in crate::engine) fn find_remote_changes(&mut self) {
-        let came = |(_, back): &(&NodeId, &Back)| !back.met && self.state.clock.covers_all(&back.high);
-        let came: Vec<NodeId> = self.cuts.back.iter().filter(came).map(|(node, _)| *node).collect();
+    pub(super) fn find_remote_changes(&mut self, cx: &Context<'_>) {
+        let came = |(_, back): &(&NodeId, &Back)| !back.has_arrived && cx.documents.state.clock.covers_all(&back.high);
+        let came: Vec<NodeId> = self.back.iter().filter(came).map(|(node, _)| *node).collect();
         for node in came {
-            self.look_at_what_came_of(node);
+            self.find_changes_of(node, cx);
         }
     }
 
-    pub(super) fn look_at_what_came_of(&mut self, node: NodeId) {
-        let Some(back) = self.cuts.back.get(&node) else { return };
-        let mut learned = self.changed_between(&back.low, &back.high);
-        if self.config.hooks.planted(Mutant::OtherSideForgotten) {
+    pub(super) fn find_changes_of(&mut self, node: NodeId, cx: &Context<'_>) {
+        let Some(back) = self.back.get(&node) else { return };
+        let mut learned = changed_between(&back.low, &back.high, cx);
+        if cx.documents.config.planted(Mutant::OtherSideForgotten) {
             learned.clear();
         }
-        let room = self.cuts.room();
-        if let Some(back) = self.cuts.back.get_mut(&node) {
-            back.met = true;
+        let room = self.room();
+        if let Some(back) = self.back.get_mut(&node) {
+            back.has_arrived = true;
             back.changed.there.extend(learned.into_iter().take(room));
         }
     }
+}
 
-    fn changed_between(&self, low: &Clock, high: &Clock) -> Vec<Arc<str>> {
-        let of_own =
-            |name: &str| name.split_once('/').is_some_and(|(collection, _)| Property::PerNode.holds_for(collection));
-        let names = self.state.documents_between(low, high).into_iter().map(|at| self.state.stored(at).name.clone());
-        names.filter(|name| !of_own(name)).collect()
-    }
+fn changed_between(low: &Clock, high: &Clock, cx: &Context<'_>) -> Vec<Arc<str>> {
+    let of_own =
+        |name: &str| name.split_once('/').is_some_and(|(collection, _)| Property::PerNode.holds_for(collection));
+    let names = cx
+        .documents
+        .state
+        .documents_between(low, high)
+        .into_iter()
+        .map(|at| cx.documents.state.stored(at).name.clone());
+    names.filter(|name| !of_own(name)).collect()
+}
 
-    /// The tokens of all locks that this voter knows.
-    pub(super) fn tokens(&self) -> BTreeMap<Arc<str>, u64> {
-        let tokens = self.consensus.acceptor().guards().map(|(name, guard)| (name, guard.lock.token));
-        tokens.filter(|(_, token)| *token > 0).take(TOKENS_MAX).collect()
-    }
+/// The tokens of all locks that this voter knows.
+pub(super) fn lock_tokens(cx: &Context<'_>) -> BTreeMap<Arc<str>, u64> {
+    let tokens = cx.membership.consensus.acceptor().guards().map(|(name, guard)| (name, guard.lock.token));
+    tokens.filter(|(_, token)| *token > 0).take(TOKENS_MAX).collect()
 }

@@ -22,8 +22,10 @@ mod report;
 #[cfg(test)]
 mod tests;
 
+pub(super) use cuts::Context;
 pub use cuts::Cuts;
 pub use observation::{ConflictRef, Lost, Moved, Observation};
+pub(super) use report::documents_of_report;
 
 /// The collection of observations.
 pub const COLLECTION: &str = "partitions";

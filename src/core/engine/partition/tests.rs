@@ -8,7 +8,7 @@ use crate::clock::NodeId;
 use crate::engine::test_cluster::TestCluster;
 
 fn told(world: &TestCluster, node: usize) -> Vec<Observation> {
-    world.replica(node).observations().into_iter().map(|(_, told)| told).collect()
+    world.replica(node).documents().observations().into_iter().map(|(_, told)| told).collect()
 }
 
 /// The last observation that a node wrote itself.

@@ -19,27 +19,29 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use conflicts::ConflictState;
-pub(super) use conflicts::NewSibling;
 use hashbrown::HashTable;
 use join::paired;
-pub use join::{StagedCell, StagedEntry};
-pub use leftovers::Deleted;
 use leftovers::Leftovers;
 
 use super::checkpoint::ChangeLog;
 use super::disk::journal::{Change, Journal};
-use super::disk::rows::DirtyRows;
+use super::disk::rows::{DirtyRows, PortableBatch};
 use super::fingerprint::{self, Fingerprint, Shards};
 use super::hooks::{Hooks, Mutant};
 use super::index::DotIndex;
+use super::message::Digests;
 use crate::clock::{Clock, Dot, HybridTime, ReplicaId, ReplicaTable, Slot};
-use crate::document::batch::OpRef;
+use crate::document::batch::{Batch, OpRef};
 use crate::document::cell::{apply_op, is_removed_shares};
 use crate::document::kinds::possible_kind_conflicts;
 use crate::document::packed::{CellPosition, Touched};
 use crate::document::page::packed_len;
 use crate::document::view::EXISTENCE_KEY;
 use crate::document::{CellRef, Document, EntryRef};
+
+pub(super) use conflicts::NewSibling;
+pub use join::{StagedCell, StagedEntry};
+pub use leftovers::Deleted;
 
 /// The memory of a document without its cells and its name. Its reference counts take 32 bytes, the maps of names about
 /// 56, and the index of dots 12.
@@ -145,6 +147,24 @@ impl State {
     /// The seq and the hash at the end of a replica's chain of batches.
     pub fn head(&self, slot: Slot) -> (u64, [u8; 32]) {
         self.heads.get(slot.index()).copied().unwrap_or_default()
+    }
+
+    /// Makes `head` the end of the replica's chain, and logs the batch. `ops` are its ops with full ids.
+    pub(super) fn extend_chain(&mut self, batch: &Batch<'_>, ops: &[u8], head: [u8; 32]) {
+        let (_, previous) = std::mem::replace(&mut self.heads[batch.replica.index()], (batch.last(), head));
+        let replica = *self.replica_table.id(batch.replica);
+        let batch = PortableBatch { first: batch.first, count: batch.count, signature: batch.signature, ops };
+        self.journal.push(&Change::Batch { replica, previous, batch });
+    }
+
+    /// The size of the changes that wait for the next commit.
+    pub fn journal_bytes(&self) -> usize {
+        self.journal.bytes()
+    }
+
+    /// Hashes of the clock and of the data, to compare nodes.
+    pub fn digests(&self) -> Digests {
+        Digests { clock: self.clock_digest(), state: self.digest() }
     }
 
     pub fn document(&self, name: &str) -> Option<&Document> {

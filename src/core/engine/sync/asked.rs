@@ -1,49 +1,77 @@
 //! The clock in a request, and the answer to it. Both also carry the heads of chains, which reveal forks.
+//! The clocks and ops of peers also reveal that this node was rolled back or copied.
 
-use crate::clock::{Clock, NodeId, Slot};
+use crate::clock::{Clock, NodeId, ReplicaId, Slot};
+use crate::engine::context::Context;
 use crate::engine::message::{AskedClock, ClockEntry};
-use crate::engine::{Incident, Mutant, Now, Replica};
+use crate::engine::{Incident, Mutant};
 
 /// The number of heads that a node sends after the states have diverged. They take up to 250 KB.
 const SUSPECTED_HEADS_MAX: usize = 4_096;
 
-impl Replica {
-    /// Normally only the replicas that wrote last get a head. An older fork also makes the states diverge.
-    pub(in crate::engine) fn asked_clock(&self, has_diverged: bool) -> AskedClock {
-        let newest = self.state.newest_rows().take(if has_diverged { SUSPECTED_HEADS_MAX } else { self.active_rows() });
-        let heads = newest.filter_map(|slot| Some((slot, self.short_head(slot)?))).collect();
-        AskedClock { clock: self.state.clock.clone(), heads }
-    }
+/// Normally only the replicas that wrote last get a head. An older fork also makes the states diverge.
+pub(super) fn asked_clock(has_diverged: bool, cx: &Context<'_>) -> AskedClock {
+    let newest = cx.state.newest_rows().take(if has_diverged {
+        SUSPECTED_HEADS_MAX
+    } else {
+        cx.membership.members().active_rows()
+    });
+    let heads = newest.filter_map(|slot| Some((slot, short_head(slot, cx)?))).collect();
+    AskedClock { clock: cx.state.clock.clone(), heads }
+}
 
-    /// The rows of this node's clock that differ from `theirs`. Without the lower ones, this node would seem to have
-    /// removed the writes that it lacks.
-    pub(in crate::engine) fn clock_beyond(&self, theirs: &Clock) -> Vec<ClockEntry> {
-        let lowers = !self.config.hooks.planted(Mutant::DifferenceOnlyRaises);
-        let rows = self.state.clock.differences(theirs).filter(|(_, ours, theirs)| lowers || ours > theirs);
-        Vec::from_iter(rows.map(|(slot, seq, _)| {
-            let (head_seq, head) = self.state.head(slot);
-            ClockEntry { slot, seq, head_seq, head }
-        }))
-    }
+/// The rows of this node's clock that differ from `theirs`. Without the lower ones, this node would seem to have
+/// removed the writes that it lacks.
+pub(super) fn clock_beyond(theirs: &Clock, cx: &Context<'_>) -> Vec<ClockEntry> {
+    let lowers = !cx.config.planted(Mutant::DifferenceOnlyRaises);
+    let rows = cx.state.clock.differences(theirs).filter(|(_, ours, theirs)| lowers || ours > theirs);
+    Vec::from_iter(rows.map(|(slot, seq, _)| {
+        let (head_seq, head) = cx.state.head(slot);
+        ClockEntry { slot, seq, head_seq, head }
+    }))
+}
 
-    /// Looks for a rollback and for a fork. In a fork, this node and the peer have the same seq for a replica, but
-    /// different hashes.
-    pub(in crate::engine) fn check_asked_clock(&mut self, peer: NodeId, asked: &AskedClock, now: Now) {
-        for (slot, seq) in Vec::from_iter(asked.clock.above(&self.state.clock)) {
-            self.check_own_replica(peer, slot, seq, now);
+/// Looks for a rollback and for a fork. In a fork, this node and the peer have the same seq for a replica, but
+/// different hashes.
+pub(super) fn check_asked_clock(peer: NodeId, asked: &AskedClock, cx: &mut Context<'_>) {
+    for (slot, seq) in Vec::from_iter(asked.clock.above(&cx.state.clock)) {
+        check_own_replica(peer, slot, seq, cx);
+    }
+    for &(slot, head) in &asked.heads {
+        let seq = asked.clock.get(slot);
+        if seq == cx.state.clock.get(slot) && short_head(slot, cx).is_some_and(|ours| ours != head) {
+            cx.fences.freeze(slot);
+            cx.out.raise(Incident::Forked { replica: cx.state.replica_table.id(slot).into(), seq }, cx.now);
         }
-        for &(slot, head) in &asked.heads {
-            let seq = asked.clock.get(slot);
-            if seq == self.state.clock.get(slot) && self.short_head(slot).is_some_and(|ours| ours != head) {
-                self.frozen.insert(slot, ());
-                self.raise(Incident::Forked { replica: self.state.replica_table.id(slot).into(), seq }, now);
-            }
+    }
+}
+
+/// `None` if the chain does not reach the replica's seq in the clock.
+fn short_head(slot: Slot, cx: &Context<'_>) -> Option<[u8; 8]> {
+    let (seq, head) = cx.state.head(slot);
+    head.first_chunk().copied().filter(|_| seq > 0 && seq == cx.state.clock.get(slot))
+}
+
+/// Checks if the peer has ops of this node that are missing here. If so, this disk was rolled back or copied.
+pub(in crate::engine) fn check_own_replica(peer: NodeId, slot: Slot, theirs: u64, cx: &mut Context<'_>) {
+    let replica: ReplicaId = *cx.state.replica_table.id(slot);
+    let ours = cx.state.clock.get(slot);
+    if replica.node == cx.own.id.node && theirs > ours && !cx.config.rebuilt {
+        let text = (&replica).into();
+        if !cx.out.has_incident(|incident| matches!(incident, Incident::RolledBack { replica, .. } if *replica == text))
+        {
+            cx.out.raise(Incident::RolledBack { replica: text, ours, theirs, peer: peer.into() }, cx.now);
         }
     }
+}
 
-    /// `None` if the chain does not reach the replica's seq in the clock.
-    fn short_head(&self, slot: Slot) -> Option<[u8; 8]> {
-        let (seq, head) = self.state.head(slot);
-        head.first_chunk().copied().filter(|_| seq > 0 && seq == self.state.clock.get(slot))
+/// Raises an incident if two processes write as this node. An op reveals a second process if it comes from another
+/// replica of this node and was written after this process started. An earlier run of this node cannot have written
+/// such an op.
+pub(in crate::engine) fn check_twin(replica: Slot, latest_ms: u64, cx: &mut Context<'_>) {
+    let id = *cx.state.replica_table.id(replica);
+    let since_start = latest_ms > cx.own.started_ms + cx.config.max_clock_skew_ms;
+    if id.node == cx.own.id.node && replica != cx.own.slot && since_start {
+        cx.out.raise(Incident::Cloned { replica: (&id).into() }, cx.now);
     }
 }

@@ -12,11 +12,14 @@
 
 use std::collections::BTreeMap;
 
+use super::asked::{asked_clock, check_asked_clock};
 use super::compare::Repair;
+use super::puller::Puller;
 use crate::clock::{Clock, NodeId};
+use crate::engine::context::Context;
 use crate::engine::fingerprint::{SHARDS, Shards};
 use crate::engine::message::{AskedClock, Message};
-use crate::engine::{Incident, Mutant, Now, Replica};
+use crate::engine::{Incident, Mutant, Now};
 
 /// The maximum number of peers to ask when a digest differs.
 const ASKED_MAX: usize = 8;
@@ -84,20 +87,20 @@ impl Checker {
     }
 }
 
-impl Replica {
+impl Checker {
     /// Begins or ends a round if it is time.
-    pub(in crate::engine) fn check_if_due(&mut self, now: Now) {
-        match &self.checker.round {
-            Some(round) if now.mono_ms() >= round.since_ms + PATIENCE_MS => self.evaluate_round(now),
+    pub(super) fn check_if_due(&mut self, puller: &mut Puller, cx: &mut Context<'_>) {
+        match &self.round {
+            Some(round) if cx.now.mono_ms() >= round.since_ms + PATIENCE_MS => self.evaluate_round(puller, cx),
             // A node without the data has nothing to check, and needs its link for the catch-up.
-            None if !self.has_data() && self.puller.is_running() => {}
-            None if now.mono_ms() >= self.checker.due_ms => {
-                self.checker.due_ms = now.mono_ms() + self.config.limits.self_check_ms;
-                let peers: Vec<NodeId> = self.neighbours().collect();
-                let next = peers.iter().find(|peer| self.checker.last.is_none_or(|last| **peer > last));
+            None if !cx.membership.has_data() && puller.is_running() => {}
+            None if cx.now.mono_ms() >= self.due_ms => {
+                self.due_ms = cx.now.mono_ms() + cx.config.limits.self_check_ms;
+                let peers: Vec<NodeId> = cx.peers.neighbours().collect();
+                let next = peers.iter().find(|peer| self.last.is_none_or(|last| **peer > last));
                 if let Some(peer) = next.or(peers.first()).copied() {
-                    self.checker.last = Some(peer);
-                    self.begin_round(vec![peer], false, now);
+                    self.last = Some(peer);
+                    self.begin_round(vec![peer], false, cx);
                 }
             }
             _ => {}
@@ -105,86 +108,74 @@ impl Replica {
     }
 
     /// Handles a peer that has the same clock but a different state.
-    pub(in crate::engine) fn on_diverged(&mut self, peer: NodeId, now: Now) {
-        self.raise(Incident::Diverged { peer: peer.into() }, now);
-        self.ask_everyone(now);
+    pub(super) fn on_diverged(&mut self, peer: NodeId, puller: &Puller, cx: &mut Context<'_>) {
+        cx.out.raise(Incident::Diverged { peer: peer.into() }, cx.now);
+        self.ask_everyone(puller, cx);
     }
 
     /// Starts the next check at once, to find out if a repair helped.
-    pub(in crate::engine) fn check_again(&mut self, now: Now) {
-        self.checker.due_ms = now.mono_ms();
+    pub(super) fn check_again(&mut self, now: Now) {
+        self.due_ms = now.mono_ms();
     }
 
-    fn ask_everyone(&mut self, now: Now) {
-        let asks_already = self.checker.round.as_ref().is_some_and(|round| round.everyone);
-        if !asks_already && !self.puller.is_repairing() && now.mono_ms() >= self.checker.not_before_ms {
-            let peers = self.neighbours().take(ASKED_MAX).collect();
-            self.begin_round(peers, true, now);
+    fn ask_everyone(&mut self, puller: &Puller, cx: &mut Context<'_>) {
+        let asks_already = self.round.as_ref().is_some_and(|round| round.everyone);
+        if !asks_already && !puller.is_repairing() && cx.now.mono_ms() >= self.not_before_ms {
+            let peers = cx.peers.neighbours().take(ASKED_MAX).collect();
+            self.begin_round(peers, true, cx);
         }
     }
 
-    fn begin_round(&mut self, peers: Vec<NodeId>, everyone: bool, now: Now) {
-        self.flush_group(now);
-        let mut round = Round { since_ms: now.mono_ms(), everyone, ..Round::default() };
+    fn begin_round(&mut self, peers: Vec<NodeId>, everyone: bool, cx: &mut Context<'_>) {
+        cx.flush_group();
+        let mut round = Round { since_ms: cx.now.mono_ms(), everyone, ..Round::default() };
         for peer in peers {
-            self.checker.next_session += 1;
-            let session = self.checker.next_session;
+            self.next_session += 1;
+            let session = self.next_session;
             round.asked.insert(peer, session);
-            let clock = self.asked_clock(everyone);
-            self.send(peer, &Message::Check { session, clock });
+            let clock = asked_clock(everyone, cx);
+            cx.send(peer, &Message::Check { session, clock });
         }
-        self.tally.checks += 1;
-        self.checker.round = Some(round);
+        cx.out.tally.checks += 1;
+        self.round = Some(round);
     }
 
-    pub(in crate::engine) fn on_check(&mut self, peer: NodeId, session: u64, clock: &AskedClock, now: Now) {
-        self.flush_group(now);
-        self.check_asked_clock(peer, clock, now);
-        let mut meet = clock.clock.clone();
-        meet.meet(&self.state.clock);
-        let touched = self.touched_above(&meet);
-        let shard_digests = self.state.shard_digests().into_iter().enumerate();
-        let shard_digests = shard_digests.filter(|(shard, _)| !touched.contains(*shard)).map(|(_, sum)| sum).collect();
-        let (clock, floor) = (self.state.clock.clone(), self.state.floor.clone());
-        self.send(peer, &Message::ShardDigests { session, clock, floor, touched, shard_digests });
-    }
-
-    fn touched_above(&self, meet: &Clock) -> Shards {
-        if self.config.hooks.planted(Mutant::TouchedCompared) {
-            return Shards::none();
-        }
-        self.state.shards_above(meet)
-    }
-
-    pub(in crate::engine) fn on_shard_digests(&mut self, peer: NodeId, session: u64, said: ShardDigests, now: Now) {
-        let expected = self.checker.round.as_ref().is_some_and(|round| round.asked.get(&peer) == Some(&session));
+    pub(super) fn on_shard_digests(
+        &mut self,
+        peer: NodeId,
+        session: u64,
+        theirs: ShardDigests,
+        puller: &mut Puller,
+        cx: &mut Context<'_>,
+    ) {
+        let expected = self.round.as_ref().is_some_and(|round| round.asked.get(&peer) == Some(&session));
         if !expected {
             return;
         }
-        self.flush_group(now);
-        let mut meet = self.state.clock.clone();
-        meet.meet(&said.clock);
+        cx.flush_group();
+        let mut meet = cx.state.clock.clone();
+        meet.meet(&theirs.clock);
         // If the meet does not cover both floors, one side may have deleted removal records above the meet. Without
         // these records, this node cannot tell which shards changed.
-        let comparable = if meet.covers_all(&said.floor) && meet.covers_all(&self.state.floor) {
-            let touched = self.touched_above(&meet);
-            (0..SHARDS).filter(|shard| !touched.contains(*shard) && !said.touched.contains(*shard)).collect()
+        let comparable = if meet.covers_all(&theirs.floor) && meet.covers_all(&cx.state.floor) {
+            let touched = touched_above(&meet, cx);
+            (0..SHARDS).filter(|shard| !touched.contains(*shard) && !theirs.touched.contains(*shard)).collect()
         } else {
             Shards::none()
         };
-        let mut theirs = vec![0; SHARDS];
-        let untouched = (0..SHARDS).filter(|shard| !said.touched.contains(*shard));
-        untouched.zip(said.shard_digests).for_each(|(shard, sum)| theirs[shard] = sum);
-        let answer = Answer { comparable, theirs, ours: self.state.shard_digests() };
-        let Some(round) = &mut self.checker.round else { return };
+        let mut sums = vec![0; SHARDS];
+        let untouched = (0..SHARDS).filter(|shard| !theirs.touched.contains(*shard));
+        untouched.zip(theirs.shard_digests).for_each(|(shard, sum)| sums[shard] = sum);
+        let answer = Answer { comparable, theirs: sums, ours: cx.state.shard_digests() };
+        let Some(round) = &mut self.round else { return };
         round.answers.insert(peer, answer);
         if round.answers.len() == round.asked.len() {
-            self.evaluate_round(now);
+            self.evaluate_round(puller, cx);
         }
     }
 
-    fn evaluate_round(&mut self, now: Now) {
-        let Some(round) = self.checker.round.take() else { return };
+    fn evaluate_round(&mut self, puller: &mut Puller, cx: &mut Context<'_>) {
+        let Some(round) = self.round.take() else { return };
         let differing: Vec<NodeId> = round
             .answers
             .iter()
@@ -192,26 +183,26 @@ impl Replica {
             .map(|(peer, _)| *peer)
             .collect();
         for peer in &differing {
-            self.raise(Incident::Diverged { peer: (*peer).into() }, now);
+            cx.out.raise(Incident::Diverged { peer: (*peer).into() }, cx.now);
         }
         if differing.is_empty() {
-            self.checker.repairs = 0;
+            self.repairs = 0;
         } else if !round.everyone {
-            self.ask_everyone(now);
-        } else if let Some((peer, shards, how)) = self.verdict(&round)
-            && !self.config.hooks.planted(Mutant::NeverMended)
+            self.ask_everyone(puller, cx);
+        } else if let Some((peer, shards, how)) = self.verdict(&round, cx)
+            && !cx.config.planted(Mutant::NeverMended)
         {
-            let pause_ms = (PAUSE_MS << self.checker.repairs.min(16)).min(PAUSE_MS_MAX);
-            self.checker.repairs += 1;
-            self.checker.not_before_ms = now.mono_ms() + pause_ms;
-            self.want_repair(peer, shards, how, now);
+            let pause_ms = (PAUSE_MS << self.repairs.min(16)).min(PAUSE_MS_MAX);
+            self.repairs += 1;
+            self.not_before_ms = cx.now.mono_ms() + pause_ms;
+            puller.want_repair(peer, shards, how, cx);
         }
     }
 
     /// The peer to take entries from, and the shards to repair. `None` if this node agrees with the majority
     /// everywhere.
-    fn verdict(&self, round: &Round) -> Option<(NodeId, Shards, Repair)> {
-        let now = self.state.shard_digests();
+    fn verdict(&self, round: &Round, cx: &Context<'_>) -> Option<(NodeId, Shards, Repair)> {
+        let now = cx.state.shard_digests();
         let (mut wrong, mut unknown): (BTreeMap<NodeId, Vec<usize>>, BTreeMap<NodeId, Vec<usize>>) = Default::default();
         let mut shards: Vec<usize> = round.answers.values().flat_map(Answer::differs).collect();
         shards.sort_unstable();
@@ -240,4 +231,23 @@ impl Replica {
         let plan = |how| move |(peer, shards): (NodeId, Vec<usize>)| (peer, shards.into_iter().collect(), how);
         most(wrong).map(plan(Repair::Take)).or_else(|| most(unknown).map(plan(Repair::Union)))
     }
+}
+
+pub(super) fn on_check(peer: NodeId, session: u64, clock: &AskedClock, cx: &mut Context<'_>) {
+    cx.flush_group();
+    check_asked_clock(peer, clock, cx);
+    let mut meet = clock.clock.clone();
+    meet.meet(&cx.state.clock);
+    let touched = touched_above(&meet, cx);
+    let shard_digests = cx.state.shard_digests().into_iter().enumerate();
+    let shard_digests = shard_digests.filter(|(shard, _)| !touched.contains(*shard)).map(|(_, sum)| sum).collect();
+    let (clock, floor) = (cx.state.clock.clone(), cx.state.floor.clone());
+    cx.send(peer, &Message::ShardDigests { session, clock, floor, touched, shard_digests });
+}
+
+fn touched_above(meet: &Clock, cx: &Context<'_>) -> Shards {
+    if cx.config.planted(Mutant::TouchedCompared) {
+        return Shards::none();
+    }
+    cx.state.shards_above(meet)
 }

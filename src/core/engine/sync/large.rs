@@ -12,14 +12,16 @@ use std::collections::VecDeque;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::chunk::write_cell;
+use super::puller::Puller;
 use super::reuse::KEPT_MS;
 use crate::clock::{Clock, Dot, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::{DecodeError, Reader, Writer};
 use crate::document::{CellRef, EntryRef};
+use crate::engine::Now;
+use crate::engine::context::Context;
 use crate::engine::message::{Message, Piece};
 use crate::engine::state::StagedEntry;
-use crate::engine::{Now, Replica};
 
 /// Up to this size, the ids and the headers of pieces are not worth their bytes.
 const WHOLE_BYTES: usize = 4 << 10;
@@ -109,49 +111,49 @@ impl Unfinished {
     }
 }
 
-impl Replica {
+impl Puller {
     /// A piece counts as a chunk of its session. `position`: its index, and the estimated size of the later chunks.
-    pub(in crate::engine) fn on_sync_piece(
+    pub(super) fn on_sync_piece(
         &mut self,
         peer: NodeId,
         session: u64,
         position: (u32, u64),
         piece: Piece,
         body: &[u8],
-        now: Now,
+        cx: &mut Context<'_>,
     ) -> Result<(), DecodeError> {
         let (index, left_bytes) = position;
         if !self.pull_mut(peer, session).is_some_and(|pull| pull.accept_chunk(index, body.len())) {
             return Ok(());
         }
-        let mut bytes = self.puller.unfinished.take(piece.cell);
+        let mut bytes = self.unfinished.take(piece.cell);
         if body.is_empty() || piece.offset > bytes.len() || left_bytes == 0 && !piece.is_last {
-            return Err(self.on_bad_chunk(DecodeError::Bounds("a piece of a cell")));
+            return Err(self.on_bad_chunk(DecodeError::Bounds("a piece of a cell"), cx));
         }
         bytes.extend_from_slice(body.get(bytes.len() - piece.offset..).unwrap_or_default());
         if piece.is_last {
-            self.stage_large(piece.cell, &bytes).map_err(|error| self.on_bad_chunk(error))?;
-            self.on_chunk_staged(left_bytes, 0, now);
+            self.stage_large(piece.cell, &bytes, cx).map_err(|error| self.on_bad_chunk(error, cx))?;
+            self.on_chunk_staged(left_bytes, 0, cx);
             return Ok(());
         }
         let have = bytes.len();
-        self.puller.unfinished.keep(piece.cell, bytes, now);
+        self.unfinished.keep(piece.cell, bytes, cx.now);
         let ahead = have - piece.offset - body.len();
         if ahead > 0 {
-            self.send(peer, &Message::SyncSkip { session, cell: piece.cell, have });
+            cx.send(peer, &Message::SyncSkip { session, cell: piece.cell, have });
         }
-        self.on_chunk_staged(left_bytes.saturating_sub(ahead as u64).max(1), have, now);
+        self.on_chunk_staged(left_bytes.saturating_sub(ahead as u64).max(1), have, cx);
         Ok(())
     }
 
-    fn stage_large(&mut self, hash: u128, bytes: &[u8]) -> Result<(), DecodeError> {
+    fn stage_large(&mut self, hash: u128, bytes: &[u8], cx: &mut Context<'_>) -> Result<(), DecodeError> {
         if xxh3_128(bytes) != hash {
             return Err(DecodeError::Bounds("the hash of a cell"));
         }
         let (mut r, mut slots) = (Reader::new(bytes), Vec::new());
         for _ in 0..r.count(ReplicaId::LEN)? {
             let id = ReplicaId::from_bytes(&r.array()?);
-            slots.push(self.state.intern(id).ok_or(DecodeError::Bounds("the number of replicas"))?);
+            slots.push(cx.state.intern(id).ok_or(DecodeError::Bounds("the number of replicas"))?);
         }
         self.stage_cells(r.rest(), &PeerSlots::from_iter(slots))
     }

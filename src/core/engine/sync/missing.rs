@@ -2,54 +2,59 @@
 //!
 //! A report overtakes the batches that wait for a busy link. A catch-up would send their ops a second time.
 
+use super::puller::Puller;
 use crate::clock::{Dot, NodeId};
+use crate::engine::context::Context;
 use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::members::peer::Peer;
-use crate::engine::{LinkId, Mutant, Now, Replica};
+use crate::engine::{LinkId, Mutant};
 
 /// A link counts as busy for this long after its last backlog, in ms. That covers a lost packet on a slow link.
 const BUSY_MS: u64 = 2_000;
 /// The time to wait for ops of a third node that a busy link may forward, in ms.
 const FORWARDED_MS: u64 = 30_000;
 
-impl Replica {
-    pub(in crate::engine) fn on_backlog(&mut self, peer: NodeId, link: LinkId, now: Now) {
-        let Some(record) = self.peers.get_mut(&peer) else { return };
+impl Puller {
+    pub(super) fn on_backlog(&mut self, peer: NodeId, link: LinkId, cx: &mut Context<'_>) {
+        let Some(record) = cx.peers.get_mut(&peer) else { return };
         let Some(link) = record.link.as_mut().filter(|open| open.id == link && open.established) else { return };
-        link.backlog_until_ms = now.mono_ms() + BUSY_MS;
-        record.heard_ms = now.mono_ms();
+        link.backlog_until_ms = cx.now.mono_ms() + BUSY_MS;
+        record.heard_ms = cx.now.mono_ms();
         // If a link suddenly gets slower, heartbeats wait behind the data that is already in the network.
-        if now.mono_ms() > record.detector.last_heard_ms() + HEARTBEAT_MS {
-            record.detector.heartbeat(now.mono_ms());
+        if cx.now.mono_ms() > record.detector.last_heard_ms() + HEARTBEAT_MS {
+            record.detector.heartbeat(cx.now.mono_ms());
         }
-        self.puller.on_backlog(peer, self.data.is_set, now);
+        self.wait_for_backlog(peer, cx.membership.has_data(), cx.now);
     }
 
     /// Pulls ops that a peer reported a second ago, unless they are on their way.
-    pub(in crate::engine) fn ask_for_missing(&mut self, now: Now) {
-        if self.config.hooks.planted(Mutant::NeverAskedAgain) {
+    pub(super) fn ask_for_missing(&mut self, cx: &mut Context<'_>) {
+        if cx.config.planted(Mutant::NeverAskedAgain) {
             return;
         }
-        let is_busy = |peer: &Peer| peer.established().is_some_and(|link| now.mono_ms() < link.backlog_until_ms);
-        let mut expected = self.state.clock.clone();
-        for author in self.peers.values().filter(|peer| is_busy(peer)).filter_map(|peer| peer.replica) {
-            self.state.replica_table.slot(&author).into_iter().for_each(|slot| expected.set(slot, Dot::SEQ_MAX));
+        let is_busy = |peer: &Peer| peer.established().is_some_and(|link| cx.now.mono_ms() < link.backlog_until_ms);
+        let mut expected = cx.state.clock.clone();
+        for author in cx.peers.values().filter(|peer| is_busy(peer)).filter_map(|peer| peer.replica) {
+            cx.state.replica_table.slot(&author).into_iter().for_each(|slot| expected.set(slot, Dot::SEQ_MAX));
         }
         let mut wanted = Vec::new();
-        for (id, peer) in &mut self.peers {
+        for (id, peer) in cx.peers.iter_mut() {
             let Some((since_ms, mark)) = &peer.missing else { continue };
-            let wait_ms =
-                if self.tree.is_some() && is_busy(peer) { FORWARDED_MS } else { self.config.limits.missing_ms };
+            let wait_ms = if cx.membership.tree().is_some() && is_busy(peer) {
+                FORWARDED_MS
+            } else {
+                cx.config.limits.missing_ms
+            };
             // If expected ops do not come, the next heartbeat of the peer marks them again.
             if expected.covers_all(mark) {
                 peer.missing = None;
-            } else if now.mono_ms() >= since_ms + wait_ms {
+            } else if cx.now.mono_ms() >= since_ms + wait_ms {
                 peer.missing = None;
                 wanted.push(*id);
             }
         }
         for peer in wanted {
-            self.want_pull(peer, now);
+            self.want_pull(peer, cx);
         }
     }
 }

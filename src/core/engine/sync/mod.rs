@@ -2,6 +2,7 @@
 //!
 //! | | |
 //! |---|---|
+//! | `synchronizer` | owns the parts below, and routes their messages |
 //! | [`pull`], [`serve`] | the two sides of a catch-up |
 //! | [`missing`], [`puller`], [`pace`] | when a catch-up runs, with which peer, and how fast |
 //! | [`source`], [`chunk`], [`staged`] | its cells: at the sender, on the link, and at the receiver |
@@ -27,8 +28,11 @@ pub(crate) mod reuse;
 pub(crate) mod serve;
 pub(crate) mod source;
 pub(crate) mod staged;
+mod synchronizer;
 
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
 mod thin_tests;
+
+pub use synchronizer::Synchronizer;

@@ -10,19 +10,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use super::asked::{asked_clock, check_own_replica, check_twin};
 use super::chunk::read_cells;
-use super::compare::{Repair, Scope};
+use super::compare::Repair;
+use super::compare::Scope;
 use super::iblt::Decoder;
 use super::pace::Arrived;
+use super::puller::Puller;
 use super::staged::Staged;
 use crate::clock::{Clock, Dot, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::DecodeError;
+use crate::engine::context::Context;
 use crate::engine::disk::journal::Change;
 use crate::engine::fingerprint::Shards;
-use crate::engine::members::peer::Peer;
 use crate::engine::message::{ClockEntry, Goal, Message, Mode};
-use crate::engine::{Event, LinkId, Mutant, Now, Replica};
+use crate::engine::{Event, LinkId, Mutant, Now};
 
 /// The purpose of a session.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,6 +94,17 @@ pub(in crate::engine) struct Start {
     pub floor: Clock,
 }
 
+/// A session has changed the state. The next one starts when the replica has dealt with that.
+#[derive(Debug)]
+pub(in crate::engine) enum Finished {
+    CatchUp {
+        /// The peer had the data of the cluster.
+        has_data: bool,
+        event: Box<Event>,
+    },
+    Repair,
+}
+
 impl Aim {
     /// The shards to repair.
     fn shards(&self) -> Option<&Shards> {
@@ -121,47 +135,47 @@ impl Pull {
     }
 }
 
-impl Replica {
-    pub(in crate::engine) fn start_pull(&mut self, now: Now) {
+impl Puller {
+    pub(super) fn start_pull(&mut self, cx: &mut Context<'_>) {
         // A session that waits for its link does not hold up others.
-        if self.puller.is_running() || now.mono_ms() < self.puller.paused_until_ms {
+        if self.is_running() || cx.now.mono_ms() < self.paused_until_ms {
             return;
         }
-        while let Some((peer, aim)) = self.puller.next() {
-            let established = self.peers.get(&peer).and_then(|peer| Some((peer.established()?.id, peer.replica)));
+        while let Some((peer, aim)) = self.next() {
+            let established = cx.peers.get(&peer).and_then(|peer| Some((peer.established()?.id, peer.replica)));
             let Some((link, replica)) = established else { continue };
-            self.flush_group(now);
+            cx.flush_group();
             let is_same = |pull: &Pull| pull.peer == peer && pull.replica == replica && pull.resumable();
-            let (goal, pull) = match self.puller.current.take_if(|pull| aim == Aim::CatchUp && is_same(pull)) {
+            let (goal, pull) = match self.current.take_if(|pull| aim == Aim::CatchUp && is_same(pull)) {
                 Some(pull) => (
                     Goal::Resume { chunk: pull.chunks },
-                    Pull { link: Some(link), touched_ms: now.mono_ms(), phase: Phase::receiving(now), ..pull },
+                    Pull { link: Some(link), touched_ms: cx.now.mono_ms(), phase: Phase::receiving(cx.now), ..pull },
                 ),
                 None => {
-                    self.abandon_pull(now);
-                    let catch_up = Goal::CatchUp { kept_until: self.puller.kept.cells.last().cloned() };
-                    (aim.shards().cloned().map_or(catch_up, Goal::Repair), self.new_pull(peer, aim, replica, link, now))
+                    self.abandon_pull(cx);
+                    let catch_up = Goal::CatchUp { kept_until: self.kept.cells.last().cloned() };
+                    (aim.shards().cloned().map_or(catch_up, Goal::Repair), self.new_pull(peer, aim, replica, link, cx))
                 }
             };
-            let message = Message::SyncRequest { session: pull.session, goal, clock: self.asked_clock(false) };
-            self.puller.current = Some(pull);
-            self.tally.pulls += 1;
-            self.send(peer, &message);
+            let message = Message::SyncRequest { session: pull.session, goal, clock: asked_clock(false, cx) };
+            self.current = Some(pull);
+            cx.out.tally.pulls += 1;
+            cx.send(peer, &message);
             return;
         }
     }
 
-    fn new_pull(&mut self, peer: NodeId, aim: Aim, replica: Option<ReplicaId>, link: LinkId, now: Now) -> Pull {
-        self.puller.next_session = self.puller.next_session.wrapping_add(1);
+    fn new_pull(&mut self, peer: NodeId, aim: Aim, replica: Option<ReplicaId>, link: LinkId, cx: &Context<'_>) -> Pull {
+        self.next_session = self.next_session.wrapping_add(1);
         Pull {
             peer,
-            has_kept: aim == Aim::CatchUp && self.puller.kept.cells.len() > 0,
+            has_kept: aim == Aim::CatchUp && self.kept.cells.len() > 0,
             aim,
             replica,
             link: Some(link),
-            has_data: self.peers.get(&peer).and_then(Peer::established).is_some_and(|link| link.has_data),
-            session: self.puller.next_session,
-            asked: self.state.clock.clone(),
+            has_data: cx.peers.established(&peer).is_some_and(|link| link.has_data),
+            session: self.next_session,
+            asked: cx.state.clock.clone(),
             start: None,
             latest: HybridTime(0),
             phase: Phase::Asked,
@@ -171,36 +185,36 @@ impl Replica {
             begun_bytes: 0,
             chunks: 0,
             left_bytes: None,
-            started_ms: now.mono_ms(),
-            touched_ms: now.mono_ms(),
+            started_ms: cx.now.mono_ms(),
+            touched_ms: cx.now.mono_ms(),
         }
     }
 
     /// The current session, if it has this peer and this number.
-    pub(in crate::engine) fn pull_mut(&mut self, peer: NodeId, session: u64) -> Option<&mut Pull> {
-        self.puller.current.as_mut().filter(|pull| pull.peer == peer && pull.session == session)
+    pub(super) fn pull_mut(&mut self, peer: NodeId, session: u64) -> Option<&mut Pull> {
+        self.current.as_mut().filter(|pull| pull.peer == peer && pull.session == session)
     }
 
-    pub(in crate::engine) fn on_sync_start(
+    pub(super) fn on_sync_start(
         &mut self,
         peer: NodeId,
         session: u64,
         mode: Mode,
         entries: &[ClockEntry],
         floor: Clock,
-        now: Now,
+        cx: &mut Context<'_>,
     ) {
         for entry in entries {
-            self.check_own_replica(peer, entry.slot, entry.seq, now);
+            check_own_replica(peer, entry.slot, entry.seq, cx);
         }
-        let present = self.config.hooks.planted(Mutant::DifferenceFromPresent).then(|| self.state.clock.clone());
-        let whole = self.config.hooks.planted(Mutant::PartialTakenForWhole);
+        let present = cx.config.planted(Mutant::DifferenceFromPresent).then(|| cx.state.clock.clone());
+        let whole = cx.config.planted(Mutant::PartialTakenForWhole);
         let Some(pull) = self.pull_mut(peer, session).filter(|pull| pull.start.is_none()) else { return };
         // An op that has arrived since the request must not count as one that the sender has removed.
         let mut clock = present.unwrap_or_else(|| pull.asked.clone());
         entries.iter().for_each(|entry| clock.set(entry.slot, entry.seq));
         let complete = mode == Mode::Complete || whole;
-        pull.touched_ms = now.mono_ms();
+        pull.touched_ms = cx.now.mono_ms();
         if mode == Mode::Compare {
             let mut meet = pull.asked.clone();
             meet.meet(&clock);
@@ -210,27 +224,27 @@ impl Replica {
             pull.compared = Some((scope, BTreeSet::new()));
         }
         pull.start = Some(Start { complete, clock, heads: entries.to_vec(), floor });
-        self.tally.pulls_full += u64::from(mode != Mode::Incremental || whole);
-        if self.puller.current.as_ref().is_some_and(|pull| self.is_barred(pull)) {
-            self.abandon_pull(now);
-            self.start_pull(now);
+        cx.out.tally.pulls_full += u64::from(mode != Mode::Incremental || whole);
+        if self.current.as_ref().is_some_and(|pull| is_barred(pull, cx)) {
+            self.abandon_pull(cx);
+            self.start_pull(cx);
             return;
         }
-        let Some(pull) = &mut self.puller.current else { return };
+        let Some(pull) = &mut self.current else { return };
         match &pull.compared {
-            Some((scope, _)) => pull.phase = Phase::Reconciling(Decoder::new(self.state.items(scope))),
-            None => pull.expect_cells(now),
+            Some((scope, _)) => pull.phase = Phase::Reconciling(Decoder::new(cx.state.items(scope))),
+            None => pull.expect_cells(cx.now),
         }
     }
 
-    pub(in crate::engine) fn on_sync_chunk(
+    pub(super) fn on_sync_chunk(
         &mut self,
         peer: NodeId,
         session: u64,
         (index, left_bytes): (u32, u64),
         body: &[u8],
         table: &PeerSlots,
-        now: Now,
+        cx: &mut Context<'_>,
     ) -> Result<(), DecodeError> {
         if !self.pull_mut(peer, session).is_some_and(|pull| pull.accept_chunk(index, body.len())) {
             return Ok(());
@@ -239,14 +253,14 @@ impl Replica {
         if body.is_empty() && left_bytes > 0 {
             return Err(DecodeError::Bounds("the cells of a chunk"));
         }
-        self.stage_cells(body, table).map_err(|error| self.on_bad_chunk(error))?;
-        self.on_chunk_staged(left_bytes, 0, now);
+        self.stage_cells(body, table).map_err(|error| self.on_bad_chunk(error, cx))?;
+        self.on_chunk_staged(left_bytes, 0, cx);
         Ok(())
     }
 
     /// Checks the cells now, so that the join at the end cannot fail half-way.
     pub(super) fn stage_cells(&mut self, cells: &[u8], table: &PeerSlots) -> Result<(), DecodeError> {
-        let Some(pull) = &mut self.puller.current else { return Ok(()) };
+        let Some(pull) = &mut self.current else { return Ok(()) };
         read_cells(cells, table).try_for_each(|cell| {
             let (document, cell) = cell?;
             if pull.staged.push(document, &cell) { Ok(()) } else { Err(DecodeError::Bounds("the order of cells")) }
@@ -254,152 +268,143 @@ impl Replica {
     }
 
     /// Ends the current session, and keeps none of its cells.
-    pub(super) fn on_bad_chunk(&mut self, error: DecodeError) -> DecodeError {
-        self.puller.current = None;
-        self.tally.pulls_broken += 1;
+    pub(super) fn on_bad_chunk(&mut self, error: DecodeError, cx: &mut Context<'_>) -> DecodeError {
+        self.current = None;
+        cx.out.tally.pulls_broken += 1;
         error
     }
 
     /// Acknowledges the latest chunk, or ends the session. `begun_bytes`: the size of a cell that is not whole yet.
-    pub(super) fn on_chunk_staged(&mut self, left_bytes: u64, begun_bytes: usize, now: Now) {
-        let Some(pull) = &mut self.puller.current else { return };
+    pub(super) fn on_chunk_staged(&mut self, left_bytes: u64, begun_bytes: usize, cx: &mut Context<'_>) {
+        let Some(pull) = &mut self.current else { return };
         pull.chunks += 1;
-        (pull.left_bytes, pull.begun_bytes, pull.touched_ms) = (Some(left_bytes), begun_bytes, now.mono_ms());
+        (pull.left_bytes, pull.begun_bytes, pull.touched_ms) = (Some(left_bytes), begun_bytes, cx.now.mono_ms());
         let (peer, session, next) = (pull.peer, pull.session, pull.chunks);
-        let bytes = pull.staged.bytes() + pull.reused.bytes() + self.puller.unfinished.bytes();
-        let (staged_bytes_max, is_last) = (self.config.limits.staged_bytes, left_bytes == 0);
+        let bytes = pull.staged.bytes() + pull.reused.bytes() + self.unfinished.bytes();
+        let (staged_bytes_max, is_last) = (cx.config.limits.staged_bytes, left_bytes == 0);
         if bytes > staged_bytes_max {
-            return self.on_pull_too_large(peer, left_bytes.saturating_add(bytes as u64), now);
+            return self.on_pull_too_large(peer, left_bytes.saturating_add(bytes as u64), cx);
         }
-        if bytes + self.puller.kept.cells.bytes() > staged_bytes_max {
-            self.puller.kept.cells = Staged::default();
+        if bytes + self.kept.cells.bytes() > staged_bytes_max {
+            self.kept.cells = Staged::default();
         }
-        self.puller.kept.symbols = 0;
-        if self.puller.gives_way(now) {
-            self.abandon_pull(now);
-            return self.start_pull(now);
+        self.kept.symbols = 0;
+        if self.gives_way(cx.now) {
+            self.abandon_pull(cx);
+            return self.start_pull(cx);
         }
-        self.send(peer, &Message::SyncAck { session, next });
-        if self.config.hooks.planted(Mutant::PagesBeforeClock)
-            && let Some(mut pull) = self.puller.current.take()
+        cx.send(peer, &Message::SyncAck { session, next });
+        if cx.config.planted(Mutant::PagesBeforeClock)
+            && let Some(mut pull) = self.current.take()
         {
             if let Some(start) = &pull.start {
-                self.join_staged(std::mem::take(&mut pull.staged), start);
+                join_staged(std::mem::take(&mut pull.staged), start, cx);
             }
-            self.puller.current = Some(pull);
+            self.current = Some(pull);
         }
-        if is_last && let Some(pull) = self.puller.current.take() {
-            self.finish_pull(pull, now);
+        if is_last && let Some(pull) = self.current.take() {
+            self.finish_pull(pull, cx);
         }
-    }
-
-    /// True if the sender's state contains batches that are quarantined here. A state cannot be joined in part.
-    fn is_barred(&self, pull: &Pull) -> bool {
-        pull.start.as_ref().is_some_and(|start| self.is_held_back(&pull.peer, &start.clock))
     }
 
     /// Joins everything in one atomic step: first the staged cells, then the clock, then the floor.
-    fn finish_pull(&mut self, pull: Pull, now: Now) {
-        self.puller.on_finished(pull.peer, now.mono_ms() < pull.started_ms + self.config.limits.session_stall_ms);
+    fn finish_pull(&mut self, pull: Pull, cx: &mut Context<'_>) {
+        self.on_finished(pull.peer, cx.now.mono_ms() < pull.started_ms + cx.config.limits.session_stall_ms);
         if let Aim::Repair(_, how) = pull.aim {
-            self.finish_repair(pull, how, now);
+            self.finish_repair(pull, how, cx);
             return;
         }
         // The sender may have been fenced since the session began.
-        if self.is_barred(&pull) {
-            self.tally.pulls_broken += 1;
-            self.start_pull(now);
+        if is_barred(&pull, cx) {
+            cx.out.tally.pulls_broken += 1;
+            self.start_pull(cx);
             return;
         }
         let Some(start) = &pull.start else { return };
-        self.flush_group(now);
+        cx.flush_group();
         let staged = pull.staged.merge(pull.reused);
         let (mut cells, bytes, compared) = (staged.len(), staged.bytes(), pull.compared.is_some());
         if start.complete || compared {
-            self.puller.lost_symbols = 0;
+            self.lost_symbols = 0;
         }
-        self.look_for_twins(&staged, start, now);
+        look_for_twins(&staged, start, cx);
         let sent = staged.cells().take_while(|_| compared).flat_map(|(_, cell)| cell.entries);
         let sent = sent.map(|staged| staged.entry.dot).collect();
-        self.join_staged(staged, start);
+        join_staged(staged, start, cx);
         if let Some((scope, dead)) = &pull.compared
-            && !self.config.hooks.planted(Mutant::ReconcileForgets)
+            && !cx.config.planted(Mutant::ReconcileForgets)
         {
-            cells += self.state.strike(scope, dead, false);
-            cells += self.state.strike_since(&pull.asked, &start.clock, &sent);
+            cells += cx.state.strike(scope, dead, false);
+            cells += cx.state.strike_since(&pull.asked, &start.clock, &sent);
         }
         for entry in &start.heads {
-            if start.clock.get(entry.slot) > self.state.clock.get(entry.slot) {
+            if start.clock.get(entry.slot) > cx.state.clock.get(entry.slot) {
                 let (last, head) = (Dot::new(entry.slot, start.clock.get(entry.slot)), (entry.head_seq, entry.head));
-                self.state.heads[entry.slot.index()] = head;
-                self.state.latest = self.state.latest.max(pull.latest);
-                self.state.journal.push(&Change::Joined { last, head, latest: pull.latest });
+                cx.state.heads[entry.slot.index()] = head;
+                cx.state.latest = cx.state.latest.max(pull.latest);
+                cx.state.journal.push(&Change::Joined { last, head, latest: pull.latest });
             }
         }
-        self.state.clock.join(&start.clock);
-        self.note_caught_up(now);
-        if self.config.hooks.planted(Mutant::ClockNotOfSnapshot)
-            && let Some(peer) = self.peers.get(&pull.peer)
+        cx.state.clock.join(&start.clock);
+        cx.arrivals.note_caught_up(&cx.state.clock, cx.now);
+        if cx.config.planted(Mutant::ClockNotOfSnapshot)
+            && let Some(peer) = cx.peers.get(&pull.peer)
         {
-            self.state.clock.join(&peer.durable);
+            cx.state.clock.join(&peer.durable);
         }
-        if !self.config.hooks.planted(Mutant::FloorStays) {
-            self.state.raise_floor(&start.floor);
+        if !cx.config.planted(Mutant::FloorStays) {
+            cx.state.raise_floor(&start.floor);
         }
-        self.forget_taken_quarantined();
-        self.persistence.touch();
-        self.met = true;
-        self.data.is_set |= pull.has_data;
-        self.salvaged.is_due = true;
-        self.tally.cells_pulled += cells as u64;
-        self.tally.bytes_pulled += bytes as u64;
-        self.unpark(now);
-        self.emit(Event::CaughtUp {
-            peer: pull.peer,
-            cells,
-            bytes,
-            complete: start.complete || compared,
-            took_ms: now.mono_ms().saturating_sub(pull.started_ms),
-        });
-        self.start_pull(now);
+        cx.fences.forget_covered(&cx.state.clock, cx.out);
+        cx.out.commit.touch();
+        cx.out.tally.cells_pulled += cells as u64;
+        cx.out.tally.bytes_pulled += bytes as u64;
+        let (complete, took_ms) = (start.complete || compared, cx.now.mono_ms().saturating_sub(pull.started_ms));
+        let event = Event::CaughtUp { peer: pull.peer, cells, bytes, complete, took_ms };
+        self.finished = Some(Finished::CatchUp { has_data: pull.has_data, event: event.into() });
     }
+}
 
-    /// Looks for ops that another process wrote with the identity of this node.
-    fn look_for_twins(&mut self, staged: &Staged, start: &Start, now: Now) {
-        let (node, own, clock) = (self.id.node, self.slot, &self.state.clock);
-        if !start.clock.above(clock).any(|(slot, _)| self.state.replica_table.id(slot).node == node && slot != own) {
-            return;
-        }
-        let mut latest: BTreeMap<Slot, u64> = BTreeMap::new();
-        let entries = staged.cells().flat_map(|(_, cell)| cell.entries).map(|staged| staged.entry);
-        for entry in entries.filter(|entry| !self.state.clock.covers(entry.dot) && !entry.at.is_raised()) {
-            let at = latest.entry(entry.dot.slot()).or_default();
-            *at = entry.at.ms().max(*at);
-        }
-        latest.into_iter().for_each(|(replica, at_ms)| self.check_twin(replica, at_ms, now));
+/// True if the sender's state contains batches that are quarantined here. A state cannot be joined in part.
+fn is_barred(pull: &Pull, cx: &Context<'_>) -> bool {
+    pull.start.as_ref().is_some_and(|start| cx.fences.is_held_back(&pull.peer, &start.clock, cx.state))
+}
+
+/// Looks for ops that another process wrote with the identity of this node.
+fn look_for_twins(staged: &Staged, start: &Start, cx: &mut Context<'_>) {
+    let (node, own, clock) = (cx.own.id.node, cx.own.slot, &cx.state.clock);
+    if !start.clock.above(clock).any(|(slot, _)| cx.state.replica_table.id(slot).node == node && slot != own) {
+        return;
     }
-
-    fn join_staged(&mut self, staged: Staged, start: &Start) {
-        let mut last = String::new();
-        staged.consume(|document, cells| {
-            self.join_unmentioned(&last, Some(document), start);
-            self.state.join_document(document, cells, &start.clock, start.complete);
-            document.clone_into(&mut last);
-        });
-        self.join_unmentioned(&last, None, start);
-        self.state.finish_join();
+    let mut latest: BTreeMap<Slot, u64> = BTreeMap::new();
+    let entries = staged.cells().flat_map(|(_, cell)| cell.entries).map(|staged| staged.entry);
+    for entry in entries.filter(|entry| !cx.state.clock.covers(entry.dot) && !entry.at.is_raised()) {
+        let at = latest.entry(entry.dot.slot()).or_default();
+        *at = entry.at.ms().max(*at);
     }
+    latest.into_iter().for_each(|(replica, at_ms)| check_twin(replica, at_ms, cx));
+}
 
-    /// Handles the local documents whose names lie between `after` and `before`. The peer did not send them. In a
-    /// complete catch-up, this means that the peer has no cells of them. So each is joined with an empty document.
-    fn join_unmentioned(&mut self, after: &str, before: Option<&str>, start: &Start) {
-        if !start.complete {
-            return;
-        }
-        let between = self.state.names_from(Bound::Excluded(after)).map(|(name, _)| name.clone());
-        let names: Vec<_> = between.take_while(|name| before.is_none_or(|before| &**name < before)).collect();
-        for name in names {
-            self.state.join_document(&name, &[], &start.clock, true);
-        }
+fn join_staged(staged: Staged, start: &Start, cx: &mut Context<'_>) {
+    let mut last = String::new();
+    staged.consume(|document, cells| {
+        join_unmentioned(&last, Some(document), start, cx);
+        cx.state.join_document(document, cells, &start.clock, start.complete);
+        document.clone_into(&mut last);
+    });
+    join_unmentioned(&last, None, start, cx);
+    cx.state.finish_join();
+}
+
+/// Handles the local documents whose names lie between `after` and `before`. The peer did not send them. In a
+/// complete catch-up, this means that the peer has no cells of them. So each is joined with an empty document.
+fn join_unmentioned(after: &str, before: Option<&str>, start: &Start, cx: &mut Context<'_>) {
+    if !start.complete {
+        return;
+    }
+    let between = cx.state.names_from(Bound::Excluded(after)).map(|(name, _)| name.clone());
+    let names: Vec<_> = between.take_while(|name| before.is_none_or(|before| &**name < before)).collect();
+    for name in names {
+        cx.state.join_document(&name, &[], &start.clock, true);
     }
 }

@@ -6,12 +6,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::compare::Repair;
 use super::large::Unfinished;
 use super::pace::Progress;
-use super::pull::{Aim, Phase, Pull};
+use super::pull::{Aim, Finished, Phase, Pull};
 use super::reuse::Kept;
 use crate::clock::{Incarnation, NodeId};
+use crate::engine::context::Context;
 use crate::engine::fingerprint::Shards;
 use crate::engine::message::Message;
-use crate::engine::{Limits, Mutant, Now, Replica};
+use crate::engine::{Limits, Mutant, Now};
 
 /// The delay before a retry, if a peer refused a session or stopped answering.
 const RETRY_MS: u64 = 500;
@@ -38,7 +39,8 @@ pub struct Puller {
     stalls: BTreeMap<NodeId, u32>,
     /// The next repair.
     repair: Option<(NodeId, Shards, Repair)>,
-    pub(in crate::engine) current: Option<Pull>,
+    pub(super) current: Option<Pull>,
+    pub(super) finished: Option<Finished>,
     pub(super) kept: Kept,
     pub(super) unfinished: Unfinished,
     /// The symbols of the comparisons of states that broke off, until a catch-up below the floor has ended.
@@ -60,6 +62,7 @@ impl Puller {
             stalls: BTreeMap::new(),
             repair: None,
             current: None,
+            finished: None,
             kept: Kept::default(),
             unfinished: Unfinished::default(),
             lost_symbols: 0,
@@ -73,6 +76,12 @@ impl Puller {
     /// Returns the peer of the current session, and the number of bytes staged so far.
     pub fn current(&self) -> Option<(NodeId, usize)> {
         self.current.as_ref().map(|pull| (pull.peer, pull.bytes()))
+    }
+
+    /// The peer and the number of the current session.
+    #[cfg(test)]
+    pub(in crate::engine) fn session(&self) -> Option<(NodeId, u64)> {
+        self.current.as_ref().map(|pull| (pull.peer, pull.session))
     }
 
     /// `None` if no catch-up is running, and none has broken off.
@@ -115,7 +124,7 @@ impl Puller {
     }
 
     /// The link of `peer` is busy. The answer may wait behind other data, or a large cell may be on its way.
-    pub(in crate::engine) fn on_backlog(&mut self, peer: NodeId, has_data: bool, now: Now) {
+    pub(super) fn wait_for_backlog(&mut self, peer: NodeId, has_data: bool, now: Now) {
         let Some(pull) = self.current.as_mut().filter(|pull| pull.peer == peer) else { return };
         // A member does not queue behind the batches of one peer while it needs something from another.
         if pull.start.is_some() || !has_data || self.wanted.iter().all(|other| *other == peer) {
@@ -158,116 +167,110 @@ impl Puller {
     }
 
     /// True if a repair is waiting or running.
-    pub(in crate::engine) fn is_repairing(&self) -> bool {
+    pub(super) fn is_repairing(&self) -> bool {
         self.repair.is_some()
             || self.current.as_ref().is_some_and(|pull| pull.aim != Aim::CatchUp && pull.link.is_some())
     }
 }
 
-impl Replica {
-    /// The state of this node's catch-ups.
-    pub fn puller(&self) -> &Puller {
-        &self.puller
-    }
-
+impl Puller {
     /// Catches up with `peer` as soon as no other session runs.
-    pub(in crate::engine) fn want_pull(&mut self, peer: NodeId, now: Now) {
+    pub(super) fn want_pull(&mut self, peer: NodeId, cx: &mut Context<'_>) {
         // If the link of an earlier request went down, that request gets no answer. So it does not count here.
         let asked = |pull: &Pull| pull.peer == peer && pull.start.is_none() && pull.link.is_some();
-        let asked_already = self.puller.current.as_ref().is_some_and(asked);
+        let asked_already = self.current.as_ref().is_some_and(asked);
         if !asked_already {
-            self.puller.wanted.insert(peer);
-            self.start_pull(now);
+            self.wanted.insert(peer);
+            self.start_pull(cx);
         }
     }
 
     /// Repairs some shards from the state of `peer`, as soon as no other session runs.
-    pub(in crate::engine) fn want_repair(&mut self, peer: NodeId, shards: Shards, how: Repair, now: Now) {
-        self.puller.repair = Some((peer, shards, how));
-        self.start_pull(now);
+    pub(super) fn want_repair(&mut self, peer: NodeId, shards: Shards, how: Repair, cx: &mut Context<'_>) {
+        self.repair = Some((peer, shards, how));
+        self.start_pull(cx);
     }
 
     /// Ends the current session before its last chunk, and keeps its cells for the next one.
-    pub(super) fn abandon_pull(&mut self, now: Now) {
-        let Some(pull) = self.puller.current.take() else { return };
+    pub(super) fn abandon_pull(&mut self, cx: &mut Context<'_>) {
+        let Some(pull) = self.current.take() else { return };
         if pull.link.is_some() {
-            self.tally.pulls_broken += 1;
-            self.send(pull.peer, &Message::SyncCancel { session: pull.session });
+            cx.out.tally.pulls_broken += 1;
+            cx.send(pull.peer, &Message::SyncCancel { session: pull.session });
         }
         if let (Aim::CatchUp, Phase::Reconciling(decoder)) = (&pull.aim, &pull.phase) {
-            self.puller.lost_symbols += decoder.taken();
+            self.lost_symbols += decoder.taken();
         }
-        if pull.aim == Aim::CatchUp && !self.config.hooks.planted(Mutant::ProgressDropped) {
-            self.puller.kept.offer(pull.staged.merge(pull.reused), now);
+        if pull.aim == Aim::CatchUp && !cx.config.planted(Mutant::ProgressDropped) {
+            self.kept.offer(pull.staged.merge(pull.reused), cx.now);
         }
     }
 
     /// Ends the current session, and frees its cells. The link stays, because the peer has done nothing wrong.
-    pub(super) fn on_pull_too_large(&mut self, peer: NodeId, bytes: u64, now: Now) {
-        self.abandon_pull(now);
-        (self.puller.kept, self.puller.unfinished) = (Kept::default(), Unfinished::default());
-        self.puller.wanted.insert(peer);
-        (self.puller.too_large_bytes, self.puller.paused_until_ms) = (Some(bytes), now.mono_ms() + TOO_LARGE_PAUSE_MS);
+    pub(super) fn on_pull_too_large(&mut self, peer: NodeId, bytes: u64, cx: &mut Context<'_>) {
+        self.abandon_pull(cx);
+        (self.kept, self.unfinished) = (Kept::default(), Unfinished::default());
+        self.wanted.insert(peer);
+        (self.too_large_bytes, self.paused_until_ms) = (Some(bytes), cx.now.mono_ms() + TOO_LARGE_PAUSE_MS);
     }
 
     /// Called when the peer ends a session. If the catch-up had started, this node asks again at once. If it had not
     /// started, the peer is busy, so this node asks again later.
-    pub(in crate::engine) fn on_sync_gone(&mut self, peer: NodeId, session: u64, now: Now) {
+    pub(super) fn on_sync_gone(&mut self, peer: NodeId, session: u64, cx: &mut Context<'_>) {
         if let Some(started) = self.pull_mut(peer, session).map(|pull| pull.start.is_some()) {
-            let is_repair = self.puller.current.as_ref().is_some_and(|pull| pull.aim != Aim::CatchUp);
-            self.abandon_pull(now);
+            let is_repair = self.current.as_ref().is_some_and(|pull| pull.aim != Aim::CatchUp);
+            self.abandon_pull(cx);
             if is_repair {
                 // The next self-check finds the remaining differences.
             } else if started {
-                self.puller.wanted.insert(peer);
-            } else if !self.is_fenced(&peer) {
-                self.puller.retries_ms.insert(peer, now.mono_ms() + RETRY_MS);
+                self.wanted.insert(peer);
+            } else if !cx.fences.is_fenced(&cx.state.replica_table, &peer) {
+                self.retries_ms.insert(peer, cx.now.mono_ms() + RETRY_MS);
             }
-            self.start_pull(now);
+            self.start_pull(cx);
         }
     }
 
-    /// The link broke. The sessions in both directions wait until the peer comes back.
-    pub(in crate::engine) fn suspend_pull(&mut self, peer: NodeId, now: Now) {
-        self.server.on_unlinked(&peer, now);
-        self.puller.wanted.remove(&peer);
-        self.puller.retries_ms.remove(&peer);
-        self.puller.stalls.remove(&peer);
-        if let Some(pull) = self.puller.current.as_mut().filter(|pull| pull.peer == peer) {
+    /// The link broke. Its session waits until the peer comes back.
+    pub(super) fn suspend_pull(&mut self, peer: NodeId, cx: &mut Context<'_>) {
+        self.wanted.remove(&peer);
+        self.retries_ms.remove(&peer);
+        self.stalls.remove(&peer);
+        if let Some(pull) = self.current.as_mut().filter(|pull| pull.peer == peer) {
             pull.link = None;
-            self.tally.pulls_broken += 1;
-            self.start_pull(now);
+            cx.out.tally.pulls_broken += 1;
+            self.start_pull(cx);
         }
     }
 
     /// Ends a session that stalled or waited too long for its link. Also starts the retries that are due.
-    pub(in crate::engine) fn check_pulls(&mut self, now: Now) {
-        if let Some(pull) = &self.puller.current {
-            let Limits { session_stall_ms, session_resume_ms, .. } = self.config.limits;
-            let stall_ms = session_stall_ms * self.puller.stall_factor(&pull.peer);
+    pub(super) fn check_pulls(&mut self, cx: &mut Context<'_>) {
+        if let Some(pull) = &self.current {
+            let Limits { session_stall_ms, session_resume_ms, .. } = cx.config.limits;
+            let stall_ms = session_stall_ms * self.stall_factor(&pull.peer);
             let patience_ms = if pull.link.is_some() { stall_ms } else { session_resume_ms };
-            if now.mono_ms() >= pull.touched_ms + patience_ms {
+            if cx.now.mono_ms() >= pull.touched_ms + patience_ms {
                 if pull.link.is_some() {
-                    let stalls = self.puller.stalls.entry(pull.peer).or_insert(0);
+                    let stalls = self.stalls.entry(pull.peer).or_insert(0);
                     *stalls = (*stalls + 1).min(STALLS_MAX);
                 }
                 if pull.aim == Aim::CatchUp {
                     // Ask the other peers first. Otherwise a peer that never answers could block all catch-ups.
-                    self.puller.wanted.remove(&pull.peer);
-                    self.puller.retries_ms.insert(pull.peer, now.mono_ms() + RETRY_MS);
+                    self.wanted.remove(&pull.peer);
+                    self.retries_ms.insert(pull.peer, cx.now.mono_ms() + RETRY_MS);
                 }
-                self.abandon_pull(now);
+                self.abandon_pull(cx);
             }
         } else {
-            self.puller.kept.expire(now);
-            self.puller.unfinished.expire(now);
+            self.kept.expire(cx.now);
+            self.unfinished.expire(cx.now);
         }
         let due: Vec<NodeId> =
-            self.puller.retries_ms.iter().filter(|(_, at)| **at <= now.mono_ms()).map(|(peer, _)| *peer).collect();
+            self.retries_ms.iter().filter(|(_, at)| **at <= cx.now.mono_ms()).map(|(peer, _)| *peer).collect();
         for peer in due {
-            self.puller.retries_ms.remove(&peer);
-            self.puller.wanted.insert(peer);
+            self.retries_ms.remove(&peer);
+            self.wanted.insert(peer);
         }
-        self.start_pull(now);
+        self.start_pull(cx);
     }
 }

@@ -11,12 +11,14 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::iblt::{Decoder, Difference, Symbol};
 use super::pull::Phase;
+use super::puller::Puller;
 use super::staged::Staged;
 use crate::clock::{Clock, HybridTime};
 use crate::document::EntryRef;
+use crate::engine::context::Context;
 use crate::engine::message::{Compared, Message};
 use crate::engine::state::{StagedCell, State};
-use crate::engine::{Mutant, Now, Replica, fingerprint};
+use crate::engine::{Mutant, Now, fingerprint};
 
 /// Kept cells are freed after this time, in ms.
 pub(super) const KEPT_MS: u64 = 3_600_000;
@@ -81,40 +83,39 @@ impl State {
     }
 }
 
-impl Replica {
+impl Puller {
     /// Takes the next symbols of the sender's cells. `items` is the number of these cells.
-    pub(super) fn compare_kept(&mut self, block: &[Symbol], items: usize, now: Now) {
-        let (Some(pull), kept) = (&mut self.puller.current, &mut self.puller.kept) else { return };
+    pub(super) fn compare_kept(&mut self, block: &[Symbol], items: usize, cx: &mut Context<'_>) {
+        let (Some(pull), kept) = (&mut self.current, &mut self.kept) else { return };
         let (peer, session, Phase::Reusing(decoder)) = (pull.peer, pull.session, &mut pull.phase) else { return };
         if !kept.is_worth_comparing(items) {
-            return self.reuse_kept(None, now);
+            return self.reuse_kept(None, cx);
         }
         kept.symbols += block.len();
         let of = (session, &pull.asked);
         let decoder = decoder.get_or_insert_with(|| {
-            Decoder::new(kept.cells.cells().map(|(document, cell)| self.state.staged_item(of, document, &cell)))
+            Decoder::new(kept.cells.cells().map(|(document, cell)| cx.state.staged_item(of, document, &cell)))
         });
         match (decoder.take(block), decoder.taken()) {
             (Ok(None), have) if super::iblt::next_block(have) > 0 => {
-                self.send(peer, &Message::SyncMore { session, have });
+                cx.send(peer, &Message::SyncMore { session, have });
             }
-            (difference, _) => self.reuse_kept(difference.ok().flatten(), now),
+            (difference, _) => self.reuse_kept(difference.ok().flatten(), cx),
         }
     }
 
     /// Moves the equal cells into the session, and asks for the others. Without a difference, no cell counts as equal.
-    fn reuse_kept(&mut self, difference: Option<Difference>, now: Now) {
-        let (Some(pull), kept) = (&mut self.puller.current, &mut self.puller.kept) else { return };
+    fn reuse_kept(&mut self, difference: Option<Difference>, cx: &mut Context<'_>) {
+        let (Some(pull), kept) = (&mut self.current, &mut self.kept) else { return };
         let Some(start) = &pull.start else { return };
         let whole = difference.is_none();
         let Difference { theirs: wanted, ours } = difference.unwrap_or_default();
-        let surplus: BTreeSet<u64> =
-            ours.into_iter().filter(|_| !self.config.hooks.planted(Mutant::SurplusKept)).collect();
+        let surplus: BTreeSet<u64> = ours.into_iter().filter(|_| !cx.config.planted(Mutant::SurplusKept)).collect();
         let (peer, session) = (pull.peer, pull.session);
-        let is_elsewhere = |dot| !start.clock.covers(dot) && !self.state.clock.covers(dot);
+        let is_elsewhere = |dot| !start.clock.covers(dot) && !cx.state.clock.covers(dot);
         std::mem::take(&mut kept.cells).consume(|document, cells| {
             for cell in cells {
-                if !whole && !surplus.contains(&self.state.staged_item((session, &pull.asked), document, cell)) {
+                if !whole && !surplus.contains(&cx.state.staged_item((session, &pull.asked), document, cell)) {
                     pull.reused.push(document, cell);
                 } else if cell.entries.iter().any(|staged| is_elsewhere(staged.entry.dot)) {
                     // This peer lacks the cell. A session with another peer will need it.
@@ -122,8 +123,8 @@ impl Replica {
                 }
             }
         });
-        pull.phase = Phase::receiving(now);
-        self.tally.bytes_reused += pull.reused.bytes() as u64;
-        self.send(peer, &Message::SyncFound { session, of: Compared::Kept, whole, wanted });
+        pull.phase = Phase::receiving(cx.now);
+        cx.out.tally.bytes_reused += pull.reused.bytes() as u64;
+        cx.send(peer, &Message::SyncFound { session, of: Compared::Kept, whole, wanted });
     }
 }

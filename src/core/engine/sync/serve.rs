@@ -3,15 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::asked::{check_asked_clock, clock_beyond};
 use super::chunk::CellName;
 use super::compare::Scope;
 use super::iblt::{self, Encoder};
 use super::pace::ChunkWindow;
 use super::source::{Chunk, Source};
-use crate::clock::{Clock, NodeId, ReplicaId, Slot};
+use crate::clock::{Clock, NodeId};
 use crate::document::codec::Writer;
+use crate::engine::context::Context;
 use crate::engine::message::{AskedClock, Compared, Goal, Message, Mode};
-use crate::engine::{Incident, Limits, Mutant, Now, Replica};
+use crate::engine::{Limits, Mutant, Now};
 
 /// The sessions that this node serves. There is at most one for each peer, and at most `Limits::serves` in total.
 #[derive(Debug, Default)]
@@ -94,7 +96,7 @@ impl Server {
     }
 
     /// The receiver does not need the session any more.
-    pub(in crate::engine) fn cancel(&mut self, peer: NodeId, session: u64) {
+    pub(super) fn cancel(&mut self, peer: NodeId, session: u64) {
         self.serves.retain(|of, serve| (*of, serve.session) != (peer, session));
     }
 
@@ -116,62 +118,62 @@ impl Serve {
     }
 }
 
-impl Replica {
+impl Server {
     /// If `COMPARISONS_MAX` is reached, ends the comparisons of disconnected peers. When such a peer reconnects, it
     /// must ask for a new session.
     fn drop_lost_comparisons(&mut self) {
-        let comparing = self.server.serves.values().filter(|serve| serve.comparing.is_some()).count();
+        let comparing = self.serves.values().filter(|serve| serve.comparing.is_some()).count();
         if comparing >= COMPARISONS_MAX {
-            self.server.serves.retain(|_, serve| serve.comparing.is_none() || serve.unlinked_ms.is_none());
+            self.serves.retain(|_, serve| serve.comparing.is_none() || serve.unlinked_ms.is_none());
         }
     }
 
-    pub(in crate::engine) fn on_sync_request(
+    pub(super) fn on_sync_request(
         &mut self,
         peer: NodeId,
         session: u64,
         goal: Goal,
         clock: &AskedClock,
-        now: Now,
+        cx: &mut Context<'_>,
     ) {
-        self.flush_group(now);
-        self.check_asked_clock(peer, clock, now);
+        cx.flush_group();
+        check_asked_clock(peer, clock, cx);
         let (kept_until, repair) = match goal {
-            Goal::Resume { chunk } => return self.resume_serve(peer, session, chunk, now),
+            Goal::Resume { chunk } => return self.resume_serve(peer, session, chunk, cx),
             Goal::CatchUp { kept_until } => (kept_until, None),
             Goal::Repair(shards) => (None, Some(shards)),
         };
         // Do not answer a repeated request. The second answer would come from another snapshot. The receiver would
         // combine the chunks of the second answer with the clock of the first.
-        if self.server.serves.get(&peer).is_some_and(|serve| serve.session == session) {
+        if self.serves.get(&peer).is_some_and(|serve| serve.session == session) {
             return;
         }
         let theirs = clock.clock.clone();
-        let Some(mode) = self.mode_for(peer, &theirs, repair.is_some(), now) else {
-            self.send(peer, &Message::SyncGone { session });
+        let Some(mode) = self.mode_for(peer, &theirs, repair.is_some(), cx) else {
+            cx.send(peer, &Message::SyncGone { session });
             return;
         };
-        self.tally.serves += 1;
-        let mut meet = self.state.clock.clone();
+        cx.out.tally.serves += 1;
+        let mut meet = cx.state.clock.clone();
         meet.meet(&theirs);
-        let records_above = repair.is_none().then(|| self.state.floor.clone());
+        let records_above = repair.is_none().then(|| cx.state.floor.clone());
         let scope = Scope { salt: session, meet, records_above, shards: repair };
         let documents = match mode {
-            Mode::Incremental => self.state.snapshot_above(&theirs),
-            Mode::Complete => self.state.snapshot(),
+            Mode::Incremental => cx.state.snapshot_above(&theirs),
+            Mode::Complete => cx.state.snapshot(),
             // The comparison decides which cells of this snapshot are sent.
-            Mode::Compare => self.state.snapshot_in(&scope),
+            Mode::Compare => cx.state.snapshot_in(&scope),
         };
         let comparing = (mode == Mode::Compare)
-            .then(|| Comparing { encoder: Encoder::new(self.state.items(&scope)), scope: Some(scope) });
+            .then(|| Comparing { encoder: Encoder::new(cx.state.items(&scope)), scope: Some(scope) });
         let start = Message::SyncStart {
             session,
             mode,
-            clock: self.clock_beyond(&theirs),
-            floor: self.state.floor.clone(),
-            latest: self.state.latest,
+            clock: clock_beyond(&theirs, cx),
+            floor: cx.state.floor.clone(),
+            latest: cx.state.latest,
         };
-        self.send(peer, &start);
+        cx.send(peer, &start);
         let serve = Serve {
             session,
             source: Source::new(documents, theirs, mode != Mode::Incremental),
@@ -181,178 +183,159 @@ impl Replica {
             acked: 0,
             window: ChunkWindow::new(),
             finished: false,
-            touched_ms: now.mono_ms(),
+            touched_ms: cx.now.mono_ms(),
             unlinked_ms: None,
         };
-        self.server.serves.insert(peer, serve);
-        self.begin_phase(peer, now);
+        self.serves.insert(peer, serve);
+        self.begin_phase(peer, cx);
     }
 
     /// Sends the first symbols of the next comparison. If no comparison is left, sends the first chunks.
-    fn begin_phase(&mut self, peer: NodeId, now: Now) {
-        let Some(serve) = self.server.serves.get_mut(&peer) else { return };
+    fn begin_phase(&mut self, peer: NodeId, cx: &mut Context<'_>) {
+        let Some(serve) = self.serves.get_mut(&peer) else { return };
         if let (None, Some(until)) = (&serve.comparing, &serve.kept_until) {
-            let encoder = Encoder::new(serve.source.items(&self.state, serve.session, until).map(|(item, ..)| item));
+            let encoder = Encoder::new(serve.source.items(cx.state, serve.session, until).map(|(item, ..)| item));
             serve.comparing = Some(Comparing { scope: None, encoder });
         }
-        self.send_symbols(peer);
-        self.pump_chunks(peer, now);
+        self.send_symbols(peer, cx);
+        self.pump_chunks(peer, cx);
     }
 
     /// Chooses how to serve a peer that has the clock `theirs`. Returns `None` if the peer cannot be served now.
-    fn mode_for(&mut self, peer: NodeId, theirs: &Clock, is_repair: bool, now: Now) -> Option<Mode> {
-        if self.would_leak_to(theirs) {
+    fn mode_for(&mut self, peer: NodeId, theirs: &Clock, is_repair: bool, cx: &mut Context<'_>) -> Option<Mode> {
+        if cx.fences.would_leak_to(theirs, cx.state) {
             return None;
         }
         // Rule R3: removal records below the floor may be gone, so the states must be compared.
-        let below = !theirs.covers_all(&self.state.floor) && !self.config.hooks.planted(Mutant::FloorIgnored);
-        let serves_max = self.config.limits.serves;
+        let below = !theirs.covers_all(&cx.state.floor) && !cx.config.planted(Mutant::FloorIgnored);
+        let serves_max = cx.config.limits.serves;
         let is_free = |server: &Server| server.serves.keys().filter(|other| **other != peer).count() < serves_max;
         if !is_repair && (!below || theirs.is_empty()) {
             // A newcomer has nothing to compare.
             let mode = if below { Mode::Complete } else { Mode::Incremental };
-            return is_free(&self.server).then_some(mode);
+            return is_free(self).then_some(mode);
         }
         self.drop_lost_comparisons();
         let compares = |(other, serve): &(&NodeId, &Serve)| **other != peer && serve.comparing.is_some();
-        let granted = is_free(&self.server)
-            && self.server.serves.iter().filter(compares).count() < COMPARISONS_MAX
-            && self.server.grants_comparison(peer, now.mono_ms());
+        let granted = is_free(self)
+            && self.serves.iter().filter(compares).count() < COMPARISONS_MAX
+            && self.grants_comparison(peer, cx.now.mono_ms());
         granted.then_some(Mode::Compare)
     }
 
     fn serve_mut(&mut self, peer: NodeId, session: u64, now: Now) -> Option<&mut Serve> {
-        let serve = self.server.serves.get_mut(&peer).filter(|serve| serve.session == session)?;
+        let serve = self.serves.get_mut(&peer).filter(|serve| serve.session == session)?;
         serve.touched_ms = now.mono_ms();
         Some(serve)
     }
 
     /// Sends the next block of symbols, if a comparison with `peer` is running.
-    fn send_symbols(&mut self, peer: NodeId) {
-        let Some(serve) = self.server.serves.get_mut(&peer) else { return };
+    fn send_symbols(&mut self, peer: NodeId, cx: &mut Context<'_>) {
+        let Some(serve) = self.serves.get_mut(&peer) else { return };
         let (session, Some(comparing)) = (serve.session, &mut serve.comparing) else { return };
         let (of, encoder) = (comparing.of(), &mut comparing.encoder);
         let (start, items) = (encoder.made(), encoder.len());
         let block = encoder.block(iblt::next_block(start));
         let mut w = Writer::new();
         iblt::write_symbols(&mut w, &block, start, items);
-        self.send(peer, &Message::SyncSymbols { session, of, start, items, body: &w.bytes });
+        cx.send(peer, &Message::SyncSymbols { session, of, start, items, body: &w.bytes });
     }
 
-    pub(in crate::engine) fn on_sync_more(&mut self, peer: NodeId, session: u64, have: usize, now: Now) {
-        let Some(serve) = self.serve_mut(peer, session, now) else { return };
+    pub(super) fn on_sync_more(&mut self, peer: NodeId, session: u64, have: usize, cx: &mut Context<'_>) {
+        let Some(serve) = self.serve_mut(peer, session, cx.now) else { return };
         if serve.comparing.as_ref().is_some_and(|comparing| comparing.encoder.made() == have) {
-            self.send_symbols(peer);
+            self.send_symbols(peer, cx);
         }
     }
 
     /// The receiver knows the differences, and says which cells it needs.
-    pub(in crate::engine) fn on_sync_found(
+    pub(super) fn on_sync_found(
         &mut self,
         peer: NodeId,
         (session, of): (u64, Compared),
         whole: bool,
         wanted: &[u64],
-        now: Now,
+        cx: &mut Context<'_>,
     ) {
-        let Some(serve) = self.server.serves.get_mut(&peer).filter(|serve| serve.session == session) else { return };
+        let Some(serve) = self.serves.get_mut(&peer).filter(|serve| serve.session == session) else { return };
         let Some(Comparing { scope, .. }) = serve.comparing.take_if(|comparing| comparing.of() == of) else { return };
-        serve.touched_ms = now.mono_ms();
+        serve.touched_ms = cx.now.mono_ms();
         let wanted: BTreeSet<u64> = wanted.iter().copied().collect();
         match scope {
-            Some(scope) if scope.shards.is_some() => serve.source.choose_entries(&self.state, &scope, &wanted),
+            Some(scope) if scope.shards.is_some() => serve.source.choose_entries(cx.state, &scope, &wanted),
             Some(_) if whole => {}
             Some(_) => serve.source.choose_new(),
             None => {
                 if let Some(until) = serve.kept_until.take().filter(|_| !whole) {
-                    serve.source.skip_kept(&self.state, session, until, &wanted);
+                    serve.source.skip_kept(cx.state, session, until, &wanted);
                 }
             }
         }
-        self.begin_phase(peer, now);
+        self.begin_phase(peer, cx);
     }
 
-    /// Checks if the peer has ops of this node that are missing here. If so, this disk was rolled back or copied.
-    pub(in crate::engine) fn check_own_replica(&mut self, peer: NodeId, slot: Slot, theirs: u64, now: Now) {
-        let replica: ReplicaId = *self.state.replica_table.id(slot);
-        let ours = self.state.clock.get(slot);
-        if replica.node == self.id.node && theirs > ours && !self.config.rebuilt {
-            let text = (&replica).into();
-            if !self
-                .has_incident(|incident| matches!(incident, Incident::RolledBack { replica, .. } if *replica == text))
-            {
-                self.raise(Incident::RolledBack { replica: text, ours, theirs, peer: peer.into() }, now);
-            }
-        }
-    }
-
-    fn resume_serve(&mut self, peer: NodeId, session: u64, chunk: u32, now: Now) {
-        let resumable = self.server.serves.get_mut(&peer).filter(|serve| {
+    fn resume_serve(&mut self, peer: NodeId, session: u64, chunk: u32, cx: &mut Context<'_>) {
+        let resumable = self.serves.get_mut(&peer).filter(|serve| {
             serve.session == session
                 && serve.comparing.is_none()
                 && chunk >= serve.acked
                 && chunk <= serve.acked + serve.unacked.len() as u32
         });
         let Some(serve) = resumable else {
-            self.send(peer, &Message::SyncGone { session });
+            cx.send(peer, &Message::SyncGone { session });
             return;
         };
-        (serve.touched_ms, serve.unlinked_ms) = (now.mono_ms(), None);
+        (serve.touched_ms, serve.unlinked_ms) = (cx.now.mono_ms(), None);
         let taken = (chunk - serve.acked) as usize;
         serve.unacked.drain(..taken);
         serve.acked = chunk;
         let again: Vec<_> = serve.unacked.iter().cloned().zip(chunk..).collect();
         for (Unacked { chunk, .. }, index) in again {
-            self.send(peer, &chunk.message(session, index));
+            cx.send(peer, &chunk.message(session, index));
         }
-        self.pump_chunks(peer, now);
+        self.pump_chunks(peer, cx);
     }
 
-    pub(in crate::engine) fn on_sync_ack(&mut self, peer: NodeId, session: u64, next: u32, now: Now) {
-        let limits = self.config.limits;
-        let Some(serve) = self.serve_mut(peer, session, now) else { return };
+    pub(super) fn on_sync_ack(&mut self, peer: NodeId, session: u64, next: u32, cx: &mut Context<'_>) {
+        let limits = cx.config.limits;
+        let Some(serve) = self.serve_mut(peer, session, cx.now) else { return };
         while serve.acked < next
             && let Some(Unacked { chunk, sent_ms }) = serve.unacked.pop_front()
         {
-            serve.window.on_ack(chunk.body.len(), now.mono_ms().saturating_sub(sent_ms), &limits);
+            serve.window.on_ack(chunk.body.len(), cx.now.mono_ms().saturating_sub(sent_ms), &limits);
             serve.acked += 1;
         }
         if serve.finished && serve.unacked.is_empty() {
-            self.server.serves.remove(&peer);
+            self.serves.remove(&peer);
         } else {
-            self.pump_chunks(peer, now);
+            self.pump_chunks(peer, cx);
         }
     }
 
-    pub(in crate::engine) fn on_sync_skip(&mut self, peer: NodeId, session: u64, cell: u128, have: usize, now: Now) {
+    pub(super) fn on_sync_skip(&mut self, peer: NodeId, session: u64, cell: u128, have: usize, now: Now) {
         if let Some(serve) = self.serve_mut(peer, session, now) {
             serve.source.skip_pieces(cell, have);
         }
     }
 
-    fn pump_chunks(&mut self, peer: NodeId, now: Now) {
-        let limits = self.config.limits;
-        while let Some(serve) = self.server.serves.get_mut(&peer).filter(|serve| serve.may_send(&limits)) {
-            let chunk = serve.source.next_chunk(serve.window.chunk_bytes(&limits), &self.state.replica_table);
+    fn pump_chunks(&mut self, peer: NodeId, cx: &mut Context<'_>) {
+        let limits = cx.config.limits;
+        while let Some(serve) = self.serves.get_mut(&peer).filter(|serve| serve.may_send(&limits)) {
+            let chunk = serve.source.next_chunk(serve.window.chunk_bytes(&limits), &cx.state.replica_table);
             serve.finished = chunk.left_bytes == 0;
             let (session, index) = (serve.session, serve.acked + serve.unacked.len() as u32);
-            serve.unacked.push_back(Unacked { chunk: chunk.clone(), sent_ms: now.mono_ms() });
-            self.send(peer, &chunk.message(session, index));
+            serve.unacked.push_back(Unacked { chunk: chunk.clone(), sent_ms: cx.now.mono_ms() });
+            cx.send(peer, &chunk.message(session, index));
         }
     }
 
     /// Ends sessions whose receiver was silent for too long.
-    pub(in crate::engine) fn expire_serves(&mut self, now: Now) {
-        let resume_ms = self.config.limits.session_resume_ms;
+    pub(super) fn expire_serves(&mut self, cx: &mut Context<'_>) {
+        let resume_ms = cx.config.limits.session_resume_ms;
         let end_ms = |serve: &Serve| serve.unlinked_ms.map_or(serve.touched_ms + IDLE_MS_MAX, |ms| ms + resume_ms);
-        let ended: Vec<_> = self.server.serves.extract_if(.., |_, serve| now.mono_ms() >= end_ms(serve)).collect();
+        let ended: Vec<_> = self.serves.extract_if(.., |_, serve| cx.now.mono_ms() >= end_ms(serve)).collect();
         for (peer, serve) in ended.into_iter().filter(|(_, serve)| serve.unlinked_ms.is_none()) {
-            self.send(peer, &Message::SyncGone { session: serve.session });
+            cx.send(peer, &Message::SyncGone { session: serve.session });
         }
-    }
-
-    /// The sessions that this node is serving.
-    pub fn server(&self) -> &Server {
-        &self.server
     }
 }

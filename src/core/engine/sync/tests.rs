@@ -2,10 +2,15 @@
 
 use serde_json::json;
 
+use super::puller::Puller;
+use super::serve::Server;
 use crate::clock::NodeId;
 use crate::document::codec::DecodeError;
 use crate::document::{CellRef, EntryRef, Write};
+use crate::engine::context::Context;
+use crate::engine::fixture::Fixture;
 use crate::engine::message::{Compared, Goal, Mode};
+use crate::engine::replica::lend;
 use crate::engine::state::State;
 use crate::engine::test_cluster::TestCluster;
 use crate::engine::{Event, Incident};
@@ -154,79 +159,75 @@ fn a_member_below_the_floor_gets_only_the_difference_and_no_removed_value_return
     assert!(sent < 20_000, "{sent} bytes were sent");
 }
 
-/// Returns a cluster in which node 1 has just asked node 0 for a catch-up. The test then answers in place of node 0.
-fn asking(mode: Mode) -> (TestCluster, NodeId, u64) {
-    let mut world = world_of(2);
-    let (peer, now) = (world.id(0), world.now);
-    let replica = &mut world.nodes[1].replica;
-    replica.want_pull(peer, now);
-    let session = replica.puller.current.as_ref().unwrap().session;
-    replica.on_sync_start(peer, session, mode, &[], Default::default(), now);
-    (world, peer, session)
+/// A node with links to two peers. The test answers in place of the peers.
+fn linked() -> (Fixture, [NodeId; 2]) {
+    let (mut node, peers) = (Fixture::new(1), [2, 3].map(|n| Fixture::new(n).own.id));
+    peers.iter().for_each(|peer| node.link(*peer));
+    (node, peers.map(|peer| peer.node))
+}
+
+/// Asks `peer` for a catch-up, and lets it begin.
+fn started(peer: NodeId, mode: Mode, cx: &mut Context<'_>) -> (Puller, u64) {
+    let mut puller = Puller::new(&cx.config.incarnation);
+    puller.want_pull(peer, cx);
+    let session = puller.current.as_ref().unwrap().session;
+    puller.on_sync_start(peer, session, mode, &[], Default::default(), cx);
+    (puller, session)
 }
 
 #[test]
 fn a_peer_cannot_keep_a_session_open_with_empty_answers() {
-    let (mut world, peer, session) = asking(Mode::Compare);
-    let now = world.now;
-    let refused = world.nodes[1].replica.on_sync_symbols(peer, (session, Compared::States), 0, 0, &[], now);
+    let (mut node, [peer, _]) = linked();
+    let cx = &mut lend!(ops, node, node.now);
+    let (mut puller, session) = started(peer, Mode::Compare, cx);
+    let refused = puller.on_sync_symbols(peer, (session, Compared::States), 0, 0, &[], cx);
     assert_eq!(refused, Err(DecodeError::Bounds("the symbols of a block")));
 
-    let (mut world, peer, session) = asking(Mode::Incremental);
-    let replica = &mut world.nodes[1].replica;
-    let refused = replica.on_sync_chunk(peer, session, (0, 1), &[], &Default::default(), now);
+    let (mut puller, session) = started(peer, Mode::Incremental, cx);
+    let refused = puller.on_sync_chunk(peer, session, (0, 1), &[], &Default::default(), cx);
     assert_eq!(refused, Err(DecodeError::Bounds("the cells of a chunk")));
-    assert_eq!(
-        replica.on_sync_chunk(peer, session, (0, 0), &[], &Default::default(), now),
-        Ok(()),
-        "nothing was missing"
-    );
-    assert!(replica.puller.current.is_none());
+    let last = puller.on_sync_chunk(peer, session, (0, 0), &[], &Default::default(), cx);
+    assert_eq!(last, Ok(()), "nothing was missing");
+    assert!(puller.current.is_none());
 }
 
 #[test]
 fn repeated_comparisons_of_one_peer_are_rate_limited() {
-    let mut world = world_of(2);
-    let (peer, now) = (world.id(1), world.now);
-    let ask = |world: &mut TestCluster, session| {
-        let goal = Goal::Repair((0..10).collect());
-        world.nodes[0].replica.on_sync_request(peer, session, goal, &Default::default(), now);
-        world.nodes[0].replica.server().comparing()
+    let ((mut node, [peer, _]), mut server) = (linked(), Server::default());
+    let cx = &mut lend!(ops, node, node.now);
+    let is_served = |session: &u64| {
+        server.on_sync_request(peer, *session, Goal::Repair((0..10).collect()), &Default::default(), cx);
+        server.comparing() == Some(*session)
     };
-    let served = (1..=60).filter(|session| ask(&mut world, *session) == Some(*session)).count();
+    let served = (1..=60).filter(is_served).count();
     assert!((13..60).contains(&served), "{served} of 60");
 }
 
 #[test]
 fn a_peer_that_stalls_a_catch_up_is_not_asked_again_before_the_others() {
-    let mut world = world_of(3);
-    let (stalls, other) = (world.id(0).min(world.id(1)), world.id(0).max(world.id(1)));
-    let (mut now, replica) = (world.now, &mut world.nodes[2].replica);
-    replica.want_pull(stalls, now);
-    let session = replica.puller.current.as_ref().unwrap().session;
-    replica.on_sync_start(stalls, session, Mode::Incremental, &[], Default::default(), now);
-    replica.want_pull(stalls, now);
-    replica.want_pull(other, now);
-    now.mono_us += replica.config().limits.session_stall_ms * 1_000;
-    replica.check_pulls(now);
-    assert_eq!(replica.puller().current(), Some((other, 0)));
+    let (mut node, [a, b]) = linked();
+    let (stalls, other, cx) = (a.min(b), a.max(b), &mut lend!(ops, node, node.now));
+    let (mut puller, _) = started(stalls, Mode::Incremental, cx);
+    puller.want_pull(stalls, cx);
+    puller.want_pull(other, cx);
+    cx.now.mono_us += cx.config.limits.session_stall_ms * 1_000;
+    puller.check_pulls(cx);
+    assert_eq!(puller.current(), Some((other, 0)));
 }
 
 #[test]
 fn a_slow_peer_gets_more_time_unless_a_faster_peer_waits() {
-    let mut world = world_of(3);
-    let (slow, other) = (world.id(0), world.id(1));
-    let (mut now, replica) = (world.now, &mut world.nodes[2].replica);
-    let stall_us = replica.config().limits.session_stall_ms * 1_000;
-    replica.want_pull(slow, now);
+    let (mut node, [slow, other]) = linked();
+    let (mut puller, cx) = (Puller::new(&node.config.incarnation), &mut lend!(ops, node, node.now));
+    puller.want_pull(slow, cx);
     // The first session stalls, the second one starts, and it outlives the first time limit.
     let running = [(); 4].map(|()| {
-        now.mono_us += stall_us;
-        replica.check_pulls(now);
-        replica.puller().current().is_some()
+        cx.now.mono_us += cx.config.limits.session_stall_ms * 1_000;
+        puller.check_pulls(cx);
+        puller.current().is_some()
     });
     assert_eq!(running, [false, true, true, true]);
-    replica.want_pull(other, now);
-    replica.check_pulls(now);
-    assert_eq!(replica.puller().current(), Some((other, 0)));
+    puller.want_pull(other, cx);
+    puller.check_pulls(cx);
+    assert_eq!(puller.current(), Some((other, 0)));
 }

@@ -28,7 +28,7 @@ fn half_way(informed: &[usize], others: &[usize]) -> TestCluster {
 }
 
 fn received(world: &TestCluster) -> u64 {
-    world.replica(2).puller().progress(world.now).map_or(0, |progress| progress.received_bytes)
+    world.replica(2).sync().puller().progress(world.now).map_or(0, |progress| progress.received_bytes)
 }
 
 #[test]
@@ -48,7 +48,7 @@ fn another_peer_continues_a_catch_up_although_staged_documents_have_changed() {
         let (before, kept) = (world.sent_bytes, received(&world));
         world.heal_but(&[(0, 1), (0, 2)]);
         world.drain_wires();
-        assert_eq!(world.replica(2).digests(), world.replica(1).digests());
+        assert_eq!(world.replica(2).state().digests(), world.replica(1).state().digests());
         assert_eq!(world.get(2, "things/002"), json!(null));
         let sent = (world.sent_bytes - before) as u64;
         assert!(kept >= BYTES / 2 && kept + sent < BYTES * 12 / 10, "{kept} bytes were kept, and {sent} were sent");
@@ -60,9 +60,9 @@ fn a_session_with_a_peer_that_lacks_the_staged_cells_keeps_them() {
     let mut world = half_way(&[0], &[1, 2]);
     world.partition(&[0], &[1, 2]);
     let (peer, now) = (world.id(1), world.now);
-    world.nodes[2].replica.want_pull(peer, now);
+    world.nodes[2].replica.with_sync(now, |sync, cx| sync.want_pull(peer, cx));
     world.settle();
-    assert!(world.replica(2).puller().current().is_none());
+    assert!(world.replica(2).sync().puller().current().is_none());
     assert_eq!(world.get(2, "things/000"), json!(null));
     world.heal();
     world.settle();
@@ -122,7 +122,7 @@ fn a_large_value_arrives_although_no_link_lives_long_enough_for_it() {
 #[test]
 fn the_estimate_of_the_rest_is_close() {
     let mut world = half_way(&[0, 1], &[2]);
-    let (progress, before) = (world.replica(2).puller().progress(world.now).unwrap(), world.replica(2).tally());
+    let (progress, before) = (world.replica(2).sync().puller().progress(world.now).unwrap(), world.replica(2).tally());
     world.drain_wires();
     let left = world.replica(2).tally().bytes_pulled - before.bytes_pulled - progress.received_bytes;
     assert!(progress.left_bytes.unwrap().abs_diff(left) < left / 10, "{progress:?}, but {left} bytes were left");
@@ -150,7 +150,7 @@ fn a_slow_session_does_not_stall_but_gives_way_to_another_peer() {
     let mut world = half_way(&[0, 1], &[2]);
     world.heal();
     congest(&mut world, 60_000);
-    assert_eq!(world.replica(2).puller().current().map(|(peer, _)| peer), Some(world.id(0)));
+    assert_eq!(world.replica(2).sync().puller().current().map(|(peer, _)| peer), Some(world.id(0)));
     world.deliver(0, 2);
     while world.deliver(2, 1) | world.deliver(1, 2) {}
     assert_ne!(world.get(2, "things/299"), json!(null));

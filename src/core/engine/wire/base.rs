@@ -10,12 +10,14 @@
 //! Only the digests decide. So a bad choice of rows costs bytes, but never gives a wrong base. The empty clock is a
 //! base that needs no answer. A node with a small clock chooses it at once.
 
+use super::messages::Wire;
 use super::references::{References, Role};
-use crate::clock::{Clock, NodeId};
+use crate::clock::Clock;
 use crate::document::codec::{DecodeError, Reader, Writer};
-use crate::engine::members::peer::Link;
-use crate::engine::message::{Message, read_all};
-use crate::engine::{Mutant, Now, Replica};
+use crate::engine::members::member::Members;
+use crate::engine::message::read_all;
+use crate::engine::state::State;
+use crate::engine::{Config, Mutant};
 
 const CYCLE_ROUNDS: u8 = 3;
 /// After seven cycles, the base is empty. The last cycle has named [`ROWS_MAX`] rows.
@@ -80,90 +82,97 @@ struct Candidate {
     resting: Vec<(Role, Clock, u128)>,
 }
 
-impl Replica {
-    /// Call this when the peer is known to be in the same cluster. The link is established once it has a base.
-    pub(in crate::engine) fn search_base(&mut self, peer: NodeId, now: Now) {
-        let Some(link) = self.new_link(peer).filter(|link| link.wire.search.candidate.is_none()) else { return };
-        let early = link.wire.search.early.take();
-        let mut candidate = Candidate { clock: Clock::new(), round: 0, digest: EMPTY, resting: Vec::new() };
-        if self.durable().iter().nth(self.config.limits.whole_clock_rows).is_some() {
-            let resting = [(Role::Floor, &self.state.floor), (Role::Freed, self.consensus.freed_clock())];
-            candidate.resting = resting.map(|(role, clock)| (role, clock.clone(), self.state.digest_of(clock))).into();
-            candidate.clock.clone_from(self.durable());
+/// What the search reads.
+pub(in crate::engine) struct Context<'a> {
+    pub config: &'a Config,
+    pub state: &'a State,
+    pub members: &'a Members,
+    pub durable: &'a Clock,
+    pub freed: &'a Clock,
+}
+
+/// The result of one step of the search.
+#[derive(Debug, Default)]
+pub(in crate::engine) struct Step {
+    /// The rounds to send.
+    pub rounds: Vec<Round>,
+    /// Set if the search has ended. The link can then be established.
+    pub base: Option<Clock>,
+}
+
+impl Wire {
+    /// Call this with each round of the peer, and without a round when the peer is known to be in the same cluster.
+    pub(in crate::engine) fn search_base(&mut self, theirs: Option<Round>, cx: &Context<'_>) -> Step {
+        let mut step = Step::default();
+        match theirs {
+            Some(theirs) => self.on_base_round(theirs, &mut step, cx),
+            None => self.start_search(&mut step, cx),
         }
-        self.send_round(peer, candidate, Vec::new(), now);
-        early.into_iter().for_each(|round| self.on_base_round(peer, round, now));
+        step
     }
 
-    pub(in crate::engine) fn on_base_round(&mut self, peer: NodeId, theirs: Round, now: Now) {
-        let Some(search) = self.new_link(peer).map(|link| &mut link.wire.search) else { return };
-        if search.candidate.is_none() {
-            search.early = Some(theirs);
+    fn start_search(&mut self, step: &mut Step, cx: &Context<'_>) {
+        if self.search.candidate.is_some() {
             return;
         }
-        let Some(mut ours) = search.candidate.take_if(|ours| ours.round == theirs.number) else { return };
+        let mut candidate = Candidate { clock: Clock::new(), round: 0, digest: EMPTY, resting: Vec::new() };
+        if cx.durable.iter().nth(cx.config.limits.whole_clock_rows).is_some() {
+            let resting = [(Role::Floor, &cx.state.floor), (Role::Freed, cx.freed)];
+            candidate.resting = resting.map(|(role, clock)| (role, clock.clone(), cx.state.digest_of(clock))).into();
+            candidate.clock.clone_from(cx.durable);
+        }
+        self.send_round(candidate, Vec::new(), step, cx);
+        if let Some(early) = self.search.early.take().filter(|_| step.base.is_none()) {
+            self.on_base_round(early, step, cx);
+        }
+    }
+
+    fn on_base_round(&mut self, theirs: Round, step: &mut Step, cx: &Context<'_>) {
+        if self.search.candidate.is_none() {
+            self.search.early = Some(theirs);
+            return;
+        }
+        let Some(mut ours) = self.search.candidate.take_if(|ours| ours.round == theirs.number) else { return };
         if theirs.digest == EMPTY || ours.round == ROUNDS_MAX {
-            return self.establish(peer, now);
+            step.base = Some(Clock::new());
+            return;
         }
         if ours.round == 0 {
             let mut digests = theirs.resting.iter();
             ours.resting.retain(|(_, _, digest)| digests.next() == Some(digest));
         }
-        if ours.digest == theirs.digest || ours.round == 2 && self.config.hooks.planted(Mutant::BaseUnchecked) {
-            return self.adopt_base(peer, &ours, now);
+        if ours.digest == theirs.digest || ours.round == 2 && cx.config.planted(Mutant::BaseUnchecked) {
+            self.sent = References::new(&ours.clock);
+            ours.resting.iter().for_each(|(role, clock, _)| self.sent.set(*role, clock));
+            (self.received, step.base) = (self.sent.clone(), Some(ours.clock));
+            return;
         }
         let mut lower = Vec::new();
         for (key @ [a, b, c, d, e], seq) in theirs.rows.into_iter().take(ROWS_MAX) {
-            let slot = self.state.replica_table.slot_of_key(u64::from_le_bytes([a, b, c, d, e, 0, 0, 0]));
+            let slot = cx.state.replica_table.slot_of_key(u64::from_le_bytes([a, b, c, d, e, 0, 0, 0]));
             match slot.map_or(0, |slot| ours.clock.get(slot)) {
                 own if own < seq => lower.push((key, own)),
                 _ => slot.into_iter().for_each(|slot| ours.clock.set(slot, seq)),
             }
         }
         ours.round += 1;
-        self.send_round(peer, ours, lower, now);
+        self.send_round(ours, lower, step, cx);
     }
 
-    /// The number of rows that usually change: one for each member, and a few for the last restarts.
-    pub(in crate::engine) fn active_rows(&self) -> usize {
-        self.members.present().count() + 4
-    }
-
-    fn send_round(&mut self, peer: NodeId, mut ours: Candidate, mut rows: Vec<([u8; 5], u64)>, now: Now) {
-        ours.digest = self.state.digest_of(&ours.clock);
+    fn send_round(&mut self, mut ours: Candidate, mut rows: Vec<([u8; 5], u64)>, step: &mut Step, cx: &Context<'_>) {
+        ours.digest = cx.state.digest_of(&ours.clock);
         if ours.digest != EMPTY && ours.round.is_multiple_of(CYCLE_ROUNDS) {
-            let newest = self.state.newest_rows().take((self.active_rows() << ours.round).min(ROWS_MAX));
+            let newest = cx.state.newest_rows().take((cx.members.active_rows() << ours.round).min(ROWS_MAX));
             rows = Vec::from_iter(newest.map(|slot| {
-                let [key @ .., _, _, _] = self.state.replica_table.id(slot).key().to_le_bytes();
+                let [key @ .., _, _, _] = cx.state.replica_table.id(slot).key().to_le_bytes();
                 (key, ours.clock.get(slot))
             }));
         }
         let resting = ours.resting.iter().filter(|_| ours.round == 0).map(|(_, _, digest)| *digest).collect();
-        self.send(peer, &Message::Base(Round { number: ours.round, digest: ours.digest, rows, resting }));
-        if ours.digest == EMPTY {
-            self.establish(peer, now);
-        } else if let Some(link) = self.new_link(peer) {
-            link.wire.search.candidate = Some(ours);
+        step.rounds.push(Round { number: ours.round, digest: ours.digest, rows, resting });
+        match ours.digest {
+            EMPTY => step.base = Some(Clock::new()),
+            _ => self.search.candidate = Some(ours),
         }
-    }
-
-    fn adopt_base(&mut self, peer: NodeId, base: &Candidate, now: Now) {
-        let Some(link) = self.new_link(peer) else { return };
-        let mut references = References::new(&base.clock);
-        base.resting.iter().for_each(|(role, clock, _)| references.set(*role, clock));
-        (link.wire.sent, link.wire.received) = (references.clone(), references);
-        link.told.clone_from(&base.clock);
-        // The base counts as a report. These rows also have other effects than the peer's durable clock.
-        let Some(record) = self.peers.get_mut(&peer) else { return };
-        record.durable.join(&base.clock);
-        let own = record.replica.and_then(|replica| self.state.replica_table.slot(&replica));
-        let rows = self.fences.slots().chain(own).map(|slot| (slot, base.clock.get(slot)));
-        let report = Vec::from_iter(rows.filter(|(_, seq)| *seq > 0));
-        self.on_report(peer, &report, now);
-        self.establish(peer, now);
-    }
-
-    fn new_link(&mut self, peer: NodeId) -> Option<&mut Link> {
-        self.peers.get_mut(&peer)?.link.as_mut().filter(|link| !link.established)
     }
 }

@@ -4,11 +4,14 @@ use std::sync::Arc;
 
 use super::base::Search;
 use super::references::References;
-use crate::clock::{NodeId, ReplicaId, Slot};
+use crate::clock::{NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::document::batch::PeerSlots;
 use crate::document::codec::DecodeError;
+use crate::engine::members::peer::{Link, Peers};
 use crate::engine::message::Message;
-use crate::engine::{LinkId, Now, Output, Replica};
+use crate::engine::outbox::Outbox;
+use crate::engine::state::State;
+use crate::engine::{LinkId, Output};
 
 /// The maximum number of replicas in one announcement, which then has about 200 KB.
 const ANNOUNCED_MAX: usize = 4_096;
@@ -33,6 +36,20 @@ pub struct Wire {
 }
 
 impl Wire {
+    /// Decodes a message. Pass the returned slots to [`Wire::finish`] when the message is handled.
+    pub fn receive<'a>(
+        &mut self,
+        bytes: &'a [u8],
+        whole: &'a mut Vec<u8>,
+    ) -> (Result<Message<'a>, DecodeError>, PeerSlots) {
+        let slots = std::mem::take(&mut self.slots);
+        (self.decode(bytes, &slots, whole), slots)
+    }
+
+    pub fn finish(&mut self, slots: PeerSlots, is_malformed: bool) {
+        (self.slots, self.is_broken) = (slots, is_malformed);
+    }
+
     /// For the last part of a message, returns the whole message. `whole` then holds its bytes.
     fn decode<'a>(
         &mut self,
@@ -65,65 +82,61 @@ impl Wire {
     }
 }
 
-impl Replica {
-    /// Does nothing without a link. Until the link is established, it carries only the messages that establish it.
-    pub(in crate::engine) fn send(&mut self, peer: NodeId, message: &Message<'_>) {
-        let Some(link) = self.peers.get_mut(&peer).and_then(|peer| peer.link.as_mut()) else { return };
-        if !link.established && !matches!(message, Message::Hello(_) | Message::Refuse(_) | Message::Base(_)) {
+impl Link {
+    /// Until the link is established, it carries only the messages that establish it.
+    pub(in crate::engine) fn send(
+        &mut self,
+        peer: NodeId,
+        message: &Message<'_>,
+        table: &ReplicaTable,
+        out: &mut Outbox,
+    ) {
+        if !self.established && !matches!(message, Message::Hello(_) | Message::Refuse(_) | Message::Base(_)) {
             return;
         }
         let mut named = message.slots();
-        let bytes = message.encode_with(&mut link.wire.sent, &mut named);
+        let bytes = message.encode_with(&mut self.wire.sent, &mut named);
         if bytes.len() <= PART_BYTES || !matches!(message, Message::SyncStart { .. }) {
-            return self.send_bytes(peer, &named, bytes.into());
+            return self.send_bytes(peer, &named, bytes.into(), table, out);
         }
         let mut parts = bytes.chunks(PART_BYTES).peekable();
         while let Some(body) = parts.next() {
             let part = Message::Part { last: parts.peek().is_none(), body };
-            self.send_bytes(peer, &std::mem::take(&mut named), part.encode().into());
+            self.send_bytes(peer, &std::mem::take(&mut named), part.encode().into(), table, out);
         }
     }
 
     /// Sends an encoded message. `named` must contain all its slots.
-    pub(in crate::engine) fn send_bytes(&mut self, peer: NodeId, named: &[Slot], message: Arc<[u8]>) {
-        let Some(open) = self.peers.get_mut(&peer).and_then(|peer| peer.link.as_mut()) else { return };
-        let new = named.iter().filter(|slot| open.wire.announce(**slot));
-        let new = Vec::from_iter(new.map(|slot| (*slot, *self.state.replica_table.id(*slot))));
-        let link = open.id;
-        for replicas in new.chunks(ANNOUNCED_MAX) {
-            self.output(Output::Send { peer, link, message: Message::Announce(replicas.to_vec()).encode().into() });
-        }
-        self.output(Output::Send { peer, link, message });
-    }
-
-    pub(in crate::engine) fn on_message(&mut self, peer: NodeId, link: LinkId, bytes: &[u8], now: Now) {
-        let Some(wire) = self.wire(peer, link) else { return };
-        let mut slots = std::mem::take(&mut wire.slots);
-        let mut whole = Vec::new();
-        let message = wire.decode(bytes, &slots, &mut whole);
-        let done = message.and_then(|message| self.on_decoded(peer, message, &mut slots, now));
-        if let Some(wire) = self.wire(peer, link) {
-            wire.slots = slots;
-            wire.is_broken = done.is_err();
-        }
-        if let Err(error) = done {
-            self.tally.malformed += 1;
-            self.output(Output::Disconnect { peer, link, reason: format!("malformed message: {error}") });
-        }
-    }
-
-    pub(in crate::engine) fn on_announce(
+    pub(in crate::engine) fn send_bytes(
         &mut self,
-        replicas: &[(Slot, ReplicaId)],
-        slots: &mut PeerSlots,
-    ) -> Result<(), DecodeError> {
-        replicas.iter().try_for_each(|(theirs, id)| {
-            slots.insert(*theirs, self.state.intern(*id).ok_or(DecodeError::Bounds("the number of replicas"))?)
-        })
+        peer: NodeId,
+        named: &[Slot],
+        message: Arc<[u8]>,
+        table: &ReplicaTable,
+        out: &mut Outbox,
+    ) {
+        let new = named.iter().filter(|slot| self.wire.announce(**slot));
+        let (new, link) = (Vec::from_iter(new.map(|slot| (*slot, *table.id(*slot)))), self.id);
+        for replicas in new.chunks(ANNOUNCED_MAX) {
+            out.push(Output::Send { peer, link, message: Message::Announce(replicas.to_vec()).encode().into() });
+        }
+        out.push(Output::Send { peer, link, message });
     }
+}
 
-    fn wire(&mut self, peer: NodeId, link: LinkId) -> Option<&mut Wire> {
-        let open = self.peers.get_mut(&peer)?.link.as_mut().filter(|open| open.id == link)?;
-        Some(&mut open.wire).filter(|wire| !wire.is_broken)
+impl Peers {
+    /// `None` if this link is closed, or has carried a malformed message.
+    pub(in crate::engine) fn wire(&mut self, peer: &NodeId, link: LinkId) -> Option<&mut Wire> {
+        self.link_mut(peer).filter(|open| open.id == link && !open.wire.is_broken).map(|open| &mut open.wire)
     }
+}
+
+pub(in crate::engine) fn on_announce(
+    replicas: &[(Slot, ReplicaId)],
+    slots: &mut PeerSlots,
+    state: &mut State,
+) -> Result<(), DecodeError> {
+    replicas.iter().try_for_each(|(theirs, id)| {
+        slots.insert(*theirs, state.intern(*id).ok_or(DecodeError::Bounds("the number of replicas"))?)
+    })
 }

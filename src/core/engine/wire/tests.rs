@@ -68,7 +68,7 @@ fn a_member_with_an_old_disk_pays_only_for_the_starts_that_it_lacks() {
         world.run(1_000);
     });
     assert!(world.agree() && bytes < 30_000, "{bytes} B");
-    assert_eq!(&world.replica(0).peer(&world.id(2)).unwrap().durable, world.replica(0).durable());
+    assert_eq!(&world.replica(0).peers().get(&world.id(2)).unwrap().durable, world.replica(0).disk().durable());
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn nodes_that_came_and_went_leave_room_for_others() {
         world.input(0, Input::LinkDown { peer, link });
     }
     world.run(61_000);
-    assert_eq!(Vec::from_iter(world.replica(0).peers().map(|(node, _)| *node)), [world.id(1)]);
+    assert_eq!(Vec::from_iter(world.replica(0).peers().iter().map(|(node, _)| *node)), [world.id(1)]);
 }
 
 #[test]

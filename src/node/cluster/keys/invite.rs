@@ -34,13 +34,12 @@ impl Keys {
             return Err(KeysError::LockedOut);
         }
         let cluster = replica.cluster().ok_or(KeysError::NoCluster)?;
-        let live = replica
-            .members()
-            .iter()
-            .filter(|(id, member)| **id != self.node.id() && !member.left && replica.liveness(id) == Liveness::Alive);
+        let live = replica.members().iter().filter(|(id, member)| {
+            **id != self.node.id() && !member.left && replica.membership().liveness(id) == Liveness::Alive
+        });
         let others = live.map(|(id, member)| (*id, member.addresses.clone()));
         let hosts = [(self.node.id(), self.node.addresses())].into_iter().chain(others);
-        let mut hosts: Vec<_> = hosts.map(|(id, addresses)| (replica.standing(&id), addresses)).collect();
+        let mut hosts: Vec<_> = hosts.map(|(id, addresses)| (replica.membership().standing(&id), addresses)).collect();
         // This node stays first. In a large cluster, it does not know whether the unlinked members can be dialled.
         hosts[1..].sort_by_key(|(standing, _)| standing.reachability);
         if hosts.iter().any(|(standing, _)| !standing.is_behind_nat()) {

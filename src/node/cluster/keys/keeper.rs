@@ -102,7 +102,7 @@ impl Keys {
     fn send_keys(&self) {
         let ring = self.keeper.ring.read().clone();
         let replica = self.node.inner.replica.read();
-        let peers = replica.peers().filter(|(id, _)| !has_left(&replica, id));
+        let peers = replica.peers().iter().filter(|(id, _)| !has_left(&replica, id));
         let links: Vec<_> = peers.filter_map(|(id, peer)| Some((*id, peer.established()?.id))).collect();
         let mut gossip = self.keeper.gossip.lock();
         gossip.make_room(|id| replica.members().get(id).is_some_and(|member| !member.left));
@@ -120,7 +120,7 @@ impl Keys {
     /// True if this node missed a rotation. Anybody with an old key can forge the notice. So this node believes the
     /// notice only while it cannot reach some members.
     pub(crate) fn is_locked_out(&self, replica: &Replica) -> bool {
-        let misses_members = replica.cluster().is_none() || !replica.unreachable().is_empty();
+        let misses_members = replica.cluster().is_none() || !replica.membership().unreachable().is_empty();
         misses_members && self.node.inner.effects.net.as_ref().is_some_and(|net| net.is_key_retired())
     }
 }
@@ -171,7 +171,7 @@ impl Keeper {
         let message = Message::decode(bytes).ok_or("the peer sent a malformed message about keys")?;
         let is_in_cluster = {
             let replica = node.replica.read();
-            !has_left(&replica, &peer) && replica.peer(&peer).is_some_and(|peer| peer.established().is_some())
+            !has_left(&replica, &peer) && replica.peers().get(&peer).is_some_and(|peer| peer.established().is_some())
         };
         // The holdings can arrive before this node has joined, and they are sent only once.
         if is_in_cluster || matches!(message, Message::Holdings(_)) {

@@ -75,13 +75,16 @@ impl Members {
         self.node
             .to_end(async move {
                 let node = &members.node;
-                let planned = node.inner.replica.read().plan_eviction(&member, &by, node.draw(), node.now());
+                let planned =
+                    node.inner.replica.read().membership().plan_eviction(&member, &by, node.draw(), node.now());
                 if let Some(refusal) = planned.err().filter(|refusal| !matches!(refusal, NotLost::Alive(_))) {
                     return Ok(Err(refusal.into()));
                 }
                 let rotation = members.keys().rotate(Rotate::Without(member)).await?;
                 node.inner
-                    .wait_until(ANSWER_WAIT, || node.inner.replica.read().liveness(&member) != Liveness::Alive)
+                    .wait_until(ANSWER_WAIT, || {
+                        node.inner.replica.read().membership().liveness(&member) != Liveness::Alive
+                    })
                     .await;
                 Ok(members.evict(member, &by).await.map(|()| rotation))
             })
@@ -164,7 +167,8 @@ impl Keys {
     fn members_and_unreachable(&self, kind: Rotate) -> (Vec<NodeId>, Vec<NodeId>) {
         let replica = self.node.inner.replica.read();
         let members: Vec<NodeId> = replica.members().present().filter(|node| kind != Rotate::Without(*node)).collect();
-        let unreachable = replica.unreachable().iter().filter(|node| members.contains(node)).copied().collect();
+        let unreachable =
+            replica.membership().unreachable().iter().filter(|node| members.contains(node)).copied().collect();
         (members, unreachable)
     }
 

@@ -72,12 +72,12 @@ impl Conflicts {
             version: version.to_owned(),
             definition: policy.clone(),
         };
-        replica.policies().iter().map(named).collect()
+        replica.schemas().policies().iter().map(named).collect()
     }
 
     /// The number of rules in all policies except `policy`.
     pub(crate) fn rules_beside(&self, policy: &str) -> usize {
-        self.node.inner.replica.read().policies().rules_beside(policy)
+        self.node.inner.replica.read().schemas().policies().rules_beside(policy)
     }
 
     /// Shows what would change if `policy` had the highest priority. Lists the current conflicts that would get a
@@ -89,9 +89,9 @@ impl Conflicts {
         };
         let of = replica.conflicts().within().filter(may_settle).count();
         let versions: Vec<String> =
-            replica.policies().iter().map(|(name, version, _)| format!("{name}@{version}/")).collect();
+            replica.schemas().policies().iter().map(|(name, version, _)| format!("{name}@{version}/")).collect();
         let mut changed = Vec::new();
-        for (now, mut then) in replica.preview(policy) {
+        for (now, mut then) in replica.documents().preview(policy) {
             // An escalated conflict stays escalated if the previewed policy also asks for escalation.
             if let (Some(to), Some(_)) = (now.escalated, then.escalate) {
                 then.escalate(to);

@@ -141,7 +141,7 @@ impl Partitions {
             let is_wanted =
                 |address: &Address| !Property::NoClashes.holds_for(address.collection()) && split.touches(&document);
             let Some(address) = Address::parse(&name).ok().filter(is_wanted) else { continue };
-            let schema = self.node.inner.replica.read().schema(address.collection()).0.clone();
+            let schema = self.node.inner.replica.read().schemas().of(address.collection()).0.clone();
             let clashes = split.clashes(&document, &schema, |time| {
                 let read = at(time)?.documents(&Selection::document(&name)).next().transpose()?;
                 let mut earlier = read.map(|(_, document)| document).unwrap_or_default();
@@ -172,7 +172,7 @@ impl Partitions {
             // The id depends on the values. So if the conflict is still listed, nobody has written the field since.
             let conflict = replica.conflicts().get(&reported.id).filter(|conflict| conflict.field.is_some())?;
             let cells = replica.state().document(&reported.document)?.cells();
-            let schema = replica.schema(collection_of(&reported.document)).0;
+            let schema = replica.schemas().of(collection_of(&reported.document)).0;
             let cells =
                 cells.filter(|cell| Register::of(cell).map(|(of, _)| of.current(schema).name()) == reported.field);
             cells.flat_map(|cell| cell.valued()).any(|entry| entry.at > end).then(|| ResolvedClash {
@@ -352,8 +352,10 @@ mod tests {
         let cluster = TestCluster::start(2).await.unwrap();
         let [a, b] = cluster.nodes() else { unreachable!() };
         let _cut = cluster.partition(&[&[a]]);
-        until("the partition", || [a, b].iter().all(|it| !it.data().inner.replica.read().unreachable().is_empty()))
-            .await;
+        until("the partition", || {
+            [a, b].iter().all(|it| !it.data().inner.replica.read().membership().unreachable().is_empty())
+        })
+        .await;
         put(a, "c/plain", json!({ "v": "a" })).await;
         put(b, "c/plain", json!({ "v": "b" })).await;
         jump(b);

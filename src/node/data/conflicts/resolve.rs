@@ -290,19 +290,19 @@ fn prioritized(replica: &Replica, conflict: &Conflict, by: &[Criterion], order: 
 /// The result of a resolver under the current schema and policies.
 fn tried(replica: &Replica, conflict: &Conflict, resolver: Resolver) -> Verdict {
     let name = conflict.document.as_str();
-    let merged = replica.state().document(name).and_then(|document| replica.merged(name, document));
+    let merged = replica.state().document(name).and_then(|document| replica.documents().merged(name, document));
     let (Some(view), Some(field)) = (merged, &conflict.field) else {
         return Verdict::Unable("its document does not exist".to_owned());
     };
     let collection = collection_of(name);
     let in_force = InForce {
-        policies: replica.policies(),
+        policies: replica.schemas().policies(),
         custom_resolvers: &replica.config().custom_resolvers,
-        advisor: replica.advisor().map(|trained_model| &**trained_model),
+        advisor: replica.schemas().advisor().map(|trained_model| &**trained_model),
         spent: None,
         escalations: None,
     };
-    ConflictDetector::of(replica.schema(collection).0).try_on(name, field, &view, resolver, in_force)
+    ConflictDetector::of(replica.schemas().of(collection).0).try_on(name, field, &view, resolver, in_force)
 }
 
 /// Returns an error if the conflict is a deletion, or the violation of a rule.

@@ -22,7 +22,7 @@ impl OverConflicts {
             return DataSources { document: first.clone(), over: over.map(str::to_owned) };
         }
         let over = conflict.rule.as_ref().and_then(|name| {
-            let (schema, _) = replica.schema(collection_of(&conflict.document));
+            let (schema, _) = replica.schemas().of(collection_of(&conflict.document));
             let declared = schema.rules.iter().find(|rule| rule.name == *name).and_then(|rule| rule.over.as_ref());
             declared.map(|over| over.collection.clone()).or_else(|| self.0.lock().get(&conflict.id).cloned())
         });

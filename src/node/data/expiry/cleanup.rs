@@ -104,7 +104,7 @@ impl Cleanup {
     fn waits(&mut self, replica: &Replica, now: Now) -> bool {
         let unheard = self.round.iter().flat_map(|(start, _)| replica.unheard(*start));
         let mut before = std::mem::take(&mut self.silent);
-        for member in unheard.chain(replica.unreachable().iter().copied()) {
+        for member in unheard.chain(replica.membership().unreachable().iter().copied()) {
             self.silent.entry(member).or_insert_with(|| match before.remove(&member) {
                 Some(Silent::Since(ms)) if now.mono_ms().saturating_sub(ms) >= replica.config().limits.away_ms => {
                     Silent::Away(replica.state().clock.clone())
@@ -127,7 +127,7 @@ impl Cleanup {
             (self.round, self.finished) = Default::default();
             return false;
         }
-        if waits || !replica.has_caught_up() {
+        if waits || !replica.membership().has_caught_up() {
             return false;
         }
         drop(replica);

@@ -83,7 +83,7 @@ impl Sweep {
             false => changes != self.changes && !rounds.is_any_away,
         };
         let is_due = is_due || now.mono_ms() >= self.started_ms + PAUSE_MS;
-        if !is_due || !replica.has_caught_up() || replica.synced(node.now()).is_none() {
+        if !is_due || !replica.membership().has_caught_up() || replica.membership().synced(node.now()).is_none() {
             return false;
         }
         (self.started_ms, self.changes) = (now.mono_ms(), changes);
@@ -121,7 +121,7 @@ impl Rules<'_> {
     }
 
     fn age_ms(&self, replica: &Replica, entry: &EntryRef<'_>) -> u64 {
-        let held_ms = replica.op_age_ms(entry.dot, entry.at, Now { wall_ms: 0, ..self.now });
+        let held_ms = replica.arrivals().op_age_ms(entry.dot, entry.at, Now { wall_ms: 0, ..self.now });
         held_ms.max(self.ages.of_entry(replica, entry, self.now))
     }
 }

@@ -90,7 +90,7 @@ pub(crate) async fn mark_expired(node: DataNode, dir: Weak<DataDir>) {
 
 /// Keeps one sweep for each collection with `ttl_delete`.
 fn follow_schemas(replica: &Replica, rule_changes: &mut Option<u64>, sweeps: &mut BTreeMap<String, Sweep>) {
-    if rule_changes.replace(replica.rule_changes()) == Some(replica.rule_changes()) {
+    if rule_changes.replace(replica.schemas().rule_changes()) == Some(replica.schemas().rule_changes()) {
         return;
     }
     let mut old = std::mem::take(sweeps);
@@ -104,7 +104,7 @@ fn follow_schemas(replica: &Replica, rule_changes: &mut Option<u64>, sweeps: &mu
 
 /// A program that embeds a node can store a schema that the API would refuse. So this function checks it again.
 fn expiring_schema<'a>(replica: &'a Replica, collection: &str) -> Option<&'a Schema> {
-    let schema = &**replica.schema(collection).0;
+    let schema = &**replica.schemas().of(collection).0;
     (schema.ttl_delete && check_ttl_delete(collection, schema).is_ok()).then_some(schema)
 }
 
@@ -121,7 +121,7 @@ fn delay_ms(replica: &Replica, pause: Duration) -> u64 {
 /// Selects the expired documents among the next ones after the name `after`.
 pub(super) fn next_expired(replica: &Replica, ages: &Ages, collection: &str, after: Option<&str>, now: Now) -> Step {
     // A node that has met no member since its start may have an old schema.
-    let Some(schema) = expiring_schema(replica, collection).filter(|_| replica.has_caught_up()) else {
+    let Some(schema) = expiring_schema(replica, collection).filter(|_| replica.membership().has_caught_up()) else {
         return Step::default();
     };
     let delay_ms = delay_ms(replica, pause(schema));

@@ -78,7 +78,7 @@ async fn clean_up(node: &Node) {
 }
 
 async fn run_rounds(node: &Node, cleanup: &mut Cleanup, later_ms: u64) {
-    wait(node, |replica| replica.synced(node.data().now()).is_some()).await;
+    wait(node, |replica| replica.membership().synced(node.data().now()).is_some()).await;
     for _ in 0..8 {
         cleanup.step(node.data(), later(node, 0, later_ms));
         let now = node.data().inner.with_replica(|replica, now| {
@@ -87,7 +87,8 @@ async fn run_rounds(node: &Node, cleanup: &mut Cleanup, later_ms: u64) {
             stamp
         });
         let now = now.unwrap();
-        wait(node, |replica| replica.unheard(now).next().is_none() || !replica.unreachable().is_empty()).await;
+        wait(node, |replica| replica.unheard(now).next().is_none() || !replica.membership().unreachable().is_empty())
+            .await;
     }
 }
 
@@ -191,11 +192,11 @@ async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_
     }
     let elm = listening("elm").join(&oak.listen_addresses()[0]).start().await.unwrap();
     wait(&elm, |replica| replica.state().is_visible("c/permanent") && replica.members().len() == 2).await;
-    wait(&oak, |replica| replica.members().len() == 2 && replica.has_caught_up()).await;
+    wait(&oak, |replica| replica.members().len() == 2 && replica.membership().has_caught_up()).await;
     assert!(expired(&elm, 99 * HOUR_MS, 0).is_empty(), "after a catch-up, old stamps do not count");
     oak.chaos().set_blocked([elm.id()]);
     for node in [&oak, &elm] {
-        wait(node, |replica| !replica.unreachable().is_empty()).await;
+        wait(node, |replica| !replica.membership().unreachable().is_empty()).await;
     }
     write(&oak, "c/deleted", WriteBody::Delete).await;
     expire(&oak, &["c/renewed", "c/edited", "c/permanent"]);
@@ -215,8 +216,10 @@ async fn a_renewal_beats_an_expiry_but_not_a_deletion_and_the_cleanup_waits_for_
     write(&elm, "c/permanent", WriteBody::Edits(vec![Edit::Unset { field: "beat".into() }])).await;
 
     oak.chaos().set_blocked([]);
-    wait(&oak, |replica| replica.state().is_visible("c/permanent") && replica.unreachable().is_empty()).await;
-    wait(&elm, |replica| !replica.state().is_visible("c/edited") && replica.unreachable().is_empty()).await;
+    wait(&oak, |replica| replica.state().is_visible("c/permanent") && replica.membership().unreachable().is_empty())
+        .await;
+    wait(&elm, |replica| !replica.state().is_visible("c/edited") && replica.membership().unreachable().is_empty())
+        .await;
     let wanted = [Some(whole), None, None, Some(json!({ "owner": "ada", "env": { "zone": "eu" } }))];
     for node in [&oak, &elm] {
         assert_eq!(names.map(|name| fields(node, name)), wanted);
@@ -269,7 +272,7 @@ async fn delete_beside_an_edit(first: Builder, second: Builder) -> [Node; 2] {
     }
     oak.chaos().set_blocked([elm.id()]);
     for node in [&oak, &elm] {
-        wait(node, |replica| !replica.unreachable().is_empty()).await;
+        wait(node, |replica| !replica.membership().unreachable().is_empty()).await;
     }
     write(&oak, "c/a", WriteBody::Delete).await;
     tokio::time::sleep(Duration::from_millis(2)).await;
@@ -280,7 +283,8 @@ async fn delete_beside_an_edit(first: Builder, second: Builder) -> [Node; 2] {
 async fn heal(nodes: [&Node; 2]) {
     nodes[0].chaos().set_blocked([]);
     for node in nodes {
-        wait(node, |replica| replica.conflicts().of("c/a").len() == 1 && replica.unreachable().is_empty()).await;
+        wait(node, |replica| replica.conflicts().of("c/a").len() == 1 && replica.membership().unreachable().is_empty())
+            .await;
     }
 }
 

@@ -59,7 +59,7 @@ pub(super) struct Session {
     scan: Scan,
     /// The position in the ring.
     count: u64,
-    /// See [`Replica::rule_changes`](folkmoot_core::engine::Replica::rule_changes). `None` if a scan must start.
+    /// See [`Schemas::rule_changes`](folkmoot_core::engine::schemas::Schemas::rule_changes). `None` if a scan must start.
     rule_changes: Option<u64>,
     /// Counts how often the watch was resumed. Only the last stream may continue.
     pub resumes: u64,
@@ -113,7 +113,7 @@ impl Session {
     /// Checks documents until there is an event.
     pub fn advance(&mut self, node: &DataNode, open: &Open) -> Result<Progress, WatchError> {
         let start = Instant::now();
-        let rule_changes = Some(node.inner.replica.read().rule_changes());
+        let rule_changes = Some(node.inner.replica.read().schemas().rule_changes());
         if std::mem::replace(&mut self.rule_changes, rule_changes) != rule_changes {
             self.start_scan(node);
         }

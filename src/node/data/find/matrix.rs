@@ -76,7 +76,7 @@ pub(super) struct Matrix {
 struct Progress {
     /// The rows include all changes up to this position in the ring.
     count: u64,
-    /// See [`Replica::rule_changes`](folkmoot_core::engine::Replica::rule_changes). `None` before the first update.
+    /// See [`Schemas::rule_changes`](folkmoot_core::engine::schemas::Schemas::rule_changes). `None` before the first update.
     rule_changes: Option<u64>,
     /// Counts the updates that were started.
     round: u64,
@@ -112,7 +112,7 @@ impl Matrix {
     pub fn update(&self, search: &Walk<'_>) -> Result<(), FindError> {
         let _updater = search.turn.wait_for(&self.updater)?;
         let walk = Walk::new(search.node, &self.collection, "", None, search.turn);
-        let rule_changes = Some(walk.node.inner.replica.read().rule_changes());
+        let rule_changes = Some(walk.node.inner.replica.read().schemas().rule_changes());
         // Take the position before any document. The next update then finds each change that this one may miss.
         let count = walk.node.inner.ring.count();
         self.progress.lock().round += 1;

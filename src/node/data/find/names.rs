@@ -99,7 +99,7 @@ impl Walk<'_> {
 
     /// The fields that the schema names, and the shorthands of the collection.
     fn declared(&self) -> BTreeSet<String> {
-        let schema = self.node.inner.replica.read().schema(self.collection).0.clone();
+        let schema = self.node.inner.replica.read().schemas().of(self.collection).0.clone();
         let indexed = schema.index.iter().filter_map(|name| Path::dotted(name).field().map(str::to_owned));
         let short = shorthands(self.collection).iter().map(|(name, _)| (*name).to_owned());
         schema.fields.keys().cloned().chain(indexed).chain(short).collect()

@@ -119,7 +119,7 @@ impl Walk<'_> {
 
     fn why_no_index(&self) -> String {
         let replica = self.node.inner.replica.read();
-        match &replica.schema(self.collection).0.index[..] {
+        match &replica.schemas().of(self.collection).0.index[..] {
             _ if self.past.is_some() => "indexes have only the current values".to_owned(),
             [] => "the schema declares no index".to_owned(),
             _ if self.missed_indexes.get() => "the indexes are still being built".to_owned(),

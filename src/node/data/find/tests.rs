@@ -52,7 +52,7 @@ async fn until(what: &str, holds: impl Fn() -> bool) {
 
 async fn declare(node: &Node, schema: Json) {
     write(node, vec![put("schemas/c", json!({ "definition": schema }))]).await;
-    until("the indexes are built", || !node.data().inner.replica.read_indexed("c").indexes("c").is_empty()).await;
+    until("the indexes are built", || has_indexes(&node.data().inner.replica.read_indexed("c"))).await;
 }
 
 async fn first_page(node: &Node, query: &Query) -> Found {
@@ -219,7 +219,7 @@ async fn an_index_has_resolved_values_and_finds_large_ones() {
     let policy = json!({"rules": [{"name": "sum", "resolver": "expr", "expr": "size(siblings) + 40"}]});
     write(&node, vec![put("policies/p", json!({ "definition": policy }))]).await;
     assert_eq!(ids(&node, &"size == 42".into()).await, ["a"], "also while the index is behind");
-    until("the index follows", || !node.data().inner.replica.read_indexed("c").indexes("c").is_empty()).await;
+    until("the index follows", || has_indexes(&node.data().inner.replica.read_indexed("c"))).await;
     for (filter, id) in [("size == 42", "a"), ("note > 'x'", "b")] {
         let found = first_page(&node, &filter.into()).await;
         assert_eq!((found.items[0].0.as_str(), found.explanation.examined, found.explanation.reason), (id, 1, None));
@@ -328,4 +328,8 @@ async fn a_value_cannot_be_selected_twice() {
         let query = Query { select: Some(select.to_owned()), ..Query::default() };
         assert_eq!(node.find("c", &query, Paging::default()).await.is_err(), is_refused, "{select}");
     }
+}
+
+fn has_indexes(replica: &folkmoot_core::engine::Replica) -> bool {
+    !replica.indexes().of("c", replica.documents()).is_empty()
 }

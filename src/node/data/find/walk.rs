@@ -106,7 +106,7 @@ impl<'a> Walk<'a> {
             if replica_table.len() != replica.state().replica_table.len() {
                 replica_table = replica.state().replica_table.clone();
             }
-            let schema = replica.schema(self.collection).0.clone();
+            let schema = replica.schemas().of(self.collection).0.clone();
             drop(replica);
             let source = Source { schema: &schema, replica_table: &replica_table, resolve: &resolve };
             for copy in &slice {
@@ -186,7 +186,9 @@ impl<'a> Walk<'a> {
             return None;
         }
         let replica = self.read_indexed();
-        read(&replica.indexes(self.collection).iter().find(|field| field.path == *path)?.index)
+        read(
+            &replica.indexes().of(self.collection, replica.documents()).iter().find(|field| field.path == *path)?.index,
+        )
     }
 
     pub fn has_prefix(&self) -> bool {
@@ -204,7 +206,8 @@ impl<'a> Walk<'a> {
             return Vec::new();
         }
         let replica = self.read_indexed();
-        let paths: Vec<Path> = replica.indexes(self.collection).iter().map(|field| field.path.clone()).collect();
+        let paths: Vec<Path> =
+            replica.indexes().of(self.collection, replica.documents()).iter().map(|field| field.path.clone()).collect();
         drop(replica);
         let stored = paths.into_iter().filter(|path| !has_default(self.collection, path));
         stored.filter_map(|path| filter.ranges(&path).map(|ranges| (path, ranges))).collect()
@@ -237,12 +240,13 @@ impl<'a> Walk<'a> {
 
     fn read_indexed(&self) -> Reading<'_> {
         let replica = self.node.inner.replica.read_indexed(self.collection);
-        self.missed_indexes.set(self.missed_indexes.get() || replica.indexes(self.collection).is_empty());
+        self.missed_indexes
+            .set(self.missed_indexes.get() || replica.indexes().of(self.collection, replica.documents()).is_empty());
         replica
     }
 
     fn sieve<'r>(&self, replica: &'r Replica, restrictions: &'r [Restriction]) -> Vec<(&'r Index, &'r Ranges)> {
-        let indexes = replica.indexes(self.collection);
+        let indexes = replica.indexes().of(self.collection, replica.documents());
         let find = |path: &Path| indexes.iter().find(|field| field.path == *path).map(|field| &field.index);
         restrictions.iter().filter_map(|(path, ranges)| Some((find(path)?, ranges))).collect()
     }

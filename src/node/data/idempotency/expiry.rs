@@ -72,18 +72,18 @@ fn is_expired(replica: &Replica, name: &str, record: &Document, age_ms: u64, now
     let is_old = |age: Option<u64>| age.is_some_and(|age| age >= age_ms);
     let at_ms = || replica.view(name)?.fields.get(AT_MS)?.as_u64();
     is_old(held_ms(replica, record, REQUEST, now))
-        || is_old(replica.age_ms(record, REQUEST, now))
+        || is_old(replica.arrivals().age_ms(record, REQUEST, now))
             && at_ms().is_some_and(|at_ms| have_clocks_passed(replica, at_ms.saturating_add(age_ms), now))
 }
 
 /// True if the clocks of this host and of all reachable members are past `ms`. A node that is cut off from all other
 /// members does not trust its own clock.
 fn have_clocks_passed(replica: &Replica, ms: u64, now: Now) -> bool {
-    if now.wall_ms < ms || !replica.has_caught_up() {
+    if now.wall_ms < ms || !replica.membership().has_caught_up() {
         return false;
     }
     let others = replica.members().present().filter(|member| *member != replica.id().node).count();
     let silent: Vec<_> = replica.unheard(HybridTime::from_ms(ms)).collect();
-    let are_down = silent.iter().all(|member| replica.liveness(member) == Liveness::Down);
+    let are_down = silent.iter().all(|member| replica.membership().liveness(member) == Liveness::Down);
     are_down && (others == 0 || silent.len() < others)
 }

@@ -184,7 +184,7 @@ fn check_room(node: &DataNode, keyed: &KeyedRequest) -> Result<(), IdempotencyEr
 
 async fn catch_up_after_start(node: &DataNode) {
     let Some(wait) = CATCH_UP_WAIT.checked_sub(node.inner.started.elapsed()) else { return };
-    node.inner.wait_until(wait, || node.inner.replica.read().has_caught_up()).await;
+    node.inner.wait_until(wait, || node.inner.replica.read().membership().has_caught_up()).await;
 }
 
 /// Returns the first answer when the first write has reached `durability`. Returns `None` if the key is unused.

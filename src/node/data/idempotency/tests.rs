@@ -142,15 +142,23 @@ async fn after_a_catch_up_one_wrong_clock_expires_no_record() {
     let writer = listening("oak").start().await.unwrap();
     incr(&writer, "a", 1).await.unwrap();
     let late = listening("elm").join(&writer.listen_addresses()[0]).start().await.unwrap();
-    let has_record =
-        || count(&late.data().inner.replica.read()) == 1 && late.data().inner.replica.read().has_caught_up();
+    let has_record = || {
+        count(&late.data().inner.replica.read()) == 1 && late.data().inner.replica.read().membership().has_caught_up()
+    };
     assert!(late.data().inner.wait_until(Duration::from_secs(20), has_record).await);
     assert_eq!(expired(&late, 9 * DAY_MS, 0), 0, "the writer's clock disagrees");
     writer.shutdown().await;
     assert!(
         late.data()
             .inner
-            .wait_until(Duration::from_secs(20), || !late.data().inner.replica.read().unreachable().is_empty())
+            .wait_until(Duration::from_secs(20), || !late
+                .data()
+                .inner
+                .replica
+                .read()
+                .membership()
+                .unreachable()
+                .is_empty())
             .await
     );
     assert_eq!(expired(&late, 9 * DAY_MS, 0), 0, "no other clock agrees");

@@ -70,8 +70,9 @@ impl History {
         self.catch_up_with_members(now, MEMBERS_WAIT).await;
         let replica = self.node.inner.replica.read();
         // In a large cluster, most members are not neighbours, so they were not asked.
-        let is_silent =
-            |node: &_| replica.liveness(node) != Liveness::Alive || replica.neighbours().any(|n| n == *node);
+        let is_silent = |node: &_| {
+            replica.membership().liveness(node) != Liveness::Alive || replica.peers().neighbours().any(|n| n == *node)
+        };
         let names = names_of(&replica, replica.unheard(now).filter(is_silent));
         Unreached { are_many: !names.is_empty() && 2 * names.len() >= replica.members().present().count(), names }
     }

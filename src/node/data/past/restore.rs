@@ -111,7 +111,7 @@ impl Restore<'_> {
         let Ok(address) = Address::parse(name) else { return Ok(None) };
         let shown = both.each_ref().map(|document| show_copy(&self.node, name, document));
         let [past, live] = shown.each_ref().map(|shown| shown.as_ref().map(|shown| &shown.view));
-        let schema = self.node.inner.replica.read().schema(address.collection()).0.clone();
+        let schema = self.node.inner.replica.read().schemas().of(address.collection()).0.clone();
         let names = schema.fields.keys().chain(live.into_iter().flat_map(|live| live.fields.keys()));
         let omitted = names.filter(|field| schema.names(field).any(|it| self.past.omits(address.collection(), it)));
         let omitted = omitted.flat_map(|field| schema.names(field)).map(str::to_owned).collect();
@@ -328,7 +328,7 @@ fn take(steps: &mut impl Iterator<Item = Result<Step, PastError>>, limit: usize)
 /// True if a changed field has a type in which two equal changes add up when they merge.
 fn adds_up(diff: &DocumentDiff, both: &[Document; 2], schema: &Schema, node: &DataNode) -> bool {
     // Version 0.2 sets a counter by adding the difference.
-    let counters_add_up = !node.inner.replica.read().is_gate_open();
+    let counters_add_up = !node.inner.replica.read().members().is_gate_open();
     let registers = both.iter().flat_map(Document::cells).filter_map(|cell| Register::of(&cell));
     let mut adding = registers
         .filter(|(_, kind)| kind.is_counter() && counters_add_up || matches!(kind, FieldKind::Text | FieldKind::Json));

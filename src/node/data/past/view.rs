@@ -22,7 +22,7 @@ impl History {
         let (inner, archive) = (&self.node.inner, &self.node.inner.effects.history.archive);
         let Ok(snapshot) = inner.replica.read_intact().map(|replica| replica.base_snapshot()) else { return };
         let at = snapshot.latest.min(HybridTime::end_of_ms(inner.now().wall_ms));
-        let is_committed = || inner.replica.read().durable().covers_all(&snapshot.live.clock);
+        let is_committed = || inner.replica.read().disk().durable().covers_all(&snapshot.live.clock);
         let _ = inner.wait_durable(is_committed, READ_WAIT).await;
         if archive.keeps_history() && is_committed() {
             let _ = block_in_place(|| archive.add_origin(snapshot, at))
@@ -36,7 +36,7 @@ impl History {
         let (inner, Archiver { archive, requests, .. }) = (&self.node.inner, &self.node.inner.effects.history);
         let clock = inner.replica.read().state().clock.clone();
         let _ = inner.with_replica(Replica::commit_now);
-        let _ = inner.wait_durable(|| inner.replica.read().durable().covers_all(&clock), READ_WAIT).await;
+        let _ = inner.wait_durable(|| inner.replica.read().disk().durable().covers_all(&clock), READ_WAIT).await;
         if !archive.keeps_history() {
             let (answer, answered) = oneshot::channel();
             let _ = requests.try_send(Request::Query(selection.clone(), from, answer));
@@ -61,8 +61,10 @@ impl History {
         let inner = &self.node.inner;
         let is_done = || {
             let replica = inner.replica.read();
-            let can_answer =
-                |node| replica.liveness(&node) == Liveness::Alive && replica.neighbours().any(|other| other == node);
+            let can_answer = |node| {
+                replica.membership().liveness(&node) == Liveness::Alive
+                    && replica.peers().neighbours().any(|other| other == node)
+            };
             !replica.unheard(at).any(can_answer)
         };
         if !wait.is_zero() && !is_done() {

@@ -103,7 +103,7 @@ impl DataNode {
         let planned = snapshot.plan(&plain).map_err(|error| WriteError::of(&plain, error))?;
         let mut planned = Some(planned);
         let applied = self.inner.with_replica(|replica, now| {
-            let planned = planned.take_if(|planned| planned.is_current(replica))?;
+            let planned = planned.take_if(|planned| planned.is_current(replica.documents()))?;
             let write = || {
                 self.refuse_if_stopping()?;
                 self.refuse_repeat(replica, writes)?;
@@ -141,7 +141,7 @@ impl DataNode {
             let planned = snapshot.plan(&plain).map_err(|error| WriteError::of(&plain, error))?;
             let current = |replica: &Replica| replica.state().document(address.as_str()).cloned().unwrap_or_default();
             self.inner.with_replica(|replica, now| {
-                if !planned.is_current(replica) || !current(replica).is_same(copy) {
+                if !planned.is_current(replica.documents()) || !current(replica).is_same(copy) {
                     return Ok(None);
                 }
                 self.refuse_if_stopping()?;
@@ -250,7 +250,7 @@ impl DataNode {
             is_slow(field.kind) || field.inner.is_some_and(is_slow)
         };
         let has_text =
-            |write: &DocumentWrite| replica.schema(write.address.collection()).0.fields.values().any(is_text);
+            |write: &DocumentWrite| replica.schemas().of(write.address.collection()).0.fields.values().any(is_text);
         (writes.iter().map(bytes).sum(), writes.iter().any(has_text))
     }
 
@@ -275,7 +275,7 @@ impl DataNode {
             self.refuse_if_stopping()?;
             let document = |write: &DocumentWrite| replica.state().document(write.address.as_str());
             let concerned = writes.iter().filter_map(|write| {
-                Some(write.concerns(document(write)?, replica.schema(write.address.collection()).0))
+                Some(write.concerns(document(write)?, replica.schemas().of(write.address.collection()).0))
             });
             if bytes + concerned.sum::<usize>() >= bytes_max / growth {
                 return undrafted();

@@ -28,7 +28,7 @@ pub(super) fn awaited(durability: Durability) -> Awaited {
 impl DataNode {
     /// Waits until all ops that `clock` covers have reached `durability`.
     pub(crate) async fn reach_clock(&self, clock: &Clock, durability: Durability) -> Result<(), WriteError> {
-        let here = || self.inner.replica.read().durable().covers_all(clock);
+        let here = || self.inner.replica.read().disk().durable().covers_all(clock);
         if durability != Durability::Memory && !here() {
             self.inner.with_replica(Replica::commit_now)?;
         }
@@ -59,12 +59,12 @@ impl DataNode {
             Durability::Replicas(wanted) => wanted,
         };
         let clock = ops(&self.inner.replica.read());
-        let reached = || self.inner.replica.read().replicated_clock(&clock);
+        let reached = || self.inner.replica.read().membership().replicated_clock(&clock);
         for _ in 0..REPLICAS_WAIT.as_millis() / ASK_EVERY.as_millis() {
             if self.inner.wait_until(ASK_EVERY, || reached() >= usize::from(wanted)).await {
                 return Ok(());
             }
-            self.inner.with_replica(|replica, _| replica.ask_for_copies(&clock))?;
+            self.inner.with_replica(|replica, now| replica.ask_for_copies(&clock, now))?;
         }
         self.inner.supervisor.check()?;
         Err(WriteError::NotReplicated { wanted, reached: reached().try_into().unwrap_or(u16::MAX) })

@@ -117,15 +117,15 @@ impl DataNode {
         let (mut ops, mut token) = {
             let (replica, stable) = (self.inner.replica.read(), self.inner.stable.read());
             let names = writes.iter().filter(|write| !write.only_counts()).map(|write| write.address.as_str());
-            let ops = replica.relied_on(names, &stable);
-            let token = replica.token_of_clock(&ops, &stable);
+            let ops = replica.sessions().relied_on(names, &stable);
+            let token = replica.sessions().token_of_clock(&ops, &stable);
             (ops, token)
         };
         let written = match applied {
             Applied::UpTo(seq) => {
                 token.merge(&SessionToken::of_write(&self.inner.id, seq));
                 let with_own = |replica: &Replica| {
-                    ops.join(&replica.own_ops(seq));
+                    ops.join(&replica.membership().own_ops(seq));
                     ops
                 };
                 self.reach(durability, self.reach_disk(seq), with_own).await?;

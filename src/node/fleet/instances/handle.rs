@@ -144,8 +144,8 @@ impl Instances {
         }
         let (catalog, now) = (self.catalog(), self.node.now());
         let is_ready = self.node.look(|replica| {
-            let knows_members = replica.synced(now).is_some() && catalog.hosts.is_settled(replica);
-            replica.has_data() && (knows_members || state.started.elapsed() >= START_WAIT_MAX)
+            let knows_members = replica.membership().synced(now).is_some() && catalog.hosts.is_settled(replica);
+            replica.membership().has_data() && (knows_members || state.started.elapsed() >= START_WAIT_MAX)
         });
         state.is_ready.fetch_or(is_ready, Ordering::Relaxed);
         if is_ready { Ok(()) } else { Err(ServicesError::Starting) }

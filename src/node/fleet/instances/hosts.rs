@@ -39,7 +39,7 @@ pub(super) struct Hosts {
 impl Hosts {
     /// Looks at the liveness of all members. Returns true if a member has become reachable or unreachable.
     pub fn look(&mut self, replica: &Replica) -> bool {
-        let down = replica.members().present().filter(|node| replica.liveness(node) == Liveness::Down);
+        let down = replica.members().present().filter(|node| replica.membership().liveness(node) == Liveness::Down);
         let down = down.map(|node| (node, self.down.get(&node).map_or(1, |looks| DOWN_LOOKS.min(looks + 1)))).collect();
         let before = std::mem::replace(&mut self.down, down);
         let is_lost = |(_, looks): &(&NodeId, &u32)| **looks == DOWN_LOOKS;
@@ -48,7 +48,10 @@ impl Hosts {
 
     /// True if no member is down and still counts as reachable.
     pub fn is_settled(&self, replica: &Replica) -> bool {
-        replica.members().present().all(|node| self.reaches(&node) == (replica.liveness(&node) != Liveness::Down))
+        replica
+            .members()
+            .present()
+            .all(|node| self.reaches(&node) == (replica.membership().liveness(&node) != Liveness::Down))
     }
 
     /// Reads the members again. Returns the names of those that have changed, in order.

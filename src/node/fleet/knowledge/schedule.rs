@@ -76,7 +76,7 @@ pub(super) fn turn_delay(node: &DataNode) -> Duration {
 /// False after a start or a freeze. Another member may have done the work meanwhile.
 pub(super) fn is_up_to_date(node: &DataNode) -> bool {
     let now = node.now();
-    node.inner.replica.read().is_up_to_date(now)
+    node.inner.replica.read().membership().is_up_to_date(now)
 }
 
 pub(super) async fn until_ready(node: &DataNode) {

@@ -102,7 +102,7 @@ fn text_fields(knowledge: &Knowledge) -> BTreeMap<String, String> {
     let replica = knowledge.node.inner.replica.read();
     let declared = replica.state().visible_in(SCHEMAS).filter_map(|(name, _)| {
         let (_, collection) = name.split_once('/').filter(|(_, it)| collections::find(it).is_none())?;
-        Some((collection.to_owned(), replica.schema(collection).0.embed.clone()?))
+        Some((collection.to_owned(), replica.schemas().of(collection).0.embed.clone()?))
     });
     declared.chain([(COLLECTION.to_owned(), "content".to_owned())]).collect()
 }

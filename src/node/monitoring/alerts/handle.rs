@@ -202,12 +202,12 @@ impl Alerts {
     fn sample(&self, sampler: &mut Sampler) -> (Sample, Option<ClusterId>) {
         let (monitor, inner) = (&self.monitor, &self.monitor.node.inner);
         // `cluster_key` takes the replica's lock, so it must run before this function takes the lock.
-        let misses_members = !inner.replica.read().unreachable().is_empty();
+        let misses_members = !inner.replica.read().membership().unreachable().is_empty();
         let key = misses_members.then(|| monitor.members.keys().status().ok()).flatten();
         let (storage_trouble, checkpoint) = (inner.storage_trouble(), monitor.checkpoints.age());
         let (replica, now) = (inner.replica.read(), monitor.node.now());
         let locked_out = monitor.members.keys().condition(&replica);
-        let unreachable = replica.unreachable().iter().copied();
+        let unreachable = replica.membership().unreachable().iter().copied();
         let missed = unreachable.filter(|id| key.as_ref().is_some_and(|key| key.is_missed_by(&id.to_string())));
         let facts = HostFacts {
             storage_trouble: storage_trouble.map(|trouble| trouble.cause),

@@ -23,7 +23,9 @@ pub(super) struct Jobs {
 impl Jobs {
     pub fn inspect(&mut self, monitor: &Monitor) -> Option<Vec<Condition>> {
         // Without a quorum, this node does not learn of new runs.
-        let now = monitor.node.look(|replica| replica.synced(monitor.node.now()).filter(|_| replica.has_quorum()))?;
+        let now = monitor.node.look(|replica| {
+            replica.membership().synced(monitor.node.now()).filter(|_| replica.membership().has_quorum())
+        })?;
         let (known, mut conditions) = (std::mem::take(&mut self.lost), Vec::new());
         for (name, shown) in monitor.node.documents(COLLECTION, None) {
             let Some(Ok(mut runs)) = shown.view.fields.get(FIELD).map(Runs::deserialize) else { continue };
@@ -54,7 +56,7 @@ impl Jobs {
 fn seems_free(replica: &Replica, lock: &str, now: Now) -> bool {
     let ballots = replica.ballots();
     ballots.is_voter(&replica.id().node)
-        && (!ballots.is_lock_held(lock) || replica.lease(lock, now) == LeaseState::Expired)
+        && (!ballots.is_lock_held(lock) || replica.membership().lease(lock, now) == LeaseState::Expired)
 }
 
 /// The run of the newest period, even if somebody has repeated an older one since. Only periods of one length sort by

@@ -66,7 +66,7 @@ fn split(vm: &Vm) -> Condition {
 }
 
 pub(super) fn expired_vms(monitor: &Monitor) -> Option<Vec<Condition>> {
-    monitor.node.look(|replica| replica.synced(monitor.node.now()))?;
+    monitor.node.look(|replica| replica.membership().synced(monitor.node.now()))?;
     let handle = Vms::of(&monitor.node);
     let all = monitor
         .node
@@ -87,8 +87,9 @@ fn report_stop(vm: &Vm, worker: &str) -> String {
 }
 
 pub(super) fn services(monitor: &Monitor) -> Option<Vec<Condition>> {
-    let (now, names) =
-        monitor.node.look(|replica| Some((replica.synced(monitor.node.now())?, services::names(replica))))?;
+    let (now, names) = monitor
+        .node
+        .look(|replica| Some((replica.membership().synced(monitor.node.now())?, services::names(replica))))?;
     let unavailable = |address: Address| {
         let (cause, advice) = monitor.node.look(|replica| trouble(replica, &address, now))?;
         let text = format!("the service {} is unavailable: {cause}", address.id());
@@ -124,7 +125,7 @@ fn trouble(replica: &Replica, address: &Address, now: Now) -> Option<(String, &'
         Err(ServiceError::NotFound(_)) => return None,
         Err(_) => return Some(("its definition is invalid".to_owned(), "Define it again with `folkmoot service add`")),
     };
-    let defined_ms = || replica.age_ms(replica.state().document(address.as_str())?, services::SPEC, now);
+    let defined_ms = || replica.arrivals().age_ms(replica.state().document(address.as_str())?, services::SPEC, now);
     let silent_ms = service.last_check.as_ref().map(|check| check.age_ms).or_else(defined_ms)?;
     if silent_ms > service.spec.takeover_ms(STANDBYS_OFF + 1) {
         return Some(("no node reports checks of it".to_owned(), "Start the node that owns it, or give it standbys"));
@@ -141,7 +142,10 @@ fn trouble(replica: &Replica, address: &Address, now: Now) -> Option<(String, &'
 
 pub(super) fn queues(monitor: &Monitor) -> Option<Vec<Condition>> {
     // Without a quorum, this node sees no claims.
-    monitor.node.look(|replica| replica.has_quorum() && replica.is_up_to_date(monitor.node.now())).then_some(())?;
+    monitor
+        .node
+        .look(|replica| replica.membership().has_quorum() && replica.membership().is_up_to_date(monitor.node.now()))
+        .then_some(())?;
     Some(Tasks::of(&monitor.node).activity().ok()?.iter().filter_map(standstill).collect())
 }
 
@@ -159,7 +163,7 @@ fn standstill(QueueActivity { queue, depth, waiting_ms, idle_ms, .. }: &QueueAct
 
 /// Also counts the `active` tokens. A token is replaced if another one with its name lasts longer.
 pub(super) fn tokens(monitor: &Monitor, active: &mut usize) -> Option<Vec<Condition>> {
-    let now_ms = monitor.node.look(|replica| replica.synced(monitor.node.now()))?.wall_ms;
+    let now_ms = monitor.node.look(|replica| replica.membership().synced(monitor.node.now()))?.wall_ms;
     let (mut tokens, _) = AccessTokens::of(&monitor.node).list(None, 2 * TOKENS_MAX).ok()?;
     tokens.retain(|token| token.state == TokenState::Active);
     *active = tokens.len();

@@ -28,7 +28,7 @@ pub(super) async fn prepare(node: &DataNode, wait: Duration) -> Result<Answers, 
     // The order matters: if a register says that a task is done, the snapshot needs the writes of its worker.
     let registers = read_registers(node).await;
     // A single voter has a quorum even if its data is old.
-    let registers = registers.filter(|_| node.inner.replica.read().has_caught_up());
+    let registers = registers.filter(|_| node.inner.replica.read().membership().has_caught_up());
     let at = node.inner.with_replica(Replica::checkpoint_stamp)?;
     let missing = node.history().catch_up_with_members(at, wait).await;
     Ok(Answers { registers, missing })

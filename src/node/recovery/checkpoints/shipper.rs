@@ -204,13 +204,13 @@ impl Shipper<'_> {
             let earlier = std::mem::take(&mut observed.last_seen_ms);
             observed.missing.clear();
             for (id, member) in replica.members().current() {
-                let is_alive = replica.liveness(id) == Liveness::Alive;
+                let is_alive = replica.membership().liveness(id) == Liveness::Alive;
                 alive.extend(is_alive.then_some(*id));
                 let seen_ms = if is_alive { Some(now.wall_ms) } else { earlier.get(&member.name).copied() };
                 observed.last_seen_ms.extend(seen_ms.map(|ms| (member.name.clone(), ms)));
                 observed.missing.extend((!is_alive).then(|| member.name.clone()));
             }
-            observed.quorum = replica.has_quorum() && replica.has_caught_up();
+            observed.quorum = replica.membership().has_quorum() && replica.membership().has_caught_up();
             replica.has_news(&mut observed.seen)
         })?;
         let mut state = self.state.lock();
@@ -343,7 +343,7 @@ impl Shipper<'_> {
     fn others(&self) -> Vec<(NodeId, String)> {
         let replica = self.node.inner.replica.read();
         let others = replica.members().present().filter(|id| *id != self.node.id());
-        let alive = Vec::from_iter(others.filter(|id| replica.liveness(id) == Liveness::Alive));
+        let alive = Vec::from_iter(others.filter(|id| replica.membership().liveness(id) == Liveness::Alive));
         let cluster = replica.cluster();
         drop(replica);
         let known = self.writer.shipping.series.lock();

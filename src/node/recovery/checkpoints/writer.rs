@@ -198,13 +198,17 @@ impl Writer {
         let replica = node.inner.replica.read();
         let ships_alone = || {
             let has_waited = Duration::from_micros(node.inner.now().mono_us) > MEMBERS_WAIT;
-            let is_alone = replica.peers().all(|(_, peer)| peer.established().is_none());
-            self.ships() && replica.has_data() && !replica.is_written_off() && has_waited && is_alone
+            let is_alone = replica.peers().iter().all(|(_, peer)| peer.established().is_none());
+            self.ships()
+                && replica.membership().has_data()
+                && !replica.membership().is_written_off()
+                && has_waited
+                && is_alone
         };
-        let reason = if !replica.has_caught_up() && !ships_alone() {
+        let reason = if !replica.membership().has_caught_up() && !ships_alone() {
             "this node has not caught up with its cluster since it started. Ask another node, or save this node's \
              documents with `folkmoot export`"
-        } else if replica.check_fence(1).is_err() {
+        } else if replica.fences().check_write(1, replica.state()).is_err() {
             "this node is fenced; ask another node"
         } else {
             return Ok(());
@@ -225,7 +229,9 @@ impl Writer {
             let _ = tokio::time::timeout(pause, self.shipping.needs_checkpoint()).await;
             node.inner.wait_until(RETRY_AFTER, || self.may_checkpoint(node).is_ok()).await;
             // After a start, the links to the voters can take a moment.
-            node.inner.wait_until(every.min(MEMBERS_WAIT), || node.inner.replica.read().has_quorum()).await;
+            node.inner
+                .wait_until(every.min(MEMBERS_WAIT), || node.inner.replica.read().membership().has_quorum())
+                .await;
             let mut retry = Duration::from_secs(1);
             while self.create(node, &mut *self.series.lock().await, MEMBERS_WAIT).await.is_err() {
                 tokio::time::sleep(retry.min(every)).await;

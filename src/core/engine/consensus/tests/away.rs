@@ -28,7 +28,9 @@ impl TestCluster {
 
     fn ask_of(&mut self, decision: &Decision) -> QuorumRequest {
         self.next_request += 1;
-        QuorumRequest::Fields(decision.change(RequestId(self.next_request), self.replica(0).schema("tasks").0).unwrap())
+        QuorumRequest::Fields(
+            decision.change(RequestId(self.next_request), self.replica(0).schemas().of("tasks").0).unwrap(),
+        )
     }
 
     /// A claim of the task, as this node sees it.
@@ -158,6 +160,7 @@ fn three_voters_do_not_shrink_and_say_when_they_are_full() {
     world.work(0, 1..REGISTERS_MAX);
     assert_eq!(world.until_told(0, "l", QuorumRequest::Lock(acquire(1)), &[]), Err(QuorumError::Full));
     assert_eq!(world.voters(0).len(), 3);
-    let (member, eviction) = world.replica(0).plan_eviction(&world.id(2), "ada", RequestId(1), world.now).unwrap();
+    let (member, eviction) =
+        world.replica(0).membership().plan_eviction(&world.id(2), "ada", RequestId(1), world.now).unwrap();
     assert_eq!(world.decide(0, member.as_str(), eviction, &[]).outcome, FieldsOutcome::Done);
 }

@@ -228,7 +228,7 @@ fn a_member_replaces_a_voter_after_two_minutes() {
     let next = *others.iter().find(|node| **node != spare).unwrap();
     let rest: Vec<usize> = others.into_iter().filter(|node| *node != next).collect();
     world.partition(&[next], &rest);
-    assert!(world.replica(spare).has_quorum());
+    assert!(world.replica(spare).membership().has_quorum());
     world.heal();
     world.settle();
     assert!(!world.is_voter(dead));
@@ -366,8 +366,11 @@ impl TestCluster {
         // A real link loses no messages, so a catch-up waits long for its cells. End the sessions that have lost some.
         let now = self.now;
         for node in self.nodes.iter_mut() {
-            if let Some((peer, session)) = node.replica.puller.current.as_ref().map(|pull| (pull.peer, pull.session)) {
-                node.replica.on_sync_gone(peer, session, now);
+            if let Some((peer, session)) = node.replica.sync().puller().session() {
+                let gone = crate::engine::message::Message::SyncGone { session };
+                node.replica
+                    .with_sync(now, |sync, cx| sync.handle_message(peer, gone, &Default::default(), cx))
+                    .unwrap();
             }
         }
     }

@@ -113,14 +113,15 @@ fn make_conflicts(world: &mut TestCluster, writes: impl Iterator<Item = (String,
 
 #[test]
 fn many_votes_wait_for_no_timer() {
+    let due_us = |replica: &crate::engine::Replica| replica.votes.due_us(replica.conflicts(), replica.membership());
     let mut world = world(json!({ "fallback": ["max"] }));
     make_conflicts(&mut world, (0..300).map(|n| (format!("things/{n}"), [json!(n + 9), json!(4)])));
-    assert!((0..3).any(|node| world.replica(node).votes_due_us() == 0), "the leader asks for a tick at once");
+    assert!((0..3).any(|node| due_us(world.replica(node)) == 0), "the leader asks for a tick at once");
     hurry(&mut world, 90);
     for node in 0..3 {
         assert_eq!(world.replica(node).conflicts().undecided_len(), 0);
         assert!((0..300).all(|n| world.get(node, &format!("things/{n}"))["f"] == n + 9));
-        assert_eq!(world.replica(node).votes_due_us(), u64::MAX);
+        assert_eq!(due_us(world.replica(node)), u64::MAX);
     }
 }
 
@@ -165,10 +166,13 @@ fn after_its_timeout_a_vote_ends_and_all_nodes_show_the_fallback() {
     let mut world = stalled_vote("max");
     world.run(19_000);
     assert!((0..3).all(|node| shown(&world, node) == ("no_quorum", json!(4))));
-    let rule_changes = world.replica(0).rule_changes();
+    let rule_changes = world.replica(0).schemas().rule_changes();
     world.run(4_000);
     assert!((0..3).all(|node| shown(&world, node) == ("settled", json!(9))));
-    assert!(world.replica(0).rule_changes() > rule_changes, "whoever keeps a read of the document must read again");
+    assert!(
+        world.replica(0).schemas().rule_changes() > rule_changes,
+        "whoever keeps a read of the document must read again"
+    );
     assert_eq!(world.replica(0).audit().counts().took["max"].count(), 1);
     assert!((20_000_000..23_100_000).contains(&world.replica(0).audit().counts().took["max"].sum_us()));
     world.heal();

@@ -20,8 +20,6 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use enforcement::ReplicaStatus;
-pub use quarantine::{Quarantine, QuarantineSize};
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
@@ -31,8 +29,12 @@ use crate::document::view::DocumentView;
 use crate::document::{Address, AddressError, builtin};
 use crate::engine::consensus::lock::RequestId;
 use crate::engine::consensus::{Fields, FieldsChange};
+use crate::engine::context::Identity;
 use crate::engine::disk::persist::{Tree, WriteBatch};
 use crate::engine::disk::rows::Loaded;
+
+pub use enforcement::ReplicaStatus;
+pub use quarantine::{Quarantine, QuarantineSize};
 
 /// The collection that holds the fences.
 pub const COLLECTION: &str = "replicas";
@@ -120,20 +122,24 @@ impl Fence {
     }
 }
 
-/// All fences that were ever decided, and the quarantined batches.
-#[derive(Debug, Default)]
+/// The replicas whose writes this node refuses, and their quarantined batches.
+#[derive(Debug)]
 pub struct Fences {
+    own: (ReplicaId, Slot),
+    /// All fences that were ever decided.
     by_slot: BTreeMap<Slot, Fence>,
-    pub(in crate::engine) quarantine: Quarantine,
+    /// The replicas in whose batches this node detected a fork or a forged signature.
+    frozen: BTreeSet<Slot>,
+    quarantine: Quarantine,
     /// The last seq that the node of each fenced replica reported. Only seqs beyond the fence are listed.
-    told: BTreeMap<Slot, u64>,
+    reported: BTreeMap<Slot, u64>,
     /// Released replicas whose quarantined batches are not applied yet.
     released: BTreeSet<Slot>,
     /// The replicas of this node that wrote into this store. If another replica of this node wrote ops, they reached
     /// this store through peers. So a fence on such a replica does not stop this node.
     wrote: BTreeSet<Incarnation>,
     /// The incarnation of this process. It becomes `None` once its `wrote/` row is handed to the disk.
-    untold: Option<Incarnation>,
+    unstored: Option<Incarnation>,
 }
 
 /// The key prefix of the rows that store `Fences::wrote`.
@@ -148,15 +154,17 @@ impl Fences {
     pub(in crate::engine) fn load(
         quarantine: BTreeMap<(Slot, u64), Vec<u8>>,
         mut wrote: BTreeSet<Incarnation>,
-        own: Incarnation,
+        own: &Identity,
     ) -> Self {
-        let untold = wrote.insert(own).then_some(own);
-        Self { quarantine: Quarantine::load(quarantine), wrote, untold, ..Self::default() }
+        let unstored = wrote.insert(own.id.incarnation).then_some(own.id.incarnation);
+        let (by_slot, frozen, reported, released) = Default::default();
+        let (own, quarantine) = ((own.id, own.slot), Quarantine::load(quarantine));
+        Self { own, by_slot, frozen, quarantine, reported, released, wrote, unstored }
     }
 
     /// Adds the rows that the disk lacks.
     pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) {
-        if let Some(own) = self.untold.take() {
+        if let Some(own) = self.unstored.take() {
             rows.put(Tree::Quarantine, [WROTE, own.0.as_slice()].concat(), Vec::new());
         }
         self.quarantine.take_rows(rows);
@@ -185,12 +193,12 @@ impl Fences {
 
     /// True if a fence stops pulls from `node`. A discard stops them while the node still reports later ops. Once the
     /// node has started again with an empty store, it is like any other node.
-    fn is_fenced(&self, replica_table: &ReplicaTable, node: &NodeId) -> bool {
+    pub(in crate::engine) fn is_fenced(&self, replica_table: &ReplicaTable, node: &NodeId) -> bool {
         let mut of_node = self.by_slot.iter().filter(|(slot, _)| replica_table.id(**slot).node == *node);
         of_node.any(|(slot, fence)| match fence.state {
             FenceState::Fenced => true,
             FenceState::Released => false,
-            FenceState::Discarded => self.told.contains_key(slot),
+            FenceState::Discarded => self.reported.contains_key(slot),
         })
     }
 }

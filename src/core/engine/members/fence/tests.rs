@@ -44,7 +44,11 @@ impl TestCluster {
     }
 
     fn status(&self, node: usize, replica: &ReplicaId) -> ReplicaStatus {
-        self.replica(node).replicas().find(|status| status.replica == *replica).unwrap()
+        self.replica(node)
+            .fences()
+            .replicas(self.replica(node).state())
+            .find(|status| status.replica == *replica)
+            .unwrap()
     }
 
     /// Counts the replica's quarantined batches on each of `nodes`.
@@ -166,7 +170,7 @@ fn writes_stay_everywhere_if_a_member_applied_them_before_it_knew_the_fence() {
     let (mut world, replica) = TestCluster::with_writer(4);
     world.partition(&[0, 1], &[FENCED, 3]);
     // After the partition, the first two nodes must still reach a majority of the three voters.
-    let (reached, voters) = world.replica(0).voters_reached();
+    let (reached, voters) = world.replica(0).membership().voters_reached();
     assert!(reached * 2 > voters, "{reached} of {voters}");
     world.fence(0, &replica, FenceState::Fenced);
     world.incr(FENCED, "docs/a", 10);
@@ -188,7 +192,7 @@ fn a_live_batch_that_one_member_applied_reaches_the_others_despite_the_fence() {
     assert_eq!(world.n([1, 3]), [1, 11]);
     world.settle();
     assert_eq!(world.n([0, 1, 3]), [11; 3]);
-    let digests = [0, 1, 3].map(|node| world.replica(node).digests());
+    let digests = [0, 1, 3].map(|node| world.replica(node).state().digests());
     assert!(digests.iter().all(|other| *other == digests[0]), "all but the fenced one agree");
     assert_eq!(world.quarantined([0, 1, 3], &replica), [0; 3], "the batch left the quarantine");
     let fenced = |event: &Event| matches!(event, Event::Incident(Incident::Fenced { .. }));
@@ -229,7 +233,7 @@ fn many_events_do_not_displace_the_incident_of_a_fence() {
     let replica = &mut world.nodes[0].replica;
     for added in 0..2 * replica.config().limits.incidents {
         let mended = Incident::Mended { peer: fenced.node.into(), added, dropped: 0, by_majority: true };
-        replica.raise(mended, crate::engine::Now { wall_ms: 0, mono_us: 0 });
+        replica.out.raise(mended, crate::engine::Now { wall_ms: 0, mono_us: 0 });
     }
     assert_eq!(replica.incidents().count(), replica.config().limits.incidents);
     assert!(replica.incidents().any(|(_, incident)| incident.kind() == "fenced"));

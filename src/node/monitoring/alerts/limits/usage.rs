@@ -150,12 +150,12 @@ fn of_replica(replica: &Replica, counts: &Counts) -> Vec<Usage> {
     let (state, limits) = (replica.state(), &replica.config().limits);
     let sizes: BTreeMap<&str, usize> = state.collections().collect();
     let size = |collection: &str| sizes.get(collection).copied().unwrap_or_default();
-    let links = replica.peers().filter(|(_, peer)| peer.established().is_some()).count();
+    let links = replica.peers().iter().filter(|(_, peer)| peer.established().is_some()).count();
     let mut all = vec![
-        Limit::CatchUp.at(replica.puller().too_large_bytes().unwrap_or(0) as usize, limits.staged_bytes),
+        Limit::CatchUp.at(replica.sync().puller().too_large_bytes().unwrap_or(0) as usize, limits.staged_bytes),
         Limit::Registers.at(replica.ballots().acceptor().len(), limits.registers_max),
         Limit::Replicas.at(state.replica_table.len(), folkmoot_core::engine::limits::JOIN_REPLICAS_MAX),
-        Limit::Peers.at(replica.peers().count(), limits.peers),
+        Limit::Peers.at(replica.peers().iter().count(), limits.peers),
         Limit::Links.at(links, CONNECTIONS_MAX as usize),
         Limit::Tokens.at(counts.tokens, TOKENS_MAX),
         Limit::Messages.at(size(messages::COLLECTION), messages::MESSAGES_MAX),
@@ -163,10 +163,10 @@ fn of_replica(replica: &Replica, counts: &Counts) -> Vec<Usage> {
         Limit::Workers.at(size(workers::COLLECTION), workers::AUTOMATIC_MAX),
         Limit::Vms.at(size(vms::COLLECTION), SCANNED_MAX),
         // No policy has an empty name.
-        Limit::PolicyRules.at(replica.policies().rules_beside(""), ENFORCED_MAX),
+        Limit::PolicyRules.at(replica.schemas().policies().rules_beside(""), ENFORCED_MAX),
     ];
     for (collection, own) in &sizes {
-        let read = replica.schema(collection).0.rules.iter().filter_map(|rule| match &rule.over {
+        let read = replica.schemas().of(collection).0.rules.iter().filter_map(|rule| match &rule.over {
             Some(over) => Some(size(&over.collection).max(*own)),
             None => rule.exclusive.as_ref().map(|_| *own),
         });
@@ -181,7 +181,7 @@ fn snapshots(monitor: &Monitor) -> Vec<Usage> {
     for _ in 0..SCANNED_MAX.div_ceil(PAGE) {
         let replica = monitor.node.inner.replica.read();
         let page: Vec<_> = replica.state().visible(&prefix, after.as_deref()).take(PAGE).collect();
-        let (schema, table) = (replica.schema(vms::COLLECTION).0, &replica.state().replica_table);
+        let (schema, table) = (replica.schemas().of(vms::COLLECTION).0, &replica.state().replica_table);
         for (name, document) in &page {
             if let FieldValue::Plain(Json::Array(taken)) = FieldValue::of(document, "snapshots", schema, table) {
                 all.push(Limit::Snapshots.at(taken.len(), vms::PARTS_MAX).of(name.to_string()));

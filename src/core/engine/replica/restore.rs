@@ -9,21 +9,21 @@ use std::sync::Arc;
 
 use serde_json::{Map, Value as Json};
 
-use super::Checkpoint;
+use super::lend;
 use crate::clock::{Incarnation, NodeId};
-use crate::conflict::CustomResolvers;
 use crate::crdt::quorum::Decided;
 use crate::crdt::{FieldKind, Value};
 use crate::document::decided::plan_decided;
 use crate::document::{Address, Edit, Write};
+use crate::engine::checkpoint::Checkpoint;
 use crate::engine::consensus::request::GUARD;
 use crate::engine::consensus::{Accepted, Fields, Guard, Voters};
 use crate::engine::disk::replay::LoadedLog;
-use crate::engine::hooks::Hooks;
 use crate::engine::keys::{Ed25519, Keys};
 use crate::engine::members::eviction::departure;
+use crate::engine::members::member;
 use crate::engine::write::WriteError;
-use crate::engine::{Awaited, Config, Limits, Loaded, Now, Replica};
+use crate::engine::{Awaited, Config, Loaded, Now, Replica};
 
 /// The documents of a checkpoint, as a node with the checkpoint's schemas and policies reads them.
 #[derive(Debug)]
@@ -40,21 +40,7 @@ pub struct Restoring {
 impl Checkpoint {
     /// Turns the saved state into the contents that a restore writes.
     pub fn into_contents(self) -> Contents {
-        let config = Config {
-            name: self.header.node.clone(),
-            incarnation: Incarnation([0; 16]),
-            found: None,
-            joins: false,
-            rebuilt: false,
-            disk_id: 0,
-            max_clock_skew_ms: 0,
-            replace_voters_after_ms: 0,
-            region: String::new(),
-            software: String::new(),
-            limits: Limits::default(),
-            hooks: Hooks::default(),
-            custom_resolvers: CustomResolvers::default(),
-        };
+        let config = Config::detached(self.header.node.clone(), Incarnation([0; 16]));
         let now = Now { wall_ms: self.header.at_ms, mono_us: 0 };
         Contents(self.into_replica(config, Arc::new(Ed25519::from_seed(&[0; 32])), now))
     }
@@ -65,10 +51,10 @@ impl Checkpoint {
         self.state.mark_all_dirty();
         let mut replica = self.into_replica(config, keys, now);
         let voters = replica.drive(now, |consensus, cx| consensus.restore_voters(header.token_max, header.at_ms, cx));
-        replica.record_restore(&header, &voters, now);
-        let lost: Vec<NodeId> = replica.members.present().filter(|node| *node != replica.id.node).collect();
+        replica.audit.record_restore(&header, &voters, &mut lend!(audit, replica, now));
+        let lost: Vec<NodeId> = replica.members().present().filter(|node| *node != replica.id().node).collect();
         for node in lost {
-            replica.write(&[(replica.member_address(node)?, Write::Edits(vec![departure()]))], Awaited::Here, now)?;
+            replica.write(&[(member::address(node)?, Write::Edits(vec![departure()]))], Awaited::Here, now)?;
         }
         Ok(Restoring { replica, now })
     }
@@ -100,7 +86,7 @@ impl Contents {
     pub fn documents<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = (String, Map<String, Json>)> + 'a {
         let from = self.0.state.names_from(Bound::Included(prefix));
         let within = from.take_while(move |(name, _)| name.starts_with(prefix));
-        within.filter_map(|(name, document)| Some((name.to_string(), self.0.show(name, document)?.fields)))
+        within.filter_map(|(name, document)| Some((name.to_string(), self.0.documents().show(name, document)?.fields)))
     }
 
     /// The number of visible documents of each collection, in order.
@@ -129,14 +115,14 @@ impl Restoring {
 
     /// Starts the write to the store. The cluster exists once [`Replica::cluster`] returns its id.
     pub fn finish(mut self) -> Replica {
-        self.replica.persistence.is_paused = false;
+        self.replica.disk.resume();
         self.replica.settle(self.now);
         self.replica
     }
 
     fn set(&mut self, name: &str, field: &str, value: Option<&Json>) -> Result<(), WriteError> {
         let address = Address::parse(name)?;
-        let declared = self.replica.schema(address.collection()).0.field(field);
+        let declared = self.replica.schemas.of(address.collection()).0.field(field);
         if declared.is_some_and(|declared| declared.kind == FieldKind::Quorum) {
             return self.set_decided(&address, field, value);
         }
@@ -154,6 +140,7 @@ impl Restoring {
         let decided = Decided { version: consensus.voters().map_or(0, Voters::floor), value: value.as_deref() };
         let plan = |document| plan_decided(document, &state.replica_table, field, &decided);
         let Some(op) = state.document(address.as_str()).and_then(plan) else { return Ok(()) };
-        self.replica.commit(&[(address, op)], Awaited::Here, self.now).map(drop)
+        let replica = &mut self.replica;
+        replica.writes.commit(&[(address, op)], Awaited::Here, &mut lend!(ops, replica, self.now)).map(drop)
     }
 }

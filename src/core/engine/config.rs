@@ -1,0 +1,65 @@
+//! The settings of a replica.
+
+use super::hooks::Hooks;
+use super::{Limits, Mutant};
+use crate::clock::{ClusterId, Incarnation};
+use crate::conflict::CustomResolvers;
+
+/// The configuration of a replica.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The name of this node. Two live nodes never have the same name.
+    pub name: String,
+    /// A random value, new at each start of the process (rule R4).
+    pub incarnation: Incarnation,
+    /// The id of the cluster to create if the store has no cluster id. `None` for a node that joins a cluster.
+    pub found: Option<ClusterId>,
+    /// If true, the node joins the first cluster that it meets. If false, it refuses to join, and reports the other
+    /// cluster as an error.
+    pub joins: bool,
+    /// True if the store was damaged and is being rebuilt. Peers may then have ops of this node that the store lacks.
+    pub rebuilt: bool,
+    /// Identifies the disk of the store, and stays the same at every start. If the store was moved to another disk,
+    /// this node is no longer a voter.
+    pub disk_id: u64,
+    /// The maximum time by which a timestamp may be ahead of the host's clock. 500 ms suits hosts that run NTP.
+    pub max_clock_skew_ms: u64,
+    /// The time after which another member replaces an unreachable voter, in ms.
+    pub replace_voters_after_ms: u64,
+    /// The region of the host, or empty. Members of one region are near each other, and can fail together.
+    pub region: String,
+    /// Name and version of the program. They are sent to peers.
+    pub software: String,
+    /// The bounds on sizes and times.
+    pub limits: Limits,
+    /// Lets tests plant a bug, or make rare paths frequent.
+    pub hooks: Hooks,
+    /// The resolvers that the embedding program defines.
+    pub custom_resolvers: CustomResolvers,
+}
+
+impl Config {
+    /// The settings of a replica that joins no cluster, and only reads.
+    pub(super) fn detached(name: String, incarnation: Incarnation) -> Self {
+        Self {
+            name,
+            incarnation,
+            found: None,
+            joins: false,
+            rebuilt: false,
+            disk_id: 0,
+            max_clock_skew_ms: 0,
+            replace_voters_after_ms: 0,
+            region: String::new(),
+            software: String::new(),
+            limits: Limits::default(),
+            hooks: Hooks::default(),
+            custom_resolvers: CustomResolvers::default(),
+        }
+    }
+
+    /// True if a test has planted this bug.
+    pub(super) fn planted(&self, mutant: Mutant) -> bool {
+        self.hooks.planted(mutant)
+    }
+}

@@ -1,0 +1,120 @@
+//! The contents of all contexts, so that a test can run one part without a replica.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde_json::Value as Json;
+
+use super::arrivals::Arrivals;
+use super::conflicts::Conflicts;
+use super::consensus::Consensus;
+use super::context::Identity;
+use super::disk::persistence::Persistence;
+use super::gossip::outgoing::Group;
+use super::keys::{Ed25519, Keys};
+use super::members::Membership;
+use super::members::fence::Fences;
+use super::members::member::Member;
+use super::members::peer::{Link, Peers};
+use super::outbox::Outbox;
+use super::replica::lend;
+use super::schemas::Schemas;
+use super::state::State;
+use super::write::LocalWrites;
+use super::{Awaited, Config, Event, LinkId, Loaded, Now, Output};
+use crate::clock::{Clock, ClusterId, HybridClock, Incarnation, NodeId, ReplicaId};
+use crate::document::draft::Drafts;
+use crate::document::{Address, Write};
+
+/// Nothing runs here unless the test calls it. Use [`lend`] to get a context.
+pub(super) struct Fixture {
+    pub now: Now,
+    pub config: Config,
+    pub own: Identity,
+    pub state: State,
+    pub hybrid: HybridClock,
+    pub arrivals: Arrivals,
+    pub out: Outbox,
+    pub peers: Peers,
+    pub membership: Membership,
+    pub fences: Fences,
+    pub group: Group,
+    pub consensus: Consensus,
+    pub schemas: Schemas,
+    pub conflicts: Conflicts,
+    pub disk: Persistence,
+}
+
+impl Fixture {
+    /// An empty node of a cluster. Its key and its incarnation follow from `n`.
+    pub fn new(n: u8) -> Self {
+        let now = Now { wall_ms: 1_700_000_000_000, mono_us: 1_000_000 };
+        let config = Config { max_clock_skew_ms: 500, ..Config::detached(format!("n{n}"), Incarnation([n; 16])) };
+        let keys: Arc<dyn Keys> = Arc::new(Ed25519::from_seed(&[n; 32]));
+        let id = ReplicaId { node: keys.node(), incarnation: config.incarnation };
+        let loaded = Loaded { cluster: Some(ClusterId([9; 16])), ..Loaded::default() };
+        let (membership, Loaded { mut state, log, .. }) = (Membership::load(&loaded, now), loaded);
+        let disk = Persistence::new(&mut state, log, id.node, &config.limits);
+        let own = Identity { id, slot: state.intern(id).unwrap(), keys, started_ms: now.wall_ms };
+        Self {
+            now,
+            hybrid: HybridClock::new(config.max_clock_skew_ms),
+            arrivals: Arrivals::default(),
+            out: Outbox::new(&config.limits),
+            peers: Peers::default(),
+            membership,
+            fences: Fences::load(BTreeMap::new(), Default::default(), &own),
+            group: Group::new(own.slot),
+            consensus: Consensus::load(BTreeMap::new(), 0, id, std::iter::empty()),
+            schemas: Schemas::default(),
+            conflicts: Conflicts::default(),
+            disk,
+            config,
+            own,
+            state,
+        }
+    }
+
+    pub fn pass(&mut self, ms: u64) {
+        self.now = Now { wall_ms: self.now.wall_ms + ms, mono_us: self.now.mono_us + ms * 1_000 };
+    }
+
+    /// Makes a node a member, and establishes a link to it.
+    pub fn link(&mut self, peer: ReplicaId) {
+        self.add_member(peer.node);
+        self.peers.open(peer.node, Link::new(LinkId(1), self.now.mono_ms(), self.config.limits.live_window_bytes));
+        let record = self.peers.get_mut(&peer.node).unwrap();
+        record.replica = Some(peer);
+        record.establish(&Clock::new(), self.now);
+    }
+
+    pub fn add_member(&mut self, node: NodeId) {
+        self.membership.set_member(node, Some(Member::default()), None, &self.config);
+    }
+
+    pub fn put(&mut self, document: &str, fields: Json) {
+        let Json::Object(fields) = fields else { panic!("fields are an object") };
+        let (mut local, address) = (LocalWrites::new(), Address::parse(document).unwrap());
+        let cx = &mut lend!(ops, self, self.now);
+        let ops = local.plan(&[(address.clone(), Write::Put(fields))], &Drafts::inline(), cx).unwrap();
+        local.commit(&Vec::from_iter(ops.into_iter().map(|(_, op)| (&address, op))), Awaited::Here, cx).unwrap();
+    }
+
+    pub fn get(&self, document: &str) -> Json {
+        lend!(documents, self).view(document).map_or(Json::Null, |view| view.fields.into())
+    }
+
+    /// Drains the outputs, and returns the sent messages.
+    pub fn sent(&mut self) -> Vec<Arc<[u8]>> {
+        let sent = |output| if let Output::Send { message, .. } = output { Some(message) } else { None };
+        self.out.drain().filter_map(sent).collect()
+    }
+
+    /// Drains the outputs, and returns the events.
+    pub fn events(&mut self) -> Vec<Event> {
+        self.out
+            .drain()
+            .filter_map(|output| if let Output::Emit(event) = output { Some(event) } else { None })
+            .collect()
+    }
+}

@@ -1,0 +1,173 @@
+//! [`Membership`]: the state of this folder, and its interface to the replica.
+
+use std::collections::BTreeMap;
+
+use super::freshness::Freshness;
+use super::has_data::DataFlag;
+use super::member::Members;
+use super::overview::{Overview, Overviews};
+use super::peer::Peers;
+use super::reach::Reach;
+use super::standing::Standing;
+use crate::clock::{Clock, ClusterId, NodeId};
+use crate::engine::consensus::{Consensus, LeaseState, QuorumError};
+use crate::engine::context::Identity;
+use crate::engine::gossip::tree::Tree;
+use crate::engine::message::{Founding, Message};
+use crate::engine::outbox::Outbox;
+use crate::engine::state::State;
+use crate::engine::{Config, Loaded, Now};
+
+/// The cluster of this node: its id, its members, and the links that this node needs.
+#[derive(Debug)]
+pub(in crate::engine) struct Membership {
+    pub(super) cluster: Option<ClusterId>,
+    /// True if the cluster id is on the disk. The node does not act on the id before that.
+    is_cluster_durable: bool,
+    pub(super) founding: Founding,
+    pub(super) data: DataFlag,
+    /// True if this node has caught up with another member since this start.
+    pub(super) has_synced: bool,
+    pub(super) members: Members,
+    /// The tree along which members forward batches. It is updated when a heartbeat is due. `None` in a full mesh.
+    pub(super) tree: Option<Tree>,
+    pub(super) tree_due: bool,
+    pub(super) overviews: Overviews,
+    pub(super) reach: Reach,
+    pub(super) freshness: Freshness,
+    pub(super) standing: Standing,
+    pub(super) unreachable: Vec<NodeId>,
+    /// For a number of disks, the ops that a voter has counted on so many disks.
+    pub(super) counted_copies: BTreeMap<usize, Clock>,
+}
+
+/// Answers questions about the members: who is alive, which ops they have, and whether this node is up to date.
+#[derive(Clone, Copy, Debug)]
+pub struct MembershipView<'a> {
+    pub(in crate::engine) membership: &'a Membership,
+    pub(in crate::engine) config: &'a Config,
+    pub(in crate::engine) own: &'a Identity,
+    pub(in crate::engine) state: &'a State,
+    pub(in crate::engine) consensus: &'a Consensus,
+    pub(in crate::engine) durable: &'a Clock,
+    pub(in crate::engine) peers: &'a Peers,
+}
+
+/// The membership changes only itself and the links.
+pub(in crate::engine) struct Context<'a> {
+    pub now: Now,
+    pub config: &'a Config,
+    pub own: &'a Identity,
+    pub state: &'a State,
+    pub consensus: &'a Consensus,
+    /// The ops on this node's disk.
+    pub durable: &'a Clock,
+    pub peers: &'a mut Peers,
+    pub out: &'a mut Outbox,
+}
+
+impl Context<'_> {
+    pub(super) fn send(&mut self, peer: NodeId, message: &Message<'_>) {
+        self.peers.send(peer, message, &self.state.replica_table, self.out);
+    }
+}
+
+impl Membership {
+    pub fn load(loaded: &Loaded, now: Now) -> Self {
+        Self {
+            cluster: loaded.cluster,
+            is_cluster_durable: loaded.cluster.is_some(),
+            founding: Founding::Never,
+            data: DataFlag::load(loaded),
+            has_synced: false,
+            members: Members::default(),
+            tree: None,
+            tree_due: true,
+            overviews: Overviews::default(),
+            reach: Reach::default(),
+            freshness: Freshness::new(now),
+            standing: Standing::ORDINARY,
+            unreachable: Vec::new(),
+            counted_copies: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn view<'a>(&'a self, cx: &'a Context<'_>) -> MembershipView<'a> {
+        let Context { config, own, state, consensus, durable, .. } = *cx;
+        MembershipView { membership: self, config, own, state, consensus, durable, peers: cx.peers }
+    }
+
+    pub fn members(&self) -> &Members {
+        &self.members
+    }
+
+    pub fn tree(&self) -> Option<&Tree> {
+        self.tree.as_ref()
+    }
+
+    /// This node's own overview.
+    pub fn overview(&self) -> &Overview {
+        &self.overviews.own
+    }
+
+    /// The id of the cluster, once it is on the disk.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.cluster.filter(|_| self.is_cluster_durable)
+    }
+
+    /// The id of the cluster, also before it is on the disk.
+    pub fn chosen_cluster(&self) -> Option<ClusterId> {
+        self.cluster
+    }
+
+    /// Makes this node the first member of a new cluster.
+    pub fn found(&mut self, cluster: ClusterId, config: &Config, out: &mut Outbox) {
+        (self.cluster, self.data.is_set) = (Some(cluster), true);
+        self.open_gate(config);
+        out.commit.touch();
+    }
+
+    /// Call this after a commit with the cluster's id. Returns the id if it was not on the disk before.
+    pub fn on_cluster_stored(&mut self) -> Option<ClusterId> {
+        self.cluster.filter(|_| !std::mem::replace(&mut self.is_cluster_durable, true))
+    }
+}
+
+impl<'a> MembershipView<'a> {
+    /// True if this node reaches enough voters for a decision.
+    pub fn has_quorum(&self) -> bool {
+        self.check_quorum().is_ok()
+    }
+
+    /// Returns an error with the reason if this node cannot get a decision now.
+    pub fn check_quorum(&self) -> Result<(), QuorumError> {
+        self.consensus.check_quorum(self.peers)
+    }
+
+    /// The number of voters that this node can ask now, and the number of all voters.
+    pub fn voters_reached(&self) -> (usize, usize) {
+        self.consensus.voters_reached(self.peers)
+    }
+
+    /// The lease state of a held lock, from local knowledge. Only voters receive renewals.
+    pub fn lease(&self, name: &str, now: Now) -> LeaseState {
+        match self.has_quorum() && self.consensus.is_voter(&self.own.id.node) {
+            true => self.consensus.watch().lease(name, now.mono_us),
+            false => LeaseState::Unknown,
+        }
+    }
+
+    /// True if this node has the lowest id of all reachable members. Each side of a partition has such a node.
+    pub(in crate::engine) fn leads(&self) -> bool {
+        self.members().leads(&self.own.id.node, |node| self.liveness(node))
+    }
+
+    pub(in crate::engine) fn members(&self) -> &'a Members {
+        &self.membership.members
+    }
+
+    /// True if this node's own document says that it is a member.
+    pub(in crate::engine) fn is_member(&self) -> bool {
+        self.members().is_present(&self.own.id.node)
+    }
+}

@@ -1,0 +1,105 @@
+//! Decides which members this node keeps links to. A cluster that is too large for a full mesh forms a [`Tree`].
+
+use std::collections::BTreeSet;
+
+use super::membership::Context;
+use super::peer::Peer;
+use super::{Membership, MembershipView};
+use crate::clock::NodeId;
+use crate::engine::gossip::tree::Tree;
+use crate::engine::members::detector::Liveness;
+use crate::engine::{Event, Output};
+
+/// A link that the tree does not need is closed after this time. By then, both nodes know that the other is a member.
+const SPARE_LINK_MS: u64 = 10_000;
+
+impl<'a> MembershipView<'a> {
+    /// The members that this node needs links to. In a small cluster, these are all other members. In a large cluster,
+    /// they are the voters and this node's neighbours in the tree.
+    pub fn wanted_links(&self) -> BTreeSet<NodeId> {
+        match &self.membership.tree {
+            Some(tree) => self.needed(tree),
+            None => self.membership.members.present().filter(|id| *id != self.own.id.node).collect(),
+        }
+    }
+
+    /// True if this member is one of the [`Self::wanted_links`].
+    pub fn wants_link(&self, member: &NodeId) -> bool {
+        let is_voter = || self.consensus.voters().is_some_and(|voters| voters.at(member).next().is_some());
+        self.membership.tree.as_ref().is_none_or(|tree| tree.is_neighbour(member) || is_voter())
+    }
+
+    /// The neighbours in the tree, and the voters. The voters are needed because this node asks each voter directly for
+    /// decisions.
+    fn needed(&self, tree: &Tree) -> BTreeSet<NodeId> {
+        let voters = self.consensus.voters().map(|voters| voters.all()).unwrap_or_default();
+        let voters =
+            voters.into_iter().map(|voter| voter.node).filter(|node| *node != self.own.id.node && tree.knows(node));
+        tree.neighbours().into_iter().chain(voters).collect()
+    }
+
+    /// Returns true if the cluster is too large for a full mesh.
+    pub fn in_tree(&self) -> bool {
+        self.membership.tree.is_some()
+    }
+}
+
+impl Membership {
+    /// Builds the tree again after members have changed, or have gone down or come up.
+    pub fn grow_tree(&mut self, cx: &mut Context<'_>) {
+        if !std::mem::take(&mut self.tree_due) {
+            return;
+        }
+        let own = cx.own.id.node;
+        let before = self.tree.as_ref().map(Tree::neighbours);
+        let large = self.members.present().count() > cx.config.limits.mesh_members;
+        let is_member = self.members.get(&own).is_some_and(|member| !member.left);
+        self.tree = (large && is_member).then(|| {
+            let members = self.members.current();
+            // All nodes have the same view through the voters. So they choose the same gateways.
+            let is_down = |id: &NodeId| match self.view(cx).voters_reach(id) {
+                Some(is_reached) => !is_reached,
+                None if self.reach.is_voterless => {
+                    self.view(cx).link_liveness(id) == Liveness::Down && !self.reach.members.contains(id)
+                }
+                None => cx.peers.get(id).is_some_and(|peer| peer.gave_up()),
+            };
+            Tree::new(
+                own,
+                members.map(|(id, member)| (*id, member.region.as_str())),
+                cx.config.limits.group_members,
+                is_down,
+            )
+        });
+        if self.reach.is_voterless {
+            self.tree.iter_mut().for_each(Tree::search);
+        }
+        if self.tree.as_ref().map(Tree::neighbours) != before {
+            cx.out.emit(Event::Neighbours);
+        }
+    }
+
+    /// Closes links that the tree does not need.
+    pub(super) fn close_spare_links(&self, cx: &mut Context<'_>) {
+        let Some(tree) = &self.tree else { return };
+        // A voter keeps its links, because any node may send it a request.
+        if cx.consensus.is_voter(&cx.own.id.node) {
+            return;
+        }
+        let wanted = self.view(cx).needed(tree);
+        let spare = cx.peers.iter().filter(|(id, _)| tree.knows(id) && !wanted.contains(id));
+        let old = spare.filter_map(|(id, peer)| Some((*id, peer.established()?)));
+        let old = old.filter(|(_, link)| cx.now.mono_ms() >= link.since_ms + SPARE_LINK_MS);
+        let old: Vec<_> = old.map(|(id, link)| (id, link.id)).collect();
+        for (peer, link) in old {
+            cx.out.push(Output::Disconnect { peer, link, reason: "not a neighbour in this cluster".into() });
+        }
+    }
+}
+
+impl Peer {
+    /// True if the peer had a link earlier and is down now. A peer that was never linked may be up.
+    fn gave_up(&self) -> bool {
+        self.liveness == Liveness::Down && self.replica.is_some()
+    }
+}

@@ -1,0 +1,117 @@
+//! Collects what the parts of a replica ask for during one step: outputs, incidents and a commit.
+
+use std::collections::VecDeque;
+
+use super::disk::timer::CommitTimer;
+use super::{Event, Incident, Limits, Now, Output};
+
+/// Counts since the start, for metrics.
+#[derive(Clone, Copy, Debug, Default)]
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub struct Tally {
+    pub ops_written: u64,
+    pub ops_applied: u64,
+    pub batches_sent: u64,
+    pub batches_applied: u64,
+    pub batches_duplicate: u64,
+    /// Forwarded batches of other nodes, counted once for each receiver.
+    pub batches_relayed: u64,
+    pub batches_parked: u64,
+    /// Batches that were quarantined because they are beyond a fence.
+    pub batches_quarantined: u64,
+    pub batches_dropped: u64,
+    pub malformed: u64,
+    pub refused: u64,
+    pub pulls: u64,
+    pub pulls_full: u64,
+    pub pulls_broken: u64,
+    pub cells_pulled: u64,
+    pub bytes_pulled: u64,
+    /// The size of the cells that sessions took over from earlier sessions.
+    pub bytes_reused: u64,
+    pub serves: u64,
+    /// Sessions that compared states before anything was sent.
+    pub compared: u64,
+    /// Rounds of the self-check.
+    pub checks: u64,
+    /// Entries that a repair added or dropped.
+    pub entries_mended: u64,
+    pub windows_closed: u64,
+    pub floors_raised: u64,
+    /// The number of times that the collection floor rose early because there were too many removal records.
+    pub floors_forced: u64,
+    /// Counter shares of earlier starts that this replica has taken over.
+    pub shares_inherited: u64,
+    pub commits: u64,
+    pub flushes: u64,
+    pub conflicts_detected: u64,
+    pub conflicts_ended: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Outbox {
+    pub tally: Tally,
+    pub commit: CommitTimer,
+    outputs: VecDeque<Output>,
+    /// Oldest first, each with the wall-clock time in ms at which it last occurred.
+    incidents: VecDeque<(u64, Incident)>,
+    incidents_max: usize,
+    /// The new incidents that the audit has not taken yet.
+    unrecorded: Vec<(u64, Incident)>,
+}
+
+impl Outbox {
+    pub fn new(limits: &Limits) -> Self {
+        Self { incidents_max: limits.incidents, ..Self::default() }
+    }
+
+    pub fn push(&mut self, output: Output) {
+        self.outputs.push_back(output);
+    }
+
+    pub fn emit(&mut self, event: Event) {
+        self.push(Output::Emit(event));
+    }
+
+    pub fn drain(&mut self) -> impl Iterator<Item = Output> + use<'_> {
+        self.outputs.drain(..)
+    }
+
+    pub fn take_disk_write(&mut self) -> Option<Output> {
+        self.outputs.remove(self.outputs.iter().position(|output| matches!(output, Output::Persist { .. }))?)
+    }
+
+    pub fn incidents(&self) -> impl Iterator<Item = &(u64, Incident)> {
+        self.incidents.iter()
+    }
+
+    pub fn raise(&mut self, incident: Incident, now: Now) {
+        // Raise each incident only once.
+        if let Some((at_ms, _)) = self.incidents.iter_mut().find(|(_, known)| *known == incident) {
+            *at_ms = now.wall_ms;
+            return;
+        }
+        if self.incidents.len() == self.incidents_max {
+            // Drop the oldest event. The alert of a lasting incident would be resolved although its cause remains.
+            let oldest = self.incidents.iter().position(|(_, known)| !known.lasts());
+            self.incidents.remove(oldest.unwrap_or(0));
+        }
+        self.incidents.push_back((now.wall_ms, incident.clone()));
+        self.unrecorded.push((now.wall_ms, incident.clone()));
+        self.emit(Event::Incident(incident));
+    }
+
+    /// Removes incidents whose cause is gone.
+    pub fn lift_incidents(&mut self, over: impl Fn(&Incident) -> bool) {
+        self.incidents.retain(|(_, incident)| !over(incident));
+    }
+
+    /// True if a matching incident exists. Use this to avoid repeating an incident in which only the numbers changed.
+    pub fn has_incident(&self, same: impl Fn(&Incident) -> bool) -> bool {
+        self.incidents.iter().any(|(_, incident)| same(incident))
+    }
+
+    pub fn take_unrecorded(&mut self) -> Vec<(u64, Incident)> {
+        std::mem::take(&mut self.unrecorded)
+    }
+}

@@ -1,0 +1,129 @@
+//! Passes changed documents to the parts that depend on them.
+
+use super::lend;
+use crate::clock::NodeId;
+use crate::document::DocumentView;
+use crate::document::address::split_name;
+use crate::engine::conflicts::{Conflicts, Documents};
+use crate::engine::indexes::Indexes;
+use crate::engine::members::fence::{Fence, Fences};
+use crate::engine::members::member::Member;
+use crate::engine::members::{fence, member};
+use crate::engine::schemas::{ADVISOR, ADVISOR_MODEL, POLICIES, Schemas, ToCheck};
+use crate::engine::{Event, Now, Replica, conflicts, schemas};
+
+impl Replica {
+    /// Reads documents as clients see them.
+    pub fn documents(&self) -> Documents<'_> {
+        lend!(documents, self)
+    }
+
+    /// The current fields of a document. `None` if the document is hidden.
+    pub fn view(&self, name: &str) -> Option<DocumentView> {
+        self.documents().view(name)
+    }
+
+    /// The schemas and policies in use.
+    pub fn schemas(&self) -> &Schemas {
+        &self.schemas
+    }
+
+    /// The conflicts that this node currently lists.
+    pub fn conflicts(&self) -> &Conflicts {
+        &self.conflicts
+    }
+
+    /// The indexes that the schemas declare.
+    pub fn indexes(&self) -> &Indexes {
+        &self.indexes
+    }
+
+    /// Indexes one portion of the recent writes, for a search of this collection. Call this only between two steps.
+    pub fn index_recent(&mut self, collection: &str) {
+        self.indexes.index_recent(collection, &mut lend!(indexes, self));
+    }
+
+    /// Reads all documents that the engine itself uses. Runs when the node starts.
+    pub(super) fn reread_system_documents(&mut self, now: Now) {
+        for collection in [member::COLLECTION, schemas::COLLECTION, POLICIES, ADVISOR, fence::COLLECTION] {
+            let names: Vec<_> = self.state.collection(collection).map(|(name, _)| name.clone()).collect();
+            names.iter().for_each(|name| drop(self.reread(name, now)));
+        }
+        self.detect(now, Conflicts::detect_in_all);
+        self.indexes.declare_all(&mut lend!(indexes, self));
+    }
+
+    /// Emits the names of the changed documents. Before that, the engine reads those that it uses itself.
+    pub(super) fn emit_changes(&mut self, now: Now) {
+        let mut changed = self.state.take_changed();
+        if changed.is_empty() && !self.state.has_unsifted() {
+            return;
+        }
+        let mut to_check = ToCheck::Nothing;
+        for name in &changed {
+            to_check = to_check.and(self.reread(name, now));
+            self.audit.record_document(name, &mut lend!(audit, self, now));
+        }
+        self.detect(now, |conflicts, cx| {
+            match &to_check {
+                ToCheck::Nothing => {}
+                ToCheck::Collection(collection) => conflicts.queue_detection(Some(collection), cx),
+                ToCheck::Everything => conflicts.queue_detection(None, cx),
+            }
+            conflicts.detect_in_changed(&changed, cx);
+        });
+        if !changed.is_empty() {
+            // A join may change a document many times. Only consecutive duplicates are removed.
+            changed.dedup();
+            self.out.emit(Event::Changed(changed));
+        }
+    }
+
+    /// Reads a changed document, if the engine uses it. Returns the documents that must now be checked for conflicts
+    /// again.
+    fn reread(&mut self, name: &str, now: Now) -> ToCheck {
+        match split_name(name) {
+            Some((member::COLLECTION, id)) => {
+                id.parse().into_iter().for_each(|node| self.reread_member(node, name, now));
+                self.schemas.set_members(self.members().present_len())
+            }
+            Some((fence::COLLECTION, _)) => {
+                if let Some((replica, fence)) = self.view(name).and_then(|view| Fence::of_view(name, &view)) {
+                    Fences::enforce(replica, fence, &mut self.parked, &mut lend!(ops, self, now));
+                }
+                ToCheck::Nothing
+            }
+            Some((schemas::COLLECTION, collection)) => {
+                self.schemas.declare(collection, self.view(name));
+                self.indexes.declare(collection, &mut lend!(indexes, self));
+                ToCheck::Collection(collection.to_owned())
+            }
+            Some((POLICIES, policy)) => {
+                self.schemas.set_policy(policy, self.view(name));
+                ToCheck::Everything
+            }
+            Some((ADVISOR, ADVISOR_MODEL)) => {
+                self.schemas.set_advisor(self.view(name));
+                ToCheck::Everything
+            }
+            _ => ToCheck::Nothing,
+        }
+    }
+
+    fn reread_member(&mut self, node: NodeId, name: &str, now: Now) {
+        let member = self.view(name).map(|view| Member::from_view(&view));
+        let before = self.membership.members().get(&node);
+        self.audit.record_member(&node, before, member.as_ref(), &mut lend!(audit, self, now));
+        self.membership.set_member(node, member, self.state.document(name), &self.config);
+        self.audit.hold_anchor(&node, &mut lend!(audit, self, now));
+    }
+
+    /// Looks for conflicts, and passes on the findings.
+    pub(super) fn detect(&mut self, now: Now, look: impl FnOnce(&mut Conflicts, &mut conflicts::Context<'_>)) {
+        look(&mut self.conflicts, &mut lend!(conflicts, self, now));
+        for finding in self.conflicts.take_findings() {
+            self.audit.record_finding(&finding, &mut lend!(audit, self, now));
+            self.cuts.note_finding(&finding);
+        }
+    }
+}

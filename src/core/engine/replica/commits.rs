@@ -1,0 +1,80 @@
+//! Gathers the rows of all parts for a commit, and tells the parts when it is durable.
+
+use super::lend;
+use crate::clock::Clock;
+use crate::engine::disk::persist::WriteBatch;
+use crate::engine::disk::persistence::{FlushInfo, Persistence, Waiting};
+use crate::engine::members::MembershipView;
+use crate::engine::members::link::report_durable;
+use crate::engine::state::State;
+use crate::engine::{Event, Now, Replica};
+
+impl Replica {
+    /// The writes to the log and to the store.
+    pub fn disk(&self) -> &Persistence {
+        &self.disk
+    }
+
+    /// Commits the batches of peers without the usual pause. Call this before you wait until they are durable.
+    pub fn commit_now(&mut self, now: Now) {
+        self.out.commit.hurry();
+        self.settle(now);
+    }
+
+    /// Starts a flush as soon as possible. Pass the result to [`Persistence::is_flushed`] to learn when it is done.
+    pub fn flush_store(&mut self, now: Now) -> u64 {
+        let commit = self.disk.request_flush();
+        self.settle(now);
+        commit
+    }
+
+    /// Starts a commit if there are changes and the disk is ready for them.
+    pub(super) fn persist_if_due(&mut self, now: Now) {
+        if !self.disk.is_commit_due(self.consensus.has_waiting_answers(), &mut lend!(disk, self, now)) {
+            return;
+        }
+        // A stored clock must cover only whole batches.
+        lend!(ops, self, now).seal_group(None);
+        if !self.disk.can_commit(&lend!(disk, self, now)) {
+            return;
+        }
+        let mut rows = WriteBatch::default();
+        self.conflicts.take_rows(&mut rows);
+        self.audit.take_rows(&mut rows);
+        self.fences.take_rows(&mut rows);
+        self.membership.take_rows(&mut rows);
+        self.inheritance.take_rows(&mut rows);
+        let answers = self.consensus.take_rows(&mut rows);
+        let waiting =
+            Waiting { cluster: self.membership.chosen_cluster().is_some(), audit: self.audit.head(), answers };
+        let (membership, config, own) = (&self.membership, &self.config, &self.own);
+        let (consensus, peers) = (&self.consensus, &self.peers);
+        let stable = |durable: &Clock, state: &State| {
+            MembershipView { membership, config, own, state, consensus, durable, peers }.stable()
+        };
+        let info = FlushInfo { stable: &stable, acceptor: consensus.store() };
+        self.disk.start_commit(rows, waiting, &info, &mut lend!(disk, self, now));
+    }
+
+    pub(super) fn on_committed(&mut self, waiting: Waiting, now: Now) {
+        if let Some(index) = waiting.audit {
+            self.audit.on_stored(index, &mut lend!(audit, self, now));
+        }
+        if waiting.cluster
+            && let Some(cluster) = self.membership.on_cluster_stored()
+        {
+            self.out.emit(Event::ClusterKnown(cluster));
+            // These links were opened before the cluster was known.
+            for peer in self.peers.linked() {
+                self.membership.greet(peer, &mut lend!(members, self, now));
+                // If the peer is in another cluster, it refuses this hello.
+                if self.peers.link_mut(&peer).is_some_and(|link| link.greeted) {
+                    self.search_base(peer, None, now);
+                }
+            }
+        }
+        report_durable(&mut lend!(members, self, now));
+        self.clock_reports.note_covered(self.disk.durable(), self.membership.members());
+        self.drive(now, |consensus, cx| consensus.handle_persisted(waiting.answers, cx));
+    }
+}

@@ -1,0 +1,119 @@
+//! What each part may see and change.
+//!
+//! A method would borrow the whole replica, and the part could then not be borrowed beside its context. So this is a
+//! macro, which borrows single fields.
+
+/// `lend!(kind, owner)` is a view, and `lend!(kind, owner, now)` is the context of a part.
+macro_rules! lend {
+    (documents, $r:ident) => {
+        $crate::engine::conflicts::Documents {
+            config: &$r.config,
+            state: &$r.state,
+            schemas: &$r.schemas,
+            conflicts: &$r.conflicts,
+        }
+    };
+    (membership, $r:ident) => {
+        $crate::engine::members::MembershipView {
+            membership: &$r.membership,
+            config: &$r.config,
+            own: &$r.own,
+            state: &$r.state,
+            consensus: &$r.consensus,
+            durable: $r.disk.durable(),
+            peers: &$r.peers,
+        }
+    };
+    (indexes, $r:ident) => {
+        $crate::engine::indexes::Context {
+            config: &$r.config,
+            schemas: &$r.schemas,
+            conflicts: &$r.conflicts,
+            state: &mut $r.state,
+        }
+    };
+    (base, $r:ident) => {
+        $crate::engine::wire::base::Context {
+            config: &$r.config,
+            state: &$r.state,
+            members: $r.membership.members(),
+            durable: $r.disk.durable(),
+            freed: $r.consensus.freed_clock(),
+        }
+    };
+    (ops, $r:ident, $now:expr) => {
+        $crate::engine::context::Context {
+            now: $now,
+            config: &$r.config,
+            own: &$r.own,
+            membership: &$r.membership,
+            schemas: &$r.schemas,
+            state: &mut $r.state,
+            hybrid: &mut $r.hybrid,
+            arrivals: &mut $r.arrivals,
+            fences: &mut $r.fences,
+            group: &mut $r.group,
+            peers: &mut $r.peers,
+            out: &mut $r.out,
+        }
+    };
+    (members, $r:ident, $now:expr) => {
+        $crate::engine::members::membership::Context {
+            now: $now,
+            config: &$r.config,
+            own: &$r.own,
+            state: &$r.state,
+            consensus: &$r.consensus,
+            durable: $r.disk.durable(),
+            peers: &mut $r.peers,
+            out: &mut $r.out,
+        }
+    };
+    (consensus, $r:ident, $now:expr) => {
+        $crate::engine::consensus::Context {
+            now: $now,
+            config: &$r.config,
+            peers: &$r.peers,
+            members: $r.membership.members(),
+            state: &$r.state,
+            overview: $r.membership.overview(),
+            standing: $r.membership.own_standing(),
+        }
+    };
+    (conflicts, $r:ident, $now:expr) => {
+        $crate::engine::conflicts::Context {
+            now: $now,
+            config: &$r.config,
+            schemas: &mut $r.schemas,
+            state: &mut $r.state,
+            out: &mut $r.out,
+        }
+    };
+    (audit, $r:ident, $now:expr) => {
+        $crate::engine::audit::Context {
+            now: $now,
+            documents: lend!(documents, $r),
+            membership: &$r.membership,
+            out: &mut $r.out,
+        }
+    };
+    (cuts, $r:ident, $now:expr) => {
+        $crate::engine::partition::Context {
+            now: $now,
+            documents: lend!(documents, $r),
+            membership: lend!(membership, $r),
+        }
+    };
+    (disk, $r:ident, $now:expr) => {
+        $crate::engine::disk::persistence::Context {
+            now: $now,
+            config: &$r.config,
+            own: &$r.own,
+            cluster: $r.membership.chosen_cluster(),
+            state: &mut $r.state,
+            out: &mut $r.out,
+        }
+    };
+}
+
+pub(in crate::engine) use lend;

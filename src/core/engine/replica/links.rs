@@ -1,0 +1,305 @@
+//! Routes the events and the messages of links.
+
+use std::sync::Arc;
+
+use super::lend;
+use crate::clock::{Clock, NodeId, Slot};
+use crate::document::batch::PeerSlots;
+use crate::document::codec::DecodeError;
+use crate::engine::consensus::Consensus;
+use crate::engine::gossip::live::Parked;
+use crate::engine::members::MembershipView;
+use crate::engine::members::detector::Liveness;
+use crate::engine::members::fence::Fences;
+use crate::engine::members::member::Members;
+use crate::engine::members::peer::Peers;
+use crate::engine::members::standing::Standing;
+use crate::engine::message::Message;
+use crate::engine::partition::Cuts;
+use crate::engine::sync::Synchronizer;
+use crate::engine::sync::asked::check_own_replica;
+use crate::engine::sync::pull::Finished;
+use crate::engine::wire::base::{Round, Step};
+use crate::engine::wire::messages::on_announce;
+use crate::engine::{Event, LinkId, Mutant, Now, Output, Replica};
+
+/// The time for which a node without a link is remembered although it is not a member, in ms. The document of a new
+/// member may still be on its way.
+const STRANGER_MS: u64 = 60_000;
+
+impl Replica {
+    /// The members that this node knows.
+    pub fn members(&self) -> &Members {
+        self.membership.members()
+    }
+
+    /// Which members are alive, which ops they have, and whether this node is up to date.
+    pub fn membership(&self) -> MembershipView<'_> {
+        lend!(membership, self)
+    }
+
+    /// The members that this node has met, and other nodes that had a link lately.
+    pub fn peers(&self) -> &Peers {
+        &self.peers
+    }
+
+    /// The replicas whose writes this node refuses.
+    pub fn fences(&self) -> &Fences {
+        &self.fences
+    }
+
+    /// The received batches that wait for earlier ones.
+    pub fn parked(&self) -> &Parked {
+        &self.parked
+    }
+
+    /// The catch-ups of this node, and those that it serves.
+    pub fn sync(&self) -> &Synchronizer {
+        &self.sync
+    }
+
+    /// Partitions that this node has not reported yet.
+    pub fn cuts(&self) -> &Cuts {
+        &self.cuts
+    }
+
+    /// True if this node has the data of its cluster, but still lacks some of its recovered batches.
+    pub fn has_waiting_salvage(&self) -> bool {
+        self.membership.has_data() && self.salvaged.is_waiting(&self.state)
+    }
+
+    /// Sets the standing that the next heartbeats carry.
+    pub fn set_standing(&mut self, standing: Standing) {
+        self.membership.set_standing(standing);
+    }
+
+    /// Says hello on all links. If a peer has refused this node, the hello makes it decide again.
+    pub fn greet_all(&mut self, now: Now) {
+        self.membership.greet_all(&mut lend!(members, self, now));
+    }
+
+    /// True if this node should create the cluster for the hosts in its `--join` list. This node must be connected to
+    /// all these hosts. No peer may have a cluster, and no peer with a lower id may be ready to create one. `listed`
+    /// contains the other hosts in the list. It is `None` while one of them is not connected. This function also
+    /// informs the peers when this node's readiness changes.
+    pub fn founds_for(&mut self, listed: Option<&[NodeId]>, now: Now) -> bool {
+        self.membership.founds_for(listed, &mut lend!(members, self, now))
+    }
+
+    /// Asks the voters how many nodes have the ops in `clock`. [`Event::Reported`] follows each answer. Does nothing in
+    /// a full mesh.
+    pub fn ask_for_copies(&mut self, clock: &Clock, now: Now) {
+        self.membership.ask_for_copies(clock, &mut lend!(members, self, now));
+    }
+
+    /// Runs on every tick, as a separate step. Applies the quarantined batches of released replicas.
+    pub fn take_in_released(&mut self, now: Now) {
+        self.parked.take_in_released(&mut self.sync, &mut lend!(ops, self, now));
+    }
+
+    /// Lets a test call the synchronizer of a running replica.
+    #[cfg(test)]
+    pub(in crate::engine) fn with_sync<T>(
+        &mut self,
+        now: Now,
+        call: impl FnOnce(&mut Synchronizer, &mut crate::engine::context::Context<'_>) -> T,
+    ) -> T {
+        call(&mut self.sync, &mut lend!(ops, self, now))
+    }
+
+    pub(super) fn on_link_up(&mut self, peer: NodeId, link: LinkId, now: Now) {
+        let peers_max = self.config.limits.peers;
+        if self.peers.iter().len() >= peers_max {
+            self.forget_strangers(0, now);
+        }
+        if self.peers.iter().len() >= peers_max && self.peers.get(&peer).is_none() {
+            return self.out.push(Output::Disconnect { peer, link, reason: "too many peers".into() });
+        }
+        self.sync.on_unlinked(peer, &mut lend!(ops, self, now));
+        self.membership.on_link_up(peer, link, &mut lend!(members, self, now));
+    }
+
+    pub(super) fn on_link_down(&mut self, peer: NodeId, link: LinkId, now: Now) {
+        if self.peers.close(&peer, link, now) {
+            self.sync.on_unlinked(peer, &mut lend!(ops, self, now));
+            self.update_liveness(now);
+            self.drive(now, Consensus::handle_peer_down);
+        }
+    }
+
+    pub(super) fn on_message(&mut self, peer: NodeId, link: LinkId, bytes: &[u8], now: Now) {
+        let Some(wire) = self.peers.wire(&peer, link) else { return };
+        let mut whole = Vec::new();
+        let (message, mut slots) = wire.receive(bytes, &mut whole);
+        let done = message.and_then(|message| self.route(peer, message, &mut slots, now));
+        if let Some(wire) = self.peers.wire(&peer, link) {
+            wire.finish(slots, done.is_err());
+        }
+        if let Err(error) = done {
+            self.out.tally.malformed += 1;
+            self.out.push(Output::Disconnect { peer, link, reason: format!("malformed message: {error}") });
+        }
+    }
+
+    fn route(
+        &mut self,
+        peer: NodeId,
+        message: Message<'_>,
+        slots: &mut PeerSlots,
+        now: Now,
+    ) -> Result<(), DecodeError> {
+        self.peers.get_mut(&peer).into_iter().for_each(|record| record.heard_ms = now.mono_ms());
+        match message {
+            Message::Hello(hello) => {
+                if self.membership.on_hello(peer, hello, &mut lend!(members, self, now)) {
+                    self.drive(now, Consensus::check_rollback);
+                    self.search_base(peer, None, now);
+                }
+            }
+            Message::Refuse(refusal) => self.out.emit(Event::Refused { peer, refusal }),
+            Message::Announce(ids) => on_announce(&ids, slots, &mut self.state)?,
+            Message::Base(round) => self.search_base(peer, Some(round), now),
+            Message::Part { .. } => {}
+            // The peer may have sent this message before it got our refusal. Ignore the message.
+            _ if self.peers.established(&peer).is_none() => self.out.tally.refused += 1,
+            Message::Batch { batch, prompt } => {
+                self.parked.on_batch(peer, &batch, prompt, slots, &mut self.sync, &mut lend!(ops, self, now))?;
+                if self.config.planted(Mutant::DetectedBeyondClock) {
+                    self.conflicts.detect_beyond(&self.parked.documents(), &lend!(conflicts, self, now));
+                }
+            }
+            Message::Report(report) => self.on_report(peer, &report, now),
+            Message::Heartbeat { digests, report, voters, has_data, times, standing } => {
+                self.membership.on_standing(peer, standing, &mut lend!(members, self, now));
+                let is_first = self.peers.get_mut(&peer).is_some_and(|it| it.on_heartbeat(voters, has_data, now));
+                self.on_report(peer, &report, now);
+                self.cuts.on_heard(peer, is_first, &lend!(cuts, self, now));
+                if self.sync.on_digests(peer, digests, has_data, is_first, &mut lend!(ops, self, now)) {
+                    self.membership.on_synced(false);
+                }
+                // Liveness is normally updated when this node sends its heartbeats. But a silent peer is back now.
+                if self.membership().link_liveness(&peer) != Liveness::Alive {
+                    self.update_liveness(now);
+                }
+                self.peers.get_mut(&peer).into_iter().for_each(|it| it.on_timestamps(times, &self.state.clock, now));
+                self.drive(now, |consensus, _| consensus.handle_version(peer, voters));
+            }
+            Message::ClockReport(report) => {
+                let (is_voter, durable) = (self.consensus.votes_here(), self.disk.durable());
+                self.clock_reports.on_report(peer, report, is_voter, durable, &mut lend!(ops, self, now));
+            }
+            Message::Reach(members) => self.membership.on_reach(peer, members, &mut lend!(members, self, now)),
+            Message::Overview(overview) => {
+                if let Some(link) = self.peers.link_mut(&peer) {
+                    link.overview = Some(Arc::new(overview));
+                }
+            }
+            Message::CountCopies(clock) => self.membership.on_count_copies(peer, clock, &mut lend!(members, self, now)),
+            Message::Copies { copies, clock } => {
+                self.membership.on_copies(peer, copies, &clock, &mut lend!(members, self, now));
+            }
+            Message::Archive(message) => self.out.push(Output::Archive { peer, message: message.to_vec() }),
+            Message::Freed(freed) => self.drive(now, |consensus, cx| consensus.raise_freed(&freed, cx)),
+            Message::Ballot(message) => {
+                message.check()?;
+                self.drive(now, |consensus, cx| consensus.handle_message(peer, message, cx));
+            }
+            Message::SyncRequest { .. }
+            | Message::SyncStart { .. }
+            | Message::SyncChunk { .. }
+            | Message::SyncPiece { .. }
+            | Message::SyncSkip { .. }
+            | Message::SyncAck { .. }
+            | Message::SyncCancel { .. }
+            | Message::SyncGone { .. }
+            | Message::SyncSymbols { .. }
+            | Message::SyncMore { .. }
+            | Message::SyncFound { .. }
+            | Message::Check { .. }
+            | Message::ShardDigests { .. } => {
+                let finished = self.sync.handle_message(peer, message, slots, &mut lend!(ops, self, now))?;
+                finished.into_iter().for_each(|finished| self.on_session_finished(finished, now));
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts the search for the base of a new link, or continues it with a round of the peer. The link is established
+    /// once it has a base.
+    pub(super) fn search_base(&mut self, peer: NodeId, theirs: Option<Round>, now: Now) {
+        let Some(link) = self.peers.link_mut(&peer).filter(|link| !link.established) else { return };
+        let Step { rounds, base } = link.wire.search_base(theirs, &lend!(base, self));
+        for round in rounds {
+            link.send(peer, &Message::Base(round), &self.state.replica_table, &mut self.out);
+        }
+        let (Some(base), Some(record)) = (base, self.peers.get_mut(&peer)) else { return };
+        record.establish(&base, now);
+        if !base.is_empty() {
+            // The base counts as a report. These rows also have other effects than the peer's durable clock.
+            let own = record.replica.and_then(|replica| self.state.replica_table.slot(&replica));
+            let rows = self.fences.slots().chain(own).map(|slot| (slot, base.get(slot)));
+            self.on_report(peer, &Vec::from_iter(rows.filter(|(_, seq)| *seq > 0)), now);
+        }
+        self.send_heartbeats(&[peer], now);
+        self.drive(now, |consensus, cx| consensus.handle_peer_up(peer, cx));
+    }
+
+    fn on_report(&mut self, peer: NodeId, report: &[(Slot, u64)], now: Now) {
+        report.iter().for_each(|(slot, seq)| check_own_replica(peer, *slot, *seq, &mut lend!(ops, self, now)));
+        let Some(record) = self.peers.get_mut(&peer) else { return };
+        self.consensus.note_evidence(peer, record, report, &self.state.replica_table);
+        let limited = report.iter().map(|&(slot, seq)| (slot, self.fences.limit_report(&peer, slot, seq, &self.state)));
+        record.on_report(limited, &self.state.clock, now);
+        self.out.emit(Event::Reported { peer });
+    }
+
+    fn on_session_finished(&mut self, finished: Finished, now: Now) {
+        if let Finished::CatchUp { has_data, event } = finished {
+            self.membership.on_synced(has_data);
+            self.salvaged.retry();
+            self.parked.unpark(&mut lend!(ops, self, now));
+            self.out.emit(*event);
+        }
+        self.sync.start_next(&mut lend!(ops, self, now));
+    }
+
+    pub(super) fn on_heartbeat_due(&mut self, now: Now) {
+        // The own ops go along the old tree.
+        lend!(ops, self, now).flush_group();
+        self.membership.update_links(&mut lend!(members, self, now));
+        self.send_heartbeats(&Vec::from_iter(self.peers.neighbours()), now);
+        self.forget_strangers(STRANGER_MS, now);
+        self.membership.send_overview(&mut lend!(members, self, now));
+        self.membership.finish_waking(&lend!(members, self, now));
+        self.sync.ask_for_missing(&mut lend!(ops, self, now));
+        self.salvaged.retry();
+        if self.cluster().is_some() {
+            let is_up_to_date = self.membership().is_up_to_date(now);
+            self.drive(now, |consensus, cx| {
+                consensus.note_gone(is_up_to_date, cx);
+                consensus.adjust_voters(cx);
+            });
+        }
+    }
+
+    fn send_heartbeats(&mut self, peers: &[NodeId], now: Now) {
+        // The digests in a heartbeat cover all earlier ops. Later ops are sent as live batches.
+        lend!(ops, self, now).flush_group();
+        for peer in peers {
+            let voters = self.consensus.version_to_report(self.disk.durable());
+            self.membership.send_heartbeat(*peer, voters, &mut lend!(members, self, now));
+        }
+        self.update_liveness(now);
+    }
+
+    fn update_liveness(&mut self, now: Now) {
+        for peer in self.membership.update_liveness(&mut lend!(members, self, now)) {
+            self.cuts.on_lost(peer, &lend!(cuts, self, now));
+        }
+    }
+
+    fn forget_strangers(&mut self, silent_ms: u64, now: Now) {
+        let forgotten = self.peers.forget_strangers(self.membership.members(), silent_ms, now);
+        forgotten.iter().for_each(|node| self.clock_reports.forget(node));
+    }
+}

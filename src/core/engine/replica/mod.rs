@@ -1,0 +1,317 @@
+//! The replica makes all decisions of a node. It has no socket, disk, clock or thread.
+//!
+//! How to call it: pass one [`Input`], or make a local [`write`](Replica::write). Then [`drain`](Replica::drain) the
+//! outputs and carry them out in order, before you pass the next input. You can read at any time in between. Time and
+//! randomness are arguments, and outputs come from ordered maps only. So the same inputs always give the same outputs.
+//!
+//! The replica owns the parts, and routes between them. The rules are in the parts, and no part knows the replica.
+//!
+//! | | |
+//! |---|---|
+//! | `lend` | the context of each part |
+//! | `links` | links and their messages |
+//! | `writes`, `own` | the writes of clients; the writes that a node makes by itself |
+//! | `changes` | what follows a change of documents |
+//! | `ballots` | requests to the voters, and votes on conflicts |
+//! | `commits` | writes to the disk, and what waits for them |
+//! | `past`, `restore` | the archive, the audit and checkpoints; a start from a checkpoint |
+
+mod ballots;
+mod changes;
+mod commits;
+mod lend;
+mod links;
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub mod own;
+mod past;
+pub(super) mod restore;
+mod writes;
+
+use std::sync::Arc;
+
+use super::arrivals::Arrivals;
+use super::audit::{Audit, Loss};
+use super::conflicts::Conflicts;
+use super::consensus::Consensus;
+use super::consensus::vote::Votes;
+use super::context::Identity;
+use super::disk::persistence::Persistence;
+use super::disk::removal;
+use super::gossip::live::Parked;
+use super::gossip::outgoing::Group;
+use super::gossip::salvaged::Salvaged;
+use super::indexes::Indexes;
+use super::inheritance::Inheritance;
+use super::keys::Keys;
+use super::limits::HEARTBEAT_MS;
+use super::members::Membership;
+use super::members::fence::Fences;
+use super::members::peer::Peers;
+use super::outbox::{Outbox, Tally};
+use super::partition::Cuts;
+use super::past::ClockReports;
+use super::schemas::Schemas;
+use super::session::Sessions;
+use super::state::State;
+use super::sync::Synchronizer;
+use super::write::LocalWrites;
+use super::{Config, Incident, Input, Loaded, Mutant, Now, Output};
+use crate::clock::{ClusterId, HybridClock, ReplicaId, Slot};
+
+pub(super) use lend::lend;
+
+/// One node's copy of the data, and its side of all protocols. It does no I/O.
+// The fields that the engine can see are for its tests.
+#[derive(Debug)]
+pub struct Replica {
+    pub(super) config: Config,
+    own: Identity,
+    pub(crate) state: State,
+    hybrid: HybridClock,
+    arrivals: Arrivals,
+    pub(super) out: Outbox,
+    pub(super) peers: Peers,
+    pub(super) membership: Membership,
+    fences: Fences,
+    writes: LocalWrites,
+    inheritance: Inheritance,
+    group: Group,
+    parked: Parked,
+    salvaged: Salvaged,
+    sync: Synchronizer,
+    pub(super) consensus: Consensus,
+    pub(super) votes: Votes,
+    schemas: Schemas,
+    conflicts: Conflicts,
+    indexes: Indexes,
+    audit: Audit,
+    cuts: Cuts,
+    clock_reports: ClockReports,
+    disk: Persistence,
+    heartbeat_due_us: u64,
+    collect_due_us: u64,
+    scheduled_us: u64,
+}
+
+impl Replica {
+    /// Starts a new incarnation from the contents of a store. `keys`: the keys of the node that owns the store.
+    pub fn new(config: Config, keys: Arc<dyn Keys>, loaded: Loaded, now: Now) -> Self {
+        let membership = Membership::load(&loaded, now);
+        let Loaded { mut state, log, salvaged, ledger, audit, ballots, quarantine, wrote, stopped, loss, .. } = loaded;
+        let id = ReplicaId { node: keys.node(), incarnation: config.incarnation };
+        let disk = Persistence::new(&mut state, log, id.node, &config.limits);
+        // The replica table grows by one entry at each start. No node starts 2^24 times.
+        let slot = state.intern(id).unwrap_or(Slot(Slot::MAX));
+        if config.hooks.planted(Mutant::RestoredDotsClaimed) {
+            let earlier = |(of, id): &(Slot, &ReplicaId)| id.node == keys.node() && *of != slot;
+            let last = state.replica_table.iter().filter(earlier).last().map(|(of, _)| of);
+            last.into_iter().for_each(|of| state.clock.set(of, state.clock.get(of) + 1));
+        }
+        state.hooks = config.hooks.clone();
+        let mut hybrid = HybridClock::new(config.max_clock_skew_ms);
+        let _ = hybrid.observe(state.latest, now.wall_ms);
+        let replicas = state.replica_table.iter().map(|(of, id)| (*id, state.clock.get(of)));
+        let own = Identity { id, slot, keys, started_ms: now.wall_ms };
+        let mut replica = Self {
+            hybrid,
+            arrivals: Arrivals::new(config.hooks.clone()),
+            out: Outbox::new(&config.limits),
+            peers: Peers::default(),
+            membership,
+            fences: Fences::load(quarantine, wrote, &own),
+            writes: LocalWrites::new(),
+            inheritance: Inheritance::new(stopped),
+            group: Group::new(slot),
+            parked: Parked::default(),
+            salvaged: Salvaged::new(salvaged),
+            sync: Synchronizer::new(&config.incarnation, now),
+            consensus: Consensus::load(ballots, config.disk_id, id, replicas),
+            votes: Votes::default(),
+            schemas: Schemas::default(),
+            conflicts: Conflicts::new(ledger),
+            indexes: Indexes::default(),
+            audit: Audit::load(own.keys.clone(), audit),
+            cuts: Cuts::default(),
+            clock_reports: ClockReports::default(),
+            disk,
+            heartbeat_due_us: now.mono_us,
+            collect_due_us: now.mono_us,
+            scheduled_us: u64::MAX,
+            config,
+            own,
+            state,
+        };
+        replica.start(loss, now);
+        replica
+    }
+
+    fn start(&mut self, loss: Option<Loss>, now: Now) {
+        self.arrivals.note_caught_up(&self.state.clock, now);
+        self.reread_system_documents(now);
+        self.audit.wake(loss, self.salvaged.count(), &mut lend!(audit, self, now));
+        if let (None, Some(cluster)) = (self.membership.chosen_cluster(), self.config.found) {
+            self.membership.found(cluster, &self.config, &mut self.out);
+            self.consensus.found();
+        }
+        // The only member of a cluster need not wait for its first tick.
+        if self.membership().may_open_gate(now) {
+            self.membership.open_gate(&self.config);
+        }
+        self.consensus.watch_all_accepted(now);
+        self.membership.grow_tree(&mut lend!(members, self, now));
+        self.state.note_clock();
+        self.settle(now);
+    }
+
+    /// Handles one input. Drain the outputs before you pass the next input.
+    pub fn handle(&mut self, input: Input, now: Now) {
+        match input {
+            Input::LinkUp { peer, link } => self.on_link_up(peer, link, now),
+            Input::LinkDown { peer, link } => self.on_link_down(peer, link, now),
+            Input::Message { peer, link, bytes } => self.on_message(peer, link, &bytes, now),
+            Input::Backlog { peer, link } => self.sync.on_backlog(peer, link, &mut lend!(ops, self, now)),
+            Input::Persisted { ticket } => {
+                let waiting = self.disk.on_persisted(ticket, &mut lend!(disk, self, now));
+                waiting.into_iter().for_each(|waiting| self.on_committed(waiting, now));
+            }
+            Input::RedoSynced { ticket } => {
+                let waiting = self.disk.on_redo_synced(ticket, &mut lend!(disk, self, now));
+                waiting.into_iter().for_each(|waiting| self.on_committed(waiting, now));
+            }
+            Input::PersistFailed { ticket, reason } => {
+                self.disk.on_persist_failed(ticket, reason, &mut lend!(disk, self, now));
+            }
+            Input::Forged { replica, seq } => {
+                if let Some(slot) = self.state.replica_table.slot(&replica) {
+                    self.fences.freeze(slot);
+                    self.out.raise(Incident::Forged { replica: (&replica).into(), seq }, now);
+                }
+            }
+            Input::Tick => self.on_tick(now),
+        }
+        // Local writes skip this step. They move only one entry of the clock, so the next digest is still cheap.
+        self.state.note_clock();
+        self.settle(now);
+    }
+
+    /// The outputs since the last call, in order.
+    pub fn drain(&mut self) -> impl Iterator<Item = Output> + use<'_> {
+        let tree = self.membership.tree();
+        self.group.send_sealed(&self.own, tree, &self.state, &mut self.peers, &self.config, &mut self.out);
+        self.out.drain()
+    }
+
+    /// Takes a write to the disk out of the outputs. If you start it before [`Replica::drain`], the disk works while
+    /// the replica signs its batch.
+    pub fn take_disk_write(&mut self) -> Option<Output> {
+        self.out.take_disk_write()
+    }
+
+    /// The id under which this replica writes.
+    pub fn id(&self) -> ReplicaId {
+        self.own.id
+    }
+
+    /// The highest seq of this replica.
+    pub fn own_seq(&self) -> u64 {
+        self.state.clock.get(self.own.slot)
+    }
+
+    /// The settings with which the replica runs.
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// The documents and their clock.
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// The id of the cluster, once it is on the disk.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.membership.cluster()
+    }
+
+    /// Statistics since the process started.
+    pub fn tally(&self) -> Tally {
+        self.out.tally
+    }
+
+    /// The current incidents, oldest first. Each comes with the wall-clock time in ms at which it last occurred.
+    pub fn incidents(&self) -> impl Iterator<Item = &(u64, Incident)> {
+        self.out.incidents()
+    }
+
+    /// The clock that stamps the writes of this node.
+    pub fn hybrid_clock(&self) -> &HybridClock {
+        &self.hybrid
+    }
+
+    /// The ages of ops, as this node measures them.
+    pub fn arrivals(&self) -> &Arrivals {
+        &self.arrivals
+    }
+
+    /// Makes and checks session tokens.
+    pub fn sessions(&self) -> Sessions<'_> {
+        Sessions { membership: self.membership(), config: &self.config, state: &self.state, arrivals: &self.arrivals }
+    }
+
+    /// Runs after every input. Emits changes, sends and stores what is due, and schedules the next tick.
+    fn settle(&mut self, now: Now) {
+        self.salvaged.offer_if_due(&mut self.parked, &mut self.sync, &mut lend!(ops, self, now));
+        self.emit_changes(now);
+        self.indexes.index_if_due(&mut lend!(indexes, self));
+        if self.group.is_due(&self.config.limits, now) {
+            lend!(ops, self, now).seal_group(None);
+        }
+        self.audit.record_incidents(&mut lend!(audit, self, now));
+        self.persist_if_due(now);
+        self.schedule(now);
+    }
+
+    fn on_tick(&mut self, now: Now) {
+        self.membership.on_tick(now);
+        self.take_in_released(now);
+        // Make these writes early, so that they do not depend on the results of the steps below.
+        self.own_writes(now).iter().for_each(|own| self.write_own(own, now));
+        self.conflicts.note_escalations(now);
+        self.sync.on_tick(&mut lend!(ops, self, now));
+        if now.mono_us >= self.heartbeat_due_us {
+            self.heartbeat_due_us = now.mono_us + HEARTBEAT_MS * 1_000;
+            self.on_heartbeat_due(now);
+        }
+        if now.mono_us >= self.collect_due_us || self.config.hooks.rare() {
+            self.collect_due_us = now.mono_us + self.config.limits.collect_ms * 1_000;
+            self.membership.update_clocks(&lend!(members, self, now));
+            removal::collect(self.disk.durable(), &mut lend!(ops, self, now));
+        }
+        self.detect(now, Conflicts::detect_in_waiting);
+        self.indexes.index_backlog(&mut lend!(indexes, self));
+        self.detect(now, Conflicts::detect_across_if_due);
+        self.audit.on_tick(&mut lend!(audit, self, now));
+        self.tick_ballots(now);
+        self.cuts.on_tick(&lend!(cuts, self, now));
+        self.clock_reports.send_if_due(self.consensus.votes_here(), &mut lend!(ops, self, now));
+        self.disk.retry_failed(&mut lend!(disk, self, now));
+    }
+
+    fn schedule(&mut self, now: Now) {
+        let has_work =
+            self.conflicts.is_behind() || self.indexes.has_backlog(&self.config.hooks) || self.fences.has_released();
+        let due_us = [
+            if has_work { 0 } else { self.votes.due_us(&self.conflicts, self.membership()) },
+            self.conflicts.across_due_us(),
+            self.heartbeat_due_us,
+            self.collect_due_us,
+            self.consensus.due_us(),
+            self.group.due_us(&self.config.limits),
+            self.out.commit.due_us(),
+        ];
+        let at_us = due_us.into_iter().fold(u64::MAX, u64::min).max(now.mono_us + 1);
+        if at_us != self.scheduled_us {
+            self.scheduled_us = at_us;
+            self.out.push(Output::Schedule { at_us });
+        }
+    }
+}

@@ -1,0 +1,128 @@
+//! The writes that a node makes by itself on a tick. They record escalations, results of votes, audit anchors, the
+//! acceptor's store id, the opening of the gate, and reports of partitions.
+
+use std::sync::Arc;
+
+use super::lend;
+use crate::clock::{ClusterId, NodeId};
+use crate::document::{Edit, Write};
+use crate::engine::conflicts::escalation;
+use crate::engine::members::eviction::departure;
+use crate::engine::members::{departed, gate, member};
+use crate::engine::partition::documents_of_report;
+use crate::engine::write::WriteError;
+use crate::engine::{Awaited, Event, Now, Replica, audit};
+
+/// A write that a node makes by itself. Each is one transaction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OwnWrite {
+    /// Escalates the conflicts with these ids.
+    Escalations(Vec<String>),
+    Anchor,
+    /// Records the outcome of the vote on the conflict with this id.
+    Vote(String),
+    Store,
+    /// Records that the gate is open.
+    Gate,
+    /// Reduces the documents of these departed members.
+    Departed(Vec<NodeId>),
+    /// Writes the partition report with this id.
+    Observation(String),
+}
+
+impl Replica {
+    /// Writes this node's own member document, with its name and addresses.
+    pub fn announce_self(&mut self, addresses: &[String], api: &str, now: Now) -> Result<(), WriteError> {
+        let fields = self.membership().own_document(addresses, api, self.audit.published());
+        self.write(&[(member::address(self.own.id.node)?, Write::Put(fields))], Awaited::Here, now).map(drop)
+    }
+
+    /// Records that this node leaves permanently, so that nobody waits for it.
+    pub fn announce_leaving(&mut self, now: Now) -> Result<Option<u64>, WriteError> {
+        let address = member::address(self.own.id.node)?;
+        self.write(&[(address, Write::Edits(vec![departure()]))], Awaited::Members, now).map(|written| written.seq)
+    }
+
+    /// Creates a cluster while the node is running. Does nothing if the node already has a cluster.
+    pub fn found(&mut self, cluster: ClusterId, now: Now) {
+        if self.membership.chosen_cluster().is_none() {
+            self.membership.found(cluster, &self.config, &mut self.out);
+            self.consensus.found();
+            if self.membership().is_gate_record_due(now) {
+                self.write_own(&OwnWrite::Gate, now);
+            }
+            self.settle(now);
+        }
+    }
+
+    /// The writes that are due now.
+    pub fn own_writes(&self, now: Now) -> Vec<OwnWrite> {
+        let membership = self.membership();
+        let overdue = self.documents().escalations_due(membership, &self.arrivals, now);
+        let escalated: Vec<String> = overdue.into_iter().map(|conflict| conflict.id).collect();
+        let published_store = self.members().get(&self.own.id.node).filter(|it| !it.left).and_then(|it| it.acceptor);
+        let mut due = Vec::new();
+        due.extend(Some(escalated).filter(|conflicts| !conflicts.is_empty()).map(OwnWrite::Escalations));
+        due.extend(self.audit.is_anchor_due(&self.membership, now).then_some(OwnWrite::Anchor));
+        due.extend(self.votes.decided().map(OwnWrite::Vote));
+        due.extend(published_store.filter(|store| *store != self.consensus.store()).map(|_| OwnWrite::Store));
+        due.extend(membership.is_gate_record_due(now).then_some(OwnWrite::Gate));
+        due.extend(self.cuts.observation_due(&lend!(cuts, self, now)).map(OwnWrite::Observation));
+        due.extend(membership.departures_due(now).map(OwnWrite::Departed));
+        due
+    }
+
+    /// Makes one of these writes. It fails if this node is fenced, and is then due again later.
+    pub fn write_own(&mut self, own: &OwnWrite, now: Now) {
+        let node = self.own.id.node;
+        let edit_self = |edit| Vec::from_iter(member::address(node).map(|address| (address, Write::Edits(vec![edit]))));
+        let write = |replica: &mut Self, writes: Vec<_>| replica.write(&writes, Awaited::Here, now).is_ok();
+        match own {
+            OwnWrite::Escalations(_) => {
+                let due = self.documents().escalations_due(self.membership(), &self.arrivals, now);
+                self.conflicts.note_escalations(now);
+                if write(self, due.iter().filter_map(|conflict| escalation::note(conflict, node, now)).collect()) {
+                    due.into_iter().for_each(|conflict| self.out.emit(Event::ConflictOverdue(Arc::new(conflict))));
+                }
+            }
+            OwnWrite::Anchor => {
+                let Some(anchor) = self.audit.next_anchor(&mut lend!(audit, self, now)) else { return };
+                let set = Edit::Set { field: audit::FIELD.into(), value: anchor.to_hex().into() };
+                let published = write(self, edit_self(set)).then_some(anchor);
+                self.audit.on_published(published, now);
+            }
+            OwnWrite::Vote(id) => {
+                if let Some(writes) = self.votes.take_outcome(id, &self.conflicts, now) {
+                    write(self, writes);
+                }
+                self.votes.forget_if_ended(id, &self.conflicts);
+            }
+            OwnWrite::Store => {
+                let set = Edit::Set { field: "acceptor".into(), value: self.consensus.store().to_string().into() };
+                write(self, edit_self(set));
+            }
+            OwnWrite::Gate => _ = write(self, edit_self(gate::opening())),
+            OwnWrite::Departed(nodes) => _ = write(self, departed::reduction(nodes)),
+            OwnWrite::Observation(id) => {
+                let Some(writes) = self.cuts.report(id, &lend!(cuts, self, now)) else { return };
+                let is_written = write(self, writes);
+                self.cuts.on_reported(is_written, &lend!(cuts, self, now));
+            }
+        }
+    }
+
+    /// The documents that this write changes.
+    pub fn documents_of(&self, own: &OwnWrite, now: Now) -> Vec<String> {
+        let note = |id: &String| format!("{}/{id}", escalation::COLLECTION);
+        match own {
+            OwnWrite::Escalations(conflicts) => conflicts.iter().map(note).collect(),
+            OwnWrite::Anchor | OwnWrite::Store | OwnWrite::Gate => vec![member::name(self.own.id.node)],
+            OwnWrite::Departed(nodes) => nodes.iter().copied().map(member::name).collect(),
+            OwnWrite::Vote(id) => {
+                let document = self.conflicts.get(id).map(|conflict| conflict.document.clone());
+                document.into_iter().chain([note(id)]).collect()
+            }
+            OwnWrite::Observation(id) => documents_of_report(id, &lend!(cuts, self, now)),
+        }
+    }
+}

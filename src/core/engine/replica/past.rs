@@ -1,0 +1,105 @@
+//! Connects the replica to the [`archive`](crate::history::archive), to checkpoints and to the audit.
+
+use std::sync::Arc;
+
+use super::lend;
+use crate::clock::{HybridTime, NodeId};
+use crate::engine::audit::{Audit, ChainImportError};
+use crate::engine::checkpoint::{CheckpointError, Mark, Seen};
+use crate::engine::consensus::Registers;
+use crate::engine::message::Message;
+use crate::engine::past::ClockReports;
+use crate::engine::{Mutant, Now, Replica, checkpoint};
+use crate::history::archive::{Flaw, Live, Snapshot, Surroundings};
+use crate::history::audit::Imported;
+
+impl Replica {
+    /// The audit log of this node.
+    pub fn audit(&self) -> &Audit {
+        &self.audit
+    }
+
+    /// Imports the exported chain of another node.
+    pub fn import_audit(&mut self, text: &str, now: Now) -> Result<Imported, ChainImportError> {
+        self.audit.import(text, &mut self.out).inspect(|_| self.settle(now))
+    }
+
+    /// The times up to which this node has heard from the members.
+    pub fn clock_reports(&self) -> &ClockReports {
+        &self.clock_reports
+    }
+
+    /// The other members that may still have unknown ops with stamps up to `at`.
+    pub fn unheard(&self, at: HybridTime) -> impl Iterator<Item = NodeId> {
+        self.clock_reports.unheard(at, self.members(), self.own.id.node)
+    }
+
+    /// Asks the neighbours for a clock report that is later than `at`.
+    pub fn request_clock_reports(&mut self, at: HybridTime, now: Now) {
+        let _ = self.hybrid.observe(at, now.wall_ms);
+        self.out.commit.hurry();
+        let neighbours = Vec::from_iter(self.peers.neighbours());
+        self.clock_reports.send(&neighbours, true, self.consensus.votes_here(), &mut lend!(ops, self, now));
+        self.settle(now);
+    }
+
+    /// Describes the committed state for the archive.
+    pub fn live(&self) -> Live {
+        let flaws = [
+            (Mutant::AnyBase, Flaw::AnyBase),
+            (Mutant::GapsIgnored, Flaw::GapsIgnored),
+            (Mutant::ReplacedAcrossCells, Flaw::ReplacedAcrossCells),
+            (Mutant::DiscardedReturn, Flaw::DiscardedReturn),
+        ];
+        Live {
+            replica_table: self.state.replica_table.clone(),
+            clock: self.disk.durable().clone(),
+            omitted: self.schemas.omitted_fields(),
+            flaw: flaws.into_iter().find(|(mutant, _)| self.config.planted(*mutant)).map(|(_, flaw)| flaw),
+        }
+    }
+
+    /// What the upkeep of the archive needs to know.
+    pub fn surroundings(&self, now: Now) -> Surroundings {
+        // A fenced replica is not trusted.
+        let is_fenced =
+            |id| self.state.replica_table.slot(&id).is_some_and(|slot| self.fences.bars(slot, u64::MAX).is_some());
+        let trusted =
+            self.peers.iter().filter(|(_, peer)| peer.established().is_some() && !peer.replica.is_some_and(is_fenced));
+        let (peers, repaired) = (trusted.map(|(node, _)| *node).collect(), self.out.tally.entries_mended);
+        Surroundings { live: self.live(), peers, wall_ms: now.wall_ms, mono_ms: now.mono_ms(), repaired }
+    }
+
+    /// The present state, as a base of the archive.
+    pub fn base_snapshot(&self) -> Snapshot {
+        let live = Live { clock: self.state.clock.clone(), ..self.live() };
+        Snapshot { live, documents: self.state.snapshot(), latest: self.state.latest }
+    }
+
+    /// Sends a message of the archive. Does nothing without an established link to the peer.
+    pub fn send_for_archive(&mut self, peer: NodeId, message: &[u8]) {
+        self.peers.send(peer, &Message::Archive(message), &self.state.replica_table, &mut self.out);
+    }
+
+    /// True if more than reports have changed since `seen`. Then moves `seen` to the present.
+    pub fn has_news(&mut self, seen: &mut Seen) -> bool {
+        seen.advance(&mut self.state, &self.schemas)
+    }
+
+    /// A checkpoint needs the writes of all members up to this time. The wall clock is not enough: if a member's clock
+    /// is a little ahead, its old clock report would count as a new one.
+    pub fn checkpoint_stamp(&mut self, now: Now) -> HybridTime {
+        self.hybrid.stamp(now.wall_ms).max(HybridTime::end_of_ms(now.wall_ms))
+    }
+
+    /// Takes a snapshot of the changes since a mark. Without a valid mark, the snapshot is a full one. `registers` is
+    /// the result of [`Replica::read_registers`], or `None` if no majority answered.
+    pub fn checkpoint(
+        &mut self,
+        since: Option<&Mark>,
+        registers: Option<Arc<Registers>>,
+        now: Now,
+    ) -> Result<checkpoint::Snapshot, CheckpointError> {
+        checkpoint::Snapshot::take(since, registers, self.consensus.token_max(), &mut lend!(ops, self, now))
+    }
+}

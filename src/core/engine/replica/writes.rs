@@ -1,0 +1,130 @@
+//! The writes of clients, and the writes of an [expiry](crate::document::expiry). The caller decides when a document
+//! has expired. The same holds for the end of [leftovers](crate::document::leftovers).
+
+use super::lend;
+use crate::clock::HybridTime;
+use crate::document::cell::is_removed_shares;
+use crate::document::draft::Drafts;
+use crate::document::expiry::{MARK_KEY, plan_cleanup, plan_mark};
+use crate::document::{Address, CellRef, Document, PlannedOp, Write};
+use crate::engine::write::{Planned, WriteError, WriteSnapshot, Written};
+use crate::engine::{Awaited, Now, Replica};
+
+impl Replica {
+    /// Applies `writes` as one transaction: either all succeed or none does. They are visible on this node when the
+    /// call returns.
+    pub fn write(&mut self, writes: &[(Address, Write)], awaited: Awaited, now: Now) -> Result<Written, WriteError> {
+        self.write_drafted(writes, &Drafts::inline(), awaited, now)
+    }
+
+    /// Like [`Replica::write`], but uses the edits in `drafts`. Fails with [`PlanError::Undrafted`] if a slow edit is
+    /// missing there. In that case, plan the write with a [`WriteSnapshot`].
+    pub fn write_drafted(
+        &mut self,
+        writes: &[(Address, Write)],
+        drafts: &Drafts,
+        awaited: Awaited,
+        now: Now,
+    ) -> Result<Written, WriteError> {
+        let planned = self.writes.plan(writes, drafts, &lend!(ops, self, now))?;
+        self.commit_all(writes, planned, awaited, now)
+    }
+
+    /// Applies writes that were planned on a [`WriteSnapshot`]. Call this only if [`Planned::is_current`] is true.
+    pub fn write_planned(
+        &mut self,
+        writes: &[(Address, Write)],
+        planned: Planned,
+        awaited: Awaited,
+        now: Now,
+    ) -> Result<Written, WriteError> {
+        let ops = planned.ops_from(self.own_seq() + 1);
+        self.commit_all(writes, ops, awaited, now)
+    }
+
+    fn commit_all(
+        &mut self,
+        writes: &[(Address, Write)],
+        planned: Vec<(usize, PlannedOp)>,
+        awaited: Awaited,
+        now: Now,
+    ) -> Result<Written, WriteError> {
+        if planned.is_empty() {
+            return Ok(Written { seq: None });
+        }
+        let seq =
+            self.writes.commit_all(writes, planned, &mut self.inheritance, awaited, &mut lend!(ops, self, now))?;
+        self.settle(now);
+        Ok(Written { seq: Some(seq) })
+    }
+
+    /// Copies the documents at these addresses, so that writes can be planned on the copies.
+    pub fn write_snapshot<'a>(&self, addresses: impl Iterator<Item = &'a Address> + Clone) -> WriteSnapshot {
+        self.writes.snapshot(addresses, self.own.slot, self.documents(), &self.membership)
+    }
+
+    /// Returns a stamp that separates the earlier writes of this node from its later writes.
+    pub fn next_stamp(&mut self, now: Now) -> HybridTime {
+        self.hybrid.stamp(now.wall_ms)
+    }
+
+    /// Refuses local writes that grow the state beyond this [size](crate::engine::state::State::bytes).
+    pub fn limit_growth(&mut self, state_bytes_max: usize) {
+        self.writes.limit_growth(state_bytes_max);
+    }
+
+    /// Call this at a clean stop, before the last commit. From now on, writes to counters fail.
+    pub fn stop_counting(&mut self, now: Now) {
+        if self.inheritance.stop_counting(&mut lend!(ops, self, now)) {
+            self.settle(now);
+        }
+    }
+
+    /// Deletes these documents, unless a concurrent write renews them.
+    pub fn expire(&mut self, addresses: &[Address], now: Now) -> Result<(), WriteError> {
+        let mut planned = Vec::new();
+        for address in addresses {
+            let schema = self.schemas.of(address.collection()).0;
+            planned.extend(self.state.document(address.as_str()).map(|it| (address, plan_mark(it, schema))));
+        }
+        self.commit_any(&planned, now)
+    }
+
+    /// Frees the entries of expired documents. A renewal that arrives afterwards is lost.
+    pub fn clean_up_expired(&mut self, addresses: &[Address], now: Now) -> Result<(), WriteError> {
+        let mut planned = Vec::new();
+        for address in addresses {
+            let ops = self.state.document(address.as_str()).into_iter().flat_map(plan_cleanup);
+            planned.extend(ops.map(|op| (address, op)));
+        }
+        self.commit_any(&planned, now)
+    }
+
+    /// Frees the cells that `select` returns for each document: its leftovers, or records of removed increments.
+    pub fn free_leftovers(
+        &mut self,
+        addresses: &[Address],
+        select: impl for<'d> Fn(&Self, &str, &'d Document) -> Vec<CellRef<'d>>,
+        now: Now,
+    ) -> Result<(), WriteError> {
+        let mut planned = Vec::new();
+        for address in addresses {
+            let Some(document) = self.state.document(address.as_str()) else { continue };
+            let cells = select(self, address.as_str(), document);
+            // The history shows no version for a removal that names the cell of the marks.
+            if cells.iter().any(|cell| !is_removed_shares(cell.key)) {
+                planned.push((address, PlannedOp { key: MARK_KEY.to_vec(), value: None, supersedes: Vec::new() }));
+            }
+            planned.extend(cells.into_iter().map(|cell| (address, PlannedOp::removal_of(cell))));
+        }
+        self.commit_any(&planned, now)
+    }
+
+    fn commit_any(&mut self, planned: &[(&Address, PlannedOp)], now: Now) -> Result<(), WriteError> {
+        if !planned.is_empty() {
+            self.writes.commit(planned, Awaited::Here, &mut lend!(ops, self, now))?;
+            self.settle(now);
+        }
+        Ok(())
+    }
+}

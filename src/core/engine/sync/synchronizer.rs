@@ -1,0 +1,139 @@
+//! The interface of sync to the replica.
+
+use super::check::{self, Checker, ShardDigests};
+use super::pull::Finished;
+use super::puller::Puller;
+use super::serve::Server;
+use crate::clock::{Incarnation, NodeId};
+use crate::document::batch::PeerSlots;
+use crate::document::codec::DecodeError;
+use crate::engine::context::Context;
+use crate::engine::message::{Digests, Message};
+use crate::engine::{LinkId, Now};
+
+/// The catch-ups and repairs of one replica, in both directions.
+#[derive(Debug)]
+pub struct Synchronizer {
+    puller: Puller,
+    server: Server,
+    checker: Checker,
+}
+
+impl Synchronizer {
+    pub(in crate::engine) fn new(incarnation: &Incarnation, now: Now) -> Self {
+        Self { puller: Puller::new(incarnation), server: Server::default(), checker: Checker::new(now) }
+    }
+
+    /// The state of this node's catch-ups.
+    pub fn puller(&self) -> &Puller {
+        &self.puller
+    }
+
+    /// The sessions that this node is serving.
+    pub fn server(&self) -> &Server {
+        &self.server
+    }
+
+    /// Handles a message of a catch-up, a repair or the self-check. After a result, call [`Self::start_next`].
+    pub(in crate::engine) fn handle_message(
+        &mut self,
+        peer: NodeId,
+        message: Message<'_>,
+        table: &PeerSlots,
+        cx: &mut Context<'_>,
+    ) -> Result<Option<Finished>, DecodeError> {
+        let Self { puller, server, checker } = self;
+        match message {
+            Message::SyncRequest { session, goal, clock } => server.on_sync_request(peer, session, goal, &clock, cx),
+            Message::SyncSkip { session, cell, have } => server.on_sync_skip(peer, session, cell, have, cx.now),
+            Message::SyncAck { session, next } => server.on_sync_ack(peer, session, next, cx),
+            Message::SyncCancel { session } => server.cancel(peer, session),
+            Message::SyncMore { session, have } => server.on_sync_more(peer, session, have, cx),
+            Message::SyncFound { session, of, whole, wanted } => {
+                server.on_sync_found(peer, (session, of), whole, &wanted, cx);
+            }
+            Message::SyncStart { session, mode, clock, floor, latest } => {
+                puller.pull_mut(peer, session).into_iter().for_each(|pull| pull.latest = latest);
+                puller.on_sync_start(peer, session, mode, &clock, floor, cx);
+            }
+            Message::SyncChunk { session, index, left_bytes, body } => {
+                puller.on_sync_chunk(peer, session, (index, left_bytes), body, table, cx)?;
+            }
+            Message::SyncPiece { session, index, left_bytes, piece, body } => {
+                puller.on_sync_piece(peer, session, (index, left_bytes), piece, body, cx)?;
+            }
+            Message::SyncSymbols { session, of, start, items, body } => {
+                puller.on_sync_symbols(peer, (session, of), start, items, body, cx)?;
+            }
+            Message::SyncGone { session } => puller.on_sync_gone(peer, session, cx),
+            Message::Check { session, clock } => check::on_check(peer, session, &clock, cx),
+            Message::ShardDigests { session, clock, floor, touched, shard_digests } => {
+                checker.on_shard_digests(
+                    peer,
+                    session,
+                    ShardDigests { clock, floor, touched, shard_digests },
+                    puller,
+                    cx,
+                );
+            }
+            _ => {}
+        }
+        if let Some(Finished::Repair) = puller.finished {
+            checker.check_again(cx.now);
+        }
+        Ok(puller.finished.take())
+    }
+
+    /// Starts the next session that waits.
+    pub(in crate::engine) fn start_next(&mut self, cx: &mut Context<'_>) {
+        self.puller.start_pull(cx);
+    }
+
+    /// Catches up with `peer` as soon as no other session runs.
+    pub(in crate::engine) fn want_pull(&mut self, peer: NodeId, cx: &mut Context<'_>) {
+        self.puller.want_pull(peer, cx);
+    }
+
+    /// Compares the digests in a heartbeat with the own ones. `is_first`: it is the first heartbeat of its link.
+    /// Returns true if both nodes have the same ops.
+    pub(in crate::engine) fn on_digests(
+        &mut self,
+        peer: NodeId,
+        theirs: Digests,
+        has_data: bool,
+        is_first: bool,
+        cx: &mut Context<'_>,
+    ) -> bool {
+        let ours = cx.state.digests();
+        if ours.clock == theirs.clock && ours.state != theirs.state {
+            self.checker.on_diverged(peer, &self.puller, cx);
+        }
+        // Catch up at once on the first contact. A node without the data needs a catch-up even if it lacks no op.
+        let needs_data = has_data && !cx.membership.has_data() && !self.puller.is_running();
+        if is_first && ours != theirs || needs_data {
+            self.puller.want_pull(peer, cx);
+        }
+        ours.clock == theirs.clock
+    }
+
+    /// Call this once for each round of heartbeats.
+    pub(in crate::engine) fn ask_for_missing(&mut self, cx: &mut Context<'_>) {
+        self.puller.ask_for_missing(cx);
+    }
+
+    pub(in crate::engine) fn on_backlog(&mut self, peer: NodeId, link: LinkId, cx: &mut Context<'_>) {
+        self.puller.on_backlog(peer, link, cx);
+    }
+
+    /// The link of `peer` broke, or was replaced. The sessions in both directions wait until the peer comes back.
+    pub(in crate::engine) fn on_unlinked(&mut self, peer: NodeId, cx: &mut Context<'_>) {
+        self.server.on_unlinked(&peer, cx.now);
+        self.puller.suspend_pull(peer, cx);
+    }
+
+    pub(in crate::engine) fn on_tick(&mut self, cx: &mut Context<'_>) {
+        self.puller.check_pulls(cx);
+        self.server.expire_serves(cx);
+        self.checker.check_if_due(&mut self.puller, cx);
+    }
+}
