@@ -62,7 +62,7 @@ pub enum KnowledgeCommand {
         /// Only items of this source
         #[arg(long)]
         source: Option<String>,
-        /// Only items with all of these words. With an embeddings endpoint, items of a similar meaning follow
+        /// Keywords or a question. The items that fit best come first
         #[arg(long)]
         text: Option<String>,
         /// Also list the items that a decision has superseded

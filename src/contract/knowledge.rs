@@ -59,24 +59,24 @@ pub struct KnowledgeFilter {
     pub kind: Option<String>,
     /// Selects the items from this source.
     pub source: Option<String>,
-    /// The content must contain all these words, ignoring case. With an embeddings endpoint, up to five statements with
-    /// a similar meaning follow.
+    /// Ranks the statements by these words, with BM25. After the best 100, only statements with all words follow. With
+    /// an embeddings endpoint, up to five statements with a similar meaning are among the first ten.
     pub text: Option<String>,
     /// Also lists the observations of this memory. Over HTTP, the default is `memory`.
     pub memory: Option<String>,
     /// Also lists the statements that a decision has superseded.
     pub superseded: bool,
-    /// The list starts after this id.
+    /// The `next` of the page before.
     pub after: Option<String>,
 }
 
-/// A page of items, in the order of their ids.
+/// A page of items, in the order of their ids, or the best first.
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct KnowledgeListing {
     /// The fields of each item without its vector, and its `id`. An observation has its `entity`. Where they apply:
     /// `disputed` (the ids of open conflicts), `superseded_by`, and the `score` of a match by meaning.
     pub items: Vec<Map<String, Value>>,
-    /// To get the next page, send this id as `after`. Null on the last page.
+    /// To get the next page, send this as `after`. Null on the last page.
     pub next: Option<String>,
 }
 

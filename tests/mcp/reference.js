@@ -46,6 +46,16 @@ async function same(name, args = {}) {
   equal += 1;
 }
 
+/** A search differs if the reference server finds nothing, or more than 32 KiB. */
+async function search(query) {
+  const size = (result) => Buffer.byteLength(JSON.stringify(result.structuredContent));
+  const [theirs, ours] = await both('search_nodes', { query });
+  assert.ok(size(ours) <= 32 * 1024, query);
+  if (!theirs.structuredContent.entities.length) return;
+  if (size(theirs) <= 32 * 1024) return same('search_nodes', { query });
+  assert.ok(ours.structuredContent.entities.length, query);
+}
+
 const entity = (name, observations = [], entityType = 'thing') => ({ name, entityType, observations });
 const relation = (from, relationType, to) => ({ from, to, relationType });
 const range = (length, make) => Array.from({ length }, (_, index) => make(index));
@@ -122,11 +132,11 @@ await same('delete_observations', {
 });
 await same('create_relations', { relations: range(600, (n) => relation('Eve', 'sees', `${n}`)) });
 await same('create_relations', { relations: range(600, (n) => relation(`${n}`, 'sees', 'Eve')) });
-await same('search_nodes', { query: 'eve' });
+await search('eve');
 await same('delete_entities', { entityNames: ['Eve', 'Eve', 'phantom'] });
 await same('create_entities', { entities: [entity('Eve', ['again'])] });
 await same('read_graph');
-for (const query of QUERIES) await same('search_nodes', { query });
+for (const query of QUERIES) await search(query);
 
 // The same names and texts in random requests. The seed is fixed.
 let seed = 27;
@@ -145,7 +155,7 @@ const RANDOM = [
   () => same('delete_observations', { deletions: some(() => ({ entityName: name(), observations: texts() })) }),
   () => same('delete_relations', { relations: [...relations(), ...relations(), ...relations()] }),
   () => same('read_graph'),
-  () => same('search_nodes', { query: pick(QUERIES) }),
+  () => search(pick(QUERIES)),
   () => same('open_nodes', { names: some(name) }),
 ];
 while (equal < REQUESTS - 1) await pick(RANDOM)();
@@ -201,7 +211,8 @@ await differs(
 const left = await folkmoot.callTool({ name: 'open_nodes', arguments: { names: ['many', 'many 0', 'huge'] } });
 assert.deepEqual(left.structuredContent.entities, [], 'a refused call changes nothing');
 await same('create_entities', { entities: range(3, (n) => entity(`large ${n}`, ['x'.repeat(750_000)])) });
-await differs('search_nodes', { query: 'large ' }, refusedHere(/larger than 2 MiB/));
+await search('large ');
+await differs('read_graph', {}, refusedHere(/larger than 2 MiB/));
 
 console.log(`reference server: ${equal} equal results; ${different} more requests show the documented differences`);
 await Promise.all([reference.close(), folkmoot.close()]);

@@ -4,12 +4,6 @@
 use super::lexicon::{are_opposite, lexicon};
 use super::text::{Part, Term};
 
-/// The minimum share of paired terms in a contradiction. Clauses with a lower share are about different things.
-const ALIGNED_MIN: f64 = 0.5;
-
-/// Replaces `ALIGNED_MIN` if each clause has terms that the other lacks.
-const ALIGNED_BOTH_MIN: f64 = 0.8;
-
 type Pairs<'a> = Vec<(&'a Term, &'a Term)>;
 
 #[derive(Debug)]
@@ -17,8 +11,8 @@ pub struct Alignment<'a> {
     pub same: Pairs<'a>,
     /// Pairs that exclude each other: antonyms, different values, different names, or a word and its negation.
     pub differ: Pairs<'a>,
-    only_one: Vec<&'a Term>,
-    only_other: Vec<&'a Term>,
+    pub only_one: Vec<&'a Term>,
+    pub only_other: Vec<&'a Term>,
 }
 
 impl<'a> Alignment<'a> {
@@ -124,13 +118,6 @@ impl<'a> Alignment<'a> {
         };
         let other_subjects = subject(&self.only_one) && subject(&self.only_other);
         other_subjects || self.differ.iter().any(other_thing)
-    }
-
-    /// True if the clauses make the same claim about the same thing, except for one difference.
-    pub fn is_contradiction(&self) -> bool {
-        let one_says_more = self.only_one.is_empty() || self.only_other.is_empty();
-        let least = if one_says_more { ALIGNED_MIN } else { ALIGNED_BOTH_MIN };
-        self.differ.len() == 1 && !self.same.is_empty() && self.aligned() >= least && !self.is_apart()
     }
 }
 

@@ -6,7 +6,8 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::align::Alignment;
-use super::text::Reading;
+use super::contradiction::contradict;
+use super::text::{Reading, Term};
 
 /// The relation of one item to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, schemars::JsonSchema)]
@@ -121,13 +122,15 @@ pub(super) fn read_and_compare(
         return verdict(Class::Duplicate, 1.0, &whole);
     }
     let clauses = || one.clauses.iter().flat_map(|a| other.clauses.iter().map(move |b| Alignment::of(a, b)));
-    let opposed = clauses().filter(Alignment::is_contradiction);
-    if let Some(found) = opposed.max_by(|a, b| a.aligned().total_cmp(&b.aligned())) {
-        return verdict(Class::Contradiction, found.aligned(), &found);
-    }
-    if let Some(terms) = whole.reversed_order() {
-        whole.differ.push(terms);
-        return verdict(Class::Contradiction, 1.0, &whole);
+    // Items of a list are steps or alternatives, and symbols such as `<` and `$` change a value.
+    if one.number == other.number && one.symbols == other.symbols {
+        if let Some(found) = contradicting(one, other).max_by(|a, b| a.aligned().total_cmp(&b.aligned())) {
+            return verdict(Class::Contradiction, found.aligned(), &found);
+        }
+        if let Some(terms) = whole.reversed_order() {
+            whole.differ.push(terms);
+            return verdict(Class::Contradiction, 1.0, &whole);
+        }
     }
     let adds_a_fact = whole.extends() && one.conjunctions != other.conjunctions;
     let cosine_min = options.cosine + COSINE_PER_TERM * whole.surplus() as f64;
@@ -143,6 +146,24 @@ pub(super) fn read_and_compare(
     };
     let best = clauses().filter(overlaps).max_by(|a, b| a.contained().total_cmp(&b.contained()))?;
     verdict(Class::Overlap, best.contained(), &best)
+}
+
+/// The pairs of clauses that contradict each other.
+fn contradicting<'a>(one: &'a Reading, other: &'a Reading) -> impl Iterator<Item = Alignment<'a>> {
+    let keys = |clauses: &[Vec<Term>]| clauses.iter().flatten().map(|term| term.key).collect::<Vec<_>>();
+    let pairs = (0..one.clauses.len()).flat_map(|i| (0..other.clauses.len()).map(move |j| (i, j)));
+    pairs.filter_map(move |(i, j)| {
+        let (a, b) = (&one.clauses[i], &other.clauses[j]);
+        let alignment = Alignment::of(a, b);
+        // An earlier sentence can say what a clause is about: `Tried the patch. The build fails`.
+        let has_same_topic = || {
+            let stands_alone = |clause: &[Term]| clause.first().is_some_and(|it| it.grammar.is_definite);
+            keys(&one.clauses[..i]) == keys(&other.clauses[..j])
+                || (i == 0 && stands_alone(b))
+                || (j == 0 && stands_alone(a))
+        };
+        (contradict(a, b, &alignment) && has_same_topic()).then_some(alignment)
+    })
 }
 
 #[cfg(test)]
@@ -208,6 +229,54 @@ mod tests {
             ("Cell A7 is locked", "A7 is unlocked"),
             ("The leader of the queue is Maria", "The leader of the queue is Tom"),
             ("The owner of the queue is team A", "The owner of the queue is team B"),
+        ] {
+            assert_eq!(class(one, other), Some(Class::Contradiction), "{one} / {other}");
+        }
+    }
+
+    #[test]
+    fn facts_that_can_both_be_true_are_no_contradiction() {
+        for (one, other) in [
+            ("1. The cache is enabled", "3. The cache is disabled"),
+            ("Shop phase 1 done", "Shop phase 2 done"),
+            ("Shop version 1.2 adds search", "Shop version 1.3 adds search"),
+            ("Shop status: Completed", "Shop priority: High"),
+            ("Shop updated: 2025-01-01", "Shop updated: 2025-02-01"),
+            ("Shop issue: 41", "Shop issue: 42"),
+            ("The shop supports JSON", "The shop supports YAML"),
+            ("The shop has a public API", "The shop has a private API"),
+            ("The shop creates users", "The shop deletes users"),
+            ("The shop works with Docker", "The shop works without Docker"),
+            ("The timeout is 30 s", "The timeout is 60 s for uploads"),
+            ("If the load is high, add a worker", "If the load is low, add a worker"),
+            ("Tried the patch. The build fails", "Reverted it. The build passes"),
+            ("Ada likes red", "Ada likes blue"),
+            ("Ada is Italian", "Ada is Catholic"),
+            ("Ada is interested in Python", "Ada is interested in Rust"),
+            ("Ada owns Fido", "Ada owns Rex"),
+            ("Ada ran 5 km", "Ada ran 10 km"),
+            ("Ada lived in Rome", "Ada lives in Paris"),
+            ("Ada has a meeting on Monday", "Ada has a meeting on Friday"),
+            ("Ada does not live in Rome", "Ada does not live in Paris"),
+            ("Ada drinks no coffee at night", "Ada drinks coffee"),
+            ("Ada has been to Italy", "Ada has not been to Spain"),
+            ("Ada will be in Japan", "Ada has never been to Japan"),
+            ("Ada has not tried sailing", "Ada is considering trying sailing"),
+        ] {
+            assert_ne!(class(one, other), Some(Class::Contradiction), "{one} / {other}");
+        }
+    }
+
+    #[test]
+    fn two_values_for_one_place_are_a_contradiction() {
+        for (one, other) in [
+            ("Shop status: open", "Shop status: closed"),
+            ("Shop priority: High", "Shop priority: Critical"),
+            ("Ada lives in New York", "Ada lives in San Francisco"),
+            ("Ada was born in 1990", "Ada was born in 1991"),
+            ("Ada's birthday is on March 3", "Ada's birthday is on March 5"),
+            ("Ada has 2 children", "Ada has 3 children"),
+            ("Ada drinks no coffee", "Ada drinks coffee at work"),
         ] {
             assert_eq!(class(one, other), Some(Class::Contradiction), "{one} / {other}");
         }

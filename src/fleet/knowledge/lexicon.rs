@@ -21,6 +21,7 @@ struct File {
     fillers: String,
     contrasts: Vec<(String, String)>,
     orders: String,
+    places: String,
     negators: String,
     properties: String,
     states: String,
@@ -28,7 +29,40 @@ struct File {
     phrases: Vec<(String, String)>,
     same: Vec<String>,
     opposite: Vec<String>,
+    choices: Vec<String>,
+    traits: BTreeMap<Trait, String>,
     units: BTreeMap<String, BTreeMap<String, f64>>,
+}
+
+/// What a word means for a contradiction. Up to `Harmless`, only the listed form of a word has the trait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Trait {
+    Copula,
+    Past,
+    Future,
+    Possible,
+    /// The claim after this word does not always hold.
+    Unsure,
+    Definite,
+    Preposition,
+    /// This verb goes with many values: `supports`.
+    Several,
+    /// Like a preposition, it starts a detail: `between`, `today`.
+    Narrowing,
+    /// The word does not change a claim.
+    Harmless,
+    /// A thing has one such value at a time: `status`, `lives`.
+    Single,
+    /// This happens to a thing once: `born`.
+    Once,
+    /// This verb excludes its opposite, unlike `creates` and `deletes`.
+    Stance,
+    Manner,
+    Order,
+    /// After this verb, the number in `Debian 12` is a version.
+    Using,
+    Time,
 }
 
 /// The tables are only for lookups. Never iterate over them.
@@ -36,9 +70,10 @@ struct File {
 pub struct Lexicon {
     stop: FxHashSet<String>,
     fillers: FxHashSet<String>,
-    /// `contrasts` and `orders` have [roles](Lexicon::role).
+    /// `contrasts`, `orders` and `places` have [roles](Lexicon::role).
     contrasts: Vec<[Vec<u64>; 2]>,
     orders: Vec<u64>,
+    places: Vec<u64>,
     negators: FxHashSet<String>,
     properties: FxHashSet<String>,
     unit_sizes: FxHashMap<String, (String, f64)>,
@@ -48,6 +83,9 @@ pub struct Lexicon {
     same: FxHashMap<String, String>,
     verbs: FxHashMap<String, Part>,
     opposites: FxHashMap<String, Vec<usize>>,
+    /// From this index on, the lines in `opposites` are those of `choices`.
+    first_choice: usize,
+    traits: FxHashMap<String, Vec<Trait>>,
 }
 
 pub fn lexicon() -> &'static Lexicon {
@@ -59,7 +97,7 @@ fn words<T: FromIterator<String>>(line: &str) -> T {
 }
 
 /// Only plain English words have a stem. Other words stay unchanged.
-fn stem(word: &str) -> String {
+pub fn stem(word: &str) -> String {
     let word = word.strip_suffix("'s").unwrap_or(word);
     if word.len() < 3 || !word.bytes().all(|byte| byte.is_ascii_lowercase()) {
         return word.to_owned();
@@ -75,6 +113,7 @@ impl Lexicon {
             negators: words(&file.negators),
             properties: words(&file.properties),
             phrases: file.phrases.iter().map(|(phrase, stands)| (words(phrase), words(stands))).collect(),
+            first_choice: file.opposite.len(),
             ..Self::default()
         };
         for line in &file.same {
@@ -86,9 +125,15 @@ impl Lexicon {
             let stems: Vec<String> = verbs.split_whitespace().map(|word| lexicon.stem(word)).collect();
             lexicon.verbs.extend(stems.into_iter().map(|stem| (stem, part)));
         }
-        for (at, line) in file.opposite.iter().enumerate() {
+        for (at, line) in file.opposite.iter().chain(&file.choices).enumerate() {
             for word in line.split(' ') {
                 lexicon.opposites.entry(lexicon.stem(word)).or_default().push(at);
+            }
+        }
+        for (of, line) in &file.traits {
+            for word in line.split_whitespace() {
+                let word = if *of <= Trait::Harmless { word.to_owned() } else { lexicon.stem(word) };
+                lexicon.traits.entry(word).or_default().push(*of);
             }
         }
         for (kind, units) in &file.units {
@@ -96,8 +141,8 @@ impl Lexicon {
         }
         let roles = |line: &str| line.split(' ').filter_map(|word| lexicon.role(word)).collect::<Vec<_>>();
         let contrasts = file.contrasts.iter().map(|(one, other)| [roles(one), roles(other)]).collect();
-        let orders = roles(&file.orders);
-        Self { contrasts, orders, ..lexicon }
+        let (orders, places) = (roles(&file.orders), roles(&file.places));
+        Self { contrasts, orders, places, ..lexicon }
     }
 
     /// The role that a word gives to the next term, as a hash.
@@ -112,6 +157,20 @@ impl Lexicon {
 
     pub fn is_order(&self, role: u64) -> bool {
         self.orders.contains(&role)
+    }
+
+    pub fn is_place(&self, role: u64) -> bool {
+        self.places.contains(&role)
+    }
+
+    /// `word` is in lower case, or a stem: see [`Trait`].
+    pub fn has(&self, word: &str, wanted: Trait) -> bool {
+        self.traits.get(word).is_some_and(|traits| traits.contains(&wanted))
+    }
+
+    /// True if the term is only in the list `choices`, and has no opposite.
+    pub fn is_choice(&self, term: &Term) -> bool {
+        term.opposite.first().is_some_and(|line| *line >= self.first_choice)
     }
 
     /// The form in which a word is compared: its stem, or the stem of its synonym.

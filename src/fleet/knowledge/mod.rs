@@ -10,23 +10,32 @@
 //! |---|---|
 //! | [`item`] | the document and its size limits |
 //! | `text` | splits a text into clauses of terms |
+//! | `grammar` | what the small words before a term say about it |
 //! | `lexicon` | the meaning of single words: synonyms, opposites, negators, units |
 //! | `quantity` | numbers with units and bounds, and names with numbers |
 //! | `align` | compares two clauses term by term |
+//! | `contradiction` | decides whether two clauses exclude each other |
 //! | `compare` | compares two texts and returns a verdict |
 //! | [`index`] | stores items, and selects the pairs to compare |
+//!
+//! `ranking` serves searches: a [`Query`] ranks texts by their [`Words`].
 //!
 //! `tests/knowledge.rs` measures accuracy and speed. The order in which items arrive does not matter: the same items
 //! give the same findings on every node.
 
 mod align;
 mod compare;
+mod contradiction;
+mod grammar;
 pub(crate) mod index;
 pub mod item;
 mod lexicon;
 mod quantity;
+mod ranking;
 mod text;
 
 pub use compare::{Class, Options, Verdict, Why, compare};
+pub use grammar::split_number;
 pub use index::{Finding, Full, Index};
 pub use item::{Invalid, Item};
+pub use ranking::{Hit, Query, Words};

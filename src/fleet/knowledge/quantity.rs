@@ -69,6 +69,15 @@ impl Quantity {
         self.kind.starts_with('=') && self.kind.contains(char::is_alphabetic)
     }
 
+    pub fn has_unit(&self) -> bool {
+        !self.kind.is_empty() && !self.kind.starts_with('=')
+    }
+
+    /// True for `10:15`, `2025-06-30` and `9am`.
+    pub fn is_time(&self) -> bool {
+        ["=:", "=--", "=//", "=am", "=pm"].iter().any(|start| self.kind.starts_with(start))
+    }
+
     pub fn text(&self) -> String {
         format!("{} {} {}", self.kind, self.low, self.high)
     }

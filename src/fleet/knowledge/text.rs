@@ -1,12 +1,13 @@
 //! Splits a text into clauses, and each clause into terms. A term is a word stem, a name or a quantity.
 //!
 //! The terms before the verb are the subject of the clause. So `web-01 is down` says nothing about `web-02`. The word
-//! before a term is its role. No other grammar is used.
+//! before a term is its role.
 
 use unicode_normalization::UnicodeNormalization;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::lexicon::lexicon;
+use super::grammar::{Grammar, Link, split_number};
+use super::lexicon::{Trait, lexicon};
 use super::quantity::{Bound, Quantity};
 
 /// These two limits bound the cost of comparing two texts. They allow one or two pages of text.
@@ -15,6 +16,9 @@ pub const CLAUSE_TERMS_MAX: usize = 24;
 
 /// Words that start a new clause after a comma. `but` needs no comma.
 const OPENERS: [&str; 9] = ["and", "which", "so", "because", "while", "where", "then", "who", "or"];
+
+/// Stands among the words of a clause for the end of a label.
+const COLON: &str = ":";
 
 /// A pronoun is the whole subject, so a verb follows it.
 const PRONOUNS: [&str; 8] = ["it", "he", "she", "they", "we", "you", "i", "who"];
@@ -49,6 +53,16 @@ pub struct Term {
     pub role: u64,
     /// The indexes of the lines that contain this term in the lexicon's list `opposite`.
     pub opposite: &'static [usize],
+    pub grammar: Grammar,
+}
+
+impl Term {
+    pub fn has(&self, wanted: Trait) -> bool {
+        match wanted <= Trait::Harmless {
+            true => lexicon().has(&self.shown.to_lowercase(), wanted),
+            false => lexicon().has(&self.stem, wanted),
+        }
+    }
 }
 
 /// A text, ready to be compared.
@@ -61,6 +75,8 @@ pub struct Reading {
     pub conjunctions: usize,
     /// The `SYMBOLS` of the text, in their order.
     pub symbols: String,
+    /// The `2.` of an item in a list.
+    pub number: Option<String>,
 }
 
 impl Reading {
@@ -69,6 +85,7 @@ impl Reading {
         // In a text written in capitals, a capital letter does not mark a name.
         let shouted = !folded.contains(char::is_lowercase);
         let mut reading = Self { symbols: folded.matches(|c: char| SYMBOLS.contains(c)).collect(), ..Self::default() };
+        reading.number = split_number(&folded).map(|(number, _)| number.to_owned());
         for words in clauses(&folded) {
             if reading.clauses.len() == CLAUSES_MAX {
                 reading.clipped = true;
@@ -108,6 +125,7 @@ fn clauses(text: &str) -> impl Iterator<Item = Vec<&str>> {
                 clauses.push(std::mem::take(&mut clause));
             }
             clause.extend(parts(word));
+            clause.extend(chunk.trim_end_matches('*').ends_with([':', '=']).then_some(COLON));
             before = chunk;
         }
         clauses.push(clause);
@@ -142,11 +160,15 @@ struct Reader {
     negated: bool,
     bound: Option<Bound>,
     role: u64,
+    grammar: Grammar,
 }
 
 impl Reader {
     fn read(mut self, words: &[&str], shouted: bool) -> Vec<Term> {
-        let words = lexicon().replace_phrases(words);
+        let (marked, mut words, mut colons) = (lexicon().replace_phrases(words), Vec::new(), Vec::new());
+        for word in marked {
+            if word.0 == COLON { colons.push(words.len()) } else { words.push(word) }
+        }
         let (mut at, mut labels) = (0, Vec::new());
         while let Some((word, shown)) = words.get(at) {
             let proper = at > 0 && !shouted && is_proper(shown);
@@ -154,6 +176,10 @@ impl Reader {
             if at > 0 && !is_proper(words[at - 1].1) && is_label(&words[at - 1].0, word, next) {
                 labels.push(self.terms.len());
             }
+            if colons.binary_search(&at).is_ok() {
+                self.grammar.link = Link::Colon;
+            }
+            self.grammar.read(word, at == 0);
             at += 1 + self.take(word, shown, proper, next);
             self.role = lexicon().role(word).unwrap_or(self.role);
         }
@@ -181,6 +207,9 @@ impl Reader {
         } else if self.verb != Some(Part::State) {
             self.verb = known.verb(word).or(self.verb);
         }
+        if known.is_negator(word) || Bound::of(word).is_some() || (known.is_stop(word) && !proper) {
+            self.grammar.skip(word);
+        }
         if known.is_negator(word) {
             self.negated = !self.negated;
             return 0;
@@ -207,6 +236,7 @@ impl Reader {
             negated: std::mem::take(&mut self.negated),
             part: self.verb.unwrap_or(Part::Subject),
             role: self.role,
+            grammar: self.grammar.take(word),
         });
         taken.unwrap_or(0)
     }

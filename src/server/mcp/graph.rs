@@ -48,7 +48,7 @@ pub struct Relation {
 }
 
 /// An observation with a conflict that waits for a decision.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(super) struct Disputed {
     pub entity_name: String,
@@ -73,6 +73,26 @@ pub(super) struct Reviewed {
     pub graph: Graph,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     disputed: Vec<Disputed>,
+}
+
+impl Reviewed {
+    /// Shows only this part of the graph.
+    pub fn narrowed(&self, graph: Graph) -> Self {
+        let is_shown = |it: &&Disputed| {
+            let mut named = graph.entities.iter().filter(|entity| entity.name == it.entity_name);
+            named.any(|entity| entity.observations.iter().any(|text| text.starts_with(&it.observation)))
+        };
+        Self { disputed: self.disputed.iter().filter(is_shown).cloned().collect(), graph }
+    }
+
+    /// Limits the list of disputed observations.
+    pub fn limited(mut self, call: &Call) -> Self {
+        if self.disputed.len() > PAGE_LEN_MAX {
+            call.warn(format!("{} observations are disputed; list_conflicts has all of them", self.disputed.len()));
+        }
+        self.disputed.truncate(PAGE_LEN_MAX);
+        self
+    }
 }
 
 impl Graph {
@@ -138,10 +158,6 @@ impl Graph {
             Ok(())
         })
         .await?;
-        if disputed.len() > PAGE_LEN_MAX && bytes_max < usize::MAX {
-            call.warn(format!("{} observations are disputed; list_conflicts has all of them", disputed.len()));
-        }
-        disputed.truncate(PAGE_LEN_MAX);
         Ok(Reviewed { graph: Self { entities: in_order(entities), relations: in_order(relations) }, disputed })
     }
 }

@@ -3,12 +3,13 @@
 use folkmoot_contract::{Conflict, Conflicts, KnowledgeAdded, KnowledgeItem, KnowledgeListing, Resolution, Resolved};
 use folkmoot_core::conflict::dispute::is_dispute;
 use folkmoot_core::document::view::present;
+use folkmoot_fleet::knowledge::{Class, Query};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::call::{Call, segment};
-use super::tool::{PAGE_LEN_DEFAULT, ToolResult, check_writable};
+use super::tool::{EXCERPT_BYTES_MAX, PAGE_LEN_DEFAULT, PAGE_LEN_MAX, ToolResult, check_writable};
 
 /// Shares a statement. Returns at once the earlier statements that it contradicts or repeats.
 #[derive(Deserialize, JsonSchema)]
@@ -26,16 +27,17 @@ pub(super) struct Add {
 pub(super) async fn add(call: Call, Add { kind, content, source, confidence }: Add) -> ToolResult {
     let item = KnowledgeItem { kind, content, source, confidence, ..KnowledgeItem::default() };
     let KnowledgeAdded { id, mut findings, .. } = call.post("/v1/knowledge", item).await?;
+    findings.retain(|finding| finding.class != Class::Overlap);
     // Each text takes space in the agent's context. A finding without it still names the other statement.
     findings.iter_mut().skip(PAGE_LEN_DEFAULT).for_each(|finding| finding.content.clear());
     Ok(json!({ "id": id, "findings": findings }).into())
 }
 
-/// Finds statements and the facts of entities.
+/// Finds statements and the facts of entities, the best first.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Search {
-    /// Words that must all occur
+    /// Keywords or a question
     text: Option<String>,
     #[serde(rename = "type")]
     kind: Option<String>,
@@ -46,7 +48,17 @@ pub(super) struct Search {
 pub(super) async fn search(call: Call, Search { text, kind, after }: Search) -> ToolResult {
     let parameters =
         json!({ "text": text, "type": kind, "memory": call.memory, "after": after, "limit": PAGE_LEN_DEFAULT });
-    let page: KnowledgeListing = call.get("/v1/knowledge", parameters).await?;
+    let mut page: KnowledgeListing = call.get("/v1/knowledge", parameters).await?;
+    let query = text.as_deref().and_then(Query::of);
+    for item in &mut page.items {
+        let is_long = |value: &Value| value.to_string().len() > EXCERPT_BYTES_MAX;
+        let content = item.remove("content").and_then(|it| it.as_str().map(str::to_owned)).unwrap_or_default();
+        if content.len() > EXCERPT_BYTES_MAX || item.values().any(is_long) {
+            call.warn("long texts are cut; read_document (knowledge/ID) and open_nodes return them whole".to_owned());
+        }
+        item.retain(|_, value| !is_long(value));
+        item.insert("content".to_owned(), Query::excerpt(query.as_ref(), &content, EXCERPT_BYTES_MAX).into());
+    }
     Ok(json!(page).into())
 }
 
@@ -55,15 +67,36 @@ pub(super) async fn search(call: Call, Search { text, kind, after }: Search) -> 
 #[serde(deny_unknown_fields)]
 pub(super) struct ListConflicts {
     collection: Option<String>,
+    /// Also list statements that only share a part
+    overlaps: Option<bool>,
     /// The `next` of the last page
     after: Option<String>,
 }
 
-pub(super) async fn list_conflicts(call: Call, ListConflicts { collection, after }: ListConflicts) -> ToolResult {
-    let parameters = json!({ "collection": collection, "after": after, "limit": PAGE_LEN_DEFAULT });
-    let page: Conflicts = call.get("/v1/conflicts", parameters).await?;
-    if page.behind {
-        call.warn("the list does not reflect a new policy or schema yet: ask again".to_owned());
+/// One call skips the overlaps of at most this many pages. Its `next` then continues.
+const SKIPPED_PAGES_MAX: usize = 100;
+
+pub(super) async fn list_conflicts(
+    call: Call,
+    ListConflicts { collection, overlaps, after }: ListConflicts,
+) -> ToolResult {
+    let is_wanted = |it: &Conflict| overlaps == Some(true) || it.class != Class::Overlap.name();
+    let (mut items, mut next) = (Vec::new(), after);
+    for _ in 0..SKIPPED_PAGES_MAX {
+        let parameters = json!({ "collection": collection, "after": next, "limit": PAGE_LEN_MAX });
+        let page: Conflicts = call.get("/v1/conflicts", parameters).await?;
+        if page.behind {
+            call.warn("the list does not reflect a new policy or schema yet: ask again".to_owned());
+        }
+        items.extend(page.items.into_iter().filter(is_wanted));
+        next = page.next;
+        if items.len() > PAGE_LEN_DEFAULT {
+            items.truncate(PAGE_LEN_DEFAULT);
+            next = items.last().map(|it| it.id.clone());
+        }
+        if items.len() == PAGE_LEN_DEFAULT || next.is_none() || page.behind {
+            break;
+        }
     }
     let shown = |Conflict { id, document, field, rule, status, value, siblings, .. }| {
         let values: Vec<_> = siblings.into_iter().map(|sibling| sibling.value).collect();
@@ -78,7 +111,7 @@ pub(super) async fn list_conflicts(call: Call, ListConflicts { collection, after
         }
         shown
     };
-    Ok(json!({ "items": page.items.into_iter().map(shown).collect::<Vec<_>>(), "next": page.next }).into())
+    Ok(json!({ "items": items.into_iter().map(shown).collect::<Vec<_>>(), "next": next }).into())
 }
 
 /// Ends a conflict from list_conflicts.

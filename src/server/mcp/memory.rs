@@ -2,6 +2,7 @@
 //! `@modelcontextprotocol/server-memory`. `tests/mcp/reference.js` compares the two servers.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use folkmoot_contract::MemoryQuestion;
 use schemars::JsonSchema;
@@ -10,6 +11,7 @@ use serde_json::json;
 
 use super::call::{Call, Failure};
 use super::graph::{Change, Entity, Existing, Graph, ITEMS_MAX, Relation, Reviewed, review};
+use super::search;
 use super::tool::{Answer, RESULT_BYTES_MAX, ToolResult};
 
 /// The maximum number of attempts for a change whose documents other agents delete meanwhile.
@@ -113,35 +115,34 @@ pub(super) async fn delete_relations(call: Call, DeleteRelations { relations }: 
 pub(super) struct ReadGraph {}
 
 pub(super) async fn read_graph(call: Call, _: ReadGraph) -> ToolResult {
-    Ok(Graph::read(&call, None, RESULT_BYTES_MAX).await?.into())
+    Ok(Graph::read(&call, None, RESULT_BYTES_MAX).await?.limited(&call).into())
 }
 
-/// Returns the entities whose name, type or facts match the query, and their relations.
+/// Returns the entities whose name, type or facts match the query best, and their relations.
 #[derive(Deserialize, JsonSchema)]
 pub(super) struct SearchNodes {
-    /// Words that must all occur, in any order
+    /// Keywords or a question
     query: String,
 }
 
 pub(super) async fn search_nodes(call: Call, SearchNodes { query }: SearchNodes) -> ToolResult {
-    let lower = query.to_lowercase();
-    // As in the reference server, a query of only spaces finds these spaces.
-    let words: BTreeSet<&str> =
-        if lower.trim().is_empty() { [lower.as_str()].into() } else { lower.split_whitespace().collect() };
-    let matches = |Entity { name, entity_type, observations }: &Entity| {
-        let texts: Vec<String> =
-            [name, entity_type].into_iter().chain(observations).map(|it| it.to_lowercase()).collect();
-        words.iter().all(|word| texts.iter().any(|text| text.contains(word)))
-    };
-    let found = Graph::read(&call, Some(&matches), RESULT_BYTES_MAX).await?;
-    // The result has no scores. So guesses by meaning must not mix with exact matches.
-    if found.graph.entities.is_empty() {
-        let similar = review(&call, MemoryQuestion { text: Some(query), check: Vec::new() }).await?.similar;
-        if !similar.is_empty() {
-            return open_nodes(call, OpenNodes { names: similar.into_iter().collect() }).await;
-        }
+    let all = Arc::new(Graph::read(&call, None, usize::MAX).await?);
+    let (memory, text) = (all.clone(), query.clone());
+    if let Some(found) = off_thread(move || search::literal(&memory.graph, &text)).await? {
+        return Ok(all.narrowed(found).limited(&call).into());
     }
-    Ok(found.into())
+    let similar = review(&call, MemoryQuestion { text: Some(query.clone()), check: Vec::new() }).await?.similar;
+    let memory = all.clone();
+    let (found, is_cut) = off_thread(move || search::ranked(&memory.graph, &query, &similar)).await?;
+    if is_cut {
+        call.warn("these are only the best matches; open_nodes returns whole entities".to_owned());
+    }
+    Ok(all.narrowed(found).limited(&call).into())
+}
+
+/// A search of a large memory must not delay other requests.
+async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> ToolResult<T> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| Failure::new(format!("the search failed: {error}")))
 }
 
 /// Returns the entities with these names, and their relations.
@@ -153,7 +154,7 @@ pub(super) struct OpenNodes {
 pub(super) async fn open_nodes(call: Call, OpenNodes { names }: OpenNodes) -> ToolResult {
     let names: BTreeSet<String> = names.into_iter().collect();
     let is_named = |entity: &Entity| names.contains(&entity.name);
-    Ok(Graph::read(&call, Some(&is_named), RESULT_BYTES_MAX).await?.into())
+    Ok(Graph::read(&call, Some(&is_named), RESULT_BYTES_MAX).await?.limited(&call).into())
 }
 
 /// Runs a change of `items`, and repeats it if one of its documents was deleted meanwhile.

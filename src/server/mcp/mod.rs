@@ -5,7 +5,7 @@
 //! to the operations in this process. `folkmoot mcp` serves stdio, and sends the requests to a node.
 //!
 //! `server` speaks the protocol, and `tool` lists the tools. `memory` has the tools of the knowledge graph, `graph`
-//! reads and changes the graph, and `layout` maps it to documents. Start reading in `tool`.
+//! reads and changes the graph, `search` ranks it, and `layout` maps it to documents. Start reading in `tool`.
 
 mod advice;
 mod call;
@@ -17,6 +17,7 @@ mod graph;
 mod knowledge;
 mod layout;
 mod memory;
+mod search;
 mod server;
 mod tool;
 

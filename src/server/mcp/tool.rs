@@ -25,6 +25,8 @@ pub(super) const RESULT_BYTES_MAX: usize = 2 << 20;
 /// A page has few items, because each one takes space in the agent's context.
 pub(super) const PAGE_LEN_DEFAULT: usize = 20;
 pub(super) const PAGE_LEN_MAX: usize = 100;
+/// A search shows at most this much of one text.
+pub(super) const EXCERPT_BYTES_MAX: usize = 1 << 10;
 
 pub(super) static TOOLS: LazyLock<Vec<Tool>> = LazyLock::new(|| {
     use Effect::{Adds, Changes, Reads};
@@ -124,7 +126,7 @@ impl Tool {
 
 pub(super) fn too_large() -> Failure {
     Failure::new(format!(
-        "the result is larger than {} MiB: ask for less. Use a narrower `query` in search_nodes, or `limit` and \
+        "the result is larger than {} MiB: ask for less. Use search_nodes for the memory, or `limit` and \
          `select` in find_documents",
         RESULT_BYTES_MAX >> 20
     ))

@@ -25,7 +25,7 @@ use crate::http::query::{AFTER, LIMIT, Parameter};
 static TYPE: Parameter = Parameter::text("type", NAME_BYTES_MAX, "Only items of this type.");
 static SOURCE: Parameter = Parameter::text("source", NAME_BYTES_MAX, "Only items of this source.");
 static TEXT: Parameter =
-    Parameter::text("text", 1_024, "Only items with all of these words, or with a similar meaning.");
+    Parameter::text("text", 1_024, "Keywords or a question. The statements that fit best come first.");
 static MEMORY: Parameter =
     Parameter::text("memory", COLLECTION_BYTES_MAX, "The memory whose observations follow (default `memory`).");
 static SUPERSEDED: Parameter =
@@ -42,7 +42,10 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::BadItem, Kind::BadMessage, Kind::DoesNotFit]);
     api.on("GET /v1/knowledge", "listKnowledge", list)
         .needs(Role::Read, Subject::Collection(knowledge::COLLECTION))
-        .says("Lists items in the order of their ids, and then the observations that the caller may read.")
+        .says(
+            "Lists items in the order of their ids, and then the observations that the caller may read. With `text`, \
+             it ranks them.",
+        )
         .takes(&[&TYPE, &SOURCE, &TEXT, &MEMORY, &SUPERSEDED, &AFTER, &LIMIT])
         .gives::<KnowledgeListing>();
     api.on("POST /v1/knowledge/similar", "similarKnowledge", similar)

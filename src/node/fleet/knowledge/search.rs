@@ -7,6 +7,7 @@ use folkmoot_contract::{KnowledgeFilter, KnowledgeListing, MemoryQuestion, Memor
 use folkmoot_core::conflict::dispute::Statement;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::schema::EMBEDDING_FIELDS;
+use folkmoot_fleet::knowledge::{Query, Words};
 use serde_json::{Map, Value as Json, json};
 
 use super::handle::{Knowledge, KnowledgeError};
@@ -15,8 +16,10 @@ use super::statement::{COLLECTION, ENTITIES, read};
 use super::upkeep::check;
 use super::vectors::{Vector, try_embed};
 
-/// The search for one page ends when it has read this many bytes of texts. That takes about 100 ms.
-const SEARCHED_BYTES_MAX: usize = 32 << 20;
+/// A page ends when it has this many bytes of texts.
+const PAGE_BYTES_MAX: usize = 8 << 20;
+/// A statement that lacks a word of the search must be among this many best ones.
+const PARTIAL_MAX: usize = 100;
 /// A search adds at most this many statements because of their meaning.
 const NEAR_MAX: usize = 5;
 /// These statements need at least this cosine. With all-MiniLM-L6-v2, most unrelated texts stay far below it.
@@ -25,30 +28,30 @@ const NEAR_COSINE_MIN: f64 = 0.35;
 const CHECKED_MAX: usize = 16;
 
 impl Knowledge {
-    /// Returns a page of statements: first the items, then the observations. A page can have fewer than `limit`
-    /// statements even if it is not the last page. Statements with a similar meaning fill up the last page.
+    /// Returns a page of statements: first the items, then the observations. With a `text`, the best come first. A page
+    /// can have fewer than `limit` statements even if it is not the last page.
     pub async fn list(&self, filter: KnowledgeFilter, limit: usize) -> Result<KnowledgeListing, KnowledgeError> {
-        let vector = try_embed(self, filter.text.as_deref().unwrap_or_default()).await;
+        let text = filter.text.as_deref().unwrap_or_default().trim().to_owned();
+        let vector = try_embed(self, &text).await;
         self.read(move |knowledge, state| {
-            let text = filter.text.as_deref().unwrap_or_default().to_lowercase();
-            let has_words = |it: &Statement| {
-                let sentence = it.sentence().to_lowercase();
-                text.split_whitespace().all(|word| sentence.contains(word))
+            let after = filter.after.as_deref().unwrap_or_default();
+            // The cursor of a ranking is a position. An id would be lost if its statement were deleted.
+            let start = after.parse::<usize>().unwrap_or_default();
+            let found: Box<dyn Iterator<Item = Match<'_>>> = match text.is_empty() {
+                true => Box::new(selected(state, &filter, after).map(|(it, _)| (it, None))),
+                false => Box::new(ranked(state, &filter, &text, vector).into_iter().skip(start)),
             };
             let (mut items, mut last, mut bytes) = (Vec::new(), None::<&Statement>, 0);
-            for statement in after_cursor(state, &filter) {
-                let is_match = has_words(statement) && is_selected(state, &filter, statement);
-                if bytes > SEARCHED_BYTES_MAX || is_match && items.len() == limit {
-                    return KnowledgeListing { items, next: last.map(|it| it.id.clone()) };
+            for (statement, cosine) in found {
+                if items.len() == limit || bytes > PAGE_BYTES_MAX {
+                    let next =
+                        last.map(|it| if text.is_empty() { it.id.clone() } else { (start + items.len()).to_string() });
+                    return KnowledgeListing { items, next };
                 }
-                items.extend(is_match.then(|| shown(knowledge, state, &filter, statement)));
-                (last, bytes) = (Some(statement), bytes + statement.content.len());
-            }
-            let near = near(state, vector, |it| is_selected(state, &filter, it) && !has_words(it));
-            for (score, statement) in near.into_iter().take(limit - items.len()) {
                 let mut item = shown(knowledge, state, &filter, statement);
-                item.insert("score".to_owned(), json!(score));
+                item.extend(cosine.map(|cosine| ("score".to_owned(), json!(cosine))));
                 items.push(item);
+                (last, bytes) = (Some(statement), bytes + statement.content.len());
             }
             KnowledgeListing { items, next: None }
         })
@@ -96,8 +99,38 @@ impl Knowledge {
     }
 }
 
-fn after_cursor<'a>(state: &'a State, filter: &KnowledgeFilter) -> impl Iterator<Item = &'a Statement> + use<'a> {
-    let after = filter.after.clone().unwrap_or_default();
+/// A statement, and its cosine if it was found by its meaning.
+type Match<'a> = (&'a Statement, Option<f64>);
+
+/// The matches by words and by meaning take turns. Only the selected statements influence the order.
+fn ranked<'a>(state: &'a State, filter: &'a KnowledgeFilter, text: &str, vector: Option<Vector>) -> Vec<Match<'a>> {
+    let (statements, words): (Vec<&Statement>, Vec<&Words>) = selected(state, filter, "").unzip();
+    let mut found: Vec<Match<'_>> = match Query::of(text) {
+        Some(query) => {
+            let hits = query.rank(&words).into_iter().enumerate();
+            let hits = hits.filter(|(rank, hit)| *rank < PARTIAL_MAX || hit.is_complete);
+            hits.map(|(_, hit)| (statements[hit.index], None)).collect()
+        }
+        None => statements.into_iter().filter(|it| it.content.contains(text)).map(|it| (it, None)).collect(),
+    };
+    for (rank, (cosine, statement)) in near(state, vector, |it| is_selected(state, filter, it)).into_iter().enumerate()
+    {
+        let old = found.iter().position(|(it, _)| it.name() == statement.name());
+        if let Some(old) = old {
+            found.remove(old);
+        }
+        found.insert(old.unwrap_or(found.len()).min(2 * rank + 1), (statement, Some(cosine)));
+    }
+    found
+}
+
+/// The statements that pass the filter, behind the one with the id `after`.
+fn selected<'a>(
+    state: &'a State,
+    filter: &'a KnowledgeFilter,
+    after: &str,
+) -> impl Iterator<Item = (&'a Statement, &'a Words)> + use<'a> {
+    let after = after.to_owned();
     let (item, memory) = (format!("{COLLECTION}/{after}"), filter.memory.as_ref().filter(|it| *it != COLLECTION));
     let mut parts = vec![(format!("{COLLECTION}/"), item.clone())];
     match memory.map(|memory| format!("{memory}/{ENTITIES}")) {
@@ -106,7 +139,8 @@ fn after_cursor<'a>(state: &'a State, filter: &KnowledgeFilter) -> impl Iterator
     }
     parts.into_iter().flat_map(move |(prefix, after)| {
         let later = state.statements.range((Bound::Excluded(after), Bound::Unbounded));
-        later.take_while(move |(name, _)| name.starts_with(&prefix)).map(|(_, (statement, _))| statement)
+        let later = later.take_while(move |(name, _)| name.starts_with(&prefix));
+        later.map(|(_, (statement, _, words))| (statement, words)).filter(move |(it, _)| is_selected(state, filter, it))
     })
 }
 
@@ -118,7 +152,7 @@ fn is_selected(state: &State, filter: &KnowledgeFilter, statement: &Statement) -
     is_in_scope(filter, statement)
         && filter.kind.as_ref().is_none_or(|kind| *kind == statement.kind)
         && filter.source.as_ref().is_none_or(|source| statement.sources.contains(source))
-        && (filter.superseded || state.is_current(statement.name()))
+        && (filter.superseded || state.successor(statement.name()).is_none())
 }
 
 fn near(state: &State, vector: Option<Vector>, is_wanted: impl Fn(&Statement) -> bool) -> Vec<(f64, &Statement)> {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use folkmoot_core::conflict::dispute::{self, Statement};
 use folkmoot_core::document::address::collection_of;
 use folkmoot_fleet::alerts::Condition;
-use folkmoot_fleet::knowledge::{Finding, Index, Item, Options};
+use folkmoot_fleet::knowledge::{Finding, Index, Item, Options, Words};
 use folkmoot_fleet::vector::Embedding;
 use parking_lot::Mutex;
 
@@ -68,7 +68,7 @@ impl Known {
 #[derive(Debug, Default)]
 pub(super) struct State {
     /// All statements by name, also those that do not fit into the index.
-    pub statements: BTreeMap<String, (Statement, Origin)>,
+    pub statements: BTreeMap<String, (Statement, Origin, Words)>,
     pub disputes: Disputes,
     pub index: Index,
     bytes: usize,
@@ -102,13 +102,13 @@ fn is_followed(name: &str) -> bool {
 
 impl State {
     pub fn statement(&self, name: &str) -> Option<&Statement> {
-        self.statements.get(name).map(|(statement, _)| statement)
+        self.statements.get(name).map(|(statement, ..)| statement)
     }
 
     /// The statements whose names start with `prefix`.
     pub fn under<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Statement> {
         let all = self.statements.range(prefix.to_owned()..);
-        all.take_while(move |(name, _)| name.starts_with(prefix)).map(|(_, (statement, _))| statement)
+        all.take_while(move |(name, _)| name.starts_with(prefix)).map(|(_, (statement, ..))| statement)
     }
 
     /// True if the statement still exists with this text.
@@ -185,7 +185,7 @@ impl State {
         *known.size.lock() = (self.index.len(), self.bytes);
         let is_start = self.position.replace(position).is_none();
         let (mut due, mut delay) = (Vec::from_iter(due), turn_delay(&knowledge.node));
-        due.sort_by_cached_key(|name| self.statements.get(name).map(|(_, (at_ms, _))| Reverse(*at_ms)));
+        due.sort_by_cached_key(|name| self.statements.get(name).map(|(_, (at_ms, _), _)| Reverse(*at_ms)));
         for name in due {
             known.checks.add(&name, delay);
             self.disputes.of(&name).for_each(|(dispute, _)| known.checks.add(dispute, delay));
@@ -197,7 +197,7 @@ impl State {
 
     /// Includes the documents that were deleted unnoticed.
     fn all_documents(&self, knowledge: &Knowledge) -> BTreeSet<Arc<str>> {
-        let known = self.statements.values().map(|(it, _)| &it.document).chain(self.disputes.by_name.keys());
+        let known = self.statements.values().map(|(it, ..)| &it.document).chain(self.disputes.by_name.keys());
         let mut names: Vec<Arc<str>> = known.map(|name| name.as_str().into()).collect();
         let replica = knowledge.node.inner.replica.read();
         for (collection, _) in replica.state().collections() {
@@ -229,7 +229,7 @@ impl State {
 
     fn load_vector(&mut self, knowledge: &Knowledge, name: &str, due: &mut BTreeSet<String>) {
         match vectors::owner(knowledge, name).and_then(|owner| self.statements.get(&owner).cloned()) {
-            Some((statement, origin)) => {
+            Some((statement, origin, _)) => {
                 let vector = vectors::of_observation(knowledge, &statement);
                 self.put(statement, origin, vector, due);
             }
@@ -271,7 +271,8 @@ impl State {
         }
         self.remove(&item.id);
         due.insert(item.id.clone());
-        self.statements.insert(item.id.clone(), (statement, origin));
+        let words = Words::of_statement(&statement);
+        self.statements.insert(item.id.clone(), (statement, origin, words));
         let bytes = bytes_of(&item);
         if self.index.len() < ITEMS_MAX && self.bytes + bytes <= BYTES_MAX && self.index.insert(item).is_ok() {
             self.bytes += bytes;

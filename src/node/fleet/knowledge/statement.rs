@@ -7,8 +7,8 @@ use folkmoot_core::conflict::dispute::Statement;
 use folkmoot_core::crdt::map::decode_key;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, CellKey, Edit, collections};
-use folkmoot_fleet::knowledge::Item;
 use folkmoot_fleet::knowledge::item::NAME_BYTES_MAX;
+use folkmoot_fleet::knowledge::{Item, split_number};
 use serde_json::{Map, Value as Json, json};
 
 use super::vectors::Vector;
@@ -106,7 +106,14 @@ pub(super) fn indexed(statement: &Statement, at_ms: u64, vector: Option<Vector>)
         memory => format!("\0{memory}"),
     };
     let Statement { confidence, urgency, priority, .. } = *statement;
-    let (id, content) = (statement.name().to_owned(), statement.sentence());
+    // The number of an item in a list must stay at the start, before the name of the entity.
+    let content = match split_number(&statement.content) {
+        Some((number, rest)) if statement.entity.is_some() => {
+            format!("{number} {}", Statement { content: rest.to_owned(), ..statement.clone() }.sentence())
+        }
+        _ => statement.sentence(),
+    };
+    let id = statement.name().to_owned();
     Item { id, kind, content, source: String::new(), confidence, urgency, priority, embedding, model, at_ms }
 }
 

@@ -1,9 +1,11 @@
 //! Observations are searched and checked like other knowledge.
 
+use std::collections::BTreeSet;
+
 use serde_json::{Value, json};
 
 use super::agent::{call, entity, post, request, succeeded};
-use crate::harness::{Cluster, Http};
+use crate::harness::{Cluster, Http, eventually};
 
 async fn observe(http: &Http, text: &str) -> String {
     let arguments = json!({ "observations": [{ "entityName": "Ada", "contents": [text] }] });
@@ -21,12 +23,9 @@ async fn observations_are_found_by_their_words_and_their_conflicts_are_resolved(
     let ada = entity("Ada", &["prefers green tea", "Lives in Oslo"]);
     call(http, "create_entities", json!({ "entities": [ada, entity("Bob", &["prefers green tea", "lives in Rome"])] }))
         .await;
-    assert_eq!(
-        call(http, "search_nodes", json!({ "query": "Ada tea" })).await,
-        json!({ "entities": [ada], "relations": [] })
-    );
+    assert_eq!(call(http, "search_nodes", json!({ "query": "Ada tea" })).await["entities"][0], ada);
     let found = call(http, "search_knowledge", json!({ "text": "Ada tea" })).await["items"].take();
-    assert_eq!(json!([found[0]["entity"], found[0]["content"], found[1]]), json!(["Ada", "prefers green tea", null]));
+    assert_eq!(json!([found[0]["entity"], found[0]["content"]]), json!(["Ada", "prefers green tea"]));
 
     let answer = observe(http, "lives in Paris").await;
     let conflict = call(http, "list_conflicts", json!({ "collection": "memory" })).await["items"][0].take();
@@ -70,4 +69,75 @@ async fn an_item_is_compared_with_the_memory_but_shows_it_only_to_its_readers() 
         query = format!("&after={}", page["next"].as_str().unwrap_or_default().replace('#', "%23"));
     }
     assert_eq!(texts, ["Ada lives in Paris", "Ada lives in Paris", "lives in Oslo", "likes tea"]);
+}
+
+#[tokio::test]
+async fn each_search_ranks_its_results_and_limits_their_size() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    let long = format!("{0}adopted a greyhound {0}", "and so on ".repeat(3_000));
+    let mut facts: Vec<String> = (0..130).map(|n| format!("visited town{n}")).collect();
+    facts.extend([long, "is allergic to walnuts".to_owned()]);
+    let facts: Vec<&str> = facts.iter().map(String::as_str).collect();
+    call(http, "create_entities", json!({ "entities": [entity("Nora", &facts)] })).await;
+
+    for (question, wanted) in [("Has Nora a walnut allergy?", "walnuts"), ("greyhound adoption date", "greyhound")] {
+        let nodes = call(http, "search_nodes", json!({ "query": question })).await;
+        let items = call(http, "search_knowledge", json!({ "text": question })).await;
+        let best = items["items"][0]["content"].as_str().unwrap();
+        assert!(best.contains(wanted) && nodes["entities"][0]["observations"][0] == best, "{nodes} {items}");
+        assert!(nodes.to_string().len() < 8_000 && items.to_string().len() < 8_000);
+        assert!(cluster[0].cli(&["agent", "knowledge", "ls", "--text", question]).await.rows().contains(wanted));
+    }
+    for (text, count) in [("Nora visits", 130), ("Nora visits Lima", 100), ("Lima", 0)] {
+        let listed = cluster[0].cli(&["--json", "agent", "knowledge", "ls", "--text", text]).await;
+        let rows: BTreeSet<&str> = listed.ok().lines().collect();
+        assert_eq!((rows.len(), listed.ok().lines().count()), (count, count), "{text}");
+    }
+}
+
+#[tokio::test]
+async fn a_ranking_tells_nothing_about_a_memory_that_the_token_cannot_read() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    let created = cluster[0].cli(&["token", "create", "a", "--role=read", "--collections=knowledge", "--bearer"]).await;
+    let bearer = format!("Bearer {}", created.ok().trim());
+    for (id, content) in [("a", "tea"), ("b", "coffee")] {
+        http.post("/v1/knowledge", json!({ "id": id, "type": "fact", "content": content })).await.ok();
+    }
+    // If these counted, `coffee` would be the rarer word, and come first.
+    call(http, "create_entities", json!({ "entities": [entity("Ada", &["buys tea", "sells tea"])] })).await;
+    let search = request("search_knowledge", json!({ "text": "coffee tea" }));
+    let found = post(http, &[("authorization", &bearer)], search).await.ok()["result"]["structuredContent"].take();
+    assert_eq!(json!([found["items"][0]["id"], found["items"][1]["id"], found["items"][2]]), json!(["a", "b", null]));
+    assert_eq!(call(http, "search_knowledge", json!({ "text": "coffee tea" })).await["items"][0]["id"], "b");
+}
+
+#[tokio::test]
+async fn an_agent_sees_overlaps_only_if_it_asks() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    for content in ["The port is 8080", "The port is 8080. The disk is full"] {
+        let added = call(http, "add_knowledge", json!({ "type": "fact", "content": content })).await;
+        assert_eq!(added["findings"], json!([]));
+    }
+    let asked = async || call(http, "list_conflicts", json!({ "overlaps": true })).await;
+    eventually("the overlap", asked, |page| page["items"][0]["class"] == "overlap").await;
+    assert_eq!(call(http, "list_conflicts", json!({})).await, json!({ "items": [], "next": null }));
+}
+
+#[tokio::test]
+async fn a_false_contradiction_of_an_earlier_version_is_withdrawn() {
+    let cluster = Cluster::start(1).await;
+    let http = &cluster[0].http;
+    for content in ["Ada lives in Rome", "Ada lives in Paris", "Ada likes red", "Ada likes blue"] {
+        let id = content.rsplit(' ').next();
+        http.post("/v1/knowledge", json!({ "id": id, "type": "fact", "content": content })).await.ok();
+    }
+    let real = http.list("disputes").await.into_iter().find(|(_, it)| it["pair"]["class"] == "contradiction");
+    let pair = json!({ "pair": real.unwrap().1["pair"] }).to_string();
+    let pair = pair.replace("lives in", "likes").replace("Rome", "red").replace("Paris", "blue");
+    http.put("disputes/old", serde_json::from_str(&pair).unwrap()).await.ok();
+    eventually("its deletion", async || http.get("/v1/docs/disputes/old").await.status, |it| *it == 404).await;
+    assert_eq!(call(http, "list_conflicts", json!({})).await["items"].as_array().unwrap().len(), 1);
 }

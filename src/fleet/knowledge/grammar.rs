@@ -1,0 +1,96 @@
+//! What the small words before a term say about it. Only the search for contradictions needs this.
+
+use super::lexicon::{Trait, lexicon};
+
+/// How a term is tied to the term before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Link {
+    /// No word stands between them.
+    #[default]
+    Adjacent,
+    /// A form of `to be`.
+    Copula,
+    /// The term follows a label, as in `Status: done`.
+    Colon,
+    /// `a` or `an`: the term describes one of several things.
+    Article,
+    Other,
+}
+
+/// Two claims contradict each other only if they have the same mood.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Mood {
+    #[default]
+    Present,
+    Past,
+    Future,
+    /// After `can`.
+    Possible,
+    /// After a word such as `if`, `might` or `sometimes`.
+    Unsure,
+}
+
+/// The state of a clause at one of its terms.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Grammar {
+    pub link: Link,
+    pub mood: Mood,
+    /// The [role](super::lexicon::Lexicon::role) of the preposition before the term.
+    pub preposition: Option<u64>,
+    /// True after a word such as `the` or `Ada's`.
+    pub is_definite: bool,
+    has_copula: bool,
+}
+
+impl Grammar {
+    /// Reads a word in lower case. Call this before the word becomes a term.
+    pub fn read(&mut self, word: &str, is_first: bool) {
+        let is = |wanted| lexicon().has(word, wanted);
+        let is_participle = word.len() > 4 && word.ends_with("ed") && !word.ends_with("eed");
+        self.has_copula |= is(Trait::Copula);
+        self.is_definite |= is(Trait::Definite) || word.ends_with("'s");
+        self.mood = match self.mood {
+            _ if is(Trait::Unsure) => Mood::Unsure,
+            Mood::Unsure => Mood::Unsure,
+            _ if is(Trait::Possible) => Mood::Possible,
+            _ if is(Trait::Future) => Mood::Future,
+            mood @ (Mood::Possible | Mood::Future) => mood,
+            _ if is(Trait::Past) && (is(Trait::Copula) || !self.has_copula) => Mood::Past,
+            // The participle of `the shared disk is full` was an adjective.
+            _ if is(Trait::Copula) && word != "been" => Mood::Present,
+            _ if is_participle && !self.has_copula && !is_first && self.link != Link::Colon => Mood::Past,
+            mood => mood,
+        };
+    }
+
+    /// Reads a word that makes no term.
+    pub fn skip(&mut self, word: &str) {
+        let is = |wanted| lexicon().has(word, wanted);
+        self.preposition = lexicon().role(word).filter(|_| is(Trait::Preposition)).or(self.preposition);
+        self.link = match self.link {
+            _ if is(Trait::Copula) => Link::Copula,
+            Link::Adjacent | Link::Other if ["a", "an"].contains(&word) => Link::Article,
+            Link::Adjacent => Link::Other,
+            link => link,
+        };
+    }
+
+    /// Returns the state for a new term, and goes on behind it.
+    pub fn take(&mut self, word: &str) -> Self {
+        let taken = *self;
+        // `is currently down` means `is down`.
+        if !lexicon().has(word, Trait::Harmless) {
+            (self.link, self.preposition) = (Link::Adjacent, None);
+        }
+        taken
+    }
+}
+
+/// Splits `2. Start it` into the number of a list's item and the rest.
+pub fn split_number(text: &str) -> Option<(&str, &str)> {
+    let (number, rest) = text.trim_start().split_once(' ')?;
+    let digits = number.strip_suffix(['.', ')', ':', ']'])?.trim_start_matches(['(', '[', '#']);
+    let is_letter = digits.len() == 1 && digits.bytes().all(|it| it.is_ascii_alphabetic());
+    let is_number = !digits.is_empty() && digits.bytes().all(|it| it.is_ascii_digit() || it == b'.');
+    (is_letter || is_number).then_some((number, rest))
+}
