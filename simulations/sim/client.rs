@@ -107,6 +107,7 @@ impl Clients {
             Kind::Model => self.laws.act(driver, home, client, transaction.durability),
             Kind::Repeat => self.repeats.act(driver, home, client),
             Kind::Service => programs.services.act(world, home, transaction),
+            Kind::Instance => programs.instances.act(world, home, transaction),
             Kind::Vm => {
                 if let Some(write) = programs.vms.act(world, home, transaction) {
                     driver.write(home, &[write]);

@@ -132,6 +132,19 @@ impl SimHost {
         locked(&self.0.reports).push(Box::new(report));
     }
 
+    /// Asks the program of this workflow, and waits 1 ms for the answer.
+    pub(super) async fn query<T: Send + 'static>(
+        &self,
+        answer: impl FnOnce(&mut Programs, &mut World) -> Option<T> + Send + 'static,
+    ) -> Option<T> {
+        let slot = Arc::new(Mutex::new(None));
+        let filled = slot.clone();
+        self.report(move |programs, world| *locked(&filled) = answer(programs, world));
+        // The world receives the report as soon as this workflow waits.
+        self.sleep(Duration::from_millis(1)).await;
+        locked(&slot).take()
+    }
+
     pub(super) fn reached(&self, probe: Probe) {
         let host = self.index();
         self.report(move |_, world| {

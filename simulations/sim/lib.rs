@@ -80,7 +80,7 @@
 //! | `laws` | clients that make the writes of the reference model |
 //! | `messages` | senders and receivers of messages |
 //! | `repeats` | clients that number their writes, and repeat them |
-//! | `services` | mock services that the nodes check |
+//! | `services`, `instances` | mock services and instances that the nodes check |
 //! | `checkpoints` | chains of checkpoints, and a restore at the end |
 //! | `alert_tests` | tests that cause the condition of each built-in alert |
 //! | `oracle` | the invariants, one file each |
@@ -120,6 +120,7 @@ mod history;
 mod host;
 mod hostile;
 mod inject;
+mod instances;
 pub mod invariant;
 mod keys;
 mod laws;

@@ -161,6 +161,9 @@ probes! {
     BreakerOpened, "the circuit breaker of a service opens";
     BreakerReopened, "a half-open circuit breaker opens again";
     BreakerClosed, "the circuit breaker of a service closes";
+    InstanceTakenOut, "a node shows a failing instance as unavailable in time";
+    InstanceReturned, "a node shows an instance that has recovered as available in time";
+    InstanceRestarted, "a recovery command repairs an instance";
     IndexScanned, "an index is compared with a full scan";
     IndexDeclared, "an index that a schema declares is compared with a full scan";
     IndexBehind, "an index is behind, and searches cannot use it";

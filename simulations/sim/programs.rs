@@ -13,6 +13,7 @@ use super::cache::Caches;
 use super::decisions::Decisions;
 use super::evictions::Evictions;
 use super::fences::Fences;
+use super::instances::Instances;
 use super::locks::Locks;
 use super::oracle::Verdict;
 use super::oracle::decisions::Asked;
@@ -30,6 +31,7 @@ pub(super) struct Programs {
     pub decisions: Decisions,
     pub evictions: Evictions,
     pub fences: Fences,
+    pub instances: Instances,
     pub locks: Locks,
     pub placements: Placements,
     pub services: Services,
@@ -45,6 +47,7 @@ impl Programs {
             decisions: Decisions::new(seed),
             evictions: Evictions::new(seed),
             fences: Fences::new(seed),
+            instances: Instances::new(seed),
             locks: Locks::new(seed),
             placements: Placements::new(seed),
             services: Services::new(seed, nodes),
@@ -60,6 +63,7 @@ impl Programs {
         Acting::on_start(world, host);
         self.services.on_start(world, host);
         self.caches.on_start(world, host);
+        self.instances.on_start(world, host);
     }
 
     /// Checks the documents that have changed at a host.
@@ -68,6 +72,7 @@ impl Programs {
         self.evictions.on_changed(world, host, names);
         self.vms.on_changed(world, host, names);
         self.services.on_changed(world, host, names);
+        self.instances.on_changed(world, host, names);
         self.acting.on_changed(world, host, names);
     }
 

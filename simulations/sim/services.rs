@@ -1,11 +1,11 @@
 //! Mock services that fail, recover and flap. The hosts check them with the same workflow as a real node.
 
-use std::future::{Future, pending};
-use std::sync::{Arc, Mutex};
+use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_core::document::{Address, Write};
-use folkmoot_fleet::host::{either, locked};
+use folkmoot_fleet::host::either;
 use folkmoot_fleet::services::{Answer, COLLECTION, Check, CheckOutcome, Prober, ServiceSpec};
 use folkmoot_fleet::{Host, services};
 
@@ -193,31 +193,25 @@ impl Services {
 struct MockProber(SimHost);
 
 /// The time that a mock takes in ms, and its answer. `None` stands for a mock that never answers.
-type Reply = Option<(u64, Answer)>;
+pub(super) type Reply = Option<(u64, Answer)>;
 
-impl MockProber {
-    async fn ask(&self, reply: impl FnOnce(&mut Services, &mut World) -> Reply + Send + 'static) -> Answer {
-        let slot = Arc::new(Mutex::new(None));
-        let filled = slot.clone();
-        self.0.report(move |programs, world| *locked(&filled) = reply(&mut programs.services, world));
-        // The world receives the report as soon as this workflow waits.
-        self.0.sleep(Duration::from_millis(1)).await;
-        let reply: Reply = *locked(&slot);
-        let Some((takes_ms, answer)) = reply else { return pending().await };
-        self.0.sleep(Duration::from_millis(takes_ms)).await;
-        answer
-    }
+pub(super) async fn answer_after(host: &SimHost, reply: Reply) -> Answer {
+    let Some((takes_ms, answer)) = reply else { return pending().await };
+    host.sleep(Duration::from_millis(takes_ms)).await;
+    answer
 }
 
 impl Prober for MockProber {
-    fn check(&self, service: &str, _: &Check, _: bool) -> impl Future<Output = Answer> + Send {
+    async fn check(&self, service: &str, _: &Check, _: bool) -> Answer {
         let (host, service) = (self.0.index(), service.to_owned());
-        self.ask(move |services, world| services.on_check(world, host, &service))
+        let reply = self.0.query(move |programs, world| programs.services.on_check(world, host, &service)).await;
+        answer_after(&self.0, reply).await
     }
 
-    fn recover(&self, service: &str, _: &str) -> impl Future<Output = Answer> + Send {
+    async fn recover(&self, service: &str, _: &str) -> Answer {
         let service = service.to_owned();
-        self.ask(move |services, world| services.on_restart(world, &service))
+        let reply = self.0.query(move |programs, world| programs.services.on_restart(world, &service)).await;
+        answer_after(&self.0, reply).await
     }
 }
 

@@ -331,6 +331,7 @@ fn planted_bugs_of_the_services_are_found() {
     for mutant in [Mutant::FailuresAddedUp, Mutant::StandbyTrusted, Mutant::NeverTakenOver, Mutant::ChecksSkipped] {
         check_found("services-are-watched", mutant, "services");
     }
+    check_found("instances-are-checked", Mutant::ChecksSkipped, "instances");
 }
 
 #[test]

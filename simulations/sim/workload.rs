@@ -50,6 +50,8 @@ pub enum Kind {
     Incr,
     /// Changes the indexes and a resolver in the schema of the collection that most writes go to.
     Index,
+    /// Registers or removes an instance that its node checks, or lets an instance fail or recover.
+    Instance,
     /// Edits a `json` field.
     Json,
     /// Writes a hundred new documents at once.
@@ -306,7 +308,7 @@ impl WorkloadGenerator {
                 self.step = (self.step + 1) % steps.len();
                 return;
             }
-            Kind::Cache | Kind::Metric | Kind::Service => return transaction.asks = Some(kind),
+            Kind::Cache | Kind::Metric | Kind::Service | Kind::Instance => return transaction.asks = Some(kind),
             Kind::Message | Kind::Model | Kind::Repeat => return transaction.asks = Some(kind),
             Kind::Settle => return transaction.conflict_action = Some(ConflictAction::Settle),
             Kind::Reopen => return transaction.conflict_action = Some(ConflictAction::Reopen),

@@ -186,7 +186,7 @@ fn refused_writer(scenario: &Scenario, setting: &Setting) -> Option<Refusal> {
         Add | Batch | Contested | Count | Decide | Delete | Dispute | First | Flag | Heartbeat | Incr | Json | Load
         | Lock | MapIncr | MapSet | MapUnset | Max | Min | Put | Remove | Set | Shape | Text | Unset => None,
         Advise | Cache | Fence | Index | Merge | Message | Metric | Model | Place | Policy | Reopen | Repeat
-        | Schema | Service | Settle | Task | Trace | Vm => {
+        | Schema | Service | Instance | Settle | Task | Trace | Vm => {
             let cause = only_simulated(&format!("`{kind}` in `mix`"), "only simulated clients make these writes");
             Some((format!("workload.mix.{kind}"), cause))
         }

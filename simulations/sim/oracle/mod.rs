@@ -31,6 +31,7 @@
 //! | no message is lost or shown twice, and the messages of a sender keep their order | [`messages`] |
 //! | a repeated write counts once, and the records of clients are bounded | [`repeats`] |
 //! | a breaker never opens for a healthy service, and connected nodes show each change in time | [`services`] |
+//! | an instance is taken out and returns in time, and a steady one causes no writes | [`instances`] |
 //! | each node knows which members run, also without a link to them | [`members`] |
 //! | the most suitable members vote | [`voters`] |
 //! | after a freeze, no timer runs before the node has caught up | [`timers`] |
@@ -51,6 +52,7 @@ pub mod durability;
 pub mod evictions;
 pub mod fence;
 pub mod indexes;
+pub mod instances;
 pub mod laws;
 pub mod ledger;
 pub mod locks;

@@ -23,7 +23,7 @@ const DELIVERY_MS: u64 = 100;
 /// The same time in a network that loses messages. A node requests a missing write after a second, and this can repeat.
 const LOSSY_DELIVERY_MS: u64 = 5_000;
 /// The time that the nodes get to catch up after the last change of the network, or of a definition.
-const SETTLE_MS: u64 = 2_000;
+pub(super) const SETTLE_MS: u64 = 2_000;
 
 /// The real cause of the result of a check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,11 +47,33 @@ pub struct History {
     checks: BTreeMap<(usize, Process), Vec<Truth>>,
     /// The events that were checked: the service, the node, the time and the kind.
     seen: BTreeSet<(usize, String, u64, &'static str)>,
-    topology: Topology,
-    /// The time at which the topology last changed, or at which a node last caught up.
-    disturbed_us: u64,
+    stability: Stability,
     /// The end of each host's last catch-up. Most catch-ups begin and end between two looks of this oracle.
     caught_up_us: BTreeMap<usize, u64>,
+}
+
+/// Notices when the cluster is disturbed.
+#[derive(Debug, Default)]
+pub(super) struct Stability {
+    topology: Topology,
+    /// The time at which the topology last changed, or at which a node last caught up.
+    pub disturbed_us: u64,
+}
+
+impl Stability {
+    pub fn look(&mut self, world: &World) {
+        let up = || (0..world.hosts.len()).filter(|host| world.hosts[*host].is_up());
+        let processes = up().map(|host| (host, world.hosts[host].generation)).collect();
+        let routes =
+            up().flat_map(|a| (0..world.hosts.len()).map(move |b| (a, b))).map(|(a, b)| world.network.has_route(a, b));
+        let topology =
+            (world.tally.faults, processes, world.network.between.values().copied().collect(), routes.collect());
+        let is_pulling =
+            up().filter_map(|host| world.hosts[host].replica()).any(|it| it.sync().puller().current().is_some());
+        if is_pulling || self.topology != topology {
+            (self.topology, self.disturbed_us) = (topology, world.now_us);
+        }
+    }
 }
 
 impl History {
@@ -103,20 +125,8 @@ impl History {
 impl Services {
     /// Checks the status of each service at a host.
     pub(crate) fn check_status(&mut self, world: &mut World, host: usize) {
-        let up = || (0..world.hosts.len()).filter(|host| world.hosts[*host].is_up());
-        let processes = up().map(|host| (host, world.hosts[host].generation)).collect();
-        let routes =
-            up().flat_map(|a| (0..world.hosts.len()).map(move |b| (a, b))).map(|(a, b)| world.network.has_route(a, b));
-        let topology =
-            (world.tally.faults, processes, world.network.between.values().copied().collect(), routes.collect());
-        let is_pulling =
-            up().filter_map(|host| world.hosts[host].replica()).any(|it| it.sync().puller().current().is_some());
-        let group = settled_group(world, host);
-        let history = &mut self.history;
-        if is_pulling || history.topology != topology {
-            (history.topology, history.disturbed_us) = (topology, world.now_us);
-        }
-        let Some(group) = group else { return };
+        self.history.stability.look(world);
+        let Some(group) = settled_group(world, host) else { return };
         for at in 0..self.mocks.len() {
             match self.compare_status(world, host, &group, &self.mocks[at]) {
                 Ok(probe) => probe.into_iter().for_each(|probe| world.probes.reached(probe)),
@@ -141,7 +151,7 @@ impl Services {
             mock.blocked_at != Some(*host) && spec.precedence(mock.address.id(), &world.hosts[*host].name).is_some()
         };
         let takeover_ms = if has_owner { 0 } else { spec.takeover_ms(world.hosts.len().saturating_sub(2)) };
-        let settled_us = self.history.disturbed_us.max(mock.defined_us) + (SETTLE_MS + takeover_ms) * 1_000;
+        let settled_us = self.history.stability.disturbed_us.max(mock.defined_us) + (SETTLE_MS + takeover_ms) * 1_000;
         let report_us = (INTERVAL_MS + spec.timeout_ms() + delivery_ms) * 1_000;
         let due_us = settled_us.max(mock.changed_us) + report_us;
         let routes =
@@ -181,7 +191,7 @@ impl Services {
 
 /// The running hosts that `host` reaches. Returns `None` unless they are all linked to each other and to nobody
 /// else. Also returns `None` after a fault that can keep linked nodes from writing, or from accepting writes.
-fn settled_group(world: &World, host: usize) -> Option<Vec<usize>> {
+pub(super) fn settled_group(world: &World, host: usize) -> Option<Vec<usize>> {
     use FaultKind::*;
     let is_plain = |fault: &Fault| {
         fault.at.us() > world.now_us || matches!(fault.kind, Partition | Isolate | Crash | Kill | Pause | Skew | Jump)
@@ -200,7 +210,7 @@ fn settled_group(world: &World, host: usize) -> Option<Vec<usize>> {
 }
 
 /// The time that a report may take to a linked node. The flag is true if the node may miss reports.
-fn delivery_ms(world: &World) -> (u64, bool) {
+pub(super) fn delivery_ms(world: &World) -> (u64, bool) {
     let (network, limits) = (&world.plan.scenario.network, &world.plan.scenario.limits);
     let is_tight = ["live_window_bytes", "parked_batches", "parked_bytes"].iter().any(|it| limits.contains_key(*it));
     let is_bad = network.drop > 0.0 || network.loss > 0.0 || network.kilobytes_per_s > 0;

@@ -131,7 +131,7 @@ pub struct Instance {
 
 /// Turns the results of one check of an instance into a health.
 #[derive(Debug)]
-pub struct InstanceBreaker {
+pub(super) struct InstanceBreaker {
     breaker: Breaker,
     thresholds: Thresholds,
     has_recovery: bool,

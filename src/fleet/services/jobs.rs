@@ -1,111 +1,119 @@
-//! The running checks and recovery commands of a node, and their limits.
+//! Runs many futures within one workflow, without a runtime.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
-use std::sync::Arc;
-use std::task::Poll;
-use std::time::Duration;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Wake, Waker};
 
-use super::answer::Answer;
-use crate::host::{Host, either};
+use crate::host::locked;
 
-/// The maximum number of checks that a node runs at once. Above this limit, checks are late, and their services may
-/// show as stale.
-pub const CHECKS_AT_ONCE_MAX: usize = 200;
-/// The maximum number of these checks that are slow. The rest is reserved for quick checks. If 1,000 services are
-/// checked every 30 s, and all time out after 5 s, 167 checks run at once.
-pub const SLOW_CHECKS_AT_ONCE_MAX: usize = 175;
-/// The maximum number of checks that are commands. Each command is a process.
-pub const COMMANDS_AT_ONCE_MAX: usize = 16;
-/// The maximum number of these commands that are slow.
-pub const SLOW_COMMANDS_AT_ONCE_MAX: usize = 12;
-/// The maximum number of recovery commands that a node runs at once.
-pub const RECOVERIES_AT_ONCE_MAX: usize = 4;
-/// A check is slow, unless the last check of its service ended within this time.
-pub const QUICK_MS: u64 = 1_000;
-/// A timeout is split into this many sleeps. The node must act several times during an HTTP check (lookup, connection,
-/// TLS and request), and each action can be late.
-const TIMEOUT_STEPS: u32 = 8;
-
-/// A running check or recovery command.
-pub(super) struct Job {
-    pub service: Arc<str>,
-    pub kind: JobKind,
-    /// Returns the answer, and the time that it took in ms.
-    pub answer: Pin<Box<dyn Future<Output = (Answer, u64)> + Send>>,
+/// A set of futures. It polls only those that were woken, the oldest first. `FuturesUnordered` cannot drop a single
+/// future.
+pub(super) struct Jobs<T> {
+    running: BTreeMap<JobId, Job<T>>,
+    started: u64,
+    woken: Arc<Woken>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum JobKind {
-    Check { ticket: u64, cost: Cost, was_recovering: bool },
-    Recovery,
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct JobId(u64);
+
+struct Job<T> {
+    future: Pin<Box<dyn Future<Output = T> + Send>>,
+    waker: Waker,
 }
 
-/// The limits that a check counts against.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) struct Cost {
-    pub is_command: bool,
-    pub is_slow: bool,
-}
-
-/// Counts the running checks.
 #[derive(Default)]
-pub(super) struct Load {
-    pub checks: usize,
-    slow_checks: usize,
-    commands: usize,
-    slow_commands: usize,
+struct Woken {
+    jobs: Mutex<BTreeSet<JobId>>,
+    workflow: Mutex<Option<Waker>>,
 }
 
-impl Load {
-    pub fn of(jobs: &[Job]) -> Self {
-        let mut load = Self::default();
-        for job in jobs {
-            if let JobKind::Check { cost, .. } = job.kind {
-                load.admit(cost);
+struct JobWaker(JobId, Arc<Woken>);
+
+/// Wakes one waiting workflow. A signal that comes before the wait is kept.
+#[derive(Debug, Default)]
+pub(super) struct Signal(Mutex<(bool, Option<Waker>)>);
+
+impl<T> Jobs<T> {
+    pub fn new() -> Self {
+        Self { running: BTreeMap::new(), started: 0, woken: Arc::default() }
+    }
+
+    /// Adds a job. It begins in the next call of `next_done`.
+    pub fn start(&mut self, future: impl Future<Output = T> + Send + 'static) -> JobId {
+        self.started += 1;
+        let id = JobId(self.started);
+        let waker = Arc::new(JobWaker(id, self.woken.clone())).into();
+        self.running.insert(id, Job { future: Box::pin(future), waker });
+        locked(&self.woken.jobs).insert(id);
+        id
+    }
+
+    pub fn cancel(&mut self, id: JobId) {
+        self.running.remove(&id);
+    }
+
+    /// Waits until a job ends, and removes it.
+    pub async fn next_done(&mut self) -> T {
+        poll_fn(|context| {
+            *locked(&self.woken.workflow) = Some(context.waker().clone());
+            // Poll each job at most once. A job that wakes itself must not keep the thread.
+            let mut from = JobId(0);
+            while let Some(id) = self.take_woken(from) {
+                from = JobId(id.0 + 1);
+                let Some(job) = self.running.get_mut(&id) else { continue };
+                if let Poll::Ready(done) = job.future.as_mut().poll(&mut Context::from_waker(&job.waker)) {
+                    self.running.remove(&id);
+                    return Poll::Ready(done);
+                }
             }
-        }
-        load
+            Poll::Pending
+        })
+        .await
     }
 
-    /// Counts one more check. Returns false if a limit does not allow it.
-    pub fn admit(&mut self, Cost { is_command, is_slow }: Cost) -> bool {
-        let is_full = self.checks >= CHECKS_AT_ONCE_MAX
-            || is_slow && self.slow_checks >= SLOW_CHECKS_AT_ONCE_MAX
-            || is_command && self.commands >= COMMANDS_AT_ONCE_MAX
-            || is_slow && is_command && self.slow_commands >= SLOW_COMMANDS_AT_ONCE_MAX;
-        if is_full {
-            return false;
-        }
-        self.checks += 1;
-        self.slow_checks += usize::from(is_slow);
-        self.commands += usize::from(is_command);
-        self.slow_commands += usize::from(is_slow && is_command);
-        true
+    fn take_woken(&self, from: JobId) -> Option<JobId> {
+        let mut woken = locked(&self.woken.jobs);
+        let id = *woken.range(from..).next()?;
+        woken.take(&id)
     }
 }
 
-/// Returns the result of `work`, or `None` after the timeout.
-///
-/// A slow node must not make the service time out. So the timeout is split into steps, and a step that ends late does
-/// not shorten the next one. A pause or an overload of the node uses up only one step.
-pub async fn within<H: Host, T>(host: &H, timeout: Duration, work: impl Future<Output = T>) -> Option<T> {
-    let steps = async {
-        for _ in 0..TIMEOUT_STEPS {
-            host.sleep(timeout / TIMEOUT_STEPS).await;
-        }
-    };
-    either(work, steps).await.ok()
+impl Wake for JobWaker {
+    fn wake(self: Arc<Self>) {
+        locked(&self.1.jobs).insert(self.0);
+        let workflow = locked(&self.1.workflow).clone();
+        workflow.into_iter().for_each(Waker::wake);
+    }
 }
 
-/// Waits until a job ends, and removes it.
-pub(super) async fn next_done(jobs: &mut Vec<Job>) -> (Job, Answer, u64) {
+impl Signal {
+    pub fn send(&self) {
+        let (_, waiting) = std::mem::replace(&mut *locked(&self.0), (true, None));
+        waiting.into_iter().for_each(Waker::wake);
+    }
+
+    pub async fn wait(&self) {
+        poll_fn(|context| {
+            let mut state = locked(&self.0);
+            let was_sent = state.0;
+            *state = (false, (!was_sent).then(|| context.waker().clone()));
+            if was_sent { Poll::Ready(()) } else { Poll::Pending }
+        })
+        .await
+    }
+}
+
+/// Lets other tasks run. Many checks can end at once, and each result can be a write.
+pub(super) async fn yield_now() {
+    let mut has_yielded = false;
     poll_fn(|context| {
-        for at in 0..jobs.len() {
-            if let Poll::Ready((answer, took_ms)) = jobs[at].answer.as_mut().poll(context) {
-                return Poll::Ready((jobs.remove(at), answer, took_ms));
-            }
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
         }
+        context.waker().wake_by_ref();
         Poll::Pending
     })
     .await

@@ -18,10 +18,11 @@
 //! | `answer` | the result of one check |
 //! | `breaker` | the circuit breaker |
 //! | `watcher` | decides when one node checks one service, and which failures count |
-//! | `monitor` | the workflow that runs the checks of a node |
-//! | `jobs` | the running checks, their limits and their timeouts |
+//! | `monitor` | the workflow that checks the services of a node |
+//! | `scheduler`, `jobs` | runs the checks of services and of instances: their times, limits and timeouts |
 //! | `status`, `events` | the reports and events in the document |
 //! | `instance` | a service that runs on members: each member checks its own instances, and nobody takes over |
+//! | `own_instances` | the workflow that checks the instances of a node |
 
 mod answer;
 mod breaker;
@@ -29,6 +30,8 @@ mod events;
 mod instance;
 mod jobs;
 mod monitor;
+mod own_instances;
+mod scheduler;
 mod spec;
 mod status;
 #[cfg(test)]
@@ -38,11 +41,9 @@ mod watcher;
 pub use answer::{Answer, CheckOutcome};
 pub use breaker::BreakerState;
 pub use events::{EVENTS_MAX, EventKind, ServiceEvent, events};
-pub use instance::{INSTANCES, INSTANCES_MAX, Instance, InstanceBreaker, InstanceCheck, InstanceHealth, InstanceSpec};
-pub use jobs::{
-    CHECKS_AT_ONCE_MAX, COMMANDS_AT_ONCE_MAX, QUICK_MS, RECOVERIES_AT_ONCE_MAX, SLOW_CHECKS_AT_ONCE_MAX,
-    SLOW_COMMANDS_AT_ONCE_MAX, within,
-};
-pub use monitor::{Prober, RECOVERY_MS_MAX, monitor};
+pub use instance::{INSTANCES, INSTANCES_MAX, Instance, InstanceCheck, InstanceHealth, InstanceSpec};
+pub use monitor::monitor;
+pub use own_instances::{OwnInstance, OwnInstances};
+pub use scheduler::{CHECKS_AT_ONCE_MAX, Prober};
 pub use spec::{Check, ServiceError, ServiceSpec, TIMEOUT_MS_MAX, split_host};
 pub use status::{COLLECTION, Health, LastCheck, SERVICES_MAX, SPEC, Service, address, define, is_service, names};

@@ -4,9 +4,9 @@ use serde_json::json;
 
 use super::breaker::Breaker;
 use super::events::append;
-use super::jobs::{Cost, Load};
+use super::scheduler::{Checked, Cost, Load};
 use super::status::Record;
-use super::watcher::{Checked, Watcher};
+use super::watcher::Watcher;
 use super::*;
 
 const WEB: &str = "services/web";
@@ -137,7 +137,14 @@ fn the_number_of_services_is_limited() {
 #[test]
 fn slow_checks_leave_places_for_quick_checks() {
     let mut load = Load::default();
-    let mut fill = |is_command, is_slow| (0..999).filter(|_| load.admit(Cost { is_command, is_slow })).count();
+    let mut fill = |is_command, is_slow| {
+        let cost = Cost { is_command, is_slow };
+        let before = load.checks();
+        while load.allows(cost) {
+            load.add(cost);
+        }
+        load.checks() - before
+    };
     assert_eq!([fill(true, true), fill(true, false), fill(false, true), fill(false, false)], [12, 4, 163, 21]);
-    assert_eq!(load.checks, CHECKS_AT_ONCE_MAX);
+    assert_eq!(load.checks(), CHECKS_AT_ONCE_MAX);
 }

@@ -13,9 +13,10 @@
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::{Now, Replica};
 
-use super::answer::{Answer, CheckOutcome};
+use super::answer::CheckOutcome;
 use super::breaker::{Breaker, BreakerState};
 use super::events::{EventKind, ServiceEvent};
+use super::scheduler::Checked;
 use super::status::{Health, Record, Report};
 
 #[derive(Debug)]
@@ -32,15 +33,14 @@ pub(super) struct Watcher {
 /// A period in which this node checks the service.
 #[derive(Debug)]
 pub(super) struct Duty {
-    pub due_ms: u64,
-    /// The ticket of the running check. The result of any other check belongs to an earlier duty.
-    pub checking: Option<u64>,
+    /// The scheduler does not know this duty yet. A check that ends meanwhile belongs to an earlier duty.
+    pub is_new: bool,
+    /// The next check must run at once, and the scheduler does not know it yet.
+    pub is_urgent: bool,
     /// The recovery command must run, and has not started yet.
     pub wants_recovery: bool,
     /// The events for the next report.
     pub events: Vec<ServiceEvent>,
-    /// The time that the last check of this duty took.
-    pub took_ms: Option<u64>,
     /// The last report of this duty.
     published: Option<Report>,
     /// The earliest time at which this node may check early, to replace a report that a client has overwritten.
@@ -50,15 +50,6 @@ pub(super) struct Duty {
     has_passed: bool,
     /// The first report of this duty announces a takeover.
     takes_over: bool,
-}
-
-/// A check that has ended.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Checked {
-    pub answer: Answer,
-    pub took_ms: u64,
-    /// The check began before the recovery command had ended.
-    pub was_recovering: bool,
 }
 
 impl Watcher {
@@ -98,11 +89,10 @@ impl Watcher {
             breaker.interrupt();
         }
         self.duty = Some(Duty {
-            due_ms: now.mono_ms(),
-            checking: None,
+            is_new: true,
+            is_urgent: false,
             wants_recovery: false,
             events: Vec::new(),
-            took_ms: None,
             published: None,
             repair_ms: 0,
             breaker,
@@ -126,7 +116,6 @@ impl Watcher {
             _ => Health::Failing,
         };
         let (old_health, old_state) = (std::mem::replace(&mut duty.health, health), duty.breaker.state);
-        duty.took_ms = Some(took_ms);
         duty.has_passed |= health == Health::Healthy;
         match health {
             Health::Healthy => duty.breaker.on_pass(spec),
@@ -164,7 +153,7 @@ impl Watcher {
         let content = |it: &Report| (it.at_ms, it.answer, it.health, it.breaker.state, it.breaker.failures);
         let stored = self.record.reports.get(me).map(|(report, _)| content(report));
         if duty.published.as_ref().is_some_and(|published| Some(content(published)) != stored) {
-            duty.due_ms = duty.due_ms.min(now.mono_ms());
+            duty.is_urgent = true;
             duty.repair_ms = now.mono_ms() + self.record.spec.interval_ms;
         }
     }

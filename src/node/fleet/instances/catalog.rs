@@ -5,9 +5,8 @@ use std::sync::Arc;
 
 use folkmoot_contract::InstanceStatus;
 use folkmoot_fleet::Host;
-use folkmoot_fleet::services::{INSTANCES, Instance};
+use folkmoot_fleet::services::{INSTANCES, Instance, OwnInstances};
 
-use super::checks::OwnInstances;
 use super::hosts::{Hosts, MemberHost};
 use crate::data::DataNode;
 

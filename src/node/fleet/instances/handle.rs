@@ -6,20 +6,20 @@ use std::time::{Duration, Instant};
 
 use folkmoot_core::document::{Address, Write};
 use folkmoot_fleet::Host;
+use folkmoot_fleet::host::either;
 use folkmoot_fleet::name::shortened;
 use folkmoot_fleet::services::{INSTANCES, INSTANCES_MAX, Instance, InstanceSpec, ServiceError, ServiceEvent, events};
 use futures::StreamExt;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::unconstrained;
 
 use super::catalog::{Catalog, CatalogPart, ListedInstance, PREFIX};
-use super::checks::Checker;
 use super::hosts::MemberHost;
 use crate::ServicesError;
 use crate::data::DataNode;
 use crate::data::watch::watch_any;
-use crate::fleet::services::Services;
+use crate::fleet::services::{NodeProber, Services};
 use crate::runtime::metrics::{Metric, gauge, labelled};
 use crate::runtime::supervisor::run_blocking;
 
@@ -50,13 +50,13 @@ impl Default for Discovery {
 #[derive(Clone, Debug)]
 pub struct Instances {
     node: DataNode,
-    services: Services,
+    prober: NodeProber,
     discovery: Arc<Discovery>,
 }
 
 impl Instances {
     pub(crate) fn new(services: &Services) -> Self {
-        Self { node: services.node.clone(), services: services.clone(), discovery: Arc::default() }
+        Self { node: services.node.clone(), prober: NodeProber::new(services), discovery: Arc::default() }
     }
 
     /// Registers an instance on this node, or replaces its instance with this id.
@@ -87,7 +87,7 @@ impl Instances {
             let name = check_id.map_or_else(|| own.instance.to_string(), shortened);
             return Err(ServiceError::Instance(format!("`{name}` takes no heartbeats: register it with a TTL")).into());
         }
-        indexes.into_iter().try_for_each(|index| own.on_heartbeat(&self.services, index, is_healthy))?;
+        indexes.into_iter().try_for_each(|index| own.on_heartbeat(&self.node, &self.prober, index, is_healthy))?;
         Ok(own.current())
     }
 
@@ -214,33 +214,30 @@ impl Instances {
 
 /// Wakes the readers that wait for a change, and checks the instances of this node, until the node stops.
 pub(crate) async fn follow(instances: Instances) {
-    let node = instances.node.clone();
+    let checks = instances.discovery.catalog.lock().own.check(instances.node.clone(), instances.prober.clone());
+    // The workflow yields by itself. With tokio's budget, it would poll thousands of due timers again and again.
+    let _ = either(update_catalog(&instances), unconstrained(checks)).await;
+}
+
+async fn update_catalog(instances: &Instances) {
     // This fails only on a broken node.
-    let Ok(mut changes) = watch_any(&node, PREFIX, |_| true) else { return };
-    let (checker, mut tasks, mut due) =
-        (Arc::new(Checker::new(&node, &instances.services)), JoinSet::new(), tokio::time::interval(LOOK));
+    let Ok(mut changes) = watch_any(&instances.node, PREFIX, |_| true) else { return };
+    let mut due = tokio::time::interval(LOOK);
     loop {
         let is_due = tokio::select! {
-            runs = node.tick(&mut due) => if runs { true } else { return },
+            runs = instances.node.tick(&mut due) => if runs { true } else { return },
             Some(()) = changes.next() => false,
         };
         let instances = instances.clone();
         // A start or a catch-up can bring thousands of documents.
-        let unstarted = run_blocking(move || {
+        run_blocking(move || {
             if is_due {
                 instances.look_at_hosts();
                 // Readiness must not depend on the moment of the first request.
                 let _ = instances.check_ready();
             }
-            std::mem::take(&mut instances.catalog().own.unstarted)
-        });
-        for own in unstarted.await {
-            tasks.spawn(checker.clone().run_checks(own));
-        }
-        while let Some(ended) = tasks.try_join_next() {
-            if let Err(Ok(panic)) = ended.map_err(|error| error.try_into_panic()) {
-                std::panic::resume_unwind(panic);
-            }
-        }
+            drop(instances.catalog());
+        })
+        .await;
     }
 }

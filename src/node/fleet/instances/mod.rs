@@ -1,10 +1,9 @@
 //! The instances of services, for discovery. Nothing here needs a quorum.
 //!
-//! Start with `handle`. `catalog` has the instances of all members, `hosts` says which members are reachable, and
-//! `checks` checks the instances of this node.
+//! Start with `handle`. `catalog` has the instances of all members, and `hosts` says which members are reachable.
+//! [`folkmoot_fleet::services::OwnInstances`] checks the instances of this node.
 
 mod catalog;
-mod checks;
 mod handle;
 mod hosts;
 

@@ -11,5 +11,5 @@ mod targets;
 
 pub use commands::NamedCommand;
 pub use handle::{CheckSettings, Services, ServicesError};
-pub(crate) use prober::{NodeProber, check, has_recovery};
+pub(crate) use prober::{NodeProber, check};
 pub use targets::CheckTarget;

@@ -4,6 +4,7 @@
 //! rest. So a name cannot change its address between the test and the connection (DNS rebinding).
 
 use std::error::Error;
+use std::fmt;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -49,11 +50,6 @@ pub(crate) async fn check(services: Services) {
         () = monitor(services.node.clone(), NodeProber::new(&services)) => {}
         () = services.node.stopping() => {}
     }
-}
-
-/// True if the node has this recovery command for this service.
-pub(crate) fn has_recovery(services: &Services, service: &str, command: &str) -> bool {
-    commands::find(&settings(services).recovery_commands, command, service).is_some()
 }
 
 #[derive(Clone)]
@@ -114,8 +110,13 @@ impl Prober for NodeProber {
         commands::run(&settings.recovery_commands, command, service, self.instance.as_deref(), Leftovers::Keep).await
     }
 
+    fn for_instance(&self, id: &str, verifies_tls: bool) -> Self {
+        let https = if verifies_tls { Tls::Verified } else { Tls::Unverified };
+        Self { instance: Some(id.to_owned()), https, ..self.clone() }
+    }
+
     fn has_recovery(&self, service: &str, command: &str) -> bool {
-        has_recovery(&self.services, service, command)
+        commands::find(&settings(&self.services).recovery_commands, command, service).is_some()
     }
 
     /// If the DNS did not answer, the check never reached the service.
@@ -130,6 +131,12 @@ impl Prober for NodeProber {
     }
 }
 
+impl fmt::Debug for NodeProber {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("NodeProber").field("instance", &self.instance).finish_non_exhaustive()
+    }
+}
+
 impl NodeProber {
     pub fn new(services: &Services) -> Self {
         Self {
@@ -139,15 +146,6 @@ impl NodeProber {
             https: Tls::Verified,
             clients: Arc::default(),
         }
-    }
-
-    pub fn for_instance(&self, id: &str) -> Self {
-        Self { instance: Some(id.to_owned()), ..self.clone() }
-    }
-
-    /// With `false`, HTTPS accepts any certificate. A check reads only the status of the response.
-    pub fn verifying(self, verifies: bool) -> Self {
-        Self { https: if verifies { Tls::Verified } else { Tls::Unverified }, ..self }
     }
 
     /// Sends a request, and reads only the head of the response.
