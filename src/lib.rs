@@ -53,16 +53,19 @@
 
 #![warn(missing_docs, unreachable_pub)]
 
+pub use folkmoot_base::ParseError;
 #[cfg(feature = "client")]
 #[doc(inline)]
 pub use folkmoot_client::{self as client, Client};
 #[doc(inline)]
 pub use folkmoot_contract as contract;
-pub use folkmoot_contract::{Durability, WriteId};
+pub use folkmoot_contract::Durability;
+#[cfg(feature = "node")]
 pub use folkmoot_core::engine::session::SessionToken;
+#[cfg(feature = "node")]
 pub use folkmoot_fleet::write::{Broken, WriteError};
 #[cfg(feature = "node")]
-pub use folkmoot_node::{Builder, Collection, CollectionError, Node, Receipt, RunError};
+pub use folkmoot_node::{Builder, Collection, CollectionError, Node, Receipt, RunError, WriteId};
 #[cfg(feature = "sim")]
 #[doc(inline)]
 pub use folkmoot_sim as sim;
@@ -84,11 +87,19 @@ pub use folkmoot_sim as sim;
 /// # Ok(()) }
 /// ```
 pub mod document {
+    pub use folkmoot_base::address::{Address, AddressError};
+    pub use folkmoot_base::conflict::Sibling;
+    pub use folkmoot_base::edit::Edit;
+    pub use folkmoot_base::lock::Reserved;
     pub use folkmoot_contract::IdempotencyKey;
-    pub use folkmoot_core::document::{Address, AddressError, DocumentView, Edit, PlanError, Sibling};
+    #[cfg(feature = "node")]
+    pub use folkmoot_core::document::{DocumentView, PlanError};
+    #[cfg(feature = "node")]
     pub use folkmoot_core::engine::session::{Dropped, ParseTokenError};
+    #[cfg(feature = "node")]
     pub use folkmoot_fleet::repeats::Refusal as RepeatRefusal;
-    pub use folkmoot_fleet::write::{DefinitionError, Reserved, StorageTrouble};
+    #[cfg(feature = "node")]
+    pub use folkmoot_fleet::write::{DefinitionError, StorageTrouble};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{
         Behind, DocumentWrite, IdempotencyError, IfMatch, ImportError, Listed, Missing, Read, Shown, WriteBody,
@@ -111,6 +122,7 @@ pub mod document {
 /// # Ok(()) }
 /// ```
 pub mod find {
+    #[cfg(feature = "node")]
     pub use folkmoot_core::query::{Filter, QueryError};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{FindError, Found, Nearest, Paging, Query, VectorError};
@@ -149,10 +161,14 @@ pub mod watch {
 /// # Ok(()) }
 /// ```
 pub mod schemas {
+    pub use folkmoot_base::resolver::{Criterion, Settings};
+    #[cfg(feature = "node")]
     pub use folkmoot_core::crdt::{FieldKind, Overflow};
+    #[cfg(feature = "node")]
     pub use folkmoot_core::document::rule::{Class, Over, Rule};
-    pub use folkmoot_core::document::settings::{Criterion, Settings};
+    #[cfg(feature = "node")]
     pub use folkmoot_core::document::{Field, Schema, SchemaError};
+    #[cfg(feature = "node")]
     pub use folkmoot_core::engine::schemas::Origin;
     #[cfg(feature = "node")]
     pub use folkmoot_node::Schemas;
@@ -178,13 +194,15 @@ pub mod schemas {
 /// # Ok(()) }
 /// ```
 pub mod conflicts {
+    pub use folkmoot_base::advisor::Case as AdvisorCase;
+    pub use folkmoot_base::conflict::{Advised, Class, Conflict, NoBase, Severity, Status};
+    pub use folkmoot_base::policy::{Escalate, Policy, Rule, To};
+    pub use folkmoot_base::resolver::Resolver;
     pub use folkmoot_contract::{ConflictFilter, Criterion};
-    pub use folkmoot_core::conflict::advice::Advised;
-    pub use folkmoot_core::conflict::advisor::{Case as AdvisorCase, TooFew};
-    pub use folkmoot_core::conflict::policy::{Escalate, Rule, To};
-    pub use folkmoot_core::conflict::{Case, Class, Conflict, Policy, Status};
-    pub use folkmoot_core::crdt::{NoBase, Resolver};
-    pub use folkmoot_core::document::rule::Severity;
+    #[cfg(feature = "node")]
+    pub use folkmoot_core::conflict::advisor::TooFew;
+    #[cfg(feature = "node")]
+    pub use folkmoot_core::conflict::{Case, parse_policy};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{Advisor, AdvisorError, Conflicts, Resolution, ResolveError, Resolved};
 }
@@ -205,10 +223,13 @@ pub mod conflicts {
 /// # Ok(()) }
 /// ```
 pub mod cluster {
+    pub use folkmoot_base::fence::{Fence, FenceState};
+    #[cfg(feature = "node")]
     pub use folkmoot_core::clock::id::ParseIdError;
+    #[cfg(feature = "node")]
     pub use folkmoot_core::clock::{Incarnation, NodeId, ReplicaId};
+    #[cfg(feature = "node")]
     pub use folkmoot_core::engine::members::eviction::NotLost;
-    pub use folkmoot_core::engine::members::fence::{Fence, FenceState};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{
         Cluster, EvictError, FenceError, GateError, JoinString, JoinStringError, Keys, KeysError, LeaveError, Replicas,
@@ -230,8 +251,9 @@ pub mod cluster {
 /// # Ok(()) }
 /// ```
 pub mod partitions {
-    pub use folkmoot_core::engine::partition::{ConflictRef, Lost, Moved};
-    pub use folkmoot_fleet::partitions::{Counted, ObservationSummary, OneWay, Partition, PartitionConflict, Side};
+    pub use folkmoot_base::partitions::{
+        ConflictRef, Counted, Lost, Moved, ObservationSummary, OneWay, Partition, PartitionConflict, Side,
+    };
     #[cfg(feature = "node")]
     pub use folkmoot_node::{Chaos, LinkFaults, PartitionError, Partitions};
 }
@@ -270,10 +292,15 @@ pub mod testing {
 /// # Ok(()) }
 /// ```
 pub mod quorum {
+    pub use folkmoot_base::keeper::Lost;
+    pub use folkmoot_base::lease::LeaseState;
+    pub use folkmoot_base::lock::{LockError, QuorumError};
+    #[cfg(feature = "node")]
     pub use folkmoot_core::engine::consensus::lock::RequestId;
-    pub use folkmoot_core::engine::consensus::{Decision, LeaseState, QuorumError, Take};
+    #[cfg(feature = "node")]
+    pub use folkmoot_core::engine::consensus::{Decision, Take};
+    #[cfg(feature = "node")]
     pub use folkmoot_fleet::deciding::DecideError;
-    pub use folkmoot_fleet::leases::{LockError, Lost};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{Decided, Grant, Lock, LockGuard, Quorum, RecoverError};
 }
@@ -311,8 +338,10 @@ pub mod tokens {
 /// # Ok(()) }
 /// ```
 pub mod history {
-    pub use folkmoot_core::clock::HybridTime;
-    pub use folkmoot_core::history::archive::{ArchiveError, Retention, Selection};
+    pub use folkmoot_base::selection::Selection;
+    pub use folkmoot_base::time::HybridTime;
+    #[cfg(feature = "node")]
+    pub use folkmoot_core::history::archive::{ArchiveError, Retention};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{History, Moment, ParseMomentError, PastChange, PastError, PastPage};
 }
@@ -331,13 +360,17 @@ pub mod history {
 /// # Ok(()) }
 /// ```
 pub mod audit {
-    pub use folkmoot_core::engine::audit::{ChainImportError, Verified};
+    pub use folkmoot_base::audit::{
+        Count, FieldCount, Flapping, Kind, PairCount, Patterns, RecordLine, Summary, Verified,
+    };
+    pub use folkmoot_base::finding::{Finding, Report, Span};
+    #[cfg(feature = "node")]
+    pub use folkmoot_core::engine::audit::ChainImportError;
+    #[cfg(feature = "node")]
     pub use folkmoot_core::history::audit::export::ExportError;
-    pub use folkmoot_core::history::audit::finding::Span;
-    pub use folkmoot_core::history::audit::mark::Summary;
-    pub use folkmoot_core::history::audit::patterns::{Count, FieldCount, Flapping, PairCount, Patterns};
+    #[cfg(feature = "node")]
     pub use folkmoot_core::history::audit::{
-        Anchor, Base, Finding, Hash, Head, ImportError, Imported, Kind, Page, Query, Record, RecordLine, Report, Window,
+        Anchor, Base, Hash, Head, ImportError, Imported, Page, Query, Record, Window,
     };
     #[cfg(feature = "node")]
     pub use folkmoot_node::{Audit, AuditError};
@@ -396,11 +429,12 @@ pub mod alerts {
 /// # Ok(()) }
 /// ```
 pub mod tasks {
+    pub use folkmoot_base::task_state::{ParseTaskStateError, TaskState};
+    pub use folkmoot_base::tasks::{Retention, RetentionChange, Task, TaskSpec};
+    #[cfg(feature = "node")]
     pub use folkmoot_fleet::tasks::queue_index::QueueActivity;
-    pub use folkmoot_fleet::tasks::{
-        Ended, ParseTaskStateError, Retention, RetentionChange, Task, TaskError, TaskFilter, TaskSpec, TaskState,
-        TasksError,
-    };
+    #[cfg(feature = "node")]
+    pub use folkmoot_fleet::tasks::{Ended, TaskError, TaskFilter, TasksError};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{Claim, Depth, Queue, Renewed, Tasks};
 }
@@ -421,7 +455,9 @@ pub mod tasks {
 /// # Ok(()) }
 /// ```
 pub mod vms {
-    pub use folkmoot_fleet::vms::{Migration, Power, Size, Vm, VmCaller, VmError, VmSpec, VmStop, VmsError};
+    pub use folkmoot_base::vms::{Migration, Size, VmSpec};
+    #[cfg(feature = "node")]
+    pub use folkmoot_fleet::vms::{Power, Vm, VmCaller, VmError, VmStop, VmsError};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{VmRun, Vms};
 }
@@ -440,10 +476,10 @@ pub mod vms {
 /// # Ok(()) }
 /// ```
 pub mod workers {
-    pub use folkmoot_fleet::workers::metrics::{Metric, Ranking, Summary};
-    pub use folkmoot_fleet::workers::{
-        Assignment, Candidate, Needs, Resources, Selector, Status, Withheld, Worker, WorkerError, WorkerSpec,
-    };
+    pub use folkmoot_base::metrics::{Metric, Ranking, Summary};
+    pub use folkmoot_base::workers::{Assignment, Candidate, Resources, Selector, Status, Worker, WorkerSpec};
+    #[cfg(feature = "node")]
+    pub use folkmoot_fleet::workers::{Needs, Withheld, WorkerError};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{WorkerFilter, Workers, WorkersError};
 }
@@ -460,9 +496,9 @@ pub mod workers {
 /// # Ok(()) }
 /// ```
 pub mod capacity {
-    pub use folkmoot_fleet::capacity::{
-        Amounts, Capacity, CapacityError, Escrow, EscrowError, Freed, Placed, Placement, Reclaimed, Released, Right,
-    };
+    pub use folkmoot_base::capacity::{Amounts, Placed, Reclaimed, Released};
+    #[cfg(feature = "node")]
+    pub use folkmoot_fleet::capacity::{Capacity, CapacityError, Escrow, EscrowError, Freed, Placement, Right};
     #[cfg(feature = "node")]
     pub use folkmoot_node::Capacities;
 }
@@ -479,10 +515,12 @@ pub mod capacity {
 /// # Ok(()) }
 /// ```
 pub mod services {
-    pub use folkmoot_fleet::services::{
-        BreakerState, Check, EventKind, Health, Instance, InstanceCheck, InstanceHealth, InstanceSpec, LastCheck,
-        Service, ServiceError, ServiceEvent, ServiceSpec,
+    pub use folkmoot_base::instances::{Instance, InstanceCheck, InstanceHealth, InstanceSpec};
+    pub use folkmoot_base::services::{
+        BreakerState, Check, EventKind, Health, LastCheck, Service, ServiceEvent, ServiceSpec,
     };
+    #[cfg(feature = "node")]
+    pub use folkmoot_fleet::services::ServiceError;
     #[cfg(feature = "node")]
     pub use folkmoot_node::{
         CatalogPart, CheckSettings, CheckTarget, Instances, ListedInstance, MemberHost, NamedCommand, Services,
@@ -501,7 +539,9 @@ pub mod services {
 /// # Ok(()) }
 /// ```
 pub mod agents {
-    pub use folkmoot_fleet::agents::{Agent, AgentChange, AgentError};
+    pub use folkmoot_base::agents::{Agent, AgentChange};
+    #[cfg(feature = "node")]
+    pub use folkmoot_fleet::agents::AgentError;
     #[cfg(feature = "node")]
     pub use folkmoot_node::{Agents, AgentsError};
 }
@@ -523,8 +563,10 @@ pub mod agents {
 /// # Ok(()) }
 /// ```
 pub mod messages {
+    pub use folkmoot_base::messages::Priority;
+    #[cfg(feature = "node")]
     pub use folkmoot_fleet::messages::{
-        Delivery, Dropped, Inbox, Message, MessageError, OutgoingMessage, Page, Position, Priority, Recipient,
+        Delivery, Dropped, Inbox, Message, MessageError, OutgoingMessage, Page, Position, Recipient,
     };
     #[cfg(feature = "node")]
     pub use folkmoot_node::{InboxEvent, Messages, MessagesError, Sent};
@@ -545,7 +587,9 @@ pub mod messages {
 /// # Ok(()) }
 /// ```
 pub mod knowledge {
-    pub use folkmoot_fleet::knowledge::{Class, Finding, Invalid, Item, Options, Why};
+    pub use folkmoot_base::knowledge::{Class, Finding, Why};
+    #[cfg(feature = "node")]
+    pub use folkmoot_fleet::knowledge::{Invalid, Item, Options};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{Added, EmbedError, EmbeddingsEndpoint, EndpointError, Knowledge, KnowledgeError};
 }
@@ -564,9 +608,9 @@ pub mod knowledge {
 /// # Ok(()) }
 /// ```
 pub mod cache {
-    pub use folkmoot_fleet::cache::{
-        CacheError, CacheLimits, CacheStatistics, EntryOptions, FillLease, Hit, Invalidation, Key, Lookup, Stored,
-    };
+    pub use folkmoot_base::cache::{CacheStatistics, Stored};
+    #[cfg(feature = "node")]
+    pub use folkmoot_fleet::cache::{CacheError, CacheLimits, EntryOptions, FillLease, Hit, Invalidation, Key, Lookup};
     #[cfg(feature = "node")]
     pub use folkmoot_node::Cache;
 }

@@ -49,7 +49,7 @@ impl ConflictActions {
             ConflictAction::Settle => {
                 let collection = conflict.document.split('/').next().unwrap_or_default();
                 let (schema, _) = world.hosts[home].replica()?.schemas().of(collection);
-                Edit::overrule(schema, field, None, value.clone())
+                schema.overrule(field, None, value.clone())
             }
             ConflictAction::Reopen => {
                 let values = conflict.siblings.iter().map(|sibling| sibling.value.clone()).collect();

@@ -131,7 +131,7 @@ pub fn model(rng: &mut Rng) -> Option<Json> {
 mod tests {
     use folkmoot_core::conflict::advisor::Advice;
     use folkmoot_core::conflict::advisor::simulated::case;
-    use folkmoot_core::conflict::{ConflictDetector, Policy};
+    use folkmoot_core::conflict::{ConflictDetector, parse_policy};
     use folkmoot_core::document::Schema;
 
     use super::*;
@@ -158,7 +158,7 @@ mod tests {
             let schema = Schema::from_json(&schema(&mut rng).to_string()).unwrap();
             ConflictDetector::check(&schema).unwrap();
             if let Some(policy) = policy(&mut rng) {
-                Policy::parse(&policy.to_string()).unwrap();
+                parse_policy(&policy.to_string()).unwrap();
             }
         }
     }

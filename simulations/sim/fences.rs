@@ -8,6 +8,7 @@ use folkmoot_core::crdt::Value;
 use folkmoot_core::document::plan::{Edit, Write};
 use folkmoot_core::engine::consensus::lock::RequestId;
 use folkmoot_core::engine::consensus::{FieldsChange, FieldsOutcome, QuorumReply, QuorumResult};
+use folkmoot_core::engine::members::fence;
 use folkmoot_core::engine::members::fence::{FIELD, Fence, FenceState};
 use folkmoot_core::engine::write::WriteError;
 use serde_json::json;
@@ -64,7 +65,7 @@ impl Fences {
         let others = (NEVER_FENCED..world.hosts.len()).filter(|host| world.hosts[*host].node != world.hosts[home].node);
         let running: Vec<ReplicaId> = others.filter_map(|host| Some(world.hosts[host].replica()?.id())).collect();
         let replica = *self.rng.pick(&running)?;
-        let (address, at) = (Fence::address(&replica).ok()?, world.hosts[home].replica()?);
+        let (address, at) = (fence::address(&replica).ok()?, world.hosts[home].replica()?);
         if !world.is_visible(home, address.as_str()) {
             let node = Edit::Set { field: "node".into(), value: json!(replica.node.to_string()) };
             transaction.writes.push((address, Write::Upsert(vec![node])));
@@ -110,7 +111,7 @@ impl Fences {
     fn ask_fence(&mut self, world: &mut World, home: usize, known: Option<&Fence>, next: Fence) -> Option<Request> {
         let replica = next.replica.parse().ok()?;
         self.requests += 1;
-        let change = Fence::change(RequestId(self.requests), known, &next);
+        let change = fence::change(RequestId(self.requests), known, &next);
         world.note(home, None, What::Write, || {
             plain(&format!("asks to set the fence of {} to {:?} after op {}", next.replica, next.state, next.seq))
         });
@@ -216,11 +217,11 @@ fn awaits_a_fence(world: &World) -> bool {
 
 fn can_write_down(world: &World, home: usize, replica: &ReplicaId) -> bool {
     let Some(at) = world.hosts[home].replica().filter(|_| world.hosts[home].stays) else { return false };
-    let is_visible = Fence::address(replica).is_ok_and(|address| world.is_visible(home, address.as_str()));
+    let is_visible = fence::address(replica).is_ok_and(|address| world.is_visible(home, address.as_str()));
     is_visible && at.id().node != replica.node && at.fences().check_write(1, at.state()).is_ok()
 }
 
 fn request(host: usize, replica: ReplicaId, change: FieldsChange, next: Option<FenceState>) -> Option<Request> {
-    let name = Fence::address(&replica).ok()?.as_str().to_owned();
+    let name = fence::address(&replica).ok()?.as_str().to_owned();
     Some(Request::Fields { host, name, change, question: Question::Fence(replica, next) })
 }

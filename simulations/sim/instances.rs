@@ -7,7 +7,7 @@ use folkmoot_core::document::{Address, Write};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::host::{either, locked};
 use folkmoot_fleet::services::{
-    Answer, Check, CheckOutcome, INSTANCES, Instance, InstanceCheck, InstanceSpec, OwnInstances, Prober,
+    Answer, Check, CheckOutcome, INSTANCES, Instance, InstanceCheck, InstanceSpec, OwnInstances, Prober, instance,
 };
 
 use super::flows::SimHost;
@@ -95,14 +95,16 @@ impl Instances {
         let service = [WEB, APP, MAIL][self.rng.index(3)];
         let (Some(replica), Some(at)) = (world.hosts[home].replica(), self.find(home, service)) else { return };
         let mock = &mut self.mocks[at];
-        let old = Instance::read(replica, mock.address.as_str());
+        let old = instance::read(replica, mock.address.as_str());
         let removes = old.is_some() && self.rng.happens(0.005);
         if old.is_none() || removes {
             mock.defined_us = world.now_us;
         }
         match removes {
             true => transaction.writes.push((mock.address.clone(), Write::Delete)),
-            false => transaction.writes.extend(mock.instance.clone().register(old.as_ref()).unwrap_or_default()),
+            false => {
+                transaction.writes.extend(instance::register(mock.instance.clone(), old.as_ref()).unwrap_or_default())
+            }
         }
         let at = self.rng.index(self.mocks.len());
         if world.now_us >= self.mocks[at].holds_us {
@@ -136,8 +138,8 @@ impl Instances {
         ] {
             let recover = (service != WEB && self.rng.happens(0.5)).then(|| "restart".to_owned());
             let spec = InstanceSpec { checks: vec![check], failures: FAILURES, recover, ..InstanceSpec::new(80) };
-            let instance = Instance::new(service, &node_name(host), service, spec).expect("the definition is valid");
-            let address = instance.document().expect("the definition is valid");
+            let instance = instance::new(service, &node_name(host), service, spec).expect("the definition is valid");
+            let address = instance::document(&instance).expect("the definition is valid");
             // Some instances never fail.
             let holds_us = if self.rng.happens(0.3) { u64::MAX } else { self.rng.below(STEADY_US.0) };
             self.mocks.push(Mock {
@@ -206,7 +208,7 @@ async fn follow(host: &SimHost, own: &Mutex<OwnInstances>, documents: &[String])
     loop {
         let changes = host.changes();
         for (name, old) in documents.iter().zip(&mut known) {
-            let new = host.look(|replica| Instance::read(replica, name)).map(Arc::new);
+            let new = host.look(|replica| instance::read(replica, name)).map(Arc::new);
             if *old != new {
                 locked(own).replace(old.as_ref(), new.as_ref());
                 *old = new;

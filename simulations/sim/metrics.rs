@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use folkmoot_core::document::{Address, Write};
 use folkmoot_fleet::workers;
 use folkmoot_fleet::workers::metrics::Ranking;
-use folkmoot_fleet::workers::{Assignment, COLLECTION, Needs, Worker, WorkerSpec, metrics};
+use folkmoot_fleet::workers::{Assignment, COLLECTION, Needs, Worker, WorkerSpec, metrics, worker_of};
 
 use super::oracle::metrics::{History, check_spread};
 use super::plain::plain;
@@ -37,7 +37,7 @@ impl Metrics {
         let ranking = Ranking { metric: LOAD.into(), max_age_ms: Some(MAX_AGE_MS), ..Ranking::default() };
         let random = (u128::from(self.rng.bits()) << 64) | u128::from(self.rng.bits());
         let assignment = workers::assign(workers, &BTreeMap::new(), &Needs::default(), usize::MAX);
-        assignment.and_then(|mut it| ranking.rank(&mut it, workers, random).map(|()| it)).unwrap_or_default()
+        assignment.and_then(|mut it| metrics::rank(&ranking, &mut it, workers, random).map(|()| it)).unwrap_or_default()
     }
 
     /// A worker publishes a metric, or a client assigns work.
@@ -52,7 +52,7 @@ impl Metrics {
     fn publish(&mut self, world: &mut World, home: usize, name: &str) -> Option<(Address, Write)> {
         let address = Address::new(COLLECTION, WORKERS[self.rng.index(WORKERS.len())]).ok()?;
         let (view, now_ms) = (world.hosts[home].replica()?.view(address.as_str()), world.now(home).wall_ms);
-        let known = view.as_ref().map(|view| Worker::of(address.id(), &view.fields, true));
+        let known = view.as_ref().map(|view| worker_of(address.id(), &view.fields, true));
         self.published += 1;
         // The lower digits make each value unique.
         let value = (self.rng.below(100) * 1_000_000 + self.published) as f64;
@@ -66,7 +66,7 @@ impl Metrics {
         let (Some(replica), now) = (world.hosts[home].replica(), world.now(home)) else { return };
         let read = |id: &str| {
             let fields = replica.view(&format!("{COLLECTION}/{id}"))?.fields;
-            Some(Worker { metrics: metrics::read(replica, id, &fields, now), ..Worker::of(id, &fields, true) })
+            Some(Worker { metrics: metrics::read(replica, id, &fields, now), ..worker_of(id, &fields, true) })
         };
         let workers: Vec<Worker> = WORKERS.into_iter().filter_map(read).collect();
         let assignment = self.assign(&workers);

@@ -7,7 +7,7 @@ use folkmoot_core::document::plan::Write;
 use folkmoot_core::engine::consensus::Guard;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::tasks::{
-    COLLECTION, Ended, QUEUE_DEFAULT, Queue, Task, TaskSpec, TaskState, Tasks as Workflows, TasksError,
+    COLLECTION, Ended, QUEUE_DEFAULT, Queue, Task, TaskSpec, TaskState, Tasks as Workflows, TasksError, fields_of,
 };
 use serde_json::{Value as Json, json};
 
@@ -71,7 +71,7 @@ impl Tasks {
             backoff_ms: self.rng.between(0, 300),
             ..TaskSpec::default()
         };
-        let made = (Address::parse(&name(self.made)).ok()?, Write::Put(spec.fields(now_ms).ok()?));
+        let made = (Address::parse(&name(self.made)).ok()?, Write::Put(fields_of(&spec, now_ms).ok()?));
         self.made += 1;
         Some(made)
     }

@@ -14,6 +14,7 @@ use folkmoot_core::document::{Address, PlanError, Planner, Schema, Write, builti
 use folkmoot_core::engine::Limits;
 use folkmoot_core::engine::consensus::decision::check_lock;
 use folkmoot_core::engine::consensus::lock::{LEASE_MS_MAX, LEASE_MS_MIN};
+use folkmoot_fleet::capacity::check_amounts;
 
 use super::actor::{Actor, VARIABLES};
 use super::fault::{Fault, FaultKind, check_node};
@@ -241,7 +242,7 @@ impl Scenario {
         each("capacity", &self.capacity, |worker, limits| {
             Address::new(folkmoot_fleet::capacity::COLLECTION, worker).map_err(|error| at("", error))?;
             require(!limits.is_nothing(), "", "a worker needs a limit, such as { cpus = 8 }")?;
-            limits.check().map_err(|error| at("", error))
+            check_amounts(limits).map_err(|error| at("", error))
         })
     }
 

@@ -11,8 +11,8 @@ use folkmoot_core::document::plan::Write;
 use folkmoot_fleet::capacity::{Amounts, Capacities};
 use folkmoot_fleet::deciding::read_decided;
 use folkmoot_fleet::host::either;
-use folkmoot_fleet::leases::LeaseKeeper;
-use folkmoot_fleet::vms::{COLLECTION, Power, Vm, VmSpec, Vms as Workflows};
+use folkmoot_fleet::leases::{HostRenewer, LeaseKeeper};
+use folkmoot_fleet::vms::{COLLECTION, Power, Vm, VmSpec, Vms as Workflows, fields_of};
 use folkmoot_fleet::{Host, capacity};
 use serde_json::Map;
 
@@ -86,7 +86,7 @@ impl Vms {
 
     fn new_vm(&mut self) -> Option<(Address, Write)> {
         let spec = VmSpec { cpus: 1, memory_mb: 64, disks: [("root".to_owned(), 10)].into(), ..VmSpec::default() };
-        let made = (Address::parse(&name(self.made)).ok()?, Write::Put(spec.fields().ok()?));
+        let made = (Address::parse(&name(self.made)).ok()?, Write::Put(fields_of(&spec).ok()?));
         self.made += 1;
         Some(made)
     }
@@ -262,7 +262,7 @@ async fn serve(host: SimHost, vm: usize, lease: Duration, is_awaited: bool) {
     let (vms, worker, place) = (Workflows::on(host.clone()), worker(host.index()), (host.index(), vm));
     if let Ok(run) = vms.run(&id(vm), &worker, lease, Duration::ZERO).await {
         let token = run.grant.token;
-        let mut keeper = LeaseKeeper::of(host.clone(), &run.grant, lease);
+        let mut keeper = LeaseKeeper::of(HostRenewer(host.clone()), &run.grant, lease);
         // The answer can arrive so late that the lease is about to end. Then the host does not start the VM.
         if keeper.check().is_ok() {
             let owner = Owner { token, ends: keeper.ends_at() };

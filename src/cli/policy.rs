@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use clap::{Args, Subcommand};
 use folkmoot_client::{Client, WriteOptions};
 use folkmoot_contract::{Conflict, Page, PolicyChange};
-use folkmoot_core::conflict::Policy;
-use folkmoot_core::conflict::sample::{Missed, Sample};
+use folkmoot_core::conflict::sample::{Missed, Sample, try_policy};
+use folkmoot_core::conflict::{Policy, parse_policy};
 use folkmoot_core::document::Address;
 use folkmoot_core::document::toml::from_toml;
 use folkmoot_terminal::exit::Error;
@@ -137,7 +137,7 @@ fn test(policy: &Path, cases: &Path, output: Output) -> Result<(), Error> {
         from_toml(&input::file(cases)?).map_err(|error| Error::Usage(format!("{}: {error}", cases.display())))?;
     let mut failed = 0_u32;
     for sample in &cases.cases {
-        let tried = policy.try_on(sample);
+        let tried = try_policy(&policy, sample);
         failed += u32::from(!tried.passed);
         output.either(&tried, || {
             let mark = if tried.passed { "ok" } else { "FAILED" };
@@ -162,6 +162,6 @@ fn named(what: &str, value: &Value) -> String {
 }
 
 fn read(path: &Path) -> Result<Policy, Error> {
-    let policy = Policy::parse(&input::file(path)?);
+    let policy = parse_policy(&input::file(path)?);
     policy.map_err(|error| Error::Usage(format!("{}:{}:{}: {}", path.display(), error.line, error.column, error.cause)))
 }

@@ -227,7 +227,7 @@ mod tests {
         };
         assert!(describe(&receipt).starts_with("nothing to write"));
         let dot = "12D3KooWCkZ6LM3TmmLHEvaY1uADyUGMJ1HKwYdNHuuab6a2shEY/ad3de6d238301ccb5ba35cbef9818ad0:1";
-        let written = Receipt { dot: serde_json::from_value(dot.into()).unwrap(), ..receipt.clone() };
+        let written = Receipt { dot: Some(dot.to_owned()), ..receipt.clone() };
         assert_eq!(describe(&written), "saved on this node");
         assert_eq!(describe(&Receipt { durability: Durability::Replicas(3), ..written }), "saved on 3 nodes");
         assert_eq!(describe(&Receipt { version: Some(4), ..receipt }), "decided by a quorum, version 4");

@@ -1,7 +1,7 @@
 //! Paths and queries of requests.
 
+pub use folkmoot_contract::base::address::Address;
 pub use folkmoot_contract::url::{encode, query};
-pub use folkmoot_core::document::Address;
 
 use super::Error;
 

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use folkmoot_contract::base::keeper::{LeaseKeeper, NotRenewed, Renewer};
+use folkmoot_contract::base::lock::{Grant, LockError};
 use folkmoot_contract::boot_clock::{boot_time, sleep_until};
-use folkmoot_fleet::leases::{Grant, LeaseKeeper, LockError, NotRenewed, Renewer};
 use tokio::sync::watch;
 
 use super::failover::DECISION_TIME;

@@ -1,7 +1,7 @@
 //! The messages of a session. docs/fleet/messages.md lists the guarantees.
 
 use folkmoot_contract::{Acknowledgement, InboxItem, NewMessage, Receipt, Sent, Subscribe};
-use futures::{StreamExt, TryStreamExt};
+use futures_util::{StreamExt, TryStreamExt};
 use reqwest::Method;
 use serde_json::{Value, json};
 

@@ -1,16 +1,16 @@
 //! Sends the requests of a session to its nodes, and moves to the next node after a failure.
 
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
-use parking_lot::Mutex;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use reqwest::Method;
 use tokio::sync::watch;
 
 use super::http::is_read;
-use super::retry::{Retry, Seen};
+use super::retry::{Retry, Seen, locked};
 use super::{Answer, Body, Client, SessionError, SessionOptions, Terms};
 
 /// After this time without an answer, the session checks that the node still runs.
@@ -57,7 +57,7 @@ impl Nodes {
     }
 
     pub(super) fn clock(&self) -> Option<String> {
-        self.seen.lock().clock.clone()
+        locked(&self.seen).clock.clone()
     }
 
     pub(super) fn retry(&self) -> Retry {
@@ -108,7 +108,7 @@ impl Nodes {
                     SessionError::Unavailable(cause)
                 }
                 Err(error) if error.is_temporary() => error,
-                result => return result.inspect(|_| self.seen.lock().succeeded(None)),
+                result => return result.inspect(|_| locked(&self.seen).succeeded(None)),
             };
             (node, failures) = (self.leave(node), failures + 1);
             is_any_behind |= error.is_behind();
@@ -116,7 +116,7 @@ impl Nodes {
                 return Err(error);
             }
             if failures > self.clients.len() {
-                if !(is_any_behind && self.seen.lock().forgets_clock(self.options.failover_wait)) {
+                if !(is_any_behind && locked(&self.seen).forgets_clock(self.options.failover_wait)) {
                     return Err(error);
                 }
                 (failures, is_any_behind) = (0, false);
@@ -159,7 +159,7 @@ mod tests {
     use axum::Router;
     use axum::http::{HeaderMap, StatusCode};
     use axum::routing::any;
-    use futures::future::join_all;
+    use futures_util::future::join_all;
 
     use super::*;
     use crate::Priority;
@@ -187,7 +187,7 @@ mod tests {
         for (is_write, lost) in [(false, false), (false, true), (true, false), (true, true)] {
             is_lost.store(lost, Ordering::Relaxed);
             let (nodes, request) = (Arc::new(Nodes::new(clients.clone(), options)), Request::get("/x".to_owned()));
-            nodes.seen.lock().succeeded(Some("new".to_owned()));
+            locked(&nodes.seen).succeeded(Some("new".to_owned()));
             let number: usize = match is_write {
                 true => Writes::start(nodes)
                     .add(Request { method: Method::PUT, ..request }, Priority::Normal)

@@ -1,16 +1,17 @@
 //! The operations of the HTTP API that take and return JSON.
 
+use folkmoot_contract::base::agents::{Agent, AgentChange};
+use folkmoot_contract::base::audit::Patterns;
+use folkmoot_contract::base::cache::CacheStatistics;
+use folkmoot_contract::base::capacity::{Amounts, Placed};
+use folkmoot_contract::base::instances::{Instance, InstanceSpec};
+use folkmoot_contract::base::partitions::Partition;
+use folkmoot_contract::base::policy::Policy;
+use folkmoot_contract::base::services::ServiceSpec;
+use folkmoot_contract::base::tasks::{RetentionChange, Task, TaskSpec};
+use folkmoot_contract::base::vms::{Migration, VmSpec};
+use folkmoot_contract::base::workers::{Assignment, WorkerSpec};
 use folkmoot_contract::{ConflictFilter, *};
-use folkmoot_core::conflict::Policy;
-use folkmoot_core::history::audit::patterns::Patterns;
-use folkmoot_fleet::agents::{Agent, AgentChange};
-use folkmoot_fleet::cache::CacheStatistics;
-use folkmoot_fleet::capacity::{Amounts, Placed};
-use folkmoot_fleet::partitions::Partition;
-use folkmoot_fleet::services::{Instance, InstanceSpec, ServiceSpec};
-use folkmoot_fleet::tasks::{RetentionChange, Task, TaskSpec};
-use folkmoot_fleet::vms::{Migration, VmSpec};
-use folkmoot_fleet::workers::{Assignment, WorkerSpec};
 use reqwest::Method;
 use serde_json::json;
 

@@ -1,8 +1,7 @@
 //! Decides when a session tries again, and how long it waits for nodes that are behind.
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-
-use parking_lot::Mutex;
 
 use super::{SessionError, SessionOptions};
 
@@ -51,7 +50,7 @@ impl Retry {
         if self.failures < self.nodes {
             return Ok(());
         }
-        if self.is_any_behind && seen.lock().forgets_clock(self.options.failover_wait) {
+        if self.is_any_behind && locked(seen).forgets_clock(self.options.failover_wait) {
             *self = Self::new(self.options, self.nodes);
         } else {
             self.pause(&error).await;
@@ -94,4 +93,9 @@ impl Seen {
         *self = Self::default();
         true
     }
+}
+
+/// Ignores poisoning: each change of the value is a single step.
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_contract::{Document, Listing, NearestQuery, Neighbours, Receipt, Search, Subscribe};
-use futures::stream::BoxStream;
+use futures_util::stream::BoxStream;
 use reqwest::Method;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};

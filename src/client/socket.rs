@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_contract::{ClientFrame, Delta, EVENT_BYTES_MAX, Subscribe};
-use futures::stream::{SplitSink, SplitStream};
-use futures::{SinkExt, StreamExt};
+use futures_util::stream::{SplitSink, SplitStream};
+use futures_util::{SinkExt, StreamExt};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::sync::Mutex;

@@ -1,17 +1,16 @@
 //! The subscriptions of a session. Each has its own WebSocket, so a slow reader never delays another subscription.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use folkmoot_contract::{Document, DocumentPut, Event, Subscribe, Synced};
-use futures::StreamExt;
-use futures::stream::BoxStream;
-use parking_lot::Mutex;
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
 use serde_json::Value;
 
 use super::connection::CONNECT_TIMEOUT;
 use super::nodes::Nodes;
 use super::resync::Held;
-use super::retry::{Retry, Seen};
+use super::retry::{Retry, Seen, locked};
 use super::socket::Socket;
 use super::{Error, SessionError};
 
@@ -66,7 +65,7 @@ fn translate(held: &mut Held, frame: Value) -> Result<Vec<Event>, SessionError> 
 
 pub(super) fn events(nodes: Arc<Nodes>, subscribe: Subscribe) -> Subscription<Value> {
     let (node, retry, seen) = (nodes.current(), nodes.retry(), Mutex::<Seen>::default());
-    seen.lock().succeeded(subscribe.clock.clone().or_else(|| nodes.clock()));
+    locked(&seen).succeeded(subscribe.clock.clone().or_else(|| nodes.clock()));
     let mut reader = Reader { nodes: nodes.clone(), subscribe, node, retry, seen, socket: None };
     let events = async_stream::try_stream! {
         loop {
@@ -107,7 +106,7 @@ impl Reader {
     }
 
     async fn next_of_connection(&mut self) -> Result<Value, Error> {
-        let seen = self.seen.get_mut();
+        let seen = self.seen.get_mut().unwrap_or_else(PoisonError::into_inner);
         let socket = match &mut self.socket {
             Some(socket) => socket,
             none => {

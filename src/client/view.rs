@@ -11,7 +11,7 @@ pub fn all_equal(views: &[ClusterView]) -> bool {
 
 /// Asks all nodes at once, so that the answers are from almost the same time.
 pub async fn read_all(clients: &[Client]) -> Result<Vec<ClusterView>, Error> {
-    futures::future::try_join_all(clients.iter().map(Client::cluster_view)).await
+    futures_util::future::try_join_all(clients.iter().map(Client::cluster_view)).await
 }
 
 /// The state of a member, for people. The API says `down`, but a node cannot know if that member still runs.

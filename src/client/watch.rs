@@ -185,7 +185,7 @@ impl Watch {
 #[cfg(test)]
 mod tests {
     use folkmoot_contract::DocumentDeleted;
-    use futures::{SinkExt, StreamExt};
+    use futures_util::{SinkExt, StreamExt};
     use serde_json::json;
     use tokio::net::TcpListener;
 

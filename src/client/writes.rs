@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use super::address::query;
 use super::backlog::{Backlog, WriteResult};
 use super::nodes::{Nodes, Request, SILENCE_MAX};
+use super::retry::locked;
 use super::{Priority, SessionError};
 
 /// A write is never repeated later than this. It may have an idempotency key of the caller, and by default, the nodes
@@ -105,7 +106,7 @@ impl Sender {
             true => SessionError::OutcomeUnknown("the session was closed".to_owned()),
             false => SessionError::Unavailable("the session was closed before it sent this write".to_owned()),
         })??;
-        nodes.seen.lock().succeeded(answer.clock.clone());
+        locked(&nodes.seen).succeeded(answer.clock.clone());
         Ok(answer)
     }
 

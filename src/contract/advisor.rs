@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_core::conflict::advisor::{Case, Contribution, Evaluation, Explanation, TrainedModel};
-use folkmoot_core::crdt::Resolver;
+use folkmoot_base::advisor::Case;
+use folkmoot_base::evaluation::{Contribution, Evaluation, Explanation};
+use folkmoot_base::resolver::Resolver;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -72,23 +73,6 @@ pub struct AdvisorRating {
 impl From<Evaluation> for AdvisorRating {
     fn from(evaluation: Evaluation) -> Self {
         Self { coverage: evaluation.coverage(), accuracy: evaluation.accuracy(), evaluation }
-    }
-}
-
-impl From<&TrainedModel> for AdvisorModel {
-    fn from(trained_model: &TrainedModel) -> Self {
-        let origin = trained_model.model.origin();
-        let shares = |of: &BTreeMap<Resolver, f64>| of.iter().map(|(name, share)| (name.to_string(), *share)).collect();
-        Self {
-            version: trained_model.version,
-            trained_ms: trained_model.trained_ms,
-            by: trained_model.by.clone(),
-            decisions: origin.decisions,
-            learned_from: origin.window,
-            held_out: origin.held_out,
-            strategies: trained_model.model.strategies().iter().map(Resolver::to_string).collect(),
-            habits: trained_model.habits.iter().map(|(field, of)| (field.clone(), shares(of))).collect(),
-        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! `/v1/tasks/{id}/agents`: the agents of a task.
 
-use folkmoot_fleet::agents::Agent;
+use folkmoot_base::agents::Agent;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,6 @@
 //! The alerts of a node, its health score, and its rules.
 
-pub use folkmoot_fleet::alerts::{AlertSeverity, State as AlertState};
+pub use folkmoot_base::alerts::{AlertSeverity, State as AlertState};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

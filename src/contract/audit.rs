@@ -1,9 +1,7 @@
 //! `/v1/audit`: the log of a node's findings and decisions.
 
-use folkmoot_core::engine::audit::Verified;
-use folkmoot_core::history::audit::finding::Span;
-use folkmoot_core::history::audit::mark::Summary;
-use folkmoot_core::history::audit::{Anchor, RecordLine};
+use folkmoot_base::audit::{RecordLine, Summary, Verified};
+use folkmoot_base::finding::Span;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -114,11 +112,4 @@ pub struct AuditImported {
     pub proven: Vec<Span>,
     /// The index of the newest anchored record. It is set only if the imported chain ends before that record.
     pub later: Option<u64>,
-}
-
-impl From<Anchor> for AuditAnchor {
-    fn from(anchor: Anchor) -> Self {
-        let Anchor { node, index, at_ms, .. } = anchor;
-        Self { node: node.to_string(), index, at_ms, anchor: anchor.to_hex() }
-    }
 }

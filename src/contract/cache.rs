@@ -1,6 +1,6 @@
 //! `/v1/cache`: the cached results of tools.
 
-use folkmoot_fleet::cache::{Stored, TAGS_MAX};
+use folkmoot_base::cache::{Stored, TAGS_MAX};
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_fleet::capacity;
-use folkmoot_fleet::capacity::{Amounts, Placed};
-pub use folkmoot_fleet::capacity::{Reclaimed, Released as Release};
+use folkmoot_base::capacity::{Amounts, Placed};
+pub use folkmoot_base::capacity::{Reclaimed, Released as Release};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -29,16 +28,6 @@ pub struct Capacity {
     pub void: Vec<Placed>,
     /// True if this node reaches no quorum, so the limits and rights may be out of date.
     pub stale: bool,
-}
-
-impl From<capacity::Capacity> for Capacity {
-    fn from(capacity: capacity::Capacity) -> Self {
-        let (placements, void) = capacity.placements();
-        let (free, used) = (capacity.escrow.free(), capacity.used());
-        let capacity::Capacity { worker, escrow, stale, .. } = capacity;
-        let rights = escrow.rights.into_iter().map(|(replica, right)| (replica, right.amounts)).collect();
-        Self { worker, limits: escrow.limits, free, used, rights, placements, void, stale }
-    }
 }
 
 /// A page of capacities, sorted by worker name. It lists only workers that have limits.

@@ -1,6 +1,5 @@
 //! `/v1/checkpoints`: copies of the whole state, from which a lost cluster is restored.
 
-use folkmoot_core::engine::checkpoint::Header;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -38,15 +37,6 @@ pub struct CheckpointView {
     pub quorum: bool,
     /// The members that did not answer. The checkpoint may lack their latest writes.
     pub missing: Vec<String>,
-}
-
-impl CheckpointView {
-    /// Describes a file by its header, name and size.
-    pub fn new(header: Header, file: String, bytes: u64) -> Self {
-        let Header { id, parent, node, at_ms: at, documents, changed, missing, .. } = header;
-        let (cluster, quorum) = (header.cluster.to_string(), header.quorum);
-        Self { id, file, bytes, parent, cluster, node, at, documents, changed, quorum, missing, ..Self::default() }
-    }
 }
 
 /// A page of the list of checkpoints.

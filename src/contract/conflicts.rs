@@ -1,12 +1,10 @@
 //! `/v1/conflicts` and `/v1/ledger`: conflicts, decisions on them, and values that were overruled.
 
-use folkmoot_core::conflict;
-pub use folkmoot_core::conflict::case::Lost as Overruled;
-use folkmoot_core::conflict::policy::{Escalate, To};
-use folkmoot_core::conflict::{Class, Status};
-use folkmoot_core::document::address::collection_of;
-use folkmoot_core::document::rule::Severity;
-pub use folkmoot_core::document::settings::Criterion;
+use folkmoot_base::conflict;
+pub use folkmoot_base::conflict::Lost as Overruled;
+use folkmoot_base::conflict::{Class, Severity, Status};
+use folkmoot_base::policy::{Escalate, To};
+pub use folkmoot_base::resolver::Criterion;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -249,18 +247,4 @@ pub struct ConflictFilter {
     pub older_than_ms: Option<u64>,
     /// Selects only conflicts whose id sorts after this id.
     pub after: Option<String>,
-}
-
-impl ConflictFilter {
-    /// True if the conflict passes all conditions except `after`.
-    pub fn takes(&self, conflict: &folkmoot_core::conflict::Conflict, now_ms: u64) -> bool {
-        let age_ms = || conflict.siblings.first().map_or(0, |newest| now_ms.saturating_sub(newest.at));
-        let statements = conflict.others.iter().filter(|_| conflict::dispute::is_dispute(&conflict.document));
-        let mut documents = statements.chain([&conflict.document]);
-        self.status.is_none_or(|status| conflict.status == status)
-            && self.severity.is_none_or(|severity| conflict.severity == severity)
-            && self.collection.as_deref().is_none_or(|collection| documents.any(|it| collection_of(it) == collection))
-            && self.document.as_ref().is_none_or(|name| conflict.document == *name || conflict.others.contains(name))
-            && self.older_than_ms.is_none_or(|ms| age_ms() >= ms)
-    }
 }

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use folkmoot_fleet::knowledge::Finding;
-use folkmoot_fleet::vector::Embedding;
+use folkmoot_base::knowledge::Finding;
+use folkmoot_base::vector::Embedding;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

@@ -45,7 +45,9 @@ mod vms;
 mod watch;
 mod workers;
 
-pub use folkmoot_core::document::view::{Sibling, present};
+#[doc(hidden)]
+pub use folkmoot_base as base;
+pub use folkmoot_base::conflict::{Sibling, present};
 
 pub use self::advisor::*;
 pub use self::agents::*;

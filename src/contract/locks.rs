@@ -2,8 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_core::engine::consensus::LeaseState;
-use folkmoot_core::engine::{Now, Replica, consensus};
+use folkmoot_base::lease::LeaseState;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -66,23 +65,6 @@ pub struct Lock {
     pub expires_in_ms: Option<u64>,
     /// The names of the clients that wait for the lock, in queue order.
     pub waiting: Vec<String>,
-}
-
-impl Lock {
-    /// Converts a lock to its API form, with its lease as this replica knows it.
-    pub fn of(name: &str, lock: &consensus::Lock, replica: &Replica, now: Now) -> Self {
-        let (held, lease) = (lock.held.as_ref(), replica.membership().lease(name, now));
-        let left_ms = replica.ballots().watch().left_ms(name, lock, now.mono_us);
-        Self {
-            name: name.to_owned(),
-            token: lock.token,
-            holder: held.map(|held| held.holder.clone()),
-            lease_ms: held.map(|held| held.lease_ms),
-            lease: held.map(|_| lease),
-            expires_in_ms: left_ms.filter(|_| lease == LeaseState::Held),
-            waiting: lock.waiters.iter().map(|waiter| waiter.holder.clone()).collect(),
-        }
-    }
 }
 
 /// A page of locks that are held, in the order of their names.

@@ -1,6 +1,6 @@
 //! `/v1/messages` and `/v1/inboxes`: messages between workers and agents.
 
-use folkmoot_fleet::messages::{Delivery, OutgoingMessage, Position, Priority, TTL_MS_MAX};
+use folkmoot_base::messages::{Priority, TTL_MS_MAX};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -113,31 +113,6 @@ pub struct Acknowledgement {
 }
 
 impl InboxItem {
-    /// Combines a delivery with the position after it.
-    pub fn new(delivery: Delivery, position: &Position) -> Self {
-        let position = position.to_string();
-        match delivery {
-            Delivery::Message(message) => {
-                let (id, at_ms) = (message.id, message.at_ms);
-                let OutgoingMessage { from, to, priority, body, kind, token, .. } = message.outgoing;
-                Self::Message(InboxMessage {
-                    id,
-                    from,
-                    to: to.to_string(),
-                    priority,
-                    body,
-                    kind,
-                    token,
-                    at_ms,
-                    position,
-                })
-            }
-            Delivery::Dropped(it) => {
-                Self::Dropped(DroppedMessages { to: it.to.to_string(), priority: it.priority, position })
-            }
-        }
-    }
-
     /// The position from which to continue after this item.
     pub fn position(&self) -> &str {
         match self {

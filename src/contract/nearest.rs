@@ -1,6 +1,6 @@
 //! `/v1/nearest/{collection}`: finds the documents whose embeddings are most similar to a vector.
 
-pub use folkmoot_fleet::vector::{DIMENSIONS_MAX, Embedding};
+pub use folkmoot_base::vector::{DIMENSIONS_MAX, Embedding};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -1,6 +1,6 @@
 //! `/v1/partitions`: reports about periods in which members could not reach each other.
 
-use folkmoot_fleet::partitions::Partition;
+use folkmoot_base::partitions::Partition;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -1,10 +1,8 @@
 //! `/v1/policies`: ordered rules that select resolvers.
 
-use folkmoot_core::conflict::Policy;
-use folkmoot_core::conflict::sample::{Sample, Tried};
+use folkmoot_base::policy::Policy;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
 
 use super::Conflict;
 
@@ -26,30 +24,6 @@ pub struct NamedPolicy {
 pub struct Policies {
     /// One entry for each policy.
     pub items: Vec<NamedPolicy>,
-}
-
-/// A request to test a policy on sample conflicts.
-#[derive(Debug, Clone, Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct PolicyTest {
-    /// The policy to test. It is parsed separately, so that an error can point to a position in the policy.
-    #[schemars(with = "Policy")]
-    pub policy: Value,
-    /// The made-up conflicts to try the policy on.
-    #[schemars(with = "Vec<Map<String, Value>>")]
-    pub cases: Vec<Sample>,
-}
-
-/// The results of trying a policy on made-up conflicts.
-#[derive(Debug, Clone, Serialize, JsonSchema)]
-pub struct PolicyTested {
-    /// True if every case met its expectation.
-    pub passed: bool,
-    /// The result of each case, with the fields `passed` and `missed`. `missed` lists the wrong results. In each of
-    /// them, `what` is `value`, `rule` or `resolver`. `expected` is the expected result, and `came` is the actual
-    /// result.
-    #[schemars(with = "Vec<Map<String, Value>>")]
-    pub cases: Vec<Tried>,
 }
 
 /// A conflict that a policy would change. In the field `then`, this policy has the name `previewed`.

@@ -1,6 +1,6 @@
 //! `/v1/replicas`: the incarnations of nodes, and their fences.
 
-use folkmoot_core::engine::members::fence::Fence;
+use folkmoot_base::fence::Fence;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};

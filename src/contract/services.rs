@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_fleet::services::{Instance, Service, ServiceEvent};
+use folkmoot_base::instances::Instance;
+use folkmoot_base::services::{Service, ServiceEvent};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

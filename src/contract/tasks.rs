@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use folkmoot_fleet::tasks::{Retention, Task, TaskState};
+use folkmoot_base::task_state::TaskState;
+use folkmoot_base::tasks::{Retention, Task};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

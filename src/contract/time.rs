@@ -7,7 +7,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use folkmoot_core::clock::HybridTime;
+use folkmoot_base::time::HybridTime;
 use jiff::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -4,9 +4,8 @@ use std::fmt;
 use std::num::NonZeroU32;
 use std::str::FromStr;
 
-use folkmoot_core::document::address::{check_collection, collection_of};
-use folkmoot_core::document::{Address, AddressError};
-use folkmoot_core::history::archive::Selection;
+use folkmoot_base::address::{Address, AddressError, check_collection, collection_of};
+use folkmoot_base::selection::Selection;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

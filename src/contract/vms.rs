@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use folkmoot_core::engine::consensus::LeaseState;
-use folkmoot_fleet::vms;
-use folkmoot_fleet::vms::{Migration, Power, Size};
+use folkmoot_base::lease::LeaseState;
+use folkmoot_base::vms::{Migration, Size};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -197,49 +196,4 @@ pub struct VmSummary {
     pub counts: BTreeMap<VmCondition, u64>,
     /// Up to 5 VMs that are split, expired or unreachable, in this order.
     pub failing: Vec<Vm>,
-}
-
-impl Vm {
-    /// Converts a VM to its API form.
-    pub fn of(vm: vms::Vm, unreachable_hosts: BTreeSet<String>) -> Self {
-        let (split, is_expired) = (vm.is_split(), vm.is_expired());
-        let vms::Vm { id, power, host, migration, size, disks, network, snapshots, hidden_snapshots, .. } = vm;
-        let vms::Vm { restarts, running_on, running_under, supervised_on, keep_stopped, lease, stale, .. } = vm;
-        let power = match power {
-            _ if is_expired => VmState::Expired,
-            Power::Running => VmState::Running,
-            Power::Paused => VmState::Paused,
-            Power::Stopped => VmState::Stopped,
-        };
-        let condition = match power {
-            _ if split => VmCondition::Split,
-            VmState::Expired => VmCondition::Expired,
-            _ if !unreachable_hosts.is_empty() => VmCondition::Unreachable,
-            _ if migration.is_some() => VmCondition::Migrating,
-            VmState::Running => VmCondition::Running,
-            VmState::Paused => VmCondition::Paused,
-            VmState::Stopped => VmCondition::Stopped,
-        };
-        Self {
-            id,
-            power,
-            host,
-            migration,
-            keep_stopped,
-            size,
-            disks,
-            network,
-            snapshots,
-            hidden_snapshots,
-            restarts,
-            running_on,
-            running_under,
-            supervised_on,
-            lease,
-            split,
-            unreachable_hosts,
-            condition,
-            stale,
-        }
-    }
 }

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use folkmoot_fleet::workers;
-use folkmoot_fleet::workers::metrics::{Ranking, Summary};
-use folkmoot_fleet::workers::{Resources, Selector};
+use folkmoot_base::metrics::{Ranking, Summary};
+use folkmoot_base::workers;
+use folkmoot_base::workers::{Resources, Selector};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

@@ -14,11 +14,9 @@
 //!
 //! Their [`messages`](super::messages) are in the mailboxes of the task.
 
-use std::collections::BTreeMap;
-
+pub use folkmoot_base::agents::{Agent, AgentChange, LEFT};
 use folkmoot_core::document::{Address, AddressError, Edit};
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value as Json};
+use serde_json::Value as Json;
 
 use super::name::{self, NAME_MAX, shortened};
 
@@ -30,47 +28,10 @@ pub const AGENTS_MAX: usize = 64;
 pub const VALUE_BYTES_MAX: usize = 4 << 10;
 /// The maximum number of keys in an agent's data.
 pub const DATA_MAX: usize = 64;
-/// The state of an agent that has left. All other states are free text.
-pub const LEFT: &str = "left";
 /// The state of an agent that has not reported a state yet.
 pub const JOINED: &str = "joined";
 
 const MIDDLE: &str = "/agents/";
-
-/// An agent, as read from its document.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Agent {
-    /// The id of the task that the agent works on.
-    pub task: String,
-    /// The name of the agent within its task.
-    pub agent: String,
-    /// The function of the agent in its task, as free text.
-    pub role: Option<String>,
-    /// The state that the agent reported. It is `left` after the agent has left the task.
-    pub state: Option<String>,
-    /// The values that the agent has published, by key.
-    pub data: BTreeMap<String, Json>,
-    /// True if the agent has not left and its heartbeat has not expired. The answering node checks the heartbeat
-    /// against its own clock.
-    pub alive: bool,
-    /// The time of the last heartbeat, by the clock of the node that wrote it.
-    pub heartbeat_ms: Option<u64>,
-}
-
-/// Changes the data of an agent. Fields that you leave out stay unchanged.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct AgentChange {
-    /// The new role. `None` keeps the current one.
-    #[serde(default)]
-    pub role: Option<String>,
-    /// The new state. `None` keeps the current one.
-    #[serde(default)]
-    pub state: Option<String>,
-    /// The keys to change. The value `null` removes a key.
-    #[serde(default)]
-    pub data: BTreeMap<String, Json>,
-}
 
 /// The reason why a change of an agent is refused. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -135,58 +96,35 @@ pub fn task_and_agent(id: &str) -> Option<(&str, &str)> {
     Some((task, agent_of(task, id)?))
 }
 
-impl Agent {
-    /// Reads an agent from its document. `heard` means that its heartbeat has not expired.
-    pub fn of(task: &str, agent: &str, fields: &Map<String, Json>, heard: bool) -> Self {
-        let text = |field: &str| fields.get(field).and_then(Json::as_str).map(str::to_owned);
-        let data = fields.get("agent_data").and_then(Json::as_object).cloned().unwrap_or_default();
-        let state = text("agent_state");
-        Self {
-            task: task.to_owned(),
-            agent: agent.to_owned(),
-            role: text("agent_role"),
-            alive: heard && state.as_deref() != Some(LEFT),
-            state,
-            data: data.into_iter().collect(),
-            heartbeat_ms: fields.get("agent_heartbeat").and_then(Json::as_u64),
-        }
-    }
-
-    /// True if the agent no longer takes part in its task.
-    pub fn has_left(&self) -> bool {
-        self.state.as_deref() == Some(LEFT)
-    }
-
-    /// Returns the edits that apply a change. They also write a heartbeat.
-    pub fn change(&self, change: &AgentChange, now_ms: u64) -> Result<Vec<Edit>, AgentError> {
-        self.is_here()?;
-        let mut edits = vec![beat(now_ms)];
-        edits.extend(words(change)?);
-        let mut keys: Vec<&String> = self.data.keys().collect();
-        for (key, value) in &change.data {
-            check_name("a key of the data", key)?;
-            let (field, known) = ("agent_data".to_owned(), self.data.contains_key(key));
-            match value {
-                Json::Null if !known => {}
-                Json::Null => {
-                    keys.retain(|other| *other != key);
-                    edits.push(Edit::UnsetKey { field, key: key.clone() });
+/// Returns the edits that apply a change. They also write a heartbeat.
+pub fn change(agent: &Agent, change: &AgentChange, now_ms: u64) -> Result<Vec<Edit>, AgentError> {
+    is_here(agent)?;
+    let mut edits = vec![beat(now_ms)];
+    edits.extend(words(change)?);
+    let mut keys: Vec<&String> = agent.data.keys().collect();
+    for (key, value) in &change.data {
+        check_name("a key of the data", key)?;
+        let (field, known) = ("agent_data".to_owned(), agent.data.contains_key(key));
+        match value {
+            Json::Null if !known => {}
+            Json::Null => {
+                keys.retain(|other| *other != key);
+                edits.push(Edit::UnsetKey { field, key: key.clone() });
+            }
+            value => {
+                check_length("a value of the data", value)?;
+                if !known {
+                    keys.push(key);
                 }
-                value => {
-                    check_length("a value of the data", value)?;
-                    if !known {
-                        keys.push(key);
-                    }
-                    edits.push(Edit::SetKey { field, key: key.clone(), value: value.clone() });
-                }
+                edits.push(Edit::SetKey { field, key: key.clone(), value: value.clone() });
             }
         }
-        if keys.len() > DATA_MAX { Err(AgentError::TooMuchData) } else { Ok(edits) }
     }
+    if keys.len() > DATA_MAX { Err(AgentError::TooMuchData) } else { Ok(edits) }
+}
 
-    fn is_here(&self) -> Result<(), AgentError> {
-        if self.has_left() { Err(AgentError::Left(self.agent.clone())) } else { Ok(()) }
-    }
+fn is_here(agent: &Agent) -> Result<(), AgentError> {
+    if agent.has_left() { Err(AgentError::Left(agent.agent.clone())) } else { Ok(()) }
 }
 
 /// Returns the edits with which an agent joins or rejoins a task. `others` is the number of other agents of the task.
@@ -244,7 +182,7 @@ fn check_name(what: &'static str, name: &str) -> Result<(), AgentError> {
 #[cfg(test)]
 mod tests {
     use folkmoot_core::document::builtin;
-    use serde_json::json;
+    use serde_json::{Map, json};
 
     use super::*;
 
@@ -275,10 +213,10 @@ mod tests {
         let left = agent(json!({ "agent_state": LEFT }));
         assert!(!left.alive && agent(json!({ "agent_state": "busy" })).alive);
         let refused = Err(AgentError::Left("ada".into()));
-        assert_eq!(left.change(&AgentChange::default(), 7), refused);
+        assert_eq!(change(&left, &AgentChange::default(), 7), refused);
         assert!(join(Some("tester"), 3, 7).unwrap().contains(&set("agent_state", JOINED)));
         let says = AgentChange { state: Some(LEFT.into()), ..AgentChange::default() };
-        assert_eq!(agent(json!({})).change(&says, 7), Err(AgentError::SaysLeft));
+        assert_eq!(change(&agent(json!({})), &says, 7), Err(AgentError::SaysLeft));
         assert_eq!(join(None, AGENTS_MAX, 7), Err(AgentError::TooManyAgents));
     }
 
@@ -287,7 +225,7 @@ mod tests {
         let ada = agent(json!({ "agent_data": { "old": 1 } }));
         let change = |data: Json| {
             let data = serde_json::from_value(data).unwrap();
-            ada.change(&AgentChange { data, ..AgentChange::default() }, 7)
+            change(&ada, &AgentChange { data, ..AgentChange::default() }, 7)
         };
         let field = || "agent_data".to_owned();
         let edits = change(json!({ "old": null, "new": [1], "no": null })).unwrap();

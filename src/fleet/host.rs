@@ -7,11 +7,11 @@
 use std::fmt::Debug;
 use std::future::{Future, poll_fn};
 use std::ops::{Add, Sub};
-use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+pub use folkmoot_base::keeper::either;
 use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::consensus::lock::RequestId;
 use folkmoot_core::engine::consensus::{QuorumRequest, QuorumResult};
@@ -129,17 +129,6 @@ pub(super) fn fields<H: Host>(host: &H, address: &Address) -> Option<(Map<String
         let stale = if replica.membership().has_quorum() { Vec::new() } else { view.decided };
         Some((view.fields, stale))
     })
-}
-
-/// Waits until one of two futures finishes, and drops the other. Returns the result of `first` as `Ok`, or the result
-/// of `second` as `Err`.
-pub async fn either<A, B>(first: impl Future<Output = A>, second: impl Future<Output = B>) -> Result<A, B> {
-    let (mut first, mut second) = (pin!(first), pin!(second));
-    poll_fn(|context| match first.as_mut().poll(context) {
-        Poll::Ready(done) => Poll::Ready(Ok(done)),
-        Poll::Pending => second.as_mut().poll(context).map(Err),
-    })
-    .await
 }
 
 /// Returns the result of `work`, or `None` if the deadline `at` passes first.

@@ -16,7 +16,6 @@ pub mod host;
 pub mod knowledge;
 pub mod leases;
 pub mod messages;
-pub mod name;
 pub mod partitions;
 pub mod repeats;
 pub mod runs;
@@ -27,4 +26,5 @@ pub mod vms;
 pub mod workers;
 pub mod write;
 
+pub use folkmoot_base::name;
 pub use host::Host;

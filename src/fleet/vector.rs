@@ -6,41 +6,13 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+pub use folkmoot_base::vector::{DIMENSIONS_MAX, Embedding};
 use serde_json::Value;
 
-/// The maximum length of a vector. The largest common models have 4,096 dimensions.
-pub const DIMENSIONS_MAX: usize = 8_192;
 /// The numbers of a query are multiples of 1 / 32,767. A dot product is then below 127 × √8,192 × 32,900 < 2^31.
 const QUERY_STEPS: f64 = i16::MAX as f64;
 /// Covers the rounding errors of floats, which are below 8,192 × 2^-52.
 const SLACK: f64 = 1e-9;
-
-/// An array of numbers, or these numbers as little-endian 32-bit floats in Base64.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "a vector is an array of numbers, or a Base64 string of little-endian 32-bit floats")]
-pub enum Embedding {
-    /// One number for each dimension.
-    Numbers(Vec<f64>),
-    /// Little-endian 32-bit floats in Base64.
-    Packed(String),
-}
-
-impl Embedding {
-    /// The memory that the vector takes, in bytes.
-    pub fn size(&self) -> usize {
-        match self {
-            Self::Numbers(numbers) => size_of_val(numbers.as_slice()),
-            Self::Packed(text) => text.len(),
-        }
-    }
-
-    /// The compact form: 5.3 bytes for each dimension.
-    pub fn pack(vector: &[f32]) -> Self {
-        Self::Packed(STANDARD.encode(vector.iter().flat_map(|number| number.to_le_bytes()).collect::<Vec<u8>>()))
-    }
-}
 
 /// The reason why a value is not an embedding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

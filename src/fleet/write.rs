@@ -1,5 +1,6 @@
 //! The errors of a write.
 
+pub use folkmoot_base::lock::Reserved;
 use folkmoot_core::document::{Address, PlanError, SchemaError, Write};
 use folkmoot_core::engine::write as engine;
 
@@ -49,16 +50,6 @@ impl Broken {
             }
         }
     }
-}
-
-/// A plain request for a document that belongs to a built-in command.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{address} can only be changed by {owner}; nothing was changed")]
-pub struct Reserved {
-    /// The document that the request names.
-    pub address: Address,
-    /// The commands that may change it.
-    pub owner: &'static str,
 }
 
 /// The reason why a write failed. Nothing was written, unless the variant says otherwise.

@@ -8,7 +8,7 @@ use folkmoot_core::conflict::detect::within;
 use folkmoot_core::conflict::detector::InForce;
 use folkmoot_core::conflict::merge::{Rules, Side, merge};
 use folkmoot_core::conflict::variables::Spent;
-use folkmoot_core::conflict::{ConflictDetector, CustomResolvers, Policies, Policy};
+use folkmoot_core::conflict::{ConflictDetector, CustomResolvers, Policies, parse_policy};
 use folkmoot_core::document::{DocumentView, Schema, Sibling};
 use serde_json::{Map, Value as Json, json};
 
@@ -28,7 +28,7 @@ pub fn resolvers(harness: &mut impl Harness) {
         settle(harness, &format!("settle two siblings by {resolver}"), target, &detector, &policies, &values);
     }
     let text = "[[rules]]\nname = 'r'\nwhen = \"size(siblings) > 1 && doc.f != 'x'\"\nresolver = 'min'";
-    if let Ok(policy) = Policy::parse(text) {
+    if let Ok(policy) = parse_policy(text) {
         policies.put("p", policy);
     }
     let detector = detector("[fields.f]\ntype = 'contested'\nresolver = 'max'");

@@ -7,7 +7,7 @@
 //! - An instance returns after `failures` passes in a row at the latest.
 //! - A check that changes nothing writes nothing.
 
-use folkmoot_fleet::services::{Health, Instance};
+use folkmoot_fleet::services::{Health, Instance, instance};
 
 use super::services::{SETTLE_MS, Stability, delivery_ms, settled_group};
 use super::wrong;
@@ -77,7 +77,7 @@ impl Judge {
 
 /// The instance at its own host.
 fn read(world: &World, mock: &Mock) -> Option<Instance> {
-    Instance::read(world.hosts[mock.host].replica()?, mock.address.as_str())
+    instance::read(world.hosts[mock.host].replica()?, mock.address.as_str())
 }
 
 fn describe(world: &World, mock: &Mock) -> String {

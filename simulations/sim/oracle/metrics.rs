@@ -42,14 +42,14 @@ pub fn check_spread(burst: &[Assignment; 80]) -> Verdict {
 
 #[cfg(test)]
 mod tests {
-    use folkmoot_fleet::workers::{Needs, Worker, assign};
+    use folkmoot_fleet::workers::{Needs, assign, worker_of};
 
     use super::*;
 
     #[test]
     fn a_burst_that_goes_to_one_worker_is_found() {
         let fields = serde_json::json!({ "status": "active" });
-        let workers = ["a", "b"].map(|id| Worker::of(id, fields.as_object().unwrap(), true));
+        let workers = ["a", "b"].map(|id| worker_of(id, fields.as_object().unwrap(), true));
         let assignment = assign(&workers, &BTreeMap::new(), &Needs::default(), 2).unwrap();
         let mut burst = std::array::from_fn(|_| assignment.clone());
         assert!(check_spread(&burst).is_err());

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_core::engine::Replica;
-use folkmoot_fleet::services::{BreakerState, EventKind, Health, LastCheck, Service, events};
+use folkmoot_fleet::services::{BreakerState, EventKind, Health, LastCheck, events, precedence, read_service};
 
 use super::{Verdict, wrong};
 use crate::fault::{Fault, FaultKind};
@@ -143,12 +143,12 @@ impl Services {
         group: &[usize],
         mock: &Mock,
     ) -> Result<Option<Probe>, String> {
-        let read = |replica| Service::read(replica, &mock.address, world.now(host)).ok();
+        let read = |replica| read_service(replica, &mock.address, world.now(host)).ok();
         let Some(shown) = world.hosts[host].replica().and_then(read) else { return Ok(None) };
         let (spec, (delivery_ms, is_lossy)) = (&mock.spec, delivery_ms(world));
         let has_owner = group.iter().any(|host| spec.is_owner(&world.hosts[*host].name));
         let may_check = |host: &usize| {
-            mock.blocked_at != Some(*host) && spec.precedence(mock.address.id(), &world.hosts[*host].name).is_some()
+            mock.blocked_at != Some(*host) && precedence(spec, mock.address.id(), &world.hosts[*host].name).is_some()
         };
         let takeover_ms = if has_owner { 0 } else { spec.takeover_ms(world.hosts.len().saturating_sub(2)) };
         let settled_us = self.history.stability.disturbed_us.max(mock.defined_us) + (SETTLE_MS + takeover_ms) * 1_000;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Serialize, Serializer};
+pub use folkmoot_base::conflict::Advised;
 use serde_json::Value as Json;
 
 use super::advisor::case::{FIELD_BYTES_MAX, SIBLINGS_MAX};
@@ -32,21 +32,6 @@ pub struct Contested<'a> {
     pub contested: usize,
     /// The severity of the conflict as a number. Higher is more serious.
     pub score: u32,
-}
-
-/// Advice shown with a conflict. If the conflict waits for a decision, the advice is a suggestion. If the advisor
-/// resolved the conflict, the advice explains the result.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Advised {
-    /// The suggested resolver.
-    pub strategy: Resolver,
-    /// In thousandths.
-    #[serde(serialize_with = "as_share")]
-    pub confidence: u32,
-}
-
-fn as_share<S: Serializer>(thousandths: &u32, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_f64(f64::from(*thousandths) / 1000.0)
 }
 
 /// Asks the active model for advice.

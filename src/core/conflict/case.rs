@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+pub use folkmoot_base::conflict::Lost;
 use serde_json::{Map, Value as Json};
 
 use super::advice::Contested;
@@ -106,22 +106,6 @@ impl Verdict {
             Verdict::Waits(_) | Verdict::Unable(_) => None,
         }
     }
-}
-
-/// A change to a part of a value. The merge has overruled this change.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[schemars(rename = "Overruled")]
-pub struct Lost {
-    /// The path within the value, such as `spec.ports[name=http].port`.
-    pub path: String,
-    /// The value that was kept. `None` if the result has no value at this path.
-    pub kept: Option<Json>,
-    /// The value that was lost. `None` if the change was a removal.
-    pub lost: Option<Json>,
-    /// The siblings that made this change, the newest first.
-    pub dots: Vec<String>,
-    /// The reason why the change lost.
-    pub why: String,
 }
 
 /// The people or nodes that decide a waiting conflict.

@@ -39,4 +39,4 @@ pub use detect::{Class, Conflict, Status};
 pub use detector::ConflictDetector;
 pub use expression::{Expression, ExpressionError};
 pub use policies::Policies;
-pub use policy::Policy;
+pub use policy::{Policy, parse_policy};

@@ -167,6 +167,7 @@ fn is_about(rule: &Rule, collection: &str, field: &str) -> bool {
 mod tests {
     use super::*;
     use crate::conflict::case::{CustomResolvers, ResolverInputs};
+    use crate::conflict::parse_policy;
     use crate::conflict::sample::siblings;
 
     const TEXT: &str = "\
@@ -197,22 +198,22 @@ resolver = \"first_writer\"
     #[test]
     fn the_first_matching_rule_wins_and_an_edit_changes_the_version() {
         let mut policies = Policies::default();
-        policies.put("b", Policy::parse(TEXT).unwrap());
+        policies.put("b", parse_policy(TEXT).unwrap());
         let rule = |field, doc: Json| chosen(&policies, field, &doc).0;
         assert_eq!(rule("power_state", json!({"tier": "serving"})).as_deref(), Some("few"));
         assert_eq!(rule("power_state", json!({"tier": "batch"})).as_deref(), Some("rest"));
         assert_eq!(rule("host", json!({"tier": "serving"})).as_deref(), Some("rest"));
         let version = policies.iter().next().unwrap().1.to_owned();
-        policies.put("b", Policy::parse(&TEXT.replace("few", "some")).unwrap());
+        policies.put("b", parse_policy(&TEXT.replace("few", "some")).unwrap());
         assert_ne!(policies.iter().next().unwrap().1, version);
-        policies.put("a", Policy::parse("[[rules]]\nname = \"all\"\nresolver = \"max\"").unwrap());
+        policies.put("a", parse_policy("[[rules]]\nname = \"all\"\nresolver = \"max\"").unwrap());
         assert_eq!(chosen(&policies, "host", &json!({})).0.unwrap(), "all", "policies are sorted by name");
     }
 
     #[test]
     fn a_failing_condition_does_not_match_and_is_reported() {
         let mut policies = Policies::default();
-        policies.put("p", Policy::parse(TEXT).unwrap());
+        policies.put("p", parse_policy(TEXT).unwrap());
         let (rule, failed) = chosen(&policies, "power_state", &json!({}));
         assert_eq!(rule.unwrap(), "rest");
         assert!(failed[0].starts_with("policy p, rule `few`: "), "{failed:?}");
@@ -221,10 +222,10 @@ resolver = \"first_writer\"
     #[test]
     fn the_last_policies_by_name_are_ignored_above_the_rule_limit() {
         let rule = |n: usize| format!("[[rules]]\nname = \"{n}\"\nfields = [\"f{n}\"]\nresolver = \"max\"\n");
-        let full = Policy::parse(&(0..64).map(rule).collect::<String>()).unwrap();
+        let full = parse_policy(&(0..64).map(rule).collect::<String>()).unwrap();
         let mut policies = Policies::default();
         ["a", "b", "c", "d"].iter().for_each(|name| policies.put(name, full.clone()));
-        policies.put("e", Policy::parse(TEXT).unwrap());
+        policies.put("e", parse_policy(TEXT).unwrap());
         assert_eq!(chosen(&policies, "host", &json!({})).0, None);
         assert_eq!((policies.rules_beside("e"), policies.rules_beside("a")), (ENFORCED_MAX, 194));
         policies.remove("b");

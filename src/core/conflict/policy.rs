@@ -20,18 +20,16 @@
 
 use std::ops::Range;
 
-use serde::{Deserialize, Serialize};
+pub use folkmoot_base::policy::{Escalate, Policy, Rule, To};
 use serde_json::Value as Json;
 
 use super::expression::Expression;
 use super::merge::Rules;
 use super::resolver::{VALUE_SEES, may_wait};
 use crate::crdt::Resolver;
-use crate::crdt::named::named;
 use crate::document::address::check_collection;
 use crate::document::json::is_object;
-use crate::document::schema::{Named, SchemaError, from_json};
-use crate::document::settings::{Criterion, EXPRESSION_BYTES_MAX, Settings};
+use crate::document::schema::{SchemaError, from_json};
 use crate::document::toml::from_toml;
 
 /// The maximum number of rules in a policy. All of them may be evaluated for each conflict.
@@ -41,127 +39,50 @@ pub const RULES_MAX: usize = 64;
 pub(super) const CONDITION_SEES: &[&str] =
     &["collection", "id", "field", "doc", "siblings", "base", "score", "members"];
 
-/// The definition of a policy, with its expressions as text.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Policy {
-    /// A description for people.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub about: String,
-    /// The rules, in the order in which they are tried.
-    #[serde(default)]
-    pub rules: Vec<Rule>,
+/// Parses JSON if the text starts with `{`, otherwise TOML. An error names the line.
+pub fn parse_policy(text: &str) -> Result<Policy, SchemaError> {
+    let json = is_object(text);
+    let parsed: Result<Policy, SchemaError> = if json { from_json(text) } else { from_toml(text) };
+    let policy = parsed.map_err(|error| with_rule_name(text, error))?;
+    check_policy(&policy, text)?;
+    Ok(policy)
 }
 
-/// A rule of a policy. An empty `collections` matches all collections except `disputes`. An empty `fields` matches
-/// all fields.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "RuleText", into = "RuleText")]
-pub struct Rule {
-    /// Identifies the rule in reports.
-    pub name: String,
-    /// The collections to which the rule applies.
-    pub collections: Vec<String>,
-    /// Names of fields, or prefixes followed by `*`.
-    pub fields: Vec<String>,
-    /// A condition in CEL that a conflict must meet.
-    pub when: Option<String>,
-    /// Chooses or merges concurrent values.
-    pub resolver: Resolver,
-    /// The options of the resolver.
-    pub settings: Settings,
-    /// What happens if the conflict stays open.
-    pub escalate: Option<Escalate>,
-}
-
-/// The action to take when a conflict has waited too long.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct Escalate {
-    /// The next step for a conflict that stays open.
-    pub to: To,
-    /// The delay before the action. It starts at the time of the newest sibling.
-    pub after_ms: u64,
-}
-
-impl Escalate {
-    /// True if the escalation ends the wait. It is the only one that changes what readers see.
-    pub fn is_timeout(self) -> bool {
-        self.to == To::Fallback
+fn check_policy(policy: &Policy, text: &str) -> Result<(), SchemaError> {
+    let at = |rule: usize, what: &str, cause: String| {
+        let lines = lines_of(text, rule);
+        let line = line_with(text, &lines, what).unwrap_or(lines.start);
+        SchemaError { line, column: 1, cause }
+    };
+    if policy.rules.is_empty() {
+        let cause =
+            "a policy needs at least one rule. To remove a policy, use `folkmoot conflicts policy rm`".to_owned();
+        return Err(SchemaError { line: 1, column: 1, cause });
     }
-}
-
-named! {
-    /// The next step for a conflict that stays open.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-    #[serde(rename_all = "snake_case")]
-    pub enum To {
-        /// The conflict is reported by a message and to the webhook, and stays as it is.
-        Notify => "notify",
-        /// The conflict waits for voters.
-        Vote => "vote",
-        /// The conflict waits for a person.
-        Manual => "manual",
-        /// The conflict waits for a person. Until this person decides, nobody else may write the field.
-        Freeze => "freeze",
-        /// The wait ends, and the first resolver in the rule's `fallback` that gives a value settles the conflict.
-        Fallback => "fallback",
+    if policy.rules.len() > RULES_MAX {
+        let cause = format!("a policy can have at most {RULES_MAX} rules: this one has {}", policy.rules.len());
+        return Err(at(RULES_MAX, "[[rules]]", cause));
     }
-}
-
-impl To {
-    /// The inverse of [`Self::name`].
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|to| to.name() == name)
-    }
-}
-
-impl Policy {
-    /// Parses JSON if the text starts with `{`, otherwise TOML. An error names the line.
-    pub fn parse(text: &str) -> Result<Self, SchemaError> {
-        let json = is_object(text);
-        let parsed: Result<Policy, SchemaError> = if json { from_json(text) } else { from_toml(text) };
-        let policy = parsed.map_err(|error| with_rule_name(text, error))?;
-        policy.check(text)?;
-        Ok(policy)
-    }
-
-    fn check(&self, text: &str) -> Result<(), SchemaError> {
-        let at = |rule: usize, what: &str, cause: String| {
-            let lines = lines_of(text, rule);
-            let line = line_with(text, &lines, what).unwrap_or(lines.start);
-            SchemaError { line, column: 1, cause }
-        };
-        if self.rules.is_empty() {
-            let cause =
-                "a policy needs at least one rule. To remove a policy, use `folkmoot conflicts policy rm`".to_owned();
-            return Err(SchemaError { line: 1, column: 1, cause });
+    for (n, rule) in policy.rules.iter().enumerate() {
+        let refuse = |what: &str, cause: String| at(n, what, format!("rule `{}`: {cause}", rule.name));
+        if policy.rules[..n].iter().any(|earlier| earlier.name == rule.name) {
+            let cause = "an earlier rule has the same name: choose another one";
+            return Err(refuse("name", cause.to_owned()));
         }
-        if self.rules.len() > RULES_MAX {
-            let cause = format!("a policy can have at most {RULES_MAX} rules: this one has {}", self.rules.len());
-            return Err(at(RULES_MAX, "[[rules]]", cause));
+        check_rule(rule).map_err(|(what, cause)| refuse(&what, cause))?;
+        let when = rule.when.iter().map(|text| (text, CONDITION_SEES));
+        let expr = rule.settings.expr.iter().map(|text| (text, VALUE_SEES));
+        for (expression, sees) in when.chain(expr) {
+            let parsed = Expression::parse_over(expression, sees);
+            let first = expression.lines().next().unwrap_or_default();
+            parsed.map_err(|error| refuse(first, error.to_string()))?;
         }
-        for (n, rule) in self.rules.iter().enumerate() {
-            let refuse = |what: &str, cause: String| at(n, what, format!("rule `{}`: {cause}", rule.name));
-            if self.rules[..n].iter().any(|earlier| earlier.name == rule.name) {
-                let cause = "an earlier rule has the same name: choose another one";
-                return Err(refuse("name", cause.to_owned()));
-            }
-            rule.check().map_err(|(what, cause)| refuse(&what, cause))?;
-            let when = rule.when.iter().map(|text| (text, CONDITION_SEES));
-            let expr = rule.settings.expr.iter().map(|text| (text, VALUE_SEES));
-            for (expression, sees) in when.chain(expr) {
-                let parsed = Expression::parse_over(expression, sees);
-                let first = expression.lines().next().unwrap_or_default();
-                parsed.map_err(|error| refuse(first, error.to_string()))?;
-            }
-            if let Some(merge) = &rule.settings.merge {
-                let parsed = Rules::parse(&merge.to_string());
-                parsed.map_err(|error| refuse("merge", format!("`merge`: {}", error.cause)))?;
-            }
+        if let Some(merge) = &rule.settings.merge {
+            let parsed = Rules::parse(&merge.to_string());
+            parsed.map_err(|error| refuse("merge", format!("`merge`: {}", error.cause)))?;
         }
-        Ok(())
     }
+    Ok(())
 }
 
 /// Adds the name of the faulty rule to an error. Also adds the line of the rule if the parser did not report one.
@@ -198,125 +119,43 @@ fn line_with(text: &str, lines: &Range<usize>, what: &str) -> Option<usize> {
     written.find(|(line, _)| line.contains(what)).map(|(_, number)| number)
 }
 
-impl Rule {
-    /// Finds settings that would have no effect. The error contains a part of the faulty line and the cause.
-    fn check(&self) -> Result<(), (String, String)> {
-        for name in &self.collections {
-            let refuse = |_| {
-                format!(
-                    "`{name}` in `collections` is not a collection name: list each collection, or leave the list empty \
-                     for all"
-                )
-            };
-            check_collection(name).map_err(|error| (format!("\"{name}\""), refuse(error)))?;
-        }
-        for pattern in &self.fields {
-            if let Some((start, _)) = pattern.split_once('*').filter(|(_, rest)| !rest.is_empty()) {
-                let cause = format!(
-                    "`*` must be the last character of the field pattern `{pattern}`: write `{start}*`, or list the \
-                     fields one by one"
-                );
-                return Err((format!("\"{pattern}\""), cause));
-            }
-        }
-        if self.escalate.is_some() && !may_wait(self.resolver, &self.settings) {
-            let chain = std::iter::once(self.resolver).chain(self.settings.fallback.iter().copied());
-            let chain: Vec<_> = chain.map(Resolver::name).collect();
+/// Finds settings that would have no effect. The error contains a part of the faulty line and the cause.
+fn check_rule(rule: &Rule) -> Result<(), (String, String)> {
+    for name in &rule.collections {
+        let refuse = |_| {
+            format!(
+                "`{name}` in `collections` is not a collection name: list each collection, or leave the list empty \
+                 for all"
+            )
+        };
+        check_collection(name).map_err(|error| (format!("\"{name}\""), refuse(error)))?;
+    }
+    for pattern in &rule.fields {
+        if let Some((start, _)) = pattern.split_once('*').filter(|(_, rest)| !rest.is_empty()) {
             let cause = format!(
-                "`escalate` needs a resolver that can wait for a decision, but this rule never waits ({}): remove \
-                 `escalate`, or put `manual` before the first resolver that always decides",
-                chain.join(", then ")
+                "`*` must be the last character of the field pattern `{pattern}`: write `{start}*`, or list the \
+                 fields one by one"
             );
-            return Err(("escalate".to_owned(), cause));
+            return Err((format!("\"{pattern}\""), cause));
         }
-        let decides = |resolver: &Resolver| !matches!(resolver, Resolver::Vote | Resolver::Manual);
-        if self.has_timeout() && !self.settings.fallback.iter().any(decides) {
-            let cause = "`escalate` to `fallback` needs a resolver that decides: add one, as in fallback = \
-                         [\"last_writer\"]";
-            return Err(("escalate".to_owned(), cause.to_owned()));
-        }
-        Ok(())
     }
-
-    /// True if the rule escalates to its fallback. A node of version 0.2 ignores a policy with such a rule.
-    pub fn has_timeout(&self) -> bool {
-        self.escalate.is_some_and(Escalate::is_timeout)
+    if rule.escalate.is_some() && !may_wait(rule.resolver, &rule.settings) {
+        let chain = std::iter::once(rule.resolver).chain(rule.settings.fallback.iter().copied());
+        let chain: Vec<_> = chain.map(Resolver::name).collect();
+        let cause = format!(
+            "`escalate` needs a resolver that can wait for a decision, but this rule never waits ({}): remove \
+             `escalate`, or put `manual` before the first resolver that always decides",
+            chain.join(", then ")
+        );
+        return Err(("escalate".to_owned(), cause));
     }
-}
-
-/// A rule in its written form.
-#[derive(Clone, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RuleText {
-    name: String,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    collections: Vec<String>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    fields: Vec<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    when: Option<String>,
-    resolver: Named<Resolver>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    order: Vec<Json>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    by: Vec<Criterion>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    expr: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    custom: Option<String>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    merge: Option<Json>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    fallback: Vec<Named<Resolver>>,
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    escalate: Option<Escalate>,
-}
-
-impl TryFrom<RuleText> for Rule {
-    type Error = String;
-
-    fn try_from(text: RuleText) -> Result<Self, String> {
-        let RuleText { name, collections, fields, when, resolver, order, by, expr, custom, merge, fallback, escalate } =
-            text;
-        if name.is_empty() || name.len() > 128 || name.chars().any(char::is_control) {
-            return Err("the name of a rule must have 1 to 128 bytes and no control characters".to_owned());
-        }
-        if when.as_ref().is_some_and(|when| when.len() > EXPRESSION_BYTES_MAX) {
-            return Err(format!("`when` can have at most {EXPRESSION_BYTES_MAX} bytes"));
-        }
-        let fallback = fallback.into_iter().map(|resolver| resolver.0).collect();
-        let settings = Settings { order, by, expr, custom, merge, fallback };
-        settings.check(resolver.0)?;
-        Ok(Self { name, collections, fields, when, resolver: resolver.0, settings, escalate })
+    let decides = |resolver: &Resolver| !matches!(resolver, Resolver::Vote | Resolver::Manual);
+    if rule.has_timeout() && !rule.settings.fallback.iter().any(decides) {
+        let cause = "`escalate` to `fallback` needs a resolver that decides: add one, as in fallback = \
+                     [\"last_writer\"]";
+        return Err(("escalate".to_owned(), cause.to_owned()));
     }
-}
-
-impl From<Rule> for RuleText {
-    fn from(rule: Rule) -> Self {
-        let Rule { name, collections, fields, when, resolver, settings, escalate } = rule;
-        let Settings { order, by, expr, custom, merge, fallback } = settings;
-        let fallback = fallback.into_iter().map(Named).collect();
-        let resolver = Named(resolver);
-        Self { name, collections, fields, when, resolver, order, by, expr, custom, merge, fallback, escalate }
-    }
-}
-
-/// This schema is written by hand, because a rule has a different form in JSON than in memory.
-impl schemars::JsonSchema for Policy {
-    fn schema_name() -> std::borrow::Cow<'static, str> {
-        "PolicyDefinition".into()
-    }
-
-    fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
-        let text = schemars::json_schema!({ "type": "string" });
-        schemars::json_schema!({
-            "type": "object",
-            "additionalProperties": false,
-            "properties": { "about": text, "rules": { "type": "array", "items": {
-                "type": "object", "required": ["name", "resolver"], "properties": { "name": text, "resolver": text, "when": text },
-            } } },
-        })
-    }
+    Ok(())
 }
 
 #[cfg(test)]
@@ -342,31 +181,31 @@ resolver = \"first_writer\"
     #[test]
     fn a_rule_can_declare_an_escalation() {
         let text = "[[rules]]\nname = \"p\"\nresolver = \"manual\"\nescalate = { to = \"freeze\", after_ms = 60000 }";
-        let policy = Policy::parse(text).unwrap();
+        let policy = parse_policy(text).unwrap();
         assert_eq!(policy.rules[0].escalate, Some(Escalate { to: To::Freeze, after_ms: 60_000 }));
-        assert_eq!(Policy::parse(&json!(policy).to_string()), Ok(policy));
-        assert!(Policy::parse(&text.replace("freeze", "burn")).unwrap_err().cause.contains("burn"));
+        assert_eq!(parse_policy(&json!(policy).to_string()), Ok(policy));
+        assert!(parse_policy(&text.replace("freeze", "burn")).unwrap_err().cause.contains("burn"));
     }
 
     #[test]
     fn a_timeout_needs_a_fallback_that_decides() {
         let text = "[[rules]]\nname = \"p\"\nresolver = \"vote\"\nescalate = { to = \"fallback\", after_ms = 1 }\n";
         for fallback in ["", "fallback = [\"manual\"]"] {
-            let error = Policy::parse(&format!("{text}{fallback}")).unwrap_err();
+            let error = parse_policy(&format!("{text}{fallback}")).unwrap_err();
             assert!(error.line == 4 && error.cause.contains("a resolver that decides"), "{error}");
         }
-        assert!(Policy::parse(&format!("{text}fallback = [\"max\"]")).is_ok());
+        assert!(parse_policy(&format!("{text}fallback = [\"max\"]")).is_ok());
     }
 
     #[test]
     fn a_star_is_only_allowed_at_the_end_of_a_field_pattern() {
         for pattern in ["power_*state", "*_state", "power_**"] {
-            let error = Policy::parse(&TEXT.replace("power_*", pattern)).unwrap_err();
+            let error = parse_policy(&TEXT.replace("power_*", pattern)).unwrap_err();
             assert_eq!(error.line, 4, "{error}");
             assert!(error.cause.contains("one by one"), "{error}");
         }
-        assert!(Policy::parse(&TEXT.replace("power_*", "*")).is_ok());
-        let error = Policy::parse(&TEXT.replace("\"vms\"", "\"vm*\"")).unwrap_err();
+        assert!(parse_policy(&TEXT.replace("power_*", "*")).is_ok());
+        let error = parse_policy(&TEXT.replace("\"vms\"", "\"vm*\"")).unwrap_err();
         assert_eq!((error.line, error.cause.contains("`vm*`")), (3, true), "{error}");
     }
 
@@ -374,7 +213,7 @@ resolver = \"first_writer\"
     fn escalation_is_refused_for_a_resolver_that_never_waits() {
         let rule = |resolver: &str| {
             let escalate = "escalate = { to = \"manual\", after_ms = 1 }";
-            Policy::parse(&format!("[[rules]]\nname = \"r\"\nresolver = {resolver}\n{escalate}"))
+            parse_policy(&format!("[[rules]]\nname = \"r\"\nresolver = {resolver}\n{escalate}"))
         };
         for settles in ["\"last_writer\"", "\"keep_all\"", "\"discard\"\nfallback = [\"last_writer\", \"manual\"]"] {
             let error = rule(settles).unwrap_err();
@@ -390,7 +229,7 @@ resolver = \"first_writer\"
     #[test]
     fn an_error_names_the_rule_and_its_line() {
         let refused = |text: &str, line: usize, words: &str| {
-            let error = Policy::parse(text).unwrap_err();
+            let error = parse_policy(text).unwrap_err();
             assert_eq!((error.line, error.cause.contains(words)), (line, true), "{error}");
         };
         refused("", 1, "at least one rule");
@@ -412,19 +251,19 @@ resolver = \"first_writer\"
             "{\"rules\": [{\"name\": \"a\", \"resolver\": \"max\"},\n{\"name\": \"b\", \"resolver\": \"priority\"}]}";
         refused(json, 2, "rule `b`: the resolver priority needs `order`");
         let rules = |n: usize| (0..n).map(|n| format!("[[rules]]\nname = \"{n}\"\nresolver = \"max\"\n"));
-        assert!(Policy::parse(&rules(RULES_MAX).collect::<String>()).is_ok());
+        assert!(parse_policy(&rules(RULES_MAX).collect::<String>()).is_ok());
         refused(&rules(66).collect::<String>(), 193, "at most 64 rules: this one has 66");
     }
 
     #[test]
     fn a_policy_round_trips_and_an_error_names_its_line() {
-        let policy = Policy::parse(TEXT).unwrap();
-        assert_eq!(Policy::parse(&json!(policy).to_string()), Ok(policy));
-        let error = Policy::parse(&TEXT.replace("size(siblings) <", "size( <")).unwrap_err();
+        let policy = parse_policy(TEXT).unwrap();
+        assert_eq!(parse_policy(&json!(policy).to_string()), Ok(policy));
+        let error = parse_policy(&TEXT.replace("size(siblings) <", "size( <")).unwrap_err();
         assert_eq!(error.line, 5, "{error}");
-        let error = Policy::parse(&TEXT.replace("\"first_writer\"", "\"dice\"")).unwrap_err();
+        let error = parse_policy(&TEXT.replace("\"first_writer\"", "\"dice\"")).unwrap_err();
         assert!(error.line >= 9 && error.cause.contains("`dice`"), "{error}");
-        assert!(Policy::parse(&TEXT.replace("order = ", "ordre = ")).is_err());
-        assert!(Policy::parse("[[rules]]\nname = \"x\"\nresolver = \"priority\"").is_err());
+        assert!(parse_policy(&TEXT.replace("order = ", "ordre = ")).is_err());
+        assert!(parse_policy("[[rules]]\nname = \"x\"\nresolver = \"priority\"").is_err());
     }
 }

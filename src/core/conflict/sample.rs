@@ -92,57 +92,6 @@ pub(super) fn siblings(values: &[Json], base: Option<&Json>) -> Vec<Sibling> {
     values.iter().enumerate().map(sibling).collect()
 }
 
-impl Policy {
-    /// Tries the policy on an example conflict. No invariants apply.
-    pub fn try_on(&self, sample: &Sample) -> Tried {
-        let siblings = siblings(&sample.siblings[..sample.siblings.len().min(SIBLINGS_MAX)], sample.base.as_ref());
-        let mut fields = sample.fields.clone();
-        fields.insert(sample.field.clone(), sample.siblings.first().cloned().unwrap_or(Json::Null));
-        let custom_resolvers = CustomResolvers::default();
-        if siblings.len() < 2 {
-            return Tried {
-                document: sample.document.clone(),
-                field: sample.field.clone(),
-                cause: Some("a conflict needs at least two siblings".to_owned()),
-                ..Tried::default()
-            };
-        }
-        let case = Case {
-            document: &sample.document,
-            field: &sample.field,
-            siblings: &siblings,
-            fields: &fields,
-            holds: &|_| Ok(()),
-            custom_resolvers: &custom_resolvers,
-            inputs: ResolverInputs::default(),
-        };
-        let mut policies = Policies::default();
-        policies.put("tried", self.clone());
-        let (choice, mut failed) = policies.choose(&case, &[], score(&case, 1, false));
-        let done = choice.map(|choice| (choice.rule.to_owned(), resolve(&case, choice.resolver, choice.prepared)));
-        let (value, cause) = match done.as_ref().map(|(_, resolved)| &resolved.verdict) {
-            Some(Verdict::Settled(value) | Verdict::Merged(value, _)) => (Some(value.clone()), None),
-            Some(Verdict::Unable(cause)) => (None, Some(cause.clone())),
-            Some(Verdict::Waits(_)) => (None, Some("it waits for a decision".to_owned())),
-            None => (None, Some("no rule applies".to_owned())),
-        };
-        failed.extend(done.iter().flat_map(|(_, resolved)| resolved.unable.iter().cloned()));
-        let rule = done.as_ref().map(|(rule, _)| rule.clone());
-        let resolver = done.as_ref().map(|(_, resolved)| resolved.resolver.name());
-        let missed = sample.missed(value.as_ref(), rule.as_deref(), resolver);
-        Tried {
-            document: sample.document.clone(),
-            field: sample.field.clone(),
-            resolver,
-            rule,
-            value,
-            cause: cause.or_else(|| failed.first().cloned()),
-            passed: missed.is_empty(),
-            missed,
-        }
-    }
-}
-
 impl Sample {
     /// The expectations that were not met.
     fn missed(&self, value: Option<&Json>, rule: Option<&str>, resolver: Option<&str>) -> Vec<Missed> {
@@ -162,17 +111,67 @@ impl Sample {
     }
 }
 
+/// Tries the policy on an example conflict. No invariants apply.
+pub fn try_policy(policy: &Policy, sample: &Sample) -> Tried {
+    let siblings = siblings(&sample.siblings[..sample.siblings.len().min(SIBLINGS_MAX)], sample.base.as_ref());
+    let mut fields = sample.fields.clone();
+    fields.insert(sample.field.clone(), sample.siblings.first().cloned().unwrap_or(Json::Null));
+    let custom_resolvers = CustomResolvers::default();
+    if siblings.len() < 2 {
+        return Tried {
+            document: sample.document.clone(),
+            field: sample.field.clone(),
+            cause: Some("a conflict needs at least two siblings".to_owned()),
+            ..Tried::default()
+        };
+    }
+    let case = Case {
+        document: &sample.document,
+        field: &sample.field,
+        siblings: &siblings,
+        fields: &fields,
+        holds: &|_| Ok(()),
+        custom_resolvers: &custom_resolvers,
+        inputs: ResolverInputs::default(),
+    };
+    let mut policies = Policies::default();
+    policies.put("tried", policy.clone());
+    let (choice, mut failed) = policies.choose(&case, &[], score(&case, 1, false));
+    let done = choice.map(|choice| (choice.rule.to_owned(), resolve(&case, choice.resolver, choice.prepared)));
+    let (value, cause) = match done.as_ref().map(|(_, resolved)| &resolved.verdict) {
+        Some(Verdict::Settled(value) | Verdict::Merged(value, _)) => (Some(value.clone()), None),
+        Some(Verdict::Unable(cause)) => (None, Some(cause.clone())),
+        Some(Verdict::Waits(_)) => (None, Some("it waits for a decision".to_owned())),
+        None => (None, Some("no rule applies".to_owned())),
+    };
+    failed.extend(done.iter().flat_map(|(_, resolved)| resolved.unable.iter().cloned()));
+    let rule = done.as_ref().map(|(rule, _)| rule.clone());
+    let resolver = done.as_ref().map(|(_, resolved)| resolved.resolver.name());
+    let missed = sample.missed(value.as_ref(), rule.as_deref(), resolver);
+    Tried {
+        document: sample.document.clone(),
+        field: sample.field.clone(),
+        resolver,
+        rule,
+        value,
+        cause: cause.or_else(|| failed.first().cloned()),
+        passed: missed.is_empty(),
+        missed,
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::conflict::parse_policy;
 
     #[test]
     fn a_failed_sample_reports_the_expected_and_the_actual_results() {
-        let policy = Policy::parse("[[rules]]\nname = \"most\"\nresolver = \"max\"").unwrap();
+        let policy = parse_policy("[[rules]]\nname = \"most\"\nresolver = \"max\"").unwrap();
         let sample = |extra: Json| {
             let mut sample = json!({"document": "vms/1", "field": "cpus", "siblings": [2, 4]});
             sample.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
-            policy.try_on(&serde_json::from_value(sample).unwrap())
+            try_policy(&policy, &serde_json::from_value(sample).unwrap())
         };
         assert!(sample(json!({"expect": 4, "rule": "most", "resolver": "max"})).missed.is_empty());
         let tried = sample(json!({"expect": 2, "rule": "", "resolver": "min"}));

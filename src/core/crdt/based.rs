@@ -20,7 +20,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+pub use folkmoot_base::conflict::NoBase;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::live::Live;
@@ -37,32 +37,6 @@ pub const VALUES_MAX: usize = 4;
 const TIPS_KEPT: usize = 16 << 10;
 const ENTRY_HEADER: usize = 25;
 const VERSION_HEADER: usize = 20;
-
-/// The reason why siblings have no base.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error, schemars::JsonSchema)]
-#[serde(rename_all = "snake_case")]
-#[non_exhaustive]
-pub enum NoBase {
-    /// The values were created independently of each other. With all other reasons, the base is unknown.
-    #[error("there is no base, because the values were created independently")]
-    Independent,
-    /// A value was written without its ancestry.
-    #[error("the base is unknown, because a write did not record it: see `keeps_base` in docs/data/conflicts.md")]
-    NotRecorded,
-    /// The siblings no longer store the base.
-    #[error("the base is unknown, because it is too large, or too many writers have changed the value since")]
-    Forgotten,
-    /// The siblings may have several bases.
-    #[error("the base is unknown, because the writers started from different or merged values")]
-    Ambiguous,
-}
-
-impl NoBase {
-    /// False if it is certain that no base exists.
-    pub fn is_unknown(self) -> bool {
-        self != Self::Independent
-    }
-}
 
 /// The value of an entry, without its ancestry.
 pub fn value(bytes: &[u8]) -> &[u8] {

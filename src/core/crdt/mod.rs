@@ -22,7 +22,6 @@ pub(crate) mod kind;
 mod law_tests;
 pub(crate) mod live;
 pub mod map;
-pub mod named;
 pub(crate) mod quorum;
 pub(crate) mod register;
 pub(crate) mod set;
@@ -31,6 +30,7 @@ pub mod value;
 
 pub use based::NoBase;
 pub use counter::{CountError, Overflow};
+pub use folkmoot_base::named;
 pub use kind::FieldKind;
 pub use live::{Change, Live, State};
 pub use named::UnknownName;

@@ -4,71 +4,11 @@
 
 use std::collections::BTreeSet;
 
-use serde::{Deserialize, Serialize};
+pub use folkmoot_base::resolver::Resolver;
 
 use super::based;
 use super::live::Live;
-use super::named::named;
 use super::value::Value;
-
-named! {
-    /// The rule that resolves the siblings of a contested register at each read.
-    ///
-    /// The first five resolvers need only the siblings, so this module can apply them. The others may also need
-    /// settings, the document or a decision: see `conflict::resolver`. If they find no result, readers see the last
-    /// writer's value.
-    #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
-    #[serde(rename_all = "snake_case")]
-    pub enum Resolver as "resolver" {
-        /// The latest write wins.
-        #[default]
-        LastWriter => "last_writer",
-        /// The earliest write wins.
-        FirstWriter => "first_writer",
-        /// The value is the array of the different values, newest first. A single value is not wrapped in an array.
-        KeepAll => "keep_all",
-        /// The largest value wins.
-        Max => "max",
-        /// The smallest value wins.
-        Min => "min",
-        /// The union of the elements of all siblings.
-        Union => "union",
-        /// Merges objects key by key.
-        DeepMerge => "deep_merge",
-        /// The value that comes first in a declared order.
-        Priority => "priority",
-        /// The sibling that is best by declared criteria.
-        Prioritize => "prioritize",
-        /// Ignores all concurrent writes and keeps the previous value.
-        Discard => "discard",
-        /// Compares each sibling with the previous value, and merges the changes.
-        ThreeWay => "three_way",
-        /// Merges the edits of a text.
-        Text => "text",
-        /// The newest value that satisfies the schema's invariants.
-        Rollback => "rollback",
-        /// The result of a CEL expression.
-        Expr => "expr",
-        /// The result of a function in the program that embeds the node.
-        Custom => "custom",
-        /// A quorum of voters decides.
-        Vote => "vote",
-        /// A model picks the resolver. The model is trained on the decisions of this cluster.
-        Advisor => "advisor",
-        /// A person decides.
-        Manual => "manual",
-        /// Two statements of knowledge become one statement that names both sources.
-        Merge => "merge",
-    }
-}
-
-impl Resolver {
-    /// Returns true if the resolver needs the value that the siblings replaced. With such a resolver, each entry also
-    /// stores its ancestry: see [`based`].
-    pub fn needs_base(self) -> bool {
-        matches!(self, Resolver::Discard | Resolver::ThreeWay | Resolver::Text | Resolver::Rollback)
-    }
-}
 
 /// The entry that a last-writer register shows.
 pub fn latest<'a, 'b>(live: &'b [Live<'a>]) -> Option<&'b Live<'a>> {

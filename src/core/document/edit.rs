@@ -1,5 +1,6 @@
 //! The types that describe a write of a document, and the errors for refused writes.
 
+pub use folkmoot_base::edit::Edit;
 use serde_json::{Map, Value as Json};
 use thiserror::Error;
 
@@ -13,89 +14,6 @@ use crate::crdt::FieldKind;
 use crate::crdt::collaborative::EditError;
 use crate::crdt::counter::CountError;
 use crate::crdt::text::TextEdit;
-
-/// A change of one field.
-#[derive(Clone, Debug, PartialEq)]
-pub enum Edit {
-    /// Sets a field.
-    Set {
-        /// The name of the field.
-        field: String,
-        /// Its new value.
-        value: Json,
-    },
-    /// Removes a field.
-    Unset {
-        /// The name of the field.
-        field: String,
-    },
-    /// Adds `by` to a counter.
-    Incr {
-        /// The name of the field.
-        field: String,
-        /// The amount. A negative one counts down.
-        by: i64,
-    },
-    /// Adds an element to a set.
-    Add {
-        /// The name of the field.
-        field: String,
-        /// The element.
-        value: Json,
-    },
-    /// Removes an element from a set.
-    Remove {
-        /// The name of the field.
-        field: String,
-        /// The element.
-        value: Json,
-    },
-    /// Sets one key of a map.
-    SetKey {
-        /// The name of the field.
-        field: String,
-        /// The key within the map.
-        key: String,
-        /// Its new value.
-        value: Json,
-    },
-    /// Removes one key of a map.
-    UnsetKey {
-        /// The name of the field.
-        field: String,
-        /// The key within the map.
-        key: String,
-    },
-    /// Adds `by` to a counter in a map.
-    IncrKey {
-        /// The name of the field.
-        field: String,
-        /// The key within the map.
-        key: String,
-        /// The amount. A negative one counts down.
-        by: i64,
-    },
-    /// Reopens a conflict by writing these values as siblings of a contested field. The first value is the newest.
-    Siblings {
-        /// The name of the field.
-        field: String,
-        /// The key, if the field is a map.
-        key: Option<String>,
-        /// The competing values.
-        values: Vec<Json>,
-    },
-    /// Deletes `delete` characters of a text at `at`, then inserts a text there.
-    Splice {
-        /// The name of the field.
-        field: String,
-        /// The position in characters, counted from 0.
-        at: usize,
-        /// The number of characters to remove.
-        delete: usize,
-        /// The text to put in their place.
-        insert: String,
-    },
-}
 
 /// A write of one document.
 #[derive(Clone, Debug, PartialEq)]
@@ -288,11 +206,29 @@ impl PlanError {
     }
 }
 
-impl Edit {
+/// Returns true if the edit changes a part of the value and keeps the rest.
+pub(super) fn is_partial(edit: &Edit) -> bool {
+    !matches!(edit, Edit::Set { .. } | Edit::Unset { .. } | Edit::Siblings { key: None, .. })
+}
+
+pub(super) fn is_set(edit: &Edit) -> bool {
+    matches!(edit, Edit::Set { .. })
+}
+
+/// Converts the edit to a [`TextEdit`], if possible.
+pub(super) fn as_step(edit: &Edit) -> Option<TextEdit<'_>> {
+    match edit {
+        Edit::Splice { at, delete, insert, .. } => Some(TextEdit::Splice { at: *at, delete: *delete, insert }),
+        Edit::Set { value: Json::String(text), .. } => Some(TextEdit::Set(text)),
+        _ => None,
+    }
+}
+
+impl Schema {
     /// Returns the edits that force a field, or one key of a map, to `value`. A `max`, `min`, `fww` or `gcounter`
     /// field could keep its old value, so such a field is unset first.
-    pub fn overrule(schema: &Schema, field: String, key: Option<String>, value: Json) -> Vec<Self> {
-        let declared = schema.field(&field);
+    pub fn overrule(&self, field: String, key: Option<String>, value: Json) -> Vec<Edit> {
+        let declared = self.field(&field);
         let kind = declared.and_then(|declared| if key.is_some() { declared.inner } else { Some(declared.kind) });
         let keeps_its_own =
             matches!(kind, Some(FieldKind::Fww | FieldKind::Max | FieldKind::Min | FieldKind::GCounter));
@@ -303,55 +239,5 @@ impl Edit {
             }
         };
         keeps_its_own.then_some(unset).into_iter().chain([set]).collect()
-    }
-
-    /// Returns true if the edit changes a part of the value and keeps the rest.
-    pub(super) fn is_partial(&self) -> bool {
-        !matches!(self, Edit::Set { .. } | Edit::Unset { .. } | Edit::Siblings { key: None, .. })
-    }
-
-    pub(super) fn is_set(&self) -> bool {
-        matches!(self, Edit::Set { .. })
-    }
-
-    /// Converts the edit to a [`TextEdit`], if possible.
-    pub(super) fn as_step(&self) -> Option<TextEdit<'_>> {
-        match self {
-            Edit::Splice { at, delete, insert, .. } => Some(TextEdit::Splice { at: *at, delete: *delete, insert }),
-            Edit::Set { value: Json::String(text), .. } => Some(TextEdit::Set(text)),
-            _ => None,
-        }
-    }
-
-    pub(super) fn with_field(mut self, name: &str) -> Self {
-        match &mut self {
-            Edit::Set { field, .. }
-            | Edit::Unset { field }
-            | Edit::Incr { field, .. }
-            | Edit::Add { field, .. }
-            | Edit::Remove { field, .. }
-            | Edit::SetKey { field, .. }
-            | Edit::UnsetKey { field, .. }
-            | Edit::IncrKey { field, .. }
-            | Edit::Siblings { field, .. }
-            | Edit::Splice { field, .. } => name.clone_into(field),
-        }
-        self
-    }
-
-    /// The name of the field that the edit changes.
-    pub fn field(&self) -> &str {
-        match self {
-            Edit::Set { field, .. }
-            | Edit::Unset { field }
-            | Edit::Incr { field, .. }
-            | Edit::Add { field, .. }
-            | Edit::Remove { field, .. }
-            | Edit::SetKey { field, .. }
-            | Edit::UnsetKey { field, .. }
-            | Edit::IncrKey { field, .. }
-            | Edit::Siblings { field, .. }
-            | Edit::Splice { field, .. } => field,
-        }
     }
 }

@@ -14,7 +14,6 @@
 //!
 //! This layer does not know the node's clock, or which peers are connected.
 
-pub mod address;
 pub(crate) mod anchors;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub mod batch;
@@ -60,6 +59,7 @@ pub mod view;
 pub use address::{Address, AddressError};
 pub use builtin::builtin;
 pub use cell::{CellKey, CellRef, EntryRef};
+pub use folkmoot_base::address;
 pub use packed::Document;
 pub use plan::{Edit, PlanError, PlannedOp, Planner, Write, plan};
 pub use revision::{Patch, PatchError, Revision};

@@ -16,6 +16,7 @@ use super::collections::{self, Property};
 use super::decided::decided_cells;
 use super::draft::Drafts;
 pub use super::edit::{Edit, PlanError, PlannedOp, Write};
+use super::edit::{as_step, is_partial, is_set};
 use super::expiry::MARK_KEY;
 use super::field::{FieldPlan, Intent, Occasion};
 use super::infer::fits;
@@ -269,7 +270,7 @@ impl DocumentPlan<'_> {
     /// A field may still have a value from before its type was declared. A partial edit, such as `incr` or `add`,
     /// needs that value in the declared type. So this function first adds a `set` that converts the value.
     fn with_conversions<'e>(&mut self, document: &Document, edits: &'e [Edit]) -> Result<Cow<'e, [Edit]>, PlanError> {
-        if !edits.iter().any(|edit| edit.is_partial() && self.planner.schema.field(edit.field()).is_some()) {
+        if !edits.iter().any(|edit| is_partial(edit) && self.planner.schema.field(edit.field()).is_some()) {
             return Ok(Cow::Borrowed(edits));
         }
         let mut names = BTreeSet::new();
@@ -289,7 +290,7 @@ impl DocumentPlan<'_> {
     fn converted(&mut self, document: &Document, edit: &Edit) -> Result<Option<Json>, PlanError> {
         let (name, Planner { schema, replica_table, .. }) = (edit.field(), self.planner);
         // A text starts from its older value by itself.
-        let Some(declared) = schema.field(name).filter(|it| edit.is_partial() && it.kind != FieldKind::Text) else {
+        let Some(declared) = schema.field(name).filter(|it| is_partial(edit) && it.kind != FieldKind::Text) else {
             return Ok(None);
         };
         let live = kinds_of(document, name);
@@ -337,7 +338,7 @@ impl DocumentPlan<'_> {
     /// costs no more than a single edit. Returns how many edits the caller can skip.
     fn edit_together(&mut self, document: &Document, name: &str, edits: &[&Edit]) -> Result<usize, PlanError> {
         let is_run = |of: fn(&Edit) -> bool| edits.len() > 1 && edits[..2].iter().all(|edit| of(edit));
-        let (steps, sets) = (is_run(|edit| edit.as_step().is_some()), is_run(Edit::is_set));
+        let (steps, sets) = (is_run(|edit| as_step(edit).is_some()), is_run(is_set));
         if !steps && !sets {
             return Ok(0);
         }
@@ -346,12 +347,12 @@ impl DocumentPlan<'_> {
         let seen = field.cells();
         match field.kind(&seen) {
             Some(FieldKind::Text) if steps => {
-                let steps: Vec<_> = edits.iter().map_while(|edit| edit.as_step()).collect();
+                let steps: Vec<_> = edits.iter().map_while(|edit| as_step(edit)).collect();
                 field.edit_text(&seen, &steps)?;
                 Ok(steps.len())
             }
             // The last `set` determines the value.
-            Some(FieldKind::Json) if sets => Ok(edits.iter().take_while(|edit| edit.is_set()).count() - 1),
+            Some(FieldKind::Json) if sets => Ok(edits.iter().take_while(|edit| is_set(edit)).count() - 1),
             _ => Ok(0),
         }
     }

@@ -23,6 +23,7 @@
 //! selected documents, and `total` adds up the field named in `sum`. An `exclusive` field must have a different value
 //! in every document of the collection.
 
+pub use folkmoot_base::conflict::Severity;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use super::address::check_collection;
@@ -83,33 +84,6 @@ pub enum Class {
     Invariant,
     /// Two documents claim the same exclusive resource.
     Contention,
-}
-
-/// How serious the conflict is.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Severity {
-    /// The lowest level: worth knowing.
-    Info,
-    /// Somebody should look at it.
-    #[default]
-    Warning,
-    /// The highest level: somebody should act now.
-    Critical,
-}
-
-impl Severity {
-    /// All levels, the lowest first.
-    pub const ALL: [Severity; 3] = [Severity::Info, Severity::Warning, Severity::Critical];
-
-    /// The spelling in JSON and on the command line.
-    pub fn name(self) -> &'static str {
-        match self {
-            Severity::Info => "info",
-            Severity::Warning => "warning",
-            Severity::Critical => "critical",
-        }
-    }
 }
 
 impl Rule {

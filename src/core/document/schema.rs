@@ -24,9 +24,8 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::marker::PhantomData;
-use std::str::FromStr;
 
+pub use folkmoot_base::named::Named;
 use serde::Deserialize;
 use serde::de::{self, Deserializer, MapAccess, Visitor};
 use serde_json::{Map, Value as Json, json};
@@ -470,32 +469,6 @@ impl TryFrom<Declaration> for Declared {
         }
         default.as_ref().map_or(Ok(()), |default| field.check_default(default))?;
         Ok(Declared { field, settings, default, renamed_from })
-    }
-}
-
-/// A value that is written as its name.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Named<T>(pub T);
-
-impl<T: fmt::Display> serde::Serialize for Named<T> {
-    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(&self.0)
-    }
-}
-
-impl<'de, T: FromStr<Err: fmt::Display>> Deserialize<'de> for Named<T> {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Name<T>(PhantomData<T>);
-        impl<T: FromStr<Err: fmt::Display>> Visitor<'_> for Name<T> {
-            type Value = Named<T>;
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a name in quotes")
-            }
-            fn visit_str<E: de::Error>(self, name: &str) -> Result<Named<T>, E> {
-                name.parse().map(Named).map_err(E::custom)
-            }
-        }
-        deserializer.deserialize_str(Name(PhantomData))
     }
 }
 

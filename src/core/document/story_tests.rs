@@ -475,7 +475,7 @@ fn one_element_of_a_large_set_is_edited_without_reading_the_set() {
 #[test]
 fn overrule_sets_the_value_even_in_max_and_fww_fields() {
     let mut world = ReplicatedDocument::new(2);
-    let edits = |schema: &Schema, field: &str| Edit::overrule(schema, field.into(), None, json!(3));
+    let edits = |schema: &Schema, field: &str| schema.overrule(field.into(), None, json!(3));
     for field in ["peak", "creator", "phase"] {
         world.put(0, json!({ field: 9 })).unwrap();
         let edits = edits(&world.schema, field);

@@ -2,17 +2,17 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Deserializer, Serialize};
+pub use folkmoot_base::conflict::{Sibling, present};
+use serde::Serialize;
 use serde_json::{Map, Value as Json};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::cell::{CellKey, CellRef, FIELD_BYTES_MAX, is_removed_shares};
 use super::expiry::is_expired;
 use super::packed::Document;
-use super::path;
 use super::reading::{self, Seen, in_use, keys};
-use super::removed_shares;
 use super::schema::{Field, Schema};
+use super::{path, removed_shares};
 use crate::clock::{Dot, ReplicaTable};
 use crate::crdt::assignment::Assignment;
 use crate::crdt::value::integer_to_json;
@@ -43,37 +43,6 @@ pub struct DocumentView {
     /// The time to live of each field that has one, in ms.
     #[serde(skip)]
     pub ttl_ms: BTreeMap<String, u64>,
-}
-
-/// A value of a conflict: it was written concurrently with other values.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Sibling {
-    /// What was written.
-    pub value: Json,
-    /// `<replica>:<seq>`.
-    pub dot: String,
-    /// The replica that wrote it.
-    pub replica: String,
-    /// Milliseconds since the Unix epoch, by the writer's clock.
-    pub at: u64,
-    /// The last value that all siblings descend from. It is the same in each sibling.
-    #[serde(default, deserialize_with = "present", skip_serializing_if = "Option::is_none")]
-    pub base: Option<Json>,
-    /// The reason why `base` is missing. Both are missing if the field keeps no base.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub no_base: Option<NoBase>,
-}
-
-impl Sibling {
-    /// The base of this value and its siblings.
-    pub fn base(&self) -> Result<&Json, NoBase> {
-        self.base.as_ref().ok_or(self.no_base.unwrap_or(NoBase::NotRecorded))
-    }
-}
-
-/// Reads `null` as `Some(Json::Null)`. Only a missing member is `None`.
-pub fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Json>, D::Error> {
-    Json::deserialize(deserializer).map(Some)
 }
 
 impl DocumentView {

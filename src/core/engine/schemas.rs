@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::conflicts::collection_of;
 use crate::conflict::advisor::TrainedModel;
 use crate::conflict::detect::across;
-use crate::conflict::{ConflictDetector, Policies, Policy};
+use crate::conflict::{ConflictDetector, Policies, parse_policy};
 use crate::document::builtin::{builtins, in_force};
 use crate::document::collections::Property;
 use crate::document::{CellKey, DocumentView, Schema};
@@ -203,7 +203,7 @@ impl Schemas {
     }
 
     pub(super) fn set_policy(&mut self, policy: &str, view: Option<DocumentView>) {
-        match definition(view).and_then(|text| Policy::parse(&text).ok()) {
+        match definition(view).and_then(|text| parse_policy(&text).ok()) {
             Some(definition) => self.policies.put(policy, definition),
             None => self.policies.remove(policy),
         }

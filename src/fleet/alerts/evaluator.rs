@@ -6,9 +6,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
 
-use folkmoot_core::crdt::named::named;
+pub use folkmoot_base::alerts::State;
 use folkmoot_core::engine::Now;
-use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
 use super::health::Area;
@@ -21,23 +20,6 @@ pub const SUBJECTS_MAX: usize = 64;
 const MORE: &str = "(more)";
 /// The number of resolved alerts that a node remembers.
 pub const RESOLVED_MAX: usize = 100;
-
-named! {
-    /// The state of an alert.
-    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-    #[derive(schemars::JsonSchema)]
-#[schemars(rename = "AlertState")]
-    #[serde(rename_all = "snake_case")]
-    pub enum State {
-        /// The condition has held for long enough.
-        #[default]
-        Firing => "firing",
-        /// The condition holds, but not yet for long enough.
-        Pending => "pending",
-        /// The alert fired, and its condition has ended.
-        Resolved => "resolved",
-    }
-}
 
 /// Something that is true at the time of a sample.
 #[derive(Clone, Debug, Default, PartialEq)]

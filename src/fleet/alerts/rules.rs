@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+pub use folkmoot_base::alerts::AlertSeverity;
 use folkmoot_core::clock::Millis;
-use folkmoot_core::crdt::named::named;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use super::builtin::{BUILT_INS, BuiltIn};
 use super::health::Area;
@@ -28,22 +28,6 @@ const TEXT_BYTES_MAX: usize = 512;
 /// single sample must not fire the alert.
 const DEVIATION_WINDOW: Millis = Millis(3_600_000);
 const DEVIATION_FOR_SAMPLES: u64 = 6;
-
-named! {
-    /// How urgent an alert is.
-    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-    #[derive(schemars::JsonSchema)]
-    #[serde(rename_all = "snake_case")]
-    pub enum AlertSeverity {
-        /// Nobody needs to act.
-        Info => "info",
-        /// Somebody should look at the problem today.
-        #[default]
-        Warning => "warning",
-        /// Somebody must act now.
-        Critical => "critical",
-    }
-}
 
 /// The settings of one alert, as the user writes them. `docs/cluster/alerts.md` describes the keys.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]

@@ -2,8 +2,8 @@
 
 use std::sync::Mutex;
 
+pub use folkmoot_base::cache::CacheStatistics;
 use folkmoot_core::engine::{Mutant, Now, Replica};
-use serde::{Deserialize, Serialize};
 
 use super::entries::{Entries, Entry};
 use super::fills::Fills;
@@ -19,43 +19,6 @@ impl CacheMemory {
     pub fn new(limits: CacheLimits) -> Self {
         Self(Mutex::new(Memory { limits, ..Memory::default() }))
     }
-}
-
-/// The statistics of the cache of one node. The counters start at 0 when the node starts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct CacheStatistics {
-    /// The number of kept entries.
-    pub entries: usize,
-    /// The most entries that the node keeps.
-    pub entries_max: usize,
-    /// The size of the kept entries.
-    pub bytes: usize,
-    /// The limit of that size.
-    pub bytes_max: usize,
-    /// The number of replicated entries that this node can read. Expired ones count until they are deleted.
-    pub copies: usize,
-    /// The number of values that are being computed.
-    pub filling: usize,
-    /// The lookups that found a value.
-    pub hits: u64,
-    /// The lookups that found none.
-    pub misses: u64,
-    /// The share of hits among all lookups, from 0 to 1. Null before the first lookup.
-    pub hit_rate: Option<f64>,
-    /// The hits that first waited for the computation of another caller.
-    pub hits_after_wait: u64,
-    /// The hits that came from a replicated entry, because the memory had no entry.
-    pub hits_from_copies: u64,
-    /// How often a value was stored.
-    pub stored: u64,
-    /// The values that were not stored, because they were outdated or too large, or their lease was lost.
-    pub refused: u64,
-    /// The entries that were removed to make room.
-    pub evicted: u64,
-    /// The entries that were removed after their time to live.
-    pub expired: u64,
-    /// The entries that an invalidation removed.
-    pub invalidated: u64,
 }
 
 #[derive(Debug, Default)]

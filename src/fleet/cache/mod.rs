@@ -26,6 +26,7 @@ mod tests;
 use std::time::Duration;
 
 pub use copies::is_copy;
+pub use folkmoot_base::cache::TAGS_MAX;
 pub use invalidation::{INVALIDATIONS, Invalidation};
 pub use memory::{CacheMemory, CacheStatistics};
 pub use request::{CacheError, CacheLimits, EntryOptions, FillLease, Hit, Key, Lookup, Stored, check_tool};
@@ -38,8 +39,6 @@ pub const COLLECTION: &str = folkmoot_core::engine::conflicts::CACHE;
 pub const KEY_BYTES_MAX: usize = 1_024;
 /// The maximum length of a value as JSON, in bytes. The default limit of a node has room for 64 such values.
 pub const VALUE_BYTES_MAX: usize = 1 << 20;
-/// The maximum number of tags of one entry. Each hit reads two more documents for each tag.
-pub const TAGS_MAX: usize = 16;
 /// The longest time to live.
 pub const TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
 /// The longest lease for a computation, and the longest wait for the computation of another caller.

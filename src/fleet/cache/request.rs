@@ -5,6 +5,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use folkmoot_base::cache::Stored;
+
 use super::{KEY_BYTES_MAX, TAGS_MAX, TTL_MAX};
 use crate::name::{NameError, check_name, shortened};
 use crate::write::WriteError;
@@ -133,24 +135,6 @@ pub enum Lookup {
     Busy,
     /// The value is missing, and the node has no lease left. The caller must compute the value without storing it.
     Full,
-}
-
-/// The result of storing a value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
-#[schemars(rename = "CacheOutcome")]
-#[serde(rename_all = "snake_case")]
-pub enum Stored {
-    /// The value is on this node only.
-    Local,
-    /// The value is on this node, and spreads to the other nodes.
-    Replicated,
-    /// The value was dropped, because an invalidation arrived during its computation.
-    Invalidated,
-    /// The value was dropped, because a copy from another node arrived during its computation. The cache returns the
-    /// copy.
-    Superseded,
-    /// The value was dropped, because this node does not know the lease anymore.
-    LeaseLost,
 }
 
 /// The reason why a request to the cache is refused.

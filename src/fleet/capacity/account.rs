@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use folkmoot_core::document::Edit;
 use serde_json::json;
 
-use super::{Amounts, Capacity, CapacityError, Escrow, Freed, PLACED, PLACED_MAX, Placement, check_thing};
+use super::{
+    Amounts, Capacity, CapacityError, Escrow, Freed, PLACED, PLACED_MAX, Placement, check_amounts, check_thing,
+};
 
 /// One replica's right to the capacity of a worker, and its use of that right.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -63,7 +65,7 @@ impl Account {
     /// Returns how much the right must grow before the thing can be placed. The result is empty if the thing fits.
     pub fn lacks(&self, thing: &str, amounts: &Amounts) -> Result<Amounts, CapacityError> {
         check_thing(thing)?;
-        amounts.check()?;
+        check_amounts(amounts)?;
         if amounts.is_nothing() {
             return Err(CapacityError::Nothing);
         }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
-use super::{Amounts, CapacityError, RIGHTS_MAX, SETTLED_MAX};
+use super::{Amounts, CapacityError, RIGHTS_MAX, SETTLED_MAX, check_amounts};
 
 /// How a quorum has divided the capacity of a worker among the replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -73,7 +73,7 @@ impl Escrow {
 
     /// A copy with new limits. Fails if more than that is already allotted.
     pub fn set_limits(&self, limits: &Amounts) -> Result<Self, CapacityError> {
-        limits.check()?;
+        check_amounts(limits)?;
         let allotted = self.allotted();
         match allotted.beyond(limits) {
             Some(resource) => Err(CapacityError::TooLow {

@@ -36,7 +36,7 @@ pub(crate) mod reading;
 
 pub use account::Account;
 pub use accounts::Accounts;
-pub use amounts::Amounts;
+pub use amounts::{Amounts, check_amounts};
 pub use escrow::{Escrow, Placement, Right};
 pub use placing::{Capacities, EscrowError, Reclaimed, Released};
 pub use reading::{Capacity, Freed, Placed};

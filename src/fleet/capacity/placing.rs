@@ -3,15 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use folkmoot_base::capacity::{Reclaimed, Released};
 use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::document::decided::published;
 use folkmoot_core::document::{Address, AddressError, Edit};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::hooks::Mutant;
-use serde::{Deserialize, Serialize};
 
 use super::accounts::WorkerAccount;
-use super::{Account, Amounts, COLLECTION, Capacity, CapacityError, ESCROW, Escrow, Placed, check_thing};
+use super::{
+    Account, Amounts, COLLECTION, Capacity, CapacityError, ESCROW, Escrow, Placed, check_amounts, check_thing,
+};
 use crate::deciding::DecideError;
 use crate::host::{Host, locked};
 use crate::workers::{Withheld, admit};
@@ -30,29 +32,6 @@ const IDLE: Duration = Duration::from_secs(60);
 pub struct Capacities<H> {
     /// The real or simulated node that runs the operations.
     pub host: H,
-}
-
-/// The result of a release.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[schemars(rename = "Release")]
-#[serde(rename_all = "lowercase")]
-pub enum Released {
-    /// Nothing with this name was placed on the worker.
-    Nothing,
-    /// The reserved capacity is free again.
-    Freed,
-    /// The reserved capacity becomes free later. First, the node that placed the thing must learn of the release, or a
-    /// quorum must agree.
-    Asked,
-}
-
-/// The result of taking back the right of a dead replica.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Reclaimed {
-    /// The things that the replica had placed. They stay until they are released.
-    pub settled: Vec<String>,
-    /// The amounts that other replicas can now get.
-    pub freed: Amounts,
 }
 
 /// The reason why an operation on capacity failed.
@@ -111,7 +90,7 @@ impl<H: Host> Capacities<H> {
     /// Asks a quorum to set the limits of a worker. The document must exist, and the limits must cover the amounts
     /// already allotted.
     pub async fn limit(&self, worker: &str, limits: &Amounts) -> Result<Escrow, EscrowError> {
-        limits.check()?;
+        check_amounts(limits)?;
         let (_, escrow) = self.decide(worker, |_, escrow| Ok(escrow.set_limits(limits)?)).await?;
         Ok(escrow)
     }

@@ -10,8 +10,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use folkmoot_base::capacity::Placed;
 use folkmoot_core::document::Edit;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Map, Value as Json};
 
 use super::{Amounts, CapacityError, ESCROW, Escrow, FREED, PLACED, Placement};
@@ -25,23 +26,6 @@ pub struct Freed {
     pub n: u64,
     /// The name of what was placed, such as a VM.
     pub thing: String,
-}
-
-/// A thing on a worker.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[schemars(rename = "Placement")]
-pub struct Placed {
-    /// The name of what was placed, such as a VM.
-    pub thing: String,
-    /// How much the thing uses of each resource.
-    pub amounts: Amounts,
-    /// The replica that placed it.
-    pub by: String,
-    /// The number of the placement among those of its replica.
-    #[serde(skip)]
-    pub n: u64,
-    /// True if the replica that placed the thing is gone. In that case, only a quorum can release the thing.
-    pub settled: bool,
 }
 
 /// The capacity of a worker, as read from its document.

@@ -1,43 +1,11 @@
 //! Compares two texts and returns a verdict. It checks for a contradiction first: contradicting claims share most of
 //! their words, and would otherwise count as duplicates.
 
-use std::fmt;
-
-use serde::{Deserialize, Serialize};
+pub use folkmoot_base::knowledge::{Class, Why};
 
 use super::align::Alignment;
 use super::contradiction::contradict;
 use super::text::{Reading, Term};
-
-/// The relation of one item to another.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, schemars::JsonSchema)]
-#[schemars(inline)]
-#[serde(rename_all = "lowercase")]
-pub enum Class {
-    /// The two items cannot both be true.
-    Contradiction,
-    /// The two items say the same thing.
-    Duplicate,
-    /// The two items have a part in common.
-    Overlap,
-}
-
-impl Class {
-    /// The spelling in JSON and on the command line.
-    pub fn name(self) -> &'static str {
-        match self {
-            Class::Contradiction => "contradiction",
-            Class::Duplicate => "duplicate",
-            Class::Overlap => "overlap",
-        }
-    }
-}
-
-impl fmt::Display for Class {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
 
 /// The thresholds and limits of a comparison.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -61,18 +29,6 @@ impl Default for Options {
     fn default() -> Self {
         Self { duplicate: 0.85, overlap: 0.65, cosine: 0.85, window_ms: u64::MAX, candidates: 32 }
     }
-}
-
-/// The reasons for a verdict.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Why {
-    /// Words that both texts contain. They are spelled as in the first text.
-    pub shared: Vec<String>,
-    /// Terms that exclude each other: "`8080` / `9090`".
-    pub opposed: Vec<String>,
-    /// The cosine similarity of the embeddings, if both items have one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub cosine: Option<f64>,
 }
 
 /// The result of comparing two items.

@@ -9,11 +9,11 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
+pub use folkmoot_base::knowledge::Finding;
 use rustc_hash::FxHashMap;
-use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::compare::{Class, Options, Verdict, Why, read_and_compare};
+use super::compare::{Options, Verdict, read_and_compare};
 use super::item::{Invalid, Item};
 use super::text::Reading;
 use crate::vector::{Compressed, Embedding, Probe, Unit};
@@ -39,31 +39,6 @@ const COMPARED_MIN: usize = 4;
 
 /// The maximum number of indexed words for one item. The first words of a text are enough to show its topic.
 const KEYS_MAX: usize = 512;
-
-/// Another item, and its relation to the item that was checked.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-#[schemars(rename = "KnowledgeFinding")]
-pub struct Finding {
-    /// The id of the other item.
-    #[serde(rename = "other")]
-    pub id: String,
-    /// The document that contains the other item.
-    pub document: String,
-    /// The text of the other item.
-    pub content: String,
-    /// The author of the other item.
-    pub source: String,
-    /// The id of the conflict between the two items, if one is listed.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub conflict: Option<String>,
-    /// How the two items are related.
-    pub class: Class,
-    /// How similar the items are. Higher is more similar.
-    pub score: f64,
-    /// The evidence for the class.
-    #[serde(flatten)]
-    pub why: Why,
-}
 
 /// The reason why an item was refused. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
@@ -326,6 +301,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::knowledge::Class;
 
     fn item(id: &str, content: &str) -> Item {
         Item {

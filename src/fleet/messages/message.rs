@@ -1,8 +1,8 @@
 //! The types of a message, and their limits.
 
 use std::fmt;
-use std::str::FromStr;
 
+pub use folkmoot_base::messages::{Priority, TTL_MS_MAX};
 use folkmoot_core::document::AddressError;
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use serde::{Deserialize, Serialize};
@@ -20,60 +20,7 @@ pub const MESSAGES_MAX: usize = 500_000;
 pub const GROUPS_MAX: usize = 16;
 /// The time to live of a message that sets none: 7 days.
 pub const TTL_MS_DEFAULT: u64 = 7 * 86_400_000;
-/// The longest time to live: 30 days.
-pub const TTL_MS_MAX: u64 = 30 * 86_400_000;
-
 const GROUP: &str = "group:";
-
-/// A receiver gets waiting messages of a higher priority first.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
-#[schemars(rename = "MessagePriority")]
-#[serde(rename_all = "lowercase")]
-pub enum Priority {
-    /// Delivered after all others.
-    Low,
-    /// The default.
-    #[default]
-    Normal,
-    /// Delivered before normal messages.
-    High,
-    /// Delivered first.
-    Urgent,
-}
-
-impl Priority {
-    /// All levels, the lowest first.
-    pub const ALL: [Self; 4] = [Self::Low, Self::Normal, Self::High, Self::Urgent];
-
-    /// The spelling in JSON and on the command line.
-    pub fn name(self) -> &'static str {
-        ["low", "normal", "high", "urgent"][self as usize]
-    }
-
-    /// The priority with which an item of knowledge is sent.
-    pub fn of_urgency(urgency: i64) -> Self {
-        match urgency {
-            ..0 => Self::Low,
-            0 => Self::Normal,
-            1 => Self::High,
-            2.. => Self::Urgent,
-        }
-    }
-}
-
-impl fmt::Display for Priority {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.pad(self.name())
-    }
-}
-
-impl FromStr for Priority {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Self::ALL.into_iter().find(|priority| priority.name() == text).ok_or("choose low, normal, high or urgent")
-    }
-}
 
 /// The mailbox of a message. As text, it is `NAME`, `group:NAME` or `all`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

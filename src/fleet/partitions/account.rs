@@ -6,12 +6,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use folkmoot_base::partitions::{Counted, ObservationSummary, Partition};
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::engine::partition::{ConflictRef, Lost, Moved, Observation};
-use serde::{Deserialize, Serialize};
+use folkmoot_core::engine::partition::{ConflictRef, Moved, Observation};
 
-use super::conflict::PartitionConflict;
-use super::sides::{OneWay, Side, WidestSplit};
+use super::sides::WidestSplit;
 
 /// The maximum time gap between two observations of the same partition. Hosts notice a partition up to two seconds
 /// late, and their clocks differ.
@@ -19,91 +18,11 @@ pub const TOLERANCE_MS: u64 = 2_500;
 /// The maximum length of each list of documents, locks or conflicts in a report.
 pub const NAMES_MAX: usize = 256;
 
-/// The report of one partition.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Partition {
-    /// Identifies the report.
-    pub id: String,
-    /// The start of the partition, in ms since the Unix epoch. The time comes from the clocks of the observers.
-    pub from_ms: u64,
-    /// When the partition ended, in milliseconds since the Unix epoch.
-    pub until_ms: u64,
-    /// True if every node that was unreachable has sent its own observation.
-    pub complete: bool,
-    /// The nodes without an observation: they are still cut off, or they restarted meanwhile.
-    pub silent: Vec<String>,
-    /// The sides at the moment when the number of separated node pairs was highest. The largest side comes first.
-    pub sides: Vec<Side>,
-    /// The links that failed in only one direction.
-    pub one_way: Vec<OneWay>,
-    /// Pairs of nodes that lost direct contact, but stayed connected through other nodes of their side.
-    pub apart_within: Vec<[String; 2]>,
-    /// The nodes that had not come back when the observations were written.
-    pub away: Vec<String>,
-    /// Documents that both sides changed.
-    pub diverged: Counted,
-    /// The changed tasks and jobs. Other changed documents also count if a quorum decides some of their fields.
-    pub work: Counted,
-    /// The locks whose holder changed. Each entry has the `name` of the lock and its new `token`.
-    #[schemars(with = "Vec<serde_json::Map<String, serde_json::Value>>")]
-    pub locks: Vec<Moved>,
-    /// The number of conflicts between the sides.
-    pub conflict_count: u64,
-    /// How these conflicts were resolved.
-    pub conflicts: Vec<PartitionConflict>,
-    /// The names of the members, by node id.
-    pub names: BTreeMap<String, String>,
-    /// The observation of each node.
-    pub observations: Vec<ObservationSummary>,
-    /// The conflicts between the sides, up to a limit.
-    #[serde(skip)]
-    pub examples: Vec<ConflictRef>,
-}
-
-/// The number of documents, and a sorted list of their names. The list may be incomplete.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Counted {
-    /// The number of all documents.
-    pub count: u64,
-    /// The names of the first ones.
-    pub names: Vec<String>,
-}
-
-/// The observation of one node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[schemars(rename = "Observation")]
-pub struct ObservationSummary {
-    /// Identifies the observation.
-    pub id: String,
-    /// The node that made it.
-    pub observer: String,
-    /// When the partition began, in milliseconds since the Unix epoch.
-    pub from_ms: u64,
-    /// When the partition ended, in milliseconds since the Unix epoch.
-    pub until_ms: u64,
-    /// The nodes that the observer could not reach. Each entry has `node`, `from_ms` and `until_ms`. It also has
-    /// `restarted` if the node came back as a new process.
-    #[schemars(with = "Vec<serde_json::Map<String, serde_json::Value>>")]
-    pub lost: Vec<Lost>,
-    /// The members that the observer could still reach.
-    pub reached: Vec<String>,
-    /// The members that it could not reach.
-    pub away: Vec<String>,
-    /// True if the observer's side had a majority of the voters.
-    pub quorum: bool,
-    /// The number of documents that the observer's side changed.
-    pub here: u64,
-    /// The number of documents that the other side changed.
-    pub there: u64,
-    /// The number of documents that both sides changed.
-    pub both: u64,
-}
-
 /// Combines pairs of id and observation into reports. The oldest partition comes first.
 pub fn accounts(observations: &[(String, Observation)]) -> Vec<Partition> {
     let mut ordered: Vec<&(String, Observation)> = observations.iter().collect();
     ordered.sort_by(|(a, told), (b, other)| (told.from_ms, a).cmp(&(other.from_ms, b)));
-    grouped(&ordered).iter().map(|group| Partition::of(group)).collect()
+    grouped(&ordered).iter().map(|group| partition_of(group)).collect()
 }
 
 /// Groups observations that are sorted by time.
@@ -150,70 +69,70 @@ impl Groups {
     }
 }
 
-impl Partition {
-    /// Combines one or more observations, sorted by time.
-    fn of(group: &[&(String, Observation)]) -> Self {
-        let told: Vec<ObservationSummary> = group.iter().map(|(id, told)| ObservationSummary::of(id, told)).collect();
-        let all = || group.iter().map(|(_, told)| told);
-        let observers: BTreeSet<&str> = all().map(|told| told.observer.as_str()).collect();
-        let lost: BTreeSet<&str> = all().flat_map(|told| &told.lost).map(|lost| lost.node.as_str()).collect();
-        let named = |node: &&str| !observers.contains(node) && !lost.contains(node);
-        let away: BTreeSet<&str> = all().flat_map(|told| &told.away).map(String::as_str).filter(named).collect();
-        let owned = |nodes: BTreeSet<&str>| nodes.into_iter().map(str::to_owned).collect::<Vec<String>>();
-        let silent = owned(lost.difference(&observers).copied().collect());
-        let WidestSplit { sides, one_way, apart_within } = WidestSplit::of(&told);
-        let examples: BTreeSet<ConflictRef> = all().flat_map(|told| told.examples.iter().cloned()).collect();
-        Self {
-            id: told.first().map(|told| told.id.clone()).unwrap_or_default(),
-            from_ms: all().map(|told| told.from_ms).min().unwrap_or_default(),
-            until_ms: all().map(|told| told.until_ms).max().unwrap_or_default(),
-            complete: silent.is_empty(),
-            silent,
-            sides,
-            one_way,
-            apart_within,
-            away: owned(away),
-            diverged: Counted::of(all().map(|told| (told.both, &told.diverged))),
-            work: Counted::of(all().map(|told| (told.work, &told.work_names))),
-            locks: locks(all()),
-            conflict_count: all().map(|told| told.conflicts).max().unwrap_or_default().max(examples.len() as u64),
-            conflicts: Vec::new(),
-            names: BTreeMap::new(),
-            observations: told,
-            examples: examples.into_iter().take(NAMES_MAX).collect(),
-        }
-    }
-
-    /// True if one of the partition's observations has this id.
-    pub fn is_called(&self, id: &str) -> bool {
-        self.observations.iter().any(|told| told.id == id)
-    }
-
-    /// Adds the names of all members in the report.
-    pub fn tell_names(&mut self, name: impl Fn(&NodeId) -> Option<String>) {
-        let of_sides = self.sides.iter().flat_map(|side| &side.members);
-        let named = of_sides.chain(&self.away).filter_map(|id| Some((id.clone(), name(&id.parse().ok()?)?)));
-        self.names = named.collect();
+/// Combines one or more observations, sorted by time.
+fn partition_of(group: &[&(String, Observation)]) -> Partition {
+    let told: Vec<ObservationSummary> = group.iter().map(|(id, told)| summary_of(id, told)).collect();
+    let all = || group.iter().map(|(_, told)| told);
+    let observers: BTreeSet<&str> = all().map(|told| told.observer.as_str()).collect();
+    let lost: BTreeSet<&str> = all().flat_map(|told| &told.lost).map(|lost| lost.node.as_str()).collect();
+    let named = |node: &&str| !observers.contains(node) && !lost.contains(node);
+    let away: BTreeSet<&str> = all().flat_map(|told| &told.away).map(String::as_str).filter(named).collect();
+    let owned = |nodes: BTreeSet<&str>| nodes.into_iter().map(str::to_owned).collect::<Vec<String>>();
+    let silent = owned(lost.difference(&observers).copied().collect());
+    let WidestSplit { sides, one_way, apart_within } = WidestSplit::of(&told);
+    let examples: BTreeSet<ConflictRef> = all().flat_map(|told| told.examples.iter().cloned()).collect();
+    Partition {
+        id: told.first().map(|told| told.id.clone()).unwrap_or_default(),
+        from_ms: all().map(|told| told.from_ms).min().unwrap_or_default(),
+        until_ms: all().map(|told| told.until_ms).max().unwrap_or_default(),
+        complete: silent.is_empty(),
+        silent,
+        sides,
+        one_way,
+        apart_within,
+        away: owned(away),
+        diverged: counted(all().map(|told| (told.both, &told.diverged))),
+        work: counted(all().map(|told| (told.work, &told.work_names))),
+        locks: locks(all()),
+        conflict_count: all().map(|told| told.conflicts).max().unwrap_or_default().max(examples.len() as u64),
+        conflicts: Vec::new(),
+        names: BTreeMap::new(),
+        observations: told,
+        examples: examples.into_iter().take(NAMES_MAX).collect(),
     }
 }
 
-impl Counted {
-    /// No node sees everything. So use the largest reported count, or the number of names if that is larger.
-    fn of<'a>(told: impl Iterator<Item = (u64, &'a Vec<String>)>) -> Self {
-        let (mut most, mut names) = (0, BTreeSet::new());
-        for (count, some) in told {
-            most = most.max(count);
-            names.extend(some.iter().cloned());
-        }
-        Self { count: most.max(names.len() as u64), names: names.into_iter().take(NAMES_MAX).collect() }
-    }
+/// Adds the names of all members in the report.
+pub fn set_names(partition: &mut Partition, name: impl Fn(&NodeId) -> Option<String>) {
+    let of_sides = partition.sides.iter().flat_map(|side| &side.members);
+    let named = of_sides.chain(&partition.away).filter_map(|id| Some((id.clone(), name(&id.parse().ok()?)?)));
+    partition.names = named.collect();
 }
 
-impl ObservationSummary {
-    fn of(id: &str, told: &Observation) -> Self {
-        let Observation { observer, from_ms, until_ms, lost, reached, away, quorum, here, there, both, .. } =
-            told.clone();
-        Self { id: id.to_owned(), observer, from_ms, until_ms, lost, reached, away, quorum, here, there, both }
+/// No node sees everything. So use the largest reported count, or the number of names if that is larger.
+fn counted<'a>(told: impl Iterator<Item = (u64, &'a Vec<String>)>) -> Counted {
+    let (mut most, mut names) = (0, BTreeSet::new());
+    for (count, some) in told {
+        most = most.max(count);
+        names.extend(some.iter().cloned());
+    }
+    Counted { count: most.max(names.len() as u64), names: names.into_iter().take(NAMES_MAX).collect() }
+}
+
+fn summary_of(id: &str, told: &Observation) -> ObservationSummary {
+    let Observation { observer, from_ms, until_ms, lost, reached, away, quorum, here, there, both, .. } = told.clone();
+    ObservationSummary {
+        id: id.to_owned(),
+        observer,
+        from_ms,
+        until_ms,
+        lost,
+        reached,
+        away,
+        quorum,
+        here,
+        there,
+        both,
     }
 }
 
@@ -229,6 +148,8 @@ fn locks<'a>(told: impl Iterator<Item = &'a Observation>) -> Vec<Moved> {
 
 #[cfg(test)]
 mod tests {
+    use folkmoot_base::partitions::{Lost, OneWay};
+
     use super::*;
 
     fn node(n: u8) -> String {

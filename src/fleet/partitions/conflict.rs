@@ -1,78 +1,46 @@
 //! Describes how a conflict between the sides of a partition was resolved. The node first checks its list of conflicts.
 //! If the conflict is no longer listed, the node reads the conflict's *note*: the document `conflicts/<id>`.
 
+pub use folkmoot_base::partitions::PartitionConflict;
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::conflicts::escalation;
 use folkmoot_core::engine::partition::ConflictRef;
-use serde::{Deserialize, Serialize};
-use serde_json::Value as Json;
 
 /// The maximum size of a value in a report, measured as JSON text. Larger values are left out.
 pub const VALUE_BYTES_MAX: usize = 256;
 /// The status of a conflict that was ended by an ordinary write. Such a conflict is not listed and has no note.
 const WRITTEN: &str = "written_since";
 
-/// A conflict, and its current state.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct PartitionConflict {
-    /// Identifies the conflict.
-    pub id: String,
-    /// The document, as `collection/id`.
-    pub document: String,
-    /// The field, if the conflict is about one.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub field: Option<String>,
-    /// A conflict that is still listed is `settled`, `open`, `no_quorum` or `unresolved`. Afterwards, the status comes
-    /// from the document `conflicts/<id>`: `resolved`, `undone`, `reopened` or `escalated`. If this document does not
-    /// exist, the status is `written_since`.
-    pub status: String,
-    /// The resolver, or the author of the resolution.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub by: Option<String>,
-    /// The policy that chose the resolver, if any.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub policy: Option<String>,
-    /// The value that was chosen, if it is short.
-    #[serde(
-        default,
-        deserialize_with = "folkmoot_core::document::view::present",
-        skip_serializing_if = "Option::is_none"
-    )]
-    pub value: Option<Json>,
+/// Describes the conflict from this node's replicated state.
+pub fn report(reference: &ConflictRef, replica: &Replica) -> PartitionConflict {
+    let ConflictRef { id, document, field } = reference.clone();
+    let mut reported =
+        PartitionConflict { id, document, field, status: WRITTEN.to_owned(), by: None, policy: None, value: None };
+    match replica.conflicts().get(&reference.id) {
+        Some(conflict) => take_listed(&mut reported, conflict),
+        None => take_noted(&mut reported, replica),
+    }
+    reported.value.take_if(|value| value.to_string().len() > VALUE_BYTES_MAX);
+    reported
 }
 
-impl PartitionConflict {
-    /// Describes the conflict from this node's replicated state.
-    pub fn of(reference: &ConflictRef, replica: &Replica) -> Self {
-        let ConflictRef { id, document, field } = reference.clone();
-        let mut reported =
-            Self { id, document, field, status: WRITTEN.to_owned(), by: None, policy: None, value: None };
-        match replica.conflicts().get(&reference.id) {
-            Some(conflict) => reported.take_listed(conflict),
-            None => reported.take_noted(replica),
-        }
-        reported.value.take_if(|value| value.to_string().len() > VALUE_BYTES_MAX);
-        reported
-    }
+fn take_listed(reported: &mut PartitionConflict, conflict: &Conflict) {
+    reported.status = conflict.status.name().to_owned();
+    reported.by = conflict.resolver.map(str::to_owned);
+    reported.policy.clone_from(&conflict.policy);
+    reported.value = conflict.value.clone().filter(|_| !conflict.status.waits());
+}
 
-    fn take_listed(&mut self, conflict: &Conflict) {
-        self.status = conflict.status.name().to_owned();
-        self.by = conflict.resolver.map(str::to_owned);
-        self.policy.clone_from(&conflict.policy);
-        self.value = conflict.value.clone().filter(|_| !conflict.status.waits());
-    }
-
-    fn take_noted(&mut self, replica: &Replica) {
-        let Some(note) = replica.view(&format!("{}/{}", escalation::COLLECTION, self.id)) else { return };
-        let text = |key: &str| note.fields.get(key)?.as_str().map(str::to_owned);
-        self.status = text("status").unwrap_or_else(|| WRITTEN.to_owned());
-        // If a conflict was reopened or undone, its note names two people. Show the person who acted last. This name is
-        // in `reopened_by` or `undone_by`.
-        self.by = text(&format!("{}_by", self.status)).or_else(|| text("by"));
-        self.policy = text("policy");
-        self.value = note.fields.get("value").filter(|_| self.status != "reopened").cloned();
-    }
+fn take_noted(reported: &mut PartitionConflict, replica: &Replica) {
+    let Some(note) = replica.view(&format!("{}/{}", escalation::COLLECTION, reported.id)) else { return };
+    let text = |key: &str| note.fields.get(key)?.as_str().map(str::to_owned);
+    reported.status = text("status").unwrap_or_else(|| WRITTEN.to_owned());
+    // If a conflict was reopened or undone, its note names two people. Show the person who acted last. This name is
+    // in `reopened_by` or `undone_by`.
+    reported.by = text(&format!("{}_by", reported.status)).or_else(|| text("by"));
+    reported.policy = text("policy");
+    reported.value = note.fields.get("value").filter(|_| reported.status != "reopened").cloned();
 }
 
 #[cfg(test)]
@@ -90,7 +58,7 @@ mod tests {
         world.put(0, "conflicts/c2", note("reopened"));
         let told = ["c1", "c2"].map(|id| {
             let reference = ConflictRef { id: id.to_owned(), document: "vms/7".to_owned(), field: None };
-            let reported = PartitionConflict::of(&reference, world.replica(0));
+            let reported = report(&reference, world.replica(0));
             (reported.by.unwrap_or_default(), reported.value)
         });
         assert_eq!(told, [("ada".to_owned(), Some(json!("ash"))), ("bob".to_owned(), None)]);

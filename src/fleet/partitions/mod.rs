@@ -28,9 +28,8 @@ pub use sides::{OneWay, Side};
 pub fn partitions(replica: &Replica) -> Vec<Partition> {
     let mut partitions = accounts(&replica.documents().observations());
     for partition in &mut partitions {
-        partition.tell_names(|node| Some(replica.members().get(node)?.name.clone()));
-        partition.conflicts =
-            partition.examples.iter().map(|example| PartitionConflict::of(example, replica)).collect();
+        account::set_names(partition, |node| Some(replica.members().get(node)?.name.clone()));
+        partition.conflicts = partition.examples.iter().map(|example| conflict::report(example, replica)).collect();
     }
     partitions
 }

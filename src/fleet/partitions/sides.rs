@@ -8,33 +8,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
+pub use folkmoot_base::partitions::{OneWay, Side};
 
 use super::account::ObservationSummary;
 
 /// This margin is added at both ends of each loss. Hosts have different clocks, and they notice a partition at
 /// different times.
 const BLUR_MS: u64 = 1_000;
-
-/// Nodes that could reach each other during a partition.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Side {
-    /// The sorted ids of the nodes on this side.
-    pub members: Vec<String>,
-    /// True if a member reports that it reached a quorum. Null if no member has reported.
-    pub quorum: Option<bool>,
-    /// The number of documents that this side changed during the partition. Only reported changes are counted.
-    pub changed: u64,
-}
-
-/// A node that could not reach another, although the other could reach it.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct OneWay {
-    /// The node that lost contact.
-    pub node: String,
-    /// The node that it lost.
-    pub could_not_reach: String,
-}
 
 /// The partition at its widest moment.
 #[derive(Debug, Default)]

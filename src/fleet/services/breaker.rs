@@ -8,26 +8,10 @@
 //! The checks continue at every interval while the breaker is open, so the health of a service is always current. The
 //! breaker counts its backoff in checks. So it needs no clock, and another node can continue the count.
 
-use folkmoot_core::crdt::named::named;
+pub use folkmoot_base::services::BreakerState;
 use serde::{Deserialize, Serialize};
 
 use super::spec::{FAILURES, INTERVAL_MS, ServiceError, ServiceSpec, check_range};
-
-named! {
-    /// The state of a circuit breaker.
-    #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-    #[derive(schemars::JsonSchema)]
-    #[serde(rename_all = "snake_case")]
-    pub enum BreakerState {
-        /// Clients may use the service.
-        #[default]
-        Closed => "closed",
-        /// The service failed too often. Clients should not use it.
-        Open => "open",
-        /// The backoff has ended. The next check closes the breaker, or opens it again.
-        HalfOpen => "half_open",
-    }
-}
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Breaker {

@@ -15,7 +15,6 @@
 //! | file | content |
 //! |---|---|
 //! | `spec` | the definition of a service, and the order of its standbys |
-//! | `answer` | the result of one check |
 //! | `breaker` | the circuit breaker |
 //! | `watcher` | decides when one node checks one service, and which failures count |
 //! | `monitor` | the workflow that checks the services of a node |
@@ -24,10 +23,9 @@
 //! | `instance` | a service that runs on members: each member checks its own instances, and nobody takes over |
 //! | `own_instances` | the workflow that checks the instances of a node |
 
-mod answer;
 mod breaker;
 mod events;
-mod instance;
+pub mod instance;
 mod jobs;
 mod monitor;
 mod own_instances;
@@ -38,12 +36,14 @@ mod status;
 mod tests;
 mod watcher;
 
-pub use answer::{Answer, CheckOutcome};
 pub use breaker::BreakerState;
 pub use events::{EVENTS_MAX, EventKind, ServiceEvent, events};
+pub use folkmoot_base::check_answer::{Answer, CheckOutcome};
 pub use instance::{INSTANCES, INSTANCES_MAX, Instance, InstanceCheck, InstanceHealth, InstanceSpec};
 pub use monitor::monitor;
 pub use own_instances::{OwnInstance, OwnInstances};
 pub use scheduler::{CHECKS_AT_ONCE_MAX, Prober};
-pub use spec::{Check, ServiceError, ServiceSpec, TIMEOUT_MS_MAX, split_host};
-pub use status::{COLLECTION, Health, LastCheck, SERVICES_MAX, SPEC, Service, address, define, is_service, names};
+pub use spec::{Check, ServiceError, ServiceSpec, TIMEOUT_MS_MAX, precedence, split_host};
+pub use status::{
+    COLLECTION, Health, LastCheck, SERVICES_MAX, SPEC, Service, address, define, is_service, names, read_service,
+};

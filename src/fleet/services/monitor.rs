@@ -9,6 +9,7 @@ use folkmoot_core::document::Address;
 use super::events::{EventKind, ServiceEvent, append};
 use super::jobs::yield_now;
 use super::scheduler::{Attempt, Done, Prober, Scheduler, Timing};
+use super::spec::subject_of;
 use super::status::{COLLECTION, Record, Report, is_service, names};
 use super::watcher::Watcher;
 use crate::host::{FellBehind, Host, either};
@@ -164,7 +165,7 @@ fn publish<H: Host>(host: &H, me: &str, address: &Address, report: Report, event
     }
     let now = host.now();
     let written = host.edit_by(address, |replica| match Record::read(replica, address, now) {
-        Ok(record) if record.spec.subject() == report.subject => {
+        Ok(record) if subject_of(&record.spec) == report.subject => {
             [record.publish(replica, me, report), append(replica, address, events)].concat()
         }
         _ => Vec::new(),

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use folkmoot_core::document::Write;
 
-use super::answer::{Answer, CheckOutcome};
 use super::events::{EventKind, ServiceEvent};
 use super::instance::{Instance, InstanceBreaker, InstanceHealth};
 use super::jobs::{Signal, yield_now};
 use super::scheduler::{Attempt, Done, Prober, Scheduler, Timing};
 use super::status::Health;
+use super::{Answer, CheckOutcome, instance};
 use crate::host::{Host, either, locked};
 use crate::write::WriteError;
 
@@ -223,15 +223,15 @@ impl OwnInstance {
         let at_ms = host.now().wall_ms;
         host.write_by(|replica| match self.has_ended() {
             true => Vec::new(),
-            false => Vec::from_iter(self.instance.publish(replica, result, event, at_ms)),
+            false => Vec::from_iter(instance::publish(&self.instance, replica, result, event, at_ms)),
         })
     }
 
     fn remove(&self, host: &impl Host) -> Result<(), WriteError> {
-        let Ok(address) = self.instance.document() else { return Ok(()) };
+        let Ok(address) = instance::document(&self.instance) else { return Ok(()) };
         tracing::warn!(instance = %self.instance, "removing an instance that has failed for too long");
         host.write_by(|replica| {
-            let stored = Instance::read(replica, address.as_str()).filter(|stored| stored.spec == self.instance.spec);
+            let stored = instance::read(replica, address.as_str()).filter(|stored| stored.spec == self.instance.spec);
             Vec::from_iter(stored.map(|_| (address, Write::Delete)))
         })
     }

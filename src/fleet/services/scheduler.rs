@@ -10,9 +10,9 @@ use std::time::Duration;
 use folkmoot_core::engine::hooks::Mutant;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::answer::{Answer, CheckOutcome};
 use super::jobs::{JobId, Jobs};
 use super::spec::Check;
+use super::{Answer, CheckOutcome};
 use crate::host::{Host, either};
 
 /// The maximum number of checks that a node runs at once. Above this limit, checks are late, and their services may

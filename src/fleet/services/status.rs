@@ -4,16 +4,16 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use folkmoot_core::crdt::named::named;
+pub use folkmoot_base::services::{Health, LastCheck, Service};
 use folkmoot_core::crdt::{FieldKind, map};
 use folkmoot_core::document::{Address, CellKey, Document, Edit, FieldValue, builtin, exists};
 use folkmoot_core::engine::{Now, Replica};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
-use super::answer::Answer;
+use super::Answer;
 use super::breaker::{Breaker, BreakerState};
-use super::spec::{ServiceError, ServiceSpec};
+use super::spec::{ServiceError, ServiceSpec, precedence, subject_of, validate};
 use crate::name::check_name;
 
 /// The collection with one document for each service.
@@ -23,66 +23,6 @@ pub const SPEC: &str = "health_check";
 const REPORTS: &str = "health_reports";
 /// The maximum number of services in a cluster. At the default interval, they cause 33 writes per second.
 pub const SERVICES_MAX: usize = 1_000;
-
-named! {
-    /// The result of the latest check of a service.
-    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-    #[derive(schemars::JsonSchema)]
-#[schemars(rename = "ServiceHealth")]
-    #[serde(rename_all = "snake_case")]
-    pub enum Health {
-        /// The latest check passed.
-        Healthy => "healthy",
-        /// The latest check failed.
-        Failing => "failing",
-        /// The check failed, but the cause may be the network of the node. The breaker does not count this failure.
-        Unconfirmed => "unconfirmed",
-        /// The node cannot run the check, for example because its settings do not allow the target.
-        Blocked => "blocked",
-        /// No node has reported a check yet.
-        Unknown => "unknown",
-    }
-}
-
-/// A service and its status, as one node knows them.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Service {
-    /// Identifies the service in its cluster.
-    pub name: String,
-    /// The definition of its check.
-    pub spec: ServiceSpec,
-    /// What the checks say about it.
-    pub health: Health,
-    /// Tells clients whether to send requests.
-    pub breaker: BreakerState,
-    /// True if the next report is overdue, or if there is no report. `health` and `breaker` may then be outdated.
-    pub stale: bool,
-    /// True if a check of this target has passed at least once.
-    pub has_passed: bool,
-    /// True if the node of the last check should run the recovery command, but does not define it for this service.
-    pub lacks_recovery: bool,
-    /// The number of failures in a row.
-    pub failures: u32,
-    /// The time from the last check until an open breaker becomes half-open.
-    pub backoff_ms: Option<u64>,
-    /// The latest published check, if there is one.
-    pub last_check: Option<LastCheck>,
-}
-
-/// The latest check of a service.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct LastCheck {
-    /// The node that ran the check.
-    pub node: String,
-    /// The end of the check, by the clock of that node.
-    pub at_ms: u64,
-    /// The age of the report. The node that answers measures it with its own clock.
-    pub age_ms: u64,
-    /// The duration of the check, in milliseconds.
-    pub took_ms: u64,
-    /// How the check ended.
-    pub answer: Answer,
-}
 
 /// The latest result of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,38 +52,29 @@ pub(super) struct Record {
     pub reports: BTreeMap<String, (Report, u64)>,
 }
 
-impl Service {
-    /// Reads a service from its document on this node.
-    pub fn read(replica: &Replica, address: &Address, now: Now) -> Result<Self, ServiceError> {
-        let record = Record::read(replica, address, now)?;
-        let shown = record.shown();
-        let breaker = shown.map(|(_, report, _)| report.breaker).unwrap_or_default();
-        Ok(Self {
-            name: address.id().to_owned(),
-            health: shown.map_or(Health::Unknown, |(_, report, _)| report.health),
-            breaker: breaker.state,
-            stale: shown.is_none_or(|(_, _, age_ms)| age_ms > record.spec.stale_after_ms()),
-            has_passed: shown.is_some_and(|(_, report, _)| !report.is_new),
-            lacks_recovery: shown.is_some_and(|(_, report, _)| report.lacks_recovery),
-            failures: breaker.failures,
-            backoff_ms: (breaker.state == BreakerState::Open).then_some(breaker.wait_ms),
-            last_check: shown.map(|(node, Report { at_ms, took_ms, answer, .. }, age_ms)| LastCheck {
-                node: node.to_owned(),
-                at_ms,
-                age_ms,
-                took_ms,
-                answer,
-            }),
-            spec: record.spec.clone(),
-        })
-    }
-
-    /// True if clients should use the service: it has passed a check, the breaker is closed, and a recent check
-    /// confirms this.
-    pub fn is_available(&self) -> bool {
-        let is_confirmed = !self.stale && matches!(self.health, Health::Healthy | Health::Failing);
-        self.has_passed && self.breaker == BreakerState::Closed && is_confirmed
-    }
+/// Reads a service from its document on this node.
+pub fn read_service(replica: &Replica, address: &Address, now: Now) -> Result<Service, ServiceError> {
+    let record = Record::read(replica, address, now)?;
+    let shown = record.shown();
+    let breaker = shown.map(|(_, report, _)| report.breaker).unwrap_or_default();
+    Ok(Service {
+        name: address.id().to_owned(),
+        health: shown.map_or(Health::Unknown, |(_, report, _)| report.health),
+        breaker: breaker.state,
+        stale: shown.is_none_or(|(_, _, age_ms)| age_ms > record.spec.stale_after_ms()),
+        has_passed: shown.is_some_and(|(_, report, _)| !report.is_new),
+        lacks_recovery: shown.is_some_and(|(_, report, _)| report.lacks_recovery),
+        failures: breaker.failures,
+        backoff_ms: (breaker.state == BreakerState::Open).then_some(breaker.wait_ms),
+        last_check: shown.map(|(node, Report { at_ms, took_ms, answer, .. }, age_ms)| LastCheck {
+            node: node.to_owned(),
+            at_ms,
+            age_ms,
+            took_ms,
+            answer,
+        }),
+        spec: record.spec.clone(),
+    })
 }
 
 impl Record {
@@ -154,8 +85,8 @@ impl Record {
         let unreadable =
             |cause: String| ServiceError::Unreadable { name: name(), cause: cause.chars().take(200).collect() };
         let spec = ServiceSpec::deserialize(spec).map_err(|error| unreadable(error.to_string()))?;
-        spec.validate().map_err(|error| unreadable(error.to_string()))?;
-        let subject = spec.subject();
+        validate(&spec).map_err(|error| unreadable(error.to_string()))?;
+        let subject = subject_of(&spec);
         let reports = entries(replica, address, REPORTS).into_iter().filter_map(|(node, report)| {
             let report = Report::deserialize(report).ok().filter(|report| report.subject == subject)?;
             let sub = map::encode_key(FieldKind::Lww, &node);
@@ -177,7 +108,7 @@ impl Record {
             Health::Unconfirmed | Health::Unknown => 1,
             Health::Blocked => 2,
         };
-        (doubt, self.spec.precedence(self.address.id(), node).unwrap_or(u64::MAX))
+        (doubt, precedence(&self.spec, self.address.id(), node).unwrap_or(u64::MAX))
     }
 
     /// The report that readers see, with its node and its age. If all reports are stale, readers see the latest one.
@@ -229,7 +160,7 @@ pub fn define(replica: &Replica, address: &Address, spec: &ServiceSpec, now: Now
     let known = || Record::read(replica, address, now).ok()?.spec.owner;
     let owner = spec.owner.clone().or_else(known).unwrap_or_else(|| me.clone());
     let complete = ServiceSpec { owner: Some(owner), ..spec.clone() };
-    complete.validate()?;
+    validate(&complete)?;
     let is_member = |node: &String| node == me || replica.members().current().any(|(_, it)| it.name == *node);
     if let Some(stranger) = spec.owner.iter().chain(spec.standbys.iter().flatten()).find(|node| !is_member(node)) {
         return Err(ServiceError::NoMember(stranger.clone()));

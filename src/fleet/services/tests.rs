@@ -5,6 +5,7 @@ use serde_json::json;
 use super::breaker::Breaker;
 use super::events::append;
 use super::scheduler::{Checked, Cost, Load};
+use super::spec::precedence;
 use super::status::Record;
 use super::watcher::Watcher;
 use super::*;
@@ -80,7 +81,7 @@ fn a_wrong_definition_is_refused_with_its_cause() {
 
 #[test]
 fn only_the_owner_checks_a_loopback_target_or_a_command() {
-    let may_take_over = |check| ServiceSpec { check, ..spec() }.precedence("web", "n1").is_some();
+    let may_take_over = |check| precedence(&ServiceSpec { check, ..spec() }, "web", "n1").is_some();
     for url in ["http://localhost:80/", "https://a.LOCALHOST./", "http://127.1.2.3", "http://[::1]:80?a"] {
         assert!(!may_take_over(Check::Http(url.into())), "{url}");
     }

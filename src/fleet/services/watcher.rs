@@ -13,10 +13,11 @@
 use folkmoot_core::engine::hooks::Mutant;
 use folkmoot_core::engine::{Now, Replica};
 
-use super::answer::CheckOutcome;
+use super::CheckOutcome;
 use super::breaker::{Breaker, BreakerState};
 use super::events::{EventKind, ServiceEvent};
 use super::scheduler::Checked;
+use super::spec::{precedence, subject_of};
 use super::status::{Health, Record, Report};
 
 #[derive(Debug)]
@@ -140,7 +141,7 @@ impl Watcher {
         let backoff_ms = (breaker.state == BreakerState::Open).then_some(breaker.wait_ms);
         duty.events.extend(breaker_event(old_state, breaker.state).map(|kind| event(kind, None, backoff_ms)));
         let is_new = !duty.has_passed && self.record.reports.values().all(|(report, _)| report.is_new);
-        let (subject, at_ms) = (spec.subject(), now.wall_ms);
+        let (subject, at_ms) = (subject_of(spec), now.wall_ms);
         let report = Report { n: 0, subject, at_ms, took_ms, answer, health, breaker, is_new, lacks_recovery: false };
         duty.published = Some(report);
         Some((report, std::mem::take(&mut duty.events)))
@@ -165,9 +166,9 @@ impl Watcher {
             return false;
         }
         let takeover_ms = *self.takeover_ms.get_or_insert_with(|| {
-            let Some(own) = spec.precedence(service, &replica.config().name) else { return u64::MAX };
+            let Some(own) = precedence(spec, service, &replica.config().name) else { return u64::MAX };
             let members = replica.members().current().map(|(_, member)| member);
-            let places = members.filter_map(|member| spec.precedence(service, &member.name));
+            let places = members.filter_map(|member| precedence(spec, service, &member.name));
             self.heard_ms + spec.takeover_ms(places.filter(|place| (1..own).contains(place)).count())
         });
         // The reports of the owner may be on their way to this node.

@@ -14,18 +14,15 @@
 pub(crate) mod queue;
 pub mod queue_index;
 pub mod retention;
-mod state;
 mod task;
 pub mod working;
 
-use std::time::Duration;
-
+pub use folkmoot_base::task_state::{ParseTaskStateError, TaskState};
+pub use folkmoot_base::tasks::{ATTEMPTS_DEFAULT, BACKOFF_DEFAULT, BACKOFF_MAX, QUEUE_DEFAULT, TaskSpec};
 pub use queue::Queue;
 pub use queue_index::TaskFilter;
 pub use retention::{Retention, RetentionChange};
-use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
-pub use state::{ParseTaskStateError, TaskState};
 pub use task::{Ended, Task, decision_of_backup, restored};
 pub use working::{Claim, Renewed, Tasks, TasksError};
 
@@ -34,49 +31,10 @@ use super::name::{NameError, check_name};
 
 /// The collection that holds the tasks and their agents.
 pub const COLLECTION: &str = "tasks";
-/// The queue that is used if a task names no queue.
-pub const QUEUE_DEFAULT: &str = "default";
-/// The default for `max_attempts`.
-pub const ATTEMPTS_DEFAULT: u32 = 5;
 /// The highest allowed `max_attempts`.
 pub const ATTEMPTS_MAX: u32 = 1_000;
-/// The pause before the second attempt. The pause doubles with each further attempt.
-pub const BACKOFF_DEFAULT: Duration = Duration::from_secs(1);
-/// The longest pause between two attempts.
-pub const BACKOFF_MAX: Duration = Duration::from_secs(3_600);
 /// The maximum length of the error text of a failed attempt, in bytes.
 pub const ERROR_MAX: usize = 4_096;
-
-/// A new task.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields, default)]
-pub struct TaskSpec {
-    /// The queue from which workers claim the task.
-    pub queue: String,
-    /// The work, as any JSON value.
-    pub payload: Json,
-    /// Tasks with a higher priority are handed out first.
-    pub priority: i64,
-    /// The maximum number of attempts, from 1 to 1,000.
-    pub max_attempts: u32,
-    /// The pause before the second attempt, at most an hour. It doubles before each further attempt.
-    pub backoff_ms: u64,
-    /// The pause before the first attempt, at most an hour.
-    pub delay_ms: u64,
-}
-
-impl Default for TaskSpec {
-    fn default() -> Self {
-        Self {
-            queue: QUEUE_DEFAULT.to_owned(),
-            payload: Json::Null,
-            priority: 0,
-            max_attempts: ATTEMPTS_DEFAULT,
-            backoff_ms: BACKOFF_DEFAULT.as_millis() as u64,
-            delay_ms: 0,
-        }
-    }
-}
 
 /// The reason why an action on a task is refused. Nothing was changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -124,24 +82,22 @@ pub enum TaskError {
     NotATask(String),
 }
 
-impl TaskSpec {
-    /// The fields of the new task's document.
-    pub fn fields(&self, now_ms: u64) -> Result<Map<String, Json>, TaskError> {
-        check_name("a queue", &self.queue)?;
-        if !(1..=ATTEMPTS_MAX).contains(&self.max_attempts) {
-            return Err(TaskError::Attempts(self.max_attempts));
-        }
-        let longest = BACKOFF_MAX.as_millis() as u64;
-        if let Some(ms) = [self.backoff_ms, self.delay_ms].into_iter().find(|ms| *ms > longest) {
-            return Err(TaskError::Wait(ms));
-        }
-        let fields = json!({
-            "queue": self.queue, "payload": self.payload, "priority": self.priority, "created_ms": now_ms,
-            "max_attempts": self.max_attempts, "backoff_ms": self.backoff_ms, "from_ms": now_ms + self.delay_ms,
-        });
-        let Json::Object(fields) = fields else { return Ok(Map::new()) };
-        Ok(fields)
+/// The fields of the new task's document.
+pub fn fields_of(spec: &TaskSpec, now_ms: u64) -> Result<Map<String, Json>, TaskError> {
+    check_name("a queue", &spec.queue)?;
+    if !(1..=ATTEMPTS_MAX).contains(&spec.max_attempts) {
+        return Err(TaskError::Attempts(spec.max_attempts));
     }
+    let longest = BACKOFF_MAX.as_millis() as u64;
+    if let Some(ms) = [spec.backoff_ms, spec.delay_ms].into_iter().find(|ms| *ms > longest) {
+        return Err(TaskError::Wait(ms));
+    }
+    let fields = json!({
+        "queue": spec.queue, "payload": spec.payload, "priority": spec.priority, "created_ms": now_ms,
+        "max_attempts": spec.max_attempts, "backoff_ms": spec.backoff_ms, "from_ms": now_ms + spec.delay_ms,
+    });
+    let Json::Object(fields) = fields else { return Ok(Map::new()) };
+    Ok(fields)
 }
 
 /// True if the document with this id is a task. The collection also holds documents of the agents that work on tasks.
@@ -169,7 +125,7 @@ mod tests {
     #[test]
     fn task_fields_are_declared_and_decided_fields_have_the_type_quorum() {
         let schema = builtin(COLLECTION).unwrap();
-        let fields = TaskSpec::default().fields(5).unwrap();
+        let fields = fields_of(&TaskSpec::default(), 5).unwrap();
         let plain = fields.keys().map(String::as_str).chain(["progress", "cancel"]);
         for name in plain {
             assert!(schema.field(name).is_some_and(|field| field.kind != FieldKind::Quorum), "{name}");
@@ -182,11 +138,11 @@ mod tests {
     #[test]
     fn an_invalid_task_is_refused_with_the_reason() {
         let spec = TaskSpec { max_attempts: 0, ..TaskSpec::default() };
-        assert_eq!(spec.fields(0), Err(TaskError::Attempts(0)));
+        assert_eq!(fields_of(&spec, 0), Err(TaskError::Attempts(0)));
         let spec = TaskSpec { delay_ms: 3_600_001, ..TaskSpec::default() };
-        assert_eq!(spec.fields(0), Err(TaskError::Wait(3_600_001)));
+        assert_eq!(fields_of(&spec, 0), Err(TaskError::Wait(3_600_001)));
         let spec = TaskSpec { queue: String::new(), ..TaskSpec::default() };
-        assert!(spec.fields(0).unwrap_err().to_string().contains("valid name for a queue"));
+        assert!(fields_of(&spec, 0).unwrap_err().to_string().contains("valid name for a queue"));
         assert!(serde_json::from_value::<TaskSpec>(json!({ "que": "x" })).is_err(), "a name that is misspelt");
         assert!(is_task("a/b") && !is_task("a/agents/b"));
     }

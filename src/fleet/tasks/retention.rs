@@ -5,12 +5,12 @@
 
 use std::ops::RangeInclusive;
 
+pub use folkmoot_base::tasks::{Retention, RetentionChange};
 use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::Replica;
-use serde::{Deserialize, Serialize};
 
 use super::working::address;
-use super::{Task, TaskError, TaskState, Tasks, TasksError};
+use super::{Task, TaskError, TaskState, Tasks, TasksError, task};
 use crate::deciding::decide;
 use crate::host::Host;
 
@@ -20,42 +20,14 @@ const DAY_MS: u64 = 86_400_000;
 /// The lower limit lets a node answer the worker before the task is deleted.
 const ALLOWED_MS: RangeInclusive<u64> = 1_000..=3_650 * DAY_MS;
 
-/// How long a queue keeps a task after it has finished.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Retention {
-    /// The time for done and cancelled tasks, in milliseconds. The default is one day.
-    pub retention_ms: u64,
-    /// The time for failed tasks, in milliseconds. The default is seven days, because they wait for an operator.
-    pub failed_retention_ms: u64,
-}
-
-/// Changes the retention of a queue, also for tasks that have already finished. A missing field stays unchanged.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields, default)]
-pub struct RetentionChange {
-    /// The time for done and cancelled tasks, in milliseconds: from one second to 3,650 days.
-    pub retention_ms: Option<u64>,
-    /// The time for failed tasks, with the same limits.
-    pub failed_retention_ms: Option<u64>,
-}
-
-impl Retention {
-    /// The retention of a finished task in this state, in milliseconds.
-    pub fn ms(self, state: TaskState) -> u64 {
-        if state == TaskState::Failed { self.failed_retention_ms } else { self.retention_ms }
-    }
-}
-
-impl RetentionChange {
-    /// The edits of the queue's document.
-    pub fn edits(self) -> Result<Vec<Edit>, TaskError> {
-        let set = |field: &str, ms: u64| match ALLOWED_MS.contains(&ms) {
-            true => Ok(Edit::Set { field: field.to_owned(), value: ms.into() }),
-            false => Err(TaskError::Retention(ms)),
-        };
-        let fields = [("retention_ms", self.retention_ms), ("failed_retention_ms", self.failed_retention_ms)];
-        fields.into_iter().filter_map(|(field, ms)| Some(set(field, ms?))).collect()
-    }
+/// The edits of the queue's document.
+pub fn edits(change: RetentionChange) -> Result<Vec<Edit>, TaskError> {
+    let set = |field: &str, ms: u64| match ALLOWED_MS.contains(&ms) {
+        true => Ok(Edit::Set { field: field.to_owned(), value: ms.into() }),
+        false => Err(TaskError::Retention(ms)),
+    };
+    let fields = [("retention_ms", change.retention_ms), ("failed_retention_ms", change.failed_retention_ms)];
+    fields.into_iter().filter_map(|(field, ms)| Some(set(field, ms?))).collect()
 }
 
 /// Reads the retention of a queue. A plain write can store an invalid value. That counts as the longest retention.
@@ -70,7 +42,7 @@ pub fn read(replica: &Replica, queue: &str) -> Retention {
 
 /// Deletes a finished task and its agents, unless the task has changed since it was read. Call this on a voter.
 pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TasksError> {
-    let (host, address, decision) = (&tasks.host, address(&task.id)?, task.expire(tasks.host.now().wall_ms)?);
+    let (host, address, decision) = (&tasks.host, address(&task.id)?, task::expire(task, tasks.host.now().wall_ms)?);
     // Somebody may retry a failed task at this moment. And while the voters remember a task, a new task with its id
     // would count as finished. In a busy queue, most tasks are long forgotten and need no decision.
     let may_be_retried = task.state == TaskState::Failed;
@@ -94,5 +66,5 @@ pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TasksE
 
 /// Removes the decisions about a deleted task from a new task with its id, so that plain reads do not show them.
 pub async fn clear_leftovers<H: Host>(tasks: &Tasks<H>, id: &str) -> Result<(), TasksError> {
-    tasks.decide(id, |task| Ok(task.clear_leftovers())).await.map(drop)
+    tasks.decide(id, |task| Ok(task::clear_leftovers(task))).await.map(drop)
 }

@@ -1,65 +1,11 @@
 //! Reads a task from its document, and builds the quorum decisions that change it. Each [`Decision`] applies only if
 //! the task has not changed since it was read.
 
-use folkmoot_core::document::Edit;
-use folkmoot_core::engine::consensus::{Decision, LeaseState, Take};
-use serde::{Deserialize, Serialize};
+pub use folkmoot_base::tasks::{DECIDED, Task};
+use folkmoot_core::engine::consensus::{Decision, Take};
 use serde_json::{Map, Value as Json, json};
 
-use super::{
-    ATTEMPTS_DEFAULT, BACKOFF_DEFAULT, BACKOFF_MAX, ERROR_MAX, QUEUE_DEFAULT, TaskError, TaskState, check_worker,
-};
-
-/// The fields that a quorum decides.
-pub(super) const DECIDED: [&str; 8] =
-    ["state", "worker", "attempt", "not_before_ms", "result", "error", "ended_under", "expired"];
-
-/// A task as one node sees it.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Task {
-    /// Identifies the task.
-    pub id: String,
-    /// Where a task is in its life cycle.
-    pub state: TaskState,
-    /// The queue from which workers claim the task.
-    pub queue: String,
-    /// The input for the worker: any JSON value.
-    pub payload: Json,
-    /// Tasks with a higher number are claimed first.
-    pub priority: i64,
-    /// When the task was created, in milliseconds since the Unix epoch.
-    pub created_ms: u64,
-    /// The number of attempts so far, including the current one.
-    pub attempt: u32,
-    /// The task fails for good after this many attempts.
-    pub max_attempts: u32,
-    /// The pause before the first retry, in milliseconds.
-    pub backoff_ms: u64,
-    /// No worker gets the task before this time, in milliseconds since the Unix epoch. The time refers to the clock of
-    /// the node that answers the request.
-    pub not_before_ms: u64,
-    /// The worker that holds the task. After the task has ended, this is its last worker.
-    pub worker: Option<String>,
-    /// The latest report of the worker.
-    pub progress: Option<Json>,
-    /// The output of the task: any JSON value.
-    pub result: Option<Json>,
-    /// Why the last attempt failed.
-    pub error: Option<String>,
-    /// The fencing token that was used most recently to report the end of an attempt.
-    pub ended_under: Option<u64>,
-    /// When the retention of a task with this id ended. Only a task that was created later is a new task.
-    #[serde(skip)]
-    pub expired: Option<u64>,
-    /// True if somebody asked to cancel the task. Its worker must stop.
-    pub cancel: bool,
-    /// The state of the worker's lease, as the answering node knows it. Missing if no worker has the task.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub lease: Option<LeaseState>,
-    /// The fields that may be outdated because this node reaches no quorum.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub stale: Vec<String>,
-}
+use super::{ERROR_MAX, TaskError, TaskState, check_worker};
 
 /// The outcome that a worker reports for its attempt.
 #[derive(Clone, Debug, PartialEq)]
@@ -82,210 +28,152 @@ pub enum Ended {
     Cancelled,
 }
 
-impl Task {
-    /// Reads a task from its document. Missing fields get their defaults.
-    pub fn of(id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Self {
-        let [expired, created_ms] = ["expired", "created_ms"].map(|field| fields.get(field).and_then(Json::as_u64));
-        // The voters may still have the decisions about a deleted task with the same id.
-        let reuses_id = expired.is_some() && expired < created_ms;
-        let get = |field: &str| fields.get(field).filter(|_| !(reuses_id && DECIDED.contains(&field)));
-        let text = |field: &str| get(field).and_then(Json::as_str);
-        let number = |field: &str| get(field).and_then(Json::as_u64);
-        let count = |field: &str| number(field).and_then(|n| u32::try_from(n).ok());
-        Self {
-            id: id.to_owned(),
-            state: text("state").and_then(|name| name.parse().ok()).unwrap_or(TaskState::Pending),
-            queue: text("queue").unwrap_or(QUEUE_DEFAULT).to_owned(),
-            payload: fields.get("payload").cloned().unwrap_or_default(),
-            priority: fields.get("priority").and_then(Json::as_i64).unwrap_or_default(),
-            created_ms: created_ms.unwrap_or_default(),
-            attempt: count("attempt").unwrap_or_default(),
-            max_attempts: count("max_attempts").unwrap_or(ATTEMPTS_DEFAULT),
-            backoff_ms: number("backoff_ms").unwrap_or(BACKOFF_DEFAULT.as_millis() as u64),
-            not_before_ms: number("not_before_ms").or_else(|| number("from_ms")).unwrap_or_default(),
-            worker: text("worker").map(str::to_owned),
-            progress: fields.get("progress").cloned(),
-            result: get("result").cloned(),
-            error: text("error").map(str::to_owned),
-            ended_under: number("ended_under"),
-            expired,
-            cancel: fields.get("cancel").and_then(Json::as_bool).unwrap_or_default(),
-            lease: None,
-            stale,
+/// Returns a field name and the delay of a pending task in ms. The delay starts when this field is written. A
+/// duration is used instead of a time of day, because the writer's clock may be wrong.
+pub(super) fn delay(task: &Task, fields: &Map<String, Json>) -> Option<(&'static str, u64)> {
+    if fields.contains_key("not_before_ms") {
+        return Some(("not_before_ms", task.backoff_ms()));
+    }
+    fields.get("created_ms").map(|_| ("from_ms", task.not_before_ms.saturating_sub(task.created_ms)))
+}
+
+/// Assigns the task to a worker for the duration of a lease.
+pub fn claim(task: &Task, take: Take, now_ms: u64) -> Result<Decision, TaskError> {
+    check_worker(&take.holder)?;
+    check(task, task.state == TaskState::Pending, "claimed", "pending")?;
+    if task.cancel {
+        return Err(TaskError::Cancelled);
+    }
+    if task.not_before_ms > now_ms {
+        return Err(TaskError::Early { ms: task.not_before_ms - now_ms });
+    }
+    let set = [
+        ("worker", json!(take.holder)),
+        ("attempt", json!(task.attempt.saturating_add(1))),
+        ("not_before_ms", Json::Null),
+    ];
+    Ok(Decision { take: Some(take), ..becomes(task, TaskState::Claimed, set) })
+}
+
+/// Records that the worker starts the task.
+pub fn start(task: &Task, token: u64) -> Result<Decision, TaskError> {
+    check(task, task.state == TaskState::Claimed, "started", "claimed")?;
+    Ok(Decision { token: Some(token), ..becomes(task, TaskState::Running, []) })
+}
+
+/// Records how the worker ended the task.
+pub fn end(task: &Task, token: u64, ended: &Ended, now_ms: u64) -> Result<Decision, TaskError> {
+    check(task, task.state.is_held(), "ended", "claimed or running")?;
+    let mut decision = match ended {
+        Ended::Done { result } => becomes(task, TaskState::Done, [("result", result.clone()), ("error", Json::Null)]),
+        Ended::Cancelled => becomes(task, TaskState::Cancelled, []),
+        Ended::Failed { error, .. } if error.len() > ERROR_MAX => return Err(TaskError::TooLong),
+        Ended::Failed { error, retry } if *retry && task.attempt < task.max_attempts => {
+            waits(task, [("error", json!(error)), ("not_before_ms", json!(now_ms + task.backoff_ms()))])
         }
-    }
+        Ended::Failed { error, .. } => becomes(task, TaskState::Failed, [("error", json!(error))]),
+        Ended::GivenBack => waits(task, [("attempt", counted(task.attempt.saturating_sub(1)))]),
+    };
+    decision.set.push(("ended_under".to_owned(), Some(token.into())));
+    Ok(Decision { token: Some(token), release: true, ..decision })
+}
 
-    /// Returns a field name and the delay of a pending task in ms. The delay starts when this field is written. A
-    /// duration is used instead of a time of day, because the writer's clock may be wrong.
-    pub(super) fn delay(&self, fields: &Map<String, Json>) -> Option<(&'static str, u64)> {
-        if fields.contains_key("not_before_ms") {
-            return Some(("not_before_ms", self.backoff_ms()));
+/// True if this outcome is already recorded under this token. A worker repeats its report if the first answer was
+/// lost.
+pub fn has_ended(task: &Task, token: u64, ended: &Ended) -> bool {
+    let is_so = match ended {
+        Ended::Done { result } => {
+            task.state == TaskState::Done && task.result.as_ref().unwrap_or(&Json::Null) == result
         }
-        fields.get("created_ms").map(|_| ("from_ms", self.not_before_ms.saturating_sub(self.created_ms)))
-    }
-
-    /// Assigns the task to a worker for the duration of a lease.
-    pub fn claim(&self, take: Take, now_ms: u64) -> Result<Decision, TaskError> {
-        check_worker(&take.holder)?;
-        self.check(self.state == TaskState::Pending, "claimed", "pending")?;
-        if self.cancel {
-            return Err(TaskError::Cancelled);
+        Ended::Cancelled => task.state == TaskState::Cancelled,
+        Ended::GivenBack => task.state == TaskState::Pending,
+        Ended::Failed { error, .. } => {
+            matches!(task.state, TaskState::Pending | TaskState::Failed) && task.error.as_ref() == Some(error)
         }
-        if self.not_before_ms > now_ms {
-            return Err(TaskError::Early { ms: self.not_before_ms - now_ms });
-        }
-        let set = [
-            ("worker", json!(take.holder)),
-            ("attempt", json!(self.attempt.saturating_add(1))),
-            ("not_before_ms", Json::Null),
-        ];
-        Ok(Decision { take: Some(take), ..self.becomes(TaskState::Claimed, set) })
-    }
+    };
+    is_so && task.ended_under == Some(token)
+}
 
-    /// Records that the worker starts the task.
-    pub fn start(&self, token: u64) -> Result<Decision, TaskError> {
-        self.check(self.state == TaskState::Claimed, "started", "claimed")?;
-        Ok(Decision { token: Some(token), ..self.becomes(TaskState::Running, []) })
-    }
+/// Takes the task from a worker whose lease ended.
+pub fn lapse(task: &Task, take: Take) -> Result<Decision, TaskError> {
+    check(task, task.state.is_held(), "taken back", "claimed or running")?;
+    let said = || json!(format!("the lease of {} ran out", task.worker.as_deref().unwrap_or("its worker")));
+    let decision = if task.cancel {
+        becomes(task, TaskState::Cancelled, [])
+    } else if task.attempt < task.max_attempts {
+        waits(task, [("error", said())])
+    } else {
+        becomes(task, TaskState::Failed, [("error", said())])
+    };
+    Ok(Decision { take: Some(take), release: true, ..decision })
+}
 
-    /// Records how the worker ended the task.
-    pub fn end(&self, token: u64, ended: &Ended, now_ms: u64) -> Result<Decision, TaskError> {
-        self.check(self.state.is_held(), "ended", "claimed or running")?;
-        let mut decision = match ended {
-            Ended::Done { result } => {
-                self.becomes(TaskState::Done, [("result", result.clone()), ("error", Json::Null)])
-            }
-            Ended::Cancelled => self.becomes(TaskState::Cancelled, []),
-            Ended::Failed { error, .. } if error.len() > ERROR_MAX => return Err(TaskError::TooLong),
-            Ended::Failed { error, retry } if *retry && self.attempt < self.max_attempts => {
-                self.waits([("error", json!(error)), ("not_before_ms", json!(now_ms + self.backoff_ms()))])
-            }
-            Ended::Failed { error, .. } => self.becomes(TaskState::Failed, [("error", json!(error))]),
-            Ended::GivenBack => self.waits([("attempt", counted(self.attempt.saturating_sub(1)))]),
-        };
-        decision.set.push(("ended_under".to_owned(), Some(token.into())));
-        Ok(Decision { token: Some(token), release: true, ..decision })
-    }
+/// Cancels a pending task.
+pub fn cancel(task: &Task) -> Result<Decision, TaskError> {
+    check(task, task.state == TaskState::Pending, "cancelled", "pending")?;
+    Ok(becomes(task, TaskState::Cancelled, []))
+}
 
-    /// True if this outcome is already recorded under this token. A worker repeats its report if the first answer was
-    /// lost.
-    pub fn has_ended(&self, token: u64, ended: &Ended) -> bool {
-        let is_so = match ended {
-            Ended::Done { result } => {
-                self.state == TaskState::Done && self.result.as_ref().unwrap_or(&Json::Null) == result
-            }
-            Ended::Cancelled => self.state == TaskState::Cancelled,
-            Ended::GivenBack => self.state == TaskState::Pending,
-            Ended::Failed { error, .. } => {
-                matches!(self.state, TaskState::Pending | TaskState::Failed) && self.error.as_ref() == Some(error)
-            }
-        };
-        is_so && self.ended_under == Some(token)
+/// Puts a failed task back into the queue, and resets its number of attempts.
+pub fn retry(task: &Task) -> Result<Decision, TaskError> {
+    check(task, task.state == TaskState::Failed, "tried again", "failed")?;
+    if task.cancel {
+        return Err(TaskError::Cancelled);
     }
-
-    /// Takes the task from a worker whose lease ended.
-    pub fn lapse(&self, take: Take) -> Result<Decision, TaskError> {
-        self.check(self.state.is_held(), "taken back", "claimed or running")?;
-        let said = || json!(format!("the lease of {} ran out", self.worker.as_deref().unwrap_or("its worker")));
-        let decision = if self.cancel {
-            self.becomes(TaskState::Cancelled, [])
-        } else if self.attempt < self.max_attempts {
-            self.waits([("error", said())])
-        } else {
-            self.becomes(TaskState::Failed, [("error", said())])
-        };
-        Ok(Decision { take: Some(take), release: true, ..decision })
+    if task.expired.is_some() {
+        return Err(TaskError::Expired);
     }
+    let mut decision = waits(task, [("attempt", Json::Null), ("ended_under", Json::Null)]);
+    decision.tests.push(("expired".to_owned(), None));
+    Ok(decision)
+}
 
-    /// Cancels a pending task.
-    pub fn cancel(&self) -> Result<Decision, TaskError> {
-        self.check(self.state == TaskState::Pending, "cancelled", "pending")?;
-        Ok(self.becomes(TaskState::Cancelled, []))
-    }
+/// Ends the retention of a finished task. Afterwards nobody can retry it, and a new task can use its id.
+pub(super) fn expire(task: &Task, now_ms: u64) -> Result<Decision, TaskError> {
+    check(task, task.state.is_finished(), "deleted", "done, failed or cancelled")?;
+    // A member that is cut off may have created the same task a little later. Its copy must not count as new.
+    let expired = task.expired.unwrap_or(now_ms.max(task.created_ms));
+    let mut decision = becomes(task, task.state, [("expired", json!(expired)), ("result", Json::Null)]);
+    // The task may have been retried, and have failed again.
+    decision.tests.push(("ended_under".to_owned(), task.ended_under.map(Json::from)));
+    Ok(decision)
+}
 
-    /// Puts a failed task back into the queue, and resets its number of attempts.
-    pub fn retry(&self) -> Result<Decision, TaskError> {
-        self.check(self.state == TaskState::Failed, "tried again", "failed")?;
-        if self.cancel {
-            return Err(TaskError::Cancelled);
-        }
-        if self.expired.is_some() {
-            return Err(TaskError::Expired);
-        }
-        let mut decision = self.waits([("attempt", Json::Null), ("ended_under", Json::Null)]);
-        decision.tests.push(("expired".to_owned(), None));
-        Ok(decision)
-    }
+/// Removes these decisions.
+pub(super) fn clear_leftovers(task: &Task) -> Decision {
+    if task.has_leftovers() { becomes(task, TaskState::Pending, []) } else { Decision::default() }
+}
 
-    /// Ends the retention of a finished task. Afterwards nobody can retry it, and a new task can use its id.
-    pub(super) fn expire(&self, now_ms: u64) -> Result<Decision, TaskError> {
-        self.check(self.state.is_finished(), "deleted", "done, failed or cancelled")?;
-        // A member that is cut off may have created the same task a little later. Its copy must not count as new.
-        let expired = self.expired.unwrap_or(now_ms.max(self.created_ms));
-        let mut decision = self.becomes(self.state, [("expired", json!(expired)), ("result", Json::Null)]);
-        // The task may have been retried, and have failed again.
-        decision.tests.push(("ended_under".to_owned(), self.ended_under.map(Json::from)));
-        Ok(decision)
-    }
+fn check(task: &Task, is_so: bool, verb: &'static str, wanted: &'static str) -> Result<(), TaskError> {
+    if is_so { Ok(()) } else { Err(TaskError::State { state: task.state, verb, wanted }) }
+}
 
-    /// True if the document shows the decisions about a deleted task with the same id.
-    pub(super) fn has_leftovers(&self) -> bool {
-        self.expired.is_some_and(|expired| expired < self.created_ms)
-    }
+/// Puts the task back into the queue for its next attempt.
+fn waits<const N: usize>(task: &Task, set: [(&str, Json); N]) -> Decision {
+    let mut decision = becomes(task, TaskState::Pending, set);
+    decision.set.push(("worker".into(), None));
+    decision
+}
 
-    /// Removes these decisions.
-    pub(super) fn clear_leftovers(&self) -> Decision {
-        if self.has_leftovers() { self.becomes(TaskState::Pending, []) } else { Decision::default() }
-    }
-
-    /// Asks the task's current or next worker to stop.
-    pub fn ask_to_cancel() -> Edit {
-        Edit::Set { field: "cancel".into(), value: true.into() }
-    }
-
-    /// The edit that publishes a worker's report.
-    pub fn progress(progress: Json) -> Edit {
-        Edit::Set { field: "progress".into(), value: progress }
-    }
-
-    /// The pause before the next attempt, in ms.
-    pub fn backoff_ms(&self) -> u64 {
-        let doubled = self.attempt.saturating_sub(1).min(32);
-        self.backoff_ms.saturating_mul(1 << doubled).min(BACKOFF_MAX.as_millis() as u64)
-    }
-
-    fn check(&self, is_so: bool, verb: &'static str, wanted: &'static str) -> Result<(), TaskError> {
-        if is_so { Ok(()) } else { Err(TaskError::State { state: self.state, verb, wanted }) }
-    }
-
-    /// Puts the task back into the queue for its next attempt.
-    fn waits<const N: usize>(&self, set: [(&str, Json); N]) -> Decision {
-        let mut decision = self.becomes(TaskState::Pending, set);
-        decision.set.push(("worker".into(), None));
-        decision
-    }
-
-    /// Changes the state if the task has not changed since it was read. `null` removes a field.
-    fn becomes<const N: usize>(&self, state: TaskState, set: [(&str, Json); N]) -> Decision {
-        let set = [("state", said(state))].into_iter().chain(set);
-        let mut set: Vec<_> = set.map(|(field, value)| (field.to_owned(), given(value))).collect();
-        let tests = match self.expired.filter(|_| self.has_leftovers()) {
-            // The first decision about this task removes those about the deleted task with the same id.
-            Some(expired) => {
-                for field in DECIDED {
-                    if set.iter().all(|(name, _)| name != field) {
-                        set.push((field.to_owned(), None));
-                    }
+/// Changes the state if the task has not changed since it was read. `null` removes a field.
+fn becomes<const N: usize>(task: &Task, state: TaskState, set: [(&str, Json); N]) -> Decision {
+    let set = [("state", said(state))].into_iter().chain(set);
+    let mut set: Vec<_> = set.map(|(field, value)| (field.to_owned(), given(value))).collect();
+    let tests = match task.expired.filter(|_| task.has_leftovers()) {
+        // The first decision about this task removes those about the deleted task with the same id.
+        Some(expired) => {
+            for field in DECIDED {
+                if set.iter().all(|(name, _)| name != field) {
+                    set.push((field.to_owned(), None));
                 }
-                vec![("expired".to_owned(), Some(json!(expired)))]
             }
-            None => vec![
-                ("state".to_owned(), given(said(self.state))),
-                ("attempt".to_owned(), given(counted(self.attempt))),
-            ],
-        };
-        Decision { tests, set, ..Decision::default() }
-    }
+            vec![("expired".to_owned(), Some(json!(expired)))]
+        }
+        None => {
+            vec![("state".to_owned(), given(said(task.state))), ("attempt".to_owned(), given(counted(task.attempt)))]
+        }
+    };
+    Decision { tests, set, ..Decision::default() }
 }
 
 /// Adjusts the fields of a task that is restored from a backup. A claimed or running task becomes pending, and its
@@ -336,6 +224,7 @@ mod tests {
     use folkmoot_core::engine::consensus::lock::RequestId;
 
     use super::*;
+    use crate::tasks::BACKOFF_MAX;
 
     fn take(holder: &str) -> Take {
         Take { holder: holder.to_owned(), lease: Duration::from_secs(5), request: RequestId(1) }
@@ -373,18 +262,18 @@ mod tests {
     #[test]
     fn a_task_is_claimed_begun_and_done_by_one_worker() {
         let new = task(json!({}));
-        let claimed = after(&new, &new.claim(take("ash"), 5).unwrap());
+        let claimed = after(&new, &claim(&new, take("ash"), 5).unwrap());
         assert_eq!((claimed.state, claimed.attempt, claimed.worker.as_deref()), (TaskState::Claimed, 1, Some("ash")));
-        let running = after(&claimed, &claimed.start(7).unwrap());
-        let end = running.end(7, &Ended::Done { result: json!(42) }, 9).unwrap();
-        assert!(end.release && end.token == Some(7));
-        let done = after(&running, &end);
+        let running = after(&claimed, &start(&claimed, 7).unwrap());
+        let ending = end(&running, 7, &Ended::Done { result: json!(42) }, 9).unwrap();
+        assert!(ending.release && ending.token == Some(7));
+        let done = after(&running, &ending);
         assert_eq!((done.state, done.result, done.ended_under), (TaskState::Done, Some(json!(42)), Some(7)));
-        assert!(matches!(done_again(&running, &end), Err(TaskError::State { .. })));
+        assert!(matches!(done_again(&running, &ending), Err(TaskError::State { .. })));
     }
 
     fn done_again(task: &Task, end: &Decision) -> Result<Decision, TaskError> {
-        after(task, end).claim(take("oak"), 10)
+        claim(&after(task, end), take("oak"), 10)
     }
 
     #[test]
@@ -392,49 +281,49 @@ mod tests {
         let mut task = task(json!({ "max_attempts": 3, "backoff_ms": 100 }));
         let mut now_ms = 0;
         for wait_ms in [100, 200] {
-            let claimed = after(&task, &task.claim(take("ash"), now_ms).unwrap());
-            task = after(&claimed, &claimed.end(1, &fails(true), now_ms).unwrap());
+            let claimed = after(&task, &claim(&task, take("ash"), now_ms).unwrap());
+            task = after(&claimed, &end(&claimed, 1, &fails(true), now_ms).unwrap());
             assert_eq!((task.state, task.not_before_ms), (TaskState::Pending, now_ms + wait_ms));
-            assert_eq!(task.claim(take("ash"), now_ms + 1), Err(TaskError::Early { ms: wait_ms - 1 }));
+            assert_eq!(claim(&task, take("ash"), now_ms + 1), Err(TaskError::Early { ms: wait_ms - 1 }));
             assert_eq!(task.error.as_deref(), Some("no disk"));
             now_ms += wait_ms;
         }
-        let claimed = after(&task, &task.claim(take("ash"), now_ms).unwrap());
-        let dead = after(&claimed, &claimed.end(1, &fails(true), now_ms).unwrap());
+        let claimed = after(&task, &claim(&task, take("ash"), now_ms).unwrap());
+        let dead = after(&claimed, &end(&claimed, 1, &fails(true), now_ms).unwrap());
         assert_eq!(dead.state, TaskState::Failed);
-        let anew = after(&dead, &dead.retry().unwrap());
+        let anew = after(&dead, &retry(&dead).unwrap());
         assert_eq!((anew.state, anew.attempt), (TaskState::Pending, 0));
-        let claimed = after(&anew, &anew.claim(take("ash"), now_ms).unwrap());
-        assert_eq!(after(&claimed, &claimed.end(1, &fails(false), 0).unwrap()).state, TaskState::Failed, "no retry");
+        let claimed = after(&anew, &claim(&anew, take("ash"), now_ms).unwrap());
+        assert_eq!(after(&claimed, &end(&claimed, 1, &fails(false), 0).unwrap()).state, TaskState::Failed, "no retry");
     }
 
     #[test]
     fn the_task_of_a_lost_worker_is_requeued_if_attempts_are_left() {
         let held = task(json!({ "state": "running", "attempt": 1, "worker": "ash", "max_attempts": 2 }));
-        let again = after(&held, &held.lapse(take("voter")).unwrap());
+        let again = after(&held, &lapse(&held, take("voter")).unwrap());
         assert_eq!((again.state, again.attempt, again.worker), (TaskState::Pending, 1, None));
         assert_eq!(again.error.as_deref(), Some("the lease of ash ran out"));
         let last = Task { attempt: 2, ..held.clone() };
-        assert_eq!(after(&last, &last.lapse(take("voter")).unwrap()).state, TaskState::Failed);
+        assert_eq!(after(&last, &lapse(&last, take("voter")).unwrap()).state, TaskState::Failed);
         let unwanted = Task { cancel: true, ..held };
-        assert_eq!(after(&unwanted, &unwanted.lapse(take("voter")).unwrap()).state, TaskState::Cancelled);
+        assert_eq!(after(&unwanted, &lapse(&unwanted, take("voter")).unwrap()).state, TaskState::Cancelled);
     }
 
     #[test]
     fn a_task_that_is_given_back_has_lost_no_attempt() {
         let held = task(json!({ "state": "claimed", "attempt": 1, "worker": "ash" }));
-        let back = after(&held, &held.end(1, &Ended::GivenBack, 5).unwrap());
+        let back = after(&held, &end(&held, 1, &Ended::GivenBack, 5).unwrap());
         assert_eq!((back.state, back.attempt, back.worker.as_deref()), (TaskState::Pending, 0, None));
     }
 
     #[test]
     fn a_cancel_request_blocks_claims_and_the_worker_cancels_a_running_task() {
         let asked = task(json!({ "cancel": true }));
-        assert_eq!(asked.claim(take("ash"), 0), Err(TaskError::Cancelled));
-        assert_eq!(after(&asked, &asked.cancel().unwrap()).state, TaskState::Cancelled);
+        assert_eq!(claim(&asked, take("ash"), 0), Err(TaskError::Cancelled));
+        assert_eq!(after(&asked, &cancel(&asked).unwrap()).state, TaskState::Cancelled);
         let running = task(json!({ "state": "running", "attempt": 1 }));
-        assert!(matches!(running.cancel(), Err(TaskError::State { .. })));
-        assert_eq!(after(&running, &running.end(1, &Ended::Cancelled, 0).unwrap()).state, TaskState::Cancelled);
+        assert!(matches!(cancel(&running), Err(TaskError::State { .. })));
+        assert_eq!(after(&running, &end(&running, 1, &Ended::Cancelled, 0).unwrap()).state, TaskState::Cancelled);
     }
 
     #[test]
@@ -456,12 +345,12 @@ mod tests {
     #[test]
     fn a_retry_and_the_end_of_the_retention_exclude_each_other() {
         let failed = task(json!({ "state": "failed", "attempt": 1, "created_ms": 5 }));
-        let (retry, expiry) = (failed.retry().unwrap(), failed.expire(9).unwrap());
-        for (first, second) in [(&retry, &expiry), (&expiry, &retry)] {
+        let (retrial, expiry) = (retry(&failed).unwrap(), expire(&failed, 9).unwrap());
+        for (first, second) in [(&retrial, &expiry), (&expiry, &retrial)] {
             let is_broken = |test: &(String, _)| first.set.iter().any(|set| set.0 == test.0 && set.1 != test.1);
             assert!(second.tests.iter().any(is_broken), "{first:?}");
         }
-        assert_eq!(Task { expired: Some(5), ..failed }.retry(), Err(TaskError::Expired));
+        assert_eq!(retry(&Task { expired: Some(5), ..failed }), Err(TaskError::Expired));
     }
 
     #[test]

@@ -6,7 +6,7 @@ use folkmoot_core::document::{Address, AddressError};
 use folkmoot_core::engine::consensus::{Decision, Lock, QuorumError, Take};
 use serde_json::{Map, Value as Json};
 
-use super::{COLLECTION, Ended, Task, TaskError, TaskState, is_task};
+use super::{COLLECTION, Ended, Task, TaskError, TaskState, is_task, task};
 use crate::deciding::{DecideError, decide, read_decided};
 use crate::host::{Host, fields};
 use crate::leases::{Grant, LockError, lease_of, read_lock, renew};
@@ -128,7 +128,7 @@ impl<H: Host> Tasks<H> {
         check_fence(&self.host)?;
         let request = self.host.draw();
         let take = Take { holder: worker.to_owned(), lease, request };
-        let (task, grant) = self.decide(id, |task| task.claim(take.clone(), self.host.now().wall_ms)).await?;
+        let (task, grant) = self.decide(id, |task| task::claim(task, take.clone(), self.host.now().wall_ms)).await?;
         let grant = grant.ok_or(TasksError::Decide(QuorumError::Unknown.into()))?;
         // A decision can take seconds, and the worker may have been drained meanwhile.
         if let Err(withheld) = self.host.look(|replica| check_takes_work(replica, worker)) {
@@ -146,7 +146,7 @@ impl<H: Host> Tasks<H> {
 
     /// Reports that the worker has started the task.
     pub async fn start(&self, id: &str, token: u64) -> Result<Task, TasksError> {
-        let told = self.decide(id, |task| task.start(token)).await.map(|(task, _)| task);
+        let told = self.decide(id, |task| task::start(task, token)).await.map(|(task, _)| task);
         let told = self.or_refused(id, token, told).await;
         match told {
             // The worker repeats its request.
@@ -157,13 +157,13 @@ impl<H: Host> Tasks<H> {
 
     /// Reports that the worker has ended the task. A second report under the same token changes nothing.
     pub async fn end(&self, id: &str, token: u64, ended: &Ended) -> Result<Task, TasksError> {
-        let error = match self.decide(id, |task| task.end(token, ended, self.host.now().wall_ms)).await {
+        let error = match self.decide(id, |task| task::end(task, token, ended, self.host.now().wall_ms)).await {
             Ok((task, _)) => return Ok(task),
             Err(error @ (TasksError::Task(_) | TasksError::Decide(DecideError::NotHolder { .. }))) => error,
             Err(error) => return Err(error),
         };
         let task = self.get(id)?;
-        match task.has_ended(token, ended) {
+        match task::has_ended(&task, token, ended) {
             true => Ok(task),
             false => self.or_refused(id, token, Err(error)).await,
         }
@@ -177,7 +177,7 @@ impl<H: Host> Tasks<H> {
             self.host.edit(&address(id)?, vec![Task::ask_to_cancel()])?;
             self.host.durable().await?;
         }
-        match self.decide(id, Task::cancel).await {
+        match self.decide(id, task::cancel).await {
             Ok((task, _)) => Ok(task),
             Err(TasksError::Task(TaskError::State { state, .. })) if state.is_held() => self.get(id),
             Err(TasksError::Claimed { .. } | TasksError::Decide(DecideError::Quorum(_))) => self.get(id),
@@ -188,7 +188,7 @@ impl<H: Host> Tasks<H> {
 
     /// Puts a failed task back into the queue, and resets its number of attempts.
     pub async fn retry(&self, id: &str) -> Result<Task, TasksError> {
-        Ok(self.decide(id, Task::retry).await?.0)
+        Ok(self.decide(id, task::retry).await?.0)
     }
 
     /// If the worker no longer holds the task, replaces a `TaskError::State` with `NotHolder`.
@@ -240,12 +240,12 @@ impl<H: Host> Tasks<H> {
     pub async fn take_back(&self, id: &str) -> Result<Task, TasksError> {
         let holder = self.host.look(|replica| replica.id().node.to_string());
         let take = Take { holder, lease: Duration::from_secs(1), request: self.host.draw() };
-        Ok(self.decide(id, |task| task.lapse(take.clone())).await?.0)
+        Ok(self.decide(id, |task| task::lapse(task, take.clone())).await?.0)
     }
 
     /// Cancels a pending task.
     pub async fn discard(&self, id: &str) -> Result<Task, TasksError> {
-        Ok(self.decide(id, Task::cancel).await?.0)
+        Ok(self.decide(id, task::cancel).await?.0)
     }
 }
 
@@ -253,7 +253,7 @@ impl<H: Host> Tasks<H> {
 pub(super) fn read<H: Host>(host: &H, id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Task {
     let mut task = Task::of(id, fields, stale);
     if task.state == TaskState::Pending
-        && let Some((field, delay_ms)) = task.delay(fields)
+        && let Some((field, delay_ms)) = task::delay(&task, fields)
     {
         let (name, now) = (format!("{COLLECTION}/{id}"), host.now());
         let age_ms = host.look(|replica| replica.arrivals().age_ms(replica.state().document(&name)?, field, now));

@@ -20,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
+pub use folkmoot_base::vms::{Migration, Size, VmSpec};
 use folkmoot_core::document::Edit;
 use folkmoot_core::engine::consensus::{Decision, LeaseState, Take};
 pub use running::{VmCaller, VmRun, VmStop, Vms, VmsError};
@@ -75,49 +76,10 @@ impl FromStr for Power {
     }
 }
 
-/// Cores and memory, as one value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Size {
-    /// The number of cores.
-    pub cpus: u32,
-    /// The memory, in MiB.
-    pub memory_mb: u64,
-}
-
-/// A VM to create.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct VmSpec {
-    /// The number of cores.
-    #[serde(default)]
-    pub cpus: u32,
-    /// The memory, in MiB.
-    #[serde(default)]
-    pub memory_mb: u64,
-    /// The size of each disk in MiB, by the disk's id.
-    #[serde(default)]
-    pub disks: BTreeMap<String, u64>,
-    /// The settings of each network interface, by its name.
-    #[serde(default)]
-    pub network: BTreeMap<String, Json>,
-}
-
-/// A planned migration of a VM from its current host to a new host.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Migration {
-    /// The worker that runs the VM.
-    pub from: String,
-    /// The worker to which the VM moves.
-    pub to: String,
-}
-
-impl Migration {
-    /// Records the target of the migration. Only the host that runs the VM under this token can do so.
-    pub fn decision(&self, token: u64) -> Decision {
-        let set = vec![("migration".to_owned(), Some(json!(self)))];
-        Decision { token: Some(token), set, ..Decision::default() }
-    }
+/// Records the target of the migration. Only the host that runs the VM under this token can do so.
+pub fn migration_decision(migration: &Migration, token: u64) -> Decision {
+    let set = vec![("migration".to_owned(), Some(json!(migration)))];
+    Decision { token: Some(token), set, ..Decision::default() }
 }
 
 /// A VM as read from its document.
@@ -203,24 +165,22 @@ pub enum VmError {
     There(String),
 }
 
-impl VmSpec {
-    /// The fields of the new VM's document.
-    pub fn fields(&self) -> Result<Map<String, Json>, VmError> {
-        if self.cpus == 0 || self.memory_mb == 0 {
-            return Err(VmError::Size);
-        }
-        check_parts("a disk", "disks", self.disks.keys())?;
-        check_parts("an interface", "interfaces", self.network.keys())?;
-        if self.disks.values().any(|mb| *mb == 0) {
-            return Err(VmError::NoDisk);
-        }
-        let fields = json!({
-            "power_state": Power::Stopped.name(), "size": { "cpus": self.cpus, "memory_mb": self.memory_mb },
-            "disks": self.disks, "network": self.network,
-        });
-        let Json::Object(fields) = fields else { return Ok(Map::new()) };
-        Ok(fields)
+/// The fields of the new VM's document.
+pub fn fields_of(spec: &VmSpec) -> Result<Map<String, Json>, VmError> {
+    if spec.cpus == 0 || spec.memory_mb == 0 {
+        return Err(VmError::Size);
     }
+    check_parts("a disk", "disks", spec.disks.keys())?;
+    check_parts("an interface", "interfaces", spec.network.keys())?;
+    if spec.disks.values().any(|mb| *mb == 0) {
+        return Err(VmError::NoDisk);
+    }
+    let fields = json!({
+        "power_state": Power::Stopped.name(), "size": { "cpus": spec.cpus, "memory_mb": spec.memory_mb },
+        "disks": spec.disks, "network": spec.network,
+    });
+    let Json::Object(fields) = fields else { return Ok(Map::new()) };
+    Ok(fields)
 }
 
 impl Vm {
@@ -434,7 +394,7 @@ mod tests {
         let spec = VmSpec { cpus: 2, memory_mb: 512, disks: [("root".into(), 10)].into(), ..VmSpec::default() };
         let schema = builtin(COLLECTION).unwrap();
         let more = ["host", "migration", "snapshots", "hidden_snapshots", "restarts", "running_on", "running_under"];
-        let fields = spec.fields().unwrap();
+        let fields = fields_of(&spec).unwrap();
         let names: Vec<&str> = fields.keys().map(String::as_str).chain(more).collect();
         assert!(names.iter().all(|name| schema.field(name).is_some()), "{names:?}");
         assert!(schema.rules.iter().any(|rule| rule.name == ONE_HOST));
@@ -524,9 +484,9 @@ mod tests {
 
     #[test]
     fn an_invalid_vm_is_refused_with_the_reason() {
-        assert_eq!(VmSpec::default().fields(), Err(VmError::Size));
+        assert_eq!(fields_of(&VmSpec::default()), Err(VmError::Size));
         let spec = VmSpec { cpus: 1, memory_mb: 1, disks: [("d".into(), 0)].into(), ..VmSpec::default() };
-        assert_eq!(spec.fields(), Err(VmError::NoDisk));
+        assert_eq!(fields_of(&spec), Err(VmError::NoDisk));
         assert!("resting".parse::<Power>().unwrap_err().to_string().contains("`resting`"));
     }
 }

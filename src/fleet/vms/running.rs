@@ -11,7 +11,7 @@ use folkmoot_core::engine::consensus::{Decision, Lock, QuorumError, Take};
 use folkmoot_core::engine::hooks::Mutant;
 use serde_json::{Map, Value as Json};
 
-use super::{COLLECTION, Migration, Vm, VmError, check_worker, started, stopped};
+use super::{COLLECTION, Migration, Vm, VmError, check_worker, migration_decision, started, stopped};
 use crate::capacity::{Amounts, Capacities, Capacity, EscrowError, Placed};
 use crate::deciding::{DecideError, decide, read_decided};
 use crate::host::{Host, fields};
@@ -390,7 +390,7 @@ impl<H: Host> Vms<H> {
     pub async fn migrate(&self, id: &str, token: u64, to: &str) -> Result<Migration, VmsError> {
         admit(&self.host, to).await?;
         let migration = self.get(id)?.migrate(to)?;
-        decide(&self.host, self.host.draw(), &address(id)?, &migration.decision(token)).await?;
+        decide(&self.host, self.host.draw(), &address(id)?, &migration_decision(&migration, token)).await?;
         Ok(migration)
     }
 

@@ -5,7 +5,8 @@ use folkmoot_core::document::{Address, Document, Edit};
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::json;
 
-use super::{COLLECTION, Status, Worker, beat};
+use super::{COLLECTION, Status, beat, set_status};
+use crate::workers::worker_of;
 
 pub(super) const FIELD: &str = "automatic";
 /// The field in which a node names its host, if the two names differ.
@@ -34,7 +35,7 @@ impl Contact<'_> {
         let (state, name) = (replica.state(), address.as_str());
         if !state.is_visible(name) {
             let has_room = state.visible_in(COLLECTION).nth(AUTOMATIC_MAX - 1).is_none();
-            return has_room.then(|| vec![self.mark(replica), Status::Active.set(), beat(now.wall_ms)]);
+            return has_room.then(|| vec![self.mark(replica), set_status(Status::Active), beat(now.wall_ms)]);
         }
         let is_due = replica
             .arrivals()
@@ -43,7 +44,7 @@ impl Contact<'_> {
         if !is_due {
             return None;
         }
-        let worker = Worker::of(self.worker, &replica.view(name)?.fields, true);
+        let worker = worker_of(self.worker, &replica.view(name)?.fields, true);
         // The heartbeat of a host shows that its node runs.
         let may_beat = worker.automatic || self.may_write && worker.node.is_none();
         let has_moved = worker.automatic && self.host.is_some() && self.host != worker.host.as_deref();
@@ -62,7 +63,7 @@ pub fn is_abandoned(replica: &Replica, name: &str, document: &Document, now: Now
     let silent_ms = replica.arrivals().age_ms(document, "heartbeat", now).unwrap_or(added_ms);
     silent_ms > ttl_ms(replica).saturating_mul(KEPT_TTLS)
         && replica.documents().show(name, document).is_some_and(|view| {
-            let worker = Worker::of(name, &view.fields, false);
+            let worker = worker_of(name, &view.fields, false);
             worker.automatic && (worker.status != Status::Draining || silent_ms > DRAINED_KEPT_MS)
         })
 }

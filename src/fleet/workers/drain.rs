@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use folkmoot_core::engine::Replica;
 
-use super::{COLLECTION, Status, Worker};
+use super::{COLLECTION, Status};
 use crate::host::Host;
+use crate::workers::worker_of;
 
 /// A node that is behind waits this long for the writes of its peers. Then it goes on, so a slow link stops no work.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(2);
@@ -43,7 +44,7 @@ pub async fn admit<H: Host>(host: &H, worker: &str) -> Result<(), Withheld> {
 
 /// Fails if the worker or its host is drained, or if the worker has left. An unknown worker takes work.
 pub fn check_takes_work(replica: &Replica, worker: &str) -> Result<(), Withheld> {
-    let read = |id: &str| Some(Worker::of(id, &replica.view(&format!("{COLLECTION}/{id}"))?.fields, true));
+    let read = |id: &str| Some(worker_of(id, &replica.view(&format!("{COLLECTION}/{id}"))?.fields, true));
     let Some(worker) = read(worker) else { return Ok(()) };
     let drained_host = worker.hosts().filter_map(read).find(|host| host.status == Status::Draining);
     match (worker.status, drained_host) {

@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+pub use folkmoot_base::metrics::{Metric, Ranking, Summary};
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::kinds::key_cell;
 use folkmoot_core::document::{Document, Edit};
 use folkmoot_core::engine::{Mutant, Now, Replica};
-use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
 use super::{Assignment, COLLECTION, Candidate, HOST_METRICS, Status, Worker, WorkerError};
@@ -25,59 +25,6 @@ const VALUE_MAX: f64 = 1e100;
 /// The reasons for rejecting a worker because of a metric. Each reason comes with the text that users see.
 pub const REASONS: [(&str, &str); 3] =
     [("no_metric", "without the metric"), ("stale", "with a stale metric"), ("cutoff", "beyond the cutoff")];
-
-/// A metric of a worker, as one node sees it.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-#[schemars(rename = "WorkerMetric")]
-pub struct Metric {
-    /// The latest published number.
-    pub value: f64,
-    /// The time since the node that answers received the value.
-    pub age_ms: u64,
-    /// True if the value is older than the time to live of a heartbeat: 15 s by default.
-    pub stale: bool,
-}
-
-/// One metric over all workers that have not left. Only fresh values count for the sum, the mean and the extremes.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-#[schemars(rename = "MetricSummary")]
-pub struct Summary {
-    /// The number of workers with a fresh value.
-    pub fresh: usize,
-    /// The number of workers with a stale value.
-    pub stale: usize,
-    /// The total of the values.
-    pub sum: f64,
-    /// Their average. Absent without values.
-    pub mean: Option<f64>,
-    /// The smallest value, if there is one.
-    pub min: Option<f64>,
-    /// The largest value, if there is one.
-    pub max: Option<f64>,
-    /// The value of each worker.
-    pub workers: BTreeMap<String, Metric>,
-}
-
-/// Ranks workers by a metric.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(deny_unknown_fields)]
-pub struct Ranking {
-    /// A metric that the workers publish, or a measurement of their hosts such as `cpu_percent`.
-    pub metric: String,
-    /// If true, a high value is better. By default, a low value is better.
-    #[serde(default)]
-    pub highest: bool,
-    /// A worker with a worse value gets no work.
-    #[serde(default)]
-    pub cutoff: Option<f64>,
-    /// A worker with an older value gets no work. By default, the limit is the same as for a heartbeat.
-    #[serde(default)]
-    pub max_age_ms: Option<u64>,
-    /// If true, the best worker always comes first. Then concurrent requests all get the same worker. By default, the
-    /// better of two random workers comes first.
-    #[serde(default)]
-    pub strict: bool,
-}
 
 /// Reads the metrics of a worker, and the measurements of its host.
 pub fn read(replica: &Replica, worker: &str, fields: &Map<String, Json>, now: Now) -> BTreeMap<String, Metric> {
@@ -155,68 +102,71 @@ pub fn summarize<'w>(workers: impl IntoIterator<Item = &'w Worker>) -> BTreeMap<
     summaries
 }
 
-impl Ranking {
-    /// Removes the candidates without a fresh and acceptable value, and sorts the others. `random` must be a new random
-    /// number in each call.
-    ///
-    /// A metric shows new work only after a delay. Until then, the same worker looks best to every caller. So the
-    /// better of two random candidates comes first (Mitzenmacher, "How Useful Is Old Information?", 2000). Both draws
-    /// may pick the same candidate. Otherwise the better of only two workers would still get all work.
-    pub fn rank(&self, assignment: &mut Assignment, workers: &[Worker], random: u128) -> Result<(), WorkerError> {
-        check_name("a metric", &self.metric)?;
-        if self.cutoff.is_some_and(f64::is_nan) {
-            return Err(WorkerError::Value(self.metric.clone()));
-        }
-        let metrics: BTreeMap<&str, Metric> =
-            workers.iter().filter_map(|it| Some((it.id.as_str(), *it.metrics.get(&self.metric)?))).collect();
-        let mut ranked = Vec::new();
-        for candidate in std::mem::take(&mut assignment.candidates) {
-            match self.accept(metrics.get(candidate.worker.as_str()).copied()) {
-                Ok(metric) => ranked.push((self.cost(metric.value), Candidate { metric: Some(metric), ..candidate })),
-                Err(reason) => *assignment.left_out.entry(reason.to_owned()).or_default() += 1,
-            }
-        }
-        ranked.sort_by(|a, b| a.0.total_cmp(&b.0));
-        if !self.strict && !ranked.is_empty() {
-            let [a, b] = [random as u64, (random >> 64) as u64].map(|bits| (bits % ranked.len() as u64) as usize);
-            let chosen = if ranked[b].0 < ranked[a].0 { b } else { a };
-            ranked[..=chosen].rotate_right(1);
-        }
-        assignment.candidates = ranked.into_iter().map(|(_, candidate)| candidate).collect();
-        Ok(())
+/// Removes the candidates without a fresh and acceptable value, and sorts the others. `random` must be a new random
+/// number in each call.
+///
+/// A metric shows new work only after a delay. Until then, the same worker looks best to every caller. So the
+/// better of two random candidates comes first (Mitzenmacher, "How Useful Is Old Information?", 2000). Both draws
+/// may pick the same candidate. Otherwise the better of only two workers would still get all work.
+pub fn rank(
+    ranking: &Ranking,
+    assignment: &mut Assignment,
+    workers: &[Worker],
+    random: u128,
+) -> Result<(), WorkerError> {
+    check_name("a metric", &ranking.metric)?;
+    if ranking.cutoff.is_some_and(f64::is_nan) {
+        return Err(WorkerError::Value(ranking.metric.clone()));
     }
+    let metrics: BTreeMap<&str, Metric> =
+        workers.iter().filter_map(|it| Some((it.id.as_str(), *it.metrics.get(&ranking.metric)?))).collect();
+    let mut ranked = Vec::new();
+    for candidate in std::mem::take(&mut assignment.candidates) {
+        match accept(ranking, metrics.get(candidate.worker.as_str()).copied()) {
+            Ok(metric) => ranked.push((cost(ranking, metric.value), Candidate { metric: Some(metric), ..candidate })),
+            Err(reason) => *assignment.left_out.entry(reason.to_owned()).or_default() += 1,
+        }
+    }
+    ranked.sort_by(|a, b| a.0.total_cmp(&b.0));
+    if !ranking.strict && !ranked.is_empty() {
+        let [a, b] = [random as u64, (random >> 64) as u64].map(|bits| (bits % ranked.len() as u64) as usize);
+        let chosen = if ranked[b].0 < ranked[a].0 { b } else { a };
+        ranked[..=chosen].rotate_right(1);
+    }
+    assignment.candidates = ranked.into_iter().map(|(_, candidate)| candidate).collect();
+    Ok(())
+}
 
-    fn accept(&self, metric: Option<Metric>) -> Result<Metric, &'static str> {
-        match metric {
-            None => Err("no_metric"),
-            Some(metric) if self.max_age_ms.map_or(metric.stale, |max_ms| metric.age_ms > max_ms) => Err("stale"),
-            Some(metric) if self.cutoff.is_some_and(|cutoff| self.cost(metric.value) > self.cost(cutoff)) => {
-                Err("cutoff")
-            }
-            Some(metric) => Ok(metric),
+fn accept(ranking: &Ranking, metric: Option<Metric>) -> Result<Metric, &'static str> {
+    match metric {
+        None => Err("no_metric"),
+        Some(metric) if ranking.max_age_ms.map_or(metric.stale, |max_ms| metric.age_ms > max_ms) => Err("stale"),
+        Some(metric) if ranking.cutoff.is_some_and(|cutoff| cost(ranking, metric.value) > cost(ranking, cutoff)) => {
+            Err("cutoff")
         }
+        Some(metric) => Ok(metric),
     }
+}
 
-    /// A lower cost is better.
-    fn cost(&self, value: f64) -> f64 {
-        if self.highest { -value } else { value }
-    }
+/// A lower cost is better.
+fn cost(ranking: &Ranking, value: f64) -> f64 {
+    if ranking.highest { -value } else { value }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::workers::{Needs, assign};
+    use crate::workers::{Needs, assign, worker_of};
 
     fn worker(id: &str, load: Option<(f64, u64)>) -> Worker {
         let metric = |(value, age_ms)| ("load".to_owned(), Metric { value, age_ms, stale: age_ms > 15_000 });
-        let worker = Worker::of(id, json!({ "status": "active" }).as_object().unwrap(), true);
+        let worker = worker_of(id, json!({ "status": "active" }).as_object().unwrap(), true);
         Worker { metrics: load.map(metric).into_iter().collect(), ..worker }
     }
 
     fn ranked(workers: &[Worker], ranking: &Ranking, random: u128) -> Assignment {
         let mut assignment = assign(workers, &BTreeMap::new(), &Needs::default(), usize::MAX).unwrap();
-        ranking.rank(&mut assignment, workers, random).unwrap();
+        rank(ranking, &mut assignment, workers, random).unwrap();
         assignment
     }
 
@@ -256,7 +206,7 @@ mod tests {
         assert_eq!(one("load", f64::NAN), Err(WorkerError::Value("load".into())));
         assert_eq!(one("cpu_percent", 1.0), Err(WorkerError::Measured("cpu_percent".into())));
         let ranking = Ranking { metric: "load".into(), cutoff: Some(f64::NAN), ..Ranking::default() };
-        assert_eq!(ranking.rank(&mut Assignment::default(), &[], 0), Err(WorkerError::Value("load".into())));
+        assert_eq!(rank(&ranking, &mut Assignment::default(), &[], 0), Err(WorkerError::Value("load".into())));
         let many = (0..=METRICS_MAX).map(|n| (n.to_string(), Some(1.0))).collect();
         assert_eq!(publish(&Map::new(), &many, 0), Err(WorkerError::TooMany { what: "metrics", max: METRICS_MAX }));
     }

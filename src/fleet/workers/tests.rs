@@ -3,7 +3,7 @@ use folkmoot_core::document::builtin;
 use super::*;
 
 fn worker(id: &str, fields: Json) -> Worker {
-    Worker::of(id, fields.as_object().unwrap(), true)
+    worker_of(id, fields.as_object().unwrap(), true)
 }
 
 fn offering(id: &str, cpus: u64, memory_mb: u64) -> Worker {
@@ -31,11 +31,11 @@ fn registering_reactivates_a_worker_that_left_but_not_a_draining_worker() {
     let spec = WorkerSpec { capacity: Some(Resources::new(4, 1024)), ..WorkerSpec::default() };
     let becomes = |status: &str| {
         let edits = register(Some(&worker("w", json!({ "status": status }))), &spec, 7).unwrap();
-        edits.iter().any(|edit| *edit == Status::Active.set())
+        edits.iter().any(|edit| *edit == set_status(Status::Active))
     };
     assert_eq!(["active", "draining", "gone", "resting"].map(becomes), [false, false, true, true]);
     assert_eq!(register(None, &spec, 7).unwrap().len(), 3, "capacity, heartbeat and status");
-    assert_eq!(arrive(None), Some(Status::Active.set()));
+    assert_eq!(arrive(None), Some(set_status(Status::Active)));
 }
 
 #[test]
@@ -43,13 +43,13 @@ fn a_worker_that_left_cannot_drain_or_send_heartbeats_until_it_registers() {
     let gone = worker("w", json!({ "status": "gone" }));
     let refused = Err(WorkerError::Gone("w".into()));
     assert_eq!(
-        (gone.become_status(Status::Draining), gone.become_status(Status::Active), gone.heartbeat(None, 7)),
+        (become_status(&gone, Status::Draining), become_status(&gone, Status::Active), heartbeat(&gone, None, 7)),
         (refused.clone(), refused.clone(), refused)
     );
     let draining = worker("w", json!({ "status": "draining" }));
     assert_eq!(
-        (draining.become_status(Status::Draining).unwrap(), draining.become_status(Status::Active).unwrap()),
-        (vec![], vec![Status::Active.set()])
+        (become_status(&draining, Status::Draining).unwrap(), become_status(&draining, Status::Active).unwrap()),
+        (vec![], vec![set_status(Status::Active)])
     );
     assert!(!draining.is_active() && !gone.is_active());
 }
@@ -57,7 +57,7 @@ fn a_worker_that_left_cannot_drain_or_send_heartbeats_until_it_registers() {
 #[test]
 fn a_worker_without_a_heartbeat_is_silent_and_not_active() {
     let fields = json!({ "status": "active", "heartbeat": 5 });
-    let silent = Worker::of("w", fields.as_object().unwrap(), false);
+    let silent = worker_of("w", fields.as_object().unwrap(), false);
     assert_eq!((silent.state(), silent.is_active(), silent.heartbeat_ms), (SILENT, false, Some(5)));
     assert_eq!(worker("w", fields).state(), "active");
     let states =
@@ -68,14 +68,14 @@ fn a_worker_without_a_heartbeat_is_silent_and_not_active() {
 #[test]
 fn a_heartbeat_counts_new_tasks_as_started_and_missing_tasks_as_finished() {
     let worker = worker("w", json!({ "status": "active", "running_tasks": ["a", "b"] }));
-    let edits = worker.heartbeat(Some(&["b".to_owned(), "c".to_owned()].into()), 9).unwrap();
+    let edits = heartbeat(&worker, Some(&["b".to_owned(), "c".to_owned()].into()), 9).unwrap();
     assert!(edits.contains(&Edit::Add { field: "running_tasks".into(), value: "c".into() }));
     assert!(edits.contains(&Edit::Remove { field: "running_tasks".into(), value: "a".into() }));
     assert!(edits.contains(&Edit::Incr { field: "tasks_started".into(), by: 1 }));
     assert_eq!(edits.len(), 5);
-    assert_eq!(worker.heartbeat(Some(&worker.running_tasks), 9).unwrap(), [beat(9)]);
+    assert_eq!(heartbeat(&worker, Some(&worker.running_tasks), 9).unwrap(), [beat(9)]);
     let many = (0..=RUNNING_MAX).map(|n| n.to_string()).collect();
-    assert!(matches!(worker.heartbeat(Some(&many), 9), Err(WorkerError::TooMany { .. })));
+    assert!(matches!(heartbeat(&worker, Some(&many), 9), Err(WorkerError::TooMany { .. })));
 }
 
 #[test]

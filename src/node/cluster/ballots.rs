@@ -10,7 +10,7 @@ use folkmoot_core::engine::consensus::Guard;
 use folkmoot_core::engine::consensus::request::GUARD;
 use folkmoot_fleet::deciding;
 
-use super::lock::LockStatus;
+use super::lock::{LockStatus, lock_status};
 use crate::data::DataNode;
 use crate::data::read::page;
 use crate::data::write::decision::{DecideError, Decided, Decision};
@@ -81,7 +81,7 @@ impl Quorum {
     pub(crate) fn lock_accepted(&self, replica: &Replica, name: &str) -> Option<LockStatus> {
         let accepted = replica.ballots().acceptor().get(&format!("{GUARD}{name}"))?.accepted.as_ref()?;
         let lock = Guard::decode(Some(&accepted.value)).ok()?.lock;
-        Some(LockStatus::of(name, &lock, replica, self.node.now()))
+        Some(lock_status(name, &lock, replica, self.node.now()))
     }
 
     /// Returns the earliest time at which another holder can take the lock. Returns `None` if this node does not watch

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 pub use folkmoot_contract::Lock as LockStatus;
 use folkmoot_contract::boot_clock;
 use folkmoot_contract::boot_clock::boot_time;
-use folkmoot_core::engine::consensus::QuorumError;
 use folkmoot_core::engine::consensus::decision::{check_holder, check_lease, check_lock};
 use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
-use folkmoot_fleet::leases::{LeaseKeeper, NotRenewed, Renewer, held};
+use folkmoot_core::engine::consensus::{LeaseState, QuorumError};
+use folkmoot_core::engine::{Now, Replica, consensus};
+use folkmoot_fleet::leases::{HostRenewer, LeaseKeeper, NotRenewed, Renewer, held};
 pub use folkmoot_fleet::leases::{LockError, Lost};
 use folkmoot_fleet::{Host, leases};
 use tokio::sync::watch;
@@ -147,7 +148,7 @@ impl Lock {
     /// Asks a quorum for the state of the lock. If somebody holds it, this node starts to watch its lease.
     pub async fn read(&self) -> Result<LockStatus, LockError> {
         let lock = leases::read_lock(&self.node, &self.name).await?;
-        Ok(LockStatus::of(&self.name, &lock, &self.node.inner.replica.read(), self.node.now()))
+        Ok(lock_status(&self.name, &lock, &self.node.inner.replica.read(), self.node.now()))
     }
 
     async fn ask(&self, change: LockChange) -> Result<LockVerdict, QuorumError> {
@@ -231,7 +232,7 @@ pub(crate) fn keep(node: &DataNode, grant: &Grant, lease: Duration) -> LockGuard
 
 /// Renews a lease at a node. Its clock begins at the present `Instant`, but also runs while the host is suspended.
 struct Holder {
-    node: DataNode,
+    node: HostRenewer<DataNode>,
     start: Instant,
     /// The [`boot_time`] at `start`.
     boot_start: Duration,
@@ -239,7 +240,7 @@ struct Holder {
 
 impl Holder {
     fn of(node: &DataNode) -> Self {
-        Self { node: node.clone(), boot_start: boot_time(), start: Instant::now() }
+        Self { node: HostRenewer(node.clone()), boot_start: boot_time(), start: Instant::now() }
     }
 }
 
@@ -257,7 +258,7 @@ impl Renewer for Holder {
     async fn renew(&self, name: &str, token: u64) -> Result<Instant, NotRenewed> {
         // Measure this before the request. A suspend during the request uses up the new lease.
         let suspended = self.time().saturating_duration_since(Instant::now());
-        Ok(Renewer::renew(&self.node, name, token).await? + suspended)
+        Ok(self.node.renew(name, token).await? + suspended)
     }
 }
 
@@ -276,6 +277,21 @@ impl LockGuard {
 impl Drop for LockGuard {
     fn drop(&mut self) {
         self.keeper.abort();
+    }
+}
+
+/// Converts a lock to its API form, with its lease as this replica knows it.
+pub(crate) fn lock_status(name: &str, lock: &consensus::Lock, replica: &Replica, now: Now) -> LockStatus {
+    let (held, lease) = (lock.held.as_ref(), replica.membership().lease(name, now));
+    let left_ms = replica.ballots().watch().left_ms(name, lock, now.mono_us);
+    LockStatus {
+        name: name.to_owned(),
+        token: lock.token,
+        holder: held.map(|held| held.holder.clone()),
+        lease_ms: held.map(|held| held.lease_ms),
+        lease: held.map(|_| lease),
+        expires_in_ms: left_ms.filter(|_| lease == LeaseState::Held),
+        waiting: lock.waiters.iter().map(|waiter| waiter.holder.clone()).collect(),
     }
 }
 

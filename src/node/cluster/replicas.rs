@@ -5,6 +5,7 @@ use folkmoot_core::clock::{Dot, ReplicaId};
 use folkmoot_core::document::{AddressError, Edit};
 use folkmoot_core::engine;
 use folkmoot_core::engine::consensus::FieldsOutcome;
+use folkmoot_core::engine::members::fence;
 use folkmoot_core::engine::members::fence::{Fence, FenceState, ReplicaStatus};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::deciding::ask_fields;
@@ -172,14 +173,14 @@ impl Replicas {
             reason: reason.to_owned(),
             at_ms: self.node.now().wall_ms,
         };
-        let address = Fence::address(&replica)?;
+        let address = fence::address(&replica)?;
         if !self.node.inner.replica.read().state().is_visible(address.as_str()) {
             let node = Edit::Set { field: "node".into(), value: json!(replica.node.to_string()) };
             let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(address.clone(), vec![node]) };
             self.node.write_as_owner(vec![write], Durability::Local).await?;
         }
         let request = self.node.draw();
-        let change = Fence::change(request, known.fence.as_ref(), &next);
+        let change = fence::change(request, known.fence.as_ref(), &next);
         let verdict = ask_fields(&self.node, &address, change).await?;
         match verdict.outcome {
             FieldsOutcome::Done => self.get(&incarnation(&replica)),

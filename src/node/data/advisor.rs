@@ -4,6 +4,7 @@
 //! document `advisor/model`. All nodes use this model; the engine reads it (`engine/schemas.rs`).
 //! Once there is a model, the cluster retrains it as decisions arrive.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,6 +18,7 @@ use folkmoot_core::conflict::advisor::{
 };
 use folkmoot_core::conflict::decisions::{Recorded, told};
 use folkmoot_core::conflict::resolver::Prepared;
+use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::address::collection_of;
 use folkmoot_core::document::{Address, AddressError};
 use folkmoot_core::engine::consensus::OUTCOME;
@@ -141,7 +143,7 @@ impl Advisor {
         let fields = Map::from_iter([(DEFINITION.to_owned(), json!(trained_model))]);
         let write = DocumentWrite::new(Address::new(ADVISOR, ADVISOR_MODEL)?, WriteBody::Put(fields));
         let receipt = self.node.write(vec![write], durability).await?;
-        Ok(((&trained_model).into(), receipt))
+        Ok((summary_of(&trained_model), receipt))
     }
 
     /// Asks the advisor about a current conflict. The advisor does not have to be the resolver of that conflict.
@@ -186,7 +188,7 @@ impl Advisor {
                 .as_ref()
                 .and_then(|trained_model| trained_model.evaluation.clone())
                 .map(AdvisorRating::from),
-            model: trained_model.as_deref().map(AdvisorModel::from),
+            model: trained_model.as_deref().map(summary_of),
             since,
         }
     }
@@ -278,4 +280,19 @@ fn evaluation(recorded: &mut [Recorded]) -> Option<Evaluation> {
 fn latest(recorded: &mut Vec<Recorded>) {
     recorded.sort_by_key(|recorded| std::cmp::Reverse(recorded.at_ms));
     recorded.truncate(DECISIONS_MAX);
+}
+
+fn summary_of(trained_model: &TrainedModel) -> AdvisorModel {
+    let origin = trained_model.model.origin();
+    let shares = |of: &BTreeMap<Resolver, f64>| of.iter().map(|(name, share)| (name.to_string(), *share)).collect();
+    AdvisorModel {
+        version: trained_model.version,
+        trained_ms: trained_model.trained_ms,
+        by: trained_model.by.clone(),
+        decisions: origin.decisions,
+        learned_from: origin.window,
+        held_out: origin.held_out,
+        strategies: trained_model.model.strategies().iter().map(Resolver::to_string).collect(),
+        habits: trained_model.habits.iter().map(|(field, of)| (field.clone(), shares(of))).collect(),
+    }
 }

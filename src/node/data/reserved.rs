@@ -1,9 +1,9 @@
 //! Enforces the [table of the built-in collections](folkmoot_core::document::collections) on plain writes, decisions and locks.
 //! The owners of these collections write with [`Node::write_as_owner`], or through [`Host`](folkmoot_fleet::Host).
 
-use folkmoot_core::conflict::Policy;
 use folkmoot_core::conflict::advisor::TrainedModel;
 use folkmoot_core::conflict::policies::ENFORCED_MAX;
+use folkmoot_core::conflict::{Policy, parse_policy};
 use folkmoot_core::document::address::check_collection;
 use folkmoot_core::document::collections::{Property, Writes};
 use folkmoot_core::document::{Address, Schema, builtin, collections};
@@ -85,7 +85,7 @@ fn check_definition(node: &DataNode, address: &Address, write: Plain<'_>, owner:
     let text = text.ok_or_else(|| Form(format!("must have exactly one field, `{DEFINITION}`: use {owner}")))?;
     match address.collection() {
         SCHEMAS => Schema::from_json(&text).and_then(|it| schemas::check(address.id(), &it, &text)).map_err(Invalid),
-        POLICIES => check_policy(node, address.id(), &Policy::parse(&text).map_err(Invalid)?),
+        POLICIES => check_policy(node, address.id(), &parse_policy(&text).map_err(Invalid)?),
         _ => TrainedModel::parse(&text).map(drop).map_err(|why| Unusable(format!("has no valid model: {why}"))),
     }
 }

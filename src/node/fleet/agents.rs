@@ -4,6 +4,7 @@
 
 use folkmoot_core::document::{Document, Edit};
 use folkmoot_core::engine::state::State;
+use folkmoot_fleet::agents;
 use folkmoot_fleet::agents::{
     AGENTS_MAX, Agent, AgentChange, AgentError, COLLECTION, address, agent_of, join, leave, prefix,
 };
@@ -65,12 +66,12 @@ impl Agents {
     /// Changes the state and data of an agent. An empty change is only a heartbeat.
     pub async fn change(&self, agent: &str, change: &AgentChange) -> Result<Receipt, AgentsError> {
         let now_ms = self.node.wall_ms();
-        self.edit(agent, |now| Ok(now.change(change, now_ms)?)).await
+        self.edit(agent, |now| Ok(agents::change(now, change, now_ms)?)).await
     }
 
     /// The write that is a heartbeat of an agent. `None` if the agent has not joined, or has left.
     pub(crate) fn heartbeat(&self, agent: &str) -> Option<DocumentWrite> {
-        let edits = self.get(agent).ok()?.change(&AgentChange::default(), self.node.wall_ms()).ok()?;
+        let edits = agents::change(&self.get(agent).ok()?, &AgentChange::default(), self.node.wall_ms()).ok()?;
         Some(DocumentWrite::edit(address(&self.task, agent).ok()?, edits))
     }
 

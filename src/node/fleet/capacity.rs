@@ -48,7 +48,7 @@ impl Capacities {
     /// Asks a quorum to set the limits of a worker. The limits must not be lower than the amounts that are already
     /// allotted.
     pub async fn set_limits(&self, worker: &str, limits: &Amounts) -> Result<Escrow, EscrowError> {
-        limits.check()?;
+        capacity::check_amounts(limits)?;
         if self.read(worker).is_err() {
             // Check for a quorum first. Without a quorum, the new document would be left without limits.
             self.0.host.inner.replica.read().membership().check_quorum().map_err(DecideError::from)?;

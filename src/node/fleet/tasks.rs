@@ -81,7 +81,7 @@ impl Queue {
     /// Changes how long this queue keeps finished tasks. This works without a quorum.
     pub async fn set_retention(&self, change: RetentionChange) -> Result<Receipt, TasksError> {
         check_queue(&self.0.name)?;
-        let edit = DocumentWrite::edit(Address::new(retention::COLLECTION, &self.0.name)?, change.edits()?);
+        let edit = DocumentWrite::edit(Address::new(retention::COLLECTION, &self.0.name)?, retention::edits(change)?);
         Ok(self.0.host.keep_up(vec![DocumentWrite { missing: Missing::Create, ..edit }], Durability::Local).await?)
     }
 
@@ -118,7 +118,7 @@ impl Tasks {
         if !is_task(id) {
             return Err(TaskError::NotATask(id.to_owned()).into());
         }
-        let fields = spec.fields(self.0.host.now().wall_ms)?;
+        let fields = tasks::fields_of(spec, self.0.host.now().wall_ms)?;
         self.0.host.create(address(id)?, fields).await?.ok_or_else(|| TasksError::Exists(id.to_owned()))
     }
 

@@ -1,8 +1,9 @@
 //! Shows VMs together with the state of their hosts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use folkmoot_contract::{Vm, VmSummary};
+use folkmoot_contract::{Vm, VmCondition, VmState, VmSummary};
+use folkmoot_fleet::vms::Power;
 use folkmoot_fleet::{Host, vms};
 
 use crate::data::DataNode;
@@ -71,12 +72,55 @@ impl<'a> Hosts<'a> {
     fn status(&mut self, vm: vms::Vm) -> Vm {
         let unreachable =
             vm.host.iter().chain(&vm.running_on).filter(|host| self.is_unreachable(host)).cloned().collect();
-        Vm::of(vm, unreachable)
+        status_of(vm, unreachable)
     }
 
     /// A worker that never registered sends no heartbeats for its VMs. Only its lease shows that it is gone.
     fn is_unreachable(&mut self, host: &str) -> bool {
         let is_silent = || Workers::of(self.node).get(host).is_ok_and(|worker| !worker.alive && !worker.automatic);
         *self.unreachable.entry(host.to_owned()).or_insert_with(is_silent)
+    }
+}
+
+/// Converts a VM to its API form.
+fn status_of(vm: vms::Vm, unreachable_hosts: BTreeSet<String>) -> Vm {
+    let (split, is_expired) = (vm.is_split(), vm.is_expired());
+    let vms::Vm { id, power, host, migration, size, disks, network, snapshots, hidden_snapshots, .. } = vm;
+    let vms::Vm { restarts, running_on, running_under, supervised_on, keep_stopped, lease, stale, .. } = vm;
+    let power = match power {
+        _ if is_expired => VmState::Expired,
+        Power::Running => VmState::Running,
+        Power::Paused => VmState::Paused,
+        Power::Stopped => VmState::Stopped,
+    };
+    let condition = match power {
+        _ if split => VmCondition::Split,
+        VmState::Expired => VmCondition::Expired,
+        _ if !unreachable_hosts.is_empty() => VmCondition::Unreachable,
+        _ if migration.is_some() => VmCondition::Migrating,
+        VmState::Running => VmCondition::Running,
+        VmState::Paused => VmCondition::Paused,
+        VmState::Stopped => VmCondition::Stopped,
+    };
+    Vm {
+        id,
+        power,
+        host,
+        migration,
+        keep_stopped,
+        size,
+        disks,
+        network,
+        snapshots,
+        hidden_snapshots,
+        restarts,
+        running_on,
+        running_under,
+        supervised_on,
+        lease,
+        split,
+        unreachable_hosts,
+        condition,
+        stale,
     }
 }

@@ -34,7 +34,7 @@ impl Vms {
 
     /// Creates a VM that no host runs yet. This needs no quorum.
     pub async fn create(&self, id: &str, spec: &VmSpec) -> Result<Receipt, VmsError> {
-        let fields = spec.fields()?;
+        let fields = vms::fields_of(spec)?;
         let receipt = self.0.host.create(address(id)?, fields).await?.ok_or_else(|| VmsError::Exists(id.to_owned()))?;
         // After a failure, `vm run` names the old stop, and `vm start` ends it.
         let _ = tokio::time::timeout(OLD_STOP_WAIT, self.end_old_stop(id)).await;

@@ -9,10 +9,10 @@ use folkmoot_contract::WorkerWork;
 use folkmoot_core::document::{Address, AddressError, Edit, Write};
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::workers::automatic::Contact;
-use folkmoot_fleet::workers::metrics::{Ranking, Summary};
+use folkmoot_fleet::workers::metrics::{Ranking, Summary, rank};
 use folkmoot_fleet::workers::{
     Assignment, COLLECTION, Needs, Resources, STATES, Selector, Status, Withheld, Worker, WorkerError, WorkerSpec,
-    assign, check_takes_work, leave, metrics, register, update,
+    assign, become_status, check_takes_work, heartbeat, leave, metrics, register, update, worker_of,
 };
 use folkmoot_fleet::{Host, vms};
 
@@ -100,9 +100,9 @@ impl Workers {
     pub async fn heartbeat(&self, id: &str, running: Option<&BTreeSet<String>>) -> Result<Receipt, WorkersError> {
         let now_ms = self.node.wall_ms();
         if running.is_some() {
-            return self.edit(id, |worker| worker.heartbeat(running, now_ms)).await;
+            return self.edit(id, |worker| heartbeat(worker, running, now_ms)).await;
         }
-        let edits = self.get(id)?.heartbeat(None, now_ms)?;
+        let edits = heartbeat(&self.get(id)?, None, now_ms)?;
         Ok(self.node.write(vec![DocumentWrite::edit(address(id)?, edits)], Durability::Memory).await?)
     }
 
@@ -130,7 +130,7 @@ impl Workers {
         if self.get(id).is_err() && self.node.documents(COLLECTION, None).any(is_on_it) {
             note_worker(&self.node, Contact { worker: id, host: None, may_write: true });
         }
-        self.edit(id, |worker| worker.become_status(Status::Draining)).await
+        self.edit(id, |worker| become_status(worker, Status::Draining)).await
     }
 
     /// Lets a drained worker take work again.
@@ -138,7 +138,7 @@ impl Workers {
         if let Some(Withheld::HostDrained(host)) = self.withheld(id) {
             return Err(WorkerError::HostDrained(host).into());
         }
-        self.edit(id, |worker| worker.become_status(Status::Active)).await
+        self.edit(id, |worker| become_status(worker, Status::Active)).await
     }
 
     /// The reason why a worker gets no new work, if there is one.
@@ -189,7 +189,7 @@ impl Workers {
 
     /// Reads a worker from its document. The worker is alive until its heartbeat expires.
     fn worker(&self, id: &str, shown: &Shown) -> Worker {
-        Worker::of(id, &shown.view.fields, shown.is_current("heartbeat"))
+        worker_of(id, &shown.view.fields, shown.is_current("heartbeat"))
     }
 
     /// Reads a worker, with its claims and the drain of its host. Like `with_metrics`, this locks the replica.
@@ -257,7 +257,7 @@ impl Workers {
     pub fn assign_by(&self, needs: &Needs, ranking: &Ranking, limit: usize) -> Result<Assignment, WorkersError> {
         let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX)?;
         let mut assignment = assign(&workers, &self.node.if_intact(|| self.taken_by_vms())?, needs, SCANNED_MAX)?;
-        ranking.rank(&mut assignment, &workers, rand::random())?;
+        rank(ranking, &mut assignment, &workers, rand::random())?;
         assignment.candidates.truncate(limit);
         Ok(assignment)
     }

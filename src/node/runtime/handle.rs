@@ -5,7 +5,6 @@ use std::panic::Location;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use folkmoot_contract::WriteId;
 use folkmoot_core::clock::{Clock, ReplicaId};
 use folkmoot_core::engine::conflicts::Progress;
 use folkmoot_core::engine::message::Refusal;
@@ -26,6 +25,7 @@ use super::ring::Ring;
 use super::shared::{Holder, Shared};
 use super::supervisor::Supervisor;
 use super::watchdog::{Operation, Watchdog};
+use super::write_id::WriteId;
 use super::writers::WaitingWriters;
 use crate::Broken;
 

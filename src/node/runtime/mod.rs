@@ -29,4 +29,5 @@ pub(crate) mod stop;
 pub mod supervisor;
 pub(crate) mod watchdog;
 pub(crate) mod watchers;
+pub(crate) mod write_id;
 mod writers;

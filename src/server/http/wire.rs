@@ -1,8 +1,9 @@
 //! Converts between the JSON types of the API and the node's own types.
 
 pub(crate) use folkmoot_contract::Indexed;
-use folkmoot_contract::{Document, Splice, Verb};
+use folkmoot_contract::{Document, DroppedMessages, InboxItem, InboxMessage, Splice, Verb};
 use folkmoot_core::document::{Address, Edit};
+use folkmoot_fleet::messages::{Delivery, OutgoingMessage, Position};
 use folkmoot_node::{DocumentWrite, IfMatch, Missing, Receipt, SessionToken, Shown, WriteBody};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -31,7 +32,13 @@ pub(crate) fn document(id: &str, shown: Shown) -> Document {
 
 pub(crate) fn receipt(receipt: Receipt, clock: &SessionToken) -> folkmoot_contract::Receipt {
     let Receipt { dot, durability, version, replayed, .. } = receipt;
-    folkmoot_contract::Receipt { dot, clock: clock.clone(), durability, version, replayed }
+    folkmoot_contract::Receipt {
+        dot: dot.map(|dot| dot.to_string()),
+        clock: clock.to_string(),
+        durability,
+        version,
+        replayed,
+    }
 }
 
 /// A validated operation of a patch. It contains exactly one edit.
@@ -111,6 +118,31 @@ impl TryFrom<folkmoot_contract::BatchWrite<Op>> for BatchWrite {
         };
         let if_match = wire.if_match.as_deref().map(of_batch);
         Ok(Self { address, body, if_match, upsert: wire.upsert, diff: wire.diff })
+    }
+}
+
+/// Combines a delivery with the position after it.
+pub(crate) fn inbox_item(delivery: Delivery, position: &Position) -> InboxItem {
+    let position = position.to_string();
+    match delivery {
+        Delivery::Message(message) => {
+            let (id, at_ms) = (message.id, message.at_ms);
+            let OutgoingMessage { from, to, priority, body, kind, token, .. } = message.outgoing;
+            InboxItem::Message(InboxMessage {
+                id,
+                from,
+                to: to.to_string(),
+                priority,
+                body,
+                kind,
+                token,
+                at_ms,
+                position,
+            })
+        }
+        Delivery::Dropped(it) => {
+            InboxItem::Dropped(DroppedMessages { to: it.to.to_string(), priority: it.priority, position })
+        }
     }
 }
 

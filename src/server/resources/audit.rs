@@ -6,7 +6,7 @@ use folkmoot_contract::{AuditAnchor, AuditAnchors, AuditImported, AuditPage, Aud
 use folkmoot_core::engine::audit::ChainImportError;
 use folkmoot_core::history::audit;
 use folkmoot_core::history::audit::patterns::Patterns;
-use folkmoot_core::history::audit::{ImportError, Imported, Query, RecordLine, Report, Window};
+use folkmoot_core::history::audit::{Anchor, ImportError, Imported, Query, RecordLine, Report, Window};
 use folkmoot_node::{AuditError, Node};
 
 use crate::http::body::JSON_LINES;
@@ -168,7 +168,7 @@ async fn query(req: &ApiRequest) -> Result<Query, Problem> {
 async fn read(req: ApiRequest) -> HandlerResult<AuditPage> {
     let query = query(&req).await?;
     let audit::Page { records, next, unreadable } = req.node.audit().list(req.params.text(&NODE), &query)?;
-    let items = records.into_iter().map(RecordLine::of).collect();
+    let items = records.into_iter().map(RecordLine::from).collect();
     Ok(AuditPage { items, next, conflict: query.conflict, unreadable })
 }
 
@@ -181,7 +181,7 @@ async fn verify(req: ApiRequest) -> HandlerResult<AuditReport> {
 
 async fn anchors(req: ApiRequest) -> HandlerResult<AuditAnchors> {
     let anchors = req.node.audit().anchors(req.params.text(&NODE))?;
-    Ok(AuditAnchors { items: anchors.into_iter().map(AuditAnchor::from).collect() })
+    Ok(AuditAnchors { items: anchors.into_iter().map(anchor_of).collect() })
 }
 
 async fn patterns(req: ApiRequest) -> HandlerResult<Patterns> {
@@ -245,6 +245,11 @@ fn refused_for(error: &ImportError) -> Kind {
         | ImportError::Contradicts { .. } => Kind::AuditTampered,
         _ => Kind::BadAudit,
     }
+}
+
+fn anchor_of(anchor: Anchor) -> AuditAnchor {
+    let Anchor { node, index, at_ms, .. } = anchor;
+    AuditAnchor { node: node.to_string(), index, at_ms, anchor: anchor.to_hex() }
 }
 
 #[cfg(test)]

@@ -65,18 +65,19 @@ pub(crate) fn operations(api: &mut Operations) {
 }
 
 async fn list(req: ApiRequest) -> HandlerResult<Capacities> {
-    Ok(req.node.capacity().list(req.params.after(), req.params.limit())?.into())
+    let (all, next) = req.node.capacity().list(req.params.after(), req.params.limit())?;
+    Ok(Capacities { items: all.into_iter().map(capacity_of).collect(), next })
 }
 
 async fn read(req: ApiRequest) -> HandlerResult<Capacity> {
-    Ok(Capacity::from(req.node.capacity().read(req.name())?))
+    Ok(capacity_of(req.node.capacity().read(req.name())?))
 }
 
 async fn set(req: ApiRequest, limits: Amounts) -> HandlerResult<Capacity> {
     req.wait_for_others().await?;
     let capacity = req.node.capacity();
     capacity.set_limits(req.name(), &limits).await?;
-    Ok(Capacity::from(capacity.read(req.name())?))
+    Ok(capacity_of(capacity.read(req.name())?))
 }
 
 async fn place(req: ApiRequest, amounts: Amounts) -> HandlerResult<Placed> {
@@ -140,4 +141,12 @@ impl From<EscrowError> for Problem {
             _ => Self::new(Kind::Internal, said),
         }
     }
+}
+
+fn capacity_of(capacity: capacity::Capacity) -> Capacity {
+    let (placements, void) = capacity.placements();
+    let (free, used) = (capacity.escrow.free(), capacity.used());
+    let capacity::Capacity { worker, escrow, stale, .. } = capacity;
+    let rights = escrow.rights.into_iter().map(|(replica, right)| (replica, right.amounts)).collect();
+    Capacity { worker, limits: escrow.limits, free, used, rights, placements, void, stale }
 }

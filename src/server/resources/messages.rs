@@ -1,6 +1,6 @@
 //! `/v1/messages` and `/v1/inboxes`: messages between workers and agents.
 
-use folkmoot_contract::{Acknowledgement, InboxItem, InboxPage, NewMessage, Role};
+use folkmoot_contract::{Acknowledgement, InboxPage, NewMessage, Role};
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::messages::{GROUPS_MAX, Inbox, MessageError, OutgoingMessage, Page, Position, Recipient};
 use folkmoot_fleet::name::NAME_MAX;
@@ -13,6 +13,7 @@ use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
 use crate::http::query::{LIMIT, Parameter};
+use crate::http::wire::inbox_item;
 
 /// A token needs `messages/TO` to send, and `inboxes/NAME` to receive.
 const SENDS: &str = "messages";
@@ -103,7 +104,7 @@ async fn list(req: ApiRequest) -> HandlerResult<InboxPage> {
 }
 
 fn shown(page: &Page) -> InboxPage {
-    let items = page.deliveries().map(|(delivery, position)| InboxItem::new(delivery.clone(), &position)).collect();
+    let items = page.deliveries().map(|(delivery, position)| inbox_item(delivery.clone(), &position)).collect();
     InboxPage { items, next: page.next().to_string(), more: page.more }
 }
 

@@ -2,12 +2,15 @@
 //!
 //! A policy is the field `definition` of the document `policies/<name>`. So it replicates like any document.
 
-use folkmoot_contract::{NamedPolicy, Policies, PolicyPreview, PolicyTest, PolicyTested};
-use folkmoot_core::conflict::Policy;
+use folkmoot_contract::{NamedPolicy, Policies, PolicyPreview};
+use folkmoot_core::conflict::sample::{Sample, Tried, try_policy};
+use folkmoot_core::conflict::{Policy, parse_policy};
 use folkmoot_core::document::{Address, SchemaError};
 use folkmoot_core::engine::schemas::POLICIES;
 use folkmoot_node::Receipt;
-use serde_json::json;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
 
 use super::definition;
 use super::docs::DURABILITY;
@@ -77,7 +80,7 @@ fn parse(received: &Received) -> Result<Policy, Problem> {
     if received.media == JSON {
         received.json::<serde::de::IgnoredAny>()?;
     }
-    Policy::parse(text).map_err(|error| refused(&error))
+    parse_policy(text).map_err(|error| refused(&error))
 }
 
 fn refused(error: &SchemaError) -> Problem {
@@ -85,8 +88,8 @@ fn refused(error: &SchemaError) -> Problem {
 }
 
 async fn test(req: ApiRequest, PolicyTest { policy, cases }: PolicyTest) -> HandlerResult {
-    let policy = Policy::parse(&policy.to_string()).map_err(|error| refused(&error))?;
-    let cases: Vec<_> = cases.iter().map(|sample| policy.try_on(sample)).collect();
+    let policy = parse_policy(&policy.to_string()).map_err(|error| refused(&error))?;
+    let cases: Vec<_> = cases.iter().map(|sample| try_policy(&policy, sample)).collect();
     let tested = PolicyTested { passed: cases.iter().all(|tried| tried.passed), cases };
     Ok(answer(&req.clock_now(), &tested))
 }
@@ -94,4 +97,28 @@ async fn test(req: ApiRequest, PolicyTest { policy, cases }: PolicyTest) -> Hand
 async fn preview(req: ApiRequest) -> HandlerResult<PolicyPreview> {
     let policy = parse(req.received()?)?;
     Ok(req.node.conflicts().preview(policy, req.params.after(), req.params.limit()))
+}
+
+/// A request to test a policy on sample conflicts.
+#[derive(Debug, Clone, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct PolicyTest {
+    /// The policy to test. It is parsed separately, so that an error can point to a position in the policy.
+    #[schemars(with = "Policy")]
+    policy: Value,
+    /// The made-up conflicts to try the policy on.
+    #[schemars(with = "Vec<Map<String, Value>>")]
+    cases: Vec<Sample>,
+}
+
+/// The results of trying a policy on made-up conflicts.
+#[derive(Debug, Clone, Serialize, JsonSchema)]
+struct PolicyTested {
+    /// True if every case met its expectation.
+    passed: bool,
+    /// The result of each case, with the fields `passed` and `missed`. `missed` lists the wrong results. In each of
+    /// them, `what` is `value`, `rule` or `resolver`. `expected` is the expected result, and `came` is the actual
+    /// result.
+    #[schemars(with = "Vec<Map<String, Value>>")]
+    cases: Vec<Tried>,
 }

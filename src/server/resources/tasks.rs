@@ -269,7 +269,7 @@ async fn push(req: ApiRequest, spec: TaskSpec) -> HandlerResult {
 }
 
 fn pushed(req: &ApiRequest, id: String, receipt: Receipt) -> Raw {
-    req.written_with(receipt, |receipt| TaskPushed { id, clock: receipt.clock.to_string() })
+    req.written_with(receipt, |receipt| TaskPushed { id, clock: receipt.clock })
 }
 
 async fn claim_next(

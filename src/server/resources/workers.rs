@@ -5,7 +5,7 @@ use folkmoot_contract::{
 };
 use folkmoot_fleet::name::NAME_MAX;
 use folkmoot_fleet::workers;
-use folkmoot_fleet::workers::{Assignment, Needs, Status, WorkerSpec};
+use folkmoot_fleet::workers::{Assignment, Needs, Status, WorkerError, WorkerSpec};
 use folkmoot_node::{Receipt, WorkerFilter, WorkersError};
 
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
@@ -108,7 +108,12 @@ async fn list(req: ApiRequest) -> HandlerResult<Workers> {
     let filter = WorkerFilter {
         status: status.and_then(|name| Status::ALL.into_iter().find(|status| status.name() == name)),
         active: req.params.flag(&ACTIVE),
-        labels: req.params.text(&LABELS).unwrap_or_default().parse().map_err(WorkersError::Worker)?,
+        labels: req
+            .params
+            .text(&LABELS)
+            .unwrap_or_default()
+            .parse()
+            .map_err(|error| WorkersError::Worker(WorkerError::Selector(error)))?,
     };
     Ok(req.node.workers().list(&filter, req.params.after(), req.params.limit())?.into())
 }
@@ -142,7 +147,12 @@ async fn publish(req: ApiRequest, PublishedMetrics { metrics }: PublishedMetrics
 }
 
 async fn metrics(req: ApiRequest) -> HandlerResult<WorkerMetrics> {
-    let labels = req.params.text(&LABELS).unwrap_or_default().parse().map_err(WorkersError::Worker)?;
+    let labels = req
+        .params
+        .text(&LABELS)
+        .unwrap_or_default()
+        .parse()
+        .map_err(|error| WorkersError::Worker(WorkerError::Selector(error)))?;
     let mut metrics = req.node.workers().metrics(&labels)?;
     metrics.retain(|name, _| req.params.text(&NAME).is_none_or(|wanted| wanted == name.as_str()));
     Ok(WorkerMetrics { metrics })

@@ -25,6 +25,7 @@ use crate::http::permission::{Permission, Subject};
 use crate::http::problem::{Kind, Problem};
 use crate::http::serve::Api;
 use crate::http::wire;
+use crate::http::wire::inbox_item;
 use crate::resources::messages::{check_receiver, for_caller, position};
 use crate::resources::watch::{PREFIX_BYTES_MAX, check_typos, interest_of};
 
@@ -217,7 +218,7 @@ fn messages(node: &Node, caller: &Caller, inbox: &Inbox, since: Option<&str>) ->
     let events = for_caller(node, caller).subscribe(inbox.clone(), position(since)?)?;
     let convert = |event| match event {
         InboxEvent::Synced(position) => SubscriptionEvent::synced(position.to_string()),
-        InboxEvent::Delivery(delivery, position) => match InboxItem::new(delivery, &position) {
+        InboxEvent::Delivery(delivery, position) => match inbox_item(delivery, &position) {
             InboxItem::Message(message) => SubscriptionEvent::Message(message),
             InboxItem::Dropped(dropped) => SubscriptionEvent::Dropped(dropped),
         },

@@ -195,10 +195,10 @@ impl Source {
                 }
             }
         }
-        if matches!(package, "core" | "fleet") {
+        if matches!(package, "base" | "core" | "fleet") {
             let without_tests = self.code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
             // Workflows wait, but only for their host.
-            let allowed = |word: &str| package == "fleet" && word == "async fn";
+            let allowed = |word: &str| package != "core" && word == "async fn";
             for (word, instead) in FORBIDDEN.iter().filter(|(word, _)| without_tests.contains(word) && !allowed(word)) {
                 complaints.push(format!("src/{}: the core names `{word}`: {instead}", self.path));
             }

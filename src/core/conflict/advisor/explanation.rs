@@ -1,41 +1,12 @@
 //! Explains advice: lists the features that led to it.
 
-use serde::Serialize;
+pub use folkmoot_base::evaluation::{Contribution, Explanation};
 
 use super::case::Case;
 use super::model::{Model, UNIT, score};
-use crate::crdt::Resolver;
 
 /// An explanation lists at most this many features for the strategy, and as many against it.
 const VOICES_MAX: usize = 5;
-
-/// The explanation is exact, not an estimate: the model adds up one term for each feature, and the explanation lists
-/// the largest terms.
-#[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Explanation {
-    /// The likeliest strategy. `None` stands for all strategies that were chosen too rarely to be learned.
-    pub nearest: Option<Resolver>,
-    /// The estimated probability that the strategy is right, from 0 to 1.
-    pub confidence: f64,
-    /// The second likeliest strategy. The listed features show why the model prefers `nearest`.
-    pub rather_than: Option<Resolver>,
-    /// The features that favour `nearest`, sorted by descending weight.
-    pub for_it: Vec<Contribution>,
-    /// The features that favour the second best strategy.
-    pub against_it: Vec<Contribution>,
-}
-
-/// A feature of the case, and its influence on the decision.
-#[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Contribution {
-    /// The name of a property of the conflict.
-    pub feature: String,
-    /// The value of the feature in this case.
-    pub value: f64,
-    /// How much this feature adds to the lead of the likeliest strategy. A total lead of 1 makes that
-    /// strategy 2.7 times as likely as the second, before the temperature is applied.
-    pub weight: f64,
-}
 
 /// Explains the likeliest strategy, even if the model abstains.
 pub fn explain(model: &Model, case: &Case) -> Explanation {
@@ -69,6 +40,7 @@ mod tests {
     use super::super::simulated::{self, CAUTIOUS};
     use super::super::{Severity, train};
     use super::*;
+    use crate::crdt::Resolver;
 
     #[test]
     fn an_explanation_lists_the_deciding_feature_first() {

@@ -14,7 +14,6 @@
 //!
 //! Start reading at [`case`], then [`features`], [`model`] and [`training`].
 
-pub(crate) mod case;
 pub(crate) mod evaluation;
 pub(crate) mod explanation;
 pub(crate) mod features;
@@ -30,6 +29,7 @@ pub mod training;
 pub use case::{Case, Decision, Kind, Malformed, STRATEGIES, Severity};
 pub use evaluation::{Evaluation, Reliability, evaluate, split_by_time};
 pub use explanation::{Contribution, Explanation, explain};
+pub(crate) use folkmoot_base::advisor as case;
 pub use habit::Habits;
 pub use model::{ANSWER_FROM, Advice, Model, Unreadable, Why};
 pub use trained_model::TrainedModel;

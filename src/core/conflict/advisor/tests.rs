@@ -1,5 +1,7 @@
 //! Tests the advisor on simulated decisions.
 
+use serde_json::json;
+
 use super::simulated::{self, BY_FIELD, CHANGES, OPERATORS};
 use super::*;
 use crate::crdt::Resolver;
@@ -130,4 +132,28 @@ fn a_single_habit_is_advised_with_a_confidence_below_one() {
         panic!("{:?}", model.advise(&decisions[0].case))
     };
     assert!((0.9..1.0).contains(&confidence), "{confidence}");
+}
+
+#[test]
+fn the_error_for_an_invalid_case_names_the_field() {
+    let refused = |spoil: fn(&mut Case), said: &str| {
+        let mut case = simulated::case();
+        assert_eq!(case.check(), Ok(()));
+        spoil(&mut case);
+        let error = case.check().unwrap_err().to_string();
+        assert!(error.contains(said), "{error}");
+    };
+    refused(|case| case.collection.clear(), "`collection` has 0 bytes");
+    refused(|case| case.field = "x".repeat(200), "`field` has 200 bytes");
+    refused(|case| case.similarity = 1.5, "`similarity` must be a number");
+    refused(|case| case.completeness = vec![0.1, -0.1], "`completeness` must be a number");
+    refused(|case| case.siblings = 1, "`siblings` describes 1");
+    refused(|case| case.sources = vec!["a".into(), "b".into(), "c".into()], "`sources` describes 3");
+}
+
+#[test]
+fn siblings_of_two_kinds_are_mixed() {
+    assert_eq!(Kind::of(&[json!(1), json!(2.5)]), Kind::Number);
+    assert_eq!(Kind::of(&[json!(1), json!("1")]), Kind::Mixed);
+    assert_eq!(Kind::of(&[json!({}), json!({"a": 1})]), Kind::Object);
 }

@@ -277,6 +277,6 @@ fn policies_and_merge_rules_refuse_toml_that_nests_too_deeply() {
     let key = vec!["a"; 79].join(".");
     let text = format!("{}{key}=1{}", format!("{key}={{").repeat(79), "}".repeat(79));
     let errors =
-        [crate::conflict::Policy::parse(&text).unwrap_err().to_string(), Rules::parse(&text).unwrap_err().to_string()];
+        [crate::conflict::parse_policy(&text).unwrap_err().to_string(), Rules::parse(&text).unwrap_err().to_string()];
     assert!(errors.iter().all(|error| error.contains("deeper than 100 levels")), "{errors:?}");
 }

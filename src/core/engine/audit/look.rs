@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+pub use folkmoot_base::audit::Verified;
+
 use super::log::Audit;
 use crate::clock::NodeId;
 use crate::history::audit::export::ExportError;
@@ -10,19 +12,6 @@ use crate::history::audit::survey::Patterns;
 use crate::history::audit::{
     Anchor, Check, Index, Page, Query, RecordRef, Report, Survey, Window, export, verify, verify_copy,
 };
-
-/// The result of verifying a chain.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, schemars::JsonSchema)]
-pub struct Verified {
-    /// The node that wrote the chain.
-    pub node: String,
-    /// True if neither the check at startup nor the current check found damage.
-    pub whole: bool,
-    /// The result of the check that the node ran at startup.
-    pub at_start: Option<Report>,
-    /// The result of the current check.
-    pub now: Report,
-}
 
 impl Audit {
     /// Returns the ids of this node and of all nodes whose chains were imported.

@@ -332,9 +332,7 @@ impl Consensus {
                 self.tally.no_quorum += 1
             }
             Err(QuorumError::Unknown | QuorumError::Broken) => self.tally.unknown += 1,
-            Err(QuorumError::Busy | QuorumError::Full | QuorumError::Unreadable | QuorumError::Behind) => {
-                self.tally.refused += 1
-            }
+            Err(_) => self.tally.refused += 1,
         }
         if !self.on_own(id, &outcome, cx) {
             self.actions.push(Action::Answered { register: register.clone(), id, outcome });

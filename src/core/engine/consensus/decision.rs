@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use folkmoot_base::lock::LockError;
 use serde_json::Value as Json;
 
 use super::fields::{FieldValue, FieldsChange};
@@ -117,6 +118,12 @@ pub fn check_lease(lease: Duration) -> Result<u64, Unfit> {
         return Ok(ms);
     }
     Err(Unfit::Invalid(format!("a lease must be {LEASE_MS_MIN} to {LEASE_MS_MAX} ms long, not {ms} ms")))
+}
+
+impl From<Unfit> for LockError {
+    fn from(unfit: Unfit) -> Self {
+        Self::Invalid(unfit.to_string())
+    }
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@
 
 use std::collections::BTreeMap;
 
+pub use folkmoot_base::lease::LeaseState;
 use serde::{Deserialize, Serialize};
 
 use crate::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
@@ -263,18 +264,6 @@ struct Seen {
     /// True if this process saw the grant or the renewal. False if the lock was already held when this process first
     /// read it. In that case, the lease may have ended already.
     witnessed: bool,
-}
-
-/// The state of a lease by this node's own clock, without asking the voters.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, schemars::JsonSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum LeaseState {
-    /// The lease still runs.
-    Held,
-    /// The lease ran out. Somebody else may take the lock.
-    Expired,
-    /// This node cannot know: it restarted, is not a voter, or reaches no quorum.
-    Unknown,
 }
 
 /// The maximum number of watched locks. Together they take about 10 MB. At this limit, the node forgets half of the

@@ -32,7 +32,6 @@ pub mod decision;
 pub(crate) mod fields;
 mod freed;
 pub(crate) mod guard;
-pub(crate) mod lease;
 pub mod lock;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub(crate) mod message;
@@ -59,9 +58,9 @@ mod tests;
 pub use acceptor::{Accepted, Acceptor, Answer, Question};
 pub use decision::{Decision, Take, Unfit};
 pub use fields::{FieldValue, Fields, FieldsChange, FieldsOutcome, FieldsVerdict};
+pub use folkmoot_base::lease::{Duty, Lease};
 pub use freed::Freed;
 pub use guard::Guard;
-pub use lease::{Duty, Lease};
 pub use lock::{LeaseState, Lock};
 pub use message::BallotMessage;
 pub use number::Ballot;

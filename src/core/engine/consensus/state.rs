@@ -6,6 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+pub use folkmoot_base::lock::QuorumError;
+
 use super::attempts::Running;
 use super::lock::Watch;
 use super::storage::Storage;
@@ -29,54 +31,6 @@ use crate::engine::timing::Timing;
 /// The id of one request to the voters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct QuorumRequestId(pub u64);
-
-/// The reason why nothing was decided.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum QuorumError {
-    /// No majority is reachable. Nothing was changed.
-    #[error(
-        "no quorum: this node reaches {reached} of the {voters} voters, and a majority must agree. Nothing was \
-         changed. Writes that need no quorum still work"
-    )]
-    NoQuorum {
-        /// The number of reachable voters.
-        reached: usize,
-        /// The number of all voters.
-        voters: usize,
-    },
-    /// This node lost its vote, because its disk was restored, copied or replaced. Nothing was changed.
-    #[error(
-        "no quorum: this node is no longer a voter, because its disk was restored, copied or replaced. It becomes a \
-         voter again by itself when it reaches a majority of the voters. If that majority is lost for good, run \
-         `folkmoot members recover`. Nothing was changed"
-    )]
-    LostVote,
-    /// This node has not reached its cluster yet. Nothing was changed.
-    #[error("no quorum: this node has not reached its cluster yet, and knows no voters. Nothing was changed")]
-    NoVoters,
-    /// The voters did not answer in time. The change may have been made.
-    #[error("the outcome is unknown: the voters did not answer in time. The change may have been made. Try again")]
-    Unknown,
-    /// A newer version wrote the data. Nothing was changed.
-    #[error("a newer version of this program wrote this data: upgrade this node. Nothing was changed")]
-    Unreadable,
-    /// This node must catch up first. Nothing was changed.
-    #[error("this node has not caught up with its cluster yet. Nothing was changed; try again soon")]
-    Behind,
-    /// Too many requests are pending. Nothing was changed.
-    #[error("too many requests to the voters are pending. Nothing was changed; try again soon")]
-    Busy,
-    /// The voters cannot store more registers. Nothing was changed.
-    #[error(
-        "the voters have reached their limit of locks and decided documents. They free old ones only while all voters \
-         answer: bring a lost voter back, add a member, or evict the lost one. Nothing was changed"
-    )]
-    Full,
-    /// The node has stopped because of a bug. The change may have been made.
-    #[error("this node has stopped because of a bug: restart it. The change may have been made")]
-    Broken,
-}
 
 /// The result of one request.
 pub type QuorumResult = Result<QuorumReply, QuorumError>;

@@ -1,6 +1,7 @@
 //! The report of a partition by one node. Its document is `partitions/<begin>-<short id of the node>`. The document has
 //! one value, which is written once.
 
+pub use folkmoot_base::partitions::{ConflictRef, Lost, Moved};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json};
 
@@ -49,41 +50,6 @@ pub struct Observation {
     pub conflicts: u64,
     /// The conflicts between the sides, up to a limit.
     pub examples: Vec<ConflictRef>,
-}
-
-/// A member that could not be reached.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Lost {
-    /// The id of the node.
-    pub node: String,
-    /// When the contact was lost, in milliseconds since the Unix epoch.
-    pub from_ms: u64,
-    /// When the contact was back, in milliseconds since the Unix epoch.
-    pub until_ms: u64,
-    /// True if the member came back as a new process. It may have been down for a part of the time.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub restarted: bool,
-}
-
-/// A lock, and its token at the time of the report.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Moved {
-    /// The name of the lock.
-    pub name: String,
-    /// The fencing token that the holder got with its lease.
-    pub token: u64,
-}
-
-/// A conflict between the writes of the two sides.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct ConflictRef {
-    /// Identifies the conflict.
-    pub id: String,
-    /// The document, as `collection/id`.
-    pub document: String,
-    /// The field that had concurrent values.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub field: Option<String>,
 }
 
 impl Observation {

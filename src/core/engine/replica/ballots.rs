@@ -11,7 +11,7 @@ use crate::engine::consensus::vote::nominee;
 use crate::engine::consensus::{
     Action, BallotMessage, Consensus, Fields, FieldsChange, QuorumReply, QuorumRequest, QuorumRequestId, Voter, Voters,
 };
-use crate::engine::members::fence::{Fence, Fences};
+use crate::engine::members::fence::Fences;
 use crate::engine::members::{fence, member};
 use crate::engine::message::Message;
 use crate::engine::write::build_on_existence;
@@ -127,7 +127,7 @@ impl Replica {
         // Enforce a fence even before it is in the document. The document may never get it, because all nodes that
         // could write it may be fenced.
         if address.collection() == fence::COLLECTION
-            && let Some((replica, fence)) = Fence::of_decided(name, fields)
+            && let Some((replica, fence)) = fence::of_decided(name, fields)
         {
             Fences::enforce(replica, fence, &mut self.parked, cx);
         }

@@ -6,7 +6,7 @@ use crate::document::DocumentView;
 use crate::document::address::split_name;
 use crate::engine::conflicts::{Conflicts, Documents};
 use crate::engine::indexes::Indexes;
-use crate::engine::members::fence::{Fence, Fences};
+use crate::engine::members::fence::Fences;
 use crate::engine::members::member::Member;
 use crate::engine::members::{fence, member};
 use crate::engine::schemas::{ADVISOR, ADVISOR_MODEL, POLICIES, Schemas, ToCheck};
@@ -88,7 +88,7 @@ impl Replica {
                 self.schemas.set_members(self.members().present_len())
             }
             Some((fence::COLLECTION, _)) => {
-                if let Some((replica, fence)) = self.view(name).and_then(|view| Fence::of_view(name, &view)) {
+                if let Some((replica, fence)) = self.view(name).and_then(|view| fence::of_view(name, &view)) {
                     Fences::enforce(replica, fence, &mut self.parked, &mut lend!(ops, self, now));
                 }
                 ToCheck::Nothing

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
+pub use folkmoot_base::selection::Selection;
 
 use super::files::Result;
 use super::ranges::{Ranges, Span};
@@ -12,38 +12,6 @@ use crate::clock::{Clock, ReplicaTable, Slot};
 use crate::document::CellKey;
 use crate::document::batch::check_name;
 use crate::document::codec::{DecodeError, Reader};
-
-/// Selects documents by their names, which have the form `collection/id`. The default selects all.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Selection {
-    /// The start of the selected names, which have the form `collection/id`.
-    pub prefix: String,
-    /// If true, the name must be equal to `prefix`.
-    pub exact: bool,
-    /// Selects only names after this one.
-    pub after: Option<String>,
-}
-
-impl Selection {
-    /// Selects the one document `collection/id`.
-    pub fn document(name: &str) -> Self {
-        Self { exact: true, ..Self::prefix(name) }
-    }
-
-    /// Selects all documents whose names start with `prefix`.
-    pub fn prefix(prefix: &str) -> Self {
-        Self { prefix: prefix.to_owned(), ..Self::default() }
-    }
-
-    /// True if the document with this name is selected.
-    pub fn contains(&self, name: &str) -> bool {
-        !self.starts_after(name) && name.starts_with(&self.prefix) && (!self.exact || name == self.prefix)
-    }
-
-    fn starts_after(&self, name: &str) -> bool {
-        name < self.prefix.as_str() || self.after.as_deref().is_some_and(|after| name <= after)
-    }
-}
 
 /// A position in one segment.
 struct Cursor {

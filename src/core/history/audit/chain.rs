@@ -8,11 +8,11 @@ use std::collections::VecDeque;
 
 use serde_json::json;
 
+use super::Kind;
 use super::anchor::{Anchor, Check, Sign};
 use super::detail::INCARNATION;
 use super::finding::Report;
 use super::hash::{Hash, Tag, genesis};
-use super::kind::Kind;
 use super::record::{Entry, RecordRef};
 use super::retention::Base;
 use super::row::{BASE_KEY, INDEX_MAX, Row, key_of};

@@ -86,7 +86,7 @@ impl<K: AsRef<[u8]>, V: AsRef<[u8]>, I: Iterator<Item = (K, V)>> Export<'_, I> {
         let record = Record::decode(bytes).map_err(|error| ExportError { index: index_of(key), error })?;
         self.records += 1;
         self.last = Some(record.hash);
-        Ok(text_of(&Line::Record(Box::new(RecordLine::of(record)))))
+        Ok(text_of(&Line::Record(Box::new(RecordLine::from(record)))))
     }
 }
 

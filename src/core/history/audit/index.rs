@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::kind::Kind;
+use super::Kind;
 use super::record::RecordRef;
 
 /// The default for the maximum number of digests (up to 40 MB). Older records have no digest, so queries read them.

@@ -1,7 +1,7 @@
 //! The line formats of an exported audit. Each line is a JSON object with a single key, which names the kind of line.
 
+pub use folkmoot_base::audit::RecordLine;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
 
 use super::hash::hash_from_hex;
 use super::record::{Entry, Record};
@@ -37,38 +37,6 @@ pub(super) struct Header {
     pub base: Option<String>,
 }
 
-/// A record in an export and in the API.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
-#[schemars(rename = "AuditRecord")]
-#[serde(deny_unknown_fields)]
-pub struct RecordLine {
-    /// The position of the record in its chain.
-    pub index: u64,
-    /// The time of the event, in milliseconds since the Unix epoch.
-    pub at_ms: u64,
-    /// What happened.
-    #[schemars(with = "Kind")]
-    pub kind: String,
-    /// The person or node that caused the event.
-    pub actor: String,
-    /// The id of the conflict, if the event is about one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub conflict: Option<String>,
-    /// The affected document, as `collection/id`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub document: Option<String>,
-    /// The affected field.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub field: Option<String>,
-    /// Further facts. Their form depends on the kind.
-    #[serde(default, skip_serializing_if = "Value::is_null")]
-    pub detail: Value,
-    /// The hash of the record before this one.
-    pub previous: String,
-    /// The hash of this record, in hexadecimal.
-    pub hash: String,
-}
-
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct End {
@@ -78,9 +46,16 @@ pub(super) struct End {
     pub hash: Option<String>,
 }
 
-impl RecordLine {
-    /// Converts a record to its form in JSON.
-    pub fn of(record: Record) -> Self {
+/// Returns the entry, the previous hash, and the record's own hash. The hashes are not verified.
+pub(super) fn read_record(line: RecordLine) -> Option<(Entry, Hash, Hash)> {
+    let kind: Kind = line.kind.parse().ok()?;
+    let (previous, hash) = (hash_from_hex(&line.previous)?, hash_from_hex(&line.hash)?);
+    let RecordLine { at_ms, actor, conflict, document, field, detail, .. } = line;
+    Some((Entry { at_ms, kind, actor, conflict, document, field, detail }, previous, hash))
+}
+
+impl From<Record> for RecordLine {
+    fn from(record: Record) -> Self {
         Self {
             index: record.index,
             at_ms: record.at_ms,
@@ -93,13 +68,5 @@ impl RecordLine {
             previous: hex::encode(record.previous),
             hash: hex::encode(record.hash),
         }
-    }
-
-    /// Returns the entry, the previous hash, and the record's own hash. The hashes are not verified.
-    pub(super) fn read(self) -> Option<(Entry, Hash, Hash)> {
-        let kind: Kind = self.kind.parse().ok()?;
-        let (previous, hash) = (hash_from_hex(&self.previous)?, hash_from_hex(&self.hash)?);
-        let Self { at_ms, actor, conflict, document, field, detail, .. } = self;
-        Some((Entry { at_ms, kind, actor, conflict, document, field, detail }, previous, hash))
     }
 }

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use serde::{Deserialize, Serialize};
+pub use folkmoot_base::audit::Summary;
 use serde_json::{Value, json};
 
+use super::Kind;
 use super::detail::BEFORE;
-use super::kind::Kind;
 use super::record::Record;
 use crate::clock::{HybridTime, ReplicaId};
 
@@ -57,23 +57,6 @@ pub struct RollbackPoint {
     pub record: Record,
     /// The moment to go back to.
     pub mark: Mark,
-}
-
-/// A rollback point without the details of its record.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
-pub struct Summary {
-    /// The position of the record in its chain.
-    pub index: u64,
-    /// The time of the event, in milliseconds since the Unix epoch.
-    pub at_ms: u64,
-    /// The kind of the record that the point precedes.
-    pub before: String,
-    /// The affected document, as `collection/id`.
-    pub document: Option<String>,
-    /// The person or node that caused the event.
-    pub actor: String,
-    /// True if the exact clock is known, and not only the time.
-    pub exact: bool,
 }
 
 impl RollbackPoint {

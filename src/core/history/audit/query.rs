@@ -1,7 +1,7 @@
 //! Finds records that match a query, page by page.
 
+use super::Kind;
 use super::index::{Index, Probe, bit_of, hash_of};
-use super::kind::Kind;
 use super::record::{Record, RecordRef};
 
 /// The maximum number of records in a page.

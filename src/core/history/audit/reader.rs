@@ -4,7 +4,7 @@ use super::anchor::{Anchor, Check};
 use super::chain::Head;
 use super::hash::{Hash, from_hex};
 use super::import::{ANCHORS_MAX, ImportError, Imported};
-use super::line::{End, FORMAT, Header, LINE_BYTES_MAX, Line, RecordLine};
+use super::line::{End, FORMAT, Header, LINE_BYTES_MAX, Line, RecordLine, read_record};
 use super::row::{BASE_KEY, Row, imported_key, key_of};
 use super::walk::Walk;
 use crate::clock::NodeId;
@@ -116,7 +116,7 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
     fn record(&self, record: RecordLine, walk: &mut Walk<'_>) -> Result<(Row, Hash), ImportError> {
         let index = record.index;
         let (entry, previous, claimed) =
-            record.read().ok_or_else(|| self.malformed("the kind or a hash of the record is not valid"))?;
+            read_record(record).ok_or_else(|| self.malformed("the kind or a hash of the record is not valid"))?;
         let (bytes, hash) = entry.encode(index, &previous);
         if hash != claimed {
             return Err(ImportError::Edited { line: self.line, index });

@@ -11,9 +11,8 @@
 
 use serde_json::Value;
 
-use super::detail;
 use super::hash::{Hash, Tag};
-use super::kind::Kind;
+use super::{Kind, detail};
 use crate::document::codec::{DecodeError, Reader, Writer};
 
 /// The version of a record's layout. A reader refuses any other version.

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
+use super::Kind;
 use super::detail::{NODES, STRATEGY, VALUE};
 use super::flapping::{FlapDetector, Seen, flapping};
-use super::kind::Kind;
 pub use super::patterns::{Count, FieldCount, Flapping, PairCount, Patterns, Window};
 use super::record::RecordRef;
 use super::tally::{KEYS_MAX, Tally};

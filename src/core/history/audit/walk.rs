@@ -4,11 +4,11 @@
 //! to the first broken link. So the walk remembers where the current unbroken *run* of records started. Each matching
 //! anchor proves the whole run up to its record.
 
+use super::Kind;
 use super::anchor::{Anchor, Check};
 use super::chain::{Head, debris};
 use super::finding::{FINDINGS_MAX, Finding, Report, Span};
 use super::hash::{Hash, genesis};
-use super::kind::Kind;
 use super::record::RecordRef;
 use super::retention::Base;
 use super::row::{BASE_KEY, index_of};

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use folkmoot_contract::{ConflictFilter, LedgerItem, NamedPolicy, PolicyChange, PolicyPreview};
+use folkmoot_core::conflict::dispute::is_dispute;
 use folkmoot_core::conflict::policies::PREVIEWED;
 use folkmoot_core::conflict::{Conflict, Policy};
 use folkmoot_core::document::address::collection_of;
@@ -130,7 +131,7 @@ pub fn conflicts_of(
         None => Box::new(all.above(after)),
     };
     let is_wanted = |conflict: &Conflict| wanted(&node.state.conflicts.sources(&replica, conflict));
-    let listed = listed.filter(|conflict| filter.takes(conflict, now_ms) && is_wanted(conflict));
+    let listed = listed.filter(|conflict| passes(filter, conflict, now_ms) && is_wanted(conflict));
     page(listed.cloned(), limit, |conflict| &conflict.id)
 }
 
@@ -199,4 +200,16 @@ fn rule_of<'c>(conflict: &'c Conflict, versions: &[String]) -> Option<&'c str> {
     let rule = conflict.policy.as_deref()?;
     let tried = rule.strip_prefix('@').and_then(|rule| Some(rule.split_once('/')?.1));
     tried.or_else(|| versions.iter().find_map(|version| rule.strip_prefix(version.as_str())))
+}
+
+/// True if the conflict passes all conditions except `after`.
+fn passes(filter: &ConflictFilter, conflict: &Conflict, now_ms: u64) -> bool {
+    let age_ms = || conflict.siblings.first().map_or(0, |newest| now_ms.saturating_sub(newest.at));
+    let statements = conflict.others.iter().filter(|_| is_dispute(&conflict.document));
+    let mut documents = statements.chain([&conflict.document]);
+    filter.status.is_none_or(|status| conflict.status == status)
+        && filter.severity.is_none_or(|severity| conflict.severity == severity)
+        && filter.collection.as_deref().is_none_or(|collection| documents.any(|it| collection_of(it) == collection))
+        && filter.document.as_ref().is_none_or(|name| conflict.document == *name || conflict.others.contains(name))
+        && filter.older_than_ms.is_none_or(|ms| age_ms() >= ms)
 }

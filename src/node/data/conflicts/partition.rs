@@ -226,12 +226,9 @@ impl Partitions {
         let body = match (found.clash.register.clone(), value) {
             (None, Some(Json::Object(fields))) => WriteBody::Restore(fields),
             (None, _) => WriteBody::Delete,
-            (Some(Register { field, key }), Some(value)) => WriteBody::Edits(Edit::overrule(
-                &self.node.schemas().get(found.address.collection()).0,
-                field,
-                key,
-                value,
-            )),
+            (Some(Register { field, key }), Some(value)) => {
+                WriteBody::Edits(self.node.schemas().get(found.address.collection()).0.overrule(field, key, value))
+            }
             (Some(Register { field, key: Some(key) }), None) => WriteBody::Edits(vec![Edit::UnsetKey { field, key }]),
             (Some(Register { field, key: None }), None) => WriteBody::Edits(vec![Edit::Unset { field }]),
         };

@@ -237,7 +237,7 @@ impl Conflicts {
             return Err(ResolveError::Ambiguous { document: document.to_owned(), path: register });
         }
         let edits = match change {
-            Change::Set(value) => Edit::overrule(&schema, field, key, value),
+            Change::Set(value) => schema.overrule(field, key, value),
             Change::Siblings(values) => vec![Edit::Siblings { field, key, values }],
         };
         let if_match = etag.map(|tag| IfMatch::Tags(vec![tag]));

@@ -14,8 +14,10 @@ mod durability;
 mod request;
 mod transaction;
 
-pub use folkmoot_contract::{Durability, ParseDurabilityError, WriteId};
+pub use folkmoot_contract::{Durability, ParseDurabilityError};
 pub use folkmoot_fleet::write::WriteError;
 pub use request::{DocumentWrite, IfMatch, Missing, WriteBody};
 pub(crate) use transaction::TRIES_MAX;
 pub use transaction::{Receipt, decided_receipt};
+
+pub use crate::runtime::write_id::WriteId;

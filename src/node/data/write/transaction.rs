@@ -1,12 +1,11 @@
 //! [`Node::write`], its receipt, and the two shortcuts that build on it.
 
-use folkmoot_contract::WriteId;
 use folkmoot_core::document::Address;
 use folkmoot_core::engine::{Now, Replica};
 use serde_json::{Map, Value as Json};
 
 use super::apply::Applied;
-use super::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError};
+use super::{DocumentWrite, Durability, IfMatch, Missing, WriteBody, WriteError, WriteId};
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use folkmoot_contract::InstanceStatus;
 use folkmoot_fleet::Host;
-use folkmoot_fleet::services::{INSTANCES, Instance, OwnInstances};
+use folkmoot_fleet::services::{INSTANCES, Instance, OwnInstances, instance};
 
 use super::hosts::{Hosts, MemberHost};
 use crate::data::DataNode;
@@ -135,7 +135,7 @@ impl Catalog {
     }
 
     fn read(&mut self, node: &DataNode, name: Arc<str>) {
-        let new = node.look(|replica| Instance::read(replica, &name)).map(Arc::new);
+        let new = node.look(|replica| instance::read(replica, &name)).map(Arc::new);
         let service = name.split('/').nth(1).unwrap_or_default().to_ascii_lowercase();
         let old = self.services.get(&service).and_then(|group| group.instances.get(&name));
         if old == new.as_ref() {

@@ -8,7 +8,9 @@ use folkmoot_core::document::{Address, Write};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::host::either;
 use folkmoot_fleet::name::shortened;
-use folkmoot_fleet::services::{INSTANCES, INSTANCES_MAX, Instance, InstanceSpec, ServiceError, ServiceEvent, events};
+use folkmoot_fleet::services::{
+    INSTANCES, INSTANCES_MAX, Instance, InstanceSpec, ServiceError, ServiceEvent, events, instance,
+};
 use futures::StreamExt;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
@@ -61,7 +63,7 @@ impl Instances {
 
     /// Registers an instance on this node, or replaces its instance with this id.
     pub async fn register(&self, service: &str, id: &str, spec: InstanceSpec) -> Result<Instance, ServicesError> {
-        let instance = Instance::new(service, self.node.name(), id, spec)?;
+        let instance = instance::new(service, self.node.name(), id, spec)?;
         self.write_registration(instance.clone())?;
         let registered = self.own(id).unwrap_or(instance);
         self.node.durable().await?;
@@ -180,13 +182,13 @@ impl Instances {
         if old.is_none() && self.catalog().own.count() >= INSTANCES_MAX {
             return refuse(format!("a node can have {INSTANCES_MAX} instances: remove one with `folkmoot service rm`"));
         }
-        let writes = instance.register(old.as_ref())?;
+        let writes = instance::register(instance, old.as_ref())?;
         Ok(self.node.write_by(|_| writes)?)
     }
 
     fn read(&self, service: &str, node: &str, id: &str) -> Result<(Address, Instance), ServicesError> {
         let address = Address::new(INSTANCES, &format!("{service}/{node}/{id}")).map_err(ServiceError::from)?;
-        let instance = Instance::read(&*self.node.inner.replica.read_intact()?, address.as_str());
+        let instance = instance::read(&*self.node.inner.replica.read_intact()?, address.as_str());
         let instance = instance.ok_or_else(|| ServiceError::NoInstance(address.id().to_owned()))?;
         Ok((address, instance))
     }

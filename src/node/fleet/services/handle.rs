@@ -6,7 +6,7 @@ use folkmoot_contract::Durability;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::services::{
     BreakerState, COLLECTION, Health, SERVICES_MAX, Service, ServiceError, ServiceEvent, ServiceSpec, address, define,
-    events, is_service, names,
+    events, is_service, names, read_service,
 };
 
 use super::commands::NamedCommand;
@@ -93,7 +93,7 @@ impl Services {
     /// The service and its status, as this node knows them.
     pub fn get(&self, name: &str) -> Result<Service, ServicesError> {
         let (address, now) = (address(name)?, self.node.now());
-        Ok(Service::read(&*self.node.inner.replica.read_intact()?, &address, now)?)
+        Ok(read_service(&*self.node.inner.replica.read_intact()?, &address, now)?)
     }
 
     /// The latest changes of a service, oldest first.

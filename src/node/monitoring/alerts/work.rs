@@ -9,7 +9,7 @@ use folkmoot_core::document::rule::Severity;
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::Host;
 use folkmoot_fleet::alerts::Condition;
-use folkmoot_fleet::services::{self, Health, Service, ServiceError};
+use folkmoot_fleet::services::{self, Health, Service, ServiceError, read_service};
 use folkmoot_fleet::tasks::queue_index::QueueActivity;
 use folkmoot_fleet::vms::{self, ONE_HOST, Vm};
 
@@ -120,7 +120,7 @@ fn without_instance(monitor: &Monitor) -> Vec<Condition> {
 
 /// The cause and the advice. They do not quote the target, because it can contain a secret.
 fn trouble(replica: &Replica, address: &Address, now: Now) -> Option<(String, &'static str)> {
-    let service = match Service::read(replica, address, now) {
+    let service = match read_service(replica, address, now) {
         Ok(service) => Service { stale: false, ..service },
         Err(ServiceError::NotFound(_)) => return None,
         Err(_) => return Some(("its definition is invalid".to_owned(), "Define it again with `folkmoot service add`")),

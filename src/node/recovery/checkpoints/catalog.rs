@@ -87,10 +87,7 @@ impl Destination {
                 format!("the file contains {}", header.id)
             }
             Ok(Ok(header)) => {
-                return Ok((
-                    CheckpointView { encrypted, ..CheckpointView::new(header.clone(), file, bytes) },
-                    Some(header),
-                ));
+                return Ok((CheckpointView { encrypted, ..view_of(header.clone(), file, bytes) }, Some(header)));
             }
             Ok(Err(error)) => error.to_string(),
             Err(error) => error.to_string(),
@@ -148,6 +145,26 @@ impl Destination {
 /// The name of the file in its destination.
 pub(super) fn name_in(view: &CheckpointView) -> &str {
     view.file.rsplit('/').next().unwrap_or_default()
+}
+
+/// Describes a file by its header, name and size.
+pub(super) fn view_of(header: Header, file: String, bytes: u64) -> CheckpointView {
+    let Header { id, parent, node, at_ms: at, documents, changed, missing, .. } = header;
+    let (cluster, quorum) = (header.cluster.to_string(), header.quorum);
+    CheckpointView {
+        id,
+        file,
+        bytes,
+        parent,
+        cluster,
+        node,
+        at,
+        documents,
+        changed,
+        quorum,
+        missing,
+        ..CheckpointView::default()
+    }
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::path::Path;
 use folkmoot_contract::CheckpointView;
 use folkmoot_core::engine::checkpoint::{Chain, Checkpoint, CheckpointError, Header};
 
-use super::catalog::{CHAIN_FILES_MAX, CHANGES, VERIFIED, ids_in, name_in, parse_id, series_of};
+use super::catalog::{CHAIN_FILES_MAX, CHANGES, VERIFIED, ids_in, name_in, parse_id, series_of, view_of};
 use super::destination::Destination;
 use super::error::{CheckpointsError, Result};
 use super::reading::{Export, Input, Reading};
@@ -130,10 +130,7 @@ impl Source {
             Ok(last) if last.id != id && self.until_ms == u64::MAX => format!("it ends before {id}"),
             Err(CheckpointsError::Unusable(reason)) => reason,
             last => {
-                return Ok(CheckpointView {
-                    encrypted: first.encrypted,
-                    ..CheckpointView::new(last?, first.file, first.bytes)
-                });
+                return Ok(CheckpointView { encrypted: first.encrypted, ..view_of(last?, first.file, first.bytes) });
             }
         };
         Ok(CheckpointView { unreadable: Some(reason), ..first })
@@ -158,7 +155,7 @@ impl Source {
     /// If shipped changes have the best state of the newest cluster, this drops the files that are no better.
     async fn drop_covered(&self, all: &mut Vec<CheckpointView>) {
         if let Some(best) = self.best_changes(all).await {
-            retain_rivals(all, &CheckpointView::new(best.clone(), String::new(), 0), &best.last_seen_ms);
+            retain_rivals(all, &view_of(best.clone(), String::new(), 0), &best.last_seen_ms);
         }
     }
 

@@ -20,7 +20,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
+pub use folkmoot_base::fence::{Fence, FenceState};
 use serde_json::Value as Json;
 
 use crate::clock::{Clock, Dot, Incarnation, NodeId, ReplicaId, ReplicaTable, Slot};
@@ -41,84 +41,36 @@ pub const COLLECTION: &str = "replicas";
 /// The decided field that holds a [`Fence`].
 pub const FIELD: &str = "fence";
 
-/// How the cluster treats the later writes of a fenced replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum FenceState {
-    /// Later batches are quarantined.
-    Fenced,
-    /// The fence is lifted.
-    Released,
-    /// Later batches are dropped. This decision is final.
-    Discarded,
+/// The document whose decided field holds the replica's fence.
+pub fn address(replica: &ReplicaId) -> Result<Address, AddressError> {
+    let id = replica.to_string();
+    Address::new(COLLECTION, id.rsplit('/').next().unwrap_or_default())
 }
 
-/// A decision of a quorum about a replica.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fence {
-    /// `<node id>/<incarnation>`.
-    pub replica: String,
-    /// The sequence number of this decision. For each replica, the decision with the highest number applies.
-    pub version: u64,
-    /// The seq of the last op that the other nodes accept.
-    pub seq: u64,
-    /// How the cluster treats the later writes of a fenced replica.
-    pub state: FenceState,
-    /// The author of the decision. Only for display.
-    pub by: String,
-    /// The explanation that the operator gave.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub reason: String,
-    /// The time of the decision, in milliseconds since the Unix epoch.
-    pub at_ms: u64,
+/// The fence in the document `name`. `None` if the fence is missing or malformed.
+pub fn of_view(name: &str, view: &DocumentView) -> Option<(ReplicaId, Fence)> {
+    of_json(name, view.fields.get(FIELD)?.clone())
 }
 
-impl Fence {
-    /// True if the fence blocks the op with the seq `last`.
-    pub fn bars(&self, last: u64) -> bool {
-        self.state != FenceState::Released && last > self.seq
-    }
+/// Reads the fence from the fields that a quorum decided. These fields may not be in the document yet.
+pub fn of_decided(name: &str, fields: &Fields) -> Option<(ReplicaId, Fence)> {
+    of_json(name, Value::decode(fields.get(FIELD)?).ok()?.into_json())
+}
 
-    /// True if a fence may change from `before` to the state `next`. A discard is final.
-    pub fn may_become(before: Option<&Fence>, next: FenceState) -> bool {
-        match (before.map(|fence| fence.state), next) {
-            (None | Some(FenceState::Released), next) => next == FenceState::Fenced,
-            (Some(FenceState::Fenced), next) => next != FenceState::Fenced,
-            (Some(FenceState::Discarded), _) => false,
-        }
-    }
+fn of_json(name: &str, json: Json) -> Option<(ReplicaId, Fence)> {
+    let fence: Fence = serde_json::from_value(json).ok()?;
+    let replica: ReplicaId = fence.replica.parse().ok()?;
+    let is_its_own = address(&replica).is_ok_and(|address| address.as_str() == name);
+    (is_its_own && fence.seq <= Dot::SEQ_MAX).then_some((replica, fence))
+}
 
-    /// The document whose decided field holds the replica's fence.
-    pub fn address(replica: &ReplicaId) -> Result<Address, AddressError> {
-        let id = replica.to_string();
-        Address::new(COLLECTION, id.rsplit('/').next().unwrap_or_default())
-    }
-
-    /// The fence in the document `name`. `None` if the fence is missing or malformed.
-    pub fn of_view(name: &str, view: &DocumentView) -> Option<(ReplicaId, Fence)> {
-        Self::of_json(name, view.fields.get(FIELD)?.clone())
-    }
-
-    /// Reads the fence from the fields that a quorum decided. These fields may not be in the document yet.
-    pub fn of_decided(name: &str, fields: &Fields) -> Option<(ReplicaId, Fence)> {
-        Self::of_json(name, Value::decode(fields.get(FIELD)?).ok()?.into_json())
-    }
-
-    fn of_json(name: &str, json: Json) -> Option<(ReplicaId, Fence)> {
-        let fence: Fence = serde_json::from_value(json).ok()?;
-        let replica: ReplicaId = fence.replica.parse().ok()?;
-        let is_its_own = Fence::address(&replica).is_ok_and(|address| address.as_str() == name);
-        (is_its_own && fence.seq <= Dot::SEQ_MAX).then_some((replica, fence))
-    }
-
-    /// The change to send to a quorum. It sets the fence to `next` if the current fence is still `known`.
-    pub fn change(request: RequestId, known: Option<&Fence>, next: &Fence) -> FieldsChange {
-        let value = |fence: &Fence| Value::encode_json(&serde_json::to_value(fence).unwrap_or_default());
-        FieldsChange {
-            tests: vec![(FIELD.to_owned(), known.map(value))],
-            set: vec![(FIELD.to_owned(), Some(value(next)))],
-            ..FieldsChange::read(request)
-        }
+/// The change to send to a quorum. It sets the fence to `next` if the current fence is still `known`.
+pub fn change(request: RequestId, known: Option<&Fence>, next: &Fence) -> FieldsChange {
+    let value = |fence: &Fence| Value::encode_json(&serde_json::to_value(fence).unwrap_or_default());
+    FieldsChange {
+        tests: vec![(FIELD.to_owned(), known.map(value))],
+        set: vec![(FIELD.to_owned(), Some(value(next)))],
+        ..FieldsChange::read(request)
     }
 }
 
@@ -211,7 +163,7 @@ impl Loaded {
         let prefix = format!("{COLLECTION}/");
         let names = self.state.names_from(std::ops::Bound::Included(prefix.as_str())).map(|(name, _)| name);
         let fences = names.take_while(|name| name.starts_with(&prefix)).filter_map(|name| {
-            Fence::of_view(name, &DocumentView::of(self.state.document(name)?, &schema, &self.state.replica_table)?)
+            of_view(name, &DocumentView::of(self.state.document(name)?, &schema, &self.state.replica_table)?)
         });
         let mut discarded = fences.filter(|(replica, fence)| {
             let seq = self.state.replica_table.slot(replica).map_or(0, |slot| self.state.clock.get(slot));

@@ -27,7 +27,7 @@ impl TestCluster {
 
     /// Like `fence`, but does not deliver messages to the nodes in `deaf` yet.
     fn fence_unheard_by(&mut self, deaf: &[usize], by: usize, replica: &ReplicaId, state: FenceState) {
-        let name = Fence::address(replica).unwrap();
+        let name = super::address(replica).unwrap();
         let ReplicaStatus { seq, fence: known, .. } = self.status(by, replica);
         let next = Fence {
             replica: replica.to_string(),
@@ -39,7 +39,7 @@ impl TestCluster {
             self.put(by, name.as_str(), json!({ "node": replica.node.to_string() }));
         }
         self.next_request += 1;
-        let change = Fence::change(RequestId(self.next_request), known.as_ref(), &next);
+        let change = super::change(RequestId(self.next_request), known.as_ref(), &next);
         assert_eq!(self.decide(by, name.as_str(), change, deaf).outcome, FieldsOutcome::Done);
     }
 

@@ -1,23 +1,25 @@
 //! Enums whose variants have names, for use in JSON, in schemas and on the command line.
 
 use std::fmt;
+use std::marker::PhantomData;
+use std::str::FromStr;
 
 /// Defines an enum with a name for each variant. The enum gets `ALL`, `name` and `Display`. With `as "what it is"`, it
 /// also implements `FromStr`.
 #[doc(hidden)]
 #[macro_export]
-macro_rules! named {
+macro_rules! named_enum {
     (
         $(#[$about:meta])*
         $vis:vis enum $enum:ident as $what:literal { $($body:tt)* }
     ) => {
-        $crate::crdt::named::named! { $(#[$about])* $vis enum $enum { $($body)* } }
+        $crate::named::named! { $(#[$about])* $vis enum $enum { $($body)* } }
 
         impl std::str::FromStr for $enum {
-            type Err = $crate::crdt::UnknownName;
+            type Err = $crate::named::UnknownName;
 
             fn from_str(name: &str) -> Result<Self, Self::Err> {
-                $crate::crdt::named::find($what, name, &Self::ALL)
+                $crate::named::find($what, name, &Self::ALL)
             }
         }
     };
@@ -51,7 +53,9 @@ macro_rules! named {
         }
     };
 }
-pub use named;
+pub use named_enum as named;
+use serde::de::{Deserializer, Visitor};
+use serde::{Deserialize, de};
 
 /// A name that this version does not know.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -74,8 +78,36 @@ pub fn find<T: Copy + fmt::Display>(what: &'static str, name: &str, all: &[T]) -
     })
 }
 
+/// A value that is written as its name.
+#[derive(Clone, Copy, Debug)]
+pub struct Named<T>(pub T);
+
+impl<T: fmt::Display> serde::Serialize for Named<T> {
+    fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(&self.0)
+    }
+}
+
+impl<'de, T: FromStr<Err: fmt::Display>> Deserialize<'de> for Named<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        struct Name<T>(PhantomData<T>);
+        impl<T: FromStr<Err: fmt::Display>> Visitor<'_> for Name<T> {
+            type Value = Named<T>;
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a name in quotes")
+            }
+            fn visit_str<E: de::Error>(self, name: &str) -> Result<Named<T>, E> {
+                name.parse().map(Named).map_err(E::custom)
+            }
+        }
+        deserializer.deserialize_str(Name(PhantomData))
+    }
+}
+
 #[cfg(test)]
 mod tests {
+    use super::named;
+
     named! {
         #[derive(Clone, Copy, Debug, PartialEq)]
         enum Side as "side" {

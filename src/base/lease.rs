@@ -1,9 +1,11 @@
 //! Measures a lease at its holder. The holder uses its own clock. It starts the timer before it sends its request. It
 //! stops using the lock before the lease ends. A node that wants the lock waits longer than the lease, see
-//! [`Holding::patience_us`](super::lock::Holding::patience_us).
+//! `Holding::patience_us` in the core.
 
 use std::ops::Add;
 use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
 
 /// The holder renews after a third of the lease.
 const RENEW_AT: u32 = 3;
@@ -72,6 +74,18 @@ impl<T: Copy + Ord + Add<Duration, Output = T>> Lease<T> {
             _ => Duty::Nothing,
         }
     }
+}
+
+/// The state of a lease by this node's own clock, without asking the voters.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(rename_all = "lowercase")]
+pub enum LeaseState {
+    /// The lease still runs.
+    Held,
+    /// The lease ran out. Somebody else may take the lock.
+    Expired,
+    /// This node cannot know: it restarted, is not a voter, or reaches no quorum.
+    Unknown,
 }
 
 #[cfg(test)]

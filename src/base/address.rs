@@ -53,23 +53,27 @@ impl Address {
     }
 
     /// The collection that holds the document.
+    #[inline]
     pub fn collection(&self) -> &str {
         &self.text[..self.collection_len as usize]
     }
 
     /// The name of the document within its collection.
+    #[inline]
     pub fn id(&self) -> &str {
         &self.text[self.collection_len as usize + 1..]
     }
 
     /// The whole name, `collection/id`.
+    #[inline]
     pub fn as_str(&self) -> &str {
         &self.text
     }
 }
 
 /// Returns true if [`Address::parse`] accepts the name. It copies nothing, because every decoded op needs this check.
-pub(super) fn is_address(name: &str) -> bool {
+#[inline]
+pub fn is_address(name: &str) -> bool {
     split_name(name).is_some_and(|(collection, id)| check_parts(collection, id).is_ok())
 }
 
@@ -120,6 +124,7 @@ impl fmt::Debug for Address {
 }
 
 /// The part of a document's name before the first slash.
+#[inline]
 pub fn collection_of(name: &str) -> &str {
     split_name(name).map_or(name, |(collection, _)| collection)
 }
@@ -127,7 +132,7 @@ pub fn collection_of(name: &str) -> &str {
 /// Splits a document's name at the first slash. Each write needs this several times, and this loop is faster for short
 /// names than `split_once`.
 #[inline]
-pub(crate) fn split_name(name: &str) -> Option<(&str, &str)> {
+pub fn split_name(name: &str) -> Option<(&str, &str)> {
     name.bytes().position(|byte| byte == b'/').map(|slash| (&name[..slash], &name[slash + 1..]))
 }
 

@@ -2,8 +2,9 @@
 
 use std::fmt;
 
-use folkmoot_core::crdt::named::named;
 use serde::{Deserialize, Serialize};
+
+use crate::named::named;
 
 named! {
     /// The way in which a check or a recovery command ended.

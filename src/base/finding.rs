@@ -193,7 +193,8 @@ impl Report {
         self.proven.iter().any(|span| span.first <= index && index <= span.last)
     }
 
-    pub(super) fn note(&mut self, finding: Finding) {
+    /// Adds a finding. Beyond [`FINDINGS_MAX`], it is only counted.
+    pub fn note(&mut self, finding: Finding) {
         match self.findings.len() < FINDINGS_MAX {
             true => self.findings.push(finding),
             false => self.more_findings += 1,

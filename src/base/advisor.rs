@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
-use crate::crdt::Resolver;
-use crate::crdt::named::named;
+use crate::named::named;
+use crate::resolver::Resolver;
 
 /// The resolvers that the advisor can suggest: all except `text`, `expr`, `custom`, `vote` and `advisor`.
 pub const STRATEGIES: [Resolver; 13] = [
@@ -114,7 +114,7 @@ pub struct Case {
     /// How serious the conflict is.
     pub severity: Severity,
     /// The earlier choices of the person who last decided on this field. Each strategy has a share, and the shares add
-    /// up to 1. See [`super::Habits::before`].
+    /// up to 1. See `Habits::before` in the core.
     #[serde(default)]
     pub habit: BTreeMap<Resolver, f64>,
 }
@@ -200,36 +200,4 @@ fn name(name: &'static str, text: &str, max: usize) -> Result<(), Malformed> {
 fn shares<'a>(name: &'static str, shares: impl IntoIterator<Item = &'a f64>) -> Result<(), Malformed> {
     let fine = shares.into_iter().all(|share| (0.0..=1.0).contains(share));
     if fine { Ok(()) } else { Err(Malformed::Share { name }) }
-}
-
-#[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::super::simulated;
-    use super::*;
-
-    #[test]
-    fn the_error_for_an_invalid_case_names_the_field() {
-        let refused = |spoil: fn(&mut Case), said: &str| {
-            let mut case = simulated::case();
-            assert_eq!(case.check(), Ok(()));
-            spoil(&mut case);
-            let error = case.check().unwrap_err().to_string();
-            assert!(error.contains(said), "{error}");
-        };
-        refused(|case| case.collection.clear(), "`collection` has 0 bytes");
-        refused(|case| case.field = "x".repeat(200), "`field` has 200 bytes");
-        refused(|case| case.similarity = 1.5, "`similarity` must be a number");
-        refused(|case| case.completeness = vec![0.1, -0.1], "`completeness` must be a number");
-        refused(|case| case.siblings = 1, "`siblings` describes 1");
-        refused(|case| case.sources = vec!["a".into(), "b".into(), "c".into()], "`sources` describes 3");
-    }
-
-    #[test]
-    fn siblings_of_two_kinds_are_mixed() {
-        assert_eq!(Kind::of(&[json!(1), json!(2.5)]), Kind::Number);
-        assert_eq!(Kind::of(&[json!(1), json!("1")]), Kind::Mixed);
-        assert_eq!(Kind::of(&[json!({}), json!({"a": 1})]), Kind::Object);
-    }
 }

@@ -1,0 +1,166 @@
+//! The changes that a write makes to the fields of a document.
+
+use serde_json::Value as Json;
+
+/// A change of one field, such as `Edit::incr("restarts", 1)`. A node and a client take the same edits.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Edit {
+    /// Sets a field.
+    Set {
+        /// The name of the field.
+        field: String,
+        /// Its new value.
+        value: Json,
+    },
+    /// Removes a field.
+    Unset {
+        /// The name of the field.
+        field: String,
+    },
+    /// Adds `by` to a counter.
+    Incr {
+        /// The name of the field.
+        field: String,
+        /// The amount. A negative one counts down.
+        by: i64,
+    },
+    /// Adds an element to a set.
+    Add {
+        /// The name of the field.
+        field: String,
+        /// The element.
+        value: Json,
+    },
+    /// Removes an element from a set.
+    Remove {
+        /// The name of the field.
+        field: String,
+        /// The element.
+        value: Json,
+    },
+    /// Sets one key of a map.
+    SetKey {
+        /// The name of the field.
+        field: String,
+        /// The key within the map.
+        key: String,
+        /// Its new value.
+        value: Json,
+    },
+    /// Removes one key of a map.
+    UnsetKey {
+        /// The name of the field.
+        field: String,
+        /// The key within the map.
+        key: String,
+    },
+    /// Adds `by` to a counter in a map.
+    IncrKey {
+        /// The name of the field.
+        field: String,
+        /// The key within the map.
+        key: String,
+        /// The amount. A negative one counts down.
+        by: i64,
+    },
+    /// Reopens a conflict by writing these values as siblings of a contested field. The first value is the newest.
+    Siblings {
+        /// The name of the field.
+        field: String,
+        /// The key, if the field is a map.
+        key: Option<String>,
+        /// The competing values.
+        values: Vec<Json>,
+    },
+    /// Deletes `delete` characters of a text at `at`, then inserts a text there.
+    Splice {
+        /// The name of the field.
+        field: String,
+        /// The position in characters, counted from 0.
+        at: usize,
+        /// The number of characters to remove.
+        delete: usize,
+        /// The text to put in their place.
+        insert: String,
+    },
+}
+
+impl Edit {
+    /// Sets a field.
+    pub fn set(field: impl Into<String>, value: impl Into<Json>) -> Self {
+        Self::Set { field: field.into(), value: value.into() }
+    }
+
+    /// Removes a field.
+    pub fn unset(field: impl Into<String>) -> Self {
+        Self::Unset { field: field.into() }
+    }
+
+    /// Adds `by` to a counter. A negative amount counts down.
+    pub fn incr(field: impl Into<String>, by: i64) -> Self {
+        Self::Incr { field: field.into(), by }
+    }
+
+    /// Adds an element to a set.
+    pub fn add(field: impl Into<String>, value: impl Into<Json>) -> Self {
+        Self::Add { field: field.into(), value: value.into() }
+    }
+
+    /// Removes an element from a set.
+    pub fn remove(field: impl Into<String>, value: impl Into<Json>) -> Self {
+        Self::Remove { field: field.into(), value: value.into() }
+    }
+
+    /// Sets one key of a map.
+    pub fn set_key(field: impl Into<String>, key: impl Into<String>, value: impl Into<Json>) -> Self {
+        Self::SetKey { field: field.into(), key: key.into(), value: value.into() }
+    }
+
+    /// Removes one key of a map.
+    pub fn unset_key(field: impl Into<String>, key: impl Into<String>) -> Self {
+        Self::UnsetKey { field: field.into(), key: key.into() }
+    }
+
+    /// Adds `by` to a counter in a map.
+    pub fn incr_key(field: impl Into<String>, key: impl Into<String>, by: i64) -> Self {
+        Self::IncrKey { field: field.into(), key: key.into(), by }
+    }
+
+    /// Deletes `delete` characters of a text at `at`, then inserts a text there.
+    pub fn splice(field: impl Into<String>, at: usize, delete: usize, insert: impl Into<String>) -> Self {
+        Self::Splice { field: field.into(), at, delete, insert: insert.into() }
+    }
+
+    /// The same edit for another field.
+    pub fn with_field(mut self, name: &str) -> Self {
+        match &mut self {
+            Edit::Set { field, .. }
+            | Edit::Unset { field }
+            | Edit::Incr { field, .. }
+            | Edit::Add { field, .. }
+            | Edit::Remove { field, .. }
+            | Edit::SetKey { field, .. }
+            | Edit::UnsetKey { field, .. }
+            | Edit::IncrKey { field, .. }
+            | Edit::Siblings { field, .. }
+            | Edit::Splice { field, .. } => name.clone_into(field),
+        }
+        self
+    }
+
+    /// The name of the field that the edit changes.
+    pub fn field(&self) -> &str {
+        match self {
+            Edit::Set { field, .. }
+            | Edit::Unset { field }
+            | Edit::Incr { field, .. }
+            | Edit::Add { field, .. }
+            | Edit::Remove { field, .. }
+            | Edit::SetKey { field, .. }
+            | Edit::UnsetKey { field, .. }
+            | Edit::IncrKey { field, .. }
+            | Edit::Siblings { field, .. }
+            | Edit::Splice { field, .. } => field,
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! The plain data that nodes and clients share: addresses, edits, conflicts, tasks, workers and the like.
+//!
+//! The core, the fleet and the contract all build on this crate, so a client compiles neither the engine nor the
+//! workflows. A type belongs here only if both the API and one of these layers need it. Its methods need only its data.
+//! The rules that decide a write are functions of the layers above, which re-export the types. Nothing here does I/O.
+
+#![warn(missing_docs)]
+
+pub mod address;
+pub mod advisor;
+pub mod agents;
+pub mod alerts;
+pub mod audit;
+pub mod cache;
+pub mod capacity;
+pub mod check_answer;
+pub mod conflict;
+pub mod edit;
+pub mod evaluation;
+pub mod fence;
+pub mod finding;
+pub mod instances;
+pub mod keeper;
+pub mod knowledge;
+pub mod lease;
+pub mod lock;
+pub mod messages;
+pub mod metrics;
+pub mod name;
+pub mod named;
+mod parse;
+pub mod partitions;
+pub mod policy;
+pub mod resolver;
+pub mod selection;
+pub mod services;
+pub mod task_state;
+pub mod tasks;
+pub mod time;
+pub mod vector;
+pub mod vms;
+pub mod workers;
+
+pub use parse::ParseError;

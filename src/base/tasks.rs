@@ -1,0 +1,185 @@
+//! Tasks, and how long a queue keeps them.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value as Json};
+
+use crate::edit::Edit;
+use crate::lease::LeaseState;
+use crate::task_state::TaskState;
+
+/// The queue that is used if a task names no queue.
+pub const QUEUE_DEFAULT: &str = "default";
+
+/// The default for `max_attempts`.
+pub const ATTEMPTS_DEFAULT: u32 = 5;
+
+/// The pause before the second attempt. The pause doubles with each further attempt.
+pub const BACKOFF_DEFAULT: Duration = Duration::from_secs(1);
+
+/// The longest pause between two attempts.
+pub const BACKOFF_MAX: Duration = Duration::from_secs(3_600);
+
+/// A new task.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct TaskSpec {
+    /// The queue from which workers claim the task.
+    pub queue: String,
+    /// The work, as any JSON value.
+    pub payload: Json,
+    /// Tasks with a higher priority are handed out first.
+    pub priority: i64,
+    /// The maximum number of attempts, from 1 to 1,000.
+    pub max_attempts: u32,
+    /// The pause before the second attempt, at most an hour. It doubles before each further attempt.
+    pub backoff_ms: u64,
+    /// The pause before the first attempt, at most an hour.
+    pub delay_ms: u64,
+}
+
+impl Default for TaskSpec {
+    fn default() -> Self {
+        Self {
+            queue: QUEUE_DEFAULT.to_owned(),
+            payload: Json::Null,
+            priority: 0,
+            max_attempts: ATTEMPTS_DEFAULT,
+            backoff_ms: BACKOFF_DEFAULT.as_millis() as u64,
+            delay_ms: 0,
+        }
+    }
+}
+
+/// The fields that a quorum decides.
+pub const DECIDED: [&str; 8] =
+    ["state", "worker", "attempt", "not_before_ms", "result", "error", "ended_under", "expired"];
+
+/// A task as one node sees it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Task {
+    /// Identifies the task.
+    pub id: String,
+    /// Where a task is in its life cycle.
+    pub state: TaskState,
+    /// The queue from which workers claim the task.
+    pub queue: String,
+    /// The input for the worker: any JSON value.
+    pub payload: Json,
+    /// Tasks with a higher number are claimed first.
+    pub priority: i64,
+    /// When the task was created, in milliseconds since the Unix epoch.
+    pub created_ms: u64,
+    /// The number of attempts so far, including the current one.
+    pub attempt: u32,
+    /// The task fails for good after this many attempts.
+    pub max_attempts: u32,
+    /// The pause before the first retry, in milliseconds.
+    pub backoff_ms: u64,
+    /// No worker gets the task before this time, in milliseconds since the Unix epoch. The time refers to the clock of
+    /// the node that answers the request.
+    pub not_before_ms: u64,
+    /// The worker that holds the task. After the task has ended, this is its last worker.
+    pub worker: Option<String>,
+    /// The latest report of the worker.
+    pub progress: Option<Json>,
+    /// The output of the task: any JSON value.
+    pub result: Option<Json>,
+    /// Why the last attempt failed.
+    pub error: Option<String>,
+    /// The fencing token that was used most recently to report the end of an attempt.
+    pub ended_under: Option<u64>,
+    /// When the retention of a task with this id ended. Only a task that was created later is a new task.
+    #[serde(skip)]
+    pub expired: Option<u64>,
+    /// True if somebody asked to cancel the task. Its worker must stop.
+    pub cancel: bool,
+    /// The state of the worker's lease, as the answering node knows it. Missing if no worker has the task.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lease: Option<LeaseState>,
+    /// The fields that may be outdated because this node reaches no quorum.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub stale: Vec<String>,
+}
+
+impl Task {
+    /// Reads a task from its document. Missing fields get their defaults.
+    pub fn of(id: &str, fields: &Map<String, Json>, stale: Vec<String>) -> Self {
+        let [expired, created_ms] = ["expired", "created_ms"].map(|field| fields.get(field).and_then(Json::as_u64));
+        // The voters may still have the decisions about a deleted task with the same id.
+        let reuses_id = expired.is_some() && expired < created_ms;
+        let get = |field: &str| fields.get(field).filter(|_| !(reuses_id && DECIDED.contains(&field)));
+        let text = |field: &str| get(field).and_then(Json::as_str);
+        let number = |field: &str| get(field).and_then(Json::as_u64);
+        let count = |field: &str| number(field).and_then(|n| u32::try_from(n).ok());
+        Self {
+            id: id.to_owned(),
+            state: text("state").and_then(|name| name.parse().ok()).unwrap_or(TaskState::Pending),
+            queue: text("queue").unwrap_or(QUEUE_DEFAULT).to_owned(),
+            payload: fields.get("payload").cloned().unwrap_or_default(),
+            priority: fields.get("priority").and_then(Json::as_i64).unwrap_or_default(),
+            created_ms: created_ms.unwrap_or_default(),
+            attempt: count("attempt").unwrap_or_default(),
+            max_attempts: count("max_attempts").unwrap_or(ATTEMPTS_DEFAULT),
+            backoff_ms: number("backoff_ms").unwrap_or(BACKOFF_DEFAULT.as_millis() as u64),
+            not_before_ms: number("not_before_ms").or_else(|| number("from_ms")).unwrap_or_default(),
+            worker: text("worker").map(str::to_owned),
+            progress: fields.get("progress").cloned(),
+            result: get("result").cloned(),
+            error: text("error").map(str::to_owned),
+            ended_under: number("ended_under"),
+            expired,
+            cancel: fields.get("cancel").and_then(Json::as_bool).unwrap_or_default(),
+            lease: None,
+            stale,
+        }
+    }
+
+    /// True if the document shows the decisions about a deleted task with the same id.
+    pub fn has_leftovers(&self) -> bool {
+        self.expired.is_some_and(|expired| expired < self.created_ms)
+    }
+
+    /// Asks the task's current or next worker to stop.
+    pub fn ask_to_cancel() -> Edit {
+        Edit::Set { field: "cancel".into(), value: true.into() }
+    }
+
+    /// The edit that publishes a worker's report.
+    pub fn progress(progress: Json) -> Edit {
+        Edit::Set { field: "progress".into(), value: progress }
+    }
+
+    /// The pause before the next attempt, in ms.
+    pub fn backoff_ms(&self) -> u64 {
+        let doubled = self.attempt.saturating_sub(1).min(32);
+        self.backoff_ms.saturating_mul(1 << doubled).min(BACKOFF_MAX.as_millis() as u64)
+    }
+}
+
+/// How long a queue keeps a task after it has finished.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Retention {
+    /// The time for done and cancelled tasks, in milliseconds. The default is one day.
+    pub retention_ms: u64,
+    /// The time for failed tasks, in milliseconds. The default is seven days, because they wait for an operator.
+    pub failed_retention_ms: u64,
+}
+
+/// Changes the retention of a queue, also for tasks that have already finished. A missing field stays unchanged.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields, default)]
+pub struct RetentionChange {
+    /// The time for done and cancelled tasks, in milliseconds: from one second to 3,650 days.
+    pub retention_ms: Option<u64>,
+    /// The time for failed tasks, with the same limits.
+    pub failed_retention_ms: Option<u64>,
+}
+
+impl Retention {
+    /// The retention of a finished task in this state, in milliseconds.
+    pub fn ms(self, state: TaskState) -> u64 {
+        if state == TaskState::Failed { self.failed_retention_ms } else { self.retention_ms }
+    }
+}

@@ -1,0 +1,43 @@
+//! The description of a VM.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value as Json;
+
+/// Cores and memory, as one value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Size {
+    /// The number of cores.
+    pub cpus: u32,
+    /// The memory, in MiB.
+    pub memory_mb: u64,
+}
+
+/// A VM to create.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, schemars::JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct VmSpec {
+    /// The number of cores.
+    #[serde(default)]
+    pub cpus: u32,
+    /// The memory, in MiB.
+    #[serde(default)]
+    pub memory_mb: u64,
+    /// The size of each disk in MiB, by the disk's id.
+    #[serde(default)]
+    pub disks: BTreeMap<String, u64>,
+    /// The settings of each network interface, by its name.
+    #[serde(default)]
+    pub network: BTreeMap<String, Json>,
+}
+
+/// A planned migration of a VM from its current host to a new host.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
+pub struct Migration {
+    /// The worker that runs the VM.
+    pub from: String,
+    /// The worker to which the VM moves.
+    pub to: String,
+}
