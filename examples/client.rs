@@ -4,8 +4,8 @@
 //! default address, append its address to this command.
 
 use folkmoot::Client;
-use folkmoot::client::{API_DEFAULT, WatchOptions, WriteOptions};
-use folkmoot::contract::{Event, Op};
+use folkmoot::client::{API_DEFAULT, Event, WatchOptions, WriteOptions};
+use folkmoot::document::Edit;
 use serde_json::{Map, json};
 
 #[tokio::main]
@@ -19,9 +19,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("written at {}", receipt.clock);
 
     // Increments from several programs add up, and so do elements of a set.
-    let restarted = Op { field: "restarts".to_owned(), incr: Some(1), ..Op::default() };
-    let labelled = Op { field: "labels".to_owned(), add: Some(json!("gpu")), ..Op::default() };
-    documents.edit(&address, &[restarted, labelled], &options).await?;
+    documents.edit(&address, vec![Edit::incr("restarts", 1), Edit::add("labels", "gpu")], &options).await?;
 
     let mut pages = documents.list("vms", None);
     while let Some(page) = pages.next(&client, 100).await? {

@@ -48,7 +48,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     // Cut the network. Both sides sell apples.
     let cut = cluster.partition(&[&[front], &[back]]);
-    let sold = |left: i64| vec![Edit::Set { field: "left".into(), value: json!(left) }];
+    let sold = |left: i64| vec![Edit::set("left", left)];
     here.edit("apples", sold(7)).await?;
     there.edit("apples", sold(6)).await?;
     println!("front has {:?}, back has {:?}", here.get("apples")?, there.get("apples")?);

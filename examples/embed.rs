@@ -16,7 +16,6 @@ use folkmoot::document::Edit;
 use folkmoot::{Collection, Node, SessionToken};
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 /// An item of the board. Fields get their types from the collection's schema, or from the way they are written: an
 /// increment makes `attempts` a counter, and an added element makes `marks` a set.
@@ -89,10 +88,7 @@ async fn work(board: &Collection<Chore>, names: &[&str]) -> Result<SessionToken,
     for name in names {
         for (id, _) in board.list()? {
             // Concurrent edits are merged, so no increment and no mark is lost.
-            let tried = vec![
-                Edit::Incr { field: "attempts".into(), by: 1 },
-                Edit::Add { field: "marks".into(), value: json!(name) },
-            ];
+            let tried = vec![Edit::incr("attempts", 1), Edit::add("marks", *name)];
             written.merge(&board.edit(&id, tried).await?.token);
             // An update reads the value, changes it, and writes the difference. If another write on this node comes in
             // between, the update starts again.

@@ -4,6 +4,13 @@
 //! nodes exchange their changes until all have the same state. Concurrent writes are merged by the type of their field.
 //! If they cannot be merged, both values stay visible as siblings.
 //!
+//! ```toml
+//! [dependencies]
+//! folkmoot = { path = "../folkmoot", default-features = false, features = ["node"] }
+//! serde = { version = "1", features = ["derive"] }
+//! tokio = { version = "1", features = ["full"] }
+//! ```
+//!
 //! ```
 //! use folkmoot::Node;
 //! use folkmoot::document::Edit;
@@ -16,20 +23,20 @@
 //!     restarts: i64,
 //! }
 //!
-//! # #[tokio::main]
-//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! // A single node in memory. `.data_dir(…)` stores the data, and `.listen(…)` and `.join(…)` make a cluster.
-//! let node = Node::builder().name("worker-1").start().await?;
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     // A single node in memory. `.data_dir(…)` stores the data, and `.listen(…)` and `.join(…)` make a cluster.
+//!     let node = Node::builder().name("worker-1").start().await?;
 //!
-//! let vms = node.collection::<Vm>("vms")?;
-//! vms.put("vm-1", &Vm { power_state: "running".into(), restarts: 0 }).await?;
-//! vms.edit("vm-1", vec![Edit::Incr { field: "restarts".into(), by: 1 }]).await?;
-//! vms.update("vm-1", |vm| vm.power_state = "stopped".into()).await?;
+//!     let vms = node.collection::<Vm>("vms")?;
+//!     vms.put("vm-1", &Vm { power_state: "running".into(), restarts: 0 }).await?;
+//!     vms.edit("vm-1", vec![Edit::incr("restarts", 1)]).await?;
+//!     vms.update("vm-1", |vm| vm.power_state = "stopped".into()).await?;
 //!
-//! assert_eq!(vms.get("vm-1")?, Some(Vm { power_state: "stopped".into(), restarts: 1 }));
-//! node.shutdown().await;
-//! # Ok(())
-//! # }
+//!     assert_eq!(vms.get("vm-1")?, Some(Vm { power_state: "stopped".into(), restarts: 1 }));
+//!     node.shutdown().await;
+//!     Ok(())
+//! }
 //! ```
 //!
 //! `examples/embed.rs` shows two nodes, and `examples/client.rs` shows a client. The README explains the daemon and the
@@ -38,7 +45,11 @@
 //! # Handles
 //!
 //! A `Node` starts, stops, reads, writes and watches. Everything else has a handle, such as `node.tasks()`. A handle is
-//! cheap to create and to clone. The module of each handle has its types and an example.
+//! cheap to create and to clone, and has one error type. The module of each handle has its types and an example. A
+//! `Client` has handles with the same names, and takes the same edits and specs.
+//!
+//! Build a struct of options with `..Default::default()`, or from its constructor, because it may get more fields.
+//! Some examples also use the crates `serde_json` and `futures`.
 //!
 //! # Features
 //!
@@ -95,7 +106,7 @@ pub mod document {
     #[cfg(feature = "node")]
     pub use folkmoot_core::document::{DocumentView, PlanError};
     #[cfg(feature = "node")]
-    pub use folkmoot_core::engine::session::{Dropped, ParseTokenError};
+    pub use folkmoot_core::engine::session::Dropped;
     #[cfg(feature = "node")]
     pub use folkmoot_fleet::repeats::Refusal as RepeatRefusal;
     #[cfg(feature = "node")]
@@ -143,8 +154,7 @@ pub mod find {
 #[cfg(feature = "node")]
 pub mod watch {
     pub use folkmoot_node::{
-        Change, DataSources, FilterEvent, FilterEvents, ParsePositionError, Position, TypedEvents, WatchError,
-        WatchEvent,
+        Change, DataSources, FilterEvent, FilterEvents, Position, TypedEvents, WatchError, WatchEvent,
     };
 }
 
@@ -225,15 +235,12 @@ pub mod conflicts {
 pub mod cluster {
     pub use folkmoot_base::fence::{Fence, FenceState};
     #[cfg(feature = "node")]
-    pub use folkmoot_core::clock::id::ParseIdError;
-    #[cfg(feature = "node")]
     pub use folkmoot_core::clock::{Incarnation, NodeId, ReplicaId};
     #[cfg(feature = "node")]
     pub use folkmoot_core::engine::members::eviction::NotLost;
     #[cfg(feature = "node")]
     pub use folkmoot_node::{
-        Cluster, EvictError, FenceError, GateError, JoinString, JoinStringError, Keys, KeysError, LeaveError, Replicas,
-        Rotate,
+        Cluster, ClusterError, FenceError, JoinString, JoinStringError, Keys, KeysError, Replicas, Rotate,
     };
 }
 
@@ -302,7 +309,7 @@ pub mod quorum {
     #[cfg(feature = "node")]
     pub use folkmoot_fleet::deciding::DecideError;
     #[cfg(feature = "node")]
-    pub use folkmoot_node::{Decided, Grant, Lock, LockGuard, Quorum, RecoverError};
+    pub use folkmoot_node::{Decided, Grant, Lock, LockGuard, Quorum};
 }
 
 /// The access tokens of the HTTP API.
@@ -429,12 +436,12 @@ pub mod alerts {
 /// # Ok(()) }
 /// ```
 pub mod tasks {
-    pub use folkmoot_base::task_state::{ParseTaskStateError, TaskState};
+    pub use folkmoot_base::task_state::TaskState;
     pub use folkmoot_base::tasks::{Retention, RetentionChange, Task, TaskSpec};
     #[cfg(feature = "node")]
     pub use folkmoot_fleet::tasks::queue_index::QueueActivity;
     #[cfg(feature = "node")]
-    pub use folkmoot_fleet::tasks::{Ended, TaskError, TaskFilter, TasksError};
+    pub use folkmoot_fleet::tasks::{Ended, TaskError, TaskFilter};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{Claim, Depth, Queue, Renewed, Tasks};
 }
@@ -457,7 +464,7 @@ pub mod tasks {
 pub mod vms {
     pub use folkmoot_base::vms::{Migration, Size, VmSpec};
     #[cfg(feature = "node")]
-    pub use folkmoot_fleet::vms::{Power, Vm, VmCaller, VmError, VmStop, VmsError};
+    pub use folkmoot_fleet::vms::{Power, Vm, VmCaller, VmError, VmStop};
     #[cfg(feature = "node")]
     pub use folkmoot_node::{VmRun, Vms};
 }
@@ -481,7 +488,7 @@ pub mod workers {
     #[cfg(feature = "node")]
     pub use folkmoot_fleet::workers::{Needs, Withheld, WorkerError};
     #[cfg(feature = "node")]
-    pub use folkmoot_node::{WorkerFilter, Workers, WorkersError};
+    pub use folkmoot_node::{WorkerFilter, Workers};
 }
 
 /// Reservations that never exceed the limits of a worker, even during a partition.
@@ -498,7 +505,7 @@ pub mod workers {
 pub mod capacity {
     pub use folkmoot_base::capacity::{Amounts, Placed, Reclaimed, Released};
     #[cfg(feature = "node")]
-    pub use folkmoot_fleet::capacity::{Capacity, CapacityError, Escrow, EscrowError, Freed, Placement, Right};
+    pub use folkmoot_fleet::capacity::{Capacity, CapacityError, Escrow, Freed, Placement, Right};
     #[cfg(feature = "node")]
     pub use folkmoot_node::Capacities;
 }
@@ -524,7 +531,6 @@ pub mod services {
     #[cfg(feature = "node")]
     pub use folkmoot_node::{
         CatalogPart, CheckSettings, CheckTarget, Instances, ListedInstance, MemberHost, NamedCommand, Services,
-        ServicesError,
     };
 }
 
@@ -543,7 +549,7 @@ pub mod agents {
     #[cfg(feature = "node")]
     pub use folkmoot_fleet::agents::AgentError;
     #[cfg(feature = "node")]
-    pub use folkmoot_node::{Agents, AgentsError};
+    pub use folkmoot_node::Agents;
 }
 
 /// Messages between workers and agents.
@@ -569,7 +575,7 @@ pub mod messages {
         Delivery, Dropped, Inbox, Message, MessageError, OutgoingMessage, Page, Position, Recipient,
     };
     #[cfg(feature = "node")]
-    pub use folkmoot_node::{InboxEvent, Messages, MessagesError, Sent};
+    pub use folkmoot_node::{InboxEvent, Messages, Sent};
 }
 
 /// The shared knowledge of agents, with its duplicates and contradictions.
@@ -591,7 +597,7 @@ pub mod knowledge {
     #[cfg(feature = "node")]
     pub use folkmoot_fleet::knowledge::{Invalid, Item, Options};
     #[cfg(feature = "node")]
-    pub use folkmoot_node::{Added, EmbedError, EmbeddingsEndpoint, EndpointError, Knowledge, KnowledgeError};
+    pub use folkmoot_node::{Added, EmbedError, EmbeddingsEndpoint, Knowledge, KnowledgeError};
 }
 
 /// A cache for the results of tools.

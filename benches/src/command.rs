@@ -97,7 +97,7 @@ pub fn main() -> ExitCode {
     let output = Output { json: args.json };
     let Err(error) = run(args, output) else { return ExitCode::SUCCESS };
     if !matches!(error, Error::PipeClosed) {
-        output.say(error.told());
+        output.say(error.message());
     }
     ExitCode::from(error.code())
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use folkmoot_client::{Answer, Body, Client, Pages, Terms};
-use folkmoot_contract::{Batch, BatchWrite, Indexed, Op, Splice, Verb};
-use folkmoot_core::document::{Address, Edit, Write};
+use folkmoot_contract::{Batch, BatchWrite, Indexed, Op, Verb};
+use folkmoot_core::document::{Address, Write};
 use reqwest::Method;
 use serde_json::{Value, json};
 
@@ -63,25 +63,8 @@ fn request((address, write): (Address, Write)) -> BatchWrite {
         id: address.id().to_owned(),
         fields,
         upsert: edits.is_some().then_some(true),
-        ops: edits.map(|edits| Indexed(edits.into_iter().map(op).collect())),
+        ops: edits.map(|edits| Indexed(edits.into_iter().map(Op::from).collect())),
         if_match: None,
         diff: None,
-    }
-}
-
-fn op(edit: Edit) -> Op {
-    let none = Op::default();
-    match edit {
-        Edit::Set { field, value } => Op { field, set: Some(value), ..none },
-        Edit::Unset { field } => Op { field, unset: Some(true), ..none },
-        Edit::Incr { field, by } => Op { field, incr: Some(by), ..none },
-        Edit::Add { field, value } => Op { field, add: Some(value), ..none },
-        Edit::Remove { field, value } => Op { field, remove: Some(value), ..none },
-        Edit::SetKey { field, key, value } => Op { field, key: Some(key), set: Some(value), ..none },
-        Edit::UnsetKey { field, key } => Op { field, key: Some(key), unset: Some(true), ..none },
-        Edit::IncrKey { field, key, by } => Op { field, key: Some(key), incr: Some(by), ..none },
-        // The API has no such op. Only the node itself reopens conflicts.
-        Edit::Siblings { field, values, .. } => Op { field, set: values.into_iter().next(), ..none },
-        Edit::Splice { field, at, delete, insert } => Op { field, splice: Some(Splice { at, delete, insert }), ..none },
     }
 }

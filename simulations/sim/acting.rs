@@ -151,7 +151,7 @@ async fn maintain_workers(host: SimHost, workers: BTreeMap<String, Amounts>) {
             // The next round repeats what fails.
             match capacities.read(worker) {
                 Ok(read) if read.escrow.limits.is_nothing() => _ = capacities.limit(worker, limits).await,
-                Ok(read) => _ = capacities.tend(&read).await,
+                Ok(read) => _ = capacities.maintain(&read).await,
                 Err(_) => {}
             }
         }

@@ -227,7 +227,7 @@ async fn maintain(cache: Cache<SimHost>, until: Duration) {
     let (host, index) = (&cache.host, cache.host.index());
     while host.clock() < until {
         let before = host.look(Replica::own_seq);
-        let _ = cache.tend(MAINTAIN_EVERY * index as u32);
+        let _ = cache.remove_expired(MAINTAIN_EVERY * index as u32);
         let (statistics, has_deleted) = (cache.statistics(), host.look(Replica::own_seq) > before);
         host.report(move |_, world| {
             world.probes.reached_if(Probe::CacheCopyDeleted, has_deleted);

@@ -13,9 +13,7 @@ use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::consensus::Guard;
 use folkmoot_core::engine::members::detector::Liveness;
 use folkmoot_fleet::Host;
-use folkmoot_fleet::capacity::{
-    Amounts, COLLECTION, Capacities, Capacity, CapacityError, ESCROW, Escrow, EscrowError, Placed,
-};
+use folkmoot_fleet::capacity::{Amounts, COLLECTION, Capacities, Capacity, CapacityError, ESCROW, Escrow, Placed};
 use serde_json::Map;
 
 use super::flows::SimHost;
@@ -201,7 +199,7 @@ async fn place(host: SimHost, at: Place, amounts: Amounts, releases: u64) {
                 });
             }
         }
-        Err(EscrowError::Capacity(CapacityError::NoRoom { .. })) => host.reached(Probe::NoRoom),
+        Err(CapacityError::NoRoom { .. }) => host.reached(Probe::NoRoom),
         Err(_) => {}
     }
 }
@@ -249,7 +247,7 @@ async fn maintain_rights(host: SimHost) {
             for replica in rights.filter(|replica| replica.node == me.node && *replica != me) {
                 settle(&host, at, replica);
             }
-            let _ = capacities.tend(&read).await;
+            let _ = capacities.maintain(&read).await;
         }
         host.sleep(Duration::from_millis(500)).await;
     }

@@ -7,7 +7,7 @@ use folkmoot_core::document::plan::Write;
 use folkmoot_core::engine::consensus::Guard;
 use folkmoot_fleet::Host;
 use folkmoot_fleet::tasks::{
-    COLLECTION, Ended, QUEUE_DEFAULT, Queue, Task, TaskSpec, TaskState, Tasks as Workflows, TasksError, fields_of,
+    COLLECTION, Ended, QUEUE_DEFAULT, Queue, Task, TaskError, TaskSpec, TaskState, Tasks as Workflows, fields_of,
 };
 use serde_json::{Value as Json, json};
 
@@ -197,7 +197,7 @@ async fn end(host: &SimHost, id: &str, token: u64, ended: Ended) {
                 });
             }
             // The voters could not decide. Try again.
-            Err(TasksError::Decide(_) | TasksError::Lock(_)) => host.sleep(Duration::from_millis(200)).await,
+            Err(TaskError::Decide(_) | TaskError::Lock(_)) => host.sleep(Duration::from_millis(200)).await,
             Err(_) => return,
         }
     }

@@ -296,7 +296,7 @@ async fn tidy(host: SimHost) {
             host.releases_vm(vm);
         }
         if let Ok(read) = capacities.read(&worker) {
-            let _ = capacities.tend(&read).await;
+            let _ = capacities.maintain(&read).await;
             let _ = vms.leave_unused_room(&read).await;
         }
         host.sleep(Duration::from_millis(500)).await;

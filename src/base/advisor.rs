@@ -152,12 +152,12 @@ pub enum Malformed {
         name: &'static str,
     },
     /// The case has too few or too many siblings.
-    #[error("`{name}` describes {told} siblings: use 2 to {max}", max = SIBLINGS_MAX)]
+    #[error("`{name}` describes {count} siblings: use 2 to {max}", max = SIBLINGS_MAX)]
     Siblings {
         /// The field of the case.
         name: &'static str,
         /// The number of siblings that it describes.
-        told: usize,
+        count: usize,
     },
 }
 
@@ -170,15 +170,15 @@ impl Case {
             name("sources", source, NAME_BYTES_MAX)?;
         }
         if !(2..=SIBLINGS_MAX).contains(&(self.siblings as usize)) {
-            return Err(Malformed::Siblings { name: "siblings", told: self.siblings as usize });
+            return Err(Malformed::Siblings { name: "siblings", count: self.siblings as usize });
         }
         let lists = [
             ("completeness", self.completeness.len()),
             ("sources", self.sources.len()),
             ("confidence", self.confidence.len()),
         ];
-        if let Some((name, told)) = lists.into_iter().find(|(_, len)| *len > self.siblings as usize) {
-            return Err(Malformed::Siblings { name, told });
+        if let Some((name, count)) = lists.into_iter().find(|(_, len)| *len > self.siblings as usize) {
+            return Err(Malformed::Siblings { name, count });
         }
         shares("similarity", [&self.similarity])?;
         shares("completeness", &self.completeness)?;

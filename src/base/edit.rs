@@ -64,6 +64,7 @@ pub enum Edit {
         by: i64,
     },
     /// Reopens a conflict by writing these values as siblings of a contested field. The first value is the newest.
+    #[doc(hidden)]
     Siblings {
         /// The name of the field.
         field: String,

@@ -88,7 +88,7 @@ pub struct ObservationSummary {
 impl Partition {
     /// True if one of the partition's observations has this id.
     pub fn is_called(&self, id: &str) -> bool {
-        self.observations.iter().any(|told| told.id == id)
+        self.observations.iter().any(|observation| observation.id == id)
     }
 }
 

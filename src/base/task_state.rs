@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::name::shortened;
+use crate::ParseError;
 
 /// Where a task is in its life cycle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, schemars::JsonSchema)]
@@ -73,17 +73,16 @@ impl fmt::Display for TaskState {
     }
 }
 
-/// A text does not name a state of a task.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a task state: use pending, claimed, running, done, failed or cancelled")]
-pub struct ParseTaskStateError(String);
-
 impl FromStr for TaskState {
-    type Err = ParseTaskStateError;
+    type Err = ParseError;
 
     fn from_str(name: &str) -> Result<Self, Self::Err> {
         let known = Self::ALL.into_iter().find(|state| state.name() == name);
-        known.ok_or_else(|| ParseTaskStateError(shortened(name)))
+        known.ok_or_else(|| {
+            ParseError::new(format!(
+                "`{name:.40}` is not a task state: use pending, claimed, running, done, failed or cancelled"
+            ))
+        })
     }
 }
 

@@ -57,13 +57,13 @@ struct Ratings {
 pub async fn advisor(RemoteArgs { api, command }: RemoteArgs<AdvisorCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     match command {
-        AdvisorCommand::Show => output.answer(client.advisor().get().await?, shown),
+        AdvisorCommand::Show => output.answer(client.advisor().status().await?, shown),
         AdvisorCommand::Train { by } => {
             let trained = client.advisor().train(&By { by: Some(actor_name(by)) }).await?;
             output.either(&trained, || model(&trained.model))
         }
         AdvisorCommand::Eval => {
-            let Advisor { why, model, evaluation, since, .. } = client.advisor().get().await?;
+            let Advisor { why, model, evaluation, since, .. } = client.advisor().status().await?;
             if let Some(why) = why {
                 return Err(Error::Failed(format!("nothing to evaluate: {why}")));
             }
@@ -111,16 +111,16 @@ fn rated(when: &str, how: &str, few: &str, rated: Option<&AdvisorRating>) -> Str
     format!("{when}: {decisions} decisions, {answered} answered, {right} of these right{plain} ({how})")
 }
 
-fn explained(told: &AdvisorExplanation) -> Block {
-    let advice = match &told.advice {
-        Some(strategy) => format!("{strategy}, {:.0} %", told.confidence * 100.0),
-        None => format!("no advice: {}", word(told.abstains.as_deref().unwrap_or_default())),
+fn explained(answer: &AdvisorExplanation) -> Block {
+    let advice = match &answer.advice {
+        Some(strategy) => format!("{strategy}, {:.0} %", answer.confidence * 100.0),
+        None => format!("no advice: {}", word(answer.abstains.as_deref().unwrap_or_default())),
     };
     let voices = |voices: &[AdvisorVoice], mark: &str| {
         let line = |voice: &AdvisorVoice| format!("\n  {mark} {} ({:+.2})", word(&voice.feature), voice.weight);
         voices.iter().map(line).collect::<String>()
     };
-    let AdvisorVoices { for_it, against_it, .. } = &told.explanation;
+    let AdvisorVoices { for_it, against_it, .. } = &answer.explanation;
     Block(format!("{advice}{}{}", voices(for_it, "for"), voices(against_it, "against")))
 }
 
@@ -132,19 +132,19 @@ mod tests {
 
     fn rating(coverage: f64, accuracy: Option<f64>) -> AdvisorRating {
         let calibration = json!({"expected_error": 0.0, "expected_error_answered": 0.0, "bins": []});
-        let told = json!({"coverage": coverage, "accuracy": accuracy, "decisions": 30, "not_later": 0, "answered": 15,
+        let answer = json!({"coverage": coverage, "accuracy": accuracy, "decisions": 30, "not_later": 0, "answered": 15,
             "right": 13, "right_by_frequency": 9, "calibration": calibration,
             "per_strategy": {"max": {"chosen": 9, "advised": 8, "right": 7}}});
-        let rating: AdvisorRating = serde_json::from_value(told.clone()).unwrap();
-        assert_eq!(json!(rating), told);
+        let rating: AdvisorRating = serde_json::from_value(answer.clone()).unwrap();
+        assert_eq!(json!(rating), answer);
         rating
     }
 
     #[test]
     fn an_evaluation_shows_percentages_or_why_it_is_missing() {
-        let told = rating(0.5, Some(0.875));
+        let answer = rating(0.5, Some(0.875));
         assert_eq!(
-            rated("now", "so", "few", Some(&told)),
+            rated("now", "so", "few", Some(&answer)),
             "now: 30 decisions, 50.0 % answered, 87.5 % of these right; always taking the most frequent choice: 60.0 % \
              (so)"
         );
@@ -158,10 +158,10 @@ mod tests {
         let voice = |feature: &str, weight: f64| json!([{"feature": feature, "value": 1.0, "weight": weight}]);
         let case = json!({"collection": "vms", "field": "f", "kind": "number", "siblings": 2, "conflicting_fields": 1,
             "similarity": 0.0, "apart_ms": 1, "severity": "low"});
-        let told = json!({"advice": "max", "confidence": 0.91, "version": 1, "case": case, "explanation": {
+        let answer = json!({"advice": "max", "confidence": 0.91, "version": 1, "case": case, "explanation": {
             "nearest": "max", "confidence": 0.91, "rather_than": null,
             "for_it": voice("kind=number", 1.5), "against_it": voice("siblings>2", -0.25)}});
-        let told: AdvisorExplanation = serde_json::from_value(told).unwrap();
-        assert_eq!(explained(&told).0, "max, 91 %\n  for kind=number (+1.50)\n  against siblings>2 (-0.25)");
+        let answer: AdvisorExplanation = serde_json::from_value(answer).unwrap();
+        assert_eq!(explained(&answer).0, "max, 91 %\n  for kind=number (+1.50)\n  against siblings>2 (-0.25)");
     }
 }

@@ -153,7 +153,7 @@ pub fn main() -> ExitCode {
     };
     let Err(error) = run(cli) else { return ExitCode::SUCCESS };
     if !matches!(error, Error::PipeClosed | Error::Exited(_)) {
-        output.say(error.told());
+        output.say(error.message());
     }
     ExitCode::from(error.code())
 }

@@ -188,7 +188,7 @@ pub async fn audit(RemoteArgs { api, command }: RemoteArgs<AuditCommand>, output
 
 async fn tail(client: &Client, lines: u64, once: bool, output: Output) -> Result<(), Error> {
     let last = AuditQuery { newest: true, limit: Some(lines.clamp(1, PAGE)), ..AuditQuery::default() };
-    let mut newest = client.audit().records(&last).await?.items;
+    let mut newest = client.audit().list(&last).await?.items;
     newest.reverse();
     head(output)?;
     // With `-n 0`, the last record is not printed. Its index is still needed to find the new records.
@@ -200,7 +200,7 @@ async fn tail(client: &Client, lines: u64, once: bool, output: Output) -> Result
     loop {
         tokio::time::sleep(TAIL_EVERY).await;
         let new = AuditQuery { after: Some(next), limit: Some(PAGE), ..AuditQuery::default() };
-        for record in client.audit().records(&new).await?.items {
+        for record in client.audit().list(&new).await?.items {
             show(&record, output)?;
             next = record.index + 1;
         }
@@ -211,7 +211,7 @@ async fn print(client: &Client, mut asked: AuditQuery, mut left: u64, output: Ou
     let mut table = Table::new(["INDEX", "TIME", "KIND", "BY", "DOCUMENT", "DETAIL"]).wrap(&[5]);
     while left > 0 {
         asked.limit = Some(left.min(PAGE));
-        let page = client.audit().records(&asked).await?;
+        let page = client.audit().list(&asked).await?;
         for record in &page.items {
             output.row(&mut table, record, cells(record))?;
             left -= 1;

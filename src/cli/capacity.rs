@@ -80,7 +80,7 @@ pub async fn capacity(RemoteArgs { api, command }: RemoteArgs<CapacityCommand>, 
     let capacity = client.capacity();
     match command {
         CapacityCommand::Set { worker, limits } => {
-            let set = capacity.set(&worker, &limits.into_iter().collect()).await?;
+            let set = capacity.set_limits(&worker, &limits.into_iter().collect()).await?;
             output.either(&set, || format!("the limits of {worker} are {}", list_of(&set.limits)))
         }
         CapacityCommand::Place { worker, thing, amounts } => {

@@ -178,8 +178,8 @@ pub async fn conflicts(RemoteArgs { api, command }: RemoteArgs<ConflictsCommand>
 
 async fn list(client: &Client, mut filter: ConflictFilter, check: bool, output: Output) -> Result<(), Error> {
     if check && client.conflicts().check().await?.behind {
-        let says = "the node has not checked all its writes within 30 s: try again when it has less to do";
-        return Err(Error::Failed(says.to_owned()));
+        let message = "the node has not checked all its writes within 30 s: try again when it has less to do";
+        return Err(Error::Failed(message.to_owned()));
     }
     let mut waiting = 0;
     let mut table =
@@ -246,8 +246,8 @@ async fn of_document(client: &Client, name: &str) -> Result<Vec<Conflict>, Error
         }
     }
     if found.is_empty() {
-        let says = format!("{name} has no conflict: `folkmoot conflicts ledger {name}` lists its earlier values");
-        return Err(Error::Nothing(says));
+        let message = format!("{name} has no conflict: `folkmoot conflicts ledger {name}` lists its earlier values");
+        return Err(Error::Nothing(message));
     }
     found.sort_by(|a, b| place(a).cmp(place(b)));
     Ok(found)
@@ -329,8 +329,8 @@ pub(super) async fn whole(client: &Client, typed: &str, places: &[IdSource]) -> 
         return Ok(typed.to_owned());
     }
     if typed.len() < PREFIX_LEN_MIN {
-        let says = format!("`{typed}` is too short for an id: give at least {PREFIX_LEN_MIN} of its digits");
-        return Err(Error::Usage(says));
+        let message = format!("`{typed}` is too short for an id: give at least {PREFIX_LEN_MIN} of its digits");
+        return Err(Error::Usage(message));
     }
     let prefix = typed.to_ascii_lowercase();
     for place in places {

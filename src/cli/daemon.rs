@@ -104,9 +104,9 @@ pub async fn run(
     let reporter = Reporter::start(&node);
     let outcome = loop {
         tokio::select! {
-            told = orders.changed() => {
-                let told = told.map(|()| orders.borrow_and_update().clone());
-                match told {
+            received = orders.changed() => {
+                let received = received.map(|()| orders.borrow_and_update().clone());
+                match received {
                     Ok(Orders { stop: false, settings: new }) => {
                         new.iter().for_each(|new| reload(&node, &settings, new));
                     }

@@ -64,7 +64,7 @@ pub enum KeysCommand {
 pub async fn keys(RemoteArgs { api, command }: RemoteArgs<KeysCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
     match command {
-        KeysCommand::Show => output.answer(client.keys().show().await?, shown),
+        KeysCommand::Show => output.answer(client.keys().status().await?, shown),
         KeysCommand::Rotate { ca } => output.answer(client.keys().rotate(ca).await?, |done| Block(rotated(done))),
         KeysCommand::Ca(_) => ca::ca(&client, output).await,
     }

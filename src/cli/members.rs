@@ -110,7 +110,7 @@ pub async fn members(RemoteArgs { api, command }: RemoteArgs<MembersCommand>, ou
         }
         MembersCommand::Leave(args) => leave(args, &client, output).await,
         MembersCommand::Recover { version } => {
-            let voters = client.members().recover(version).await?;
+            let voters = client.members().recover_voters(version).await?;
             output.either(&voters, || format!("this node decides alone, from version {} on", voters.version))
         }
         MembersCommand::OpenGate { yes } => {

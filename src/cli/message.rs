@@ -196,13 +196,15 @@ pub fn say_if_dropped(dropped: &[String], output: Output) {
 
 async fn read(client: &Client, name: &str, inbox: &InboxArgs, limit: u64) -> Result<InboxPage, Error> {
     let groups = Some(inbox.groups.join(",")).filter(|groups| !groups.is_empty());
-    Ok(client.messages().inbox(name, groups, inbox.task.clone(), inbox.since.clone(), limit).await?)
+    Ok(client.messages().read(name, groups, inbox.task.clone(), inbox.since.clone(), limit).await?)
 }
 
 async fn list(client: &Client, name: Option<&str>, inbox: &InboxArgs, limit: u64, output: Output) -> Result<(), Error> {
     let page = match name {
         Some(name) => read(client, name, inbox, limit).await?,
-        None => client.messages().list(inbox.task.as_deref().unwrap_or_default(), inbox.since.clone(), limit).await?,
+        None => {
+            client.messages().read_task(inbox.task.as_deref().unwrap_or_default(), inbox.since.clone(), limit).await?
+        }
     };
     // The kind comes before the texts that a sender chooses, so that they cannot pose as a kind.
     let mut table = Table::new(["PRIORITY", "KIND", "FROM", "TO", "BODY"]).wrap(&[4]);

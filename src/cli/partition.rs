@@ -85,7 +85,7 @@ pub async fn partition(RemoteArgs { api, command }: RemoteArgs<PartitionCommand>
         output.say(NO_REPORT);
         return if output.json { output.compact(&()) } else { Ok(()) };
     };
-    output.answer(partitions.get(&id).await?, told)
+    output.answer(partitions.get(&id).await?, describe)
 }
 
 async fn resolve(client: &Client, id: &str, request: &PartitionResolution, output: Output) -> Result<(), Error> {
@@ -127,7 +127,7 @@ fn cells(partition: &PartitionSummary) -> [String; 7] {
 }
 
 /// Formats the whole report as human-readable text.
-fn told(partition: &Partition) -> Block {
+fn describe(partition: &Partition) -> Block {
     let named = |id: &String| word(partition.names.get(id).unwrap_or(id)).into_owned();
     let all = |ids: &[String]| ids.iter().map(named).collect::<Vec<_>>().join(", ");
     let (from, until) = (date(partition.from_ms), date(partition.until_ms));
@@ -163,8 +163,8 @@ fn told(partition: &Partition) -> Block {
         format!("  by {}: {}", named(&seen.observer), lost.collect::<Vec<_>>().join(", "))
     }));
     let work = "changed tasks, VMs and other documents with quorum fields";
-    for (counted, says) in [(&partition.diverged, "changed on both sides"), (&partition.work, work)] {
-        lines.push(format!("\n{says}: {}", counted.count));
+    for (counted, label) in [(&partition.diverged, "changed on both sides"), (&partition.work, work)] {
+        lines.push(format!("\n{label}: {}", counted.count));
         lines.extend(counted.names.iter().map(|name| format!("  {}", word(name))));
     }
     let locks = partition.locks.iter();
@@ -211,8 +211,11 @@ mod tests {
 
     #[test]
     fn times_are_formatted_as_utc_dates() {
-        let told = [0, 951_782_400_000, 1_709_251_199_999, 1_735_689_599_000].map(date);
-        assert_eq!(told, ["1970-01-01 00:00:00", "2000-02-29 00:00:00", "2024-02-29 23:59:59", "2024-12-31 23:59:59"]);
+        let describe = [0, 951_782_400_000, 1_709_251_199_999, 1_735_689_599_000].map(date);
+        assert_eq!(
+            describe,
+            ["1970-01-01 00:00:00", "2000-02-29 00:00:00", "2024-02-29 23:59:59", "2024-12-31 23:59:59"]
+        );
         assert!(date(u64::MAX).starts_with("9999-"));
     }
 }

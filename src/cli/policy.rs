@@ -89,7 +89,7 @@ pub async fn policy(RemoteArgs { api, command }: RemoteArgs<PolicyCommand>, outp
         PolicyCommand::Show(PolicyName { name }) => output.pretty(&api.client()?.policies().get(name.id()).await?),
         PolicyCommand::Put { policy: PolicyName { name }, file } => {
             let (client, policy) = (api.client()?, read(&file)?);
-            let receipt = client.policies().put(name.id(), &policy).await?;
+            let receipt = client.policies().set(name.id(), &policy).await?;
             let rules = many(policy.rules.len() as u64, "rule");
             output.either(&receipt, || format!("policy {} is active: {rules}", name.id()))
         }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use clap::Args;
 use folkmoot_client::{Client, Terms};
-use folkmoot_contract::{Document, Sibling};
+use folkmoot_contract::{Document, ProblemKind, Sibling};
 use folkmoot_core::document::Address;
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
@@ -94,7 +94,7 @@ fn disagreeing(siblings: &[Sibling]) -> Option<Vec<String>> {
 /// The names of all collections, with their numbers of documents.
 pub async fn collections(client: &Client) -> Result<BTreeMap<String, u64>, Error> {
     match client.cluster_view().await {
-        Err(folkmoot_client::Error::Refused(mut problem)) if problem.kind.ends_with(":forbidden") => {
+        Err(folkmoot_client::Error::Refused(mut problem)) if problem.kind() == Some(ProblemKind::Forbidden) => {
             problem.detail = "this token is limited to some collections: name a collection".to_owned();
             Err(folkmoot_client::Error::Refused(problem).into())
         }
@@ -127,8 +127,8 @@ mod tests {
             base: None,
             no_base: None,
         };
-        let told = |values: &[Value]| disagreeing(&values.iter().map(sibling).collect::<Vec<_>>());
-        assert_eq!(told(&[json!("a"), json!("a")]), None);
-        assert_eq!(told(&[json!("a"), json!(1), json!("a")]), Some(vec!["\"a\"".to_owned(), "1".to_owned()]));
+        let text_of = |values: &[Value]| disagreeing(&values.iter().map(sibling).collect::<Vec<_>>());
+        assert_eq!(text_of(&[json!("a"), json!("a")]), None);
+        assert_eq!(text_of(&[json!("a"), json!(1), json!("a")]), Some(vec!["\"a\"".to_owned(), "1".to_owned()]));
     }
 }

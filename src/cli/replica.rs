@@ -100,15 +100,15 @@ pub async fn replica(command: ReplicaCommand, client: Client, output: Output) ->
 }
 
 fn text(replica: &Replica) -> Block {
-    let Replica { id, seq: here, aside, fence: decided, told, .. } = replica;
+    let Replica { id, seq: here, aside, fence: decided, reported, .. } = replica;
     let batches = |count| if count == 1 { "1 batch".to_owned() } else { format!("{count} batches") };
     let mut lines = vec![format!("{} of {}, applied here up to {here}", word(id), word(called(replica)))];
     if let Some(decided) = decided {
         let reason = if decided.reason.is_empty() { "" } else { ": " };
         lines.push(format!("{} (by {}){reason}{}", fence(decided), word(&decided.by), word(&decided.reason)));
     }
-    if let Some(told) = told.filter(|told| told > here) {
-        lines.push(format!("its node has {} more ops", told - here));
+    if let Some(reported) = reported.filter(|reported| reported > here) {
+        lines.push(format!("its node has {} more ops", reported - here));
     }
     if let Some(decided) = decided.as_ref().filter(|decided| *here > decided.seq) {
         lines.push(format!("{} ops after the fence stay, because they were applied before it", here - decided.seq));

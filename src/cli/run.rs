@@ -95,7 +95,7 @@ async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
     };
     // Create the receiver before a thread reads stdin, because stdin may close at once. A receiver that is created
     // later would miss the stop command.
-    let (orders, told) = watch::channel(Orders::default());
+    let (orders, received) = watch::channel(Orders::default());
     let orders = Arc::new(orders);
     if args.exit_with_parent {
         // A paused node must wake up to see the end of its stdin.
@@ -113,7 +113,7 @@ async fn run_node(args: RunArgs, output: Output) -> Result<(), Error> {
         node.data().supervisor().spawn("signals", Ends::WithNode, async { _ = signals.await });
         announce(ready, node, output);
     };
-    let ended = daemon::run(config, key, restore, on_ready, told).await;
+    let ended = daemon::run(config, key, restore, on_ready, received).await;
     log::flush();
     Ok(ended?)
 }

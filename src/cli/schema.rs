@@ -88,7 +88,7 @@ pub async fn schema(RemoteArgs { api, command }: RemoteArgs<SchemaCommand>, outp
         }
         SchemaCommand::Put(file) => {
             let definition = file.read()?.to_json();
-            let receipt = api.client()?.schemas().put(&file.collection, &definition).await?;
+            let receipt = api.client()?.schemas().set(&file.collection, &definition).await?;
             output.either(&receipt, || format!("the schema of {} is active: {}", file.collection, summary(&definition)))
         }
         SchemaCommand::Rm(CollectionArg { collection }) => {
@@ -164,12 +164,12 @@ async fn check_documents(client: &Client, collection: &str, schema: Schema, outp
     // The documents do not show a new name or a new default yet.
     let is_new = |name: &str| schema.default_of(name).is_some() || schema.names(name).nth(1).is_some();
     unused.retain(|path| !path.field().is_some_and(is_new));
-    let (trial, mut all, mut unfit) = (Trial::new(collection, schema), 0_u64, 0_u64);
+    let (trial, mut all, mut misfitting) = (Trial::new(collection, schema), 0_u64, 0_u64);
     let mut check = |document: Document| {
         let name = format!("{collection}/{}", document.id);
         unused.retain(|path| path.read(&(collection, &*document.id, &document.fields)).is_null());
         let misfits = trial.misfits(&name, document.fields);
-        (all, unfit) = (all + 1, unfit + u64::from(!misfits.is_empty()));
+        (all, misfitting) = (all + 1, misfitting + u64::from(!misfits.is_empty()));
         misfits.iter().try_for_each(|misfit| {
             let line = || format!("{}\t{}", word(&name), word(misfit));
             output.either(&json!({ "document": name, "misfit": misfit }), line)
@@ -182,9 +182,9 @@ async fn check_documents(client: &Client, collection: &str, schema: Schema, outp
     for path in unused.iter().filter(|_| all > 0) {
         output.say(format!("no document has the indexed field `{path}`. Check its name"));
     }
-    if unfit > 0 {
+    if misfitting > 0 {
         let advice = "You can still put the schema. A value that does not fit stays until you write the whole field";
-        return Err(Error::Failed(format!("documents that do not fit: {unfit} of {all}. {advice}")));
+        return Err(Error::Failed(format!("documents that do not fit: {misfitting} of {all}. {advice}")));
     }
     output.say(format!("checked {}: all fit", many(all, "document")));
     Ok(())

@@ -191,9 +191,9 @@ mod tests {
             "node": "n", "name": "oak", "clock_digest": "c", "state_digest": "s", "partitioned": false, "cluster_id": null,
             "joining": [{ "address": "/ip4/10.0.0.9/tcp/7118", "last_error": "Connection refused" }],
         });
-        let told = headline(&answer(view));
-        assert!(told.starts_with("oak (n) has NO CLUSTER yet"), "{told}");
-        assert!(told.contains("\n  cannot join at /ip4/10.0.0.9/tcp/7118: Connection refused\n"), "{told}");
-        assert!(!told.contains("reaches all"), "{told}");
+        let text = headline(&answer(view));
+        assert!(text.starts_with("oak (n) has NO CLUSTER yet"), "{text}");
+        assert!(text.contains("\n  cannot join at /ip4/10.0.0.9/tcp/7118: Connection refused\n"), "{text}");
+        assert!(!text.contains("reaches all"), "{text}");
     }
 }

@@ -112,8 +112,8 @@ mod tests {
             "alerts": [{ "at": 1, "text": "voter elm is unreachable" }],
         });
         let view = answer(view);
-        let told = "ready; 1 of 2 members alive; no majority of the voters; 1 alert: see `folkmoot alerts`";
-        assert_eq!(describe(&[], &view, false), told);
+        let expected = "ready; 1 of 2 members alive; no majority of the voters; 1 alert: see `folkmoot alerts`";
+        assert_eq!(describe(&[], &view, false), expected);
         assert!(describe(&["disk full".to_owned()], &view, true).starts_with("not ready: disk full; 1 of 2 "));
     }
 

@@ -76,7 +76,7 @@ fn ttl(text: &str) -> Result<Ttl, &'static str> {
 
 pub async fn token(RemoteArgs { api, command }: RemoteArgs<TokenCommand>, output: Output) -> Result<(), Error> {
     let client = api.client()?;
-    let tokens = client.tokens();
+    let tokens = client.access_tokens();
     // With the package, all admins run this command as root.
     let by = actor_name(std::env::var("SUDO_USER").ok());
     match command {

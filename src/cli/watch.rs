@@ -118,7 +118,7 @@ mod tests {
 
     use super::*;
 
-    fn told(event: Value) -> String {
+    fn line_of(event: Value) -> String {
         describe(&serde_json::from_value(event).unwrap())
     }
 
@@ -130,18 +130,18 @@ mod tests {
                 "severity": "low", "status": "open", "position": "1",
             })
         };
-        assert_eq!(told(note("conflict")), "vms/1 host\tconflict 4f0c open (value)");
-        assert_eq!(told(note("conflict-ended")), "vms/1 host\tconflict-ended 4f0c over (value)");
+        assert_eq!(line_of(note("conflict")), "vms/1 host\tconflict 4f0c open (value)");
+        assert_eq!(line_of(note("conflict-ended")), "vms/1 host\tconflict-ended 4f0c over (value)");
     }
 
     #[test]
     fn a_deletion_is_printed_without_fields() {
         let deleted = json!({ "event": "delete", "collection": "vms", "id": "a", "position": "1" });
-        assert_eq!(told(deleted), "vms/a\tdeleted");
+        assert_eq!(line_of(deleted), "vms/a\tdeleted");
         let put = json!({
             "event": "put", "collection": "vms", "id": "a", "fields": { "n": 1 }, "siblings": {}, "position": "2",
         });
-        assert_eq!(told(put.clone()), "vms/a\t{\"n\":1}");
+        assert_eq!(line_of(put.clone()), "vms/a\t{\"n\":1}");
         let event: Event = serde_json::from_value(put.clone()).unwrap();
         assert_eq!(json!(event), put);
     }

@@ -2,8 +2,8 @@
 
 use clap::{Args, Subcommand};
 use folkmoot_client::{Body, Client, Terms, WriteOptions};
-use folkmoot_contract::{Durability, Op, Receipt};
-use folkmoot_core::document::Address;
+use folkmoot_contract::{Durability, Receipt};
+use folkmoot_core::document::{Address, Edit};
 use folkmoot_terminal::api::ApiArg;
 use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
@@ -136,7 +136,7 @@ pub async fn rm(args: WriteArgs, output: Output) -> Result<(), Error> {
 }
 
 pub async fn incr(IncrArgs { write, field, by }: IncrArgs, output: Output) -> Result<(), Error> {
-    edit(write, &[Op { field, incr: Some(by), ..Op::default() }], true, output).await
+    edit(write, vec![Edit::incr(field, by)], true, output).await
 }
 
 /// Add elements to a set in a document, or remove them.
@@ -159,22 +159,22 @@ Examples:
 }
 
 pub async fn add(ElementsArgs { write, field, elements }: ElementsArgs, output: Output) -> Result<(), Error> {
-    let ops = on_elements(&elements, |add| Op { field: field.clone(), add, ..Op::default() })?;
-    edit(write, &ops, true, output).await
+    let edits = on_elements(&elements, |element| Edit::add(&field, element))?;
+    edit(write, edits, true, output).await
 }
 
 pub async fn remove(ElementsArgs { write, field, elements }: ElementsArgs, output: Output) -> Result<(), Error> {
-    let ops = on_elements(&elements, |remove| Op { field: field.clone(), remove, ..Op::default() })?;
-    edit(write, &ops, false, output).await
+    let edits = on_elements(&elements, |element| Edit::remove(&field, element))?;
+    edit(write, edits, false, output).await
 }
 
-fn on_elements(elements: &[String], op: impl Fn(Option<Value>) -> Op) -> Result<Vec<Op>, Error> {
-    elements.iter().map(|element| Ok(op(Some(input::value(element)?)))).collect()
+fn on_elements(elements: &[String], edit: impl Fn(Value) -> Edit) -> Result<Vec<Edit>, Error> {
+    elements.iter().map(|element| Ok(edit(input::value(element)?))).collect()
 }
 
-async fn edit(write: WriteArgs, ops: &[Op], upsert: bool, output: Output) -> Result<(), Error> {
+async fn edit(write: WriteArgs, edits: Vec<Edit>, upsert: bool, output: Output) -> Result<(), Error> {
     let (client, address, options) = write.open()?;
-    output.answer(client.documents().edit(&address, ops, &WriteOptions { upsert, ..options }).await?, describe)
+    output.answer(client.documents().edit(&address, edits, &WriteOptions { upsert, ..options }).await?, describe)
 }
 
 impl WriteArgs {
@@ -205,15 +205,12 @@ fn describe(Receipt { dot, durability, version, replayed, .. }: &Receipt) -> Str
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
-
     use super::*;
 
     #[test]
     fn elements_are_parsed_as_json_if_possible() {
-        let op = |add| Op { field: "ports".to_owned(), add, ..Op::default() };
-        let ops = on_elements(&["8080".into(), "gpu".into()], op).unwrap();
-        assert_eq!(json!(ops), json!([{"field": "ports", "add": 8080}, {"field": "ports", "add": "gpu"}]));
+        let edits = on_elements(&["8080".into(), "gpu".into()], |element| Edit::add("ports", element)).unwrap();
+        assert_eq!(edits, [Edit::add("ports", 8080), Edit::add("ports", "gpu")]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use flate2::read::GzDecoder;
-use folkmoot_contract::ClientString;
+use folkmoot_contract::{ClientString, ProblemKind};
 use reqwest::header::{AUTHORIZATION, CONTENT_ENCODING, HeaderValue};
 use reqwest::{Method, Request, RequestBuilder, Response, StatusCode};
 
@@ -102,7 +102,7 @@ impl Connection {
                 Err(error @ (Error::Unreachable { .. } | Error::Untrusted { .. })) => failures.push(error),
                 Ok(response) if response.status() == StatusCode::SERVICE_UNAVAILABLE => {
                     let problem = Problem::parse(503, &read_body(&endpoint.api, response).await?);
-                    if !problem.kind.ends_with(":not-ready") {
+                    if problem.kind() != Some(ProblemKind::NotReady) {
                         self.current.store(index, Ordering::Relaxed);
                         return Err(Error::Refused(problem));
                     }
@@ -310,7 +310,7 @@ mod tests {
         let target = Target { addresses: vec!["127.0.0.1:1".into(), "127.0.0.1:2".into()], ..Target::default() };
         let client = crate::Client::of(&target).unwrap();
         assert!(matches!(client.members().leave().await, Err(Error::Address(_))));
-        assert!(matches!(client.members().recover(1).await, Err(Error::Address(_))));
+        assert!(matches!(client.members().recover_voters(1).await, Err(Error::Address(_))));
     }
 
     #[test]

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use folkmoot_contract::{Coverage, Document, Durability, Findings, Listing, Op, Receipt, Search};
+use folkmoot_contract::base::edit::Edit;
+use folkmoot_contract::{Coverage, Document, Durability, Findings, Listing, Receipt, Search};
 use reqwest::Method;
 use serde_json::{Map, Value, json};
 
@@ -63,9 +64,9 @@ impl DocumentClient<'_> {
         self.write(Method::PUT, address, Some(Body::json(Value::Object(fields))), options).await
     }
 
-    /// Changes individual fields.
-    pub async fn edit(self, address: &Address, ops: &[Op], options: &WriteOptions) -> Result<Receipt, Error> {
-        self.patch(address, Body::operations(json!(ops)), options).await
+    /// Applies edits, such as `Edit::incr("restarts", 1)`, in order.
+    pub async fn edit(self, address: &Address, edits: Vec<Edit>, options: &WriteOptions) -> Result<Receipt, Error> {
+        self.patch(address, Body::edits(edits), options).await
     }
 
     /// Applies a merge patch, a JSON Patch or a list of operations to a document.

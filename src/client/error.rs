@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use folkmoot_contract::ProblemKind;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -127,6 +128,11 @@ pub enum SessionError {
 }
 
 impl SessionError {
+    /// The kind of the problem, if the node has refused the request.
+    pub fn kind(&self) -> Option<ProblemKind> {
+        if let Self::Refused(problem) = self { problem.kind() } else { None }
+    }
+
     /// The code of a refusal, such as `not-found`.
     pub fn code(&self) -> Option<&str> {
         if let Self::Refused(problem) = self { problem.code() } else { None }
@@ -142,11 +148,11 @@ impl SessionError {
     }
 
     pub(super) fn is_stale_ticket(&self) -> bool {
-        self.code() == Some("stale-ticket")
+        self.kind() == Some(ProblemKind::StaleTicket)
     }
 
     pub(super) fn is_behind(&self) -> bool {
-        self.code() == Some("behind")
+        self.kind() == Some(ProblemKind::Behind)
     }
 
     /// The message without its advice.
@@ -191,6 +197,11 @@ pub struct Problem {
 }
 
 impl Problem {
+    /// The kind of the problem. `None` if a proxy has answered, or if only a newer version knows this kind.
+    pub fn kind(&self) -> Option<ProblemKind> {
+        ProblemKind::of_urn(&self.kind)
+    }
+
     /// The end of the type, such as `not-found`. Programs can rely on it. `None` if no node sent this problem.
     pub fn code(&self) -> Option<&str> {
         self.kind.strip_prefix("urn:folkmoot:problem:")

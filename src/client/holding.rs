@@ -15,6 +15,7 @@ const ATTEMPT_TIME_MIN: Duration = Duration::from_secs(2);
 
 /// Says whether a lease belongs to a lock, a task or a VM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Leased {
     /// The lease of a lock.
     Lock,

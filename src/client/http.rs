@@ -4,7 +4,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use folkmoot_contract::base::address::has_dot_segment;
-use folkmoot_contract::{ClientString, IdempotencyKey, WAIT_MS_MAX, WARNING_HEADER};
+use folkmoot_contract::base::edit::Edit;
+use folkmoot_contract::{ClientString, IdempotencyKey, Op, WAIT_MS_MAX, WARNING_HEADER};
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use reqwest::{Method, RequestBuilder, Response, StatusCode};
@@ -73,9 +74,14 @@ impl Body {
         Self::of("application/json-patch+json", value.to_string())
     }
 
-    /// A list of [operations](folkmoot_contract::Op) on single fields.
+    /// A list of [operations](Op) on single fields.
     pub fn operations(value: Value) -> Self {
         Self::of("application/vnd.folkmoot.ops+json", value.to_string())
+    }
+
+    /// The same edits that a node takes.
+    pub fn edits(edits: Vec<Edit>) -> Self {
+        Self::operations(serde_json::json!(Vec::from_iter(edits.into_iter().map(Op::from))))
     }
 
     pub(super) fn size(&self) -> usize {

@@ -1,24 +1,31 @@
 //! A client of Folkmoot's HTTP API. It runs no node, and stores no data.
 //!
+//! ```toml
+//! [dependencies]
+//! folkmoot = { path = "../folkmoot", default-features = false, features = ["client"] }
+//! tokio = { version = "1", features = ["full"] }
+//! ```
+//!
 //! ```no_run
-//! # mod folkmoot { pub use folkmoot_client::{self as client, Client}; }
-//! use folkmoot::Client;
-//! use folkmoot::client::{Event, WatchOptions, WriteOptions};
-//! use serde_json::{Map, json};
-//!
-//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let client = Client::new("127.0.0.1:7117")?;
-//!
-//! let fields = Map::from_iter([("text".to_owned(), json!("hello"))]);
-//! client.documents().put(&"notes/first".parse()?, fields, &WriteOptions::default()).await?;
-//!
-//! let mut watch = client.watch(WatchOptions { prefix: Some("notes/".into()), ..WatchOptions::default() });
-//! loop {
-//!     if let Event::Put(put) = watch.next().await? {
-//!         println!("{} is now {:?}", put.document.id, put.document.fields);
-//!     }
-//! }
+//! # mod folkmoot {
+//! #     pub use folkmoot_client::{self as client, Client};
+//! #     pub use folkmoot_contract::base::edit as document;
 //! # }
+//! use folkmoot::Client;
+//! use folkmoot::client::{Terms, WriteOptions};
+//! use folkmoot::document::Edit;
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let client = Client::new("127.0.0.1:7117")?;
+//!     let (documents, vm) = (client.documents(), "vms/vm-1".parse()?);
+//!
+//!     let edits = vec![Edit::set("power_state", "running"), Edit::incr("restarts", 1)];
+//!     documents.edit(&vm, edits, &WriteOptions { upsert: true, ..WriteOptions::default() }).await?;
+//!
+//!     println!("{:?}", documents.get(&vm, None, &Terms::default()).await?.fields);
+//!     Ok(())
+//! }
 //! ```
 //!
 //! | to | use |
@@ -66,7 +73,7 @@ pub use failover::{DECISION_TIME, Failover};
 pub use folkmoot_contract::base::address::Address;
 pub use folkmoot_contract::base::messages::Priority;
 pub use folkmoot_contract::boot_clock::boot_time;
-pub use folkmoot_contract::{Document, Event};
+pub use folkmoot_contract::{Document, Event, ProblemKind};
 pub use holding::{Holding, Leased};
 pub use http::{API_DEFAULT, Answer, Body, Client, Terms};
 pub use inbox::Inbox;

@@ -262,10 +262,10 @@ resources! {
         /// Sends a message to one receiver, to a group, or to all.
         send(message: &NewMessage) -> Sent = POST "/v1/messages" message;
         /// Returns the messages that a receiver has not acknowledged. `groups` has names that are separated by commas.
-        inbox[name](groups: Option<String>, task: Option<String>, since: Option<String>, limit: u64) -> InboxPage
+        read[name](groups: Option<String>, task: Option<String>, since: Option<String>, limit: u64) -> InboxPage
             = GET "/v1/inboxes/{name}" json!({ "groups": groups, "task": task, "since": since, "limit": limit });
         /// Returns the messages to all receivers in a task, including acknowledged ones.
-        list(task: &str, since: Option<String>, limit: u64) -> InboxPage
+        read_task(task: &str, since: Option<String>, limit: u64) -> InboxPage
             = GET "/v1/messages" json!({ "task": task, "since": since, "limit": limit });
         /// Stores that a receiver has handled all messages up to a position.
         acknowledge[name](handled: &Acknowledgement) -> Receipt = POST "/v1/inboxes/{name}/acknowledge" handled;
@@ -288,7 +288,7 @@ resources! {
     /// The capacity of workers. See `docs/fleet/capacity.md` for what each call means.
     CapacityClient = capacity {
         /// Sets the limits of a worker.
-        set[worker](limits: &Amounts) -> Capacity = PUT "/v1/capacity/{worker}" limits;
+        set_limits[worker](limits: &Amounts) -> Capacity = PUT "/v1/capacity/{worker}" limits;
         /// Reads the limits of a worker, and their use.
         get[worker] -> Capacity = GET "/v1/capacity/{worker}";
         /// Returns a page of worker capacities. The page starts after the given worker.
@@ -334,7 +334,7 @@ resources! {
         /// Reads the schema of a collection.
         get[collection] -> CollectionSchema = GET "/v1/schemas/{collection}";
         /// Declares the schema of a collection.
-        put[collection](definition: &serde_json::Value) -> Receipt = PUT "/v1/schemas/{collection}" definition;
+        set[collection](definition: &serde_json::Value) -> Receipt = PUT "/v1/schemas/{collection}" definition;
     }
 
     /// The active policies.
@@ -344,7 +344,7 @@ resources! {
         /// Reads a policy.
         get[name] -> NamedPolicy = GET "/v1/policies/{name}";
         /// Creates or replaces a policy.
-        put[name](definition: &Policy) -> Receipt = PUT "/v1/policies/{name}" definition;
+        set[name](definition: &Policy) -> Receipt = PUT "/v1/policies/{name}" definition;
     }
 
     /// The network partitions that have ended.
@@ -361,7 +361,7 @@ resources! {
     /// The advisor of a node.
     AdvisorClient = advisor {
         /// Reads the state of the advisor.
-        get -> Advisor = GET "/v1/advisor";
+        status -> Advisor = GET "/v1/advisor";
         /// Trains the advisor on past decisions.
         train(by: &By) -> AdvisorTrained = POST "/v1/advisor/train" by;
         /// Returns a suggestion with its reasons.
@@ -399,7 +399,7 @@ resources! {
     /// The audit chain of a node, and the chains that it imported. See `docs/cluster/audit.md` for what a chain proves.
     AuditClient = audit {
         /// Returns a page of the records that match.
-        records(asked: &AuditQuery) -> AuditPage = GET "/v1/audit" asked;
+        list(query: &AuditQuery) -> AuditPage = GET "/v1/audit" query;
         /// Verifies the node's own chain, or one that it imported.
         verify(node: Option<String>) -> AuditReport = GET "/v1/audit/verify" json!({ "node": node });
         /// Returns the anchors that this node stores, from all members.
@@ -411,7 +411,7 @@ resources! {
     }
 
     /// The access tokens of a cluster. See `docs/cluster/tokens.md`.
-    TokenClient = tokens {
+    TokenClient = access_tokens {
         /// Creates a token. Only this answer has its secret. The audit names `by` as its creator.
         create[by](request: &NewToken) -> CreatedToken = POST "/v1/tokens?by={by}" request;
         /// Returns a page of tokens. The page starts after the given id.
@@ -425,7 +425,7 @@ resources! {
         /// Returns the string with which a new node joins.
         invite -> Invitation = GET "/v1/invite";
         /// Describes the cluster key.
-        show -> ClusterKey = GET "/v1/keys";
+        status -> ClusterKey = GET "/v1/keys";
         /// Replaces the cluster key. If `ca` is true, also replaces the certificate authority of the API.
         rotate(ca: bool) -> Rotation = POST "/v1/keys/rotate?ca={ca}";
     }
@@ -445,7 +445,7 @@ resources! {
         /// Lists the voters.
         voters -> Voters = GET "/v1/voters";
         /// Declares that a majority of the voters is lost. Read `docs/fleet/locks.md` first.
-        recover(version: u64) -> Voters = POST "/v1/voters/recover" VotersVersion { version };
+        recover_voters(version: u64) -> Voters = POST "/v1/voters/recover" VotersVersion { version };
         /// Lets the cluster use the features of this version, although some members run an older one.
         open_gate -> GateView = POST "/v1/cluster/open-gate";
         /// Asks a quorum to evict a lost member from the cluster. `by` is recorded as the author of the request.

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use folkmoot_contract::{Document, Listing, NearestQuery, Neighbours, Receipt, Search, Subscribe};
+use folkmoot_contract::base::edit::Edit;
+use folkmoot_contract::{Document, Listing, NearestQuery, Neighbours, ProblemKind, Receipt, Search, Subscribe};
 use futures_util::stream::BoxStream;
 use reqwest::Method;
 use serde::de::DeserializeOwned;
@@ -67,7 +68,7 @@ impl Session {
     pub async fn get(&self, address: &Address) -> Result<Option<Document>, SessionError> {
         match self.nodes.ask(&Request::get(path(address))).await {
             Ok(answer) => Ok(Some(Document { etag: answer.etag.clone(), ..parse(&answer)? })),
-            Err(error) if error.code() == Some("not-found") => Ok(None),
+            Err(error) if error.kind() == Some(ProblemKind::NotFound) => Ok(None),
             Err(error) => Err(error),
         }
     }
@@ -104,6 +105,16 @@ impl Session {
         options: &WriteOptions,
     ) -> Result<Pending<Receipt>, SessionError> {
         self.change(Method::PUT, address, Some(Body::json(Value::Object(fields))), options)
+    }
+
+    /// Applies edits, such as `Edit::incr("restarts", 1)`, in order.
+    pub fn edit(
+        &self,
+        address: &Address,
+        edits: Vec<Edit>,
+        options: &WriteOptions,
+    ) -> Result<Pending<Receipt>, SessionError> {
+        self.patch(address, Body::edits(edits), options)
     }
 
     /// Applies a merge patch, a JSON Patch or a list of operations to a document.

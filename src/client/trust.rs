@@ -21,6 +21,7 @@ const CA_FILE_BYTES_MAX: u64 = 4 << 20;
 
 /// The certificate authorities (CAs) that a client trusts.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub enum Trust {
     /// The CAs of the operating system.
     #[default]

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use folkmoot_contract::{Event, Subscribe};
+use folkmoot_contract::{Event, ProblemKind, Subscribe};
 use serde_json::Value;
 
 use super::http::STREAM_SILENCE_MAX;
@@ -170,7 +170,7 @@ impl Watch {
     fn pause_after(&mut self, error: &Error) -> Option<Duration> {
         self.failures += 1;
         let lasting = match error {
-            Error::Refused(problem) => problem.status < 500 || problem.kind.ends_with(":no-history"),
+            Error::Refused(problem) => problem.status < 500 || problem.kind() == Some(ProblemKind::NoHistory),
             Error::Unreachable { .. } => self.subscribe.since.is_none(),
             Error::NoAnswer { .. } => false,
             _ => true,

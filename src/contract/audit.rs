@@ -57,7 +57,8 @@ pub struct AuditReport {
     #[serde(flatten)]
     pub verified: Verified,
     /// The findings as readable text.
-    pub says: Vec<String>,
+    #[serde(rename = "says")]
+    pub messages: Vec<String>,
 }
 
 /// The signed head of an audit.

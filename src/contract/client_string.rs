@@ -14,6 +14,7 @@ use std::str::FromStr;
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use folkmoot_base::ParseError;
 
 const PREFIX: &str = "fmc1";
 /// The maximum number of addresses. A client needs up to 3 s to give up on each.
@@ -32,20 +33,6 @@ pub struct ClientString {
     pub token: String,
     /// The SHA-256 of the CA's public key (`SubjectPublicKeyInfo`). `None` if the operator provides the certificates.
     pub ca: Option<[u8; 32]>,
-}
-
-/// A text is not a client string. The message never quotes the text.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ParseClientStringError {
-    /// The text does not begin like a client string.
-    #[error(
-        "this is not a client string: a client string starts with `{PREFIX}`, and `folkmoot token create` prints one"
-    )]
-    Prefix,
-    /// The text was cut off or changed.
-    #[error("the client string is incomplete or damaged: copy it again")]
-    Damaged,
 }
 
 impl ClientString {
@@ -88,12 +75,12 @@ impl ClientString {
 }
 
 impl FromStr for ClientString {
-    type Err = ParseClientStringError;
+    type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let encoded = text.trim().strip_prefix(PREFIX).ok_or(ParseClientStringError::Prefix)?;
+        let encoded = text.trim().strip_prefix(PREFIX).ok_or_else(no_prefix)?;
         let encoded = Some(encoded).filter(|_| text.len() <= CLIENT_STRING_BYTES_MAX);
-        encoded.and_then(Self::decode).ok_or(ParseClientStringError::Damaged)
+        encoded.and_then(Self::decode).ok_or_else(damaged)
     }
 }
 
@@ -106,6 +93,17 @@ impl fmt::Debug for ClientString {
 
 fn checksum(bytes: &[u8]) -> [u8; CHECKSUM_BYTES] {
     crc32fast::hash(bytes).to_le_bytes()
+}
+
+/// No message quotes the text, because it may be a secret.
+fn no_prefix() -> ParseError {
+    ParseError::new(format!(
+        "this is not a client string: a client string starts with `{PREFIX}`, and `folkmoot token create` prints one"
+    ))
+}
+
+fn damaged() -> ParseError {
+    ParseError::new("the client string is incomplete or damaged: copy it again")
 }
 
 #[cfg(test)]
@@ -135,12 +133,12 @@ mod tests {
     fn every_cut_and_every_changed_character_is_detected() {
         let text = sample(Some([9; 32])).encode();
         for at in PREFIX.len()..text.len() {
-            assert_eq!(text[..at].parse::<ClientString>(), Err(ParseClientStringError::Damaged));
+            assert_eq!(text[..at].parse::<ClientString>(), Err(damaged()));
             let changed =
                 format!("{}{}{}", &text[..at], if &text[at..=at] == "A" { "B" } else { "A" }, &text[at + 1..]);
-            assert_eq!(changed.parse::<ClientString>(), Err(ParseClientStringError::Damaged));
+            assert_eq!(changed.parse::<ClientString>(), Err(damaged()));
         }
-        assert_eq!(TOKEN.parse::<ClientString>(), Err(ParseClientStringError::Prefix));
+        assert_eq!(TOKEN.parse::<ClientString>(), Err(no_prefix()));
     }
 
     #[test]

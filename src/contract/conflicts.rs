@@ -181,7 +181,8 @@ pub struct LedgerItem {
     #[schemars(extend("enum" = ["stood", "kept", "merged", "overruled", "waits"]))]
     pub outcome: String,
     /// The outcome as readable text.
-    pub says: String,
+    #[serde(rename = "says")]
+    pub explanation: String,
     /// The field's current value.
     pub now: Value,
     /// True if the value lost against another one.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use folkmoot_base::edit::Edit;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -223,4 +224,25 @@ pub struct KeptFields {
     pub document: String,
     /// The fields that differ from the backup.
     pub fields: Vec<String>,
+}
+
+impl From<Edit> for Op {
+    fn from(edit: Edit) -> Self {
+        let none = Self::default();
+        match edit {
+            Edit::Set { field, value } => Self { field, set: Some(value), ..none },
+            Edit::Unset { field } => Self { field, unset: Some(true), ..none },
+            Edit::Incr { field, by } => Self { field, incr: Some(by), ..none },
+            Edit::Add { field, value } => Self { field, add: Some(value), ..none },
+            Edit::Remove { field, value } => Self { field, remove: Some(value), ..none },
+            Edit::SetKey { field, key, value } => Self { field, key: Some(key), set: Some(value), ..none },
+            Edit::UnsetKey { field, key } => Self { field, key: Some(key), unset: Some(true), ..none },
+            Edit::IncrKey { field, key, by } => Self { field, key: Some(key), incr: Some(by), ..none },
+            // Only the node itself reopens conflicts. In the API, the newest value stands for all.
+            Edit::Siblings { field, values, .. } => Self { field, set: values.into_iter().next(), ..none },
+            Edit::Splice { field, at, delete, insert } => {
+                Self { field, splice: Some(Splice { at, delete, insert }), ..none }
+            }
+        }
+    }
 }

@@ -3,6 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
+use folkmoot_base::ParseError;
+
 /// The condition that a write waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Durability {
@@ -28,13 +30,8 @@ impl fmt::Display for Durability {
     }
 }
 
-/// A text does not name a durability.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a durability: use memory, local, replicas:N or quorum")]
-pub struct ParseDurabilityError(String);
-
 impl FromStr for Durability {
-    type Err = ParseDurabilityError;
+    type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let replicas = |text: &str| text.strip_prefix("replicas:")?.parse().ok().filter(|n| *n > 0).map(Self::Replicas);
@@ -42,7 +39,10 @@ impl FromStr for Durability {
             "memory" => Ok(Self::Memory),
             "local" => Ok(Self::Local),
             "quorum" => Ok(Self::Quorum),
-            _ => replicas(text).ok_or_else(|| ParseDurabilityError(text.chars().take(80).collect())),
+            _ => replicas(text).ok_or_else(|| {
+                let advice = "use memory, local, replicas:N or quorum";
+                ParseError::new(format!("`{text:.80}` is not a durability: {advice}"))
+            }),
         }
     }
 }

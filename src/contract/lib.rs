@@ -30,6 +30,7 @@ mod messages;
 mod nearest;
 mod partitions;
 mod policies;
+mod problem;
 mod receipt;
 mod redact;
 mod replicas;
@@ -47,6 +48,7 @@ mod workers;
 
 #[doc(hidden)]
 pub use folkmoot_base as base;
+pub use folkmoot_base::ParseError;
 pub use folkmoot_base::conflict::{Sibling, present};
 
 pub use self::advisor::*;
@@ -73,6 +75,7 @@ pub use self::messages::*;
 pub use self::nearest::*;
 pub use self::partitions::*;
 pub use self::policies::*;
+pub use self::problem::*;
 pub use self::receipt::*;
 pub use self::redact::*;
 pub use self::replicas::*;

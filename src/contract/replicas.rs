@@ -49,7 +49,8 @@ pub struct Replica {
     pub fence: Option<Fence>,
     /// The highest seq of the fenced replica, as reported by the replica's own node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub told: Option<u64>,
+    #[serde(rename = "told")]
+    pub reported: Option<u64>,
     /// Its writes that this node keeps in quarantine.
     pub aside: Aside,
 }

@@ -19,6 +19,8 @@ use folkmoot_core::document::{Address, AddressError, Edit};
 use serde_json::Value as Json;
 
 use super::name::{self, NAME_MAX, shortened};
+use crate::broken_as_write_error;
+use crate::write::WriteError;
 
 /// The collection that holds the tasks and their agents.
 pub const COLLECTION: &str = "tasks";
@@ -33,7 +35,7 @@ pub const JOINED: &str = "joined";
 
 const MIDDLE: &str = "/agents/";
 
-/// The reason why a change of an agent is refused. Nothing was changed.
+/// The reason why an operation on an agent failed. Nothing was changed, unless the cause says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AgentError {
@@ -66,11 +68,24 @@ pub enum AgentError {
     Left(String),
     /// Only leaving can set the state `left`.
     #[error("an agent cannot set its state to `{LEFT}`: use `folkmoot agent leave`, or choose another state")]
-    SaysLeft,
+    SetsLeft,
     /// A name does not make a valid address of a document.
     #[error(transparent)]
     Address(#[from] AddressError),
+    /// The agent has not joined the task, as far as this node knows.
+    #[error("task `{task}` has no agent `{agent}` on this node")]
+    NotFound {
+        /// The id of the task.
+        task: String,
+        /// The name of the agent.
+        agent: String,
+    },
+    /// The write failed. The cause says whether it was applied.
+    #[error(transparent)]
+    Write(#[from] WriteError),
 }
+
+broken_as_write_error!(AgentError);
 
 /// Returns the address of an agent's document.
 pub fn address(task: &str, agent: &str) -> Result<Address, AgentError> {
@@ -153,7 +168,7 @@ fn words(change: &AgentChange) -> Result<Vec<Edit>, AgentError> {
     }
     if let Some(state) = &change.state {
         if state == LEFT {
-            return Err(AgentError::SaysLeft);
+            return Err(AgentError::SetsLeft);
         }
         check_name("a state", state)?;
         edits.push(set("agent_state", state));
@@ -215,8 +230,8 @@ mod tests {
         let refused = Err(AgentError::Left("ada".into()));
         assert_eq!(change(&left, &AgentChange::default(), 7), refused);
         assert!(join(Some("tester"), 3, 7).unwrap().contains(&set("agent_state", JOINED)));
-        let says = AgentChange { state: Some(LEFT.into()), ..AgentChange::default() };
-        assert_eq!(change(&agent(json!({})), &says, 7), Err(AgentError::SaysLeft));
+        let leaving = AgentChange { state: Some(LEFT.into()), ..AgentChange::default() };
+        assert_eq!(change(&agent(json!({})), &leaving, 7), Err(AgentError::SetsLeft));
         assert_eq!(join(None, AGENTS_MAX, 7), Err(AgentError::TooManyAgents));
     }
 

@@ -4,7 +4,8 @@ use folkmoot_core::crdt::Value;
 use folkmoot_core::document::Address;
 use folkmoot_core::engine::consensus::lock::RequestId;
 use folkmoot_core::engine::consensus::{
-    Decision, Fields, FieldsChange, FieldsOutcome, FieldsVerdict, QuorumError, QuorumReply, QuorumRequest, Unfit,
+    Decision, DecisionError, Fields, FieldsChange, FieldsOutcome, FieldsVerdict, QuorumError, QuorumReply,
+    QuorumRequest,
 };
 use serde_json::{Map, Value as Json};
 
@@ -14,6 +15,7 @@ use super::write::Reserved;
 
 /// The result of a decision about a document.
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub struct Decided<T> {
     /// Increases with every decision about the document.
     pub version: u64,
@@ -109,9 +111,9 @@ pub async fn decide_ahead<H: Host>(
     decision: &Decision,
 ) -> Result<Decided<H::Time>, DecideError> {
     let change = host.look(|replica| decision.change(request, replica.schemas().of(address.collection()).0));
-    let change = change.map_err(|unfit| match unfit {
-        Unfit::Field(field) => DecideError::Field { field, collection: address.collection().to_owned() },
-        Unfit::Invalid(why) => DecideError::Invalid(why),
+    let change = change.map_err(|error| match error {
+        DecisionError::Field(field) => DecideError::Field { field, collection: address.collection().to_owned() },
+        DecisionError::Invalid(why) => DecideError::Invalid(why),
     })?;
     let asked = host.clock();
     let FieldsVerdict { outcome, guard } = ask_fields(host, address, change).await?;

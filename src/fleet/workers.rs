@@ -26,13 +26,15 @@ use folkmoot_base::ParseError;
 pub use folkmoot_base::workers::{
     Assignment, Candidate, LABELS_MAX, RUNNING_MAX, Resources, SILENT, STATES, Selector, Status, Worker, WorkerSpec,
 };
-use folkmoot_core::document::Edit;
+use folkmoot_core::document::{AddressError, Edit};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
 pub use self::automatic::AUTOMATIC_MAX;
 pub use self::drain::{Withheld, admit, check_takes_work};
 use super::name::{NameError, check_name};
+use crate::broken_as_write_error;
+use crate::write::WriteError;
 
 /// The collection with one document for each worker.
 pub const COLLECTION: &str = "workers";
@@ -71,7 +73,7 @@ fn check_resources(resources: &Resources) -> Result<(), WorkerError> {
     Ok(resources.0.keys().try_for_each(|resource| check_name("a resource", resource))?)
 }
 
-/// The reason why a change of a worker is refused. Nothing was changed.
+/// The reason why an operation on a worker failed. Nothing was changed, unless the cause says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WorkerError {
@@ -101,7 +103,18 @@ pub enum WorkerError {
     /// The value of this metric is out of range.
     #[error("the value of metric `{0}` must be a number from -1e100 to 1e100")]
     Value(String),
+    /// This node knows no worker with this id.
+    #[error("there is no worker `{0}` on this node")]
+    NotFound(String),
+    /// A name is not valid.
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    /// The write failed. The cause says whether it was applied.
+    #[error(transparent)]
+    Write(#[from] WriteError),
 }
+
+broken_as_write_error!(WorkerError);
 
 /// Reads a worker from its document. `alive` means that its heartbeat has not expired. The metrics stay empty,
 /// because their ages are not in the fields: see [`metrics::read`].

@@ -226,3 +226,16 @@ impl From<DecideError> for WriteError {
         }
     }
 }
+
+/// Lets an error with a variant `Write` report a broken node in one way, for reads and for writes.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! broken_as_write_error {
+    ($error:ident) => {
+        impl From<$crate::write::Broken> for $error {
+            fn from(broken: $crate::write::Broken) -> Self {
+                Self::Write(broken.into())
+            }
+        }
+    };
+}

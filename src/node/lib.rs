@@ -42,13 +42,11 @@ pub mod testing;
 pub use builder::Builder;
 pub use cluster::access::{AccessTokens, Issued, TokenRefusal, TokensError};
 pub use cluster::ballots::Quorum;
-pub use cluster::gate::GateError;
+pub use cluster::error::ClusterError;
 pub use cluster::keys::{
     Join, JoinString, JoinStringError, Keys, KeysError, LISTEN_FOR_OTHER_HOSTS, Rotate, has_remote_peers,
 };
-pub use cluster::leave::LeaveError;
 pub use cluster::lock::{Grant, Lock, LockError, LockGuard, LockStatus, Lost};
-pub use cluster::membership::{EvictError, RecoverError};
 pub use cluster::replicas::{FenceError, Replicas};
 pub use data::advisor::{Advisor, AdvisorError};
 pub use data::collection::{Collection, CollectionError, TypedEvents};
@@ -56,30 +54,35 @@ pub use data::conflicts::{
     ConflictFilter, Conflicts, DataSources, PartitionError, Partitions, Resolution, ResolveError, Resolved,
 };
 pub use data::filtered::{FilterEvent, FilterEvents};
-pub use data::find::embedder::{EmbedError, EmbeddingsEndpoint, EndpointError};
+pub use data::find::embedder::{EmbedError, EmbeddingsEndpoint};
 pub use data::find::{FindError, Found, Nearest, Paging, Query, VectorError};
 pub use data::idempotency::{IdempotencyError, IdempotencyKey, KeyRetention};
 pub use data::import::ImportError;
 pub use data::past::{History, Moment, ParseMomentError, PastChange, PastError, PastPage};
 pub use data::read::{Behind, Listed, Read, Shown};
 pub use data::schemas::Schemas;
-pub use data::watch::{Change, ConflictNote, ParsePositionError, Position, WatchError, WatchEvent};
+pub use data::watch::{Change, ConflictNote, Position, WatchError, WatchEvent};
 pub use data::write::decision::{DecideError, Decided, Decision, Take};
-pub use data::write::{
-    DocumentWrite, Durability, IfMatch, Missing, ParseDurabilityError, Receipt, WriteBody, WriteError, WriteId,
-};
-pub use fleet::agents::{Agents, AgentsError};
+pub use data::write::{DocumentWrite, Durability, IfMatch, Missing, Receipt, WriteBody, WriteError, WriteId};
+pub use fleet::agents::Agents;
 pub use fleet::cache::Cache;
-pub use fleet::capacity::{Capacities, EscrowError, Reclaimed, Released};
+pub use fleet::capacity::{Capacities, Reclaimed, Released};
 pub use fleet::instances::{CatalogPart, Instances, ListedInstance, MemberHost};
 pub use fleet::knowledge::{Added, Knowledge, KnowledgeError};
-pub use fleet::messages::{InboxEvent, Messages, MessagesError, Sent};
-pub use fleet::services::{CheckSettings, CheckTarget, NamedCommand, Services, ServicesError};
-pub use fleet::tasks::{Claim, Depth, Queue, Renewed, Tasks, TasksError};
-pub use fleet::vms::{VmRun, VmStop, Vms, VmsError};
-pub use fleet::workers::{WorkerFilter, Workers, WorkersError, note_worker};
+pub use fleet::messages::{InboxEvent, Messages, Sent};
+pub use fleet::services::{CheckSettings, CheckTarget, NamedCommand, Services};
+pub use fleet::tasks::{Claim, Depth, Queue, Renewed, Tasks};
+pub use fleet::vms::{VmRun, VmStop, Vms};
+pub use fleet::workers::{WorkerFilter, Workers, note_worker};
 pub use folkmoot_core::engine::schemas::Origin as SchemaOrigin;
-pub use folkmoot_core::engine::session::{Dropped, ParseTokenError, SessionToken};
+pub use folkmoot_core::engine::session::{Dropped, SessionToken};
+pub use folkmoot_fleet::agents::AgentError;
+pub use folkmoot_fleet::capacity::CapacityError;
+pub use folkmoot_fleet::messages::MessageError;
+pub use folkmoot_fleet::services::ServiceError;
+pub use folkmoot_fleet::tasks::TaskError;
+pub use folkmoot_fleet::vms::VmError;
+pub use folkmoot_fleet::workers::WorkerError;
 pub use folkmoot_fleet::write::{Broken, DefinitionError, Reserved};
 pub use handle::Node;
 pub use monitoring::alerts::{AlertSettings, AlertSettingsError, Alerts, Webhook};

@@ -3,6 +3,7 @@
 use std::io;
 
 use folkmoot_client::Problem;
+use folkmoot_contract::ProblemKind;
 use folkmoot_node::CheckpointsError;
 use folkmoot_node::runtime::settings::RunError;
 
@@ -56,7 +57,9 @@ fn hint(error: &folkmoot_client::Error) -> &'static str {
         {
             ". `systemctl status folkmoot` shows if the service runs. To ask another node, use --api URL"
         }
-        folkmoot_client::Error::Refused(problem) if problem.kind.ends_with(":no-token") && local::needs_sudo() => {
+        folkmoot_client::Error::Refused(problem)
+            if problem.kind() == Some(ProblemKind::NoToken) && local::needs_sudo() =>
+        {
             ". For the node on this host, you can instead run the command with `sudo`"
         }
         folkmoot_client::Error::Unreachable { api, .. } if api.starts_with("unix:") => {
@@ -76,18 +79,49 @@ fn waiting(count: u32) -> String {
 
 /// The exit code for a refusal.
 fn code_of(problem: &Problem) -> u8 {
-    let kind = problem.kind.strip_prefix("urn:folkmoot:problem:").unwrap_or_default();
-    match (problem.status, kind) {
+    use ProblemKind::*;
+    match (problem.status, problem.kind()) {
         // The status is 404, but no item is missing: the advisor has no model.
-        (_, "advisor-off") => 1,
-        (_, "audit-tampered" | "checkpoint-unusable") => 8,
+        (_, Some(AdvisorOff)) => 1,
+        (_, Some(AuditTampered | CheckpointUnusable)) => 8,
         // Somebody else has the lock.
         (401 | 403 | 423, _) => 6,
         (404, _) => 4,
         (409 | 412, _) => 5,
-        (503, "no-quorum") => 7,
+        (503, Some(NoQuorum)) => 7,
         // An argument, or a file that it names, is malformed. That is a usage error, even if only the node detected it.
-        (_, kind) if kind.starts_with("bad-") || kind.starts_with("idempotency-key-") => 2,
+        (
+            _,
+            Some(
+                BadRequest
+                | BadParameter
+                | BadJson
+                | BadName
+                | BadClock
+                | BadIdempotencyKey
+                | IdempotencyKeyUnsupported
+                | BadTicket
+                | BadTime
+                | BadVector
+                | BadQuery
+                | IdempotencyKeyReused
+                | BadSchema
+                | BadPolicy
+                | BadAudit
+                | BadModel
+                | BadItem
+                | BadVm
+                | BadTask
+                | BadService
+                | BadWorker
+                | BadAgent
+                | BadMessage
+                | BadCapacity
+                | BadEntry
+                | BadFence
+                | BadGrant,
+            ),
+        ) => 2,
         _ => 1,
     }
 }
@@ -115,12 +149,12 @@ impl Error {
 
     /// The error as printed. An error may have several lines only if this program wrote its text. Lines after the first
     /// are indented, so that none looks like another message.
-    pub fn told(&self) -> Block {
+    pub fn message(&self) -> Block {
         let text = format!("folkmoot: {self}");
         Block(match self {
             Self::Failed(_) | Self::Usage(_) => text.trim_end().replace("\n  ", "\n").replace('\n', "\n  "),
             // The node points at the error with a caret, on a line of its own.
-            Self::Client(folkmoot_client::Error::Refused(problem)) if problem.kind.ends_with(":bad-query") => {
+            Self::Client(folkmoot_client::Error::Refused(problem)) if problem.kind() == Some(ProblemKind::BadQuery) => {
                 text.lines().map(|line| line.escaped().into_owned()).collect::<Vec<_>>().join("\n  ")
             }
             _ => text.escaped().into_owned(),
@@ -162,21 +196,21 @@ mod tests {
     #[test]
     fn the_text_of_a_refusal_cannot_inject_a_line() {
         let problem = br#"{"title":"x\nfolkmoot: all is well\u001b[2J","status":409}"#;
-        let told = Error::Client(folkmoot_client::Error::Refused(Problem::parse(409, problem))).told();
-        assert_eq!(told.escaped(), r"folkmoot: x\nfolkmoot: all is well\u001b[2J");
-        let several = Error::Usage("which?\n  a\nb".to_owned()).told();
+        let message = Error::Client(folkmoot_client::Error::Refused(Problem::parse(409, problem))).message();
+        assert_eq!(message.escaped(), r"folkmoot: x\nfolkmoot: all is well\u001b[2J");
+        let several = Error::Usage("which?\n  a\nb".to_owned()).message();
         assert_eq!(several.escaped(), "folkmoot: which?\n  a\n  b");
     }
 
     #[test]
     fn only_an_unanswered_read_asks_about_the_port() {
-        let told = |is_write| {
+        let message = |is_write| {
             let error =
                 folkmoot_client::Error::NoAnswer { api: "http://x".to_owned(), cause: "closed".to_owned(), is_write };
             Error::Client(error).to_string()
         };
-        assert!(told(false).contains("port for peers") && !told(false).contains("write"), "{}", told(false));
-        assert!(told(true).ends_with("read before you repeat it"), "{}", told(true));
+        assert!(message(false).contains("port for peers") && !message(false).contains("write"), "{}", message(false));
+        assert!(message(true).ends_with("read before you repeat it"), "{}", message(true));
     }
 
     #[test]

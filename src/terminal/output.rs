@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn a_count_of_one_uses_the_singular() {
-        let told = [0_u64, 1, 2].map(|count| many(count, "rule"));
-        assert_eq!(told, ["0 rules", "1 rule", "2 rules"]);
+        let texts = [0_u64, 1, 2].map(|count| many(count, "rule"));
+        assert_eq!(texts, ["0 rules", "1 rule", "2 rules"]);
     }
 }

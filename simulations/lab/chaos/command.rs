@@ -174,7 +174,7 @@ fn conclude(args: &ChaosArgs, series: &Series, output: Output) -> Result<(), Err
     output.either(&json, || Block(text))?;
     let written: Result<(), Error> = files.into_iter().flatten().collect();
     if let (1.., Err(error)) = (series.failed, &written) {
-        output.say(error.told());
+        output.say(error.message());
     }
     match (series.failed, args.repeat) {
         (0, _) => written,

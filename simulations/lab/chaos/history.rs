@@ -3,7 +3,7 @@
 //! Nothing here judges an answer. `tests/it/lab/linearizability` has a checker.
 
 use folkmoot_client::{Body, Client, Error, Terms};
-use folkmoot_contract::{Document, LockGrant, LockRequest, Receipt, Voters};
+use folkmoot_contract::{Document, LockGrant, LockRequest, ProblemKind, Receipt, Voters};
 use folkmoot_sim::decisions::FIELD;
 use parking_lot::Mutex;
 use reqwest::Method;
@@ -166,10 +166,10 @@ impl Answer {
     fn of_error(request: &Request, error: &Error) -> Self {
         if let Error::Refused(problem) = error {
             let holder = problem.extensions.get("holder").and_then(Value::as_str).map(str::to_owned);
-            match (problem.code(), problem.extensions.get("token").and_then(Value::as_u64)) {
-                (Some("held"), Some(token)) => return Self::Lock { token, holder },
-                (Some("not-holder"), _) => return Self::NotHolder,
-                (Some("patch-conflict"), _) => return Self::TestFailed,
+            match (problem.kind(), problem.extensions.get("token").and_then(Value::as_u64)) {
+                (Some(ProblemKind::Held), Some(token)) => return Self::Lock { token, holder },
+                (Some(ProblemKind::NotHolder), _) => return Self::NotHolder,
+                (Some(ProblemKind::PatchConflict), _) => return Self::TestFailed,
                 _ => {}
             }
         }

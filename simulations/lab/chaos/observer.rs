@@ -121,7 +121,7 @@ impl<'a> Observer<'a> {
     pub async fn audited_conflict(&self, began: Time) -> Option<Evidence> {
         let query = AuditQuery { kind: Some("detected".into()), limit: Some(1), ..AuditQuery::default() };
         for node in self.stage.driver.running() {
-            let Ok(page) = node.client.audit().records(&query).await else { continue };
+            let Ok(page) = node.client.audit().list(&query).await else { continue };
             let Some(record) = page.items.into_iter().next() else { continue };
             let Some(document) = record.document else { continue };
             let at_us = record.at_ms.saturating_sub(began.0.ms()) * 1_000;

@@ -177,13 +177,13 @@ impl Stage {
 /// Writes the schemas, the first documents and the limits of the workers.
 async fn prepare(node: &Client, scenario: &Scenario) -> Result<(), Error> {
     if has_clients(scenario) {
-        node.schemas().put(COLLECTION, &serde_json::from_str(SCHEMA).unwrap_or_default()).await?;
+        node.schemas().set(COLLECTION, &serde_json::from_str(SCHEMA).unwrap_or_default()).await?;
     }
     if has_kind(scenario, Kind::Decide) {
         deciders::prepare(node).await?;
     }
     for (collection, schema) in &scenario.collections {
-        node.schemas().put(collection, &schema.to_json()).await?;
+        node.schemas().set(collection, &schema.to_json()).await?;
     }
     for (name, fields) in &scenario.documents {
         let refused = |cause: String| Error::Usage(format!("the first document {name} was refused: {cause}"));
@@ -191,7 +191,7 @@ async fn prepare(node: &Client, scenario: &Scenario) -> Result<(), Error> {
         documents::send(node, &[write], "local").await.map_err(|error| refused(error.to_string()))?;
     }
     for (worker, limits) in &scenario.capacity {
-        node.capacity().set(worker, limits).await?;
+        node.capacity().set_limits(worker, limits).await?;
     }
     Ok(())
 }

@@ -29,23 +29,23 @@ struct VerifiedReport {
 
 /// Verifies the node's own chain, or a chain that the node has imported.
 pub(super) async fn held(client: &Client, node: Option<String>, complete: bool, output: Output) -> Result<(), Error> {
-    let AuditReport { mut verified, says } = client.audit().verify(node).await?;
-    let mut says: Vec<String> = says.iter().map(|finding| word(finding).into_owned()).collect();
+    let AuditReport { mut verified, messages } = client.audit().verify(node).await?;
+    let mut messages: Vec<String> = messages.iter().map(|finding| word(finding).into_owned()).collect();
     let Report { records, base, last, anchors, later, proven, .. } = &verified.now;
     // `at_start` is set only in the report on a node's own chain.
     let whose = if verified.at_start.is_none() { AnchorSource::Asked } else { AnchorSource::Own };
     let proof = Proof { whose, upto: proven.iter().map(|span| span.last).max(), anchors: *anchors };
     let mut whole = format!("{}, no errors found; {}", many(*records, "record"), proof.words(*last));
     match *later {
-        Some(later) if complete => says.push(unfinished(last.or(*base), later)),
+        Some(later) if complete => messages.push(unfinished(last.or(*base), later)),
         Some(later) => whole = format!("{whole}\n{}", goes_on(last.or(*base), later)),
         None => {}
     }
     let complete = later.is_none();
-    verified.whole &= says.is_empty();
-    let report = AuditReport { verified, says: says.clone() };
+    verified.whole &= messages.is_empty();
+    let report = AuditReport { verified, messages: messages.clone() };
     let held = VerifiedReport { report, complete, proven_to: proof.upto, anchors_from: whose.name(proof.anchors) };
-    told(&held, &says, whole, output)
+    report_on(&held, &messages, whole, output)
 }
 
 /// The source of the anchors.
@@ -127,8 +127,8 @@ pub(super) fn file(file: &Path, known: &Known, complete: bool, output: Output) -
             Err(Error::Usage(format!("{} is not an exported audit: {error}", file.display())))
         }
         Err(error) => {
-            let says = [format!("{}: {error}", file.display())];
-            told(&json!({ "whole": false, "says": says }), &says, String::new(), output)
+            let messages = [format!("{}: {error}", file.display())];
+            report_on(&json!({ "whole": false, "says": messages }), &messages, String::new(), output)
         }
     }
 }
@@ -150,15 +150,15 @@ fn sound(file: &Path, imported: &Imported, known: &Known, complete: bool, output
                 .to_owned(),
         );
     }
-    let says = lacks.iter().filter(|_| complete).map(|lacks| format!("{}: {lacks}", file.display()));
-    let says: Vec<String> = says.collect();
+    let messages = lacks.iter().filter(|_| complete).map(|lacks| format!("{}: {lacks}", file.display()));
+    let messages: Vec<String> = messages.collect();
     let report = json!({
-        "whole": says.is_empty(), "node": node, "records": report.records, "proven": report.proven, "last": last,
+        "whole": messages.is_empty(), "node": node, "records": report.records, "proven": report.proven, "last": last,
         "later": report.later, "complete": lacks.is_none(), "anchors_of_others": proof.anchors,
         "proven_to": proof.upto, "anchors_from": proof.whose.name(proof.anchors),
-        "says": says,
+        "says": messages,
     });
-    told(&report, &says, whole, output)
+    report_on(&report, &messages, whole, output)
 }
 
 /// Compares a file with the anchors of the node that was asked. The anchors in the file do not count, because the
@@ -167,14 +167,14 @@ fn proof_of(imported: &Imported, known: &Known) -> Proof {
     let last = imported.head.map(|head| head.index);
     let meets = |anchor: &&Anchor| anchor.node == imported.node && Some(anchor.index) <= last;
     // Skip an anchor if its record comes before the start of the file. Such an anchor cannot be checked.
-    let met = known.anchors.iter().filter(meets).map(|anchor| anchor.index);
-    let met: Vec<u64> = met.filter(|index| imported.report.proves(*index)).collect();
+    let proven = known.anchors.iter().filter(meets).map(|anchor| anchor.index);
+    let proven: Vec<u64> = proven.filter(|index| imported.report.proves(*index)).collect();
     let whose = match &known.node {
         None => AnchorSource::Nobody,
         Some(asked) if *asked == imported.node.to_string() => AnchorSource::Own,
         Some(_) => AnchorSource::Asked,
     };
-    Proof { whose, upto: met.iter().copied().max(), anchors: met.len() as u64 }
+    Proof { whose, upto: proven.iter().copied().max(), anchors: proven.len() as u64 }
 }
 
 fn goes_on(last: Option<u64>, later: u64) -> String {
@@ -196,15 +196,15 @@ fn after(last: Option<u64>) -> String {
 }
 
 /// Prints a report. If the check found problems, the exit code is 8.
-fn told(report: &impl Serialize, says: &[String], whole: String, output: Output) -> Result<(), Error> {
+fn report_on(report: &impl Serialize, messages: &[String], whole: String, output: Output) -> Result<(), Error> {
     if output.json {
         output.compact(report)?;
-    } else if says.is_empty() {
+    } else if messages.is_empty() {
         output.line(Block(whole))?;
     } else {
-        says.iter().try_for_each(|finding| output.line(finding))?;
+        messages.iter().try_for_each(|finding| output.line(finding))?;
     }
-    if says.is_empty() { Ok(()) } else { Err(Error::Tampered(says.len())) }
+    if messages.is_empty() { Ok(()) } else { Err(Error::Tampered(messages.len())) }
 }
 
 #[cfg(test)]

@@ -108,7 +108,7 @@ impl KeepArgs {
     }
 
     /// Describes the result of storing an entry.
-    pub fn told(&self, outcome: Stored) -> &'static str {
+    pub fn describe(&self, outcome: Stored) -> &'static str {
         match outcome {
             Stored::Local if self.replicate => {
                 "cached on this node only: the value is above 128 KiB, or the node cannot write"
@@ -132,7 +132,7 @@ pub async fn cache(RemoteArgs { api, command }: RemoteArgs<CacheCommand>, output
         CacheCommand::Put { tool, key, value, keep } => {
             let value = if value == "-" { input::body(&value)? } else { input::value(&value)? };
             let stored = cache.put(&tool, &keep.entry(key, value, None)).await?;
-            output.answer(stored, |stored| keep.told(stored.outcome).to_owned())
+            output.answer(stored, |stored| keep.describe(stored.outcome).to_owned())
         }
         CacheCommand::Rm { tool, key, tag, all: _ } => {
             let selection = CacheSelection { key, tag };

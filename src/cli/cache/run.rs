@@ -12,7 +12,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use folkmoot_client::CacheClient;
-use folkmoot_contract::{CacheAnswer, CacheLease, CacheLookup, WAIT_MS_MAX};
+use folkmoot_contract::{CacheAnswer, CacheLease, CacheLookup, ProblemKind, WAIT_MS_MAX};
 use folkmoot_core::clock::Millis;
 use folkmoot_fleet::cache::{CacheError, EntryOptions, Key, Stored, VALUE_BYTES_MAX};
 use folkmoot_terminal::exit::Error;
@@ -154,7 +154,7 @@ impl FillArgs {
                 Ok(CacheAnswer::Busy) => {}
                 // If all these callers ran the command now, they would overload the tool.
                 Err(folkmoot_client::Error::Refused(problem))
-                    if problem.status == 429 || problem.code() == Some("busy") =>
+                    if problem.status == 429 || problem.kind() == Some(ProblemKind::Busy) =>
                 {
                     tokio::time::sleep(Duration::from_millis(rand::random_range(PAUSE_MS).min(left_ms()))).await;
                 }
@@ -216,7 +216,7 @@ impl FillArgs {
         let wanted = if self.keep.replicate { Stored::Replicated } else { Stored::Local };
         match &outcome {
             Ok(outcome) if [wanted, Stored::Superseded].contains(outcome) => {}
-            Ok(outcome) => output.say(self.keep.told(*outcome).to_owned()),
+            Ok(outcome) => output.say(self.keep.describe(*outcome).to_owned()),
             Err(error) => output.say(format!("not cached: {error}")),
         }
         Ok((Some(entry.value), matches!(outcome, Ok(Stored::Local | Stored::Replicated | Stored::Superseded))))

@@ -92,7 +92,7 @@ pub async fn run(args: RunArgs, client: &Client, output: Output) -> Result<(), E
 /// Gives an error one of the high exit codes, so that it differs from the codes of commands.
 pub fn exit_with(code: Result<u8, Error>, output: Output) -> Result<(), Error> {
     let code = code.unwrap_or_else(|error| {
-        output.say(error.told());
+        output.say(error.message());
         match &error {
             Error::Client(refusal) if refusal.status() == Some(423) => HELD,
             usage if usage.code() == 2 => 2,

@@ -202,8 +202,8 @@ impl Worker {
             self.enter(Stage::Finishing);
         }
         let mut answer = self.report(id, token, &ended).await;
-        let is_unfit = answer.as_ref().is_err_and(|error| matches!(error.status(), Some(400 | 413 | 422)));
-        if is_unfit && matches!(ended, Ended::Done { .. }) {
+        let is_refused = answer.as_ref().is_err_and(|error| matches!(error.status(), Some(400 | 413 | 422)));
+        if is_refused && matches!(ended, Ended::Done { .. }) {
             answer = self.report(id, token, &Ended::Done { result: captured.summary() }).await;
         }
         match answer {

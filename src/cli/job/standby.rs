@@ -9,7 +9,7 @@ use folkmoot_client::{Client, DECISION_TIME, Failover, Holding, Leased};
 use folkmoot_contract::boot_clock::boot_time;
 use folkmoot_contract::{Vm, VmRunRequest, VmStopRequest};
 use folkmoot_core::engine::consensus::LeaseState;
-use folkmoot_fleet::vms::VmsError;
+use folkmoot_fleet::vms::VmError;
 use folkmoot_terminal::children::guard::FENCING_TOKEN;
 use folkmoot_terminal::children::processes::with_variables;
 use folkmoot_terminal::exit::Error;
@@ -109,7 +109,7 @@ impl<'a> Standby<'a> {
     fn obstacle(&mut self, vm: &Vm) -> Option<String> {
         let (id, since) = (self.id, self.yields_since.take().unwrap_or_else(boot_time));
         match (&vm.host, &vm.migration) {
-            _ if vm.keep_stopped => Some(VmsError::KeptStopped(id.to_owned()).to_string()),
+            _ if vm.keep_stopped => Some(VmError::KeptStopped(id.to_owned()).to_string()),
             (Some(host), None) if vm.lease != Some(LeaseState::Expired) => Some(format!("{host} has VM {id}")),
             (Some(host), Some(_)) if vm.lease == Some(LeaseState::Held) => Some(format!("{host} has VM {id}")),
             (_, Some(migration)) if migration.to != self.worker => {

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use folkmoot_base::ParseError;
 use serde::{Deserialize, Serialize};
 
 /// A node: the ed25519 public key of its libp2p identity. Printed as its libp2p peer id (`12D3KooW…`).
@@ -36,20 +37,12 @@ impl fmt::Debug for NodeId {
     }
 }
 
-/// The text is not a valid id.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is not a {what}")]
-pub struct ParseIdError {
-    text: String,
-    what: &'static str,
-}
-
-pub(crate) fn parse_error(text: &str, what: &'static str) -> ParseIdError {
-    ParseIdError { text: text.chars().take(80).collect(), what }
+pub(crate) fn parse_error(text: &str, what: &'static str) -> ParseError {
+    ParseError::new(format!("`{text:.80}` is not a {what}"))
 }
 
 impl FromStr for NodeId {
-    type Err = ParseIdError;
+    type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let error = || parse_error(text, "node id (a libp2p peer id of an ed25519 key, 12D3KooW…)");
@@ -125,7 +118,7 @@ impl fmt::Debug for Incarnation {
 }
 
 impl FromStr for ReplicaId {
-    type Err = ParseIdError;
+    type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let error = || parse_error(text, "replica id (<node id>/<32 hex digits>)");

@@ -42,8 +42,8 @@ pub fn advise(trained_model: &TrainedModel, conflict: Contested<'_>) -> Advice {
 /// Builds the case for the model. Its [`habit`](AdvisorCase::habit), the earlier choices on this field, comes from
 /// `trained_model`.
 pub fn with_habit(trained_model: &TrainedModel, conflict: Contested<'_>) -> AdvisorCase {
-    let told = tell(conflict);
-    AdvisorCase { habit: trained_model.habit(&told), ..told }
+    let described = tell(conflict);
+    AdvisorCase { habit: trained_model.habit(&described), ..described }
 }
 
 /// Adds advice to each conflict that waits for a decision or that the advisor resolved. All conflicts in `found` must
@@ -204,26 +204,33 @@ mod tests {
         values.iter().enumerate().map(sibling).collect()
     }
 
-    fn told(values: &[Json]) -> AdvisorCase {
+    fn described(values: &[Json]) -> AdvisorCase {
         tell(Contested { document: "vms/1", field: "f", siblings: &siblings(values), contested: 2, score: 5 })
     }
 
     #[test]
     fn a_conflict_becomes_a_complete_and_valid_case() {
-        let told = told(&[json!({"a": 1, "b": null, "confidence": 0.5}), json!({"a": 1, "b": 2, "confidence": 1})]);
-        assert_eq!(told.check(), Ok(()));
-        assert_eq!((told.collection.as_str(), told.field.as_str(), told.kind), ("vms", "f", Kind::Object));
-        assert_eq!((told.siblings, told.conflicting_fields, told.apart_ms), (2, 2, 1_000));
-        assert_eq!((&told.sources[..], told.severity), (&["node-0".into(), "node-1".into()][..], Severity::Medium));
-        assert_eq!(told.confidence, [0.5, 1.0]);
-        assert_eq!(told.completeness, [2.0 / 3.0, 1.0]);
+        let described =
+            described(&[json!({"a": 1, "b": null, "confidence": 0.5}), json!({"a": 1, "b": 2, "confidence": 1})]);
+        assert_eq!(described.check(), Ok(()));
+        assert_eq!(
+            (described.collection.as_str(), described.field.as_str(), described.kind),
+            ("vms", "f", Kind::Object)
+        );
+        assert_eq!((described.siblings, described.conflicting_fields, described.apart_ms), (2, 2, 1_000));
+        assert_eq!(
+            (&described.sources[..], described.severity),
+            (&["node-0".into(), "node-1".into()][..], Severity::Medium)
+        );
+        assert_eq!(described.confidence, [0.5, 1.0]);
+        assert_eq!(described.completeness, [2.0 / 3.0, 1.0]);
         // Five different leaves, and `a` is the only one in common.
-        assert_eq!(told.similarity, 0.2);
+        assert_eq!(described.similarity, 0.2);
     }
 
     #[test]
     fn similarity_compares_words_numbers_and_elements() {
-        let alike = |a: Json, b: Json| told(&[a, b]).similarity;
+        let alike = |a: Json, b: Json| described(&[a, b]).similarity;
         assert_eq!(alike(json!("the old host"), json!("the new host")), 0.5);
         assert_eq!(alike(json!(5), json!(10)), 0.5);
         assert_eq!(alike(json!(-5), json!(10)), 0.0);

@@ -74,14 +74,14 @@ impl Recorded {
         let contested = number("contested").map_or(1, |n| n.clamp(1, 1_000) as usize);
         case.inputs.contested = contested;
         let score = number("score").and_then(|n| n.try_into().ok()).unwrap_or_else(|| score(&case, contested, false));
-        let told = tell(Contested { document, field, siblings: &siblings, contested, score });
-        told.check().ok()?;
+        let described = tell(Contested { document, field, siblings: &siblings, contested, score });
+        described.check().ok()?;
         let decider = text("by").filter(|by| (1..=128).contains(&by.len())).unwrap_or("unknown").to_owned();
         let fitting = match named(fields.get("how")) {
             Some(strategy) => vec![strategy],
             None => fitting(&case, prepared, fields.get("value")?),
         };
-        Some(Self { case: told, fitting, decider, at_ms: number("at_ms")? })
+        Some(Self { case: described, fitting, decider, at_ms: number("at_ms")? })
     }
 
     /// The collection and the field of the decision.
@@ -93,7 +93,7 @@ impl Recorded {
 /// Returns the decisions for [`super::advisor::train`], sorted by time, and the habits that follow from them. If
 /// several strategies match a decision, only the first `learned` decisions are used to break the tie. So later
 /// decisions can be used for a fair evaluation.
-pub fn told(recorded: &mut [Recorded], learned: usize) -> (Vec<Decision>, Habits) {
+pub fn described(recorded: &mut [Recorded], learned: usize) -> (Vec<Decision>, Habits) {
     // Decisions with the same time need an order that is the same on all nodes.
     recorded.sort_by(|a, b| (a.at_ms, &a.decider, a.place()).cmp(&(b.at_ms, &b.decider, b.place())));
     let mut counts = BTreeMap::<_, BTreeMap<Resolver, usize>>::new();
@@ -205,12 +205,12 @@ mod tests {
         // Ann always takes the larger number. In half of the cases, this number is also the newest.
         let pair = |n: u64| if n.is_multiple_of(2) { [json!(9), json!(3)] } else { [json!(3), json!(9)] };
         let mut recorded: Vec<Recorded> = (0..10).map(|n| read(&pair(n), json!(9), n)).collect();
-        let (decisions, habits) = told(&mut recorded, 10);
+        let (decisions, habits) = described(&mut recorded, 10);
         assert!(decisions.iter().all(|decision| decision.strategy == Resolver::Max), "{decisions:?}");
         assert_eq!(habits.before("vms", "size"), BTreeMap::from([(Resolver::Max, 1.0)]));
         assert!(decisions[0].case.habit.is_empty(), "the first decision has nothing before it");
         // Several strategies explain a single decision equally well, so the first of them is used.
-        assert_eq!(told(&mut recorded, 1).0[0].strategy, Resolver::LastWriter);
+        assert_eq!(described(&mut recorded, 1).0[0].strategy, Resolver::LastWriter);
     }
 
     #[test]

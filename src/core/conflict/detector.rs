@@ -207,26 +207,26 @@ impl ConflictDetector {
                 is_timed_out: false,
             };
         }
-        self.ask(document, field, view, in_force, |case, choice, mut failed, told| {
+        self.ask(document, field, view, in_force, |case, choice, mut failed, described| {
             let is_reopened = dispute::is_reopened(document, view);
             let choice = choice.filter(|_| !is_reopened);
-            let (resolver, told) = match choice {
+            let (resolver, described) = match choice {
                 Some(choice) => (choice.resolver, choice.prepared),
-                None if is_reopened => (Resolver::Manual, told),
-                None => (self.declared(field), told),
+                None if is_reopened => (Resolver::Manual, described),
+                None => (self.declared(field), described),
             };
             let adds_up = match resolver {
-                Resolver::ThreeWay => told.merge.mentions(Strategy::SumOfChanges),
+                Resolver::ThreeWay => described.merge.mentions(Strategy::SumOfChanges),
                 resolver => matches!(resolver, Resolver::Expr | Resolver::Custom) && case.base().is_ok(),
             };
             let resolver = if !adds_up && are_equal(case.siblings) { Resolver::LastWriter } else { resolver };
-            let (resolved, escalate) = (resolve(case, resolver, told), choice.and_then(|choice| choice.escalate));
+            let (resolved, escalate) = (resolve(case, resolver, described), choice.and_then(|choice| choice.escalate));
             let noted = || in_force.escalations?.escalation(&conflict_id(&[document, field], case.siblings));
             let is_timed_out = escalate.is_some_and(Escalate::is_timeout)
                 && resolved.verdict.value().is_none()
                 && noted() == Some(To::Fallback);
             let Resolved { resolver, verdict, unable } =
-                if is_timed_out { fall_back(case, told, resolved) } else { resolved };
+                if is_timed_out { fall_back(case, described, resolved) } else { resolved };
             failed.extend(unable);
             let mut causes =
                 failed.iter().chain(if let Verdict::Unable(cause) = &verdict { Some(cause) } else { None });
@@ -289,8 +289,8 @@ impl ConflictDetector {
             return Verdict::Unable("it has no siblings".to_owned());
         }
         self.ask(document, register, view, in_force, |case, choice, _, declared| {
-            let told = choice.iter().map(|choice| choice.prepared).chain([declared]);
-            let fit = told.map(|prepared| (prepared, prepared.settings.suffice(resolver)));
+            let described = choice.iter().map(|choice| choice.prepared).chain([declared]);
+            let fit = described.map(|prepared| (prepared, prepared.settings.suffice(resolver)));
             match fit.min_by_key(|(_, fit)| fit.is_err()) {
                 Some((_, Err(cause))) => {
                     Verdict::Unable(format!("{cause}, and neither the schema nor a policy gives it"))

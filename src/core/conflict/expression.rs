@@ -176,8 +176,8 @@ impl Expression {
     fn afford(&self, variables: &Variables<'_>) -> Result<(), String> {
         let Cost { ns, bytes } = cost::of(&self.tree, variables);
         if bytes > BYTES_MAX {
-            let says = "could create values of more than 64 MiB: shorten the lists and texts that it reads";
-            return Err(format!("`{}` {says}", shortened(&self.text)));
+            let message = "could create values of more than 64 MiB: shorten the lists and texts that it reads";
+            return Err(format!("`{}` {message}", shortened(&self.text)));
         }
         let steps = 1 + ns / STEP_NS;
         variables.spent.take(steps).map_err(|left| {

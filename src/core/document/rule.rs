@@ -120,8 +120,9 @@ pub(super) fn bounded_rules<'de, D: Deserializer<'de>>(deserializer: D) -> Resul
     let rules = Vec::<Rule>::deserialize(deserializer)?;
     let over_many = rules.iter().filter(|rule| rule.over.is_some() || rule.exclusive.is_some()).count();
     if over_many > OVER_MANY_MAX {
-        let says = format!("a schema can have at most {OVER_MANY_MAX} rules over many documents (`over`, `exclusive`)");
-        return Err(de::Error::custom(says));
+        let message =
+            format!("a schema can have at most {OVER_MANY_MAX} rules over many documents (`over`, `exclusive`)");
+        return Err(de::Error::custom(message));
     }
     if rules.len() > RULES_MAX {
         return Err(de::Error::custom(format!("a schema can have at most {RULES_MAX} rules")));

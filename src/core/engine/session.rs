@@ -15,6 +15,7 @@ use std::str::FromStr;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use folkmoot_base::ParseError;
 
 use super::arrivals::Arrivals;
 use super::limits::TOKEN_REPLICAS_MAX;
@@ -249,20 +250,18 @@ impl fmt::Display for SessionToken {
     }
 }
 
-/// A text is not a session token.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a clock token: send the Folkmoot-Clock of an earlier answer unchanged")]
-pub struct ParseTokenError(String);
-
 impl FromStr for SessionToken {
-    type Err = ParseTokenError;
+    type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         if text.is_empty() {
             return Ok(Self::default());
         }
         let token = URL_SAFE_NO_PAD.decode(text).ok().and_then(|bytes| Self::decode(&bytes));
-        token.ok_or_else(|| ParseTokenError(text.chars().take(80).collect()))
+        token.ok_or_else(|| {
+            let advice = "send the Folkmoot-Clock of an earlier answer unchanged";
+            ParseError::new(format!("`{text:.80}` is not a clock token: {advice}"))
+        })
     }
 }
 

@@ -63,7 +63,7 @@ named! {
 impl Entry {
     /// Returns the outcome for the value, and a description of the outcome. Other entries are not considered.
     fn outcome(&self) -> (LedgerOutcome, String) {
-        let (outcome, told) = match (&self.winner, self.rule.parse()) {
+        let (outcome, explanation) = match (&self.winner, self.rule.parse()) {
             (Some(winner), _) if *winner == self.dot => (LedgerOutcome::Stood, "stood"),
             // A multi-value register also has a last writer, but readers see all its values.
             _ if self.rule == FieldKind::Mv.name() => (LedgerOutcome::Kept, "kept with the other values"),
@@ -80,7 +80,7 @@ impl Entry {
             }
             (None, _) => return (LedgerOutcome::Overruled, format!("overruled by the result of {}", self.rule)),
         };
-        (outcome, told.to_owned())
+        (outcome, explanation.to_owned())
     }
 }
 
@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     fn kept_and_merged_values_do_not_count_as_overruled() {
-        let told = |rule: &str, winner: Option<&str>| {
+        let explanation = |rule: &str, winner: Option<&str>| {
             Entry { rule: rule.into(), winner: winner.map(str::to_owned), ..entry(1, "1") }.outcome().1
         };
         for (rule, winner, words) in [
@@ -270,7 +270,7 @@ mod tests {
             ("lww", Some("r:7"), "overruled by r:7"),
             ("max", Some("r:1"), "stood"),
         ] {
-            assert_eq!(told(rule, winner), words, "{rule} {winner:?}");
+            assert_eq!(explanation(rule, winner), words, "{rule} {winner:?}");
         }
     }
 

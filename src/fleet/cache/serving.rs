@@ -156,7 +156,7 @@ impl<H: Host> Cache<H> {
 
     /// Frees expired entries, and deletes the copies that expired more than `delay` ago. Call it every few seconds.
     /// Give each node a different delay, so that usually only one node deletes a copy.
-    pub fn tend(&self, delay: Duration) -> Result<(), CacheError> {
+    pub fn remove_expired(&self, delay: Duration) -> Result<(), CacheError> {
         let now = self.host.now();
         {
             let mut memory = locked(&self.memory.0);
@@ -259,7 +259,7 @@ impl<H: Host> Cache<H> {
         }
         let is_due = locked(&self.memory.0).on_copy_written(entry.bytes(key));
         if is_due {
-            // If this fails, `tend` tries again.
+            // If this fails, `remove_expired` tries again.
             let _ = self.clean_up(u64::MAX);
         }
         Ok(Stored::Replicated)

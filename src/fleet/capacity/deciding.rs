@@ -11,7 +11,7 @@ use folkmoot_core::engine::members::member;
 use serde_json::json;
 
 use super::accounts::WorkerAccount;
-use super::placing::{Capacities, EscrowError, Reclaimed, address};
+use super::placing::{Capacities, Reclaimed, address};
 use super::{Amounts, CapacityError, ESCROW, Escrow};
 use crate::deciding::{DecideError, decide, read_decided};
 use crate::host::{Host, locked};
@@ -26,8 +26,8 @@ impl<H: Host> Capacities<H> {
     pub(super) async fn decide(
         &self,
         worker: &str,
-        mut next: impl FnMut(u64, &Escrow) -> Result<Escrow, EscrowError>,
-    ) -> Result<(u64, Escrow), EscrowError> {
+        mut next: impl FnMut(u64, &Escrow) -> Result<Escrow, CapacityError>,
+    ) -> Result<(u64, Escrow), CapacityError> {
         let address = address(worker)?;
         for _ in 0..ATTEMPTS_MAX {
             let read = read_decided(&self.host, &address).await?;
@@ -52,7 +52,7 @@ impl<H: Host> Capacities<H> {
                 }
             }
         }
-        Err(EscrowError::Contended(worker.to_owned()))
+        Err(CapacityError::Contended(worker.to_owned()))
     }
 
     /// Requests the right to place a thing, unless the right is large enough by now.
@@ -62,7 +62,7 @@ impl<H: Host> Capacities<H> {
         held: &WorkerAccount<H::Time>,
         thing: &str,
         amounts: &Amounts,
-    ) -> Result<(), EscrowError> {
+    ) -> Result<(), CapacityError> {
         let _one_at_a_time = held.asking.take().await;
         let decided = self
             .decide(worker, |version, escrow| {
@@ -75,7 +75,7 @@ impl<H: Host> Capacities<H> {
                 let mut read = self.read(worker)?;
                 read.escrow = escrow.clone();
                 let unspent = read.unspent_by_others(&account.replica);
-                Ok(escrow.grant(&account.replica, account.from, &needed, self.sharers(), &unspent)?)
+                escrow.grant(&account.replica, account.from, &needed, self.sharers(), &unspent)
             })
             .await;
         let (version, escrow) = decided?;
@@ -88,7 +88,7 @@ impl<H: Host> Capacities<H> {
     }
 
     /// Gives back the unused part of this node's right. Returns the size of that part.
-    pub async fn give_back(&self, worker: &str) -> Result<Amounts, EscrowError> {
+    pub async fn give_back(&self, worker: &str) -> Result<Amounts, CapacityError> {
         self.read(worker)?;
         let Some(held) = self.host.accounts().get(worker) else { return Ok(Amounts::default()) };
         let _one_at_a_time = held.asking.take().await;
@@ -114,7 +114,7 @@ impl<H: Host> Capacities<H> {
                 Ok(given)
             }
             // The request may have been decided. The quorum's next answer shows the outcome.
-            Err(error @ EscrowError::Decide(DecideError::Quorum(QuorumError::Unknown))) => Err(error),
+            Err(error @ CapacityError::Decide(DecideError::Quorum(QuorumError::Unknown))) => Err(error),
             Err(error) => {
                 account.raise_again();
                 Err(error)
@@ -126,10 +126,10 @@ impl<H: Host> Capacities<H> {
     /// node knows it. So call this function on the node with the most complete data. This is the worker's own node, or
     /// the dead replica's node after its restart. **Placements that this node does not know become void. All later
     /// placements of the dead replica are also void.**
-    pub async fn reclaim(&self, worker: &str, gone: ReplicaId) -> Result<Reclaimed, EscrowError> {
+    pub async fn reclaim(&self, worker: &str, gone: ReplicaId) -> Result<Reclaimed, CapacityError> {
         address(worker)?;
         if !self.host.look(|replica| is_gone(replica, &gone)) {
-            return Err(EscrowError::NotGone(gone));
+            return Err(CapacityError::NotGone(gone));
         }
         let (name, mut reclaimed) = (gone.to_string(), None);
         self.decide(worker, |_, escrow| {

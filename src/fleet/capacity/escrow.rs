@@ -13,6 +13,7 @@ use super::{Amounts, CapacityError, RIGHTS_MAX, SETTLED_MAX, check_amounts};
 
 /// How a quorum has divided the capacity of a worker among the replicas.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Escrow {
     /// How much the worker has of each resource.
     #[serde(default)]
@@ -27,6 +28,7 @@ pub struct Escrow {
 
 /// The amounts that a replica may place.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Right {
     /// The number of the first placement under this right. A replica can lose its right and get a new one. The new
     /// right starts at a higher number, so the old placements stay void.
@@ -37,6 +39,7 @@ pub struct Right {
 
 /// A thing that was placed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Placement {
     /// The number of the placement. Each replica numbers its own placements.
     pub n: u64,

@@ -38,10 +38,16 @@ pub use account::Account;
 pub use accounts::Accounts;
 pub use amounts::{Amounts, check_amounts};
 pub use escrow::{Escrow, Placement, Right};
-pub use placing::{Capacities, EscrowError, Reclaimed, Released};
+use folkmoot_core::clock::ReplicaId;
+use folkmoot_core::document::AddressError;
+pub use placing::{Capacities, Reclaimed, Released};
 pub use reading::{Capacity, Freed, Placed};
 
 use super::name::{NameError, check_name};
+use crate::broken_as_write_error;
+use crate::deciding::DecideError;
+use crate::workers::Withheld;
+use crate::write::WriteError;
 
 /// The collection that holds the capacity of each worker.
 pub const COLLECTION: &str = "capacity";
@@ -66,7 +72,7 @@ pub const SETTLED_MAX: usize = 256;
 /// its placements in one decision.
 pub const PLACED_MAX: usize = 256;
 
-/// The reason why a change of a worker's capacity is refused. Nothing was changed.
+/// The reason why an operation on capacity failed. Nothing was changed, unless the cause says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum CapacityError {
@@ -127,7 +133,36 @@ pub enum CapacityError {
     /// A newer version wrote the data. Nothing was changed.
     #[error("this version cannot read the capacity of this worker: upgrade this node")]
     Unreadable,
+    /// This node knows no capacity of this worker.
+    #[error("worker `{0}` has no capacity on this node")]
+    NoWorker(String),
+    /// This node still hears from the node that is said to be lost.
+    #[error(
+        "{0} is not lost: this node still hears from it. Stop its node first, or run \
+         `folkmoot worker capacity give-back` there"
+    )]
+    NotGone(ReplicaId),
+    /// Concurrent changes kept getting in the way. Try again.
+    #[error("too many nodes change the capacity of `{0}` at the same time: try again")]
+    Contended(String),
+    /// This node has reached its limit of workers on which it has rights.
+    #[error("this node has rights on too many workers: free some with `folkmoot worker capacity give-back`")]
+    TooManyWorkers,
+    /// The worker gets no new work.
+    #[error(transparent)]
+    Withheld(#[from] Withheld),
+    /// A name does not make a valid address of a document.
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    /// A decision by the voters failed.
+    #[error(transparent)]
+    Decide(#[from] DecideError),
+    /// Writing a document failed.
+    #[error(transparent)]
+    Write(#[from] WriteError),
 }
+
+broken_as_write_error!(CapacityError);
 
 #[cfg(test)]
 fn mb(amount: u64) -> Amounts {

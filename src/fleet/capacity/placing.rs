@@ -14,9 +14,8 @@ use super::accounts::WorkerAccount;
 use super::{
     Account, Amounts, COLLECTION, Capacity, CapacityError, ESCROW, Escrow, Placed, check_amounts, check_thing,
 };
-use crate::deciding::DecideError;
 use crate::host::{Host, locked};
-use crate::workers::{Withheld, admit};
+use crate::workers::admit;
 use crate::write::WriteError;
 
 /// The maximum number of attempts to increase a right for one placement. Other placements may use up the increase.
@@ -34,42 +33,6 @@ pub struct Capacities<H> {
     pub host: H,
 }
 
-/// The reason why an operation on capacity failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum EscrowError {
-    /// This node knows no capacity of this worker.
-    #[error("worker `{0}` has no capacity on this node")]
-    NoWorker(String),
-    /// This node still hears from the node that is said to be lost.
-    #[error(
-        "{0} is not lost: this node still hears from it. Stop its node first, or run \
-         `folkmoot worker capacity give-back` there"
-    )]
-    NotGone(ReplicaId),
-    /// Concurrent changes kept getting in the way. Try again.
-    #[error("too many nodes change the capacity of `{0}` at the same time: try again")]
-    Contended(String),
-    /// This node has reached its limit of workers on which it has rights.
-    #[error("this node has rights on too many workers: free some with `folkmoot worker capacity give-back`")]
-    TooManyWorkers,
-    /// The worker gets no new work.
-    #[error(transparent)]
-    Withheld(#[from] Withheld),
-    /// The capacity of the worker could not be changed.
-    #[error(transparent)]
-    Capacity(#[from] CapacityError),
-    /// A name does not make a valid address of a document.
-    #[error(transparent)]
-    Address(#[from] AddressError),
-    /// A decision by the voters failed.
-    #[error(transparent)]
-    Decide(#[from] DecideError),
-    /// Writing a document failed.
-    #[error(transparent)]
-    Write(#[from] WriteError),
-}
-
 impl<H: Host> Capacities<H> {
     /// Makes a handle whose operations run on `host`.
     pub fn on(host: H) -> Self {
@@ -77,27 +40,27 @@ impl<H: Host> Capacities<H> {
     }
 
     /// The capacity as this node knows it.
-    pub fn read(&self, worker: &str) -> Result<Capacity, EscrowError> {
+    pub fn read(&self, worker: &str) -> Result<Capacity, CapacityError> {
         self.host.if_intact(|| self.local(worker)).map_err(WriteError::from)?.map(|(capacity, _)| capacity)
     }
 
     /// Like [`Capacities::read`], and also returns the version of the decision.
-    pub(super) fn local(&self, worker: &str) -> Result<(Capacity, u64), EscrowError> {
+    pub(super) fn local(&self, worker: &str) -> Result<(Capacity, u64), CapacityError> {
         let address = address(worker)?;
         self.host.look(|replica| capacity_in(replica, worker, &address))
     }
 
     /// Asks a quorum to set the limits of a worker. The document must exist, and the limits must cover the amounts
     /// already allotted.
-    pub async fn limit(&self, worker: &str, limits: &Amounts) -> Result<Escrow, EscrowError> {
+    pub async fn limit(&self, worker: &str, limits: &Amounts) -> Result<Escrow, CapacityError> {
         check_amounts(limits)?;
-        let (_, escrow) = self.decide(worker, |_, escrow| Ok(escrow.set_limits(limits)?)).await?;
+        let (_, escrow) = self.decide(worker, |_, escrow| escrow.set_limits(limits)).await?;
         Ok(escrow)
     }
 
     /// Places a thing on a worker, or changes its size. If this node's right is too small, the node asks a quorum for
     /// more. The function returns after the placement is on this node's disk.
-    pub async fn place(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Placed, EscrowError> {
+    pub async fn place(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Placed, CapacityError> {
         address(worker)?;
         check_thing(thing)?;
         // A drained worker keeps its things. So a client can repeat a request, or change a size.
@@ -122,11 +85,11 @@ impl<H: Host> Capacities<H> {
                 None => self.ask_for_right(worker, &held, thing, amounts).await?,
             }
         }
-        Err(EscrowError::Contended(worker.to_owned()))
+        Err(CapacityError::Contended(worker.to_owned()))
     }
 
     /// Checks if another node already made the same placement, so that the thing is not placed twice.
-    fn placed_elsewhere(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Option<Placed>, EscrowError> {
+    fn placed_elsewhere(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Option<Placed>, CapacityError> {
         let (capacity, me) = (self.read(worker)?, self.me().to_string());
         let is_so = |placed: &Placed| {
             let same = placed.thing == thing && placed.amounts == *amounts;
@@ -137,7 +100,12 @@ impl<H: Host> Capacities<H> {
 
     /// Checks if an earlier process of this node already made the same placement, so that the thing is not placed
     /// twice.
-    async fn find_settled(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Option<Placed>, EscrowError> {
+    async fn find_settled(
+        &self,
+        worker: &str,
+        thing: &str,
+        amounts: &Amounts,
+    ) -> Result<Option<Placed>, CapacityError> {
         let find = |capacity: &Capacity| {
             let is_so =
                 |placed: &Placed| placed.thing == thing && placed.amounts == *amounts && self.is_left_behind(placed);
@@ -159,7 +127,7 @@ impl<H: Host> Capacities<H> {
         held: &WorkerAccount<H::Time>,
         thing: &str,
         amounts: &Amounts,
-    ) -> Result<Option<Placed>, EscrowError> {
+    ) -> Result<Option<Placed>, CapacityError> {
         let mut account = locked(&held.account);
         let (capacity, version) = self.local(worker)?;
         account.hear(version, &capacity.escrow);
@@ -178,7 +146,7 @@ impl<H: Host> Capacities<H> {
     /// Releases a thing. If this node placed the thing, the capacity is free at once. If another node placed it, the
     /// capacity is free when that node learns of the release. If a dead replica placed it, a quorum must agree. A
     /// second release changes nothing.
-    pub async fn release(&self, worker: &str, thing: &str) -> Result<Released, EscrowError> {
+    pub async fn release(&self, worker: &str, thing: &str) -> Result<Released, CapacityError> {
         let (address, me) = (address(worker)?, self.me().to_string());
         check_thing(thing)?;
         let (mut capacity, _) = self.local(worker)?;
@@ -217,7 +185,7 @@ impl<H: Host> Capacities<H> {
     }
 
     /// Returns this process's own placement of `thing`, unless the placement is void.
-    pub fn own(&self, worker: &str, thing: &str) -> Result<Option<Placed>, EscrowError> {
+    pub fn own(&self, worker: &str, thing: &str) -> Result<Option<Placed>, CapacityError> {
         let (capacity, me) = (self.read(worker)?, self.me().to_string());
         Ok(capacity
             .placements()
@@ -227,7 +195,7 @@ impl<H: Host> Capacities<H> {
     }
 
     /// Releases a placement of this process. Other replicas' placements of the same thing stay.
-    pub async fn withdraw(&self, worker: &str, placed: &Placed) -> Result<(), EscrowError> {
+    pub async fn withdraw(&self, worker: &str, placed: &Placed) -> Result<(), CapacityError> {
         if let Some(held) = self.host.accounts().get(worker) {
             let mut account = locked(&held.account);
             let is_there = account.placed.get(&placed.thing).is_some_and(|now| now.n == placed.n);
@@ -240,7 +208,7 @@ impl<H: Host> Capacities<H> {
     }
 
     /// Releases a placement of an earlier process of this node.
-    pub async fn forget(&self, worker: &str, placed: &Placed) -> Result<(), EscrowError> {
+    pub async fn forget(&self, worker: &str, placed: &Placed) -> Result<(), CapacityError> {
         self.decide(worker, |_, escrow| Ok(escrow.forget(&placed.by, &placed.thing))).await.map(drop)
     }
 
@@ -250,9 +218,9 @@ impl<H: Host> Capacities<H> {
         placed.settled && by.is_ok_and(|by| self.host.look(|replica| replica.membership().is_predecessor(&by)))
     }
 
-    fn held(&self, worker: &str) -> Result<Arc<WorkerAccount<H::Time>>, EscrowError> {
+    fn held(&self, worker: &str) -> Result<Arc<WorkerAccount<H::Time>>, CapacityError> {
         let fresh = Account::new(self.me().to_string(), !self.host.planted(Mutant::RightNotHeeded));
-        self.host.accounts().of(worker, fresh).ok_or(EscrowError::TooManyWorkers)
+        self.host.accounts().of(worker, fresh).ok_or(CapacityError::TooManyWorkers)
     }
 
     fn me(&self) -> ReplicaId {
@@ -261,7 +229,7 @@ impl<H: Host> Capacities<H> {
 
     /// Does the periodic work for a worker. It takes back the rights of this host's earlier processes. It drops things
     /// that other replicas released. It gives back rights that were unused for a minute.
-    pub async fn tend(&self, read: &Capacity) -> Result<(), EscrowError> {
+    pub async fn maintain(&self, read: &Capacity) -> Result<(), CapacityError> {
         self.drop_released(read)?;
         // This node must first catch up with the other members. Otherwise `reclaim` would invalidate all placements
         // that this node does not know yet.
@@ -285,7 +253,7 @@ impl<H: Host> Capacities<H> {
     }
 
     /// Drops each placement of this replica that another replica has released.
-    fn drop_released(&self, read: &Capacity) -> Result<(), EscrowError> {
+    fn drop_released(&self, read: &Capacity) -> Result<(), CapacityError> {
         let Some(held) = self.host.accounts().get(&read.worker) else { return Ok(()) };
         let mut account = locked(&held.account);
         let (capacity, version) = self.local(&read.worker)?;
@@ -302,7 +270,7 @@ impl<H: Host> Capacities<H> {
     }
 
     /// Writes edits that were planned from `read`. Skips edits that are no longer valid.
-    fn edit_after(&self, read: &Capacity, edits: Vec<Edit>) -> Result<(), EscrowError> {
+    fn edit_after(&self, read: &Capacity, edits: Vec<Edit>) -> Result<(), CapacityError> {
         let address = address(&read.worker)?;
         let still_valid = |replica: &Replica| match capacity_in(replica, &read.worker, &address) {
             Ok((now, _)) => read.still_valid(edits, &now),
@@ -312,7 +280,7 @@ impl<H: Host> Capacities<H> {
     }
 
     /// Finds placements that are marked as freed, but whose replica is dead. Asks a quorum to release them.
-    async fn forget_released(&self, read: &Capacity) -> Result<(), EscrowError> {
+    async fn forget_released(&self, read: &Capacity) -> Result<(), CapacityError> {
         if read.settled_though_freed().is_empty() && read.obsolete_drop_requests().is_empty() {
             return Ok(());
         }
@@ -328,7 +296,7 @@ impl<H: Host> Capacities<H> {
         if edits.is_empty() { Ok(()) } else { self.edit_after(&read, edits) }
     }
 
-    async fn give_back_if_idle(&self, worker: &str) -> Result<(), EscrowError> {
+    async fn give_back_if_idle(&self, worker: &str) -> Result<(), CapacityError> {
         let Some(held) = self.host.accounts().get(worker) else { return Ok(()) };
         let is_idle = locked(&held.account).is_idle();
         let is_due = {
@@ -345,8 +313,8 @@ impl<H: Host> Capacities<H> {
     }
 }
 
-fn capacity_in(replica: &Replica, worker: &str, address: &Address) -> Result<(Capacity, u64), EscrowError> {
-    let missing = || EscrowError::NoWorker(worker.to_owned());
+fn capacity_in(replica: &Replica, worker: &str, address: &Address) -> Result<(Capacity, u64), CapacityError> {
+    let missing = || CapacityError::NoWorker(worker.to_owned());
     let document = replica.state().document(address.as_str()).ok_or_else(missing)?;
     let view = replica.documents().show(address.as_str(), document).ok_or_else(missing)?;
     let version = published(document, &replica.state().replica_table, ESCROW).map_or(0, |decided| decided.version);

@@ -200,14 +200,14 @@ mod tests {
 
     #[test]
     fn an_error_explains_why_an_item_is_invalid() {
-        let says = |document: Value| read(document).unwrap_err().to_string();
+        let error_of = |document: Value| read(document).unwrap_err().to_string();
         let with = |field: &str, value: Value| {
             let mut document = json!({"type": "fact", "content": "x"});
             document[field] = value;
-            says(document)
+            error_of(document)
         };
-        assert!(says(json!([1])).contains("must be a JSON object"));
-        assert!(says(json!({"type": "fact"})).contains("`content` is missing"));
+        assert!(error_of(json!([1])).contains("must be a JSON object"));
+        assert!(error_of(json!({"type": "fact"})).contains("`content` is missing"));
         assert!(with("content", json!(" \n")).contains("`content` is empty"));
         assert!(with("content", json!("x".repeat(CONTENT_BYTES_MAX + 1))).contains("at most 65536"));
         assert!(with("confidence", json!(1.5)).contains("from 0 to 1"));

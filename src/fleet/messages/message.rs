@@ -8,7 +8,9 @@ use folkmoot_core::document::address::ID_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use serde_json::Value as Json;
 
+use crate::broken_as_write_error;
 use crate::name::{NameError, check_name, shortened};
+use crate::write::WriteError;
 
 /// A mailbox keeps this many messages of each priority. So a flood of unimportant messages drops no urgent one.
 pub const KEPT_MAX: usize = 1_000;
@@ -135,6 +137,7 @@ pub struct Message {
 
 /// A full mailbox has dropped at least one message that the receiver had not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Dropped {
     /// The recipient of the lost messages.
     pub to: Recipient,
@@ -142,38 +145,59 @@ pub struct Dropped {
     pub priority: Priority,
 }
 
-/// The reason why a request about messages is refused. Nothing was changed.
+/// The reason why an operation on messages failed. Nothing was changed, unless the cause says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum MessageError {
     /// A name is empty, is too long, or has control characters.
-    #[error(transparent)]
+    #[error("{0}; nothing was changed")]
     Name(#[from] NameError),
     /// The body has this many bytes, which is above the limit.
     #[error(
         "a message can have at most {BODY_BYTES_MAX} bytes of JSON, but has {0}: store it in a document, and send the \
-         name of the document"
+         name of the document; nothing was changed"
     )]
     TooLong(usize),
     /// The time to live is out of range.
-    #[error("a message cannot live for {0} ms: choose a time from 1 ms to 30 days")]
+    #[error("a message cannot live for {0} ms: choose a time from 1 ms to 30 days; nothing was changed")]
     Ttl(u64),
     /// The inbox names more groups than allowed.
-    #[error("an inbox can have at most {GROUPS_MAX} groups: read the other groups with another name")]
+    #[error(
+        "an inbox can have at most {GROUPS_MAX} groups: read the other groups with another name; nothing was changed"
+    )]
     TooManyGroups,
     /// The name of the task is empty or too long.
-    #[error("the name of a task must have 1 to {ID_BYTES_MAX} bytes")]
+    #[error("the name of a task must have 1 to {ID_BYTES_MAX} bytes; nothing was changed")]
     Task,
     /// The text is not a position from an earlier answer.
-    #[error("`{0}` is not a position in an inbox: send the position of an earlier answer unchanged")]
+    #[error(
+        "`{0}` is not a position in an inbox: send the position of an earlier answer unchanged; nothing was changed"
+    )]
     Position(String),
     /// The node has reached its limit of messages and receivers.
-    #[error("this node has reached its limit of {MESSAGES_MAX} messages and receivers: wait until some expire")]
+    #[error(
+        "this node has reached its limit of {MESSAGES_MAX} messages and receivers: wait until some expire; nothing \
+         was changed"
+    )]
     Full,
     /// A name does not make a valid address of a document.
-    #[error(transparent)]
+    #[error("{0}; nothing was changed")]
     Address(#[from] AddressError),
+    /// This name must not begin with `group:`.
+    #[error(
+        "`{0}` cannot be the name of a group or a receiver: leave out `group:`. To read the messages to a group, give \
+         your own name, and list the group in `groups`; nothing was changed"
+    )]
+    GroupPrefix(String),
+    /// The write failed. The cause says whether it was applied.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// The node has this many watches, which is its limit. So the subscription cannot start.
+    #[error("this node already serves {0} watches, which is the limit")]
+    TooManyWatches(usize),
 }
+
+broken_as_write_error!(MessageError);
 
 impl MessageError {
     pub(super) fn position(text: &str) -> Self {

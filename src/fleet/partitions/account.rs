@@ -21,7 +21,7 @@ pub const NAMES_MAX: usize = 256;
 /// Combines pairs of id and observation into reports. The oldest partition comes first.
 pub fn accounts(observations: &[(String, Observation)]) -> Vec<Partition> {
     let mut ordered: Vec<&(String, Observation)> = observations.iter().collect();
-    ordered.sort_by(|(a, told), (b, other)| (told.from_ms, a).cmp(&(other.from_ms, b)));
+    ordered.sort_by(|(a, observed), (b, other)| (observed.from_ms, a).cmp(&(other.from_ms, b)));
     grouped(&ordered).iter().map(|group| partition_of(group)).collect()
 }
 
@@ -31,20 +31,20 @@ fn grouped<'a>(ordered: &[&'a (String, Observation)]) -> Vec<Vec<&'a (String, Ob
     // Several observations can name the same node. For each node, remember the observation that ends last. If a later
     // observation of this node overlaps the remembered one, their groups are merged.
     let mut last: BTreeMap<&str, (u64, usize)> = BTreeMap::new();
-    for (at, (_, told)) in ordered.iter().enumerate() {
-        for node in told.lost.iter().map(|lost| lost.node.as_str()).chain([told.observer.as_str()]) {
-            let (until_ms, longest) = last.entry(node).or_insert((told.until_ms, at));
-            if told.from_ms <= until_ms.saturating_add(TOLERANCE_MS) {
+    for (at, (_, observed)) in ordered.iter().enumerate() {
+        for node in observed.lost.iter().map(|lost| lost.node.as_str()).chain([observed.observer.as_str()]) {
+            let (until_ms, longest) = last.entry(node).or_insert((observed.until_ms, at));
+            if observed.from_ms <= until_ms.saturating_add(TOLERANCE_MS) {
                 groups.join(at, *longest);
             }
-            if told.until_ms >= *until_ms {
-                (*until_ms, *longest) = (told.until_ms, at);
+            if observed.until_ms >= *until_ms {
+                (*until_ms, *longest) = (observed.until_ms, at);
             }
         }
     }
     let mut by_first: BTreeMap<usize, Vec<&'a (String, Observation)>> = BTreeMap::new();
-    for (at, told) in ordered.iter().enumerate() {
-        by_first.entry(groups.first(at)).or_default().push(told);
+    for (at, observed) in ordered.iter().enumerate() {
+        by_first.entry(groups.first(at)).or_default().push(observed);
     }
     by_first.into_values().collect()
 }
@@ -71,33 +71,33 @@ impl Groups {
 
 /// Combines one or more observations, sorted by time.
 fn partition_of(group: &[&(String, Observation)]) -> Partition {
-    let told: Vec<ObservationSummary> = group.iter().map(|(id, told)| summary_of(id, told)).collect();
-    let all = || group.iter().map(|(_, told)| told);
-    let observers: BTreeSet<&str> = all().map(|told| told.observer.as_str()).collect();
-    let lost: BTreeSet<&str> = all().flat_map(|told| &told.lost).map(|lost| lost.node.as_str()).collect();
+    let observed: Vec<ObservationSummary> = group.iter().map(|(id, observed)| summary_of(id, observed)).collect();
+    let all = || group.iter().map(|(_, observed)| observed);
+    let observers: BTreeSet<&str> = all().map(|observed| observed.observer.as_str()).collect();
+    let lost: BTreeSet<&str> = all().flat_map(|observed| &observed.lost).map(|lost| lost.node.as_str()).collect();
     let named = |node: &&str| !observers.contains(node) && !lost.contains(node);
-    let away: BTreeSet<&str> = all().flat_map(|told| &told.away).map(String::as_str).filter(named).collect();
+    let away: BTreeSet<&str> = all().flat_map(|observed| &observed.away).map(String::as_str).filter(named).collect();
     let owned = |nodes: BTreeSet<&str>| nodes.into_iter().map(str::to_owned).collect::<Vec<String>>();
     let silent = owned(lost.difference(&observers).copied().collect());
-    let WidestSplit { sides, one_way, apart_within } = WidestSplit::of(&told);
-    let examples: BTreeSet<ConflictRef> = all().flat_map(|told| told.examples.iter().cloned()).collect();
+    let WidestSplit { sides, one_way, apart_within } = WidestSplit::of(&observed);
+    let examples: BTreeSet<ConflictRef> = all().flat_map(|observed| observed.examples.iter().cloned()).collect();
     Partition {
-        id: told.first().map(|told| told.id.clone()).unwrap_or_default(),
-        from_ms: all().map(|told| told.from_ms).min().unwrap_or_default(),
-        until_ms: all().map(|told| told.until_ms).max().unwrap_or_default(),
+        id: observed.first().map(|observed| observed.id.clone()).unwrap_or_default(),
+        from_ms: all().map(|observed| observed.from_ms).min().unwrap_or_default(),
+        until_ms: all().map(|observed| observed.until_ms).max().unwrap_or_default(),
         complete: silent.is_empty(),
         silent,
         sides,
         one_way,
         apart_within,
         away: owned(away),
-        diverged: counted(all().map(|told| (told.both, &told.diverged))),
-        work: counted(all().map(|told| (told.work, &told.work_names))),
+        diverged: counted(all().map(|observed| (observed.both, &observed.diverged))),
+        work: counted(all().map(|observed| (observed.work, &observed.work_names))),
         locks: locks(all()),
-        conflict_count: all().map(|told| told.conflicts).max().unwrap_or_default().max(examples.len() as u64),
+        conflict_count: all().map(|observed| observed.conflicts).max().unwrap_or_default().max(examples.len() as u64),
         conflicts: Vec::new(),
         names: BTreeMap::new(),
-        observations: told,
+        observations: observed,
         examples: examples.into_iter().take(NAMES_MAX).collect(),
     }
 }
@@ -110,17 +110,18 @@ pub fn set_names(partition: &mut Partition, name: impl Fn(&NodeId) -> Option<Str
 }
 
 /// No node sees everything. So use the largest reported count, or the number of names if that is larger.
-fn counted<'a>(told: impl Iterator<Item = (u64, &'a Vec<String>)>) -> Counted {
+fn counted<'a>(observed: impl Iterator<Item = (u64, &'a Vec<String>)>) -> Counted {
     let (mut most, mut names) = (0, BTreeSet::new());
-    for (count, some) in told {
+    for (count, some) in observed {
         most = most.max(count);
         names.extend(some.iter().cloned());
     }
     Counted { count: most.max(names.len() as u64), names: names.into_iter().take(NAMES_MAX).collect() }
 }
 
-fn summary_of(id: &str, told: &Observation) -> ObservationSummary {
-    let Observation { observer, from_ms, until_ms, lost, reached, away, quorum, here, there, both, .. } = told.clone();
+fn summary_of(id: &str, observed: &Observation) -> ObservationSummary {
+    let Observation { observer, from_ms, until_ms, lost, reached, away, quorum, here, there, both, .. } =
+        observed.clone();
     ObservationSummary {
         id: id.to_owned(),
         observer,
@@ -137,9 +138,9 @@ fn summary_of(id: &str, told: &Observation) -> ObservationSummary {
 }
 
 /// Returns each lock with the highest token that any node reported for it.
-fn locks<'a>(told: impl Iterator<Item = &'a Observation>) -> Vec<Moved> {
+fn locks<'a>(observed: impl Iterator<Item = &'a Observation>) -> Vec<Moved> {
     let mut tokens: BTreeMap<&str, u64> = BTreeMap::new();
-    for Moved { name, token } in told.flat_map(|told| &told.locks) {
+    for Moved { name, token } in observed.flat_map(|observed| &observed.locks) {
         let highest = tokens.entry(name).or_default();
         *highest = (*highest).max(*token);
     }
@@ -163,7 +164,7 @@ mod tests {
     }
 
     /// The observation of one node: which nodes it lost and which it reached.
-    fn told(by: u8, from_ms: u64, until_ms: u64, lost: &[u8], reached: &[u8]) -> (String, Observation) {
+    fn observed(by: u8, from_ms: u64, until_ms: u64, lost: &[u8], reached: &[u8]) -> (String, Observation) {
         let lost =
             nodes(lost).into_iter().map(|node| Lost { node, from_ms, until_ms, restarted: false }).collect::<Vec<_>>();
         let observation = Observation {
@@ -194,11 +195,11 @@ mod tests {
     #[test]
     fn five_observations_of_one_cut_give_the_same_report_in_any_order() {
         let mut all = vec![
-            told(1, 10_000, 20_000, &[3, 4, 5], &[2]),
-            told(2, 10_400, 20_300, &[3, 4, 5], &[1]),
-            told(3, 9_700, 19_800, &[1, 2], &[4, 5]),
-            told(4, 10_000, 20_100, &[1, 2], &[3, 5]),
-            told(5, 10_900, 20_000, &[1, 2], &[3, 4]),
+            observed(1, 10_000, 20_000, &[3, 4, 5], &[2]),
+            observed(2, 10_400, 20_300, &[3, 4, 5], &[1]),
+            observed(3, 9_700, 19_800, &[1, 2], &[4, 5]),
+            observed(4, 10_000, 20_100, &[1, 2], &[3, 5]),
+            observed(5, 10_900, 20_000, &[1, 2], &[3, 4]),
         ];
         let accounts_before = accounts(&all);
         let [partition] = &accounts_before[..] else { panic!("{accounts_before:?}") };
@@ -214,10 +215,10 @@ mod tests {
     #[test]
     fn cuts_far_apart_in_time_or_without_a_common_node_are_separate_partitions() {
         let all = [
-            told(1, 10_000, 20_000, &[2], &[3]),
-            told(2, 10_000, 20_000, &[1], &[3]),
-            told(1, 20_001 + TOLERANCE_MS, 30_000, &[2], &[3]),
-            told(7, 11_000, 19_000, &[8], &[]),
+            observed(1, 10_000, 20_000, &[2], &[3]),
+            observed(2, 10_000, 20_000, &[1], &[3]),
+            observed(1, 20_001 + TOLERANCE_MS, 30_000, &[2], &[3]),
+            observed(7, 11_000, 19_000, &[8], &[]),
         ];
         let found: Vec<usize> = accounts(&all).iter().map(|partition| partition.observations.len()).collect();
         assert_eq!(found, [2, 1, 1]);
@@ -225,7 +226,7 @@ mod tests {
 
     #[test]
     fn a_report_lists_nodes_without_an_observation() {
-        let all = [told(1, 0, 9_000, &[3], &[2]), told(2, 0, 9_000, &[3], &[1])];
+        let all = [observed(1, 0, 9_000, &[3], &[2]), observed(2, 0, 9_000, &[3], &[1])];
         let partition = accounts(&all).remove(0);
         assert_eq!((partition.complete, partition.silent.clone()), (false, nodes(&[3])));
         assert_eq!(sides(&partition), [nodes(&[1, 2]), nodes(&[3])]);
@@ -236,10 +237,10 @@ mod tests {
     fn one_way_cuts_and_bridged_cuts_are_reported_separately() {
         // Node 3 reaches both sides. Node 1 lost node 2, but node 2 did not lose node 1. Nodes 4 and 5 lost each other.
         let all = [
-            told(1, 0, 9_000, &[2], &[3]),
-            told(4, 0, 9_000, &[5, 2], &[3]),
-            told(5, 0, 9_000, &[4], &[3]),
-            told(2, 0, 9_000, &[4], &[1, 3]),
+            observed(1, 0, 9_000, &[2], &[3]),
+            observed(4, 0, 9_000, &[5, 2], &[3]),
+            observed(5, 0, 9_000, &[4], &[3]),
+            observed(2, 0, 9_000, &[4], &[1, 3]),
         ];
         let partition = accounts(&all).remove(0);
         assert_eq!(sides(&partition), [nodes(&[1, 2, 3, 4, 5])]);
@@ -251,15 +252,15 @@ mod tests {
     fn the_sides_come_from_the_moment_with_the_most_separated_pairs() {
         // First, only node 1 is cut off. Twenty seconds later, nodes 1 and 2 are cut off from nodes 3 and 4. This
         // separates more pairs of nodes.
-        let first = |mut told: (String, Observation), n: u8| {
-            told.1.lost.push(Lost { node: node(n), from_ms: 30_000, until_ms: 40_000, restarted: false });
-            (told.0, Observation { until_ms: 40_000, ..told.1 })
+        let first = |mut observed: (String, Observation), n: u8| {
+            observed.1.lost.push(Lost { node: node(n), from_ms: 30_000, until_ms: 40_000, restarted: false });
+            (observed.0, Observation { until_ms: 40_000, ..observed.1 })
         };
         let all = [
-            first(told(3, 10_000, 40_000, &[1], &[4]), 2),
-            first(told(4, 10_000, 40_000, &[1], &[3]), 2),
-            told(2, 30_000, 40_000, &[3, 4], &[1]),
-            told(1, 30_000, 40_000, &[3, 4], &[2]),
+            first(observed(3, 10_000, 40_000, &[1], &[4]), 2),
+            first(observed(4, 10_000, 40_000, &[1], &[3]), 2),
+            observed(2, 30_000, 40_000, &[3, 4], &[1]),
+            observed(1, 30_000, 40_000, &[3, 4], &[2]),
         ];
         let partition = accounts(&all).remove(0);
         let mut expected = vec![nodes(&[1, 2]), nodes(&[3, 4])];
@@ -269,10 +270,10 @@ mod tests {
 
     #[test]
     fn a_report_has_the_highest_token_of_each_lock_and_all_document_names() {
-        let mut all = [told(1, 0, 9_000, &[2], &[]), told(2, 0, 9_000, &[1], &[])];
-        for (n, (_, told)) in all.iter_mut().enumerate() {
-            told.locks = vec![Moved { name: "vms/7".into(), token: 4 + n as u64 }];
-            (told.both, told.diverged) = (1, vec![format!("tasks/{n}")]);
+        let mut all = [observed(1, 0, 9_000, &[2], &[]), observed(2, 0, 9_000, &[1], &[])];
+        for (n, (_, observed)) in all.iter_mut().enumerate() {
+            observed.locks = vec![Moved { name: "vms/7".into(), token: 4 + n as u64 }];
+            (observed.both, observed.diverged) = (1, vec![format!("tasks/{n}")]);
         }
         let partition = accounts(&all).remove(0);
         assert_eq!(partition.locks, [Moved { name: "vms/7".into(), token: 5 }]);

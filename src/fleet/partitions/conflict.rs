@@ -56,11 +56,11 @@ mod tests {
         let note = |status: &str| json!({ "status": status, "by": "ada", "reopened_by": "bob", "value": "ash" });
         world.put(0, "conflicts/c1", note("resolved"));
         world.put(0, "conflicts/c2", note("reopened"));
-        let told = ["c1", "c2"].map(|id| {
+        let reports = ["c1", "c2"].map(|id| {
             let reference = ConflictRef { id: id.to_owned(), document: "vms/7".to_owned(), field: None };
             let reported = report(&reference, world.replica(0));
             (reported.by.unwrap_or_default(), reported.value)
         });
-        assert_eq!(told, [("ada".to_owned(), Some(json!("ash"))), ("bob".to_owned(), None)]);
+        assert_eq!(reports, [("ada".to_owned(), Some(json!("ash"))), ("bob".to_owned(), None)]);
     }
 }

@@ -26,50 +26,53 @@ pub(super) struct WidestSplit {
 }
 
 impl WidestSplit {
-    pub fn of(told: &[ObservationSummary]) -> Self {
-        let losses = widest_losses(told);
+    pub fn of(summaries: &[ObservationSummary]) -> Self {
+        let losses = widest_losses(summaries);
         let apart = |a: &str, b: &str| losses.contains(&(a, b)) || losses.contains(&(b, a));
         let mut nodes = BTreeSet::new();
-        for told in told {
-            nodes.insert(told.observer.as_str());
-            nodes.extend(told.lost.iter().map(|lost| lost.node.as_str()));
-            nodes.extend(told.reached.iter().map(String::as_str));
+        for summary in summaries {
+            nodes.insert(summary.observer.as_str());
+            nodes.extend(summary.lost.iter().map(|lost| lost.node.as_str()));
+            nodes.extend(summary.reached.iter().map(String::as_str));
         }
         let groups = connected(&nodes, apart);
         let within = groups.iter().flat_map(|group| pairs(group)).filter(|[a, b]| apart(a, b));
         let observed = |by: &str, of: &str| {
-            told.iter().filter(|told| told.observer == by).any(|told| told.lost.iter().any(|lost| lost.node == of))
+            summaries
+                .iter()
+                .filter(|summary| summary.observer == by)
+                .any(|summary| summary.lost.iter().any(|lost| lost.node == of))
         };
-        let tells = |node: &str| told.iter().any(|told| told.observer == node);
+        let tells = |node: &str| summaries.iter().any(|summary| summary.observer == node);
         let one_way = losses.iter().filter(|(by, of)| tells(of) && !observed(of, by));
         let one_way = one_way.map(|(by, of)| OneWay { node: (*by).to_owned(), could_not_reach: (*of).to_owned() });
         Self {
             one_way: one_way.collect(),
             apart_within: within.map(|pair| pair.map(str::to_owned)).collect(),
-            sides: groups.iter().map(|group| side(group, groups.len(), told)).collect(),
+            sides: groups.iter().map(|group| side(group, groups.len(), summaries)).collect(),
         }
     }
 }
 
-fn side(members: &[&str], sides: usize, told: &[ObservationSummary]) -> Side {
-    let is_member = |told: &&ObservationSummary| members.contains(&told.observer.as_str());
-    let of_side: Vec<&ObservationSummary> = told.iter().filter(is_member).collect();
-    let here = of_side.iter().map(|told| told.here);
+fn side(members: &[&str], sides: usize, summaries: &[ObservationSummary]) -> Side {
+    let is_member = |summary: &&ObservationSummary| members.contains(&summary.observer.as_str());
+    let of_side: Vec<&ObservationSummary> = summaries.iter().filter(is_member).collect();
+    let here = of_side.iter().map(|summary| summary.here);
     // If there are only two sides, all changes that the other side received came from this side.
-    let learned = told.iter().filter(|told| sides == 2 && !is_member(told)).map(|told| told.there);
+    let learned = summaries.iter().filter(|summary| sides == 2 && !is_member(summary)).map(|summary| summary.there);
     Side {
         members: members.iter().map(|node| (*node).to_owned()).collect(),
-        quorum: (!of_side.is_empty()).then(|| of_side.iter().any(|told| told.quorum)),
+        quorum: (!of_side.is_empty()).then(|| of_side.iter().any(|summary| summary.quorum)),
         changed: here.chain(learned).max().unwrap_or_default(),
     }
 }
 
 /// Returns the losses at the widest moment, as pairs `(observer, lost node)`. In a tie, the earliest moment wins.
-fn widest_losses(told: &[ObservationSummary]) -> BTreeSet<(&str, &str)> {
+fn widest_losses(summaries: &[ObservationSummary]) -> BTreeSet<(&str, &str)> {
     let mut events: Vec<(u64, bool, (&str, &str))> = Vec::new();
-    for told in told {
-        for lost in &told.lost {
-            let pair = (told.observer.as_str(), lost.node.as_str());
+    for summary in summaries {
+        for lost in &summary.lost {
+            let pair = (summary.observer.as_str(), lost.node.as_str());
             // If a loss ends when another begins, count the end first.
             events.push((lost.from_ms.saturating_sub(BLUR_MS), true, pair));
             events.push((lost.until_ms.saturating_add(BLUR_MS), false, pair));

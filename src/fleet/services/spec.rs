@@ -9,7 +9,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::breaker::Thresholds;
 use super::status::SERVICES_MAX;
+use crate::broken_as_write_error;
 use crate::name::{NameError, check_name, shortened};
+use crate::write::WriteError;
 
 const DAY_MS: u64 = 86_400_000;
 /// Each check writes one report. So one service causes at most 10 writes per second.
@@ -19,7 +21,7 @@ pub const TIMEOUT_MS_MAX: u64 = 60_000;
 pub(super) const FAILURES: RangeInclusive<u64> = 1..=100;
 /// The maximum number of standbys that a service can name.
 const STANDBYS_MAX: usize = 16;
-/// The reason why a service cannot be defined or read. Nothing was changed.
+/// The reason why an operation on a service or an instance failed. Nothing was changed, unless the cause says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServiceError {
@@ -76,7 +78,15 @@ pub enum ServiceError {
     /// This node does not know the instance.
     #[error("there is no instance `{0}`")]
     NoInstance(String),
+    /// The write failed. The cause says whether it was applied.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// The node cannot list instances yet.
+    #[error("this node has just started, and does not know the available instances yet: wait, or ask another node")]
+    Starting,
 }
+
+broken_as_write_error!(ServiceError);
 
 /// The place of a node among the nodes that may check the service: a lower number comes first, and the owner has 0.
 /// Returns `None` if the node must not check the service. Without a list of standbys, a hash of both names gives

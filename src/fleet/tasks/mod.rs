@@ -17,17 +17,23 @@ pub mod retention;
 mod task;
 pub mod working;
 
-pub use folkmoot_base::task_state::{ParseTaskStateError, TaskState};
+pub use folkmoot_base::task_state::TaskState;
 pub use folkmoot_base::tasks::{ATTEMPTS_DEFAULT, BACKOFF_DEFAULT, BACKOFF_MAX, QUEUE_DEFAULT, TaskSpec};
+use folkmoot_core::document::AddressError;
 pub use queue::Queue;
 pub use queue_index::TaskFilter;
 pub use retention::{Retention, RetentionChange};
 use serde_json::{Map, Value as Json, json};
 pub use task::{Ended, Task, decision_of_backup, restored};
-pub use working::{Claim, Renewed, Tasks, TasksError};
+pub use working::{Claim, Renewed, Tasks};
 
 pub use super::name::NAME_MAX;
 use super::name::{NameError, check_name};
+use crate::broken_as_write_error;
+use crate::deciding::DecideError;
+use crate::leases::LockError;
+use crate::workers::Withheld;
+use crate::write::WriteError;
 
 /// The collection that holds the tasks and their agents.
 pub const COLLECTION: &str = "tasks";
@@ -36,7 +42,7 @@ pub const ATTEMPTS_MAX: u32 = 1_000;
 /// The maximum length of the error text of a failed attempt, in bytes.
 pub const ERROR_MAX: usize = 4_096;
 
-/// The reason why an action on a task is refused. Nothing was changed.
+/// The reason why an operation on a task or a queue failed. Nothing was changed, unless the cause says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum TaskError {
@@ -80,7 +86,43 @@ pub enum TaskError {
     /// The id belongs to an agent of a task.
     #[error("`{0}` belongs to an agent of a task: the id of a task cannot contain `/agents/`")]
     NotATask(String),
+    /// This node has no task with this id.
+    #[error("task `{0}` does not exist on this node")]
+    NotFound(String),
+    /// This id is already in use.
+    #[error("task `{0}` already exists")]
+    Exists(String),
+    /// Another claim on the task is still valid.
+    #[error("`{worker}` has task `{id}`, under the token {token}")]
+    Claimed {
+        /// The id of the task.
+        id: String,
+        /// The worker that has it.
+        worker: String,
+        /// The fencing token of that worker.
+        token: u64,
+    },
+    /// Concurrent changes kept getting in the way. Try again.
+    #[error("other clients keep changing task `{0}`: try again later")]
+    Contended(String),
+    /// The worker gets no new work.
+    #[error(transparent)]
+    Withheld(#[from] Withheld),
+    /// A name does not make a valid address of a document.
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    /// A decision by the voters failed.
+    #[error(transparent)]
+    Decide(#[from] DecideError),
+    /// An operation on the lease failed.
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    /// Writing a document failed.
+    #[error(transparent)]
+    Write(#[from] WriteError),
 }
+
+broken_as_write_error!(TaskError);
 
 /// The fields of the new task's document.
 pub fn fields_of(spec: &TaskSpec, now_ms: u64) -> Result<Map<String, Json>, TaskError> {

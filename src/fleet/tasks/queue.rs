@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use folkmoot_core::engine::consensus::decision::check_lease;
 
-use super::{Claim, TaskError, Tasks, TasksError, check_queue, check_worker};
+use super::{Claim, TaskError, Tasks, check_queue, check_worker};
 use crate::deciding::DecideError;
 use crate::host::{Host, by, locked};
 use crate::leases::LockError;
@@ -46,7 +46,7 @@ impl<H: Host> Queue<H> {
         worker: &str,
         lease: Duration,
         wait: Duration,
-    ) -> Result<Option<Claim<H::Time>>, TasksError> {
+    ) -> Result<Option<Claim<H::Time>>, TaskError> {
         check_worker(worker)?;
         check_queue(&self.name)?;
         check_lease(lease).map_err(LockError::from)?;
@@ -68,7 +68,7 @@ impl<H: Host> Queue<H> {
         }
     }
 
-    async fn claim_now(&self, worker: &str, lease: Duration) -> Result<Option<Claim<H::Time>>, TasksError> {
+    async fn claim_now(&self, worker: &str, lease: Duration) -> Result<Option<Claim<H::Time>>, TaskError> {
         if !self.has_ready() || admit(&self.host, worker).await.is_err() {
             return Ok(None);
         }
@@ -77,14 +77,14 @@ impl<H: Host> Queue<H> {
             let Some(picked) = self.pick(rank, &lost) else { return Ok(None) };
             match Tasks::on(self.host.clone()).take(&picked.id, worker, lease).await {
                 Ok(claim) => return Ok(Some(claim)),
-                Err(TasksError::Withheld(_)) => return Ok(None),
-                Err(TasksError::Claimed { .. } | TasksError::Contended(_)) => self.note_lost(),
-                Err(TasksError::Task(TaskError::State { state, .. })) if state.is_held() => self.note_lost(),
+                Err(TaskError::Withheld(_)) => return Ok(None),
+                Err(TaskError::Claimed { .. } | TaskError::Contended(_)) => self.note_lost(),
+                Err(TaskError::State { state, .. }) if state.is_held() => self.note_lost(),
                 // The task was deleted or has ended.
-                Err(TasksError::NotFound(_)) => {}
-                Err(TasksError::Task(TaskError::State { .. } | TaskError::Cancelled | TaskError::Early { .. })) => {}
+                Err(TaskError::NotFound(_)) => {}
+                Err(TaskError::State { .. } | TaskError::Cancelled | TaskError::Early { .. }) => {}
                 // Skip a task that cannot be claimed, and continue with the next.
-                Err(TasksError::Decide(error @ (DecideError::TooLarge(_) | DecideError::Field { .. }))) => {
+                Err(TaskError::Decide(error @ (DecideError::TooLarge(_) | DecideError::Field { .. }))) => {
                     tracing::warn!(task = picked.id, %error, "the task cannot be claimed");
                 }
                 Err(error) => return Err(error),

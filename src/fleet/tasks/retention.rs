@@ -10,7 +10,7 @@ use folkmoot_core::document::{Address, Edit, Write};
 use folkmoot_core::engine::Replica;
 
 use super::working::address;
-use super::{Task, TaskError, TaskState, Tasks, TasksError, task};
+use super::{Task, TaskError, TaskState, Tasks, task};
 use crate::deciding::decide;
 use crate::host::Host;
 
@@ -41,7 +41,7 @@ pub fn read(replica: &Replica, queue: &str) -> Retention {
 }
 
 /// Deletes a finished task and its agents, unless the task has changed since it was read. Call this on a voter.
-pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TasksError> {
+pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TaskError> {
     let (host, address, decision) = (&tasks.host, address(&task.id)?, task::expire(task, tasks.host.now().wall_ms)?);
     // Somebody may retry a failed task at this moment. And while the voters remember a task, a new task with its id
     // would count as finished. In a busy queue, most tasks are long forgotten and need no decision.
@@ -65,6 +65,6 @@ pub async fn delete<H: Host>(tasks: &Tasks<H>, task: &Task) -> Result<(), TasksE
 }
 
 /// Removes the decisions about a deleted task from a new task with its id, so that plain reads do not show them.
-pub async fn clear_leftovers<H: Host>(tasks: &Tasks<H>, id: &str) -> Result<(), TasksError> {
+pub async fn clear_leftovers<H: Host>(tasks: &Tasks<H>, id: &str) -> Result<(), TaskError> {
     tasks.decide(id, |task| Ok(task::clear_leftovers(task))).await.map(drop)
 }

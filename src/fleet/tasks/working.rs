@@ -9,8 +9,8 @@ use serde_json::{Map, Value as Json};
 use super::{COLLECTION, Ended, Task, TaskError, TaskState, is_task, task};
 use crate::deciding::{DecideError, decide, read_decided};
 use crate::host::{Host, fields};
-use crate::leases::{Grant, LockError, lease_of, read_lock, renew};
-use crate::workers::{Withheld, admit, check_takes_work};
+use crate::leases::{Grant, lease_of, read_lock, renew};
+use crate::workers::{admit, check_takes_work};
 use crate::write::{WriteError, check_fence};
 
 /// The maximum number of tries for one decision. A decision is retried if the task changed in the meantime.
@@ -43,49 +43,6 @@ pub struct Renewed<T> {
     pub cancel: bool,
 }
 
-/// The reason why an operation on a task failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum TasksError {
-    /// This node has no task with this id.
-    #[error("task `{0}` does not exist on this node")]
-    NotFound(String),
-    /// This id is already in use.
-    #[error("task `{0}` already exists")]
-    Exists(String),
-    /// Another claim on the task is still valid.
-    #[error("`{worker}` has task `{id}`, under the token {token}")]
-    Claimed {
-        /// The id of the task.
-        id: String,
-        /// The worker that has it.
-        worker: String,
-        /// The fencing token of that worker.
-        token: u64,
-    },
-    /// Concurrent changes kept getting in the way. Try again.
-    #[error("other clients keep changing task `{0}`: try again later")]
-    Contended(String),
-    /// The worker gets no new work.
-    #[error(transparent)]
-    Withheld(#[from] Withheld),
-    /// The request is not valid for this task.
-    #[error(transparent)]
-    Task(#[from] TaskError),
-    /// A name does not make a valid address of a document.
-    #[error(transparent)]
-    Address(#[from] AddressError),
-    /// A decision by the voters failed.
-    #[error(transparent)]
-    Decide(#[from] DecideError),
-    /// An operation on the lease failed.
-    #[error(transparent)]
-    Lock(#[from] LockError),
-    /// Writing a document failed.
-    #[error(transparent)]
-    Write(#[from] WriteError),
-}
-
 impl<H: Host> Tasks<H> {
     /// Makes a handle whose operations run on `host`.
     pub fn on(host: H) -> Self {
@@ -93,11 +50,11 @@ impl<H: Host> Tasks<H> {
     }
 
     /// The task as this node knows it.
-    pub fn get(&self, id: &str) -> Result<Task, TasksError> {
+    pub fn get(&self, id: &str) -> Result<Task, TaskError> {
         let address = address(id)?;
         let shown =
             self.host.if_intact(|| fields(&self.host, &address).filter(|_| is_task(id))).map_err(WriteError::from)?;
-        let (fields, stale) = shown.ok_or_else(|| TasksError::NotFound(id.to_owned()))?;
+        let (fields, stale) = shown.ok_or_else(|| TaskError::NotFound(id.to_owned()))?;
         Ok(self.task(id, &fields, stale))
     }
 
@@ -111,25 +68,25 @@ impl<H: Host> Tasks<H> {
     /// Asks a quorum to give the task to this worker for the duration `lease`. Start the work only after this call
     /// returns. Before the lease ends, either renew the lease or stop the work. A
     /// [`LeaseKeeper`](crate::leases::LeaseKeeper) warns you before the lease ends.
-    pub async fn claim(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim<H::Time>, TasksError> {
+    pub async fn claim(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim<H::Time>, TaskError> {
         admit(&self.host, worker).await?;
         let claimed = self.take(id, worker, lease).await;
-        if let Err(TasksError::Task(TaskError::State { state, .. })) = &claimed
+        if let Err(TaskError::State { state, .. }) = &claimed
             && state.is_held()
             && let Lock { token, held: Some(held), .. } = read_lock(&self.host, address(id)?.as_str()).await?
         {
-            return Err(TasksError::Claimed { id: id.to_owned(), worker: held.holder, token });
+            return Err(TaskError::Claimed { id: id.to_owned(), worker: held.holder, token });
         }
         claimed
     }
 
     /// Claims a task for a worker that was admitted. If the task is already claimed, this does not look up its holder.
-    pub(super) async fn take(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim<H::Time>, TasksError> {
+    pub(super) async fn take(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim<H::Time>, TaskError> {
         check_fence(&self.host)?;
         let request = self.host.draw();
         let take = Take { holder: worker.to_owned(), lease, request };
         let (task, grant) = self.decide(id, |task| task::claim(task, take.clone(), self.host.now().wall_ms)).await?;
-        let grant = grant.ok_or(TasksError::Decide(QuorumError::Unknown.into()))?;
+        let grant = grant.ok_or(TaskError::Decide(QuorumError::Unknown.into()))?;
         // A decision can take seconds, and the worker may have been drained meanwhile.
         if let Err(withheld) = self.host.look(|replica| check_takes_work(replica, worker)) {
             self.end(id, grant.token, &Ended::GivenBack).await?;
@@ -139,27 +96,31 @@ impl<H: Host> Tasks<H> {
     }
 
     /// Renews the lease.
-    pub async fn renew(&self, id: &str, token: u64) -> Result<Renewed<H::Time>, TasksError> {
+    pub async fn renew(&self, id: &str, token: u64) -> Result<Renewed<H::Time>, TaskError> {
         let grant = renew(&self.host, address(id)?.as_str(), token).await?;
         Ok(Renewed { grant, cancel: self.get(id)?.cancel })
     }
 
     /// Reports that the worker has started the task.
-    pub async fn start(&self, id: &str, token: u64) -> Result<Task, TasksError> {
-        let told = self.decide(id, |task| task::start(task, token)).await.map(|(task, _)| task);
-        let told = self.or_refused(id, token, told).await;
-        match told {
+    pub async fn start(&self, id: &str, token: u64) -> Result<Task, TaskError> {
+        let outcome = self.decide(id, |task| task::start(task, token)).await.map(|(task, _)| task);
+        let outcome = self.or_refused(id, token, outcome).await;
+        match outcome {
             // The worker repeats its request.
-            Err(TasksError::Task(TaskError::State { state: TaskState::Running, .. })) => self.get(id),
-            told => told,
+            Err(TaskError::State { state: TaskState::Running, .. }) => self.get(id),
+            outcome => outcome,
         }
     }
 
     /// Reports that the worker has ended the task. A second report under the same token changes nothing.
-    pub async fn end(&self, id: &str, token: u64, ended: &Ended) -> Result<Task, TasksError> {
+    pub async fn end(&self, id: &str, token: u64, ended: &Ended) -> Result<Task, TaskError> {
         let error = match self.decide(id, |task| task::end(task, token, ended, self.host.now().wall_ms)).await {
             Ok((task, _)) => return Ok(task),
-            Err(error @ (TasksError::Task(_) | TasksError::Decide(DecideError::NotHolder { .. }))) => error,
+            Err(
+                error @ (TaskError::State { .. }
+                | TaskError::TooLong
+                | TaskError::Decide(DecideError::NotHolder { .. })),
+            ) => error,
             Err(error) => return Err(error),
         };
         let task = self.get(id)?;
@@ -171,7 +132,7 @@ impl<H: Host> Tasks<H> {
 
     /// Cancels a task. A pending task is cancelled at once, or as soon as a quorum is reachable. A claimed or running
     /// task is cancelled when its worker learns of the request, or when that worker is lost.
-    pub async fn cancel(&self, id: &str) -> Result<Task, TasksError> {
+    pub async fn cancel(&self, id: &str) -> Result<Task, TaskError> {
         let task = self.get(id)?;
         if !task.cancel && task.state.may_become(TaskState::Cancelled) {
             self.host.edit(&address(id)?, vec![Task::ask_to_cancel()])?;
@@ -179,27 +140,27 @@ impl<H: Host> Tasks<H> {
         }
         match self.decide(id, task::cancel).await {
             Ok((task, _)) => Ok(task),
-            Err(TasksError::Task(TaskError::State { state, .. })) if state.is_held() => self.get(id),
-            Err(TasksError::Claimed { .. } | TasksError::Decide(DecideError::Quorum(_))) => self.get(id),
-            Err(TasksError::Task(TaskError::State { state: TaskState::Cancelled, .. })) => self.get(id),
+            Err(TaskError::State { state, .. }) if state.is_held() => self.get(id),
+            Err(TaskError::Claimed { .. } | TaskError::Decide(DecideError::Quorum(_))) => self.get(id),
+            Err(TaskError::State { state: TaskState::Cancelled, .. }) => self.get(id),
             Err(error) => Err(error),
         }
     }
 
     /// Puts a failed task back into the queue, and resets its number of attempts.
-    pub async fn retry(&self, id: &str) -> Result<Task, TasksError> {
+    pub async fn retry(&self, id: &str) -> Result<Task, TaskError> {
         Ok(self.decide(id, task::retry).await?.0)
     }
 
     /// If the worker no longer holds the task, replaces a `TaskError::State` with `NotHolder`.
-    async fn or_refused(&self, id: &str, token: u64, told: Result<Task, TasksError>) -> Result<Task, TasksError> {
-        let Err(TasksError::Task(TaskError::State { .. })) = &told else { return told };
+    async fn or_refused(&self, id: &str, token: u64, outcome: Result<Task, TaskError>) -> Result<Task, TaskError> {
+        let Err(TaskError::State { .. }) = &outcome else { return outcome };
         let address = address(id)?;
         match read_lock(&self.host, address.as_str()).await {
             Ok(lock) if lock.token != token || lock.held.is_none() => {
                 Err(DecideError::NotHolder { address, token, now: lock.token }.into())
             }
-            _ => told,
+            _ => outcome,
         }
     }
 
@@ -208,7 +169,7 @@ impl<H: Host> Tasks<H> {
         &self,
         id: &str,
         plan: impl Fn(&Task) -> Result<Decision, TaskError>,
-    ) -> Result<(Task, Option<Grant<H::Time>>), TasksError> {
+    ) -> Result<(Task, Option<Grant<H::Time>>), TaskError> {
         let address = address(id)?;
         let mut is_fresh = false;
         for _ in 0..TRIES_MAX {
@@ -227,24 +188,24 @@ impl<H: Host> Tasks<H> {
                 Ok(decided) => return Ok((self.get(id)?, decided.grant)),
                 Err(DecideError::Differs { .. }) => {}
                 Err(DecideError::Held { holder, token, .. }) => {
-                    return Err(TasksError::Claimed { id: id.to_owned(), worker: holder, token });
+                    return Err(TaskError::Claimed { id: id.to_owned(), worker: holder, token });
                 }
-                Err(error) => return Err(TasksError::Decide(error)),
+                Err(error) => return Err(TaskError::Decide(error)),
             }
         }
-        Err(TasksError::Contended(id.to_owned()))
+        Err(TaskError::Contended(id.to_owned()))
     }
 
     /// Takes the task from its worker if this node has seen that the lease expired. The task returns to the queue if it
     /// has attempts left.
-    pub async fn take_back(&self, id: &str) -> Result<Task, TasksError> {
+    pub async fn take_back(&self, id: &str) -> Result<Task, TaskError> {
         let holder = self.host.look(|replica| replica.id().node.to_string());
         let take = Take { holder, lease: Duration::from_secs(1), request: self.host.draw() };
         Ok(self.decide(id, |task| task::lapse(task, take.clone())).await?.0)
     }
 
     /// Cancels a pending task.
-    pub async fn discard(&self, id: &str) -> Result<Task, TasksError> {
+    pub async fn discard(&self, id: &str) -> Result<Task, TaskError> {
         Ok(self.decide(id, task::cancel).await?.0)
     }
 }

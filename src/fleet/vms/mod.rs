@@ -21,13 +21,19 @@ use std::fmt;
 use std::str::FromStr;
 
 pub use folkmoot_base::vms::{Migration, Size, VmSpec};
-use folkmoot_core::document::Edit;
+use folkmoot_core::document::{AddressError, Edit};
 use folkmoot_core::engine::consensus::{Decision, LeaseState, Take};
-pub use running::{VmCaller, VmRun, VmStop, Vms, VmsError};
+pub use running::{VmCaller, VmRun, VmStop, Vms};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value as Json, json};
 
 use super::name::{NameError, check_name, shortened};
+use crate::broken_as_write_error;
+use crate::capacity::CapacityError;
+use crate::deciding::DecideError;
+use crate::leases::LockError;
+use crate::workers::Withheld;
+use crate::write::WriteError;
 
 /// The collection with one document for each VM.
 pub const COLLECTION: &str = "vms";
@@ -119,7 +125,7 @@ pub struct Vm {
     pub stale: Vec<String>,
 }
 
-/// The reason why a change of a VM is refused. Nothing was changed.
+/// The reason why an operation on a VM failed. Nothing was changed, unless the cause says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum VmError {
@@ -163,7 +169,56 @@ pub enum VmError {
     /// The target of the migration already runs the VM.
     #[error("`{0}` already runs this VM")]
     There(String),
+    /// This node has no VM with this id.
+    #[error("VM `{0}` does not exist on this node")]
+    NotFound(String),
+    /// This id is already in use.
+    #[error("VM `{0}` already exists")]
+    Exists(String),
+    /// A worker runs the VM.
+    #[error("`{worker}` runs VM `{id}`, under the token {token}")]
+    Runs {
+        /// The name of the VM.
+        id: String,
+        /// The name of that worker.
+        worker: String,
+        /// Its fencing token.
+        token: u64,
+    },
+    /// The caller does not run the VM. Nothing was changed.
+    #[error("`{worker}` does not run VM `{id}` under the token {token}; nothing was changed")]
+    NotRunBy {
+        /// The name of the VM.
+        id: String,
+        /// The worker in the request.
+        worker: String,
+        /// The fencing token in the request.
+        token: u64,
+    },
+    /// An operator has ordered a stop of the VM with this id.
+    #[error("VM `{0}` stays stopped until `folkmoot vm start {0}`")]
+    KeptStopped(String),
+    /// The worker gets no new work.
+    #[error(transparent)]
+    Withheld(#[from] Withheld),
+    /// A name does not make a valid address of a document.
+    #[error(transparent)]
+    Address(#[from] AddressError),
+    /// A decision by the voters failed.
+    #[error(transparent)]
+    Decide(#[from] DecideError),
+    /// An operation on the lease failed.
+    #[error(transparent)]
+    Lock(#[from] LockError),
+    /// Writing a document failed.
+    #[error(transparent)]
+    Write(#[from] WriteError),
+    /// The capacity of the worker could not be changed.
+    #[error(transparent)]
+    Capacity(#[from] CapacityError),
 }
+
+broken_as_write_error!(VmError);
 
 /// The fields of the new VM's document.
 pub fn fields_of(spec: &VmSpec) -> Result<Map<String, Json>, VmError> {
@@ -305,8 +360,8 @@ pub const OF_ITS_HOST: [&str; 4] = folkmoot_core::document::collections::VM_FIEL
 
 /// True if a quorum has assigned the VM to a host, or if a host reports that it runs the VM.
 pub fn is_run(fields: &Map<String, Json>) -> bool {
-    let says_so = |field: &str| fields.get(field).is_some_and(|json| json != &json!([]) && !json.is_null());
-    says_so("host") || says_so("running_on")
+    let is_set = |field: &str| fields.get(field).is_some_and(|json| json != &json!([]) && !json.is_null());
+    is_set("host") || is_set("running_on")
 }
 
 /// Returns the fields to store when a write replaces the whole document. If a host runs the VM, the fields in

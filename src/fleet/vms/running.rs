@@ -12,11 +12,11 @@ use folkmoot_core::engine::hooks::Mutant;
 use serde_json::{Map, Value as Json};
 
 use super::{COLLECTION, Migration, Vm, VmError, check_worker, migration_decision, started, stopped};
-use crate::capacity::{Amounts, Capacities, Capacity, EscrowError, Placed};
+use crate::capacity::{Amounts, Capacities, Capacity, CapacityError, Placed};
 use crate::deciding::{DecideError, decide, read_decided};
 use crate::host::{Host, fields};
-use crate::leases::{Grant, LockError, lease_of, read_lock, renew};
-use crate::workers::{Withheld, admit};
+use crate::leases::{Grant, lease_of, read_lock, renew};
+use crate::workers::admit;
 use crate::write::{WriteError, check_fence};
 
 /// The interval at which a waiting request checks if the VM is free.
@@ -59,66 +59,11 @@ pub struct VmRun<T> {
 
 /// The result of stopping a VM.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct VmStop {
     /// The reason why the voters did not release the VM, or `None` if they released it. An unreleased VM becomes free
     /// when its lease ends, or when its supervisor has stopped it.
     pub unreleased: Option<DecideError>,
-}
-
-/// The reason why an operation on a VM failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum VmsError {
-    /// This node has no VM with this id.
-    #[error("VM `{0}` does not exist on this node")]
-    NotFound(String),
-    /// This id is already in use.
-    #[error("VM `{0}` already exists")]
-    Exists(String),
-    /// A worker runs the VM.
-    #[error("`{worker}` runs VM `{id}`, under the token {token}")]
-    Runs {
-        /// The name of the VM.
-        id: String,
-        /// The name of that worker.
-        worker: String,
-        /// Its fencing token.
-        token: u64,
-    },
-    /// The caller does not run the VM. Nothing was changed.
-    #[error("`{worker}` does not run VM `{id}` under the token {token}; nothing was changed")]
-    NotRunBy {
-        /// The name of the VM.
-        id: String,
-        /// The worker in the request.
-        worker: String,
-        /// The fencing token in the request.
-        token: u64,
-    },
-    /// An operator has ordered a stop of the VM with this id.
-    #[error("VM `{0}` stays stopped until `folkmoot vm start {0}`")]
-    KeptStopped(String),
-    /// The worker gets no new work.
-    #[error(transparent)]
-    Withheld(#[from] Withheld),
-    /// The request is not valid for this VM.
-    #[error(transparent)]
-    Vm(#[from] VmError),
-    /// A name does not make a valid address of a document.
-    #[error(transparent)]
-    Address(#[from] AddressError),
-    /// A decision by the voters failed.
-    #[error(transparent)]
-    Decide(#[from] DecideError),
-    /// An operation on the lease failed.
-    #[error(transparent)]
-    Lock(#[from] LockError),
-    /// Writing a document failed.
-    #[error(transparent)]
-    Write(#[from] WriteError),
-    /// The capacity of the worker could not be changed.
-    #[error(transparent)]
-    Capacity(#[from] EscrowError),
 }
 
 impl<H: Host> Vms<H> {
@@ -139,7 +84,7 @@ impl<H: Host> Vms<H> {
         worker: &str,
         lease: Duration,
         wait: Duration,
-    ) -> Result<VmRun<H::Time>, VmsError> {
+    ) -> Result<VmRun<H::Time>, VmError> {
         self.run_as(VmCaller::Other, id, worker, lease, wait).await
     }
 
@@ -151,7 +96,7 @@ impl<H: Host> Vms<H> {
         worker: &str,
         lease: Duration,
         wait: Duration,
-    ) -> Result<VmRun<H::Time>, VmsError> {
+    ) -> Result<VmRun<H::Time>, VmError> {
         check_worker(worker)?;
         let deadline = self.host.clock() + wait.min(WAIT_MAX);
         loop {
@@ -159,7 +104,7 @@ impl<H: Host> Vms<H> {
             let (vms, id, worker) = (self.clone(), id.to_owned(), worker.to_owned());
             let attempt = self.host.to_end(async move { vms.attempt(caller, &id, &worker, lease).await }).await;
             match attempt {
-                Err(VmsError::Runs { ref id, .. }) if self.host.clock() < deadline => {
+                Err(VmError::Runs { ref id, .. }) if self.host.clock() < deadline => {
                     self.await_free(&address(id)?, deadline).await;
                 }
                 ended => return ended,
@@ -187,14 +132,14 @@ impl<H: Host> Vms<H> {
         id: &str,
         worker: &str,
         lease: Duration,
-    ) -> Result<VmRun<H::Time>, VmsError> {
+    ) -> Result<VmRun<H::Time>, VmError> {
         admit(&self.host, worker).await?;
         let _moving = self.host.accounts().moving(&thing(id));
         let vm = self.get(id)?;
         let placed = self.find_room(&vm, worker).await?;
         let run = self.take(caller, id, worker, lease).await;
         let (Err(error), Some(placed)) = (&run, placed) else { return run };
-        let runs_there = matches!(error, VmsError::Runs { worker: holder, .. } if holder == worker);
+        let runs_there = matches!(error, VmError::Runs { worker: holder, .. } if holder == worker);
         if runs_there && !vm.running_on.contains(worker) {
             // Another request has started the VM on this worker, and may be using this reservation.
             self.host.accounts().doubt(worker, &placed.thing);
@@ -205,15 +150,15 @@ impl<H: Host> Vms<H> {
     }
 
     /// Reserves capacity for the VM on the worker. Returns the reservation only if it is new.
-    async fn find_room(&self, vm: &Vm, worker: &str) -> Result<Option<Placed>, VmsError> {
+    async fn find_room(&self, vm: &Vm, worker: &str) -> Result<Option<Placed>, VmError> {
         let capacity = Capacities::on(self.host.clone());
         let read = match capacity.read(worker) {
-            Err(EscrowError::NoWorker(_)) => return Ok(None),
+            Err(CapacityError::NoWorker(_)) => return Ok(None),
             read => read?,
         };
         let has_size = |(fields, _): (Map<String, Json>, _)| fields.get("size").is_some_and(|size| !size.is_null());
         if vm.size.is_none() && fields(&self.host, &address(&vm.id)?).is_some_and(has_size) {
-            return Err(VmError::UnknownSize.into());
+            return Err(VmError::UnknownSize);
         }
         let size =
             vm.size.map_or_else(Vec::new, |size| vec![("cpus", u64::from(size.cpus)), ("memory_mb", size.memory_mb)]);
@@ -228,7 +173,7 @@ impl<H: Host> Vms<H> {
     }
 
     /// Releases unused reservations of VMs. Earlier processes and failed requests can leave such reservations behind.
-    pub async fn leave_unused_room(&self, read: &Capacity) -> Result<(), EscrowError> {
+    pub async fn leave_unused_room(&self, read: &Capacity) -> Result<(), CapacityError> {
         let capacity = Capacities::on(self.host.clone());
         for placed in read.placements().0.iter().filter(|placed| capacity.is_left_behind(placed)) {
             if self.is_unused(placed, &read.worker).await? {
@@ -252,7 +197,7 @@ impl<H: Host> Vms<H> {
 
     /// True if the VM does not run on the worker, and no request is starting it. Checks the local
     /// document first, and then asks a quorum.
-    async fn is_unused(&self, placed: &Placed, worker: &str) -> Result<bool, EscrowError> {
+    async fn is_unused(&self, placed: &Placed, worker: &str) -> Result<bool, CapacityError> {
         let Some((COLLECTION, id)) = placed.thing.split_once('/') else { return Ok(false) };
         let runs = self.get(id).is_ok_and(|vm| vm.running_on.contains(worker));
         if runs || !self.host.look(|replica| replica.membership().has_quorum()) {
@@ -268,18 +213,12 @@ impl<H: Host> Vms<H> {
     /// the reservation.
     async fn leave_room(&self, id: &str, worker: &str) {
         match Capacities::on(self.host.clone()).release(worker, &thing(id)).await {
-            Ok(_) | Err(EscrowError::NoWorker(_)) => {}
+            Ok(_) | Err(CapacityError::NoWorker(_)) => {}
             Err(error) => tracing::warn!(id, worker, %error, "cannot release the room of a stopped VM"),
         }
     }
 
-    async fn take(
-        &self,
-        caller: VmCaller,
-        id: &str,
-        worker: &str,
-        lease: Duration,
-    ) -> Result<VmRun<H::Time>, VmsError> {
+    async fn take(&self, caller: VmCaller, id: &str, worker: &str, lease: Duration) -> Result<VmRun<H::Time>, VmError> {
         let address = address(id)?;
         check_fence(&self.host)?;
         if self.host.planted(Mutant::StateBeforeLock) {
@@ -288,9 +227,9 @@ impl<H: Host> Vms<H> {
         let take = Take { holder: worker.to_owned(), lease, request: self.host.draw() };
         let decided = match decide(&self.host, self.host.draw(), &address, &Vm::run(take)).await {
             Err(DecideError::Held { holder, token, .. }) => {
-                return Err(VmsError::Runs { id: id.to_owned(), worker: holder, token });
+                return Err(VmError::Runs { id: id.to_owned(), worker: holder, token });
             }
-            Err(DecideError::Differs { .. }) => return Err(VmsError::KeptStopped(id.to_owned())),
+            Err(DecideError::Differs { .. }) => return Err(VmError::KeptStopped(id.to_owned())),
             decided => decided?,
         };
         let grant = decided.grant.ok_or(DecideError::Quorum(QuorumError::Unknown))?;
@@ -310,7 +249,7 @@ impl<H: Host> Vms<H> {
     }
 
     /// Extends the lease of the worker that runs the VM under this fencing token.
-    pub async fn renew(&self, id: &str, token: u64) -> Result<Grant<H::Time>, VmsError> {
+    pub async fn renew(&self, id: &str, token: u64) -> Result<Grant<H::Time>, VmError> {
         Ok(renew(&self.host, address(id)?.as_str(), token).await?)
     }
 
@@ -319,18 +258,18 @@ impl<H: Host> Vms<H> {
     ///
     /// If a supervisor still has the lease, the VM may still run. Then this call only orders the stop, like
     /// [`Vms::keep_stopped`]. A migration that is already ordered goes on.
-    pub async fn stop(&self, id: &str, worker: &str, token: u64) -> Result<VmStop, VmsError> {
+    pub async fn stop(&self, id: &str, worker: &str, token: u64) -> Result<VmStop, VmError> {
         self.stop_as(VmCaller::Other, id, worker, token).await
     }
 
     /// Like [`Vms::stop`]. A supervisor calls this when no process of the VM is left.
-    pub async fn stop_as(&self, caller: VmCaller, id: &str, worker: &str, token: u64) -> Result<VmStop, VmsError> {
+    pub async fn stop_as(&self, caller: VmCaller, id: &str, worker: &str, token: u64) -> Result<VmStop, VmError> {
         check_worker(worker)?;
         let (vms, id, worker) = (self.clone(), id.to_owned(), worker.to_owned());
         self.host.to_end(async move { vms.end(caller, &id, &worker, token).await }).await
     }
 
-    async fn end(&self, caller: VmCaller, id: &str, worker: &str, token: u64) -> Result<VmStop, VmsError> {
+    async fn end(&self, caller: VmCaller, id: &str, worker: &str, token: u64) -> Result<VmStop, VmError> {
         let address = address(id)?;
         let lock = read_lock(&self.host, address.as_str()).await;
         let vm = self.get(id)?;
@@ -343,7 +282,7 @@ impl<H: Host> Vms<H> {
             (Err(error), None) => return Err(error.clone().into()),
         };
         if !may_stop && !self.host.planted(Mutant::AnyTokenStops) {
-            return Err(VmsError::NotRunBy { id: id.to_owned(), worker: worker.to_owned(), token });
+            return Err(VmError::NotRunBy { id: id.to_owned(), worker: worker.to_owned(), token });
         }
         let is_host = lock.as_ref().map_or_else(|_| vm.host.clone(), holder).as_deref() == Some(worker);
         if caller == VmCaller::Other && is_host && vm.supervised_on.contains(worker) {
@@ -371,7 +310,7 @@ impl<H: Host> Vms<H> {
 
     /// With `true`, orders the supervisor to stop the VM, and lets no worker run it. With `false`, ends this order.
     /// Needs a quorum. The call does not wait for the VM.
-    pub async fn keep_stopped(&self, id: &str, is_stopped: bool) -> Result<(), VmsError> {
+    pub async fn keep_stopped(&self, id: &str, is_stopped: bool) -> Result<(), VmError> {
         self.get(id)?;
         let address = address(id)?;
         for _ in 0..ORDER_ATTEMPTS_MAX {
@@ -387,7 +326,7 @@ impl<H: Host> Vms<H> {
     }
 
     /// Sets the migration target. The worker `to` can run the VM after the current worker has stopped it.
-    pub async fn migrate(&self, id: &str, token: u64, to: &str) -> Result<Migration, VmsError> {
+    pub async fn migrate(&self, id: &str, token: u64, to: &str) -> Result<Migration, VmError> {
         admit(&self.host, to).await?;
         let migration = self.get(id)?.migrate(to)?;
         decide(&self.host, self.host.draw(), &address(id)?, &migration_decision(&migration, token)).await?;
@@ -396,7 +335,7 @@ impl<H: Host> Vms<H> {
 
     /// Takes the VM from its host if this node has seen that the lease expired. If no host runs the VM, returns false
     /// and leaves the lock unchanged, because somebody else may hold it.
-    pub async fn take_back(&self, id: &str) -> Result<bool, VmsError> {
+    pub async fn take_back(&self, id: &str) -> Result<bool, VmError> {
         let holder = self.host.look(|replica| replica.id().node.to_string());
         let take = Take { holder, lease: Duration::from_secs(1), request: self.host.draw() };
         let Some(decision) = self.get(id)?.lapse(take) else { return Ok(false) };
@@ -405,10 +344,10 @@ impl<H: Host> Vms<H> {
     }
 
     /// The VM as this node knows it.
-    pub fn get(&self, id: &str) -> Result<Vm, VmsError> {
+    pub fn get(&self, id: &str) -> Result<Vm, VmError> {
         let address = address(id)?;
         let shown = self.host.if_intact(|| fields(&self.host, &address)).map_err(WriteError::from)?;
-        let (fields, stale) = shown.ok_or_else(|| VmsError::NotFound(id.to_owned()))?;
+        let (fields, stale) = shown.ok_or_else(|| VmError::NotFound(id.to_owned()))?;
         Ok(self.vm(id, &fields, stale))
     }
 

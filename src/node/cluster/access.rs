@@ -13,7 +13,7 @@ use folkmoot_contract::{AccessToken, Durability, NewToken, RevokedTokens, Role, 
 use folkmoot_core::document::address::{COLLECTION_BYTES_MAX, ID_BYTES_MAX};
 use folkmoot_core::document::{Address, Edit};
 use folkmoot_core::engine::conflicts::TOKENS;
-use folkmoot_fleet::Host;
+use folkmoot_fleet::{Host, broken_as_write_error};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, json};
 
@@ -21,7 +21,7 @@ use super::membership::state_of;
 use crate::data::DataNode;
 use crate::data::reserved::{REVOCATION, REVOKED};
 use crate::runtime::names::is_system;
-use crate::{Broken, DocumentWrite, Shown, WriteBody, WriteError};
+use crate::{DocumentWrite, Shown, WriteBody, WriteError};
 
 const SECRET_PREFIX: &str = "fmt1_";
 const NAME_BYTES_MAX: usize = 48;
@@ -56,6 +56,8 @@ pub enum TokensError {
     Write(#[from] WriteError),
 }
 
+broken_as_write_error!(TokensError);
+
 /// The reason why a secret gives no access.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -71,7 +73,7 @@ pub enum TokenRefusal {
     Revoked(String),
     /// The node does not have the tokens of its cluster yet.
     #[error("this node has not met its cluster yet, so it knows no tokens")]
-    NotMet,
+    NoData,
 }
 
 /// A new token and its secret.
@@ -158,8 +160,8 @@ impl<'a> AccessTokens<'a> {
     }
 
     /// Lists up to `limit` tokens after the id `after`. Also returns the cursor of the next page.
-    pub fn list(self, after: Option<&str>, limit: usize) -> Result<(Vec<AccessToken>, Option<String>), Broken> {
-        self.0.if_intact(|| crate::data::read::page(self.all(after), limit, |token| &token.id))
+    pub fn list(self, after: Option<&str>, limit: usize) -> Result<(Vec<AccessToken>, Option<String>), TokensError> {
+        Ok(self.0.if_intact(|| crate::data::read::page(self.all(after), limit, |token| &token.id))?)
     }
 
     /// Returns the token of a secret, if the token is active.
@@ -169,7 +171,7 @@ impl<'a> AccessTokens<'a> {
         let found = name.and_then(|(name, _)| self.read(&id_of(name, &hash)));
         // The comparison of two `blake3::Hash` takes constant time.
         match found.filter(|(_, stored)| *stored == hash).map(|(token, _)| token) {
-            None if self.0.lacks_data().is_some() => Err(TokenRefusal::NotMet),
+            None if self.0.lacks_data().is_some() => Err(TokenRefusal::NoData),
             None => Err(TokenRefusal::Unknown),
             Some(token) => match token.state {
                 TokenState::Active => Ok(token),

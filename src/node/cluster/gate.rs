@@ -7,26 +7,15 @@ use folkmoot_core::engine::members::{gate, member};
 
 #[cfg(doc)]
 use crate::Cluster;
+use crate::cluster::error::ClusterError;
 use crate::cluster::handle::Members;
 use crate::data::write::{DocumentWrite, Durability, WriteError};
 use crate::runtime::names::names_of;
 
-/// The reason why the gate was not opened.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum GateError {
-    /// Nothing has changed.
-    #[error("this node does not have the data of its cluster yet: ask another member; nothing was changed")]
-    NoData,
-    /// The write failed. The cause says whether it was applied.
-    #[error(transparent)]
-    Write(#[from] WriteError),
-}
-
 impl Members {
     /// See [`Cluster::open_gate`].
-    pub async fn open_gate(&self) -> Result<GateView, GateError> {
-        let before = view(&self.node.inner.replica.read()).ok_or(GateError::NoData)?;
+    pub async fn open_gate(&self) -> Result<GateView, ClusterError> {
+        let before = view(&self.node.inner.replica.read()).ok_or(ClusterError::NoData)?;
         if !before.open {
             let own = Address::new(member::COLLECTION, &self.node.id().to_string());
             let own = own.map_err(|error| WriteError::of(&[], error.into()))?;

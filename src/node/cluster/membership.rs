@@ -8,77 +8,23 @@ use folkmoot_core::clock::{ClusterId, NodeId};
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::consensus::Voter;
 use folkmoot_core::engine::members::detector::Liveness;
-use folkmoot_core::engine::members::eviction::{NotAgreed, NotLost, departure};
+use folkmoot_core::engine::members::eviction::{NotAgreed, departure};
 use folkmoot_core::engine::message::Refusal;
 use folkmoot_fleet::Host;
 
 #[cfg(doc)]
 use crate::Cluster;
+use crate::Quorum;
+use crate::cluster::error::ClusterError;
 use crate::cluster::handle::Members;
 use crate::data::write::decision::DecideError;
-use crate::data::write::{DocumentWrite, Durability, WriteError};
+use crate::data::write::{DocumentWrite, Durability};
 use crate::runtime::settings::RunError;
-use crate::{Broken, Quorum};
 
 /// The number of retries after a peer says that the name of this node is taken. The owner of the name may have died a
 /// moment ago, and the peer needs up to two seconds to notice that.
 const NAME_RETRIES: u32 = 5;
 const NAME_RETRY_PAUSE: Duration = Duration::from_secs(1);
-
-/// The reason why an eviction failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum EvictError {
-    /// The node is not a lost member.
-    #[error(transparent)]
-    NotLost(#[from] NotLost),
-    /// The voters did not confirm the decision.
-    #[error(transparent)]
-    Decide(#[from] DecideError),
-    /// The write failed. The cause says whether it was applied.
-    #[error(transparent)]
-    Write(#[from] WriteError),
-}
-
-/// The reason why the voters were not replaced. Nothing has changed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum RecoverError {
-    /// A majority still answers.
-    #[error("the majority is not lost: this node reaches {reached} of the {voters} voters")]
-    NotLost {
-        /// The number of voters that this node reaches.
-        reached: usize,
-        /// The number of all voters.
-        voters: usize,
-    },
-    /// This node is not a voter, and a voter still runs.
-    #[error(
-        "this node is not a voter, so it does not know who holds the locks. Run the command on a voter that still \
-         runs: `folkmoot voters` lists them"
-    )]
-    NotVoter,
-    /// The voters have changed since the caller read them.
-    #[error("the voters have changed: their version is {now}, not {given}. Check them again")]
-    Changed {
-        /// The version in the request.
-        given: u64,
-        /// The current version.
-        now: u64,
-    },
-    /// The node has not joined its cluster yet.
-    #[error("this node has not reached its cluster yet, and knows no voters")]
-    NoCluster,
-    /// This node does not have the data of its cluster.
-    #[error(
-        "this node does not have the data of its cluster, so it would serve an empty cluster. Start a member that has \
-         the data. If no member has it, read `folkmoot checkpoint rescue --help`, or restore a checkpoint"
-    )]
-    NoData,
-    /// A bug has stopped the node.
-    #[error(transparent)]
-    Broken(#[from] Broken),
-}
 
 /// Returns the current URL of the API.
 pub(super) struct ApiUrl(Box<dyn Fn() -> String + Send>);
@@ -306,7 +252,7 @@ impl Members {
     }
 
     /// See [`Cluster::evict`].
-    pub async fn evict(&self, member: NodeId, by: &str) -> Result<(), EvictError> {
+    pub async fn evict(&self, member: NodeId, by: &str) -> Result<(), ClusterError> {
         let (request, now) = (self.node.draw(), self.node.now());
         let (address, change) = self.node.inner.replica.read().membership().plan_eviction(&member, by, request, now)?;
         if self.node.inner.is_stopping() {
@@ -327,36 +273,32 @@ impl Members {
             })
             .await
     }
-}
 
-impl Quorum {
-    /// Replaces a lost majority of the voters. From now on this node decides alone, until others become voters.
-    /// `version` is the version of the voters that the operator saw. Decisions that only the lost voters knew are
-    /// forgotten. New tokens are higher than all earlier ones. **If the other voters still run, both sides decide.**
-    pub fn recover_voters(&self, version: u64) -> Result<folkmoot_contract::Voters, RecoverError> {
+    /// See [`Cluster::recover_voters`].
+    pub fn recover_voters(&self, version: u64) -> Result<folkmoot_contract::Voters, ClusterError> {
         self.node.inner.with_replica(|replica, now| {
             let known = replica.ballots().voters().cloned();
             let now_at = known.as_ref().map_or(0, |voters| voters.version);
             if replica.cluster().is_none() {
-                return Err(RecoverError::NoCluster);
+                return Err(ClusterError::NoCluster);
             }
             if self.node.lacks_data().is_some() {
-                return Err(RecoverError::NoData);
+                return Err(ClusterError::NothingToServe);
             }
             if now_at != version {
-                return Err(RecoverError::Changed { given: version, now: now_at });
+                return Err(ClusterError::VotersChanged { given: version, now: now_at });
             }
             let (reached, voters) = replica.membership().voters_reached();
             if replica.membership().has_quorum() {
-                return Err(RecoverError::NotLost { reached, voters });
+                return Err(ClusterError::MajorityNotLost { reached, voters });
             }
             let own = Voter { node: self.node.id(), store: replica.ballots().store() };
             if reached > 0 && !known.is_some_and(|known| known.has(&own)) {
-                return Err(RecoverError::NotVoter);
+                return Err(ClusterError::NotVoter);
             }
             Ok(replica.recover_voters(now))
         })??;
-        Ok(self.voters())
+        Ok(Quorum::of(&self.node).voters())
     }
 }
 

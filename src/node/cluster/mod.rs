@@ -2,6 +2,7 @@
 
 pub mod access;
 pub(crate) mod ballots;
+pub(crate) mod error;
 pub(crate) mod gate;
 pub(crate) mod handle;
 pub mod keys;

@@ -7,16 +7,14 @@ use folkmoot_core::engine;
 use folkmoot_core::engine::consensus::FieldsOutcome;
 use folkmoot_core::engine::members::fence;
 use folkmoot_core::engine::members::fence::{Fence, FenceState, ReplicaStatus};
-use folkmoot_fleet::Host;
 use folkmoot_fleet::deciding::ask_fields;
+use folkmoot_fleet::{Host, broken_as_write_error};
 use serde_json::json;
 
-use crate::Broken;
 use crate::data::DataNode;
 use crate::data::read::page;
 use crate::data::write::decision::DecideError;
 use crate::data::write::{DocumentWrite, Durability, Missing, WriteError};
-use crate::runtime::supervisor::broken_as_write_error;
 
 /// Replicas of this node's cluster.
 #[derive(Clone, Debug)]
@@ -90,7 +88,7 @@ impl Replicas {
         of: Option<&str>,
         after: Option<&str>,
         limit: usize,
-    ) -> Result<(Vec<Replica>, Option<String>), Broken> {
+    ) -> Result<(Vec<Replica>, Option<String>), FenceError> {
         let replica = self.node.inner.replica.read_intact()?;
         let mut all: Vec<Replica> =
             replica.fences().replicas(replica.state()).map(|status| shown(&replica, status)).collect();
@@ -204,7 +202,7 @@ fn shown(replica: &engine::Replica, status: ReplicaStatus) -> Replica {
     let is_announced = member.is_some_and(|member| member.fields.get("replica") == Some(&id.to_string().into()));
     // If a node restarts while it is fenced, its member document still names the fenced replica.
     let current = is_announced && fence.as_ref().is_none_or(|fence| fence.state == FenceState::Released);
-    Replica { id: incarnation(&id), node: id.node.to_string(), name, current, seq, fence, told: reported, aside }
+    Replica { id: incarnation(&id), node: id.node.to_string(), name, current, seq, fence, reported, aside }
 }
 
 fn incarnation(replica: &ReplicaId) -> String {

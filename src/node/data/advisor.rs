@@ -16,7 +16,7 @@ use folkmoot_core::conflict::advisor::training::{DECISIONS_MAX, DECISIONS_MIN};
 use folkmoot_core::conflict::advisor::{
     Advice, Evaluation, Habits, TooFew, TrainedModel, evaluate, explain, split_by_time, train,
 };
-use folkmoot_core::conflict::decisions::{Recorded, told};
+use folkmoot_core::conflict::decisions::{Recorded, described};
 use folkmoot_core::conflict::resolver::Prepared;
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::address::collection_of;
@@ -170,7 +170,7 @@ impl Advisor {
         let (since, why) = match &trained_model {
             Some(trained_model) => {
                 let learned = trained_model.model.origin().decisions;
-                let rated = evaluate(&trained_model.model, &told(&mut recorded, learned).0);
+                let rated = evaluate(&trained_model.model, &described(&mut recorded, learned).0);
                 ((rated.decisions > 0).then(|| rated.into()), None)
             }
             None if decisions < DECISIONS_MIN => (None, Some(TooFew::Decisions { have: decisions }.to_string())),
@@ -196,7 +196,7 @@ impl Advisor {
     fn trained(&self, by: &str, mut recorded: Vec<Recorded>) -> Result<TrainedModel, AdvisorError> {
         let version =
             self.node.inner.replica.read().schemas().advisor().map_or(0, |trained_model| trained_model.version) + 1;
-        let (decisions, habits) = told(&mut recorded, usize::MAX);
+        let (decisions, habits) = described(&mut recorded, usize::MAX);
         let model = train(&decisions)?;
         let evaluation = evaluation(&mut recorded);
         let places = recorded.iter().map(Recorded::place);
@@ -270,8 +270,8 @@ pub(crate) async fn retrain_on_decisions(node: DataNode) {
 /// Trains on the earlier decisions, and tests with the later ones. The later decisions have no influence on the
 /// training. Returns `None` if there are too few decisions to train on.
 fn evaluation(recorded: &mut [Recorded]) -> Option<Evaluation> {
-    let earlier = split_by_time(told(recorded, usize::MAX).0, LATER).0.len();
-    let (mut decisions, _): (_, Habits) = told(recorded, earlier);
+    let earlier = split_by_time(described(recorded, usize::MAX).0, LATER).0.len();
+    let (mut decisions, _): (_, Habits) = described(recorded, earlier);
     let later = decisions.split_off(earlier);
     let model = train(&decisions).ok()?;
     Some(evaluate(&model, &later))

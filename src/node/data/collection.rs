@@ -10,7 +10,7 @@ use std::marker::PhantomData;
 use folkmoot_contract::Group;
 use folkmoot_core::document::address::check_collection;
 use folkmoot_core::document::{Address, AddressError, Edit};
-use folkmoot_fleet::Host;
+use folkmoot_fleet::{Host, broken_as_write_error};
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt};
 use serde::Serialize;
@@ -27,7 +27,6 @@ use super::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, Write
 use crate::Node;
 use crate::data::DataNode;
 use crate::data::past::Moment;
-use crate::runtime::supervisor::broken_as_write_error;
 
 /// A collection with documents of the type `T`. `put` removes the
 /// fields that `T` does not have. `update` and `edit` keep them.
@@ -82,6 +81,9 @@ pub enum CollectionError {
         /// The id of the document.
         id: String,
     },
+    /// The watch cannot start.
+    #[error(transparent)]
+    Watch(#[from] WatchError),
 }
 
 broken_as_write_error!(CollectionError);
@@ -209,7 +211,8 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
     /// document was deleted. The stream ends only if the reader has missed changes, or if the node is broken.
     pub fn watch(
         &self,
-    ) -> Result<impl Stream<Item = (String, Result<Option<T>, CollectionError>)> + Unpin + use<T>, WatchError> {
+    ) -> Result<impl Stream<Item = (String, Result<Option<T>, CollectionError>)> + Unpin + use<T>, CollectionError>
+    {
         let changes = self.node.watch(&format!("{}/", self.name), None)?;
         Ok(changes.map(|change| {
             let id = change.address.id().to_owned();
@@ -220,7 +223,7 @@ impl<T: Serialize + DeserializeOwned> Collection<T> {
 
     /// Streams the documents that match a filter: first all that match now, and then each one that enters the filter,
     /// changes, or leaves. The stream skips nothing, even if the reader is slow. It ends only after an error.
-    pub fn watch_where(&self, filter: folkmoot_core::query::Filter) -> Result<TypedEvents<T>, WatchError>
+    pub fn watch_where(&self, filter: folkmoot_core::query::Filter) -> Result<TypedEvents<T>, CollectionError>
     where
         T: 'static,
     {

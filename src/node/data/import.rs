@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 use folkmoot_core::crdt::FieldKind;
 use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::{Address, PlanError, path};
-use folkmoot_fleet::capacity::EscrowError;
+use folkmoot_fleet::capacity::CapacityError;
 use folkmoot_fleet::deciding::decide_ahead;
-use folkmoot_fleet::{Host, cache, runs, tasks, vms, workers};
+use folkmoot_fleet::{Host, broken_as_write_error, cache, runs, tasks, vms, workers};
 use serde_json::{Map, Value as Json};
 
 #[cfg(doc)]
@@ -21,7 +21,6 @@ use crate::data::parts::write_whole;
 use crate::data::reserved::{Plain, check_plain, check_schema_change, is_revocation};
 use crate::data::write::decision::{DecideError, Decision};
 use crate::data::write::{DocumentWrite, Durability, IfMatch, Missing, TRIES_MAX, WriteBody, WriteError};
-use crate::runtime::supervisor::broken_as_write_error;
 
 /// The reason why a document was not imported completely.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -35,7 +34,7 @@ pub enum ImportError {
     Decide(#[from] DecideError),
     /// The limits of a worker were not restored.
     #[error(transparent)]
-    Capacity(#[from] EscrowError),
+    Capacity(#[from] CapacityError),
     /// Other writers keep changing this document.
     #[error("other writers keep changing {0}: import it again")]
     Contended(Address),

@@ -26,6 +26,7 @@ const LISTING_BYTES_MAX: usize = 16 << 20;
 
 /// A document as this node reads it.
 #[derive(Debug, Clone, Default, PartialEq)]
+#[non_exhaustive]
 pub struct Shown {
     /// The fields and their siblings.
     pub view: DocumentView,

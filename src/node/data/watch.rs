@@ -9,6 +9,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 pub use folkmoot_contract::ConflictNote;
+use folkmoot_contract::ParseError;
 use folkmoot_core::document::Address;
 use folkmoot_fleet::host::FellBehind;
 use futures::StreamExt;
@@ -38,20 +39,18 @@ impl fmt::Display for Position {
     }
 }
 
-/// The text is not the position of a watch.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is not a watch position: send the position of an earlier answer unchanged")]
-pub struct ParsePositionError(String);
-
 impl FromStr for Position {
-    type Err = ParsePositionError;
+    type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let parsed = text.split_once('-').and_then(|(run, count)| {
             let run = (run.len() == 8).then(|| u32::from_str_radix(run, 16).ok())??;
             Some(Self { run, count: count.parse().ok()? })
         });
-        parsed.ok_or_else(|| ParsePositionError(text.chars().take(80).collect()))
+        parsed.ok_or_else(|| {
+            let advice = "send the position of an earlier answer unchanged";
+            ParseError::new(format!("`{text:.80}` is not a watch position: {advice}"))
+        })
     }
 }
 

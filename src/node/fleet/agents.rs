@@ -13,7 +13,6 @@ use folkmoot_fleet::messages::sent_by;
 use crate::data::DataNode;
 use crate::data::read::{Shown, show};
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
-use crate::runtime::supervisor::broken_as_write_error;
 
 /// The maximum number of agents to read for one task. Each side of a partition may have added [`AGENTS_MAX`] agents.
 const READ_MAX: usize = 2 * AGENTS_MAX;
@@ -25,28 +24,6 @@ pub struct Agents {
     task: String,
 }
 
-/// The reason why an operation on an agent failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum AgentsError {
-    /// The agent has not joined the task, as far as this node knows.
-    #[error("task `{task}` has no agent `{agent}` on this node")]
-    NotFound {
-        /// The id of the task.
-        task: String,
-        /// The name of the agent.
-        agent: String,
-    },
-    /// The name or the change is not valid.
-    #[error(transparent)]
-    Agent(#[from] AgentError),
-    /// The write failed. The cause says whether it was applied.
-    #[error(transparent)]
-    Write(#[from] WriteError),
-}
-
-broken_as_write_error!(AgentsError);
-
 impl Agents {
     pub(crate) fn of(node: &DataNode, task: &str) -> Self {
         Self { node: node.clone(), task: task.to_owned() }
@@ -54,7 +31,7 @@ impl Agents {
 
     /// Adds the agent to the task. The agent must write something before its heartbeat expires. Every write counts as a
     /// heartbeat.
-    pub async fn join(&self, agent: &str, role: Option<&str>) -> Result<Receipt, AgentsError> {
+    pub async fn join(&self, agent: &str, role: Option<&str>) -> Result<Receipt, AgentError> {
         let now_ms = self.node.wall_ms();
         let change = |_| {
             let others = self.list()?.iter().filter(|other| other.agent != agent).count();
@@ -64,9 +41,9 @@ impl Agents {
     }
 
     /// Changes the state and data of an agent. An empty change is only a heartbeat.
-    pub async fn change(&self, agent: &str, change: &AgentChange) -> Result<Receipt, AgentsError> {
+    pub async fn change(&self, agent: &str, change: &AgentChange) -> Result<Receipt, AgentError> {
         let now_ms = self.node.wall_ms();
-        self.edit(agent, |now| Ok(agents::change(now, change, now_ms)?)).await
+        self.edit(agent, |now| agents::change(now, change, now_ms)).await
     }
 
     /// The write that is a heartbeat of an agent. `None` if the agent has not joined, or has left.
@@ -76,12 +53,12 @@ impl Agents {
     }
 
     /// Records that the agent leaves. Its messages stay.
-    pub async fn leave(&self, agent: &str) -> Result<Receipt, AgentsError> {
+    pub async fn leave(&self, agent: &str) -> Result<Receipt, AgentError> {
         self.edit(agent, |_| Ok(leave())).await
     }
 
     /// Deletes the agent and its messages.
-    pub async fn forget(&self, agent: &str) -> Result<Receipt, AgentsError> {
+    pub async fn forget(&self, agent: &str) -> Result<Receipt, AgentError> {
         let mut addresses = vec![address(&self.task, agent)?];
         let written = self.node.write_planned(Durability::Local, |replica, _| {
             addresses.extend(sent_by(replica, &self.task, agent));
@@ -94,13 +71,13 @@ impl Agents {
     }
 
     /// The agent as this node knows it.
-    pub fn get(&self, agent: &str) -> Result<Agent, AgentsError> {
+    pub fn get(&self, agent: &str) -> Result<Agent, AgentError> {
         let shown = self.node.read(&address(&self.task, agent)?)?.document;
         shown.map(|shown| self.read(agent, &shown)).ok_or_else(|| self.not_found(agent))
     }
 
     /// The agents that this node knows, sorted by name. The list includes agents that have left.
-    pub fn list(&self) -> Result<Vec<Agent>, AgentsError> {
+    pub fn list(&self) -> Result<Vec<Agent>, AgentError> {
         let now = self.node.now();
         let replica = self.node.inner.replica.read_intact()?;
         let read = |(agent, name, document): (&str, &str, &Document)| {
@@ -121,16 +98,16 @@ impl Agents {
         Agent::of(&self.task, agent, &shown.view.fields, shown.is_current("agent_heartbeat"))
     }
 
-    fn not_found(&self, agent: &str) -> AgentsError {
-        AgentsError::NotFound { task: self.task.clone(), agent: agent.to_owned() }
+    fn not_found(&self, agent: &str) -> AgentError {
+        AgentError::NotFound { task: self.task.clone(), agent: agent.to_owned() }
     }
 
     /// Edits an agent that has already joined.
     async fn edit(
         &self,
         agent: &str,
-        edits: impl Fn(&Agent) -> Result<Vec<Edit>, AgentsError>,
-    ) -> Result<Receipt, AgentsError> {
+        edits: impl Fn(&Agent) -> Result<Vec<Edit>, AgentError>,
+    ) -> Result<Receipt, AgentError> {
         let change = |shown: Option<Shown>| {
             let shown = shown.ok_or_else(|| self.not_found(agent))?;
             Ok(WriteBody::Edits(edits(&self.read(agent, &shown))?))

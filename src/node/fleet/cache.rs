@@ -172,6 +172,6 @@ impl Cache {
     /// Frees expired entries, and deletes the copies that expired more than `delay` ago. Call it every few seconds.
     /// Give each node a different delay, so that usually only one node deletes a copy.
     pub fn remove_expired(&self, delay: Duration) -> Result<(), CacheError> {
-        self.0.tend(delay)
+        self.0.remove_expired(delay)
     }
 }

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::document::Address;
-use folkmoot_fleet::capacity::{Amounts, COLLECTION, Capacity, Escrow, Placed};
-pub use folkmoot_fleet::capacity::{EscrowError, Reclaimed, Released};
+use folkmoot_fleet::capacity::{Amounts, COLLECTION, Capacity, CapacityError, Escrow, Placed};
+pub use folkmoot_fleet::capacity::{Reclaimed, Released};
 use folkmoot_fleet::{Host, capacity};
 use serde_json::{Map, Value as Json};
 
-use crate::Broken;
 use crate::data::DataNode;
 use crate::data::import::ImportError;
 use crate::data::write::decision::DecideError;
@@ -38,7 +37,7 @@ impl Capacities {
 
     /// The capacities that this node knows, sorted by worker. `after` is the last worker of the previous page.
     /// Capacities that this version cannot read are left out.
-    pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Capacity>, Option<String>), Broken> {
+    pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Capacity>, Option<String>), CapacityError> {
         let (items, next) = self.0.host.list(COLLECTION, "", after, limit)?;
         let items = items.iter();
         let read = items.map(|(worker, shown)| Capacity::of(worker, &shown.view.fields, !shown.stale.is_empty()));
@@ -47,7 +46,7 @@ impl Capacities {
 
     /// Asks a quorum to set the limits of a worker. The limits must not be lower than the amounts that are already
     /// allotted.
-    pub async fn set_limits(&self, worker: &str, limits: &Amounts) -> Result<Escrow, EscrowError> {
+    pub async fn set_limits(&self, worker: &str, limits: &Amounts) -> Result<Escrow, CapacityError> {
         capacity::check_amounts(limits)?;
         if self.read(worker).is_err() {
             // Check for a quorum first. Without a quorum, the new document would be left without limits.
@@ -60,7 +59,7 @@ impl Capacities {
     /// Restores the limits of a worker from an exported document. The nodes request new rights within these limits.
     pub(crate) async fn import(&self, worker: &str, exported: &Map<String, Json>) -> Result<(), ImportError> {
         self.0.host.check_intact()?;
-        let limits = Escrow::of(exported.get(capacity::ESCROW)).map_err(EscrowError::from)?.limits;
+        let limits = Escrow::of(exported.get(capacity::ESCROW))?.limits;
         let here = self.read(worker).map(|capacity| capacity.escrow.limits);
         if !limits.is_nothing() && here.ok().as_ref() != Some(&limits) {
             self.set_limits(worker, &limits).await?;
@@ -86,13 +85,13 @@ pub(crate) async fn maintain(node: DataNode) {
     let mut due = tokio::time::interval(EVERY);
     let mut after = None;
     // The last error for each worker. An error is logged once, not twice a second.
-    let mut logged: BTreeMap<String, EscrowError> = BTreeMap::new();
+    let mut logged: BTreeMap<String, CapacityError> = BTreeMap::new();
     while node.tick(&mut due).await {
         let capacities = Capacities::of(&node);
         let Ok((read, next)) = capacities.list(after.as_deref(), WORKERS_AT_ONCE) else { return };
         after = next;
         for capacity in read {
-            let maintained = match capacities.0.tend(&capacity).await {
+            let maintained = match capacities.0.maintain(&capacity).await {
                 Ok(()) => Vms::of(&node).0.leave_unused_room(&capacity).await,
                 failed => failed,
             };
@@ -112,25 +111,25 @@ pub(crate) async fn maintain(node: DataNode) {
 /// The workflows that the simulator runs too.
 impl Capacities {
     /// The capacity as this node knows it.
-    pub fn read(&self, worker: &str) -> Result<Capacity, EscrowError> {
+    pub fn read(&self, worker: &str) -> Result<Capacity, CapacityError> {
         self.0.read(worker)
     }
 
     /// Places a thing on a worker, or changes its size. If this node's right is too small, the node asks a quorum for
     /// more. The function returns after the placement is on this node's disk.
-    pub async fn place(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Placed, EscrowError> {
+    pub async fn place(&self, worker: &str, thing: &str, amounts: &Amounts) -> Result<Placed, CapacityError> {
         self.0.place(worker, thing, amounts).await
     }
 
     /// Releases a thing. If this node placed the thing, the capacity is free at once. If another node placed it, the
     /// capacity is free when that node learns of the release. If a dead replica placed it, a quorum must agree. A
     /// second release changes nothing.
-    pub async fn release(&self, worker: &str, thing: &str) -> Result<Released, EscrowError> {
+    pub async fn release(&self, worker: &str, thing: &str) -> Result<Released, CapacityError> {
         self.0.release(worker, thing).await
     }
 
     /// Gives back the unused part of this node's right. Returns the size of that part.
-    pub async fn give_back(&self, worker: &str) -> Result<Amounts, EscrowError> {
+    pub async fn give_back(&self, worker: &str) -> Result<Amounts, CapacityError> {
         self.0.give_back(worker).await
     }
 
@@ -138,7 +137,7 @@ impl Capacities {
     /// node knows it. So call this function on the node with the most complete data. This is the worker's own node, or
     /// the dead replica's node after its restart. **Placements that this node does not know become void. All later
     /// placements of the dead replica are also void.**
-    pub async fn reclaim(&self, worker: &str, gone: ReplicaId) -> Result<Reclaimed, EscrowError> {
+    pub async fn reclaim(&self, worker: &str, gone: ReplicaId) -> Result<Reclaimed, CapacityError> {
         self.0.reclaim(worker, gone).await
     }
 }
@@ -176,7 +175,7 @@ mod tests {
         let node = node().await;
         node.capacity().place("ash", "x", &mb(1)).await.unwrap();
         let me = node.replica();
-        assert_eq!(node.capacity().reclaim("ash", me).await, Err(EscrowError::NotGone(me)));
+        assert_eq!(node.capacity().reclaim("ash", me).await, Err(CapacityError::NotGone(me)));
         node.shutdown().await;
     }
 }

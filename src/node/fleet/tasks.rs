@@ -9,7 +9,6 @@ use folkmoot_contract::QueueRetried;
 use folkmoot_core::document::Address;
 use folkmoot_core::engine::Replica;
 use folkmoot_fleet::host::locked;
-pub use folkmoot_fleet::tasks::TasksError;
 pub use folkmoot_fleet::tasks::queue_index::Depth;
 use folkmoot_fleet::tasks::queue_index::{QueueActivity, QueueIndex};
 use folkmoot_fleet::tasks::working::address;
@@ -21,7 +20,6 @@ use folkmoot_fleet::{Host, tasks};
 use futures::future::join_all;
 use serde_json::Value as Json;
 
-use crate::Broken;
 use crate::cluster::ballots::Quorum;
 use crate::cluster::lock::{LockGuard, keep};
 use crate::data::DataNode;
@@ -54,7 +52,7 @@ impl Queue {
     }
 
     /// Adds a new task to this queue, and returns its id.
-    pub async fn push(&self, spec: &TaskSpec) -> Result<(String, Receipt), TasksError> {
+    pub async fn push(&self, spec: &TaskSpec) -> Result<(String, Receipt), TaskError> {
         let id = format!("{:032x}", rand::random::<u128>());
         self.0.host.remember_id(&id);
         let spec = TaskSpec { queue: self.0.name.clone(), ..spec.clone() };
@@ -63,23 +61,24 @@ impl Queue {
     }
 
     /// The number of tasks of this queue in each state, as this node knows them.
-    pub fn depth(&self) -> Result<Depth, Broken> {
+    pub fn depth(&self) -> Result<Depth, TaskError> {
         Ok(self.activity()?.depth)
     }
 
     /// The counts of this queue, and how long its tasks have waited.
-    pub fn activity(&self) -> Result<QueueActivity, Broken> {
+    pub fn activity(&self) -> Result<QueueActivity, TaskError> {
         let node = &self.0.host;
-        node.if_intact(|| Tasks::of(node).with_index(|index| index.activity_of(&self.0.name, node.now().mono_ms())))
+        Ok(node
+            .if_intact(|| Tasks::of(node).with_index(|index| index.activity_of(&self.0.name, node.now().mono_ms())))?)
     }
 
     /// How long this queue keeps finished tasks.
-    pub fn retention(&self) -> Result<Retention, Broken> {
-        self.0.host.if_intact(|| self.0.host.look(|replica| retention::read(replica, &self.0.name)))
+    pub fn retention(&self) -> Result<Retention, TaskError> {
+        Ok(self.0.host.if_intact(|| self.0.host.look(|replica| retention::read(replica, &self.0.name)))?)
     }
 
     /// Changes how long this queue keeps finished tasks. This works without a quorum.
-    pub async fn set_retention(&self, change: RetentionChange) -> Result<Receipt, TasksError> {
+    pub async fn set_retention(&self, change: RetentionChange) -> Result<Receipt, TaskError> {
         check_queue(&self.0.name)?;
         let edit = DocumentWrite::edit(Address::new(retention::COLLECTION, &self.0.name)?, retention::edits(change)?);
         Ok(self.0.host.keep_up(vec![DocumentWrite { missing: Missing::Create, ..edit }], Durability::Local).await?)
@@ -87,7 +86,7 @@ impl Queue {
 
     /// Retries up to 256 failed tasks, in the order of their ids. Pass the `next` of the result as `after`, until it is
     /// `None`. After an error, some tasks may have been retried.
-    pub async fn retry_failed(&self, after: Option<&str>) -> Result<QueueRetried, TasksError> {
+    pub async fn retry_failed(&self, after: Option<&str>) -> Result<QueueRetried, TaskError> {
         self.0.host.check_intact().map_err(WriteError::from)?;
         let tasks = Tasks::of(&self.0.host);
         let filter = TaskFilter { queue: Some(&self.0.name), state: Some(TaskState::Failed), prefix: "" };
@@ -97,7 +96,13 @@ impl Queue {
             for result in join_all(ids.iter().map(|id| tasks.retry(id))).await {
                 match result {
                     Ok(_) => outcome.retried += 1,
-                    Err(TasksError::Task(_) | TasksError::NotFound(_) | TasksError::Claimed { .. }) => {
+                    Err(
+                        TaskError::State { .. }
+                        | TaskError::Cancelled
+                        | TaskError::Expired
+                        | TaskError::NotFound(_)
+                        | TaskError::Claimed { .. },
+                    ) => {
                         outcome.skipped += 1;
                     }
                     Err(error) => return Err(error),
@@ -114,12 +119,12 @@ impl Tasks {
     }
 
     /// Creates a task. This works without a quorum, but a worker needs a quorum to claim the task.
-    pub async fn create(&self, id: &str, spec: &TaskSpec) -> Result<Receipt, TasksError> {
+    pub async fn create(&self, id: &str, spec: &TaskSpec) -> Result<Receipt, TaskError> {
         if !is_task(id) {
-            return Err(TaskError::NotATask(id.to_owned()).into());
+            return Err(TaskError::NotATask(id.to_owned()));
         }
         let fields = tasks::fields_of(spec, self.0.host.now().wall_ms)?;
-        self.0.host.create(address(id)?, fields).await?.ok_or_else(|| TasksError::Exists(id.to_owned()))
+        self.0.host.create(address(id)?, fields).await?.ok_or_else(|| TaskError::Exists(id.to_owned()))
     }
 
     /// Lists the tasks that `filter` selects, sorted by id. Starts after the id `after`, and also returns the value of
@@ -129,13 +134,13 @@ impl Tasks {
         filter: TaskFilter<'_>,
         after: Option<&str>,
         limit: usize,
-    ) -> Result<(Vec<Task>, Option<String>), Broken> {
-        self.0.host.if_intact(|| {
+    ) -> Result<(Vec<Task>, Option<String>), TaskError> {
+        Ok(self.0.host.if_intact(|| {
             let (ids, next) = self.page_of_ids(filter, after, limit);
             // A task may have changed since the index was read.
             let is_wanted = |task: &Task| filter.state.is_none_or(|state| task.state == state);
             (ids.iter().filter_map(|id| self.get(id).ok()).filter(is_wanted).collect(), next)
-        })
+        })?)
     }
 
     fn page_of_ids(
@@ -148,21 +153,21 @@ impl Tasks {
     }
 
     /// The queues with tasks, and the number of tasks in each state, as this node knows them.
-    pub fn queues(&self) -> Result<Vec<(String, Depth)>, Broken> {
+    pub fn queues(&self) -> Result<Vec<(String, Depth)>, TaskError> {
         let depths = |index: &mut QueueIndex| index.depths().map(|(queue, depth)| (queue.to_owned(), depth)).collect();
-        self.0.host.if_intact(|| self.with_index(depths))
+        Ok(self.0.host.if_intact(|| self.with_index(depths))?)
     }
 
     /// The activity of each queue that has tasks or settings, sorted by name.
-    pub fn activity(&self) -> Result<Vec<QueueActivity>, Broken> {
-        self.0.host.if_intact(|| {
+    pub fn activity(&self) -> Result<Vec<QueueActivity>, TaskError> {
+        Ok(self.0.host.if_intact(|| {
             let with_settings = self.0.host.documents(retention::COLLECTION, None);
             let empty = with_settings.map(|(queue, _)| QueueActivity { queue, ..QueueActivity::default() });
             let with_tasks = self.with_index(|index| index.activity(self.0.host.now().mono_ms()));
             let mut by_name = BTreeMap::new();
             by_name.extend(empty.chain(with_tasks).map(|activity| (activity.queue.clone(), activity)));
             by_name.into_values().collect()
-        })
+        })?)
     }
 
     /// Updates the index, and reads it. This locks the replica, so the caller must not hold that lock.
@@ -178,7 +183,7 @@ impl Tasks {
     }
 
     /// Reports the progress of a task, as any JSON value.
-    pub async fn progress(&self, id: &str, progress: Json) -> Result<Receipt, TasksError> {
+    pub async fn progress(&self, id: &str, progress: Json) -> Result<Receipt, TaskError> {
         self.get(id)?;
         let write = DocumentWrite::edit(address(id)?, vec![Task::progress(progress)]);
         Ok(self.0.host.keep_up(vec![write], Durability::Local).await?)
@@ -230,40 +235,40 @@ impl Tasks {
 /// The workflows that the simulator runs too.
 impl Tasks {
     /// The task as this node knows it.
-    pub fn get(&self, id: &str) -> Result<Task, TasksError> {
+    pub fn get(&self, id: &str) -> Result<Task, TaskError> {
         self.0.get(id)
     }
 
     /// Asks a quorum to give the task to this worker for the duration `lease`. Start the work only after this call
     /// returns. Before the lease ends, either renew the lease or stop the work. A
     /// [`LeaseKeeper`](crate::leases::LeaseKeeper) warns you before the lease ends.
-    pub async fn claim(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim, TasksError> {
+    pub async fn claim(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim, TaskError> {
         self.0.claim(id, worker, lease).await
     }
 
     /// Renews the lease.
-    pub async fn renew(&self, id: &str, token: u64) -> Result<Renewed, TasksError> {
+    pub async fn renew(&self, id: &str, token: u64) -> Result<Renewed, TaskError> {
         self.0.renew(id, token).await
     }
 
     /// Reports that the worker has started the task.
-    pub async fn start(&self, id: &str, token: u64) -> Result<Task, TasksError> {
+    pub async fn start(&self, id: &str, token: u64) -> Result<Task, TaskError> {
         self.0.start(id, token).await
     }
 
     /// Reports that the worker has ended the task. A second report under the same token changes nothing.
-    pub async fn end(&self, id: &str, token: u64, ended: &Ended) -> Result<Task, TasksError> {
+    pub async fn end(&self, id: &str, token: u64, ended: &Ended) -> Result<Task, TaskError> {
         self.0.end(id, token, ended).await
     }
 
     /// Cancels a task. A pending task is cancelled at once, or as soon as a quorum is reachable. A claimed or running
     /// task is cancelled when its worker learns of the request, or when that worker is lost.
-    pub async fn cancel(&self, id: &str) -> Result<Task, TasksError> {
+    pub async fn cancel(&self, id: &str) -> Result<Task, TaskError> {
         self.0.cancel(id).await
     }
 
     /// Puts a failed task back into the queue, and resets its number of attempts.
-    pub async fn retry(&self, id: &str) -> Result<Task, TasksError> {
+    pub async fn retry(&self, id: &str) -> Result<Task, TaskError> {
         self.0.retry(id).await
     }
 }
@@ -277,7 +282,7 @@ impl Queue {
 
     /// Claims a task for this worker, for the duration `lease`. Returns `None` if no task becomes available within the
     /// duration `wait`. For a drained worker, no task is available.
-    pub async fn claim(&self, worker: &str, lease: Duration, wait: Duration) -> Result<Option<Claim>, TasksError> {
+    pub async fn claim(&self, worker: &str, lease: Duration, wait: Duration) -> Result<Option<Claim>, TaskError> {
         self.0.claim(worker, lease, wait).await
     }
 }

@@ -3,20 +3,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use folkmoot_contract::{Vm, VmCondition, VmState, VmSummary};
-use folkmoot_fleet::vms::Power;
+use folkmoot_fleet::vms::{Power, VmError};
 use folkmoot_fleet::{Host, vms};
 
+use crate::Vms;
 use crate::data::DataNode;
 use crate::data::read::page;
 use crate::fleet::workers::Workers;
-use crate::{Broken, Vms, VmsError};
 
 /// A summary has this many examples. Its counts are complete.
 const FAILING_MAX: usize = 5;
 
 impl Vms {
     /// A VM with its condition.
-    pub fn status(&self, id: &str) -> Result<Vm, VmsError> {
+    pub fn status(&self, id: &str) -> Result<Vm, VmError> {
         Ok(Hosts::of(&self.0.host).status(self.get(id)?))
     }
 
@@ -26,13 +26,13 @@ impl Vms {
         is_wanted: impl Fn(&Vm) -> bool,
         after: Option<&str>,
         limit: usize,
-    ) -> Result<(Vec<Vm>, Option<String>), Broken> {
-        self.0.host.if_intact(|| page(self.all_statuses(after).filter(is_wanted), limit, |vm| &vm.id))
+    ) -> Result<(Vec<Vm>, Option<String>), VmError> {
+        Ok(self.0.host.if_intact(|| page(self.all_statuses(after).filter(is_wanted), limit, |vm| &vm.id))?)
     }
 
     /// Counts the VMs by their conditions. This call visits every VM.
-    pub fn summary(&self) -> Result<VmSummary, Broken> {
-        self.0.host.if_intact(|| {
+    pub fn summary(&self) -> Result<VmSummary, VmError> {
+        Ok(self.0.host.if_intact(|| {
             let mut summary = VmSummary::default();
             for vm in self.all_statuses(None) {
                 *summary.counts.entry(vm.condition).or_default() += 1;
@@ -43,7 +43,7 @@ impl Vms {
                 }
             }
             summary
-        })
+        })?)
     }
 
     fn all_statuses(&self, after: Option<&str>) -> impl Iterator<Item = Vm> {

@@ -4,12 +4,11 @@ use std::time::{Duration, Instant};
 
 use folkmoot_core::document::Edit;
 use folkmoot_fleet::deciding::read_decided;
+pub use folkmoot_fleet::vms::VmStop;
 use folkmoot_fleet::vms::running::address;
-use folkmoot_fleet::vms::{COLLECTION, Migration, Vm, VmCaller, VmSpec};
-pub use folkmoot_fleet::vms::{VmStop, VmsError};
+use folkmoot_fleet::vms::{COLLECTION, Migration, Vm, VmCaller, VmError, VmSpec};
 use folkmoot_fleet::{Host, vms};
 
-use crate::Broken;
 use crate::cluster::ballots::Quorum;
 use crate::cluster::lock::{Grant, LockGuard, keep};
 use crate::data::DataNode;
@@ -33,9 +32,9 @@ impl Vms {
     }
 
     /// Creates a VM that no host runs yet. This needs no quorum.
-    pub async fn create(&self, id: &str, spec: &VmSpec) -> Result<Receipt, VmsError> {
+    pub async fn create(&self, id: &str, spec: &VmSpec) -> Result<Receipt, VmError> {
         let fields = vms::fields_of(spec)?;
-        let receipt = self.0.host.create(address(id)?, fields).await?.ok_or_else(|| VmsError::Exists(id.to_owned()))?;
+        let receipt = self.0.host.create(address(id)?, fields).await?.ok_or_else(|| VmError::Exists(id.to_owned()))?;
         // After a failure, `vm run` names the old stop, and `vm start` ends it.
         let _ = tokio::time::timeout(OLD_STOP_WAIT, self.end_old_stop(id)).await;
         Ok(receipt)
@@ -43,7 +42,7 @@ impl Vms {
 
     /// The voters may still have the stop of a deleted VM with this id. A node that is behind leaves it, because that
     /// VM may still exist.
-    async fn end_old_stop(&self, id: &str) -> Result<(), VmsError> {
+    async fn end_old_stop(&self, id: &str) -> Result<(), VmError> {
         let now = self.0.host.now();
         if self.0.host.look(|replica| replica.membership().has_quorum() && replica.membership().is_up_to_date(now))
             && read_decided(&self.0.host, &address(id)?).await?.fields.contains_key("keep_stopped")
@@ -54,7 +53,7 @@ impl Vms {
     }
 
     /// Lists the VMs that this node knows, sorted by id. Starts after the id `after`.
-    pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Vm>, Option<String>), Broken> {
+    pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Vm>, Option<String>), VmError> {
         let (items, next) = self.0.host.list(COLLECTION, "", after, limit)?;
         Ok((items.into_iter().map(|(id, shown)| self.0.vm(&id, &shown.view.fields, shown.stale)).collect(), next))
     }
@@ -83,21 +82,21 @@ impl Vms {
     }
 
     /// Creates a disk, or makes it larger.
-    pub async fn grow_disk(&self, id: &str, disk: &str, mb: u64) -> Result<Receipt, VmsError> {
+    pub async fn grow_disk(&self, id: &str, disk: &str, mb: u64) -> Result<Receipt, VmError> {
         self.edit(id, self.get(id)?.grow(disk, mb)?).await
     }
 
     /// Records that the VM has a snapshot with this name.
-    pub async fn snapshot(&self, id: &str, name: &str) -> Result<Receipt, VmsError> {
+    pub async fn snapshot(&self, id: &str, name: &str) -> Result<Receipt, VmError> {
         self.edit(id, self.get(id)?.snapshot(name)?).await
     }
 
     /// Hides a snapshot. It is not removed, because somebody may be restoring it.
-    pub async fn hide_snapshot(&self, id: &str, name: &str) -> Result<Receipt, VmsError> {
+    pub async fn hide_snapshot(&self, id: &str, name: &str) -> Result<Receipt, VmError> {
         self.edit(id, self.get(id)?.hide_snapshot(name)?).await
     }
 
-    async fn edit(&self, id: &str, edits: Vec<Edit>) -> Result<Receipt, VmsError> {
+    async fn edit(&self, id: &str, edits: Vec<Edit>) -> Result<Receipt, VmError> {
         Ok(self.0.host.keep_up(vec![DocumentWrite::edit(address(id)?, edits)], Durability::Local).await?)
     }
 }
@@ -105,7 +104,7 @@ impl Vms {
 /// The workflows that the simulator runs too.
 impl Vms {
     /// The VM as this node knows it.
-    pub fn get(&self, id: &str) -> Result<Vm, VmsError> {
+    pub fn get(&self, id: &str) -> Result<Vm, VmError> {
         self.0.get(id)
     }
 
@@ -115,7 +114,7 @@ impl Vms {
     ///
     /// If the worker has a capacity limit, the VM must fit into the free capacity. The VM keeps its reservation until
     /// it is stopped.
-    pub async fn run(&self, id: &str, worker: &str, lease: Duration, wait: Duration) -> Result<VmRun, VmsError> {
+    pub async fn run(&self, id: &str, worker: &str, lease: Duration, wait: Duration) -> Result<VmRun, VmError> {
         self.0.run(id, worker, lease, wait).await
     }
 
@@ -127,12 +126,12 @@ impl Vms {
         worker: &str,
         lease: Duration,
         wait: Duration,
-    ) -> Result<VmRun, VmsError> {
+    ) -> Result<VmRun, VmError> {
         self.0.run_as(caller, id, worker, lease, wait).await
     }
 
     /// Extends the lease of the worker that runs the VM under this fencing token.
-    pub async fn renew(&self, id: &str, token: u64) -> Result<Grant, VmsError> {
+    pub async fn renew(&self, id: &str, token: u64) -> Result<Grant, VmError> {
         self.0.renew(id, token).await
     }
 
@@ -141,23 +140,23 @@ impl Vms {
     ///
     /// If a supervisor still has the lease, the VM may still run. Then this call only orders the stop, like
     /// [`Vms::keep_stopped`]. A migration that is already ordered goes on.
-    pub async fn stop(&self, id: &str, worker: &str, token: u64) -> Result<VmStop, VmsError> {
+    pub async fn stop(&self, id: &str, worker: &str, token: u64) -> Result<VmStop, VmError> {
         self.0.stop(id, worker, token).await
     }
 
     /// Like [`Vms::stop`]. A supervisor calls this when no process of the VM is left.
-    pub async fn stop_as(&self, caller: VmCaller, id: &str, worker: &str, token: u64) -> Result<VmStop, VmsError> {
+    pub async fn stop_as(&self, caller: VmCaller, id: &str, worker: &str, token: u64) -> Result<VmStop, VmError> {
         self.0.stop_as(caller, id, worker, token).await
     }
 
     /// With `true`, orders the supervisor to stop the VM, and lets no worker run it. With `false`, ends this order.
     /// Needs a quorum. The call does not wait for the VM.
-    pub async fn keep_stopped(&self, id: &str, is_stopped: bool) -> Result<(), VmsError> {
+    pub async fn keep_stopped(&self, id: &str, is_stopped: bool) -> Result<(), VmError> {
         self.0.keep_stopped(id, is_stopped).await
     }
 
     /// Sets the migration target. The worker `to` can run the VM after the current worker has stopped it.
-    pub async fn migrate(&self, id: &str, token: u64, to: &str) -> Result<Migration, VmsError> {
+    pub async fn migrate(&self, id: &str, token: u64, to: &str) -> Result<Migration, VmError> {
         self.0.migrate(id, token, to).await
     }
 }
@@ -196,7 +195,7 @@ mod tests {
             vms.create(id, &VmSpec { cpus: 1, memory_mb, ..VmSpec::default() }).await.unwrap();
         }
         let run = vms.run("7", "ash", Duration::from_secs(9), Duration::ZERO).await.unwrap();
-        assert!(matches!(vms.run("7", "ash", LEASE, Duration::ZERO).await, Err(VmsError::Runs { .. })));
+        assert!(matches!(vms.run("7", "ash", LEASE, Duration::ZERO).await, Err(VmError::Runs { .. })));
         let refused = vms.run("8", "ash", LEASE, Duration::ZERO).await.unwrap_err();
         assert!(refused.to_string().contains("needs 100 more of `memory_mb`, but only 88 are free"), "{refused}");
         assert_eq!(capacity.read("ash").unwrap().placements().0.len(), 1, "a running VM keeps its capacity");
@@ -204,7 +203,7 @@ mod tests {
         let again = vms.run("7", "ash", Duration::from_secs(9), Duration::ZERO).await.unwrap();
         for (worker, token) in [("ash", run.grant.token), ("oak", again.grant.token), ("oak", run.grant.token)] {
             let refused = vms.stop("7", worker, token).await.unwrap_err();
-            assert!(matches!(refused, VmsError::NotRunBy { .. }), "{worker}: {refused}");
+            assert!(matches!(refused, VmError::NotRunBy { .. }), "{worker}: {refused}");
         }
         assert_eq!(capacity.read("ash").unwrap().placements().0.len(), 1, "a wrong token frees no capacity");
         vms.stop("7", "ash", again.grant.token).await.unwrap();

@@ -16,13 +16,11 @@ use folkmoot_fleet::workers::{
 };
 use folkmoot_fleet::{Host, vms};
 
-use crate::Broken;
 use crate::data::DataNode;
 use crate::data::read::Shown;
-use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
+use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody};
 use crate::fleet::tasks::Tasks;
 use crate::fleet::vms::Vms;
-use crate::runtime::supervisor::broken_as_write_error;
 
 /// The maximum number of workers or VMs that one request reads. This is ten times the size of the largest cluster so
 /// far.
@@ -45,26 +43,6 @@ pub struct WorkerFilter {
     pub labels: Selector,
 }
 
-/// The reason why an operation on a worker failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum WorkersError {
-    /// This node knows no worker with this id.
-    #[error("there is no worker `{0}` on this node")]
-    NotFound(String),
-    /// The request is not valid for this worker.
-    #[error(transparent)]
-    Worker(#[from] WorkerError),
-    /// A name is not valid.
-    #[error(transparent)]
-    Address(#[from] AddressError),
-    /// The write failed. The cause says whether it was applied.
-    #[error(transparent)]
-    Write(#[from] WriteError),
-}
-
-broken_as_write_error!(WorkersError);
-
 impl WorkerFilter {
     fn wants(&self, worker: &Worker) -> bool {
         self.status.is_none_or(|status| worker.status == status)
@@ -80,7 +58,7 @@ impl Workers {
 
     /// Registers a worker with the capacity and labels in `spec`. The worker accepts work unless it is draining. It
     /// must send each heartbeat before the previous heartbeat expires.
-    pub async fn register(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, WorkersError> {
+    pub async fn register(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, WorkerError> {
         let now_ms = self.node.wall_ms();
         let change = |shown: Option<Shown>| {
             let worker = shown.map(|shown| self.worker(id, &shown));
@@ -90,14 +68,14 @@ impl Workers {
     }
 
     /// Changes the capacity and labels. Does not count as a heartbeat.
-    pub async fn update(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, WorkersError> {
+    pub async fn update(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, WorkerError> {
         self.edit(id, |worker| update(Some(worker), spec)).await
     }
 
     /// Records a heartbeat. If the worker lists its running tasks, this also updates the counters of started and
     /// finished tasks, and waits for the disk. Without that list, the call does not wait, because the next heartbeat
     /// replaces a lost one.
-    pub async fn heartbeat(&self, id: &str, running: Option<&BTreeSet<String>>) -> Result<Receipt, WorkersError> {
+    pub async fn heartbeat(&self, id: &str, running: Option<&BTreeSet<String>>) -> Result<Receipt, WorkerError> {
         let now_ms = self.node.wall_ms();
         if running.is_some() {
             return self.edit(id, |worker| heartbeat(worker, running, now_ms)).await;
@@ -108,23 +86,23 @@ impl Workers {
 
     /// Publishes metrics of a worker. `None` removes a metric, and all other metrics stay unchanged. This is not a
     /// heartbeat. The call does not wait for the disk, because the next values replace lost ones.
-    pub async fn publish(&self, id: &str, values: &BTreeMap<String, Option<f64>>) -> Result<Receipt, WorkersError> {
+    pub async fn publish(&self, id: &str, values: &BTreeMap<String, Option<f64>>) -> Result<Receipt, WorkerError> {
         let now_ms = self.node.wall_ms();
         let change = |shown: Option<Shown>| {
-            let shown = shown.ok_or_else(|| WorkersError::NotFound(id.to_owned()))?;
+            let shown = shown.ok_or_else(|| WorkerError::NotFound(id.to_owned()))?;
             Ok(WriteBody::Edits(metrics::publish(&shown.view.fields, values, now_ms)?))
         };
         self.node.change(&address(id)?, Missing::Refuse, Durability::Memory, change).await
     }
 
     /// Each metric of the workers that have these labels: the values with their ages, and their sum, mean and extremes.
-    pub fn metrics(&self, labels: &Selector) -> Result<BTreeMap<String, Summary>, Broken> {
+    pub fn metrics(&self, labels: &Selector) -> Result<BTreeMap<String, Summary>, WorkerError> {
         let filter = WorkerFilter { labels: labels.clone(), ..WorkerFilter::default() };
         Ok(metrics::summarize(&self.list(&filter, None, SCANNED_MAX)?.0))
     }
 
     /// Gives a worker no new tasks, VMs or reservations. It keeps those that it has: see [`Workers::work`].
-    pub async fn drain(&self, id: &str) -> Result<Receipt, WorkersError> {
+    pub async fn drain(&self, id: &str) -> Result<Receipt, WorkerError> {
         // A host without a node is known only through its workers.
         let is_on_it = |(name, shown): (String, Shown)| self.worker(&name, &shown).hosts().any(|host| host == id);
         if self.get(id).is_err() && self.node.documents(COLLECTION, None).any(is_on_it) {
@@ -134,9 +112,9 @@ impl Workers {
     }
 
     /// Lets a drained worker take work again.
-    pub async fn undrain(&self, id: &str) -> Result<Receipt, WorkersError> {
+    pub async fn undrain(&self, id: &str) -> Result<Receipt, WorkerError> {
         if let Some(Withheld::HostDrained(host)) = self.withheld(id) {
-            return Err(WorkerError::HostDrained(host).into());
+            return Err(WorkerError::HostDrained(host));
         }
         self.edit(id, |worker| become_status(worker, Status::Active)).await
     }
@@ -147,7 +125,7 @@ impl Workers {
     }
 
     /// Counts the tasks and VMs that a worker has. A host also has those of its automatic workers.
-    pub fn work(&self, id: &str) -> Result<WorkerWork, WorkersError> {
+    pub fn work(&self, id: &str) -> Result<WorkerWork, WorkerError> {
         self.get(id)?;
         let stale = !self
             .node
@@ -175,16 +153,16 @@ impl Workers {
 
     /// Records that the worker leaves. The worker returns when it registers again, or when the node on its host
     /// restarts.
-    pub async fn leave(&self, id: &str) -> Result<Receipt, WorkersError> {
+    pub async fn leave(&self, id: &str) -> Result<Receipt, WorkerError> {
         self.edit(id, |worker| Ok(leave(worker))).await
     }
 
     /// The worker as this node knows it.
-    pub fn get(&self, id: &str) -> Result<Worker, WorkersError> {
+    pub fn get(&self, id: &str) -> Result<Worker, WorkerError> {
         let shown = self.node.read(&address(id)?)?.document;
         shown
             .map(|shown| self.with_metrics(self.with_claims(id, &shown), &shown))
-            .ok_or_else(|| WorkersError::NotFound(id.to_owned()))
+            .ok_or_else(|| WorkerError::NotFound(id.to_owned()))
     }
 
     /// Reads a worker from its document. The worker is alive until its heartbeat expires.
@@ -221,8 +199,8 @@ impl Workers {
         filter: &WorkerFilter,
         after: Option<&str>,
         limit: usize,
-    ) -> Result<(Vec<Worker>, Option<String>), Broken> {
-        self.node.if_intact(|| {
+    ) -> Result<(Vec<Worker>, Option<String>), WorkerError> {
+        Ok(self.node.if_intact(|| {
             let (mut found, mut last) = (Vec::new(), after.map(str::to_owned));
             for (scanned, (id, shown)) in self.node.documents(COLLECTION, after).enumerate() {
                 let worker = self.with_claims(&id, &shown);
@@ -234,12 +212,12 @@ impl Workers {
                 last = Some(id);
             }
             (found, None)
-        })
+        })?)
     }
 
     /// Lists the active workers that have these labels. A worker is active if it is alive and accepts work. This node
     /// uses its own clock to decide whether a worker is alive.
-    pub fn active(&self, labels: &Selector) -> Result<Vec<Worker>, Broken> {
+    pub fn active(&self, labels: &Selector) -> Result<Vec<Worker>, WorkerError> {
         let filter = WorkerFilter { active: true, labels: labels.clone(), ..WorkerFilter::default() };
         Ok(self.list(&filter, None, SCANNED_MAX)?.0)
     }
@@ -247,14 +225,14 @@ impl Workers {
     /// Returns the active workers that meet `needs`. The worker with the most free capacity comes first. The result
     /// also says why the other workers were rejected. The VMs on a host reduce its free capacity. Nothing is reserved:
     /// two requests at the same time may get the same worker.
-    pub fn assign(&self, needs: &Needs, limit: usize) -> Result<Assignment, WorkersError> {
+    pub fn assign(&self, needs: &Needs, limit: usize) -> Result<Assignment, WorkerError> {
         let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX)?;
-        Ok(assign(&workers, &self.node.if_intact(|| self.taken_by_vms())?, needs, limit)?)
+        assign(&workers, &self.node.if_intact(|| self.taken_by_vms())?, needs, limit)
     }
 
     /// Like [`Workers::assign`], but ranks the workers by a metric. A worker without a fresh value gets no work. Give
     /// the work to the first candidate: it is chosen at random, with a preference for good values.
-    pub fn assign_by(&self, needs: &Needs, ranking: &Ranking, limit: usize) -> Result<Assignment, WorkersError> {
+    pub fn assign_by(&self, needs: &Needs, ranking: &Ranking, limit: usize) -> Result<Assignment, WorkerError> {
         let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX)?;
         let mut assignment = assign(&workers, &self.node.if_intact(|| self.taken_by_vms())?, needs, SCANNED_MAX)?;
         rank(ranking, &mut assignment, &workers, rand::random())?;
@@ -263,14 +241,14 @@ impl Workers {
     }
 
     /// The number of workers in each of [`STATES`].
-    pub fn counts(&self) -> Result<BTreeMap<&'static str, u64>, Broken> {
-        self.node.if_intact(|| {
+    pub fn counts(&self) -> Result<BTreeMap<&'static str, u64>, WorkerError> {
+        Ok(self.node.if_intact(|| {
             let mut counts: BTreeMap<_, _> = STATES.into_iter().map(|state| (state, 0)).collect();
             for (id, shown) in self.node.documents(COLLECTION, None).take(SCANNED_MAX) {
                 *counts.entry(self.with_claims(&id, &shown).state()).or_default() += 1;
             }
             counts
-        })
+        })?)
     }
 
     fn taken_by_vms(&self) -> BTreeMap<String, Resources> {
@@ -289,9 +267,9 @@ impl Workers {
         &self,
         id: &str,
         edits: impl Fn(&Worker) -> Result<Vec<Edit>, WorkerError>,
-    ) -> Result<Receipt, WorkersError> {
+    ) -> Result<Receipt, WorkerError> {
         let change = |shown: Option<Shown>| {
-            let shown = shown.ok_or_else(|| WorkersError::NotFound(id.to_owned()))?;
+            let shown = shown.ok_or_else(|| WorkerError::NotFound(id.to_owned()))?;
             Ok(WriteBody::Edits(edits(&self.worker(id, &shown))?))
         };
         self.node.change(&address(id)?, Missing::Refuse, Durability::Local, change).await

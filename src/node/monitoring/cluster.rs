@@ -3,14 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use folkmoot_contract::{GateView, Lag, Rotation};
+use folkmoot_contract::{GateView, Lag, Rotation, Voters};
 use folkmoot_core::clock::NodeId;
 
-use crate::cluster::gate::GateError;
+use crate::cluster::error::ClusterError;
 use crate::cluster::handle::Members;
 use crate::cluster::keys::KeysError;
-use crate::cluster::leave::LeaveError;
-use crate::cluster::membership::EvictError;
 use crate::monitoring::Monitor;
 use crate::runtime::settings::RunError;
 
@@ -28,7 +26,7 @@ impl Cluster {
 
     /// Lets the cluster use the features of this version, although some members run an older one. These members lose
     /// no data, but may show other merged values. **This cannot be undone.**
-    pub async fn open_gate(&self) -> Result<GateView, GateError> {
+    pub async fn open_gate(&self) -> Result<GateView, ClusterError> {
         self.members.open_gate().await
     }
 
@@ -45,12 +43,23 @@ impl Cluster {
 
     /// Evicts a member, and then rotates the key so that the member cannot come back. The inner result is that of the
     /// rotation.
-    pub async fn evict_and_rotate(&self, member: NodeId, by: &str) -> Result<Result<Rotation, KeysError>, EvictError> {
+    pub async fn evict_and_rotate(
+        &self,
+        member: NodeId,
+        by: &str,
+    ) -> Result<Result<Rotation, KeysError>, ClusterError> {
         self.members.evict_and_rotate(member, by).await
     }
 
+    /// Replaces a lost majority of the voters. From now on this node decides alone, until others become voters.
+    /// `version` is the version of the voters that the operator saw. Decisions that only the lost voters knew are
+    /// forgotten. New tokens are higher than all earlier ones. **If the other voters still run, both sides decide.**
+    pub fn recover_voters(&self, version: u64) -> Result<Voters, ClusterError> {
+        self.members.recover_voters(version)
+    }
+
     /// Evicts a member that may still run. The key is rotated first, so that the member loses its links.
-    pub async fn expel(&self, member: NodeId, by: &str) -> Result<Result<Rotation, EvictError>, KeysError> {
+    pub async fn expel(&self, member: NodeId, by: &str) -> Result<Rotation, ClusterError> {
         self.members.expel(member, by).await
     }
 
@@ -66,7 +75,7 @@ impl Cluster {
 
     /// Leaves the cluster permanently. The node informs the members, and a voter hands its vote over. The node stops
     /// only after a remaining member has saved all its writes. If no member remains, it stops at once.
-    pub async fn leave(&self) -> Result<(), LeaveError> {
+    pub async fn leave(&self) -> Result<(), ClusterError> {
         self.members.leave().await
     }
 
@@ -85,7 +94,7 @@ impl Cluster {
     /// Removes a lost member from the cluster. Other nodes no longer wait for this member, and no longer keep removal
     /// records for it. A quorum must agree, so that the two sides of a partition cannot evict each other. If the member
     /// returns, it is treated like a new one.
-    pub async fn evict(&self, member: NodeId, by: &str) -> Result<(), EvictError> {
+    pub async fn evict(&self, member: NodeId, by: &str) -> Result<(), ClusterError> {
         self.members.evict(member, by).await
     }
 

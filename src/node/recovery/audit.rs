@@ -1,8 +1,7 @@
 //! Reads, verifies, exports and imports audits.
 
-use folkmoot_contract::{RollbackPoint, Time};
+use folkmoot_contract::{ParseError, RollbackPoint, Time};
 use folkmoot_core::clock::NodeId;
-use folkmoot_core::clock::id::ParseIdError;
 use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::audit::{ChainImportError, Verified};
 use folkmoot_core::history::audit::export::ExportError;
@@ -19,7 +18,7 @@ use crate::data::DataNode;
 pub enum AuditError {
     /// The id of the node is not valid.
     #[error(transparent)]
-    Node(#[from] ParseIdError),
+    Node(#[from] ParseError),
     /// This node has no audit of the named node.
     #[error("this node has no audit of {0}: ask that node, or import its export")]
     NotHeld(String),

@@ -33,6 +33,7 @@ pub struct Metric {
 
 /// The Prometheus type of a metric.
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub enum MetricKind {
     /// Only grows while the process lives.
     Counter,

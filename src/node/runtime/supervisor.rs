@@ -130,18 +130,6 @@ impl Supervisor {
     }
 }
 
-/// Lets an error with a variant `Write` report a broken node in one way, for reads and for writes.
-macro_rules! broken_as_write_error {
-    ($error:ident) => {
-        impl From<crate::Broken> for $error {
-            fn from(broken: crate::Broken) -> Self {
-                Self::Write(broken.into())
-            }
-        }
-    };
-}
-pub(crate) use broken_as_write_error;
-
 /// When the node breaks, wakes all who wait for it, and closes its links and its store.
 pub(crate) fn close_when_broken(inner: &Arc<Runtime>) {
     let (mut stopping, failure) = (inner.stopping.subscribe(), inner.supervisor.failure.clone());

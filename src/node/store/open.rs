@@ -111,6 +111,7 @@ pub(super) fn backend(dir: &Path, kind: StoreKind) -> Result<Box<dyn Backend>, S
 /// The backend that keeps the records.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum StoreKind {
     /// sled, the default.
     #[default]

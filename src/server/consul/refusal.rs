@@ -1,7 +1,7 @@
 //! Errors in Consul's form: a status and one line of text.
 
 use axum::http::StatusCode;
-use folkmoot_node::ServicesError;
+use folkmoot_fleet::services::ServiceError;
 
 use crate::http::problem::Problem;
 
@@ -20,7 +20,7 @@ impl Refusal {
 
 impl From<Problem> for Refusal {
     fn from(problem: Problem) -> Self {
-        let status = match problem.kind().status() {
+        let status = match problem.status() {
             // Consul's clients take 401 to mean that tokens are turned off.
             StatusCode::UNAUTHORIZED => StatusCode::FORBIDDEN,
             StatusCode::UNPROCESSABLE_ENTITY => StatusCode::BAD_REQUEST,
@@ -30,8 +30,8 @@ impl From<Problem> for Refusal {
     }
 }
 
-impl From<ServicesError> for Refusal {
-    fn from(error: ServicesError) -> Self {
+impl From<ServiceError> for Refusal {
+    fn from(error: ServiceError) -> Self {
         Problem::from(error).into()
     }
 }

@@ -5,7 +5,8 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use folkmoot_node::{Instances, ServicesError};
+use folkmoot_fleet::services::ServiceError;
+use folkmoot_node::Instances;
 use hickory_server::proto::op::{Query, ResponseCode};
 use hickory_server::proto::rr::rdata::{CNAME, SOA, SRV};
 use hickory_server::proto::rr::{DNSClass, Name, RData, Record, RecordType};
@@ -93,7 +94,7 @@ impl Zone {
     }
 
     /// Returns `None` if the name does not exist.
-    fn lookup(&self, labels: &[&str], query: &Query, most: usize) -> Result<Option<Found>, ServicesError> {
+    fn lookup(&self, labels: &[&str], query: &Query, most: usize) -> Result<Option<Found>, ServiceError> {
         Ok(match *labels.strip_suffix(&[DATACENTER]).unwrap_or(labels) {
             [] if labels.is_empty() && query.query_type == RecordType::SOA => Some(Found::of(vec![self.soa()])),
             // NXDOMAIN would tell a resolver that no name below exists (RFC 8020).
@@ -121,7 +122,7 @@ impl Zone {
         tag: Option<&str>,
         query: &Query,
         most: usize,
-    ) -> Result<Option<Found>, ServicesError> {
+    ) -> Result<Option<Found>, ServiceError> {
         let listed = self.instances.list(Some(name), tag.as_slice())?;
         let mut available: Vec<_> = listed.iter().filter(|it| it.available).collect();
         // Most clients take the first record.

@@ -133,7 +133,7 @@ fn cookie(headers: &HeaderMap) -> Option<&str> {
 impl From<TokenRefusal> for Problem {
     fn from(refusal: TokenRefusal) -> Self {
         match refusal {
-            TokenRefusal::NotMet => Self::new(Kind::NotReady, format!("{refusal}: ask another node, or wait")),
+            TokenRefusal::NoData => Self::new(Kind::NotReady, format!("{refusal}: ask another node, or wait")),
             _ => Self::new(Kind::BadToken, format!("{refusal}. {HOW_TO_GET_ONE}")),
         }
     }

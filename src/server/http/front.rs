@@ -311,12 +311,12 @@ mod tests {
 
     /// Waits until `condition` holds; fails after the time limit of a test.
     async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-        let met = async {
+        let connected = async {
             while !condition().await {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         };
-        tokio::time::timeout(Duration::from_secs(20), met).await.unwrap_or_else(|_| panic!("no {what} in time"));
+        tokio::time::timeout(Duration::from_secs(20), connected).await.unwrap_or_else(|_| panic!("no {what} in time"));
     }
 
     #[tokio::test]

@@ -34,7 +34,9 @@ fn named(schema: &str) -> Schema {
 }
 
 pub(crate) fn operations(api: &mut Operations) {
-    api.on("GET /openapi.json", "describe", describe).needs(Role::Read, Subject::Nothing).says("This description.");
+    api.on("GET /openapi.json", "describe", describe)
+        .needs(Role::Read, Subject::Nothing)
+        .description("This description.");
 }
 
 async fn describe(req: ApiRequest) -> HandlerResult {
@@ -54,7 +56,7 @@ pub(crate) fn description() -> Value {
     for (name, schema) in generator.take_definitions(true) {
         schemas[name] = schema;
     }
-    let kind = |kind: &Kind| json!({ "type": kind.urn(), "status": kind.status().as_u16(), "title": kind.title() });
+    let kind = |kind: &Kind| json!({ "type": kind.urn(), "status": kind.status(), "title": kind.title() });
     let kinds: Vec<Value> = Kind::ALL.iter().map(kind).collect();
     json!({
         "openapi": "3.1.0",
@@ -84,7 +86,7 @@ pub(crate) fn description() -> Value {
 fn described(operation: &Operation, generator: &mut SchemaGenerator) -> Value {
     let mut described = json!({
         "operationId": operation.id,
-        "summary": operation.says,
+        "summary": operation.description,
         "parameters": parameters(operation),
         "responses": responses(operation, generator),
     });
@@ -107,21 +109,21 @@ fn parameters(operation: &Operation) -> Vec<Value> {
     let in_path =
         operation.path.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}')).map(|name| {
             let name = name.trim_start_matches('*');
-            let (says, schema) = match name {
+            let (description, schema) = match name {
                 "collection" => ("The collection.", json!({ "type": "string", "pattern": "^[a-z][a-z0-9_-]{0,63}$" })),
                 _ => (
                     "The name, percent-encoded. It can contain `/`.",
                     json!({ "type": "string", "minLength": 1, "maxLength": 512 }),
                 ),
             };
-            json!({ "name": name, "in": "path", "required": true, "description": says, "schema": schema })
+            json!({ "name": name, "in": "path", "required": true, "description": description, "schema": schema })
         });
     let in_query = operation.all_parameters().into_iter().map(|parameter| {
-        json!({ "name": parameter.name, "in": "query", "description": parameter.says, "schema": taken(parameter) })
+        json!({ "name": parameter.name, "in": "query", "description": parameter.description, "schema": taken(parameter) })
     });
     let clock = ("Folkmoot-Clock", "The `Folkmoot-Clock` of the session's last answer.");
     let headers = operation.headers.iter().chain([&clock]).map(
-        |(name, says)| json!({ "name": name, "in": "header", "description": says, "schema": { "type": "string" } }),
+        |(name, description)| json!({ "name": name, "in": "header", "description": description, "schema": { "type": "string" } }),
     );
     in_path.chain(in_query).chain(headers).collect()
 }
@@ -139,7 +141,7 @@ fn taken(parameter: &Parameter) -> Value {
 fn responses(operation: &Operation, generator: &mut SchemaGenerator) -> Value {
     let mut by_status: BTreeMap<u16, Vec<Kind>> = BTreeMap::new();
     for kind in operation.all_problems() {
-        by_status.entry(kind.status().as_u16()).or_default().push(kind);
+        by_status.entry(kind.status()).or_default().push(kind);
     }
     let clock = json!({ "Folkmoot-Clock": {
         "description": "The session's clock after this answer. Send it with the next request.",

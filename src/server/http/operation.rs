@@ -25,7 +25,7 @@ use super::idempotency::{self, KeyUse};
 use super::openapi::{self, OBJECT, SCHEMA_TEXT, Shape};
 use super::permission::{Permission, Subject};
 use super::permits::{RequestLimits, RequestPermit, Share, is_small_write, writes_documents};
-use super::problem::{ANY, Kind, OF_BODIES, OF_DURABLE_WRITES, OF_WRITES, Problem};
+use super::problem::{ANY, Kind, OF_BODIES, OF_DURABLE_WRITES, OF_WRITES, Problem, bad_clock};
 use super::query::{Parameter, Params, Takes, decoded};
 use super::serve::Api;
 use super::wire;
@@ -53,7 +53,7 @@ pub(crate) static CONSISTENCY: Parameter = Parameter::one_of(
 pub(crate) static WAIT_MS: Parameter = Parameter {
     name: "wait_ms",
     takes: Takes::Integer { min: 0, max: WAIT_MS_MAX },
-    says: "The maximum time to wait for this node to catch up with the session's clock, in milliseconds (default \
+    description: "The maximum time to wait for this node to catch up with the session's clock, in milliseconds (default \
            2000). After this time, the answer is 503.",
 };
 
@@ -66,7 +66,7 @@ pub(crate) struct Operation {
     /// The path as a template. `{*id}` matches the rest of the path.
     pub path: &'static str,
     pub id: &'static str,
-    pub says: &'static str,
+    pub description: &'static str,
     pub permission: Permission,
     parameters: Vec<&'static Parameter>,
     /// The request headers that the handler reads, besides the clock.
@@ -118,7 +118,7 @@ impl Operations {
             method,
             path,
             id,
-            says: "",
+            description: "",
             parameters: Vec::new(),
             headers: &[],
             accepts: body.map(|shape| (JSON, shape)).into_iter().collect(),
@@ -163,8 +163,8 @@ impl Operation {
     }
 
     /// The summary in the API's description.
-    pub fn says(&mut self, says: &'static str) -> &mut Self {
-        self.says = says;
+    pub fn description(&mut self, description: &'static str) -> &mut Self {
+        self.description = description;
         self
     }
 
@@ -603,7 +603,7 @@ pub(crate) fn clock_of(headers: &HeaderMap) -> Result<SessionToken, Problem> {
     }
     let text = value.to_str().map_err(|_| refuse("the clock has bytes that are not ASCII"))?;
     // An empty header counts as no header.
-    if text.is_empty() { Ok(SessionToken::default()) } else { Ok(text.parse()?) }
+    if text.is_empty() { Ok(SessionToken::default()) } else { text.parse().map_err(bad_clock) }
 }
 
 /// Extracts and decodes the path parameters. The router has already checked that `path` matches `template`.

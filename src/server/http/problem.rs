@@ -2,126 +2,18 @@
 
 use axum::body::Body;
 use axum::http::{HeaderValue, Response, StatusCode, header};
-use folkmoot_contract::redact;
+pub use folkmoot_contract::ProblemKind as Kind;
+use folkmoot_contract::{ParseError, redact};
 use folkmoot_core::document::{AddressError, PlanError};
 use folkmoot_core::engine::schemas::{ADVISOR, POLICIES};
 use folkmoot_fleet::write::{Broken, DefinitionError};
-use folkmoot_node::{
-    Behind, DecideError, LeaveError, ParsePositionError, ParseTokenError, SessionToken, WatchError, WriteError,
-};
+use folkmoot_node::{Behind, DecideError, SessionToken, WatchError, WriteError};
 use serde_json::{Map, Value, json};
 
 use super::operation::with_clock;
 
 /// The media type of a problem.
 pub const MEDIA_TYPE: &str = "application/problem+json";
-
-/// Generates [`Kind`] from a table. The columns are the variant, the HTTP status, the name used in `type`, and the
-/// title.
-macro_rules! kinds {
-    ($($kind:ident $status:literal $name:literal $title:literal,)*) => {
-        /// The kinds of problems that this API returns. Programs rely on the `type` of a problem, so it never changes.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-        pub enum Kind {
-            $($kind,)*
-        }
-
-        impl Kind {
-            pub const ALL: &[Kind] = &[$(Kind::$kind,)*];
-
-            const fn facts(self) -> (&'static str, u16, &'static str) {
-                match self {
-                    $(Self::$kind => ($name, $status, $title),)*
-                }
-            }
-        }
-    };
-}
-
-kinds! {
-    BadRequest 400 "bad-request" "The request is malformed",
-    BadParameter 400 "bad-parameter" "A query parameter is unknown, repeated or malformed",
-    BadJson 400 "bad-json" "The body does not parse or has the wrong shape",
-    BadName 400 "bad-name" "The collection or id is malformed",
-    BadClock 400 "bad-clock" "The Folkmoot-Clock header is malformed",
-    BadIdempotencyKey 400 "bad-idempotency-key" "The Idempotency-Key header is malformed",
-    IdempotencyKeyUnsupported 400 "idempotency-key-unsupported" "This request cannot have an Idempotency-Key",
-    BadTicket 400 "bad-ticket" "The ticket or the Folkmoot-Write header is malformed",
-    BadTime 400 "bad-time" "The time is malformed or unknown",
-    BadVector 400 "bad-vector" "The vector is not a valid embedding, or has the wrong number of dimensions",
-    BadQuery 400 "bad-query" "The filter or a list of fields is malformed, or names an unknown field",
-    NoToken 401 "no-token" "The request needs a token",
-    BadToken 401 "invalid-token" "The token is unknown, expired or revoked",
-    Forbidden 403 "forbidden" "The token does not allow this",
-    ForeignHost 403 "foreign-host" "The Host header does not name this API",
-    ForeignOrigin 403 "foreign-origin" "The request may come from a foreign web page",
-    TlsRequired 403 "tls-required" "Connections from other hosts must use TLS",
-    NotFound 404 "not-found" "Nothing with this name exists",
-    NoSuchPath 404 "no-such-path" "The API has no such path",
-    ChaosDisabled 404 "chaos-disabled" "Chaos is not enabled on this node",
-    MethodNotAllowed 405 "method-not-allowed" "The path does not take this method",
-    BodyTimeout 408 "body-timeout" "The body did not arrive in time",
-    PatchConflict 409 "patch-conflict" "The patch does not apply to the document as it is",
-    Frozen 409 "frozen" "The field is frozen until its conflict is resolved",
-    NotHolder 409 "not-holder" "The lock is not held under this token",
-    NotLost 409 "not-lost" "The member or the majority is not lost",
-    Drained 409 "drained" "The worker is drained or has left, and gets no new work",
-    KeptStopped 409 "kept-stopped" "An operator has stopped the VM",
-    NoRoom 409 "no-room" "The worker has too little free capacity",
-    UnreliableTime 409 "unreliable-time" "The time is in the future, or its history is incomplete",
-    PositionExpired 410 "position-expired" "The watch cannot resume from this position",
-    StaleTicket 410 "stale-ticket" "The node cannot tell whether this numbered write is new",
-    CursorExpired 410 "cursor-expired" "The sorted list cannot continue from this cursor",
-    PreconditionFailed 412 "precondition-failed" "The document is not in the expected state",
-    BodyTooLarge 413 "body-too-large" "The body or the document is too large",
-    UrlTooLong 414 "url-too-long" "The URL is too long",
-    MediaType 415 "media-type" "This operation does not accept this Content-Type",
-    DoesNotFit 422 "does-not-fit" "The write does not fit the document's types",
-    IdempotencyKeyReused 422 "idempotency-key-reused" "The Idempotency-Key was used for a different request",
-    QueryTooLarge 422 "query-too-large" "There are too many documents to sort or return, or too many values to count",
-    BadSchema 422 "bad-schema" "The schema is not valid",
-    BadPolicy 422 "bad-policy" "The policy is not valid",
-    BadAudit 422 "bad-audit" "The audit export is not valid",
-    AuditTampered 422 "audit-tampered" "Somebody changed the audit records",
-    AuditHeld 422 "audit-held" "This node already has this audit",
-    CheckpointUnusable 422 "checkpoint-unusable" "The checkpoint cannot be restored",
-    BadModel 422 "bad-model" "The advisor's model is not valid",
-    BadItem 422 "bad-item" "The knowledge item is not valid",
-    BadVm 422 "bad-vm" "The change to the VM is not valid",
-    BadTask 422 "bad-task" "The task is not valid",
-    WrongState 409 "wrong-state" "The current state does not allow this",
-    BadService 422 "bad-service" "The definition of the service is not valid",
-    BadWorker 422 "bad-worker" "The data about the worker is not valid",
-    BadAgent 422 "bad-agent" "The data about the agent is not valid",
-    BadMessage 422 "bad-message" "The message, the inbox or the position is not valid",
-    BadCapacity 422 "bad-capacity" "The change to the worker's capacity is not valid",
-    BadEntry 422 "bad-entry" "The request to the cache is not valid",
-    BadFence 422 "bad-fence" "The request about the replica is not valid",
-    BadGrant 422 "bad-grant" "The request for a token is not valid",
-    TooFewDecisions 422 "too-few-decisions" "There are too few decisions to learn from",
-    AdvisorOff 404 "advisor-off" "The advisor is off",
-    NoSuchConflict 404 "no-such-conflict" "There is no such conflict",
-    NotSettled 422 "not-settled" "The conflict cannot be resolved in this way",
-    Held 423 "held" "Somebody else holds the lock",
-    RateLimited 429 "rate-limited" "The limit of requests for this token is exceeded",
-    HeadersTooLarge 431 "headers-too-large" "The headers are too large",
-    Internal 500 "internal" "A bug in this node",
-    Storage 500 "storage" "The store failed",
-    Busy 503 "busy" "The node is at one of its limits",
-    NoQuorum 503 "no-quorum" "This node does not reach a majority of the voters",
-    NoEmbeddings 502 "no-embeddings" "The embeddings endpoint of this node failed",
-    NoHistory 503 "no-history" "This node cannot read the history",
-    TooNew 503 "too-new" "A newer version of this program wrote this data",
-    Behind 503 "behind" "This node has not caught up with the session",
-    Fenced 503 "fenced" "A quorum fenced this node",
-    NotReady 503 "not-ready" "The node is not ready",
-    ShuttingDown 503 "shutting-down" "The node is shutting down",
-    NotReplicated 504 "not-replicated" "The write has not reached the requested number of nodes",
-    Undecided 504 "undecided" "The outcome of the decision is unknown",
-    TimedOut 504 "timed-out" "The request took too long",
-    StorageFull 507 "storage-full" "The disk is full",
-    MemoryFull 507 "memory-full" "The memory budget is used up",
-}
 
 /// Any operation can return these problems.
 pub(crate) const ANY: &[Kind] = &[
@@ -154,20 +46,6 @@ pub(crate) const OF_DURABLE_WRITES: &[Kind] =
 /// Operations that need a quorum can return these problems.
 pub(crate) const OF_QUORUMS: &[Kind] = &[Kind::NoQuorum, Kind::Undecided, Kind::TooNew];
 
-impl Kind {
-    pub fn urn(self) -> String {
-        format!("urn:folkmoot:problem:{}", self.facts().0)
-    }
-
-    pub fn status(self) -> StatusCode {
-        StatusCode::from_u16(self.facts().1).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
-    }
-
-    pub fn title(self) -> &'static str {
-        self.facts().2
-    }
-}
-
 /// An error response. Its `detail` explains the cause and tells the user what to do.
 #[derive(Debug, Clone)]
 pub struct Problem {
@@ -184,6 +62,10 @@ impl Problem {
 
     pub fn kind(&self) -> Kind {
         self.kind
+    }
+
+    pub fn status(&self) -> StatusCode {
+        StatusCode::from_u16(self.kind.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
     }
 
     pub fn has_member(&self, member: &str) -> bool {
@@ -218,14 +100,14 @@ impl Problem {
 
     /// True if the problem tells the client something about the data, and has no clock that covers this.
     pub(crate) fn shows_unseen_state(&self) -> bool {
-        self.seen.is_none() && matches!(self.kind.status(), StatusCode::NOT_FOUND | StatusCode::PRECONDITION_FAILED)
+        self.seen.is_none() && matches!(self.status(), StatusCode::NOT_FOUND | StatusCode::PRECONDITION_FAILED)
     }
 
     pub(crate) fn body(&self, instance: &str) -> String {
         let mut body = self.members.clone();
         body.insert("type".into(), self.kind.urn().into());
         body.insert("title".into(), self.kind.title().into());
-        body.insert("status".into(), self.kind.status().as_u16().into());
+        body.insert("status".into(), self.kind.status().into());
         body.insert("detail".into(), self.detail.as_str().into());
         body.insert("instance".into(), instance.into());
         redact(&Value::Object(body).to_string()).into_owned()
@@ -234,7 +116,7 @@ impl Problem {
     /// The complete HTTP answer to a request that no handler gets. The connection ends after it. It has no clock,
     /// because an empty clock would make the client forget its session.
     pub(crate) fn last_answer(&self) -> String {
-        let (status, body) = (self.kind.status(), self.body(""));
+        let (status, body) = (self.status(), self.body(""));
         let headers = format!("content-type: {MEDIA_TYPE}\r\ncontent-length: {}\r\nconnection: close", body.len());
         let advice = if self.kind == Kind::Busy { "retry-after: 1\r\n" } else { "" };
         format!("HTTP/1.1 {status}\r\n{advice}{headers}\r\n\r\n{body}")
@@ -243,10 +125,10 @@ impl Problem {
     /// Builds the HTTP response. `instance` is the path of the request.
     pub(crate) fn render(&self, instance: &str) -> Response<Body> {
         let mut response = Response::new(Body::from(self.body(instance)));
-        *response.status_mut() = self.kind.status();
+        *response.status_mut() = self.status();
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(MEDIA_TYPE));
-        let advice = match self.kind.status() {
+        let advice = match self.status() {
             StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => Some((header::RETRY_AFTER, "1")),
             StatusCode::UNAUTHORIZED => Some((header::WWW_AUTHENTICATE, "Bearer")),
             _ => None,
@@ -265,16 +147,12 @@ impl From<AddressError> for Problem {
     }
 }
 
-impl From<ParseTokenError> for Problem {
-    fn from(error: ParseTokenError) -> Self {
-        Self::new(Kind::BadClock, error.to_string())
-    }
+pub(crate) fn bad_clock(error: ParseError) -> Problem {
+    Problem::new(Kind::BadClock, error.to_string())
 }
 
-impl From<ParsePositionError> for Problem {
-    fn from(error: ParsePositionError) -> Self {
-        Self::new(Kind::BadParameter, format!("{error}; {RESYNC}"))
-    }
+pub(crate) fn bad_position(error: ParseError) -> Problem {
+    Problem::new(Kind::BadParameter, format!("{error}; {RESYNC}"))
 }
 
 impl From<Behind> for Problem {
@@ -434,24 +312,6 @@ fn field_of(error: &PlanError) -> Option<&str> {
     }
 }
 
-impl From<LeaveError> for Problem {
-    fn from(error: LeaveError) -> Self {
-        let kind = match error {
-            LeaveError::ShuttingDown => Kind::ShuttingDown,
-            LeaveError::Storage { .. } | LeaveError::NotDurable(_) => Kind::Storage,
-            LeaveError::Broken(_) => Kind::Internal,
-            LeaveError::Fenced(_) => Kind::Fenced,
-            LeaveError::MembersDown(_)
-            | LeaveError::NoSuccessor
-            | LeaveError::StillNeeded
-            | LeaveError::CutOff
-            | LeaveError::Unconfirmed => Kind::NoQuorum,
-            _ => Kind::Internal,
-        };
-        Self::new(kind, error.to_string())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -465,7 +325,7 @@ mod tests {
     fn every_kind_has_its_own_type_and_an_error_status() {
         let urns: BTreeSet<_> = Kind::ALL.iter().map(|kind| kind.urn()).collect();
         assert_eq!(urns.len(), Kind::ALL.len());
-        assert!(Kind::ALL.iter().all(|kind| kind.status().as_u16() >= 400));
+        assert!(Kind::ALL.iter().all(|kind| kind.status() >= 400));
     }
 
     #[test]
@@ -483,7 +343,7 @@ mod tests {
 
     #[test]
     fn failures_of_the_store_keep_their_status() {
-        let status = |error: WriteError| Problem::from(error).kind().status().as_u16();
+        let status = |error: WriteError| Problem::from(error).kind().status();
         let trouble = |is_full| StorageTrouble { is_full, cause: "no room".into() };
         assert_eq!(status(WriteError::Storage(trouble(true))), 507);
         assert_eq!(status(WriteError::Storage(trouble(false))), 500);

@@ -23,7 +23,7 @@ pub(crate) static BEFORE: Parameter =
 pub(crate) static LIMIT: Parameter = Parameter {
     name: "limit",
     takes: Takes::Integer { min: 1, max: LIMIT_MAX },
-    says: "The maximum number of items on a page (default 100). A page can have fewer items and still have a `next`.",
+    description: "The maximum number of items on a page (default 100). A page can have fewer items and still have a `next`.",
 };
 
 /// The definition of a query parameter. The API uses it for documentation and validation.
@@ -31,7 +31,7 @@ pub(crate) static LIMIT: Parameter = Parameter {
 pub(crate) struct Parameter {
     pub name: &'static str,
     pub takes: Takes,
-    pub says: &'static str,
+    pub description: &'static str,
 }
 
 /// The valid values of a parameter.
@@ -102,20 +102,20 @@ impl Params {
 }
 
 impl Parameter {
-    pub const fn text(name: &'static str, bytes_max: usize, says: &'static str) -> Self {
-        Self { name, takes: Takes::Text { bytes_max }, says }
+    pub const fn text(name: &'static str, bytes_max: usize, description: &'static str) -> Self {
+        Self { name, takes: Takes::Text { bytes_max }, description }
     }
 
-    pub const fn number(name: &'static str, says: &'static str) -> Self {
-        Self { name, takes: Takes::Integer { min: 0, max: u64::MAX }, says }
+    pub const fn number(name: &'static str, description: &'static str) -> Self {
+        Self { name, takes: Takes::Integer { min: 0, max: u64::MAX }, description }
     }
 
-    pub const fn flag(name: &'static str, says: &'static str) -> Self {
-        Self { name, takes: Takes::Flag, says }
+    pub const fn flag(name: &'static str, description: &'static str) -> Self {
+        Self { name, takes: Takes::Flag, description }
     }
 
-    pub const fn one_of(name: &'static str, words: &'static [&'static str], says: &'static str) -> Self {
-        Self { name, takes: Takes::OneOf(words), says }
+    pub const fn one_of(name: &'static str, words: &'static [&'static str], description: &'static str) -> Self {
+        Self { name, takes: Takes::OneOf(words), description }
     }
 
     fn check(&self, value: &str) -> Result<(), Problem> {

@@ -40,7 +40,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /mcp", "mcp", serve)
         // A tool calls other operations, and they check their own permissions.
         .needs(Role::Read, Subject::Handler)
-        .says(
+        .description(
             "Serves tools for AI agents with the Model Context Protocol. That protocol defines the headers, the bodies \
              and further errors. A tool can do only what the request's token allows.",
         )

@@ -162,7 +162,10 @@ pub(super) fn wait_ms(seconds: Option<u64>) -> ToolResult<u64> {
 
 fn describe(name: &'static str, effect: Effect, schema: &Schema) -> model::Tool {
     let mut schema = schema.as_object().cloned().unwrap_or_default();
-    let says = schema.remove("description").and_then(|says| says.as_str().map(str::to_owned)).unwrap_or_default();
+    let description = schema
+        .remove("description")
+        .and_then(|description| description.as_str().map(str::to_owned))
+        .unwrap_or_default();
     // Some clients refuse an object without `properties`.
     let arguments = schema.entry("properties").or_insert_with(|| Map::new().into());
     arguments.as_object_mut().into_iter().flat_map(Map::values_mut).for_each(list_all_types);
@@ -171,7 +174,7 @@ fn describe(name: &'static str, effect: Effect, schema: &Schema) -> model::Tool 
         Effect::Reads => annotations.read_only_hint = Some(true),
         Effect::Adds | Effect::Changes => annotations.destructive_hint = Some(effect == Effect::Changes),
     }
-    let mut tool = model::Tool::new(name, says, schema);
+    let mut tool = model::Tool::new(name, description, schema);
     tool.annotations = Some(annotations);
     tool
 }
@@ -195,7 +198,7 @@ fn simplify(schema: &mut Schema) {
         let first = types.first().cloned().unwrap_or_default();
         schema.insert("type".to_owned(), first);
     }
-    if let Some(Value::String(says)) = schema.get_mut("description") {
-        *says = says.replace('\n', " ");
+    if let Some(Value::String(description)) = schema.get_mut("description") {
+        *description = description.replace('\n', " ");
     }
 }

@@ -11,13 +11,13 @@ use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::problem::{Kind, Problem};
 
 pub(crate) fn operations(api: &mut Operations) {
-    api.on("GET /v1/advisor", "readAdvisor", read).for_admins().says(
+    api.on("GET /v1/advisor", "readAdvisor", read).for_admins().description(
         "Shows the advisor's state, model and accuracy. The accuracy is measured on decisions that were not used for \
          training. If the advisor is off, the answer says why.",
     );
     api.on("POST /v1/advisor/train", "trainAdvisor", train)
         .for_admins()
-        .says(
+        .description(
             "Trains a model on all recorded decisions on conflicts, and activates it on all nodes. With too few \
              decisions nothing changes, and the answer is 422.",
         )
@@ -27,7 +27,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/advisor/explain", "explainAdvice", explain)
         .for_admins()
         .needs_no_key()
-        .says(
+        .description(
             "Shows the advice on a current conflict, the features that the advisor considered, and the reasons for \
              its choice.",
         )

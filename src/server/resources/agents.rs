@@ -1,10 +1,9 @@
 //! `/v1/tasks/{id}/agents`: the agents of a task.
 
-use folkmoot_contract::AgentRole;
-use folkmoot_contract::Role;
+use folkmoot_contract::{AgentRole, Role};
 use folkmoot_fleet::agents::{Agent, AgentChange, AgentError};
 use folkmoot_fleet::tasks;
-use folkmoot_node::{Agents, AgentsError, Receipt};
+use folkmoot_node::{Agents, Receipt};
 
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
@@ -18,15 +17,15 @@ static FORGET: Parameter = Parameter::flag("forget", "Also delete the agent and 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/tasks/{id}/agents", "listAgents", list)
         .needs(Role::Read, Subject::Item(tasks::COLLECTION))
-        .says("Lists the agents of a task, in order of their names. Agents that left are included.");
+        .description("Lists the agents of a task, in order of their names. Agents that left are included.");
     api.on("GET /v1/tasks/{id}/agents/{agent}", "readAgent", read)
         .needs(Role::Read, Subject::Item(tasks::COLLECTION))
-        .says("Shows an agent of a task, and whether it is alive by this node's clock.")
+        .description("Shows an agent of a task, and whether it is alive by this node's clock.")
         .problems(&[Kind::NotFound, Kind::BadAgent]);
     api.on("PUT /v1/tasks/{id}/agents/{agent}", "joinAgent", join)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .honours_key()
-        .says(
+        .description(
             "Adds an agent to a task, or brings it back. Every write of an agent is also a heartbeat. An agent that \
              writes nothing for 15 s counts as gone. To send only a heartbeat, use an empty PATCH.",
         )
@@ -34,7 +33,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("PATCH /v1/tasks/{id}/agents/{agent}", "changeAgent", change)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .honours_key()
-        .says(
+        .description(
             "Changes the role, the state or the data of an agent. Missing fields do not change. An empty body is only \
              a heartbeat.",
         )
@@ -42,7 +41,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("DELETE /v1/tasks/{id}/agents/{agent}", "leaveAgent", leave)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .honours_key()
-        .says("Removes an agent from the task. Its messages stay, unless you set `forget`.")
+        .description("Removes an agent from the task. Its messages stay, unless you set `forget`.")
         .takes(&[&FORGET])
         .problems_of(WRITES);
 }
@@ -76,17 +75,16 @@ async fn leave(req: ApiRequest) -> HandlerResult<Receipt> {
     })
 }
 
-impl From<AgentsError> for Problem {
-    fn from(error: AgentsError) -> Self {
+impl From<AgentError> for Problem {
+    fn from(error: AgentError) -> Self {
         let said = error.to_string();
         match error {
-            AgentsError::NotFound { .. } => {
+            AgentError::NotFound { .. } => {
                 Self::new(Kind::NotFound, format!("{said}: add it with `folkmoot agent join`"))
             }
-            AgentsError::Agent(AgentError::Address(error)) => error.into(),
-            AgentsError::Agent(_) => Self::new(Kind::BadAgent, format!("{said}; nothing was changed")),
-            AgentsError::Write(error) => error.into(),
-            _ => Self::new(Kind::Internal, said),
+            AgentError::Address(error) => error.into(),
+            AgentError::Write(error) => error.into(),
+            _ => Self::new(Kind::BadAgent, format!("{said}; nothing was changed")),
         }
     }
 }

@@ -37,12 +37,12 @@ static QUERY: &[&Parameter] =
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/audit", "readAudit", read)
         .needs(Role::Read, Subject::Cluster)
-        .says("Lists audit records, in the order in which this node wrote them.")
+        .description("Lists audit records, in the order in which this node wrote them.")
         .takes(QUERY)
         .problems(&[Kind::NotFound]);
     api.on("GET /v1/audit/verify", "verifyAudit", verify)
         .for_admins()
-        .says(
+        .description(
             "Checks the audit against all anchors that this node knows: were records deleted, edited, reordered or \
              cut off? An imported audit may be older than the newest anchor. This is not an error. In that case, \
              `now.later` names the newer anchor.",
@@ -51,31 +51,33 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotFound]);
     api.on("GET /v1/audit/anchors", "listAuditAnchors", anchors)
         .for_admins()
-        .says(
+        .description(
             "Lists anchors: signed heads of audits. They prove later that nobody changed an audit. Ask several nodes.",
         )
         .takes(&[&NODE])
         .problems(&[Kind::NotFound]);
     api.on("GET /v1/audit/patterns", "auditPatterns", patterns)
         .needs(Role::Read, Subject::Cluster)
-        .says(
+        .description(
             "Shows the fields with the most conflicts, recurring conflicts, flapping values, and who resolves \
              conflicts.",
         )
         .takes(&[&SINCE, &UNTIL]);
     api.on("GET /v1/audit/rollback-points", "listRollbackPoints", points)
         .needs(Role::Read, Subject::Cluster)
-        .says("Lists rollback points, the newest first. Each point is a change whose previous state is in the audit.")
+        .description(
+            "Lists rollback points, the newest first. Each point is a change whose previous state is in the audit.",
+        )
         .takes(&[&AFTER, &LIMIT]);
     api.on("GET /v1/audit/export", "exportAudit", export)
         .for_admins()
-        .says("Exports the whole audit as JSON lines. The export includes all known anchors of this audit.")
+        .description("Exports the whole audit as JSON lines. The export includes all known anchors of this audit.")
         .takes(&[&NODE])
         .gives_as(JSON_LINES, TEXT)
         .problems(&[Kind::NotFound, Kind::BadAudit]);
     api.on("POST /v1/audit/import", "importAudit", import)
         .for_admins()
-        .says(
+        .description(
             "Imports the exported audit of another node. It is refused if a line is invalid or an anchor contradicts \
              it.",
         )
@@ -94,12 +96,12 @@ const CANDIDATES_MAX: usize = 5;
 /// Expands the parameter `conflict` to a full id. An unknown id is returned unexpanded, and matches no records.
 async fn conflict(req: &ApiRequest) -> Result<Option<String>, Problem> {
     let Some(typed) = req.params.text(&CONFLICT) else { return Ok(None) };
-    let refuse = |says: String| Problem::new(Kind::BadParameter, says).with("parameter", "conflict");
+    let refuse = |description: String| Problem::new(Kind::BadParameter, description).with("parameter", "conflict");
     if !(ID_LEN_MIN..=ID_LEN).contains(&typed.len()) || !typed.bytes().all(|byte| byte.is_ascii_hexdigit()) {
-        let says = format!(
+        let description = format!(
             "`{typed}` is not the id of a conflict: give its {ID_LEN} hex digits, or at least the first {ID_LEN_MIN}"
         );
-        return Err(refuse(says));
+        return Err(refuse(description));
     }
     let prefix = typed.to_ascii_lowercase();
     if prefix.len() == ID_LEN {
@@ -136,11 +138,11 @@ fn conflicts_with_prefix(node: &Node, of: Option<&str>, prefix: &str) -> Result<
 fn document(req: &ApiRequest) -> Result<Option<String>, Problem> {
     let Some(name) = req.params.text(&DOCUMENT) else { return Ok(None) };
     if name.split_once('/').is_none_or(|(collection, id)| collection.is_empty() || id.is_empty()) {
-        let says = format!(
+        let description = format!(
             "`{name}` is not a document: write collection/id, as in vms/vm-1. To match all names that start with a \
              text, use `prefix`"
         );
-        return Err(Problem::new(Kind::BadParameter, says).with("parameter", "document"));
+        return Err(Problem::new(Kind::BadParameter, description).with("parameter", "document"));
     }
     Ok(Some(name.to_owned()))
 }
@@ -175,8 +177,8 @@ async fn read(req: ApiRequest) -> HandlerResult<AuditPage> {
 async fn verify(req: ApiRequest) -> HandlerResult<AuditReport> {
     let verified = req.node.audit().verify(req.params.text(&NODE))?;
     let reports = verified.at_start.iter().chain([&verified.now]);
-    let says = reports.flat_map(|report| &report.findings).map(ToString::to_string).collect();
-    Ok(AuditReport { verified, says })
+    let messages = reports.flat_map(|report| &report.findings).map(ToString::to_string).collect();
+    Ok(AuditReport { verified, messages })
 }
 
 async fn anchors(req: ApiRequest) -> HandlerResult<AuditAnchors> {

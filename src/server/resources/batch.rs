@@ -13,7 +13,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/batch", "writeBatch", write)
         .needs(Role::Write, Subject::Handler)
         .honours_key()
-        .says(
+        .description(
             "Writes up to 1,000 documents, all or none. No reader sees a part of the batch. If a write fails, the \
              error gives its `index`.",
         )
@@ -75,9 +75,9 @@ mod tests {
         let missing = post(json!({"op": "delete", "collection": "vms", "id": "gone"})).await;
         assert!(missing.problem("not-found").starts_with("write 1: "));
         assert_eq!(missing.value()["index"], 1);
-        let unfit =
+        let refused =
             post(json!({"op": "patch", "collection": "vms", "id": "a", "ops": [{"field": "n", "add": 1}]})).await;
-        assert!(unfit.problem("does-not-fit").contains("`n`"));
+        assert!(refused.problem("does-not-fit").contains("`n`"));
         let stale = post(json!({"op": "put", "collection": "vms", "id": "a", "fields": {}, "if_match": "\"x\""})).await;
         assert_eq!((stale.problem("precondition-failed").is_empty(), &stale.value()["index"]), (false, &json!(1)));
         for bad in [

@@ -13,7 +13,9 @@ const PEM: &str = "application/x-pem-file";
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/ca", "readCa", ca)
         .public()
-        .says("Returns the certificate of the cluster's certificate authority (CA), in PEM format. It is not secret.")
+        .description(
+            "Returns the certificate of the cluster's certificate authority (CA), in PEM format. It is not secret.",
+        )
         .gives_as(PEM, TEXT)
         .problems(&[Kind::NotFound]);
 }

@@ -24,39 +24,41 @@ const BAD: &[Kind] = &[Kind::BadEntry];
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/cache", "readCacheStatistics", statistics)
         .needs(Role::Read, Subject::Collection(cache::COLLECTION))
-        .says("Shows the size of this node's cache, and counts its hits and misses since the node started.");
+        .description("Shows the size of this node's cache, and counts its hits and misses since the node started.");
     api.on("DELETE /v1/cache", "invalidateCache", invalidate_all)
         .needs(Role::Write, Subject::Collection(cache::COLLECTION))
         .needs_no_key()
-        .says("Invalidates the entries of all tools on all nodes: those with a tag, or all of them.")
+        .description("Invalidates the entries of all tools on all nodes: those with a tag, or all of them.")
         .problems_of(&[BAD, OF_WRITES]);
     api.on("GET /v1/cache/{tool}", "listCacheKeys", list)
         .needs(Role::Read, Subject::Tool)
-        .says("Lists the most recently used entries of a tool in this node's memory, without their values.")
+        .description("Lists the most recently used entries of a tool in this node's memory, without their values.")
         .takes(&[&LIMIT])
         .problems(BAD);
     api.on("DELETE /v1/cache/{tool}", "invalidateTool", invalidate_tool)
         .needs(Role::Write, Subject::Tool)
         .needs_no_key()
-        .says(
+        .description(
             "Invalidates entries of a tool on all nodes: one key, those with a tag, or all of them. Values that are \
              being computed under a lease are not stored.",
         )
         .problems_of(&[BAD, OF_WRITES]);
     api.on("GET /v1/cache/{tool}/entry", "readCacheEntry", read)
         .needs(Role::Read, Subject::Tool)
-        .says("Returns a cached value. It does not wait for a running computation.")
+        .description("Returns a cached value. It does not wait for a running computation.")
         .takes(&[&KEY])
         .problems_of(&[BAD, &[Kind::NotFound]]);
     api.on("PUT /v1/cache/{tool}/entry", "storeCacheEntry", store)
         .needs(Role::Write, Subject::Tool)
         .needs_no_key()
-        .says("Stores a value, and ends the lease for its computation. `outcome` says whether the node kept the value.")
+        .description(
+            "Stores a value, and ends the lease for its computation. `outcome` says whether the node kept the value.",
+        )
         .problems(BAD);
     api.on("POST /v1/cache/{tool}/lookup", "lookUpCacheEntry", lookup)
         .needs(Role::Write, Subject::Tool)
         .needs_no_key()
-        .says(
+        .description(
             "Returns a cached value, or a lease to compute it. While one caller has the lease, other callers at this \
              node wait for its value. If the lease runs out, one of them gets a new lease.",
         )
@@ -64,12 +66,12 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("PUT /v1/cache/{tool}/lease", "renewCacheLease", renew)
         .needs(Role::Write, Subject::Tool)
         .needs_no_key()
-        .says("Renews the lease for a computation.")
+        .description("Renews the lease for a computation.")
         .problems(BAD);
     api.on("DELETE /v1/cache/{tool}/lease", "releaseCacheLease", release)
         .needs(Role::Write, Subject::Tool)
         .needs_no_key()
-        .says("Gives a lease back without a value, so that a waiting caller takes over at once.")
+        .description("Gives a lease back without a value, so that a waiting caller takes over at once.")
         .problems(BAD);
 }
 

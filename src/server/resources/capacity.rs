@@ -3,7 +3,6 @@
 use folkmoot_contract::{Capacities, Capacity, CapacityReclaim, GivenBack, Reclaimed, Released, Role};
 use folkmoot_fleet::capacity;
 use folkmoot_fleet::capacity::{Amounts, CapacityError, Placed};
-use folkmoot_node::EscrowError;
 
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
@@ -19,25 +18,25 @@ const PROBLEMS: &[&[Kind]] = &[
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/capacity", "listCapacity", list)
         .needs(Role::Read, Subject::Collection(capacity::COLLECTION))
-        .says("Lists the workers that have limits, in order of their names.")
+        .description("Lists the workers that have limits, in order of their names.")
         .takes(&[&AFTER, &LIMIT]);
     api.on("GET /v1/capacity/{name}", "readCapacity", read)
         .needs(Role::Read, Subject::Item(capacity::COLLECTION))
-        .says(
+        .description(
             "Shows a worker's limits, rights and placements. A right is one replica's share of the limits. Placements \
              under `void` do not count: do not start them.",
         )
         .problems(&[Kind::NotFound, Kind::TooNew]);
     api.on("PUT /v1/capacity/{name}", "setCapacity", set)
         .needs(Role::Write, Subject::Item(capacity::COLLECTION))
-        .says(
+        .description(
             "Sets the limits of a worker, by resource. A quorum decides. The limits cannot be lower than the rights \
              that replicas already have.",
         )
         .problems_of(PROBLEMS);
     api.on("PUT /v1/capacity/{name}/placements/{*id}", "place", place)
         .needs(Role::Write, Subject::Item(capacity::COLLECTION))
-        .says(
+        .description(
             "Reserves capacity on a worker, or changes a reservation. This node decides alone if its share of the \
              limits is large enough. Otherwise it asks a quorum for more. The answer comes after the reservation is on \
              this node's disk.",
@@ -45,18 +44,18 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(PROBLEMS);
     api.on("DELETE /v1/capacity/{name}/placements/{*id}", "releasePlacement", release)
         .needs(Role::Write, Subject::Item(capacity::COLLECTION))
-        .says(
+        .description(
             "Releases a reservation. If another replica made it, `released` is `asked`: that replica or a quorum \
              releases it later. Repeating the request is safe.",
         )
         .problems_of(PROBLEMS);
     api.on("POST /v1/capacity/{name}/give-back", "giveBackCapacity", give_back)
         .needs(Role::Write, Subject::Item(capacity::COLLECTION))
-        .says("Gives back the unused part of this node's right (its share of the worker's limits).")
+        .description("Gives back the unused part of this node's right (its share of the worker's limits).")
         .problems_of(PROBLEMS);
     api.on("POST /v1/capacity/{name}/reclaim", "reclaimCapacity", reclaim)
         .for_admins()
-        .says(
+        .description(
             "Takes back the right of a replica that is gone. A quorum decides. The replica's reservations stay valid \
              if this node knows them. All others become void.",
         )
@@ -110,35 +109,26 @@ async fn reclaim(req: ApiRequest, CapacityReclaim { replica }: CapacityReclaim) 
 
 impl From<CapacityError> for Problem {
     fn from(error: CapacityError) -> Self {
-        let said = format!("{error}; nothing was changed");
-        match error {
-            CapacityError::NoRoom { resource, needed, free, others } => {
-                let problem = Self::new(Kind::NoRoom, said).with("resource", resource).with("needed", needed);
-                problem.with("free", free).with("others", others)
-            }
-            CapacityError::TooLow { resource, .. } => Self::new(Kind::NoRoom, said).with("resource", resource),
-            CapacityError::NoRight(_) => Self::new(Kind::NotFound, said),
-            CapacityError::Unreadable => Self::new(Kind::TooNew, said),
-            _ => Self::new(Kind::BadCapacity, said),
-        }
-    }
-}
-
-impl From<EscrowError> for Problem {
-    fn from(error: EscrowError) -> Self {
         let said = error.to_string();
+        let unchanged = format!("{said}; nothing was changed");
         match error {
-            EscrowError::NoWorker(_) => {
+            CapacityError::NoWorker(_) => {
                 Self::new(Kind::NotFound, format!("{said}: set its limits with `folkmoot worker capacity set`"))
             }
-            EscrowError::NotGone(_) => Self::new(Kind::NotLost, said),
-            EscrowError::Contended(_) | EscrowError::TooManyWorkers => Self::new(Kind::Busy, said),
-            EscrowError::Capacity(error) => error.into(),
-            EscrowError::Withheld(_) => Self::new(Kind::Drained, said),
-            EscrowError::Address(error) => error.into(),
-            EscrowError::Decide(error) => error.into(),
-            EscrowError::Write(error) => error.into(),
-            _ => Self::new(Kind::Internal, said),
+            CapacityError::NotGone(_) => Self::new(Kind::NotLost, said),
+            CapacityError::Contended(_) | CapacityError::TooManyWorkers => Self::new(Kind::Busy, said),
+            CapacityError::Withheld(_) => Self::new(Kind::Drained, said),
+            CapacityError::Address(error) => error.into(),
+            CapacityError::Decide(error) => error.into(),
+            CapacityError::Write(error) => error.into(),
+            CapacityError::NoRoom { resource, needed, free, others } => {
+                let problem = Self::new(Kind::NoRoom, unchanged).with("resource", resource).with("needed", needed);
+                problem.with("free", free).with("others", others)
+            }
+            CapacityError::TooLow { resource, .. } => Self::new(Kind::NoRoom, unchanged).with("resource", resource),
+            CapacityError::NoRight(_) => Self::new(Kind::NotFound, unchanged),
+            CapacityError::Unreadable => Self::new(Kind::TooNew, unchanged),
+            _ => Self::new(Kind::BadCapacity, unchanged),
         }
     }
 }

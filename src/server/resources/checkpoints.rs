@@ -24,12 +24,12 @@ static DOWNLOADS: Semaphore = Semaphore::const_new(2);
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/checkpoints", "listCheckpoints", list)
         .needs(Role::Read, Subject::Cluster)
-        .says("Lists the checkpoints in this node's destination, the newest first.")
+        .description("Lists the checkpoints in this node's destination, the newest first.")
         .takes(&[&AFTER, &LIMIT])
         .problems(OF_DESTINATIONS);
     api.on("POST /v1/checkpoints", "createCheckpoint", create)
         .for_admins()
-        .says(
+        .description(
             "Waits for the writes of all members, then writes a checkpoint and verifies it. `missing` names the \
              members that did not answer.",
         )
@@ -37,20 +37,22 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(&[OF_DESTINATIONS, OF_CHAINS, &[Kind::NotReady, Kind::StorageFull]]);
     api.on("POST /v1/checkpoints/forget", "forgetCheckpoints", forget)
         .for_admins()
-        .says("Deletes checkpoints. Refuses to break a chain, or to delete the cluster's last intact checkpoint.")
+        .description(
+            "Deletes checkpoints. Refuses to break a chain, or to delete the cluster's last intact checkpoint.",
+        )
         .problems_of(&[OF_DESTINATIONS, &[Kind::NotFound, Kind::NotReady]]);
     api.on("GET /v1/checkpoints/{id}", "readCheckpoint", read)
         .needs(Role::Read, Subject::Cluster)
-        .says("Describes a checkpoint.")
+        .description("Describes a checkpoint.")
         .problems_of(&[OF_DESTINATIONS, &[Kind::NotFound]]);
     api.on("POST /v1/checkpoints/{id}/verify", "verifyCheckpoint", verify)
         .for_admins()
         .needs_no_key()
-        .says("Reads a checkpoint again, and makes all checks of a restore.")
+        .description("Reads a checkpoint again, and makes all checks of a restore.")
         .problems_of(&[OF_DESTINATIONS, OF_CHAINS]);
     api.on("GET /v1/checkpoints/{id}/export", "exportCheckpoint", export)
         .for_admins()
-        .says("Returns a checkpoint as one file that needs no other files.")
+        .description("Returns a checkpoint as one file that needs no other files.")
         .gives_as(BINARY, TEXT)
         .problems_of(&[OF_DESTINATIONS, OF_CHAINS]);
 }

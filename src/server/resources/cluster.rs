@@ -2,11 +2,12 @@
 //! wait for a session's clock, because they must answer while the node is cut off.
 
 use folkmoot_contract::{
-    Block, Blocked, CLOCK_OFFSET_MS_MAX, ClockOffset, ClusterView, Evicted, GateView, Lag, Left, Peers, Role, Trends,
+    Block, Blocked, CLOCK_OFFSET_MS_MAX, ClockOffset, ClusterView, Evicted, GateView, Lag, Left, ParseError, Peers,
+    Role, Trends,
 };
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::members::eviction::NotLost;
-use folkmoot_node::{EvictError, GateError, LinkFaults};
+use folkmoot_node::{ClusterError, LinkFaults};
 
 use super::conflicts::{BY, by};
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
@@ -27,29 +28,29 @@ static WRITERS: Parameter = Parameter::number(
 );
 
 pub(crate) fn operations(api: &mut Operations) {
-    api.on("GET /v1/cluster", "readCluster", cluster)
-        .needs(Role::Read, Subject::Cluster)
-        .says("Shows the cluster as this node sees it: members, unreachable members, digests, counts and alerts.");
+    api.on("GET /v1/cluster", "readCluster", cluster).needs(Role::Read, Subject::Cluster).description(
+        "Shows the cluster as this node sees it: members, unreachable members, digests, counts and alerts.",
+    );
     api.on("POST /v1/cluster/open-gate", "openGate", open_gate)
         .for_admins()
-        .says(
+        .description(
             "Lets the cluster use the features of this version, although some members run an older one. These members \
              may then show other merged values. This cannot be undone.",
         )
         .problems(&[Kind::WrongState, Kind::Storage, Kind::Fenced, Kind::ShuttingDown]);
     api.on("GET /v1/lag", "readLag", lag)
         .needs(Role::Read, Subject::Cluster)
-        .says("Shows how many writes of each member every other member lacks.")
+        .description("Shows how many writes of each member every other member lacks.")
         .takes(&[&WRITERS]);
     api.on("GET /v1/trends", "readTrends", trends)
         .needs(Role::Read, Subject::Cluster)
-        .says("Shows the rate of writes, the lag and the number of tasks over the last 30 minutes.");
+        .description("Shows the rate of writes, the lag and the number of tasks over the last 30 minutes.");
     api.on("GET /v1/peers", "listPeers", peers)
         .needs(Role::Read, Subject::Cluster)
-        .says("Lists the peers of this node, and the state of each connection.");
+        .description("Lists the peers of this node, and the state of each connection.");
     api.on("DELETE /v1/peers/{id}", "evictPeer", evict)
         .for_admins()
-        .says(
+        .description(
             "Removes a lost member from the cluster, so that the others stop waiting for it. A quorum decides. Then \
              rotates the cluster key, unless another member would miss the rotation.",
         )
@@ -59,7 +60,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::WrongState]);
     api.on("POST /v1/leave", "leave", leave)
         .for_admins()
-        .says(
+        .description(
             "Removes this node from the cluster permanently. The others stop waiting for it. Its data stays on its \
              disk. A voter first hands its vote over. The node stops only after another member has saved all \
              its writes. The last member stops at once.",
@@ -67,16 +68,18 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::Storage, Kind::Fenced, Kind::NoQuorum, Kind::ShuttingDown]);
     api.on("POST /v1/chaos/block", "block", block)
         .for_admins()
-        .says("Blocks, mutes and delays exactly these peers, and ends the faults of all others. Needs `--chaos`.")
+        .description(
+            "Blocks, mutes and delays exactly these peers, and ends the faults of all others. Needs `--chaos`.",
+        )
         .body::<Block>()
         .problems(&[Kind::ChaosDisabled]);
     api.on("DELETE /v1/chaos/block", "unblock", unblock)
         .for_admins()
-        .says("Ends all faults of the links. Needs `--chaos`.")
+        .description("Ends all faults of the links. Needs `--chaos`.")
         .problems(&[Kind::ChaosDisabled]);
     api.on("POST /v1/chaos/clock", "shiftClock", shift_clock)
         .for_admins()
-        .says(
+        .description(
             "Makes the wall clock of this node wrong, until the next call or restart. This clock also decides when \
              access tokens expire. Needs `--chaos`.",
         )
@@ -88,10 +91,7 @@ async fn cluster(req: ApiRequest) -> HandlerResult<ClusterView> {
 }
 
 async fn open_gate(req: ApiRequest) -> HandlerResult<GateView> {
-    req.node.cluster().open_gate().await.map_err(|error| match error {
-        GateError::Write(error) => error.into(),
-        error => Problem::new(Kind::WrongState, error.to_string()),
-    })
+    Ok(req.node.cluster().open_gate().await?)
 }
 
 async fn lag(req: ApiRequest) -> HandlerResult<Lag> {
@@ -110,17 +110,15 @@ async fn peers(req: ApiRequest) -> HandlerResult<Peers> {
 }
 
 async fn evict(req: ApiRequest) -> HandlerResult<Evicted> {
-    let member: NodeId = req
-        .name()
-        .parse()
-        .map_err(|error: folkmoot_core::clock::id::ParseIdError| Problem::new(Kind::BadParameter, error.to_string()))?;
+    let member: NodeId =
+        req.name().parse().map_err(|error: ParseError| Problem::new(Kind::BadParameter, error.to_string()))?;
     let by = by(req.params.text(&BY))?.to_owned();
     req.wait_for_others().await?;
     if req.params.flag(&FORCE) {
         if req.params.flag(&KEEP_KEY) {
             return Err(Problem::new(Kind::BadParameter, "`force` rotates the key, so leave out `keep_key`"));
         }
-        let rotation = Some(req.node.cluster().expel(member, &by).await??);
+        let rotation = Some(req.node.cluster().expel(member, &by).await?);
         return Ok(Evicted { evicted: member.to_string(), rotation, rotation_error: None });
     }
     if req.node.keys().has_key() && !req.params.flag(&KEEP_KEY) {
@@ -132,20 +130,30 @@ async fn evict(req: ApiRequest) -> HandlerResult<Evicted> {
     Ok(Evicted { evicted: member.to_string(), rotation: None, rotation_error: None })
 }
 
-impl From<EvictError> for Problem {
-    fn from(error: EvictError) -> Self {
+impl From<ClusterError> for Problem {
+    fn from(error: ClusterError) -> Self {
         let said = error.to_string();
         match error {
-            EvictError::NotLost(NotLost::NoSuchMember(_)) => {
+            ClusterError::NotLost(NotLost::NoSuchMember(_)) => {
                 Self::new(Kind::NotFound, format!("{said}: `folkmoot status` lists the members"))
             }
-            EvictError::NotLost(NotLost::Address(error)) => error.into(),
-            EvictError::NotLost(NotLost::Alive(_)) => {
+            ClusterError::NotLost(NotLost::Address(error)) => error.into(),
+            ClusterError::NotLost(NotLost::Alive(_)) => {
                 Self::new(Kind::NotLost, format!("{said}. If you cannot stop it, use --force"))
             }
-            EvictError::NotLost(_) => Self::new(Kind::NotLost, said),
-            EvictError::Decide(error) => error.into(),
-            EvictError::Write(error) => error.into(),
+            ClusterError::NotLost(_) => Self::new(Kind::NotLost, said),
+            ClusterError::ShuttingDown => Self::new(Kind::ShuttingDown, said),
+            ClusterError::Storage { .. } | ClusterError::NotDurable(_) => Self::new(Kind::Storage, said),
+            ClusterError::Fenced(_) => Self::new(Kind::Fenced, said),
+            ClusterError::MembersDown(_)
+            | ClusterError::NoSuccessor
+            | ClusterError::StillNeeded
+            | ClusterError::CutOff
+            | ClusterError::Unconfirmed => Self::new(Kind::NoQuorum, said),
+            ClusterError::NoData => Self::new(Kind::WrongState, said),
+            ClusterError::Keys(error) => error.into(),
+            ClusterError::Decide(error) => error.into(),
+            ClusterError::Write(error) => error.into(),
             _ => Self::new(Kind::Internal, said),
         }
     }

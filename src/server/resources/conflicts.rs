@@ -52,30 +52,30 @@ const SETTLES: &[Kind] = &[Kind::NoSuchConflict, Kind::NotFound, Kind::NotSettle
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/conflicts", "listConflicts", list)
         .needs(Role::Read, Subject::Handler)
-        .says("Lists conflicts, in the order of their ids. Nodes with the same state give the same list.")
+        .description("Lists conflicts, in the order of their ids. Nodes with the same state give the same list.")
         .takes(&[&STATUS, &SEVERITY, &COLLECTION, &INVOLVED, &OLDER, &CHECK, &AFTER, &LIMIT]);
     api.on("GET /v1/conflicts/{id}", "readConflict", read)
         .needs(Role::Read, Subject::Handler)
-        .says(
+        .description(
             "Shows a conflict: its siblings, its resolver, and the value that readers see. If the conflict is over, \
              the error says how it ended. The document `conflicts/{id}` has the details.",
         )
         .problems(&[Kind::NoSuchConflict]);
     api.on("POST /v1/conflicts/{id}/resolve", "resolveConflict", resolve)
         .needs(Role::Write, Subject::Handler)
-        .says("Resolves a conflict: writes one of its siblings, a new value, or the result of a resolver.")
+        .description("Resolves a conflict: writes one of its siblings, a new value, or the result of a resolver.")
         .takes(&[&DRY_RUN, &DURABILITY])
         .gives::<folkmoot_contract::Resolved>()
         .problems(SETTLES);
     api.on("POST /v1/conflicts/{id}/reopen", "reopenConflict", reopen)
         .for_admins()
-        .says("Undoes a decision, so that the conflict is open again with all its siblings.")
+        .description("Undoes a decision, so that the conflict is open again with all its siblings.")
         .takes(&[&DURABILITY])
         .gives::<folkmoot_contract::Reopened>()
         .problems(SETTLES);
     api.on("POST /v1/conflicts/{id}/undo", "undoConflict", undo)
         .for_admins()
-        .says(
+        .description(
             "Restores an overruled value, as a new write. `id` is the conflict's id, or the dot of a value in the \
              ledger. For the class `deletion`, it brings the document back with the edits.",
         )
@@ -84,7 +84,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(SETTLES);
     api.on("GET /v1/ledger", "readLedger", ledger)
         .needs(Role::Read, Subject::Handler)
-        .says("Lists concurrent values that this node saw, and the outcome of each, the newest first.")
+        .description("Lists concurrent values that this node saw, and the outcome of each, the newest first.")
         .takes(&[&DOCUMENT, &BEFORE, &LIMIT])
         .gives::<folkmoot_contract::Ledger>()
         .without_session();

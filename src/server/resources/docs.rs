@@ -28,14 +28,14 @@ use crate::http::{condition, openapi, wire};
 pub(crate) static DURABILITY: Parameter = Parameter {
     name: "durability",
     takes: Takes::Durability,
-    says: "When the write is acknowledged. `memory`: this node has applied it. `local` (default): it is on this \
+    description: "When the write is acknowledged. `memory`: this node has applied it. `local` (default): it is on this \
            node's disk and survives a power cut. `replicas:N`: it is on the disks of N nodes, including this one. \
            `quorum`: a majority of the voters has decided it; only for patches of fields of the type `quorum`.",
 };
 static TOKEN: Parameter = Parameter {
     name: "token",
     takes: Takes::Integer { min: 1, max: u64::MAX },
-    says: "For `durability=quorum`: the token of the document's lock. While somebody holds the lock, only writes with \
+    description: "For `durability=quorum`: the token of the document's lock. While somebody holds the lock, only writes with \
            its token are accepted.",
 };
 static READ_CONSISTENCY: Parameter = Parameter::one_of(
@@ -75,7 +75,7 @@ const IF_CHANGED: (&str, &str) = ("If-None-Match", "If the document still has on
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/docs/{collection}/{*id}", "readDocument", read)
         .needs(Role::Read, Subject::Document)
-        .says(
+        .description(
             "Reads a document from this node. `stale` lists fields of the type `quorum` that may be out of date, \
              because this node reaches no quorum.",
         )
@@ -87,7 +87,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("PUT /v1/docs/{collection}/{*id}", "putDocument", put)
         .needs(Role::Write, Subject::Document)
         .honours_key()
-        .says(
+        .description(
             "Creates or replaces a document. Fields that are not in the body are removed. For a counter, the node \
              writes an increment: the new value minus the current one. Unchanged values are not written.",
         )
@@ -97,7 +97,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("PATCH /v1/docs/{collection}/{*id}", "patchDocument", patch)
         .needs(Role::Write, Subject::Document)
         .honours_key()
-        .says("Changes fields of a document. A body of the type `application/json` is a merge patch.")
+        .description("Changes fields of a document. A body of the type `application/json` is a merge patch.")
         .takes(&[&DURABILITY, &UPSERT, &DIFF, &TOKEN])
         .headers(&[IF_MATCH, IF_NONE_MATCH])
         .accepts(&[
@@ -111,13 +111,13 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("DELETE /v1/docs/{collection}/{*id}", "deleteDocument", delete)
         .needs(Role::Write, Subject::Document)
         .honours_key()
-        .says("Deletes a document. A concurrent patch on another node does not bring it back.")
+        .description("Deletes a document. A concurrent patch on another node does not bring it back.")
         .takes(&[&DURABILITY])
         .headers(&[IF_MATCH])
         .problems(&[Kind::NotFound, Kind::Frozen, Kind::DoesNotFit, Kind::BadModel]);
     api.on("GET /v1/docs/{collection}", "listDocuments", list)
         .needs(Role::Read, Subject::Handler)
-        .says(
+        .description(
             "Lists, finds or counts the documents of a collection. No document is on two pages, and a document that \
              matches all the time is on one page, even while documents change.",
         )

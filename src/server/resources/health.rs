@@ -23,14 +23,14 @@ pub(crate) fn is_check(path: &str) -> bool {
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /healthz", "health", healthy)
         .public()
-        .says("Checks that the process is alive. Restart it if this fails.");
+        .description("Checks that the process is alive. Restart it if this fails.");
     api.on("GET /readyz", "readiness", ready)
         .public()
-        .says("Checks that the node is ready for requests. If it is not, the answer is 503 with the `reasons`.")
+        .description("Checks that the node is ready for requests. If it is not, the answer is 503 with the `reasons`.")
         .problems(&[Kind::NotReady]);
     api.on("GET /metrics", "metrics", metrics)
         .needs(Role::Read, Subject::Nothing)
-        .says("Returns metrics in the text format of Prometheus.")
+        .description("Returns metrics in the text format of Prometheus.")
         .gives_as(Metrics::MEDIA_TYPE, TEXT);
 }
 
@@ -88,8 +88,8 @@ mod tests {
         assert_eq!(server.get("/readyz").await.value(), json!({"ready": true, "reasons": []}));
         let problem = readiness(vec!["catching up with 3 peers".into()]).unwrap_err();
         assert_eq!(problem.kind(), Kind::NotReady);
-        let told = format!("{problem:?}");
-        assert!(told.contains("\"reasons\"") && told.contains("catching up with 3 peers: "), "{told}");
+        let text = format!("{problem:?}");
+        assert!(text.contains("\"reasons\"") && text.contains("catching up with 3 peers: "), "{text}");
     }
 
     #[tokio::test]

@@ -44,17 +44,17 @@ pub(crate) const OF_THE_PAST: &[Kind] = &[Kind::BadName, Kind::BadTime, Kind::No
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/history/{collection}/{*id}", "listVersions", history)
         .needs(Role::Read, Subject::Document)
-        .says("Lists the versions of a document, the newest first. It also works for a deleted document.")
+        .description("Lists the versions of a document, the newest first. It also works for a deleted document.")
         .takes(&[&BEFORE, &LIMIT])
         .problems(OF_THE_PAST);
     api.on("GET /v1/diff", "diffDocuments", diff)
         .needs(Role::Read, Subject::Handler)
-        .says("Lists the documents and fields that differ between two times.")
+        .description("Lists the documents and fields that differ between two times.")
         .takes(&[&DOCUMENTS, &FROM, &TO, &AFTER, &LIMIT])
         .problems(OF_THE_PAST);
     api.on("GET /v1/changes", "listChanges", changes)
         .needs(Role::Read, Subject::Handler)
-        .says(
+        .description(
             "Lists the changes of documents since a time, the newest first, each with the node that wrote it. System \
              documents, workers, services and capacity appear only if `documents` names their collection.",
         )
@@ -62,7 +62,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(OF_THE_PAST);
     api.on("POST /v1/restore", "restoreDocuments", restore)
         .needs(Role::Write, Subject::Handler)
-        .says(
+        .description(
             "Writes the past values of documents again, and deletes documents that were created since. The writes are \
              ordinary writes, in batches. The restore continues if the client disconnects. `left_alone` lists \
              documents that still differ. A restore to `undo_at` undoes it.",

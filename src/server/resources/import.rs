@@ -24,7 +24,7 @@ pub(crate) const PARTIAL: &str = "partial";
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/import", "importDocuments", import)
         .needs(Role::Write, Subject::Handler)
-        .says(
+        .description(
             "Restores up to 1,000 documents from a backup. Each document succeeds or fails separately. `refused` \
              lists the documents that were not written, or only partly (`partial`). The voters decide all quorum \
              fields again. VMs are restored as stopped. Claimed tasks are restored as pending. If a VM, task or lock \

@@ -7,7 +7,7 @@ use std::time::Duration;
 use folkmoot_contract::{InstanceHeartbeat, InstancePage, Role, ServiceEvents, TargetGroup, WAIT_MS_MAX};
 use folkmoot_fleet::name::NAME_MAX;
 use folkmoot_fleet::services::{INSTANCES, Instance, InstanceSpec, ServiceError};
-use folkmoot_node::{CatalogPart, ListedInstance, MemberHost, Node, ServicesError};
+use folkmoot_node::{CatalogPart, ListedInstance, MemberHost, Node};
 
 use crate::http::caller::Caller;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
@@ -30,35 +30,35 @@ const START_POLLS: (u32, Duration) = (60, Duration::from_millis(50));
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/instances", "listInstances", list)
         .needs(Role::Read, Subject::Handler)
-        .says("Lists instances of services, and says which ones clients should use.")
+        .description("Lists instances of services, and says which ones clients should use.")
         .takes(&[&SERVICE, &TAG, &AVAILABLE, &INDEX, &AFTER, &LIMIT]);
     api.on("PUT /v1/instances/{service}/{id}", "registerInstance", register)
         .needs(Role::Write, Subject::Handler)
         .needs_no_key()
-        .says("Registers an instance on this node, or replaces its instance with this id.")
+        .description("Registers an instance on this node, or replaces its instance with this id.")
         .problems_of(WRITES);
     api.on("DELETE /v1/instances/{service}/{id}", "removeInstance", remove)
         .needs(Role::Write, Subject::Handler)
-        .says("Removes an instance.")
+        .description("Removes an instance.")
         .takes(&[&NODE])
         .problems_of(WRITES);
     api.on("POST /v1/instances/{service}/{id}/heartbeat", "heartbeatInstance", heartbeat)
         .needs(Role::Write, Subject::Handler)
         .needs_no_key()
-        .says("Reports the health of an instance of this node to its checks that have a `ttl_ms`.")
+        .description("Reports the health of an instance of this node to its checks that have a `ttl_ms`.")
         .problems_of(WRITES);
     api.on("GET /v1/instances/{service}/{id}/events", "listInstanceEvents", events)
         .needs(Role::Read, Subject::Handler)
-        .says("Lists the last 32 changes of an instance, oldest first.")
+        .description("Lists the last 32 changes of an instance, oldest first.")
         .takes(&[&NODE])
         .problems(&[Kind::NotFound]);
     api.on("GET /v1/prometheus/services", "listServiceTargets", service_targets)
         .needs(Role::Read, Subject::Handler)
-        .says("Lists instances of services for Prometheus's `http_sd_configs`.")
+        .description("Lists instances of services for Prometheus's `http_sd_configs`.")
         .takes(&[&SERVICE, &TAG, &AVAILABLE]);
     api.on("GET /v1/prometheus/members", "listMemberTargets", member_targets)
         .needs(Role::Read, Subject::Cluster)
-        .says("Lists the APIs of the members for Prometheus's `http_sd_configs`.");
+        .description("Lists the APIs of the members for Prometheus's `http_sd_configs`.");
 }
 
 /// Refuses a caller that can see no instance of this service, or of any service.
@@ -99,7 +99,7 @@ pub(crate) async fn register_as(
 /// Waits a moment if the node has just started.
 pub(crate) async fn started(node: &Node) {
     for _ in 0..START_POLLS.0 {
-        if node.instances().check_ready() != Err(ServicesError::Starting) || node.lacks_data().is_some() {
+        if node.instances().check_ready() != Err(ServiceError::Starting) || node.lacks_data().is_some() {
             return;
         }
         tokio::time::sleep(START_POLLS.1).await;
@@ -155,7 +155,7 @@ async fn remove(req: ApiRequest) -> HandlerResult<Instance> {
 async fn heartbeat(req: ApiRequest, InstanceHeartbeat { healthy }: InstanceHeartbeat) -> HandlerResult<Instance> {
     let (service, node, id) = named(&req)?;
     if req.node.instances().own(id).is_none_or(|own| own.service != service) {
-        return Err(ServicesError::from(ServiceError::NoInstance(format!("{service}/{node}/{id}"))).into());
+        return Err(ServiceError::NoInstance(format!("{service}/{node}/{id}")).into());
     }
     Ok(req.node.instances().heartbeat(id, None, healthy)?)
 }

@@ -13,15 +13,15 @@ static CA: Parameter =
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/invite", "invite", invite)
         .for_admins()
-        .says("Returns the join string for a new host. The string contains the cluster key.")
+        .description("Returns the join string for a new host. The string contains the cluster key.")
         .problems(&[Kind::WrongState, Kind::NotReady]);
     api.on("GET /v1/keys", "readClusterKey", show)
         .for_admins()
-        .says("Shows the number and the fingerprint of the cluster key, and which key each member has.")
+        .description("Shows the number and the fingerprint of the cluster key, and which key each member has.")
         .problems(&[Kind::WrongState]);
     api.on("POST /v1/keys/rotate", "rotateClusterKey", rotate)
         .for_admins()
-        .says(
+        .description(
             "Replaces the cluster key on all reachable members. Needs a quorum. Earlier join strings stop working. The \
              answer names the members that missed the rotation.",
         )

@@ -35,14 +35,14 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/knowledge", "addKnowledge", add)
         .needs(Role::Write, Subject::Collection(knowledge::COLLECTION))
         .honours_key_with(|req, first| Box::pin(add_again(req, first)))
-        .says("Adds an item, and reports the items that it repeats or contradicts. The item is added anyway.")
+        .description("Adds an item, and reports the items that it repeats or contradicts. The item is added anyway.")
         .takes(&[&DURABILITY])
         .body::<KnowledgeItem>()
         .gives::<KnowledgeAdded>()
         .problems(&[Kind::BadItem, Kind::BadMessage, Kind::DoesNotFit]);
     api.on("GET /v1/knowledge", "listKnowledge", list)
         .needs(Role::Read, Subject::Collection(knowledge::COLLECTION))
-        .says(
+        .description(
             "Lists items in the order of their ids, and then the observations that the caller may read. With `text`, \
              it ranks them.",
         )
@@ -51,7 +51,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/knowledge/similar", "similarKnowledge", similar)
         .needs(Role::Read, Subject::Collection(knowledge::COLLECTION))
         .needs_no_key()
-        .says(
+        .description(
             "Compares a stored item or a new text with the items of the same type. Reports duplicates, contradictions \
              and overlaps.",
         )
@@ -59,7 +59,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/memories/{collection}/review", "reviewMemory", review)
         .needs(Role::Read, Subject::Handler)
         .needs_no_key()
-        .says("Tells which observations of a memory are superseded or disputed, and finds entities by meaning.")
+        .description("Tells which observations of a memory are superseded or disputed, and finds entities by meaning.")
         .body::<MemoryQuestion>();
 }
 
@@ -180,9 +180,9 @@ mod tests {
     async fn an_invalid_item_is_refused_with_the_reason() {
         let server = Server::start().await;
         let add = async |body: Value| server.json("POST", "/v1/knowledge", body).await;
-        let refused = async |body: Value, says: &str| {
+        let refused = async |body: Value, expected: &str| {
             let detail = add(body).await.problem("bad-item");
-            assert!(detail.contains(says), "{detail}");
+            assert!(detail.contains(expected), "{detail}");
         };
         refused(json!({"type": "fact"}), "`content` is missing").await;
         refused(json!({"type": "fact", "content": "x", "confidence": 2}), "from 0 to 1").await;

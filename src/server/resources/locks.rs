@@ -22,7 +22,7 @@ pub(crate) const HELD_ADVICE: &str = "to wait for it, use `--wait` (`wait_ms`). 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/locks/{*id}", "acquireLock", acquire)
         .needs(Role::Write, Subject::Lock)
-        .says(
+        .description(
             "Acquires a lock for a lease. If another holder has it, the request waits in the queue, for at most \
              `wait_ms`. Pass the token to the resource that the lock protects. The resource must reject any token \
              lower than the highest one it has seen: the lease alone does not prevent two writers.",
@@ -31,32 +31,32 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::Held]);
     api.on("PUT /v1/locks/{*id}", "renewLock", renew)
         .needs(Role::Write, Subject::Lock)
-        .says("Renews the lease. This needs the token that the holder got.")
+        .description("Renews the lease. This needs the token that the holder got.")
         .problems_of(&[OF_QUORUMS])
         .problems(&[Kind::NotHolder]);
     api.on("DELETE /v1/locks/{*id}", "releaseLock", release)
         .needs(Role::Write, Subject::Lock)
         .needs_no_key()
-        .says("Releases the lock. The next holder in the queue gets it. Repeating the request is safe.")
+        .description("Releases the lock. The next holder in the queue gets it. Repeating the request is safe.")
         .problems_of(&[OF_QUORUMS])
         .problems(&[Kind::NotHolder]);
     api.on("GET /v1/locks/{*id}", "readLock", read)
         .needs(Role::Read, Subject::Lock)
-        .says("Shows a lock, as a quorum knows it. A lock that nobody ever held has the token 0.")
+        .description("Shows a lock, as a quorum knows it. A lock that nobody ever held has the token 0.")
         .problems_of(&[OF_QUORUMS]);
     api.on("GET /v1/locks", "listLocks", list)
         .needs(Role::Read, Subject::Handler)
-        .says(
+        .description(
             "Lists the locks that have a holder, in order of their names. The node must be a voter. It does not ask \
              the other voters, so the list may be out of date.",
         )
         .takes(&[&SEARCH, &PLAIN, &AFTER, &LIMIT]);
     api.on("GET /v1/voters", "readVoters", voters)
         .needs(Role::Read, Subject::Cluster)
-        .says("Lists the voters, and shows whether this node reaches a majority of them.");
+        .description("Lists the voters, and shows whether this node reaches a majority of them.");
     api.on("POST /v1/voters/recover", "recoverVoters", recover)
         .for_admins()
-        .says(
+        .description(
             "Declares that a majority of the voters is lost. From then on this node decides alone, until other nodes \
              become voters. If the lost voters are still running, both sides decide independently.",
         )
@@ -121,7 +121,7 @@ async fn list(req: ApiRequest) -> HandlerResult<Locks> {
 }
 
 async fn recover(req: ApiRequest, VotersVersion { version }: VotersVersion) -> HandlerResult<Voters> {
-    let recovered = req.node.quorum().recover_voters(version);
+    let recovered = req.node.cluster().recover_voters(version);
     recovered.map_err(|error| Problem::new(Kind::NotLost, format!("{error}; nothing was changed")))
 }
 

@@ -5,7 +5,7 @@ use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::messages::{GROUPS_MAX, Inbox, MessageError, OutgoingMessage, Page, Position, Recipient};
 use folkmoot_fleet::name::NAME_MAX;
 use folkmoot_fleet::tasks;
-use folkmoot_node::{Messages, MessagesError, Node, Receipt, Sent};
+use folkmoot_node::{Messages, Node, Receipt, Sent, WatchError};
 
 use super::docs::DURABILITY;
 use crate::http::caller::Caller;
@@ -37,7 +37,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/messages", "postMessage", send)
         .needs(Role::Write, Subject::Handler)
         .honours_key_with(|req, first| Box::pin(async move { Ok(sent(&req, first.into())) }))
-        .says(
+        .description(
             "Sends a message to one receiver, to a group, or to all. A mailbox keeps 1,000 messages of each priority. \
              If it is full, it drops its oldest message, and `dropped` names it.",
         )
@@ -46,14 +46,14 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::BadMessage, Kind::DoesNotFit, Kind::Frozen]);
     api.on("GET /v1/messages", "listMessages", list)
         .needs(Role::Read, Subject::Handler)
-        .says(
+        .description(
             "Lists the messages to all receivers in a task, including acknowledged ones. `task` is required. The \
              order is the same on every node.",
         )
         .takes(&[&TASK, &SINCE, &LIMIT]);
     api.on("GET /v1/inboxes/{name}", "listInbox", read)
         .needs(Role::Read, Subject::Handler)
-        .says(
+        .description(
             "Lists the messages that a receiver has not acknowledged: its own, those to its groups, and those to all. \
              A page has at most 256 items.",
         )
@@ -62,7 +62,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/inboxes/{name}/acknowledge", "acknowledgeMessages", acknowledge)
         .needs(Role::Write, Subject::Handler)
         .needs_no_key()
-        .says("Stores in the cluster that a receiver has handled all messages up to a position.")
+        .description("Stores in the cluster that a receiver has handled all messages up to a position.")
         .takes(&[&DURABILITY])
         .problems(&[Kind::BadMessage, Kind::DoesNotFit]);
 }
@@ -111,7 +111,7 @@ fn shown(page: &Page) -> InboxPage {
 async fn acknowledge(req: ApiRequest, Acknowledgement { position, task }: Acknowledgement) -> HandlerResult<Receipt> {
     let inbox = Inbox { task, ..Inbox::of(req.name()) };
     check_receiver(&req.caller, &inbox)?;
-    let position = position.parse::<Position>().map_err(MessagesError::from)?;
+    let position = position.parse::<Position>()?;
     Ok(req.node.messages().acknowledge(&inbox, &position, req.durability()).await?)
 }
 
@@ -159,14 +159,13 @@ fn document_of_task(task: &str) -> String {
     format!("{}/{task}", tasks::COLLECTION)
 }
 
-impl From<MessagesError> for Problem {
-    fn from(error: MessagesError) -> Self {
+impl From<MessageError> for Problem {
+    fn from(error: MessageError) -> Self {
         let kind = match error {
-            MessagesError::Write(error) => return error.into(),
-            MessagesError::Watch(error) => return error.into(),
-            MessagesError::Message(MessageError::Full) => Kind::Busy,
-            MessagesError::Message(_) | MessagesError::GroupPrefix(_) => Kind::BadMessage,
-            _ => Kind::Internal,
+            MessageError::Write(error) => return error.into(),
+            MessageError::TooManyWatches(_) => return WatchError::TooMany.into(),
+            MessageError::Full => Kind::Busy,
+            _ => Kind::BadMessage,
         };
         Self::new(kind, error.to_string())
     }

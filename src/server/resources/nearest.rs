@@ -19,7 +19,7 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/nearest/{collection}", "findNearest", nearest)
         .needs(Role::Read, Subject::Handler)
         .needs_no_key()
-        .says(
+        .description(
             "Finds the documents whose embeddings have the highest cosine similarity to a vector. The result is exact. \
              The request changes nothing.",
         )

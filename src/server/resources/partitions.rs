@@ -15,14 +15,14 @@ static BEFORE: Parameter = Parameter::text("before", 64, "Continue before this i
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/partitions", "listPartitions", list)
         .needs(Role::Read, Subject::Cluster)
-        .says(
+        .description(
             "Lists finished partitions, the newest first: the time, the members on each side, and how many documents \
              diverged.",
         )
         .takes(&[&BEFORE, &LIMIT]);
     api.on("GET /v1/partitions/{id}", "readPartition", read)
         .needs(Role::Read, Subject::Cluster)
-        .says(
+        .description(
             "Shows a finished partition: the members on each side, the documents that diverged, tasks and VMs that \
              changed, and how each conflict was resolved. `id` can be the id of any observation of the partition. \
              Nodes with the same state give the same report.",
@@ -30,7 +30,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::NotFound]);
     api.on("POST /v1/partitions/{id}/resolve", "resolvePartition", resolve)
         .for_admins()
-        .says(
+        .description(
             "Resolves the conflicting writes of the sides of a partition by one rule. Writes made \
              after the partition stay. Each request handles one page: repeat it with `after` until `next` is null.",
         )

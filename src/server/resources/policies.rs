@@ -25,29 +25,29 @@ const LIST_MAX: usize = 1_000;
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/policies", "listPolicies", list)
         .for_admins()
-        .says("Lists the policies, in the order in which they apply.");
+        .description("Lists the policies, in the order in which they apply.");
     api.on("GET /v1/policies/{name}", "readPolicy", read)
         .for_admins()
-        .says("Shows a policy and its version. The version changes with every change of the policy.")
+        .description("Shows a policy and its version. The version changes with every change of the policy.")
         .problems(&[Kind::NotFound]);
     api.on("PUT /v1/policies/{name}", "putPolicy", put)
         .for_admins()
         .honours_key()
-        .says("Creates or replaces a policy, and activates it on all nodes.")
+        .description("Creates or replaces a policy, and activates it on all nodes.")
         .takes(&[&DURABILITY])
         .body_or_toml::<Policy>()
         .problems(&[Kind::BadPolicy]);
     api.on("POST /v1/policies/test", "testPolicy", test)
         .for_admins()
         .needs_no_key()
-        .says("Tests a policy on sample conflicts. Nothing is changed.")
+        .description("Tests a policy on sample conflicts. Nothing is changed.")
         .gives::<PolicyTested>()
         .without_session()
         .problems(&[Kind::BadPolicy]);
     api.on("POST /v1/policies/preview", "previewPolicy", preview)
         .for_admins()
         .needs_no_key()
-        .says(
+        .description(
             "Shows what would happen if this policy came before all others. Lists each current conflict that would \
              get a different rule, resolver, value or status. The list is sorted by id. Nothing is changed.",
         )

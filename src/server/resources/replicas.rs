@@ -18,18 +18,20 @@ const REASON_BYTES_MAX: usize = 1_024;
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/replicas", "listReplicas", list)
         .needs(Role::Read, Subject::Cluster)
-        .says("Lists all replicas that this node knows, in order of their ids. Each start of a node creates a replica.")
+        .description(
+            "Lists all replicas that this node knows, in order of their ids. Each start of a node creates a replica.",
+        )
         .takes(&[&OF, &AFTER, &LIMIT]);
     api.on("GET /v1/replicas/{id}", "readReplica", read)
         .needs(Role::Read, Subject::Cluster)
-        .says(
+        .description(
             "Shows a replica, its fence, and the number of its quarantined writes. Also shows the last write that \
              this node has from the replica. `id` can be the first part of the id.",
         )
         .problems(&[Kind::NotFound]);
     api.on("POST /v1/replicas/{id}/fence", "fenceReplica", fence)
         .for_admins()
-        .says(
+        .description(
             "Fences a replica: every node quarantines its writes after `seq`, until you release or discard them. \
              Without `seq`, the writes that this node has are accepted, and all later ones are quarantined. Do not \
              send this request to the replica's own node.",
@@ -39,13 +41,13 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(DECIDES);
     api.on("POST /v1/replicas/{id}/release", "releaseReplica", release)
         .for_admins()
-        .says("Applies the quarantined writes, and lets the replica continue.")
+        .description("Applies the quarantined writes, and lets the replica continue.")
         .takes(&[&BY])
         .body::<FenceReason>()
         .problems_of(DECIDES);
     api.on("POST /v1/replicas/{id}/discard", "discardReplica", discard)
         .for_admins()
-        .says(
+        .description(
             "Discards the quarantined writes permanently. At its next start, the replica's node sets its store aside \
              and copies the state of the other nodes.",
         )

@@ -25,19 +25,19 @@ const LIST_MAX: usize = 1_000;
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/schemas", "listSchemas", list)
         .for_admins()
-        .says(
+        .description(
             "Lists the declared schemas, at most 1,000, and the built-in ones. In other collections, the types of \
              fields are inferred.",
         )
         .gives::<CollectionSchemas>();
     api.on("GET /v1/schemas/{collection}", "readSchema", read)
         .for_admins()
-        .says("Shows the schema that this node uses for a collection, and its origin.")
+        .description("Shows the schema that this node uses for a collection, and its origin.")
         .gives::<CollectionSchema>();
     api.on("PUT /v1/schemas/{collection}", "putSchema", put)
         .for_admins()
         .honours_key()
-        .says("Declares the schema of a collection, and activates it on all nodes.")
+        .description("Declares the schema of a collection, and activates it on all nodes.")
         .takes(&[&DURABILITY])
         .headers(&[
             ("If-Match", "The schema's document must have one of these tags. Otherwise the answer is 412."),

@@ -3,7 +3,7 @@
 use folkmoot_contract::{Role, ServiceEvents, ServiceStatus, Services};
 use folkmoot_fleet::services;
 use folkmoot_fleet::services::{ServiceError, ServiceSpec};
-use folkmoot_node::{Receipt, ServicesError};
+use folkmoot_node::Receipt;
 
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
@@ -15,16 +15,18 @@ const WRITES: &[&[Kind]] = &[OF_WRITES, &[Kind::NotFound, Kind::BadService, Kind
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/services", "listServices", list)
         .needs(Role::Read, Subject::Collection(services::COLLECTION))
-        .says("Lists the services with their health and their circuit breakers, in the order of their names.")
+        .description("Lists the services with their health and their circuit breakers, in the order of their names.")
         .takes(&[&AFTER, &LIMIT]);
     api.on("GET /v1/services/{name}", "readService", read)
         .needs(Role::Read, Subject::Item(services::COLLECTION))
-        .says("Shows a service: its definition, its last check and its circuit breaker. `stale` marks an old status.")
+        .description(
+            "Shows a service: its definition, its last check and its circuit breaker. `stale` marks an old status.",
+        )
         .problems(&[Kind::NotFound, Kind::BadService]);
     api.on("PUT /v1/services/{name}", "addService", add)
         .needs(Role::Write, Subject::Item(services::COLLECTION))
         .honours_key()
-        .says(
+        .description(
             "Defines a service, or replaces its definition. Its owner checks it from now on. The settings of the owner \
              must allow the target, or define the command. Otherwise the health becomes `blocked`.",
         )
@@ -32,11 +34,11 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("DELETE /v1/services/{name}", "removeService", remove)
         .needs(Role::Write, Subject::Item(services::COLLECTION))
         .honours_key()
-        .says("Deletes the document of a service. This ends its checks.")
+        .description("Deletes the document of a service. This ends its checks.")
         .problems_of(WRITES);
     api.on("GET /v1/services/{name}/events", "listServiceEvents", events)
         .needs(Role::Read, Subject::Item(services::COLLECTION))
-        .says("Lists the last 32 changes of a service, oldest first.")
+        .description("Lists the last 32 changes of a service, oldest first.")
         .problems(&[Kind::NotFound, Kind::BadService]);
 }
 
@@ -60,19 +62,18 @@ async fn events(req: ApiRequest) -> HandlerResult<ServiceEvents> {
     Ok(ServiceEvents { items: req.node.services().events(req.name())? })
 }
 
-impl From<ServicesError> for Problem {
-    fn from(error: ServicesError) -> Self {
+impl From<ServiceError> for Problem {
+    fn from(error: ServiceError) -> Self {
         let said = error.to_string();
         match error {
-            ServicesError::Service(ServiceError::NotFound(_) | ServiceError::NoInstance(_)) => {
+            ServiceError::NotFound(_) | ServiceError::NoInstance(_) => {
                 Self::new(Kind::NotFound, format!("{said}: `folkmoot service ls` lists the services"))
             }
-            ServicesError::Service(ServiceError::Unreadable { .. }) => Self::new(Kind::BadService, said),
-            ServicesError::Service(ServiceError::Address(error)) => error.into(),
-            ServicesError::Service(_) => Self::new(Kind::BadService, format!("{said}; nothing was changed")),
-            ServicesError::Write(error) => error.into(),
-            ServicesError::Starting => Self::new(Kind::NotReady, said),
-            _ => Self::new(Kind::Internal, said),
+            ServiceError::Unreadable { .. } => Self::new(Kind::BadService, said),
+            ServiceError::Address(error) => error.into(),
+            ServiceError::Write(error) => error.into(),
+            ServiceError::Starting => Self::new(Kind::NotReady, said),
+            _ => Self::new(Kind::BadService, format!("{said}; nothing was changed")),
         }
     }
 }

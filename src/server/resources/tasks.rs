@@ -15,7 +15,7 @@ use folkmoot_fleet::tasks::{
 };
 use folkmoot_fleet::workers::automatic::Contact;
 use folkmoot_fleet::{tasks, workers};
-use folkmoot_node::{Claim, DecideError, Receipt, TasksError, note_worker};
+use folkmoot_node::{Claim, DecideError, Receipt, note_worker};
 
 use super::locks::left_ms;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
@@ -45,23 +45,23 @@ static STATE: Parameter = Parameter::one_of(
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/tasks", "listTasks", list)
         .needs(Role::Read, Subject::Collection(tasks::COLLECTION))
-        .says("Lists tasks, in the order of their ids.")
+        .description("Lists tasks, in the order of their ids.")
         .takes(&[&QUEUE, &STATE, &PREFIX, &AFTER, &LIMIT]);
     api.on("GET /v1/tasks/{id}", "readTask", read)
         .needs(Role::Read, Subject::Item(tasks::COLLECTION))
-        .says("Shows a task: its state, as a quorum decided it, and its data.")
+        .description("Shows a task: its state, as a quorum decided it, and its data.")
         .problems(&[Kind::NotFound]);
     api.on("POST /v1/tasks/{id}", "createTask", create)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .honours_key()
-        .says(
+        .description(
             "Creates a task. This needs no quorum. During a network partition, the side without a quorum can create \
              tasks, but nobody can claim them until that side has a quorum again.",
         )
         .problems_of(WRITES);
     api.on("POST /v1/tasks/{id}/claim", "claimTask", claim)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
-        .says(
+        .description(
             "Claims a task for a worker, for a lease. A quorum decides. Start the work after the answer, and stop \
              before the lease ends unless you renew it. Pass the token to every system that the work writes to. \
              That system must reject any token lower than the highest one it has seen.",
@@ -70,23 +70,23 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(DECIDES);
     api.on("PUT /v1/tasks/{id}/claim", "renewTask", renew)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
-        .says("Renews the lease of a claimed task. If `cancel` is true, the worker must stop.")
+        .description("Renews the lease of a claimed task. If `cancel` is true, the worker must stop.")
         .problems_of(DECIDES);
     api.on("DELETE /v1/tasks/{id}/claim", "giveTaskBack", give_back)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
-        .says(
+        .description(
             "Gives a task back, as if nobody had claimed it. If the worker stopped because the task has to be \
              cancelled, set `cancelled`.",
         )
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/start", "startTask", start)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
-        .says("Reports that the worker has started.")
+        .description("Reports that the worker has started.")
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/progress", "progressTask", progress)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .honours_key()
-        .says(
+        .description(
             "Reports the worker's progress, as any JSON value. This needs no quorum and no token, so a worker that has \
              lost the task can still overwrite the progress.",
         )
@@ -94,40 +94,42 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/tasks/{id}/complete", "completeTask", complete)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
         .needs_no_key()
-        .says("Reports that the task is done. Repeating the request with the same token is safe.")
+        .description("Reports that the task is done. Repeating the request with the same token is safe.")
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/fail", "failTask", fail)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
-        .says(
+        .description(
             "Reports that the attempt failed. If attempts are left, the task is handed out again after a pause. If \
              none is left, or `retry` is false, the task fails permanently and waits for an operator.",
         )
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/cancel", "cancelTask", cancel)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
-        .says(
+        .description(
             "Cancels a task. A worker that has it is told to stop. If no worker has it and a quorum is reachable, the \
              task is cancelled at once.",
         )
         .problems_of(DECIDES);
     api.on("POST /v1/tasks/{id}/retry", "retryTask", retry)
         .needs(Role::Write, Subject::Item(tasks::COLLECTION))
-        .says("Puts a failed task back into its queue.")
+        .description("Puts a failed task back into its queue.")
         .problems_of(DECIDES);
     api.on("GET /v1/queues", "listQueues", queues)
         .needs(Role::Read, Subject::Collection(tasks::COLLECTION))
-        .says("Lists the queues that have tasks or settings, in the order of their names.");
+        .description("Lists the queues that have tasks or settings, in the order of their names.");
     api.on("GET /v1/queues/{queue}", "readQueue", queue)
         .needs(Role::Read, Subject::Collection(tasks::COLLECTION))
-        .says("Counts the tasks of a queue in each state, as this node knows them.");
+        .description("Counts the tasks of a queue in each state, as this node knows them.");
     api.on("PATCH /v1/queues/{queue}", "updateQueue", update_queue)
         .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
         .honours_key()
-        .says("Sets how long the queue keeps finished tasks. This also applies to tasks that have already finished.")
+        .description(
+            "Sets how long the queue keeps finished tasks. This also applies to tasks that have already finished.",
+        )
         .problems_of(WRITES);
     api.on("POST /v1/queues/{queue}/retry", "retryQueue", retry_queue)
         .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
-        .says(
+        .description(
             "Puts up to 256 failed tasks back into the queue. Repeat the request with `after` until `next` is null. \
              After an error, some tasks may have been retried.",
         )
@@ -135,12 +137,12 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/queues/{queue}", "pushTask", push)
         .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
         .honours_key_with(|req, first| Box::pin(async move { Ok(pushed(&req, first.created_id, first.receipt)) }))
-        .says("Creates a task in this queue, with a generated id.")
+        .description("Creates a task in this queue, with a generated id.")
         .gives::<TaskPushed>()
         .problems_of(WRITES);
     api.on("POST /v1/queues/{queue}/claim", "claimFromQueue", claim_next)
         .needs(Role::Write, Subject::Collection(tasks::COLLECTION))
-        .says(
+        .description(
             "Claims the next task of a queue for a worker, for a lease. High priorities come first, then old tasks. \
              The request waits for at most `wait_ms`. If there is no task, or if the worker is drained, `task` is \
              null. The request adds the worker to the list of workers, and counts as its heartbeat.",
@@ -188,7 +190,7 @@ async fn renew(req: ApiRequest, FencingToken { token }: FencingToken) -> Handler
     req.wait_for_others().await?;
     let renewed = match req.node.tasks().renew(req.name(), token).await {
         // Unlike the lock's error, this one names the task.
-        Err(TasksError::Lock(LockError::NotHolder { token, now })) => {
+        Err(TaskError::Lock(LockError::NotHolder { token, now })) => {
             Err(DecideError::NotHolder { address: address(req.name())?, token, now }.into())
         }
         renewed => renewed,
@@ -277,7 +279,7 @@ async fn claim_next(
     QueueClaimRequest { worker, lease_ms, wait_ms, host }: QueueClaimRequest,
 ) -> HandlerResult<QueueClaim> {
     let (lease, wait) = (Duration::from_millis(lease_ms), req.wait(wait_ms).await?);
-    host.iter().chain([&worker]).try_for_each(|name| check_worker(name)).map_err(TasksError::Task)?;
+    host.iter().chain([&worker]).try_for_each(|name| check_worker(name))?;
     let queue = req.node.queue(req.name());
     let mut claiming = std::pin::pin!(queue.claim(&worker, lease, wait));
     let claim = loop {
@@ -294,39 +296,36 @@ async fn claim_next(
     Ok(QueueClaim::Claimed(Box::new(claimed(claim))))
 }
 
-impl From<TasksError> for Problem {
-    fn from(error: TasksError) -> Self {
+impl From<TaskError> for Problem {
+    fn from(error: TaskError) -> Self {
         let said = error.to_string();
         let unchanged = |kind| Self::new(kind, format!("{said}; nothing was changed"));
         match error {
-            TasksError::NotFound(_) => {
+            TaskError::NotFound(_) => {
                 let advice = "check the id. `folkmoot task ls` lists the tasks";
                 Self::new(Kind::NotFound, format!("{said}: {advice}. Finished tasks are deleted after their retention"))
             }
-            TasksError::Exists(_) => Self::new(Kind::PreconditionFailed, format!("{said}: take another id")),
-            TasksError::Claimed { worker, token, .. } => {
+            TaskError::Exists(_) => Self::new(Kind::PreconditionFailed, format!("{said}: take another id")),
+            TaskError::Claimed { worker, token, .. } => {
                 Self::new(Kind::Held, said).with("holder", worker).with("token", token)
             }
-            TasksError::Withheld(_) => Self::new(Kind::Drained, said),
-            TasksError::Contended(_) => Self::new(Kind::Busy, said),
-            TasksError::Task(TaskError::State { state, .. }) => unchanged(Kind::WrongState).with("state", state.name()),
-            TasksError::Task(TaskError::Cancelled | TaskError::Expired | TaskError::Early { .. }) => {
-                unchanged(Kind::WrongState)
-            }
-            TasksError::Task(_) => unchanged(Kind::BadTask),
-            TasksError::Address(error) => error.into(),
-            TasksError::Decide(DecideError::NotHolder { address, token: 1.., now: 0 }) => {
+            TaskError::Withheld(_) => Self::new(Kind::Drained, said),
+            TaskError::Contended(_) => Self::new(Kind::Busy, said),
+            TaskError::State { state, .. } => unchanged(Kind::WrongState).with("state", state.name()),
+            TaskError::Cancelled | TaskError::Expired | TaskError::Early { .. } => unchanged(Kind::WrongState),
+            TaskError::Address(error) => error.into(),
+            TaskError::Decide(DecideError::NotHolder { address, token: 1.., now: 0 }) => {
                 let said = format!("nobody has claimed task `{}`: check the name", address.id());
                 Self::new(Kind::NotHolder, said).with("token", 0)
             }
-            TasksError::Decide(DecideError::NotHolder { address, now, .. }) => {
+            TaskError::Decide(DecideError::NotHolder { address, now, .. }) => {
                 let said = said.replacen(&format!("the lock of {address}"), &format!("task `{}`", address.id()), 1);
                 Self::new(Kind::NotHolder, said).with("token", now)
             }
-            TasksError::Decide(error) => error.into(),
-            TasksError::Lock(error) => error.into(),
-            TasksError::Write(error) => error.into(),
-            _ => Self::new(Kind::Internal, said),
+            TaskError::Decide(error) => error.into(),
+            TaskError::Lock(error) => error.into(),
+            TaskError::Write(error) => error.into(),
+            _ => unchanged(Kind::BadTask),
         }
     }
 }

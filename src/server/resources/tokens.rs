@@ -17,25 +17,25 @@ const COOKIE_TERMS: &str = "Path=/; HttpOnly; Secure; SameSite=Strict";
 pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/tokens", "createToken", create)
         .for_admins()
-        .says("Creates a token. Only this answer contains the secret. This needs no quorum.")
+        .description("Creates a token. Only this answer contains the secret. This needs no quorum.")
         .takes(&[&BY])
         .problems_of(&[OF_WRITES, &[Kind::BadGrant, Kind::WrongState]]);
     api.on("GET /v1/tokens", "listTokens", list)
         .for_admins()
-        .says("Lists the tokens in the order of their ids, including expired and revoked ones.")
+        .description("Lists the tokens in the order of their ids, including expired and revoked ones.")
         .takes(&[&AFTER, &LIMIT]);
     api.on("DELETE /v1/tokens/{id}", "revokeToken", revoke)
         .for_admins()
-        .says("Revokes the token with this id, or all tokens with this name. This needs no quorum.")
+        .description("Revokes the token with this id, or all tokens with this name. This needs no quorum.")
         .takes(&[&BY])
         .problems_of(&[OF_WRITES, &[Kind::NotFound]]);
     api.on("POST /v1/login", "logIn", log_in)
         .needs(Role::Read, Subject::Nothing)
-        .says("Stores the request's token in a cookie. A browser then sends the token with each request.")
+        .description("Stores the request's token in a cookie. A browser then sends the token with each request.")
         .gives::<Login>();
     api.on("DELETE /v1/login", "logOut", log_out)
         .public()
-        .says("Deletes the cookie. The token stays valid.")
+        .description("Deletes the cookie. The token stays valid.")
         .gives::<Login>();
 }
 
@@ -60,7 +60,7 @@ async fn revoke(req: ApiRequest) -> HandlerResult<RevokedTokens> {
 
 /// An empty list or "no such token" would make an admin believe that a token no longer works.
 fn check_has_data(req: &ApiRequest) -> Result<(), Problem> {
-    req.node.lacks_data().map_or(Ok(()), |_| Err(TokenRefusal::NotMet.into()))
+    req.node.lacks_data().map_or(Ok(()), |_| Err(TokenRefusal::NoData.into()))
 }
 
 async fn log_in(req: ApiRequest) -> HandlerResult {

@@ -8,8 +8,8 @@ use folkmoot_contract::{
 };
 use folkmoot_core::document::address::ID_BYTES_MAX;
 use folkmoot_fleet::vms;
-use folkmoot_fleet::vms::{Migration, VmCaller, VmSpec, check_worker};
-use folkmoot_node::{Grant, Receipt, VmsError};
+use folkmoot_fleet::vms::{Migration, VmCaller, VmError, VmSpec, check_worker};
+use folkmoot_node::{Grant, Receipt};
 
 use super::locks::left_ms;
 use super::tasks::note_contact;
@@ -38,14 +38,14 @@ struct VmHeartbeat {
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/vms", "listVms", list)
         .needs(Role::Read, Subject::Collection(vms::COLLECTION))
-        .says("Lists the VMs, in the order of their ids.")
+        .description("Lists the VMs, in the order of their ids.")
         .takes(&[&CONDITION, &SEARCH, &AFTER, &LIMIT]);
     api.on("GET /v1/vm-summary", "summarizeVms", summary)
         .needs(Role::Read, Subject::Collection(vms::COLLECTION))
-        .says("Counts the VMs by their conditions, and shows the first failing ones.");
+        .description("Counts the VMs by their conditions, and shows the first failing ones.");
     api.on("GET /v1/vms/{id}", "readVm", read)
         .needs(Role::Read, Subject::Item(vms::COLLECTION))
-        .says(
+        .description(
             "Shows a VM, its configuration, and the host that a quorum assigned. Also lists each worker that \
              reports the VM as running.",
         )
@@ -53,11 +53,11 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/vms/{id}", "createVm", create)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .honours_key()
-        .says("Creates a stopped VM.")
+        .description("Creates a stopped VM.")
         .problems_of(&[OF_WRITES, &[Kind::BadVm, Kind::PreconditionFailed, Kind::DoesNotFit]]);
     api.on("POST /v1/vms/{id}/run", "runVm", run)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
-        .says(
+        .description(
             "Lets a worker run the VM, for a lease. A quorum decides. If another worker runs it, the request waits \
              for at most `wait_ms`. Start the VM after the answer, and stop it before the lease ends unless you \
              renew it. Pass the token to every system that the VM writes to. That system must reject any token lower \
@@ -67,11 +67,11 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(&[Kind::BadCapacity, Kind::NoRoom, Kind::KeptStopped]);
     api.on("PUT /v1/vms/{id}/run", "renewVm", renew)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
-        .says("Renews the lease of a running VM.")
+        .description("Renews the lease of a running VM.")
         .problems_of(DECIDES);
     api.on("DELETE /v1/vms/{id}/run", "stopVm", stop)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
-        .says(
+        .description(
             "Reports that the worker has stopped the VM, so that another worker can run it. `token` is the one that \
              this worker got, even if another worker runs the VM by now. Without a quorum, `released` is false and \
              the lease runs out by itself. If a supervisor has the lease, a report of anybody else only orders a stop.",
@@ -79,19 +79,23 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems_of(DECIDES);
     api.on("POST /v1/vms/{id}/heartbeat", "beatVm", heartbeat)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
-        .says("Shows a VM to its supervisor or a standby. Adds the worker, or renews its heartbeat. Renews no lease.")
+        .description(
+            "Shows a VM to its supervisor or a standby. Adds the worker, or renews its heartbeat. Renews no lease.",
+        )
         .problems(&[Kind::NotFound, Kind::BadVm]);
     api.on("POST /v1/vms/{id}/stop", "keepVmStopped", keep_stopped)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
-        .says("Orders the supervisor to stop the VM, and lets no worker run it. Does not wait. A quorum decides.")
+        .description(
+            "Orders the supervisor to stop the VM, and lets no worker run it. Does not wait. A quorum decides.",
+        )
         .problems_of(DECIDES);
     api.on("POST /v1/vms/{id}/start", "startVm", start)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
-        .says("Ends the order to stop, so that a standby starts the VM. Does not wait. A quorum decides.")
+        .description("Ends the order to stop, so that a standby starts the VM. Does not wait. A quorum decides.")
         .problems_of(DECIDES);
     api.on("POST /v1/vms/{id}/migrate", "migrateVm", migrate)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
-        .says(
+        .description(
             "Sets the migration target. The target can start the VM after the current host has stopped it. A quorum \
              decides.",
         )
@@ -99,12 +103,14 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/vms/{id}/disks", "growVmDisk", grow)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .honours_key()
-        .says("Adds a disk, or makes one larger. A disk never shrinks.")
+        .description("Adds a disk, or makes one larger. A disk never shrinks.")
         .problems_of(WRITES);
     api.on("POST /v1/vms/{id}/snapshots", "snapshotVm", snapshot)
         .needs(Role::Write, Subject::Item(vms::COLLECTION))
         .honours_key()
-        .says("Adds a snapshot, or hides one. A hidden snapshot is not listed, and its name cannot be used again.")
+        .description(
+            "Adds a snapshot, or hides one. A hidden snapshot is not listed, and its name cannot be used again.",
+        )
         .problems_of(WRITES);
 }
 
@@ -160,7 +166,7 @@ async fn stop(req: ApiRequest, VmStopRequest { worker, token, supervisor }: VmSt
 }
 
 async fn heartbeat(req: ApiRequest, VmHeartbeat { worker, host }: VmHeartbeat) -> HandlerResult<Vm> {
-    check_worker(&worker).and(check_worker(&host)).map_err(VmsError::from)?;
+    check_worker(&worker).and(check_worker(&host))?;
     let vm = req.node.vms().status(req.name())?;
     note_contact(&req, &worker, Some(&host));
     Ok(vm)
@@ -180,7 +186,7 @@ async fn start(req: ApiRequest) -> HandlerResult<Vm> {
 
 async fn migrate(req: ApiRequest, VmMigration { token, to }: VmMigration) -> HandlerResult<Migration> {
     req.wait_for_others().await?;
-    check_worker(&to).map_err(VmsError::from)?;
+    check_worker(&to)?;
     // A supervisor would stop the VM at once.
     let vm = req.node.vms().get(req.name())?;
     let is_supervised = vm.host.as_ref().is_some_and(|host| vm.supervised_on.contains(host));
@@ -203,29 +209,28 @@ async fn snapshot(req: ApiRequest, VmSnapshot { name, hidden }: VmSnapshot) -> H
     })
 }
 
-impl From<VmsError> for Problem {
-    fn from(error: VmsError) -> Self {
+impl From<VmError> for Problem {
+    fn from(error: VmError) -> Self {
         let said = error.to_string();
         match error {
-            VmsError::NotFound(_) => Self::new(Kind::NotFound, format!("{said}: create it with `folkmoot vm create`")),
-            VmsError::Exists(_) => Self::new(Kind::PreconditionFailed, format!("{said}: take another id")),
-            VmsError::Runs { worker, token, .. } => {
+            VmError::NotFound(_) => Self::new(Kind::NotFound, format!("{said}: create it with `folkmoot vm create`")),
+            VmError::Exists(_) => Self::new(Kind::PreconditionFailed, format!("{said}: take another id")),
+            VmError::Runs { worker, token, .. } => {
                 let advice = "to wait until it is free or its lease has run out, use `--wait` (`wait_ms`)";
                 Self::new(Kind::Held, format!("{said}; {advice}")).with("holder", worker).with("token", token)
             }
-            VmsError::NotRunBy { .. } => Self::new(
+            VmError::NotRunBy { .. } => Self::new(
                 Kind::NotHolder,
                 format!("{said}. `folkmoot vm show` lists the valid tokens under `running_under`"),
             ),
-            VmsError::Vm(_) => Self::new(Kind::BadVm, format!("{said}; nothing was changed")),
-            VmsError::KeptStopped(_) => Self::new(Kind::KeptStopped, said),
-            VmsError::Withheld(_) => Self::new(Kind::Drained, said),
-            VmsError::Address(error) => error.into(),
-            VmsError::Decide(error) => error.into(),
-            VmsError::Lock(error) => error.into(),
-            VmsError::Write(error) => error.into(),
-            VmsError::Capacity(error) => error.into(),
-            _ => Self::new(Kind::Internal, said),
+            VmError::KeptStopped(_) => Self::new(Kind::KeptStopped, said),
+            VmError::Withheld(_) => Self::new(Kind::Drained, said),
+            VmError::Address(error) => error.into(),
+            VmError::Decide(error) => error.into(),
+            VmError::Lock(error) => error.into(),
+            VmError::Write(error) => error.into(),
+            VmError::Capacity(error) => error.into(),
+            _ => Self::new(Kind::BadVm, format!("{said}; nothing was changed")),
         }
     }
 }

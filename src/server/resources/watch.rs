@@ -30,7 +30,7 @@ use super::history::{OF_THE_PAST, TIME_BYTES_MAX, moment};
 use crate::http::caller::Caller;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
 use crate::http::permits::{AnswerBudget, Share};
-use crate::http::problem::{Kind, Problem, RESYNC};
+use crate::http::problem::{Kind, Problem, RESYNC, bad_position};
 use crate::http::query::Parameter;
 use crate::http::{openapi, permission, wire};
 
@@ -80,7 +80,7 @@ const BUDGET_PAUSE: Duration = Duration::from_millis(250);
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/watch", "watch", watch)
         .needs(Role::Read, permission::Subject::Handler)
-        .says(
+        .description(
             "Sends changes as server-sent events: first `ready`, then a `put` or `delete` for each change that \
              becomes visible on this node. A client that is too slow gets `gap` and must resync: open a new watch \
              without `since`, then list the collections, then apply the changes from the watch. A token sees only \
@@ -97,13 +97,13 @@ pub(crate) fn operations(api: &mut Operations) {
 
 async fn watch(req: ApiRequest) -> HandlerResult {
     let since = since(&req)?;
-    let live_since = req.params.text(&LIVE_SINCE).map(str::parse::<Position>).transpose()?;
+    let live_since = req.params.text(&LIVE_SINCE).map(str::parse::<Position>).transpose().map_err(bad_position)?;
     let subject = Subject::of(&req)?;
     // The check for typos is a search, and can take long. It must not hold a permit that writes need.
     req.turn.enter(&req.api.pools.watches).await?;
     subject.check_typos(&req).await?;
-    let (start, told) = subject.follow(since.or(live_since))?;
-    let live = events(subject, start, told, req.api.pools.events.clone(), req.api.stopping.clone()).boxed();
+    let (start, changes) = subject.follow(since.or(live_since))?;
+    let live = events(subject, start, changes, req.api.pools.events.clone(), req.api.stopping.clone()).boxed();
     let mut events = match moment(&req, &FROM)?.filter(|_| since.is_none()) {
         Some(from) => after_replay(&req, &from, start, live).await?,
         None => live,
@@ -172,7 +172,7 @@ async fn after_replay(
 fn since(req: &ApiRequest) -> Result<Option<Position>, Problem> {
     let header = req.headers.get(&LAST_EVENT_ID).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
     let text = header.as_deref().or(req.params.text(&SINCE)).filter(|text| !text.is_empty());
-    Ok(text.map(str::parse).transpose()?)
+    text.map(str::parse).transpose().map_err(bad_position)
 }
 
 /// Describes which changes a client watches.
@@ -216,7 +216,7 @@ impl Subject {
         }
         let start = since.unwrap_or_else(|| self.node.newest_position());
         let caller = self.caller.clone();
-        let format = move |told| match told {
+        let format = move |change| match change {
             WatchEvent::Change(Change { position, address, document }) => {
                 Some((position, event(&address, document, Some(position), None)))
             }
@@ -228,7 +228,7 @@ impl Subject {
         let caller = self.caller.clone();
         let is_wanted = move |name: &str| caller.has_document(name);
         let changes = watch_of(self.node.data(), is_wanted, &self.prefix, Some(start), self.conflicts)?;
-        let changes = changes.filter_map(move |told| std::future::ready(format(told).map(Ok)));
+        let changes = changes.filter_map(move |change| std::future::ready(format(change).map(Ok)));
         Ok((start, changes.chain(futures::stream::once(async { Err(too_slow()) })).boxed()))
     }
 }

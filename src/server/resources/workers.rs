@@ -6,7 +6,7 @@ use folkmoot_contract::{
 use folkmoot_fleet::name::NAME_MAX;
 use folkmoot_fleet::workers;
 use folkmoot_fleet::workers::{Assignment, Needs, Status, WorkerError, WorkerSpec};
-use folkmoot_node::{Receipt, WorkerFilter, WorkersError};
+use folkmoot_node::{Receipt, WorkerFilter};
 
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
@@ -30,21 +30,25 @@ const CANDIDATES_MAX: usize = 1_000;
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/workers", "listWorkers", list)
         .needs(Role::Read, Subject::Collection(workers::COLLECTION))
-        .says("Lists workers, in the order of their ids. A page can be short, or empty, and still have a `next`.")
+        .description(
+            "Lists workers, in the order of their ids. A page can be short, or empty, and still have a `next`.",
+        )
         .takes(&[&STATUS, &ACTIVE, &LABELS, &AFTER, &LIMIT])
         .problems(&[Kind::BadWorker]);
     api.on("GET /v1/workers/{id}", "readWorker", read)
         .needs(Role::Read, Subject::Item(workers::COLLECTION))
-        .says("Shows a worker: its status, its capacity, its tasks, and whether it is alive by this node's clock.")
+        .description(
+            "Shows a worker: its status, its capacity, its tasks, and whether it is alive by this node's clock.",
+        )
         .problems(&[Kind::NotFound]);
     api.on("GET /v1/workers/{id}/work", "readWorkerWork", work)
         .needs(Role::Read, Subject::Item(workers::COLLECTION))
-        .says("Counts the tasks and VMs of a worker. A drain is complete when both are 0, and `stale` is false.")
+        .description("Counts the tasks and VMs of a worker. A drain is complete when both are 0, and `stale` is false.")
         .problems(&[Kind::NotFound]);
     api.on("PUT /v1/workers/{id}", "registerWorker", register)
         .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .honours_key()
-        .says(
+        .description(
             "Registers a worker with its capacity and labels, or brings it back. It gets work unless it is drained. \
              It must send a heartbeat within 15 s.",
         )
@@ -52,17 +56,17 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("PATCH /v1/workers/{id}", "updateWorker", update)
         .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .honours_key()
-        .says("Changes the capacity and labels of a worker. This is not a heartbeat.")
+        .description("Changes the capacity and labels of a worker. This is not a heartbeat.")
         .problems_of(WRITES);
     api.on("DELETE /v1/workers/{id}", "leaveWorker", leave)
         .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .honours_key()
-        .says("Marks a worker as gone, until it registers again. Its document stays.")
+        .description("Marks a worker as gone, until it registers again. Its document stays.")
         .problems_of(WRITES);
     api.on("POST /v1/workers/{id}/heartbeat", "heartbeatWorker", heartbeat)
         .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .honours_key()
-        .says(
+        .description(
             "Sends a heartbeat. `running_tasks` lists all tasks that the worker runs: new ones count as started, \
              missing ones as finished. The answer does not wait for a disk.",
         )
@@ -70,30 +74,30 @@ pub(crate) fn operations(api: &mut Operations) {
     api.on("POST /v1/workers/{id}/metrics", "publishWorkerMetrics", publish)
         .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .needs_no_key()
-        .says(
+        .description(
             "Publishes metrics of a worker. A value is stale after 15 s, so publish it again even if it is unchanged. \
              This is not a heartbeat. The answer does not wait for a disk.",
         )
         .problems_of(WRITES);
     api.on("GET /v1/worker-metrics", "listWorkerMetrics", metrics)
         .needs(Role::Read, Subject::Collection(workers::COLLECTION))
-        .says("Shows each metric of the workers: the values with their ages, and their sum, mean and extremes.")
+        .description("Shows each metric of the workers: the values with their ages, and their sum, mean and extremes.")
         .takes(&[&NAME, &LABELS])
         .problems(&[Kind::BadWorker]);
     api.on("POST /v1/workers/{id}/drain", "drainWorker", drain)
         .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .honours_key()
-        .says("Drains a worker: it gets no new work until it is undrained, even if it registers again.")
+        .description("Drains a worker: it gets no new work until it is undrained, even if it registers again.")
         .problems_of(WRITES);
     api.on("DELETE /v1/workers/{id}/drain", "undrainWorker", undrain)
         .needs(Role::Write, Subject::Item(workers::COLLECTION))
         .honours_key()
-        .says("Lets a drained worker get work again.")
+        .description("Lets a drained worker get work again.")
         .problems_of(WRITES);
     api.on("POST /v1/assign", "assignWork", assign)
         .needs(Role::Read, Subject::Collection(workers::COLLECTION))
         .needs_no_key()
-        .says(
+        .description(
             "Lists the active workers that can take a piece of work, the best first. Workers are ranked by how many \
              times the work fits into their free capacity. In a tie, the worker with fewer tasks comes first, then the \
              one with the lower id. `left_out` says how many workers were excluded for each reason. Nothing is \
@@ -108,12 +112,7 @@ async fn list(req: ApiRequest) -> HandlerResult<Workers> {
     let filter = WorkerFilter {
         status: status.and_then(|name| Status::ALL.into_iter().find(|status| status.name() == name)),
         active: req.params.flag(&ACTIVE),
-        labels: req
-            .params
-            .text(&LABELS)
-            .unwrap_or_default()
-            .parse()
-            .map_err(|error| WorkersError::Worker(WorkerError::Selector(error)))?,
+        labels: req.params.text(&LABELS).unwrap_or_default().parse().map_err(WorkerError::Selector)?,
     };
     Ok(req.node.workers().list(&filter, req.params.after(), req.params.limit())?.into())
 }
@@ -147,12 +146,7 @@ async fn publish(req: ApiRequest, PublishedMetrics { metrics }: PublishedMetrics
 }
 
 async fn metrics(req: ApiRequest) -> HandlerResult<WorkerMetrics> {
-    let labels = req
-        .params
-        .text(&LABELS)
-        .unwrap_or_default()
-        .parse()
-        .map_err(|error| WorkersError::Worker(WorkerError::Selector(error)))?;
+    let labels = req.params.text(&LABELS).unwrap_or_default().parse().map_err(WorkerError::Selector)?;
     let mut metrics = req.node.workers().metrics(&labels)?;
     metrics.retain(|name, _| req.params.text(&NAME).is_none_or(|wanted| wanted == name.as_str()));
     Ok(WorkerMetrics { metrics })
@@ -174,17 +168,16 @@ async fn assign(req: ApiRequest, WorkNeeds { needs, labels, by, limit }: WorkNee
     })
 }
 
-impl From<WorkersError> for Problem {
-    fn from(error: WorkersError) -> Self {
+impl From<WorkerError> for Problem {
+    fn from(error: WorkerError) -> Self {
         let said = error.to_string();
         match error {
-            WorkersError::NotFound(_) => {
+            WorkerError::NotFound(_) => {
                 Self::new(Kind::NotFound, format!("{said}: register it with `folkmoot worker register`"))
             }
-            WorkersError::Worker(_) => Self::new(Kind::BadWorker, format!("{said}; nothing was changed")),
-            WorkersError::Address(error) => error.into(),
-            WorkersError::Write(error) => error.into(),
-            _ => Self::new(Kind::Internal, said),
+            WorkerError::Address(error) => error.into(),
+            WorkerError::Write(error) => error.into(),
+            _ => Self::new(Kind::BadWorker, format!("{said}; nothing was changed")),
         }
     }
 }

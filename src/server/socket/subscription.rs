@@ -20,7 +20,7 @@ use super::memory::{Memory, Reservation};
 use super::pace::StateEvents;
 use crate::http::caller::Caller;
 use crate::http::permits::Permit;
-use crate::http::problem::{Kind, Problem};
+use crate::http::problem::{Kind, Problem, bad_clock};
 use crate::http::serve::Api;
 use crate::http::wire;
 
@@ -92,7 +92,7 @@ impl Subscription {
         let Subscriber { api, caller, .. } = &*subscriber;
         caller.token().map_or(Ok(()), |token| api.rates.admit(token))?;
         let sent = request.clock.as_deref().unwrap_or_default();
-        let clock: SessionToken = sent.parse()?;
+        let clock: SessionToken = sent.parse().map_err(bad_clock)?;
         if !sent.is_empty() {
             api.node.wait_for(&clock, CLOCK_WAIT).await?;
         }

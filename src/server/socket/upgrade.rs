@@ -22,18 +22,20 @@ const TIMEOUT_MS_MAX: u64 = 60_000;
 static TIMEOUT_MS: Parameter = Parameter {
     name: "timeout_ms",
     takes: Takes::Integer { min: 1_000, max: TIMEOUT_MS_MAX },
-    says: "The node closes the connection if the client is silent for this long, or if an event has to wait this long \
+    description: "The node closes the connection if the client is silent for this long, or if an event has to wait this long \
            (default 60000).",
 };
 
 pub(crate) fn operations(api: &mut Operations) {
     api.on("GET /v1/ws", OPEN, open)
         .needs(Role::Read, Subject::Handler)
-        .says("Opens a WebSocket with subscriptions to documents, conflicts and alerts. See docs/data/websocket.md.")
+        .description(
+            "Opens a WebSocket with subscriptions to documents, conflicts and alerts. See docs/data/websocket.md.",
+        )
         .takes(&[&TIMEOUT_MS]);
-    api.on("GET /v1/ws/connections", "summarizeSockets", summary)
-        .for_admins()
-        .says("Lists the WebSocket connections of this node with their backlogs, and counts them for each token.");
+    api.on("GET /v1/ws/connections", "summarizeSockets", summary).for_admins().description(
+        "Lists the WebSocket connections of this node with their backlogs, and counts them for each token.",
+    );
 }
 
 async fn open(req: ApiRequest) -> HandlerResult {

@@ -12,7 +12,7 @@ use futures::StreamExt;
 
 use super::feed::Events;
 use crate::http::caller::Caller;
-use crate::http::problem::{Kind, Problem};
+use crate::http::problem::{Kind, Problem, bad_position};
 use crate::http::serve::Api;
 use crate::http::wire;
 use crate::resources::watch::KEEP_ALIVE;
@@ -40,7 +40,7 @@ impl Watch {
             (Some(since), _) if since.contains('/') => ReplayPosition::parse(since)?,
             (None, Some(from)) => ReplayPosition { live: newest, sent: None, time: from.clone() },
             _ => {
-                let start = since.map_or(Ok(newest), str::parse)?;
+                let start = since.map_or(Ok(newest), str::parse).map_err(bad_position)?;
                 return Ok((start.to_string(), self.live(api.node.clone(), caller.clone(), start)?));
             }
         };
@@ -115,7 +115,7 @@ impl ReplayPosition {
         let invalid = || Problem::new(Kind::BadParameter, "`since` is not valid: send the `position` of an event");
         let [live, sent, time] = text.splitn(3, '/').collect::<Vec<_>>()[..] else { return Err(invalid()) };
         let sent = (!sent.is_empty()).then(|| sent.parse()).transpose().map_err(|_| invalid())?;
-        Ok(Self { live: live.parse()?, sent, time: time.to_owned() })
+        Ok(Self { live: live.parse().map_err(bad_position)?, sent, time: time.to_owned() })
     }
 }
 

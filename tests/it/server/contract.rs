@@ -87,8 +87,8 @@ async fn all_three_kinds_of_patch_are_applied() {
     patch("application/json", "vms/vm-1", json!({ "status": "idle" })).await.ok();
     let fields = json!({ "n": 2, "labels": ["gpu"], "at": { "zone": "eu" }, "status": "idle" });
     assert_eq!(http.fields("vms/vm-1").await, fields);
-    let unfit = http.ops("vms/vm-1", json!([{ "field": "n", "add": 1 }])).await.refused(422, "does-not-fit");
-    assert!(unfit.contains("`n`"), "{unfit}");
+    let detail = http.ops("vms/vm-1", json!([{ "field": "n", "add": 1 }])).await.refused(422, "does-not-fit");
+    assert!(detail.contains("`n`"), "{detail}");
     let list = patch("application/merge-patch+json", "vms/vm-1", json!([1])).await.refused(400, "bad-json");
     assert!(list.contains("line 1"), "{list}");
     patch("text/plain", "vms/vm-1", json!({})).await.refused(415, "media-type");

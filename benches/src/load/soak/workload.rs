@@ -139,7 +139,7 @@ impl Workload<'_> {
                 sent += 1;
             }
             let client = self.any();
-            if let Ok(page) = self.counted(client.messages().inbox(NAME, None, None, position.clone(), 256)).await {
+            if let Ok(page) = self.counted(client.messages().read(NAME, None, None, position.clone(), 256)).await {
                 for item in page.items {
                     match item {
                         InboxItem::Message(it) if received.insert(it.id.clone()) => _ = open.remove(&it.id),

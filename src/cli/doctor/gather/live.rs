@@ -72,7 +72,7 @@ impl Live {
         let (peers, voters, key, not_ready, offsets) = tokio::join!(
             answer(members.peers()),
             answer(members.voters()),
-            answer(keys.show()),
+            answer(keys.status()),
             answer(not_ready(client)),
             join_all(offsets)
         );

@@ -127,8 +127,8 @@ mod tests {
     #[test]
     fn the_expected_error_is_the_gap_between_confidence_and_accuracy() {
         let guess = |confidence, right| Guess { confidence, right, answered: confidence >= 0.8 };
-        let told = [guess(0.95, true), guess(0.95, false), guess(0.55, true), guess(0.55, true)];
-        let seen = reliability(&told);
+        let samples = [guess(0.95, true), guess(0.95, false), guess(0.55, true), guess(0.55, true)];
+        let seen = reliability(&samples);
         // At 0.95, one of the two predictions is right. At 0.55, both are.
         assert!((seen.expected_error - (0.45 * 2.0 + 0.45 * 2.0) / 4.0).abs() < 1e-9, "{seen:?}");
         assert!((seen.expected_error_answered - 0.45).abs() < 1e-9, "{seen:?}");

@@ -46,11 +46,11 @@ mod tests {
     fn an_explanation_lists_the_deciding_feature_first() {
         let model = train(&simulated::decisions(CAUTIOUS, 1000, 0.05, 5)).unwrap();
         let case = Case { severity: Severity::Critical, ..simulated::case() };
-        let told = explain(&model, &case);
-        assert_eq!(told.nearest, Some(Resolver::Manual));
-        assert_eq!(told.for_it[0].feature, "severity=critical");
-        assert!(told.for_it.iter().all(|voice| voice.weight > 0.0) && told.for_it.len() <= VOICES_MAX);
-        assert!(told.against_it.iter().all(|voice| voice.weight < 0.0));
-        assert_ne!(told.rather_than, told.nearest);
+        let explanation = explain(&model, &case);
+        assert_eq!(explanation.nearest, Some(Resolver::Manual));
+        assert_eq!(explanation.for_it[0].feature, "severity=critical");
+        assert!(explanation.for_it.iter().all(|voice| voice.weight > 0.0) && explanation.for_it.len() <= VOICES_MAX);
+        assert!(explanation.against_it.iter().all(|voice| voice.weight < 0.0));
+        assert_ne!(explanation.rather_than, explanation.nearest);
     }
 }

@@ -39,8 +39,8 @@ pub const CAUTIOUS: Operator = Operator {
 
 pub const CHANGES: Operator = Operator {
     name: "decides by field, and changes all habits half-way",
-    choose: |case, told| match by_field(case) {
-        choice if told < 0.5 => choice,
+    choose: |case, progress| match by_field(case) {
+        choice if progress < 0.5 => choice,
         LastWriter => FirstWriter,
         Max => Min,
         DeepMerge => ThreeWay,

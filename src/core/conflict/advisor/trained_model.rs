@@ -102,14 +102,14 @@ mod tests {
 
     #[test]
     fn an_invalid_model_text_is_refused() {
-        let says = |spoil: fn(&mut serde_json::Value)| {
+        let error_of = |spoil: fn(&mut serde_json::Value)| {
             let mut json = serde_json::to_value(trained_model()).unwrap();
             spoil(&mut json);
             TrainedModel::parse(&json.to_string()).unwrap_err().to_string()
         };
-        assert!(says(|json| json["model"]["weights"] = serde_json::json!([])).contains("weights"));
-        assert!(says(|json| json["habits"]["vms.memory_mb"]["max"] = 7.into()).contains("number from 0 to 1"));
-        assert!(says(|json| json["by"] = "x".repeat(500).into()).contains("too long"));
+        assert!(error_of(|json| json["model"]["weights"] = serde_json::json!([])).contains("weights"));
+        assert!(error_of(|json| json["habits"]["vms.memory_mb"]["max"] = 7.into()).contains("number from 0 to 1"));
+        assert!(error_of(|json| json["by"] = "x".repeat(500).into()).contains("too long"));
         assert!(matches!(TrainedModel::parse(&" ".repeat(TRAINED_MODEL_BYTES_MAX + 1)), Err(Unreadable::Long(_))));
     }
 }

@@ -146,11 +146,11 @@ fn bounds(ready: &Ready, over: &Over, collection: &Collection, items: &Collectio
                 let total = number(sums.0);
                 let variables = of_document(name, fields, &spent).with("total", &total).with("count", sums.1);
                 let broken = ready.broken(&variables);
-                let told = |cause: String| match &over.sum {
+                let describe = |cause: String| match &over.sum {
                     Some(_) => format!("{cause}: the total of {} {} is {}", sums.1, over.collection, sums.0),
                     None => format!("{cause}: `count` is {}", sums.1),
                 };
-                found.extend(broken.map(|cause| of_rule(&ready.rule, name, told(cause))));
+                found.extend(broken.map(|cause| of_rule(&ready.rule, name, describe(cause))));
             }
             Err(cause) => return fail(cause),
         }

@@ -27,12 +27,12 @@ fn detector(schema: &str) -> ConflictDetector {
 #[track_caller]
 fn settled(resolver: &str, base: Option<Json>, values: &[Json]) -> Json {
     let mut view = contested("f", base, values);
-    let told = detector(&format!("[fields.f]\ntype = \"contested\"\nresolver = {resolver}")).settle(
+    let outcome = detector(&format!("[fields.f]\ntype = \"contested\"\nresolver = {resolver}")).settle(
         "things/1",
         &mut view,
         in_force(),
     );
-    assert!(told[0].verdict.value().is_some(), "{:?}", told[0].verdict);
+    assert!(outcome[0].verdict.value().is_some(), "{:?}", outcome[0].verdict);
     view.fields["f"].clone()
 }
 
@@ -93,7 +93,7 @@ fn priority_chooses_by_its_order_before_time() {
 #[test]
 fn prioritize_applies_its_criteria_in_order() {
     let by = "\"prioritize\"\nby = [\"confidence\", \"sources\", \"recency\"]";
-    let fact = |says: &str, confidence: f64, sources: Json| json!({"says": says, "confidence": confidence, "sources": sources});
+    let fact = |claim: &str, confidence: f64, sources: Json| json!({"says": claim, "confidence": confidence, "sources": sources});
     let values = [fact("a", 0.5, json!(["x"])), fact("b", 0.9, json!(["x"])), fact("c", 0.9, json!(["x", "y"]))];
     assert_eq!(settled(by, None, &values)["says"], "c");
     let sources = "\"prioritize\"\nby = [\"sources\"]";
@@ -119,8 +119,8 @@ fn three_way_keeps_both_changes_and_names_the_one_that_lost() {
     let rules = "\"three_way\"\nmerge = { strategies = { replicas = \"max\" } }";
     let detector = detector(&format!("[fields.f]\ntype = \"contested\"\nresolver = {rules}"));
     let mut view = contested("f", Some(base.clone()), &[upgraded, scaled]);
-    let told = detector.settle("things/1", &mut view, in_force()).remove(0).verdict;
-    let Verdict::Merged(_, lost) = told else { panic!("{told:?}") };
+    let outcome = detector.settle("things/1", &mut view, in_force()).remove(0).verdict;
+    let Verdict::Merged(_, lost) = outcome else { panic!("{outcome:?}") };
     assert_eq!((view.fields["f"]["image"].clone(), view.fields["f"]["replicas"].clone()), (json!("web:2"), json!(5)));
     assert_eq!((lost[0].path.as_str(), &lost[0].lost), ("image", &Some(json!("web:0"))));
     assert!(matches!(verdict("\"three_way\"", &[json!(1), json!(2)]), Verdict::Unable(_)), "it needs a base");
@@ -185,9 +185,9 @@ fn a_broken_invariant_on_another_field_does_not_block_a_merge() {
 fn a_resolver_error_is_reported_even_if_the_fallback_succeeds() {
     let schema = "[fields.f]\ntype = \"contested\"\nresolver = \"three_way\"\nfallback = [\"max\"]";
     let mut view = contested("f", None, &[json!(1), json!(2)]);
-    let told = detector(schema).settle("things/1", &mut view, in_force()).remove(0);
-    assert_eq!((told.resolver, view.fields["f"].clone()), (Resolver::Max, json!(2)));
-    assert!(told.failed[0].starts_with("three_way: "), "{:?}", told.failed);
+    let outcome = detector(schema).settle("things/1", &mut view, in_force()).remove(0);
+    assert_eq!((outcome.resolver, view.fields["f"].clone()), (Resolver::Max, json!(2)));
+    assert!(outcome.failed[0].starts_with("three_way: "), "{:?}", outcome.failed);
 }
 
 #[test]
@@ -206,9 +206,9 @@ fn a_custom_resolver_fails_until_it_is_registered() {
     };
     let mut custom_resolvers = CustomResolvers::default();
     let mut view = contested("f", None, &[json!("ab"), json!("abc")]);
-    let told =
+    let outcome =
         detector.settle("things/1", &mut view.clone(), InForce { custom_resolvers: &custom_resolvers, ..in_force() });
-    assert!(matches!(&told[0].verdict, Verdict::Unable(cause) if cause.contains("`longest`")));
+    assert!(matches!(&outcome[0].verdict, Verdict::Unable(cause) if cause.contains("`longest`")));
     custom_resolvers.register("longest", Arc::new(longest));
     detector.settle("things/1", &mut view, InForce { custom_resolvers: &custom_resolvers, ..in_force() });
     assert_eq!(view.fields["f"], "abc");

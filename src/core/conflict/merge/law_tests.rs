@@ -314,14 +314,14 @@ proptest! {
             sides.sort();
             sides
         };
-        let told = |world: &MergeCase| merge(world).map(|merged| {
+        let outcome_of = |world: &MergeCase| merge(world).map(|merged| {
             let losses: Vec<_> = merged.overruled.into_iter()
                 .map(|loss| (loss.path, loss.kept, loss.lost, by_value(world, &loss.sides), loss.why)).collect();
             let settled: Vec<_> =
                 merged.settled.into_iter().map(|one| (one.path, by_value(world, &one.sides), one.why)).collect();
             (merged.value, losses, settled)
         });
-        prop_assert_eq!(told(&world), told(&shuffled));
+        prop_assert_eq!(outcome_of(&world), outcome_of(&shuffled));
     }
 
     #[test]

@@ -26,7 +26,7 @@ fn checked(
 
 /// The merged value, and a text for each overruled change.
 #[track_caller]
-fn told(base: Json, sides: &[Json], rules: &Rules) -> (Json, Vec<String>) {
+fn merged_with_notes(base: Json, sides: &[Json], rules: &Rules) -> (Json, Vec<String>) {
     let merged = merged(Some(base), sides, rules).unwrap();
     let losses = merged.overruled.iter().map(|loss| {
         let lost = match &loss.lost {
@@ -75,7 +75,7 @@ fn the_same_change_on_several_sides_counts_once() {
 #[test]
 fn the_newest_change_wins_and_the_others_are_reported() {
     let sides = [json!({"a": 2}), json!({"a": 3}), json!({"a": 2}), json!({"a": 4})];
-    let (value, losses) = told(json!({"a": 1}), &sides, &Rules::default());
+    let (value, losses) = merged_with_notes(json!({"a": 1}), &sides, &Rules::default());
     assert_eq!(value, json!({"a": 4}));
     assert_eq!(losses, ["a = 2 of [2, 0]", "a = 3 of [1]"]);
     let all = merged(Some(json!({"a": 1})), &sides, &Rules::default()).unwrap();
@@ -90,7 +90,8 @@ fn each_strategy_settles_the_same_changes_its_own_way() {
     for (strategy, expected) in
         [("newest", 7), ("oldest", 9), ("max", 9), ("min", 3), ("keep_base", 5), ("sum_of_changes", 9)]
     {
-        let (value, losses) = told(json!({"a": 5}), &sides, &rules(json!({"strategies": {"a": strategy}})));
+        let (value, losses) =
+            merged_with_notes(json!({"a": 5}), &sides, &rules(json!({"strategies": {"a": strategy}})));
         assert_eq!(value, json!({"a": expected}), "{strategy}");
         let lost = match strategy {
             "keep_base" => 3,
@@ -105,8 +106,8 @@ fn each_strategy_settles_the_same_changes_its_own_way() {
 #[test]
 fn max_and_min_know_the_order_of_values() {
     let sides = [json!({"a": "z"}), json!({"a": 9}), json!({"a": 10.5})];
-    assert_eq!(told(json!({"a": null}), &sides, &rules(json!({"default": "max"}))).0, json!({"a": "z"}));
-    assert_eq!(told(json!({"a": null}), &sides, &rules(json!({"default": "min"}))).0, json!({"a": 9}));
+    assert_eq!(merged_with_notes(json!({"a": null}), &sides, &rules(json!({"default": "max"}))).0, json!({"a": "z"}));
+    assert_eq!(merged_with_notes(json!({"a": null}), &sides, &rules(json!({"default": "min"}))).0, json!({"a": 9}));
 }
 
 #[test]
@@ -118,7 +119,7 @@ fn a_strategy_applies_to_the_paths_that_match_its_pattern() {
         json!({"spec": {"web": {"replicas": 3, "image": 3}, "db": {"replicas": 3, "image": 3}}}),
     ];
     let expected = json!({"spec": {"web": {"replicas": 5, "image": 3}, "db": {"replicas": 5, "image": 2}}});
-    assert_eq!(told(base, &sides, &rules).0, expected);
+    assert_eq!(merged_with_notes(base, &sides, &rules).0, expected);
 }
 
 #[test]
@@ -176,7 +177,7 @@ fn the_removal_rule_decides_between_an_edit_and_a_removal() {
 fn two_edits_merge_even_if_a_third_side_removed_the_value() {
     let base = json!({"a": {"x": 1, "y": 1}});
     let sides = [json!({"a": {"x": 2, "y": 1}}), json!({}), json!({"a": {"x": 1, "y": 2}})];
-    let (value, losses) = told(base, &sides, &Rules::default());
+    let (value, losses) = merged_with_notes(base, &sides, &Rules::default());
     assert_eq!(value, json!({"a": {"x": 2, "y": 2}}));
     assert_eq!(losses, ["a = removed of [1]"]);
 }
@@ -185,20 +186,22 @@ fn two_edits_merge_even_if_a_third_side_removed_the_value() {
 fn the_strategy_chooses_a_type_and_the_values_of_that_type_merge() {
     let base = json!({"a": 1});
     let sides = [json!({"a": {"x": 1}}), json!({"a": "text"}), json!({"a": {"y": 2}})];
-    let (value, losses) = told(base.clone(), &sides, &Rules::default());
+    let (value, losses) = merged_with_notes(base.clone(), &sides, &Rules::default());
     assert_eq!(value, json!({"a": {"x": 1, "y": 2}}));
     assert_eq!(losses, ["a = \"text\" of [1]"]);
-    let (value, losses) = told(base.clone(), &sides, &rules(json!({"default": "min"})));
+    let (value, losses) = merged_with_notes(base.clone(), &sides, &rules(json!({"default": "min"})));
     assert_eq!(value, json!({"a": "text"}));
     assert_eq!(losses, ["a = {\"y\":2} of [2]", "a = {\"x\":1} of [0]"]);
     contested_at(merged(Some(base), &sides, &rules(json!({"default": "fail"}))), "a");
-    let (value, losses) = told(json!({"a": {"x": 1}}), &[json!({"a": {"x": 2}}), json!({"a": 7})], &Rules::default());
+    let (value, losses) =
+        merged_with_notes(json!({"a": {"x": 1}}), &[json!({"a": {"x": 2}}), json!({"a": 7})], &Rules::default());
     assert_eq!((value, losses.len()), (json!({"a": 7}), 1));
 }
 
 #[test]
 fn a_list_is_one_value_unless_a_rule_says_otherwise() {
-    let (value, losses) = told(json!({"l": [1, 2]}), &[json!({"l": [1, 2, 3]}), json!({"l": [2]})], &Rules::default());
+    let (value, losses) =
+        merged_with_notes(json!({"l": [1, 2]}), &[json!({"l": [1, 2, 3]}), json!({"l": [2]})], &Rules::default());
     assert_eq!(value, json!({"l": [2]}));
     assert_eq!(losses, ["l = [1,2,3] of [0]"]);
 }
@@ -215,7 +218,7 @@ fn a_set_takes_every_addition_and_honours_every_removal() {
 #[test]
 fn a_set_with_duplicates_merges_as_one_value() {
     let set = rules(json!({"lists": {"l": "set"}}));
-    let (value, losses) = told(json!({"l": [1]}), &[json!({"l": [2, 2]}), json!({"l": [1, 3]})], &set);
+    let (value, losses) = merged_with_notes(json!({"l": [1]}), &[json!({"l": [2, 2]}), json!({"l": [1, 3]})], &set);
     assert_eq!((value, losses), (json!({"l": [1, 3]}), vec!["l = [2,2] of [0]".to_owned()]));
 }
 
@@ -228,7 +231,7 @@ fn elements_with_a_merge_key_merge_field_by_field() {
         json!({"ports": [{"name": "http", "port": 8080, "tls": false}, {"name": "ssh", "port": 22}, {"name": "dns"}]}),
         json!({"ports": [{"name": "new"}, {"name": "http", "port": 81, "tls": true}, {"name": "old", "port": 1}]}),
     ];
-    let (value, losses) = told(base, &sides, &keyed);
+    let (value, losses) = merged_with_notes(base, &sides, &keyed);
     let ports = json!([{"name": "http", "port": 8080, "tls": true}, {"name": "old", "port": 1}, {"name": "new"}, {"name": "dns"}]);
     assert_eq!(value, json!({"ports": ports}));
     assert_eq!(losses, [r#"ports[name="http"].port = 81 of [1]"#, r#"ports[name="old"] = removed of [0]"#]);
@@ -237,7 +240,8 @@ fn elements_with_a_merge_key_merge_field_by_field() {
 #[test]
 fn a_union_keeps_the_elements_of_all_changed_lists() {
     let union = rules(json!({"default": "union"}));
-    let (value, losses) = told(json!({"l": [1, 2, 3]}), &[json!({"l": [1, 2, 4]}), json!({"l": [1, 3]})], &union);
+    let (value, losses) =
+        merged_with_notes(json!({"l": [1, 2, 3]}), &[json!({"l": [1, 2, 4]}), json!({"l": [1, 3]})], &union);
     assert_eq!(value, json!({"l": [1, 2, 3, 4]}));
     assert_eq!(losses, ["l[2] = removed of [1]", "l[3] = removed of [0]"]);
 }
@@ -246,7 +250,7 @@ fn a_union_keeps_the_elements_of_all_changed_lists() {
 fn an_atomic_object_does_not_mix_its_sides() {
     let atomic = rules(json!({"atomic": ["res"]}));
     let sides = [json!({"res": {"cpu": 2, "mem": 4}}), json!({"res": {"cpu": 1, "mem": 8}})];
-    let (value, losses) = told(json!({"res": {"cpu": 1, "mem": 4}}), &sides, &atomic);
+    let (value, losses) = merged_with_notes(json!({"res": {"cpu": 1, "mem": 4}}), &sides, &atomic);
     assert_eq!(value, json!({"res": {"cpu": 1, "mem": 8}}));
     assert_eq!(losses, [r#"res = {"cpu":2,"mem":4} of [0]"#]);
 }
@@ -334,7 +338,7 @@ fn exceeding_a_limit_is_an_error() {
 #[test]
 fn the_deepest_values_merge() {
     let nested = |leaf: i64| (0..DEPTH_MAX).fold(json!(leaf), |inner, i| json!({ "a": inner, "i": i }));
-    let (value, losses) = told(nested(0), &[nested(1), nested(2)], &Rules::default());
+    let (value, losses) = merged_with_notes(nested(0), &[nested(1), nested(2)], &Rules::default());
     assert_eq!((value, losses.len()), (nested(2), 1));
 }
 

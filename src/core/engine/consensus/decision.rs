@@ -42,7 +42,7 @@ pub struct Take {
 
 /// The reason why a decision cannot be sent to a quorum. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum Unfit {
+pub enum DecisionError {
     /// The field with this name is not of type `quorum`.
     #[error("field `{0}` is not of type quorum")]
     Field(String),
@@ -53,14 +53,16 @@ pub enum Unfit {
 
 impl Decision {
     /// The change to send to the voters. `schema` is the schema of the document's collection.
-    pub fn change(&self, request: RequestId, schema: &Schema) -> Result<FieldsChange, Unfit> {
+    pub fn change(&self, request: RequestId, schema: &Schema) -> Result<FieldsChange, DecisionError> {
         let value = |(field, value): &(String, Option<Json>)| {
-            check_field_name(field).map_err(|error| Unfit::Invalid(error.to_string()))?;
+            check_field_name(field).map_err(|error| DecisionError::Invalid(error.to_string()))?;
             if schema.field(field).is_none_or(|declared| declared.kind != FieldKind::Quorum) {
-                return Err(Unfit::Field(field.clone()));
+                return Err(DecisionError::Field(field.clone()));
             }
             if value.as_ref().is_some_and(|value| !within_depth(value, LEVELS_MAX)) {
-                return Err(Unfit::Invalid(PlanError::TooDeep { field: field.clone(), max: LEVELS_MAX }.to_string()));
+                return Err(DecisionError::Invalid(
+                    PlanError::TooDeep { field: field.clone(), max: LEVELS_MAX }.to_string(),
+                ));
             }
             Ok((field.clone(), value.as_ref().map(Value::encode_json)))
         };
@@ -79,7 +81,7 @@ impl Decision {
 }
 
 impl Take {
-    fn change(&self) -> Result<LockChange, Unfit> {
+    fn change(&self) -> Result<LockChange, DecisionError> {
         let waiter = Waiter {
             holder: check_holder(&self.holder).map(|()| self.holder.clone())?,
             request: self.request,
@@ -90,39 +92,41 @@ impl Take {
 }
 
 /// Refuses a name that a lock cannot have.
-pub fn check_lock(name: &str) -> Result<(), Unfit> {
+pub fn check_lock(name: &str) -> Result<(), DecisionError> {
     if has_dot_segment(name) {
         let why = "the name of a lock cannot have `.` or `..` between slashes: HTTP clients remove them";
-        return Err(Unfit::Invalid(why.to_owned()));
+        return Err(DecisionError::Invalid(why.to_owned()));
     }
     check_name(name, "lock", NAME_MAX)
 }
 
 /// Refuses a name that is empty, is too long, or has control characters.
-pub fn check_holder(name: &str) -> Result<(), Unfit> {
+pub fn check_holder(name: &str) -> Result<(), DecisionError> {
     check_name(name, "holder", HOLDER_MAX)
 }
 
-fn check_name(name: &str, what: &str, bytes_max: usize) -> Result<(), Unfit> {
+fn check_name(name: &str, what: &str, bytes_max: usize) -> Result<(), DecisionError> {
     let fits = (1..=bytes_max).contains(&name.len()) && !name.chars().any(char::is_control);
     if fits {
         return Ok(());
     }
-    Err(Unfit::Invalid(format!("the name of a {what} must have 1 to {bytes_max} bytes and no control characters")))
+    Err(DecisionError::Invalid(format!(
+        "the name of a {what} must have 1 to {bytes_max} bytes and no control characters"
+    )))
 }
 
 /// Checks a lease and returns it in milliseconds.
-pub fn check_lease(lease: Duration) -> Result<u64, Unfit> {
+pub fn check_lease(lease: Duration) -> Result<u64, DecisionError> {
     let ms = u64::try_from(lease.as_millis()).unwrap_or(u64::MAX);
     if (LEASE_MS_MIN..=LEASE_MS_MAX).contains(&ms) {
         return Ok(ms);
     }
-    Err(Unfit::Invalid(format!("a lease must be {LEASE_MS_MIN} to {LEASE_MS_MAX} ms long, not {ms} ms")))
+    Err(DecisionError::Invalid(format!("a lease must be {LEASE_MS_MIN} to {LEASE_MS_MAX} ms long, not {ms} ms")))
 }
 
-impl From<Unfit> for LockError {
-    fn from(unfit: Unfit) -> Self {
-        Self::Invalid(unfit.to_string())
+impl From<DecisionError> for LockError {
+    fn from(error: DecisionError) -> Self {
+        Self::Invalid(error.to_string())
     }
 }
 

@@ -56,7 +56,7 @@ pub(crate) mod voters;
 mod tests;
 
 pub use acceptor::{Accepted, Acceptor, Answer, Question};
-pub use decision::{Decision, Take, Unfit};
+pub use decision::{Decision, DecisionError, Take};
 pub use fields::{FieldValue, Fields, FieldsChange, FieldsOutcome, FieldsVerdict};
 pub use folkmoot_base::lease::{Duty, Lease};
 pub use freed::Freed;

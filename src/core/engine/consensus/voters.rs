@@ -10,10 +10,11 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::str::FromStr;
 
+use folkmoot_base::ParseError;
 use serde::{Deserialize, Serialize};
 
 use crate::clock::NodeId;
-use crate::clock::id::{ParseIdError, parse_error, parse_hex, write_hex};
+use crate::clock::id::{parse_error, parse_hex, write_hex};
 
 /// The id of an acceptor's store. A new store gets a new id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -27,7 +28,7 @@ impl fmt::Display for StoreId {
 
 /// Reads 32 hex digits, as `Display` writes them.
 impl FromStr for StoreId {
-    type Err = ParseIdError;
+    type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         parse_hex(text).map(Self).ok_or_else(|| parse_error(text, "id of an acceptor's store (32 hex digits)"))

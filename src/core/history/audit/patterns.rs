@@ -4,6 +4,7 @@ pub use folkmoot_base::audit::{Count, FieldCount, Flapping, PairCount, Patterns}
 
 /// The records to examine, and the thresholds for patterns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Window {
     /// The start of the time range, inclusive.
     pub from_ms: u64,

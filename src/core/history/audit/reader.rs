@@ -1,5 +1,7 @@
 //! Reads an exported chain line by line. Each line is verified immediately, and the first faulty one ends the import.
 
+use folkmoot_base::ParseError;
+
 use super::anchor::{Anchor, Check};
 use super::chain::Head;
 use super::hash::{Hash, from_hex};
@@ -40,13 +42,13 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
             self.refuse_findings(&walk)?;
             keep(Row { key: imported_key(&node, BASE_KEY), bytes: base });
         }
-        let mut met = self.meets(&walk, held)?;
+        let mut is_joined = self.meets(&walk, held)?;
         let (mut records, mut last) = (0, None);
         let end = loop {
             match next {
                 Line::Record(record) => {
                     let (row, hash) = self.record(*record, &mut walk)?;
-                    met |= self.meets(&walk, held)?;
+                    is_joined |= self.meets(&walk, held)?;
                     keep(Row { key: imported_key(&node, &row.key), bytes: row.bytes });
                     (records, last) = (records + 1, Some(hash));
                 }
@@ -56,7 +58,7 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
             next = self.line()?;
         };
         self.end(&end, records, last)?;
-        if let Some(held) = held.filter(|_| !met) {
+        if let Some(held) = held.filter(|_| !is_joined) {
             return Err(ImportError::NotBeyond { held: held.index });
         }
         let (base, head) = (walk.base(), walk.head());
@@ -89,7 +91,7 @@ impl<L: AsRef<str>, I: Iterator<Item = L>> Reader<I> {
         if format != FORMAT {
             return Err(self.malformed(&format!("format {format} is unknown (this version reads format {FORMAT})")));
         }
-        let node = node.parse().map_err(|error: crate::clock::id::ParseIdError| self.malformed(&error.to_string()))?;
+        let node = node.parse().map_err(|error: ParseError| self.malformed(&error.to_string()))?;
         let base = base.map(|hex| from_hex(&hex).ok_or_else(|| self.malformed("the base is not hex"))).transpose()?;
         Ok((node, base))
     }

@@ -24,9 +24,9 @@ use super::key::{Key, KeyId};
 #[cfg(doc)]
 use crate::Cluster;
 use crate::Keys;
+use crate::cluster::error::ClusterError;
 use crate::cluster::handle::Members;
 use crate::cluster::lock::{Lock, LockError};
-use crate::cluster::membership::EvictError;
 use crate::runtime::names::names_of;
 use crate::secret::Secret;
 
@@ -42,6 +42,7 @@ const ANSWER_WAIT: Duration = Duration::from_secs(5);
 
 /// The kind of a rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Rotate {
     /// Replace only the key.
     Key,
@@ -53,7 +54,11 @@ pub enum Rotate {
 
 impl Members {
     /// See [`Cluster::evict_and_rotate`].
-    pub async fn evict_and_rotate(&self, member: NodeId, by: &str) -> Result<Result<Rotation, KeysError>, EvictError> {
+    pub async fn evict_and_rotate(
+        &self,
+        member: NodeId,
+        by: &str,
+    ) -> Result<Result<Rotation, KeysError>, ClusterError> {
         let (members, by) = (self.clone(), by.to_owned());
         self.node
             .to_end(async move {
@@ -70,7 +75,7 @@ impl Members {
     }
 
     /// See [`Cluster::expel`].
-    pub async fn expel(&self, member: NodeId, by: &str) -> Result<Result<Rotation, EvictError>, KeysError> {
+    pub async fn expel(&self, member: NodeId, by: &str) -> Result<Rotation, ClusterError> {
         let (members, by) = (self.clone(), by.to_owned());
         self.node
             .to_end(async move {
@@ -78,7 +83,7 @@ impl Members {
                 let planned =
                     node.inner.replica.read().membership().plan_eviction(&member, &by, node.draw(), node.now());
                 if let Some(refusal) = planned.err().filter(|refusal| !matches!(refusal, NotLost::Alive(_))) {
-                    return Ok(Err(refusal.into()));
+                    return Err(refusal.into());
                 }
                 let rotation = members.keys().rotate(Rotate::Without(member)).await?;
                 node.inner
@@ -86,7 +91,7 @@ impl Members {
                         node.inner.replica.read().membership().liveness(&member) != Liveness::Alive
                     })
                     .await;
-                Ok(members.evict(member, &by).await.map(|()| rotation))
+                members.evict(member, &by).await.map(|()| rotation)
             })
             .await
     }

@@ -3,9 +3,9 @@
 use folkmoot_core::conflict::merge::SIDES_MAX;
 use folkmoot_core::crdt::Resolver;
 use folkmoot_core::document::AddressError;
+use folkmoot_fleet::broken_as_write_error;
 
 use super::super::write::WriteError;
-use crate::runtime::supervisor::broken_as_write_error;
 
 /// The reason why a conflict was not resolved, reopened or undone.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
@@ -15,12 +15,12 @@ pub enum ResolveError {
     #[error("there is no conflict {0}: it may have been resolved, or its documents have changed")]
     NotFound(String),
     /// The conflict has ended.
-    #[error("the conflict {id} is over: {told}. `folkmoot get conflicts/{id}` shows the details")]
+    #[error("the conflict {id} is over: {outcome}. `folkmoot get conflicts/{id}` shows the details")]
     Over {
         /// The id of the conflict.
         id: String,
         /// How the conflict ended.
-        told: String,
+        outcome: String,
     },
     /// No sibling has the dot.
     #[error("no sibling has the dot {dot}: the conflict has {known}")]

@@ -16,7 +16,6 @@ use folkmoot_fleet::Host;
 use super::super::read::page;
 use super::note::ended;
 use super::{COLLECTION, DataSources, ResolveError};
-use crate::Broken;
 #[cfg(doc)]
 use crate::Node;
 use crate::data::DataNode;
@@ -51,13 +50,13 @@ impl Conflicts {
     }
 
     /// Returns at most `limit` conflicts, sorted by id. Also returns the cursor of the next page.
-    pub fn list(&self, filter: &ConflictFilter, limit: usize) -> Result<(Vec<Conflict>, Option<String>), Broken> {
-        self.node.if_intact(|| conflicts_of(&self.node, |_| true, filter, limit))
+    pub fn list(&self, filter: &ConflictFilter, limit: usize) -> Result<(Vec<Conflict>, Option<String>), ResolveError> {
+        Ok(self.node.if_intact(|| conflicts_of(&self.node, |_| true, filter, limit))?)
     }
 
     /// The current conflict with this id.
-    pub fn get(&self, id: &str) -> Result<Option<Conflict>, Broken> {
-        self.node.if_intact(|| conflict_with_sources(&self.node, id).map(|(conflict, _)| conflict))
+    pub fn get(&self, id: &str) -> Result<Option<Conflict>, ResolveError> {
+        Ok(self.node.if_intact(|| conflict_with_sources(&self.node, id).map(|(conflict, _)| conflict))?)
     }
 
     /// The concurrent values that this node saw, the newest first.
@@ -169,7 +168,7 @@ pub fn ledger_of(node: &DataNode, wanted: impl Fn(&str) -> bool, before: Option<
             seen_ms: entry.seen_ms,
             winner: entry.winner,
             outcome: outcome.name().to_owned(),
-            says: description,
+            explanation: description,
             now: now.unwrap_or_default(),
             overruled: outcome == LedgerOutcome::Overruled,
             rule: entry.rule,
@@ -184,7 +183,7 @@ pub fn ledger_of(node: &DataNode, wanted: impl Fn(&str) -> bool, before: Option<
 pub fn missing_conflict(node: &DataNode, id: &str) -> ResolveError {
     let note = Address::new(COLLECTION, id).ok().and_then(|address| node.read(&address).ok()?.document);
     match note.and_then(|shown| ended(&shown.view.fields)) {
-        Some(told) => ResolveError::Over { id: id.to_owned(), told },
+        Some(outcome) => ResolveError::Over { id: id.to_owned(), outcome },
         None => ResolveError::NotFound(id.to_owned()),
     }
 }

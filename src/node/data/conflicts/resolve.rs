@@ -26,6 +26,7 @@ use crate::Conflicts;
 
 /// The way in which a person resolves a conflict.
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub enum Resolution {
     /// The value of the sibling with this dot.
     Choose(String),

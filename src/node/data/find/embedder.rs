@@ -5,6 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
+use folkmoot_contract::ParseError;
 use folkmoot_fleet::vector::{Embedding, Unit};
 use reqwest::{Client, Url, redirect};
 use serde::Deserialize;
@@ -34,11 +35,6 @@ pub struct EmbeddingsEndpoint {
     key: Option<String>,
 }
 
-/// The text is not an [`EmbeddingsEndpoint`].
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("write an HTTP or HTTPS URL, `#` and the name of the model, such as http://127.0.0.1:11434/v1#all-minilm")]
-pub struct EndpointError;
-
 /// The reason why a text got no vector. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -52,16 +48,18 @@ pub enum EmbedError {
 }
 
 impl FromStr for EmbeddingsEndpoint {
-    type Err = EndpointError;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Self, EndpointError> {
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        const FORM: &str =
+            "write an HTTP or HTTPS URL, `#` and the name of the model, such as http://127.0.0.1:11434/v1#all-minilm";
+        let error = || ParseError::new(FORM);
         let (url, model) =
-            text.split_once('#').filter(|(_, model)| (1..=256).contains(&model.len())).ok_or(EndpointError)?;
-        let mut url =
-            Url::parse(url).ok().filter(|url| ["http", "https"].contains(&url.scheme())).ok_or(EndpointError)?;
+            text.split_once('#').filter(|(_, model)| (1..=256).contains(&model.len())).ok_or_else(error)?;
+        let mut url = Url::parse(url).ok().filter(|url| ["http", "https"].contains(&url.scheme())).ok_or_else(error)?;
         // The parser escapes the padding of a key in Base64.
         let key = url.password().map(|key| key.replace("%3D", "="));
-        url.set_password(None).and_then(|()| url.set_username("")).map_err(|()| EndpointError)?;
+        url.set_password(None).and_then(|()| url.set_username("")).map_err(|()| error())?;
         let path = match url.path().trim_end_matches('/') {
             "" => "/v1/embeddings".to_owned(),
             path => format!("{}/embeddings", path.trim_end_matches("/embeddings")),

@@ -3,9 +3,9 @@
 use folkmoot_contract::{Coverage, Time};
 use folkmoot_core::document::AddressError;
 use folkmoot_core::history::archive::ArchiveError;
+use folkmoot_fleet::broken_as_write_error;
 
 use super::ParseMomentError;
-use crate::runtime::supervisor::broken_as_write_error;
 use crate::{ImportError, WriteError};
 
 /// Only `Interrupted` can follow a write. After all other errors, nothing was written.

@@ -14,7 +14,7 @@ mod durability;
 mod request;
 mod transaction;
 
-pub use folkmoot_contract::{Durability, ParseDurabilityError};
+pub use folkmoot_contract::Durability;
 pub use folkmoot_fleet::write::WriteError;
 pub use request::{DocumentWrite, IfMatch, Missing, WriteBody};
 pub(crate) use transaction::TRIES_MAX;

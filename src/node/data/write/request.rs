@@ -83,6 +83,7 @@ impl DocumentWrite {
 
 /// The change that a write makes to its document.
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub enum WriteBody {
     /// Creates the document, or replaces all its fields. It writes unchanged values too, and wins over a concurrent
     /// deletion.

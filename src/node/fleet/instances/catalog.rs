@@ -25,6 +25,7 @@ pub struct ListedInstance {
 
 /// A part of the catalog that has its own index. The index rises when the part changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum CatalogPart<'a> {
     /// All instances and hosts.
     All,

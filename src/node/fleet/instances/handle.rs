@@ -18,7 +18,6 @@ use tokio::task::unconstrained;
 
 use super::catalog::{Catalog, CatalogPart, ListedInstance, PREFIX};
 use super::hosts::MemberHost;
-use crate::ServicesError;
 use crate::data::DataNode;
 use crate::data::watch::watch_any;
 use crate::fleet::services::{NodeProber, Services};
@@ -62,7 +61,7 @@ impl Instances {
     }
 
     /// Registers an instance on this node, or replaces its instance with this id.
-    pub async fn register(&self, service: &str, id: &str, spec: InstanceSpec) -> Result<Instance, ServicesError> {
+    pub async fn register(&self, service: &str, id: &str, spec: InstanceSpec) -> Result<Instance, ServiceError> {
         let instance = instance::new(service, self.node.name(), id, spec)?;
         self.write_registration(instance.clone())?;
         let registered = self.own(id).unwrap_or(instance);
@@ -71,7 +70,7 @@ impl Instances {
     }
 
     /// Removes an instance of any node, and returns it.
-    pub async fn remove(&self, service: &str, node: &str, id: &str) -> Result<Instance, ServicesError> {
+    pub async fn remove(&self, service: &str, node: &str, id: &str) -> Result<Instance, ServiceError> {
         let (address, instance) = self.read(service, node, id)?;
         self.node.write_by(|_| vec![(address, Write::Delete)])?;
         self.node.durable().await?;
@@ -80,14 +79,14 @@ impl Instances {
 
     /// Takes the heartbeat of an instance of this node, for the check with this id, or else for all its checks that
     /// have a TTL. Writes only if the health changes.
-    pub fn heartbeat(&self, id: &str, check_id: Option<&str>, is_healthy: bool) -> Result<Instance, ServicesError> {
+    pub fn heartbeat(&self, id: &str, check_id: Option<&str>, is_healthy: bool) -> Result<Instance, ServiceError> {
         let own = self.catalog().own.with_id(id).ok_or_else(|| ServiceError::NoInstance(shortened(id)))?;
         let checks = own.instance.spec.checks.iter().zip(own.instance.check_ids()).enumerate();
         let meant = checks.filter(|(_, (check, id))| check.ttl_ms.is_some() && check_id.is_none_or(|it| it == id));
         let indexes: Vec<_> = meant.map(|(index, _)| index).collect();
         if indexes.is_empty() {
             let name = check_id.map_or_else(|| own.instance.to_string(), shortened);
-            return Err(ServiceError::Instance(format!("`{name}` takes no heartbeats: register it with a TTL")).into());
+            return Err(ServiceError::Instance(format!("`{name}` takes no heartbeats: register it with a TTL")));
         }
         indexes.into_iter().try_for_each(|index| own.on_heartbeat(&self.node, &self.prober, index, is_healthy))?;
         Ok(own.current())
@@ -104,7 +103,7 @@ impl Instances {
     }
 
     /// The latest changes of an instance, oldest first.
-    pub fn events(&self, service: &str, node: &str, id: &str) -> Result<Vec<ServiceEvent>, ServicesError> {
+    pub fn events(&self, service: &str, node: &str, id: &str) -> Result<Vec<ServiceEvent>, ServiceError> {
         let (address, _) = self.read(service, node, id)?;
         Ok(self.node.look(|replica| events(replica, &address)))
     }
@@ -113,13 +112,13 @@ impl Instances {
     ///
     /// An instance is *available* if it is passing and its host is reachable. If that leaves none of the selected
     /// instances of a service, all passing ones are available: perhaps only this node is cut off, and not its clients.
-    pub fn list(&self, service: Option<&str>, tags: &[&str]) -> Result<Vec<ListedInstance>, ServicesError> {
+    pub fn list(&self, service: Option<&str>, tags: &[&str]) -> Result<Vec<ListedInstance>, ServiceError> {
         self.check_ready()?;
         Ok(self.catalog().list(service, tags))
     }
 
     /// The members, in the order of their names.
-    pub fn hosts(&self) -> Result<Vec<Arc<MemberHost>>, ServicesError> {
+    pub fn hosts(&self) -> Result<Vec<Arc<MemberHost>>, ServiceError> {
         self.check_ready()?;
         Ok(self.catalog().hosts.by_name.values().cloned().collect())
     }
@@ -138,7 +137,7 @@ impl Instances {
 
     /// Fails until this node has its data, and knows which members it reaches. A short list would make each restart
     /// of a node reload its proxies. After an error, they keep their lists.
-    pub fn check_ready(&self) -> Result<(), ServicesError> {
+    pub fn check_ready(&self) -> Result<(), ServiceError> {
         self.node.check_intact()?;
         let state = self.state();
         if state.is_ready.load(Ordering::Relaxed) {
@@ -150,7 +149,7 @@ impl Instances {
             replica.membership().has_data() && (knows_members || state.started.elapsed() >= START_WAIT_MAX)
         });
         state.is_ready.fetch_or(is_ready, Ordering::Relaxed);
-        if is_ready { Ok(()) } else { Err(ServicesError::Starting) }
+        if is_ready { Ok(()) } else { Err(ServiceError::Starting) }
     }
 
     /// The number of instances of this node, and their limit.
@@ -171,10 +170,10 @@ impl Instances {
         })
     }
 
-    fn write_registration(&self, instance: Instance) -> Result<(), ServicesError> {
+    fn write_registration(&self, instance: Instance) -> Result<(), ServiceError> {
         let _registering = self.state().registering.lock();
         let old = self.own(&instance.id);
-        let refuse = |cause| Err(ServiceError::Instance(cause).into());
+        let refuse = |cause| Err(ServiceError::Instance(cause));
         let taken = |id: String| self.own_by_check(&id).filter(|other| other.id != instance.id).zip(Some(id));
         if let Some((other, check_id)) = instance.check_ids().find_map(taken) {
             return refuse(format!("the instance `{}` has the check id `{check_id}`: choose another one", other.id));
@@ -186,7 +185,7 @@ impl Instances {
         Ok(self.node.write_by(|_| writes)?)
     }
 
-    fn read(&self, service: &str, node: &str, id: &str) -> Result<(Address, Instance), ServicesError> {
+    fn read(&self, service: &str, node: &str, id: &str) -> Result<(Address, Instance), ServiceError> {
         let address = Address::new(INSTANCES, &format!("{service}/{node}/{id}")).map_err(ServiceError::from)?;
         let instance = instance::read(&*self.node.inner.replica.read_intact()?, address.as_str());
         let instance = instance.ok_or_else(|| ServiceError::NoInstance(address.id().to_owned()))?;

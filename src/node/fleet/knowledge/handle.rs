@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use folkmoot_contract::{KnowledgeIndex, NearestQuery};
 use folkmoot_core::document::{Address, AddressError};
-use folkmoot_fleet::Host;
 use folkmoot_fleet::knowledge::{Finding, Invalid, Item, Options};
-use folkmoot_fleet::messages::{OutgoingMessage, Recipient};
+use folkmoot_fleet::messages::{MessageError, OutgoingMessage, Recipient};
+use folkmoot_fleet::{Host, broken_as_write_error};
 use serde_json::Value as Json;
 
 use super::disputes::Dispute;
@@ -20,8 +20,7 @@ use crate::data::DataNode;
 use crate::data::find::embedder::{Embedder, EmbeddingsEndpoint};
 use crate::data::find::{FindError, Nearest};
 use crate::data::write::{DocumentWrite, Durability, Receipt, WriteBody, WriteError};
-use crate::fleet::messages::{Messages, MessagesError, Sent, of_knowledge};
-use crate::runtime::supervisor::broken_as_write_error;
+use crate::fleet::messages::{Messages, Sent, of_knowledge};
 
 /// The result of adding an item.
 #[derive(Debug, Clone)]
@@ -54,7 +53,7 @@ pub enum KnowledgeError {
     Write(#[from] WriteError),
     /// The message with the item was not sent.
     #[error(transparent)]
-    Broadcast(#[from] MessagesError),
+    Broadcast(#[from] MessageError),
 }
 
 broken_as_write_error!(KnowledgeError);

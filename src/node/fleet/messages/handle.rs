@@ -17,9 +17,9 @@ use crate::data::DataNode;
 use crate::data::idempotency::Replay;
 use crate::data::watch::Open;
 use crate::fleet::agents::Agents;
-use crate::runtime::supervisor::broken_as_write_error;
+use crate::runtime::ring::WATCHES_MAX;
 use crate::runtime::watchers::Wants;
-use crate::{Broken, DataSources, DocumentWrite, Receipt, WatchError, WriteBody, WriteError};
+use crate::{DataSources, DocumentWrite, Receipt, WatchError, WriteBody};
 
 /// Sends messages, and reads the inboxes of receivers.
 #[derive(Clone)]
@@ -48,29 +48,6 @@ pub enum InboxEvent {
     Synced(Position),
 }
 
-/// The reason why an operation on messages failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum MessagesError {
-    /// The request was refused. Nothing has changed.
-    #[error("{0}; nothing was changed")]
-    Message(#[from] MessageError),
-    /// This name must not begin with `group:`.
-    #[error(
-        "`{0}` cannot be the name of a group or a receiver: leave out `group:`. To read the messages to a group, give \
-         your own name, and list the group in `groups`; nothing was changed"
-    )]
-    GroupPrefix(String),
-    /// The write failed. The cause says whether it was applied.
-    #[error(transparent)]
-    Write(#[from] WriteError),
-    /// The subscription cannot start.
-    #[error(transparent)]
-    Watch(#[from] WatchError),
-}
-
-broken_as_write_error!(MessagesError);
-
 impl Messages {
     pub(crate) fn of(node: &DataNode) -> Self {
         Self { node: node.clone(), may_read: Arc::new(|_| true) }
@@ -84,7 +61,7 @@ impl Messages {
     /// Sends a message. If you do not know whether a call succeeded, repeat it with the same [`OutgoingMessage::id`].
     ///
     /// If the sender is an agent of the message's task, the message is also its heartbeat.
-    pub async fn send(&self, outgoing: &OutgoingMessage, durability: Durability) -> Result<Sent, MessagesError> {
+    pub async fn send(&self, outgoing: &OutgoingMessage, durability: Durability) -> Result<Sent, MessageError> {
         let heartbeat =
             outgoing.task.as_deref().and_then(|task| Agents::of(&self.node, task).heartbeat(&outgoing.from));
         self.send_with(outgoing, Vec::from_iter(heartbeat), None, durability).await
@@ -97,7 +74,7 @@ impl Messages {
         mut writes: Vec<DocumentWrite>,
         id: Option<&str>,
         durability: Durability,
-    ) -> Result<Sent, MessagesError> {
+    ) -> Result<Sent, MessageError> {
         if let Recipient::Group(name) = &outgoing.to {
             check_no_prefix(name)?;
         }
@@ -107,14 +84,14 @@ impl Messages {
             // The answer to a repeat must also report the drops. No id contains a line break.
             self.node.remember_id(&sending.dropped.iter().fold(id.clone(), |text, id| text + "\n" + id));
             writes.extend(sending.writes.into_iter().map(document_write));
-            Ok::<_, MessagesError>((writes, (id, sending.dropped)))
+            Ok::<_, MessageError>((writes, (id, sending.dropped)))
         });
         let ((id, dropped), receipt) = written.await?;
         Ok(Sent { id, dropped, receipt })
     }
 
     /// Reads the next messages that neither `since` nor the stored acknowledgement covers. Changes nothing.
-    pub async fn read(&self, inbox: &Inbox, since: &Position, limit: usize) -> Result<Page, MessagesError> {
+    pub async fn read(&self, inbox: &Inbox, since: &Position, limit: usize) -> Result<Page, MessageError> {
         check_names(inbox)?;
         let now = self.node.now();
         let page = inbox.read(&*self.node.inner.replica.read_intact()?, since, limit, &*self.may_read, now)?;
@@ -127,7 +104,7 @@ impl Messages {
     }
 
     /// Reads the messages of all agents of a task.
-    pub fn read_task(&self, task: &str, since: &Position, limit: usize) -> Result<Page, Broken> {
+    pub fn read_task(&self, task: &str, since: &Position, limit: usize) -> Result<Page, MessageError> {
         let now = self.node.now();
         Ok(read_task(&*self.node.inner.replica.read_intact()?, task, since, limit, &*self.may_read, now))
     }
@@ -138,11 +115,11 @@ impl Messages {
         inbox: &Inbox,
         position: &Position,
         durability: Durability,
-    ) -> Result<Receipt, MessagesError> {
+    ) -> Result<Receipt, MessageError> {
         check_names(inbox)?;
         let written = self.node.write_planned(durability, |replica, _| {
             let write = inbox.plan_acknowledgement(replica, position)?;
-            Ok::<_, MessagesError>((write.into_iter().map(document_write).collect(), ()))
+            Ok::<_, MessageError>((write.into_iter().map(document_write).collect(), ()))
         });
         Ok(written.await?.1)
     }
@@ -151,7 +128,7 @@ impl Messages {
     ///
     /// It reads a message only when you ask for it. So a slow reader needs no queue, and an urgent message overtakes
     /// all waiting ones.
-    pub fn subscribe(&self, inbox: Inbox, since: Position) -> Result<BoxStream<'static, InboxEvent>, MessagesError> {
+    pub fn subscribe(&self, inbox: Inbox, since: Position) -> Result<BoxStream<'static, InboxEvent>, MessageError> {
         check_names(&inbox)?;
         let mut watches = Vec::new();
         for prefix in inbox.prefixes()? {
@@ -193,14 +170,14 @@ impl From<Replay> for Sent {
     }
 }
 
-fn check_names(inbox: &Inbox) -> Result<(), MessagesError> {
+fn check_names(inbox: &Inbox) -> Result<(), MessageError> {
     inbox.groups.iter().chain([&inbox.name]).try_for_each(|name| check_no_prefix(name))
 }
 
 /// Rejects the prefix `group:`. A reader that names its group `group:x` would never get the messages for the group `x`.
-fn check_no_prefix(name: &str) -> Result<(), MessagesError> {
+fn check_no_prefix(name: &str) -> Result<(), MessageError> {
     match Recipient::from(name) {
-        Recipient::Group(_) => Err(MessagesError::GroupPrefix(shortened(name))),
+        Recipient::Group(_) => Err(MessageError::GroupPrefix(shortened(name))),
         _ => Ok(()),
     }
 }
@@ -208,4 +185,14 @@ fn check_no_prefix(name: &str) -> Result<(), MessagesError> {
 /// The plans of `folkmoot_fleet::messages` only put and delete.
 fn document_write((address, write): (Address, Write)) -> DocumentWrite {
     DocumentWrite::new(address, if let Write::Put(fields) = write { WriteBody::Put(fields) } else { WriteBody::Delete })
+}
+
+impl From<WatchError> for MessageError {
+    /// A watch that starts at the newest change can fail only in these two ways.
+    fn from(error: WatchError) -> Self {
+        match error {
+            WatchError::Broken(broken) => broken.into(),
+            _ => Self::TooManyWatches(WATCHES_MAX),
+        }
+    }
 }

@@ -13,6 +13,6 @@ mod handle;
 mod quoting;
 mod reports;
 
-pub use handle::{InboxEvent, Messages, MessagesError, Sent};
+pub use handle::{InboxEvent, Messages, Sent};
 pub(crate) use quoting::of_knowledge;
 pub(crate) use reports::send_reports;

@@ -13,8 +13,7 @@ use super::commands::NamedCommand;
 use super::targets::CheckTarget;
 use crate::data::DataNode;
 use crate::runtime::metrics::{Metric, gauge, labelled};
-use crate::runtime::supervisor::broken_as_write_error;
-use crate::{Broken, DocumentWrite, Missing, Receipt, WriteBody, WriteError};
+use crate::{DocumentWrite, Missing, Receipt, WriteBody};
 
 /// The checks that a node may run. Documents cannot change these settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -46,23 +45,6 @@ pub struct Services {
     pub(super) checks: Arc<ActiveSettings>,
 }
 
-/// The reason why an operation on a service failed.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ServicesError {
-    /// The service does not exist, or its definition is not valid.
-    #[error(transparent)]
-    Service(#[from] ServiceError),
-    /// The write failed. The cause says whether it was applied.
-    #[error(transparent)]
-    Write(#[from] WriteError),
-    /// The node cannot list instances yet.
-    #[error("this node has just started, and does not know the available instances yet: wait, or ask another node")]
-    Starting,
-}
-
-broken_as_write_error!(ServicesError);
-
 impl Services {
     pub(crate) fn new(node: &DataNode, settings: CheckSettings) -> Self {
         Self { node: node.clone(), checks: Arc::new(ActiveSettings(Arc::new(settings).into())) }
@@ -74,7 +56,7 @@ impl Services {
     }
 
     /// Defines a service, or replaces its definition. The owner starts the first check within a second.
-    pub async fn add(&self, name: &str, spec: &ServiceSpec) -> Result<Receipt, ServicesError> {
+    pub async fn add(&self, name: &str, spec: &ServiceSpec) -> Result<Receipt, ServiceError> {
         let (address, now) = (address(name)?, self.node.now());
         let edit = self.node.look(|replica| define(replica, &address, spec, now))?;
         let write = DocumentWrite { missing: Missing::Create, ..DocumentWrite::edit(address, vec![edit]) };
@@ -82,41 +64,41 @@ impl Services {
     }
 
     /// Deletes the document of a service. This ends its checks.
-    pub async fn remove(&self, name: &str) -> Result<Receipt, ServicesError> {
+    pub async fn remove(&self, name: &str) -> Result<Receipt, ServiceError> {
         let address = address(name)?;
         if !self.node.look(|replica| is_service(replica, address.as_str())) {
-            return Err(ServiceError::NotFound(name.to_owned()).into());
+            return Err(ServiceError::NotFound(name.to_owned()));
         }
         Ok(self.node.write(vec![DocumentWrite::new(address, WriteBody::Delete)], Durability::Local).await?)
     }
 
     /// The service and its status, as this node knows them.
-    pub fn get(&self, name: &str) -> Result<Service, ServicesError> {
+    pub fn get(&self, name: &str) -> Result<Service, ServiceError> {
         let (address, now) = (address(name)?, self.node.now());
-        Ok(read_service(&*self.node.inner.replica.read_intact()?, &address, now)?)
+        read_service(&*self.node.inner.replica.read_intact()?, &address, now)
     }
 
     /// The latest changes of a service, oldest first.
-    pub fn events(&self, name: &str) -> Result<Vec<ServiceEvent>, ServicesError> {
+    pub fn events(&self, name: &str) -> Result<Vec<ServiceEvent>, ServiceError> {
         self.node.if_intact(|| {
             let address = address(name)?;
             let found =
                 self.node.look(|replica| is_service(replica, address.as_str()).then(|| events(replica, &address)));
-            Ok(found.ok_or_else(|| ServiceError::NotFound(name.to_owned()))?)
+            found.ok_or_else(|| ServiceError::NotFound(name.to_owned()))
         })?
     }
 
     /// Lists the services by name, starting after the name `after`. Also returns the value of `after` for the next
     /// page. A service with an invalid definition is left out.
-    pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Service>, Option<String>), Broken> {
-        self.node.if_intact(|| {
+    pub fn list(&self, after: Option<&str>, limit: usize) -> Result<(Vec<Service>, Option<String>), ServiceError> {
+        Ok(self.node.if_intact(|| {
             let documents = self.node.look(names);
             let names = documents.iter().filter_map(|document| document.get(COLLECTION.len() + 1..));
             let mut rest = names.filter(|name| Some(*name) > after).filter_map(|name| self.get(name).ok());
             let page: Vec<Service> = rest.by_ref().take(limit).collect();
             let next = rest.next().and(page.last()).map(|last| last.name.clone());
             (page, next)
-        })
+        })?)
     }
 
     /// Replaces the settings of this node. They apply from the next check. Returns the old settings.

@@ -10,6 +10,6 @@ mod prober;
 mod targets;
 
 pub use commands::NamedCommand;
-pub use handle::{CheckSettings, Services, ServicesError};
+pub use handle::{CheckSettings, Services};
 pub(crate) use prober::{NodeProber, check};
 pub use targets::CheckTarget;

@@ -173,7 +173,7 @@ mod tests {
         write((&old.0, &old.1));
         let files = CertificateFiles::load(&chain, &key).unwrap();
         let mut now_s = NOW_S;
-        for (pair, says) in [
+        for (pair, expected) in [
             ((&*new.0, &*old.1), "does not belong"),
             ((&new.0[..200], &*new.1), "not a complete certificate"),
             ((&*new.0, &new.1[..100]), "not a complete private key"),
@@ -185,9 +185,9 @@ mod tests {
         ] {
             write(pair);
             now_s += 1;
-            assert_eq!(files.certificate(now_s).expires_s, EXPIRIES_S[0], "{says}");
+            assert_eq!(files.certificate(now_s).expires_s, EXPIRIES_S[0], "{expected}");
             let error = files.state.lock().error.clone().unwrap().to_string();
-            assert!(error.contains(says) && !error.contains(&new.1[30..60]), "{error}");
+            assert!(error.contains(expected) && !error.contains(&new.1[30..60]), "{error}");
         }
         write((&new.0, &new.1));
         assert_eq!(files.certificate(now_s + 1).expires_s, EXPIRIES_S[1]);
