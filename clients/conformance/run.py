@@ -14,6 +14,7 @@ import time
 from contextlib import AsyncExitStack
 from pathlib import Path
 
+import events
 import manual
 import scenes
 import tools
@@ -54,11 +55,12 @@ async def check(args: argparse.Namespace, directory: Path, cleanup: AsyncExitSta
         cleanup.push_async_callback(client.stop)
 
     async def play(client: Driver) -> None:
-        for scene in scenes.OF_ONE_CLIENT:
+        for scene in scenes.OF_ONE_CLIENT + events.OF_ONE_CLIENT:
             await scene(cluster, client)
 
     await asyncio.gather(manual.check(cluster, found), *map(play, clients))
     await scenes.conflicts(cluster, [client for client in clients if client.name != "rust"])
+    await events.full_node(cluster, clients)
     await scenes.lagging_node(cluster, clients)
     await scenes.lost_node(cluster, clients)
     await scenes.frozen_node(cluster, clients)

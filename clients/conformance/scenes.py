@@ -274,8 +274,6 @@ async def messages(cluster: Cluster, client: Driver) -> None:
 
 async def worker(cluster: Cluster, client: Driver) -> None:
     """The handler of the adapter reports its attempt. Then it does what the payload says."""
-    if client.name == "rust":
-        return
     await client.open()
     client.network.trap("answer")
     ids = [await client.ok("push", queue=client.name, payload=what) for what in ("return", "raise")]

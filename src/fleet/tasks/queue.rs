@@ -1,13 +1,15 @@
 //! Hands out the tasks of a queue. Higher priorities come first, then older tasks.
 
 use std::collections::BTreeSet;
+use std::future::pending;
+use std::pin::pin;
 use std::time::Duration;
 
 use folkmoot_core::engine::consensus::decision::check_lease;
 
 use super::{Claim, TaskError, Tasks, check_queue, check_worker};
 use crate::deciding::DecideError;
-use crate::host::{Host, by, locked};
+use crate::host::{Host, by, either, locked};
 use crate::leases::LockError;
 use crate::workers::admit;
 use crate::write::WriteError;
@@ -47,6 +49,19 @@ impl<H: Host> Queue<H> {
         lease: Duration,
         wait: Duration,
     ) -> Result<Option<Claim<H::Time>>, TaskError> {
+        self.claim_unless(worker, lease, wait, pending()).await
+    }
+
+    /// Like [`Queue::claim`], but stops waiting when `stop` completes. If you drop the future instead, the voters may
+    /// still decide a claim, and the task stays taken for its lease.
+    pub async fn claim_unless(
+        &self,
+        worker: &str,
+        lease: Duration,
+        wait: Duration,
+        stop: impl Future<Output = ()> + Send,
+    ) -> Result<Option<Claim<H::Time>>, TaskError> {
+        let mut stop = pin!(stop);
         check_worker(worker)?;
         check_queue(&self.name)?;
         check_lease(lease).map_err(LockError::from)?;
@@ -64,7 +79,9 @@ impl<H: Host> Queue<H> {
                 return Ok(None);
             }
             let look = (now + self.next_due_in().min(LOOK)).min(deadline);
-            by(&self.host, look, self.host.changed_since(changes)).await;
+            if either(&mut stop, by(&self.host, look, self.host.changed_since(changes))).await.is_ok() {
+                return Ok(None);
+            }
         }
     }
 

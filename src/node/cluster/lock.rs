@@ -1,7 +1,8 @@
 //! The Rust API for locks. The fencing token makes a lock safe. The lease only frees the lock of a dead holder. See
 //! [`Lock`].
 
-use std::future::ready;
+use std::future::{pending, ready};
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 pub use folkmoot_contract::Lock as LockStatus;
@@ -11,6 +12,7 @@ use folkmoot_core::engine::consensus::decision::{check_holder, check_lease, chec
 use folkmoot_core::engine::consensus::lock::{LockChange, LockVerdict, RequestId, Waiter};
 use folkmoot_core::engine::consensus::{LeaseState, QuorumError};
 use folkmoot_core::engine::{Now, Replica, consensus};
+use folkmoot_fleet::host::either;
 use folkmoot_fleet::leases::{HostRenewer, LeaseKeeper, NotRenewed, Renewer, held};
 pub use folkmoot_fleet::leases::{LockError, Lost};
 use folkmoot_fleet::{Host, leases};
@@ -54,9 +56,7 @@ impl Lock {
 
     /// Acquires the lock. Waits in the queue for at most `wait`.
     pub async fn acquire(&self, holder: &str, lease: Duration, wait: Duration) -> Result<Grant, LockError> {
-        let request = self.node.draw();
-        let place = Place { lock: self, request, taken: false, returns: false };
-        self.acquire_in(place, holder, lease, wait, || ready(false)).await
+        acquire_for_client(self, None, holder, lease, wait, || ready(false), pending()).await
     }
 
     /// Like [`Lock::acquire`], with the caller's own request id. A repeated request with the same id gets the same
@@ -69,7 +69,7 @@ impl Lock {
         lease: Duration,
         wait: Duration,
     ) -> Result<Grant, LockError> {
-        acquire_for_client(self, request, holder, lease, wait, || ready(false)).await
+        acquire_for_client(self, Some(request), holder, lease, wait, || ready(false), pending()).await
     }
 
     async fn acquire_in<F: Future<Output = bool>>(
@@ -79,7 +79,9 @@ impl Lock {
         lease: Duration,
         wait: Duration,
         has_left: impl Fn() -> F,
+        withdrawn: impl Future<Output = ()>,
     ) -> Result<Grant, LockError> {
+        let mut withdrawn = pin!(withdrawn);
         check_lock(&self.name)?;
         reserved::check_lock(&self.name)?;
         let lease_ms = check_lease(lease)?;
@@ -113,7 +115,12 @@ impl Lock {
             let takeable = Quorum::of(&self.node).lock_takeable(&self.name).unwrap_or(deadline);
             let look = (Instant::now() + LOOK).min(deadline).min(takeable.max(Instant::now()));
             let given = async { while passed.recv().await.is_ok_and(|request| request != place.request) {} };
-            let woken = timeout_at(look.into(), given).await;
+            let Err(woken) = either(&mut withdrawn, timeout_at(look.into(), given)).await else {
+                // The client will not repeat its request. So pass the lock on, if its turn has just come.
+                place.returns = false;
+                place.leave().await;
+                return Err(held(&lock));
+            };
             if woken.is_err() && Instant::now() >= deadline {
                 place.leave().await;
                 return Err(held(&lock));
@@ -158,16 +165,18 @@ impl Lock {
 
 /// Like [`Lock::acquire_as`], but does not claim the lock for a client that `has_left`. The node must not release
 /// such a grant, because the client may have got it at another node. So the grant would block others for a whole
-/// lease.
+/// lease. A request that is `withdrawn` leaves the queue at once.
 pub async fn acquire_for_client<F: Future<Output = bool>>(
     lock: &Lock,
-    request: RequestId,
+    request: Option<RequestId>,
     holder: &str,
     lease: Duration,
     wait: Duration,
     has_left: impl Fn() -> F,
+    withdrawn: impl Future<Output = ()>,
 ) -> Result<Grant, LockError> {
-    lock.acquire_in(Place { lock, request, taken: false, returns: true }, holder, lease, wait, has_left).await
+    let (returns, request) = (request.is_some(), request.unwrap_or_else(|| lock.node.draw()));
+    lock.acquire_in(Place { lock, request, taken: false, returns }, holder, lease, wait, has_left, withdrawn).await
 }
 
 /// A place in the queue. A caller that stops waiting gives up its place. If the caller may repeat the request, the

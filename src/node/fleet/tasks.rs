@@ -285,4 +285,16 @@ impl Queue {
     pub async fn claim(&self, worker: &str, lease: Duration, wait: Duration) -> Result<Option<Claim>, TaskError> {
         self.0.claim(worker, lease, wait).await
     }
+
+    /// Like [`Queue::claim`], but stops waiting when `stop` completes. If you drop the future instead, the voters may
+    /// still decide a claim, and the task stays taken for its lease.
+    pub async fn claim_unless(
+        &self,
+        worker: &str,
+        lease: Duration,
+        wait: Duration,
+        stop: impl Future<Output = ()> + Send,
+    ) -> Result<Option<Claim>, TaskError> {
+        self.0.claim_unless(worker, lease, wait, stop).await
+    }
 }

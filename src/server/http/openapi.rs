@@ -201,6 +201,11 @@ fn schemas() -> Value {
                 "field": text,
                 "index": { "type": "integer", "description": "The index of the failed write in the batch." },
                 "etag": { "type": ["string", "null"], "description": "The document's current tag." },
+                "applied": {
+                    "type": "boolean",
+                    "description": "False if the request has changed nothing. True if all or a part of it may be \
+                                    applied.",
+                },
                 "reasons": { "type": "array", "items": text },
             },
         },

@@ -15,6 +15,9 @@ use super::operation::with_clock;
 /// The media type of a problem.
 pub const MEDIA_TYPE: &str = "application/problem+json";
 
+/// This member says whether the request has changed anything, where the status does not tell.
+pub(crate) const APPLIED: &str = "applied";
+
 /// Any operation can return these problems.
 pub(crate) const ANY: &[Kind] = &[
     Kind::BadRequest,
@@ -195,7 +198,15 @@ const REPEAT: &str = "Do not repeat an increment, unless it had an idempotency k
 impl From<WriteError> for Problem {
     fn from(error: WriteError) -> Self {
         let said = error.to_string();
-        let advised = |kind, advice: &str| Self::new(kind, format!("{said}; {advice}"));
+        let applied = match error {
+            WriteError::MemoryFull | WriteError::Storage(_) => Some(false),
+            WriteError::NotDurable(_) | WriteError::NotReplicated { .. } => Some(true),
+            _ => None,
+        };
+        let advised = |kind, advice: &str| {
+            let problem = Self::new(kind, format!("{said}; {advice}"));
+            applied.into_iter().fold(problem, |problem, applied| problem.with(APPLIED, applied))
+        };
         match error {
             WriteError::NotFound { .. } => {
                 advised(Kind::NotFound, "`folkmoot put` creates it. `patch --upsert` creates it with only these fields")
@@ -339,6 +350,15 @@ mod tests {
         assert!(refused.contains("nothing was written") && !refused.contains("applied"), "{refused}");
         let kept = said(WriteError::NotDurable(trouble));
         assert!(kept.contains("is applied here") && !kept.contains("nothing was written"), "{kept}");
+    }
+
+    #[test]
+    fn a_full_node_says_whether_it_has_applied_the_write() {
+        let applied = |error: WriteError| Problem::from(error).members[APPLIED].clone();
+        let trouble = || StorageTrouble { is_full: true, cause: "no room".into() };
+        assert_eq!(applied(WriteError::MemoryFull), false);
+        assert_eq!(applied(WriteError::Storage(trouble())), false);
+        assert_eq!(applied(WriteError::NotDurable(trouble())), true);
     }
 
     #[test]

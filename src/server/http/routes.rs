@@ -12,7 +12,7 @@ use super::problem::{Kind, Problem};
 use crate::resources::{
     advisor, agents, audit, batch, ca, cache, capacity, checkpoints, cluster, conflicts, docs, health, history, import,
     instances, keys, knowledge, locks, messages, nearest, partitions, policies, replicas, schemas, services, tasks,
-    tokens, vms, watch, workers,
+    tokens, vms, waits, watch, workers,
 };
 use crate::{mcp, socket};
 
@@ -54,6 +54,7 @@ static OPERATIONS: LazyLock<Vec<Operation>> = LazyLock::new(|| {
         socket::operations,
         mcp::operations,
         locks::operations,
+        waits::operations,
         cluster::operations,
         crate::resources::alerts::operations,
         keys::operations,

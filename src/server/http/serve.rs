@@ -19,6 +19,7 @@ use super::permits::RequestLimits;
 use super::tls::{CertificateFiles, Tls};
 use super::urls::ApiName;
 use crate::dns::{self, DnsDomain, DnsListeners};
+use crate::resources::waits::WITHDRAWALS_MAX;
 use crate::socket::Sockets;
 
 /// The settings of an API server.
@@ -72,6 +73,8 @@ pub(crate) struct Api {
     /// The blocking queries that have woken wait in line here.
     pub woken: Arc<tokio::sync::Mutex<()>>,
     pub sockets: Arc<Sockets>,
+    /// The ids of the waiting requests that their clients withdraw.
+    pub withdrawals: tokio::sync::broadcast::Sender<Arc<str>>,
     /// Becomes true when the API stops. This signal also ends the open streams.
     pub stopping: watch::Receiver<bool>,
 }
@@ -109,7 +112,22 @@ impl Api {
             [watches.usage(Limit::HttpWatches), waiting.usage(Limit::WaitingRequests), open.usage()].concat()
         });
         let (rates, woken) = Default::default();
-        Self { node, options, bound, hosts, tls, metrics, pools, rates, is_consul: false, woken, sockets, stopping }
+        let (withdrawals, is_consul) = (tokio::sync::broadcast::Sender::new(WITHDRAWALS_MAX), false);
+        Self {
+            node,
+            options,
+            bound,
+            hosts,
+            tls,
+            metrics,
+            pools,
+            rates,
+            is_consul,
+            woken,
+            sockets,
+            withdrawals,
+            stopping,
+        }
     }
 
     /// Consul's API shares the certificates and the rates of tokens. It has its own permits and threads, so that its

@@ -10,7 +10,9 @@ use folkmoot_fleet::cache;
 use folkmoot_fleet::cache::{
     CacheError, CacheStatistics, EntryOptions, Hit, Invalidation, KEY_BYTES_MAX, Key, LEASE_MAX, Lookup, check_tool,
 };
+use folkmoot_fleet::host::either;
 
+use super::waits::{WAIT, withdrawn};
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_WRITES, Problem};
@@ -57,6 +59,7 @@ pub(crate) fn operations(api: &mut Operations) {
         .problems(BAD);
     api.on("POST /v1/cache/{tool}/lookup", "lookUpCacheEntry", lookup)
         .needs(Role::Write, Subject::Tool)
+        .headers(&[WAIT])
         .needs_no_key()
         .description(
             "Returns a cached value, or a lease to compute it. While one caller has the lease, other callers at this \
@@ -118,7 +121,8 @@ async fn lookup(req: ApiRequest, CacheLookup { key, lease_ms, wait_ms }: CacheLo
         None => {
             let token = req.caller.token().map(|token| token.id.as_str());
             let _permit = (wait_ms > 0).then(|| req.api.pools.lookups.try_enter_as(token)).transpose()?;
-            cache.lookup(&key, length, req.wait(wait_ms).await?).await
+            let (withdrawn, wait) = (withdrawn(&req), req.wait(wait_ms).await?);
+            either(cache.lookup(&key, length, wait), withdrawn).await.unwrap_or(Lookup::Busy)
         }
     };
     match lookup {

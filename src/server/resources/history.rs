@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
 use crate::http::permission::Subject;
-use crate::http::problem::{Kind, OF_WRITES, Problem};
+use crate::http::problem::{APPLIED, Kind, OF_WRITES, Problem};
 use crate::http::query::{LIMIT, Parameter};
 use crate::http::wire;
 
@@ -163,7 +163,7 @@ impl From<PastError> for Problem {
             PastError::Interrupted { cause, undo_at } => {
                 let is_partial = matches!(*cause, PastError::Partial(_));
                 let problem = Self::new(Self::from(*cause).kind(), said);
-                let problem = problem.with("undo_at", undo_at.to_string());
+                let problem = problem.with("undo_at", undo_at.to_string()).with(APPLIED, true);
                 if is_partial { problem.with(super::import::PARTIAL, true) } else { problem }
             }
             _ => Self::new(Kind::Internal, said),

@@ -11,7 +11,7 @@ use crate::http::openapi;
 use crate::http::openapi::TEXT;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
 use crate::http::permission::Subject;
-use crate::http::problem::{Kind, Problem};
+use crate::http::problem::{APPLIED, Kind, Problem};
 
 /// The maximum number of documents that wait for a quorum at the same time.
 const AT_ONCE: usize = 128;
@@ -71,8 +71,8 @@ async fn import(req: ApiRequest) -> HandlerResult {
         match restored {
             Ok(fields) if fields.is_empty() => {}
             Ok(fields) => kept.push(KeptFields { index, document, fields }),
-            // The node itself failed, and would fail for the next document, too.
-            Err(problem) if OF_THE_NODE.contains(&problem.kind()) => return Err(problem),
+            // The node itself failed, and would fail for the next document, too. Other documents may be written.
+            Err(problem) if OF_THE_NODE.contains(&problem.kind()) => return Err(problem.with(APPLIED, true)),
             Err(problem) => {
                 let (cause, partial) = (problem.detail().to_owned(), problem.has_member(PARTIAL));
                 refused.push(RefusedDocument { index, document, cause, partial });
@@ -80,7 +80,7 @@ async fn import(req: ApiRequest) -> HandlerResult {
         }
     }
     // An empty write waits until all earlier writes are durable.
-    req.node.write(Vec::new(), durability).await?;
+    req.node.write(Vec::new(), durability).await.map_err(|error| Problem::from(error).with(APPLIED, true))?;
     let clock = req.clock_now();
     let imported = Imported { documents: count - refused.len(), refused, kept, clock: clock.to_string() };
     Ok(answer(&clock, &imported))
@@ -100,7 +100,7 @@ impl From<ImportError> for Problem {
             ImportError::Decide(error) => error.into(),
             ImportError::Partial { cause, .. } => {
                 let kind = cause.map_or(Kind::Busy, |cause| Self::from(*cause).kind());
-                Self::new(kind, said).with(PARTIAL, true)
+                Self::new(kind, said).with(PARTIAL, true).with(APPLIED, true)
             }
             _ => Self::new(Kind::Internal, said),
         }

@@ -9,6 +9,7 @@ use folkmoot_core::engine::consensus::lock::{NAME_MAX, RequestId};
 use folkmoot_node::cluster::lock::acquire_for_client;
 use folkmoot_node::{Grant, LockError};
 
+use super::waits::{WAIT, withdrawn};
 use crate::http::operation::{ApiRequest, HandlerResult, Operations};
 use crate::http::permission::{Subject, document_of_lock};
 use crate::http::problem::{Kind, OF_QUORUMS, Problem};
@@ -27,6 +28,7 @@ pub(crate) fn operations(api: &mut Operations) {
              `wait_ms`. Pass the token to the resource that the lock protects. The resource must reject any token \
              lower than the highest one it has seen: the lease alone does not prevent two writers.",
         )
+        .headers(&[WAIT])
         .problems_of(&[OF_QUORUMS])
         .problems(&[Kind::Held]);
     api.on("PUT /v1/locks/{*id}", "renewLock", renew)
@@ -67,12 +69,10 @@ async fn acquire(
     req: ApiRequest,
     LockRequest { holder, lease_ms, wait_ms, request }: LockRequest,
 ) -> HandlerResult<LockGrant> {
+    let withdrawn = withdrawn(&req);
     let (lease, wait) = (Duration::from_millis(lease_ms), req.wait(wait_ms).await?);
-    let lock = req.node.lock(req.name());
-    let grant = match &request {
-        None => lock.acquire(&holder, lease, wait).await?,
-        Some(text) => acquire_for_client(&lock, request_id(text)?, &holder, lease, wait, || req.client_left()).await?,
-    };
+    let (lock, id) = (req.node.lock(req.name()), request.as_deref().map(request_id).transpose()?);
+    let grant = acquire_for_client(&lock, id, &holder, lease, wait, || req.client_left(), withdrawn).await?;
     // With a request id, keep the grant if the client disconnects: it can repeat the request at any node.
     if request.is_none() || req.caller.check_current(&req.node).is_err() {
         let token = grant.token;

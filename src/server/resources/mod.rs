@@ -31,5 +31,6 @@ pub(crate) mod services;
 pub(crate) mod tasks;
 pub(crate) mod tokens;
 pub(crate) mod vms;
+pub(crate) mod waits;
 pub(crate) mod watch;
 pub(crate) mod workers;

@@ -18,6 +18,7 @@ use folkmoot_fleet::{tasks, workers};
 use folkmoot_node::{Claim, DecideError, Receipt, note_worker};
 
 use super::locks::left_ms;
+use super::waits::{WAIT, withdrawn};
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, Raw};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, OF_QUORUMS, OF_WRITES, Problem};
@@ -147,6 +148,7 @@ pub(crate) fn operations(api: &mut Operations) {
              The request waits for at most `wait_ms`. If there is no task, or if the worker is drained, `task` is \
              null. The request adds the worker to the list of workers, and counts as its heartbeat.",
         )
+        .headers(&[WAIT])
         .problems_of(DECIDES);
 }
 
@@ -278,10 +280,11 @@ async fn claim_next(
     req: ApiRequest,
     QueueClaimRequest { worker, lease_ms, wait_ms, host }: QueueClaimRequest,
 ) -> HandlerResult<QueueClaim> {
+    let withdrawn = withdrawn(&req);
     let (lease, wait) = (Duration::from_millis(lease_ms), req.wait(wait_ms).await?);
     host.iter().chain([&worker]).try_for_each(|name| check_worker(name))?;
     let queue = req.node.queue(req.name());
-    let mut claiming = std::pin::pin!(queue.claim(&worker, lease, wait));
+    let mut claiming = std::pin::pin!(queue.claim_unless(&worker, lease, wait, withdrawn));
     let claim = loop {
         note_contact(&req, &worker, host.as_deref());
         if let Ok(claim) = tokio::time::timeout(CONTACT_EVERY, &mut claiming).await {

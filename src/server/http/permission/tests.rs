@@ -16,7 +16,7 @@ use super::super::routes::operations;
 use crate::test_server::{Answer, Events, Server};
 
 const PUBLIC: &str = "health readiness readCa logOut";
-const READ: &str = "issueTicket listServices readService listServiceEvents \
+const READ: &str = "issueTicket withdrawWait listServices readService listServiceEvents \
     listInstances listInstanceEvents listServiceTargets \
     readCacheStatistics listCacheKeys readCacheEntry listWorkerMetrics readWorkerWork \
     metrics describe logIn readDocument listDocuments listVersions diffDocuments watch listConflicts \
@@ -43,7 +43,7 @@ const CLUSTER: &str = "readCluster readLag readTrends listPeers readVoters listA
 /// These operations use no documents, or their handlers check the documents.
 const ANY_SCOPE: &str = "issueTicket metrics describe logIn mcp openSocket watch listDocuments findNearest writeBatch \
     importDocuments diffDocuments restoreDocuments listConflicts readConflict resolveConflict readLedger listLocks \
-    reviewMemory listChanges postMessage listMessages listInbox acknowledgeMessages \
+    withdrawWait reviewMemory listChanges postMessage listMessages listInbox acknowledgeMessages \
     listInstances listInstanceEvents listServiceTargets registerInstance removeInstance heartbeatInstance";
 
 /// The lowest role that may call an operation. `None` if it is public.
