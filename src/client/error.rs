@@ -76,9 +76,14 @@ impl Error {
         }
     }
 
+    /// The kind of the problem, if the node has refused the request.
+    pub fn kind(&self) -> Option<ProblemKind> {
+        if let Self::Refused(problem) = self { problem.kind() } else { None }
+    }
+
     /// True if a write may have been applied although no receipt came.
     pub fn is_unknown(&self) -> bool {
-        matches!(self, Self::NoAnswer { .. }) || self.status() == Some(504)
+        matches!(self, Self::NoAnswer { .. }) || self.status() == Some(504) || self.is_applied()
     }
 
     /// True if the request certainly wrote nothing, and may succeed later.
@@ -89,6 +94,11 @@ impl Error {
     /// True if another node, or a later attempt, may succeed. A write may have been applied.
     pub fn is_temporary(&self) -> bool {
         self.may_retry() || self.is_unknown() || matches!(self.status(), Some(408 | 502))
+    }
+
+    /// True if the node has applied all or a part of the request, although it answers with a problem.
+    pub(super) fn is_applied(&self) -> bool {
+        matches!(self, Self::Refused(problem) if problem.applied() == Some(true))
     }
 
     /// The message without its advice on repeating a write.
@@ -141,10 +151,21 @@ impl SessionError {
     /// True if another node, or a later attempt, may succeed.
     pub(super) fn is_temporary(&self) -> bool {
         match self {
-            Self::Refused(problem) => matches!(problem.status, 408 | 429 | 503),
+            Self::Refused(problem) => matches!(problem.status, 408 | 429 | 500..),
             Self::Unavailable(_) | Self::Untrusted(_) | Self::OutcomeUnknown(_) => true,
             Self::QueueFull { .. } | Self::Invalid(_) => false,
         }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        matches!(self.kind(), Some(ProblemKind::MemoryFull | ProblemKind::StorageFull))
+    }
+
+    /// True if another node may succeed, but this node will not until somebody repairs it.
+    pub(super) fn is_lasting(&self) -> bool {
+        use ProblemKind::{Fenced, NoEmbeddings, NoHistory, Storage, TooNew};
+        let is_broken = matches!(self.kind(), Some(Fenced | NoEmbeddings | NoHistory | Storage | TooNew));
+        is_broken || self.is_full() || matches!(self, Self::Untrusted(_))
     }
 
     pub(super) fn is_stale_ticket(&self) -> bool {
@@ -164,8 +185,7 @@ impl SessionError {
 impl From<Error> for SessionError {
     fn from(error: Error) -> Self {
         match error {
-            // A node answers 503 only before it changes anything. The 503 of a proxy has no code, and proves nothing.
-            Error::Refused(it) if it.status < 500 || (it.status == 503 && it.code().is_some()) => Self::Refused(it),
+            Error::Refused(it) if it.applied() == Some(false) => Self::Refused(it),
             Error::NoAnswer { api, cause, .. } => Self::OutcomeUnknown(format!("{api} did not answer: {cause}")),
             Error::Refused(_) | Error::Answer { .. } => Self::OutcomeUnknown(error.to_string()),
             Error::Unreachable { .. } => Self::Unavailable(error.to_string()),
@@ -205,6 +225,16 @@ impl Problem {
     /// The end of the type, such as `not-found`. Programs can rely on it. `None` if no node sent this problem.
     pub fn code(&self) -> Option<&str> {
         self.kind.strip_prefix("urn:folkmoot:problem:")
+    }
+
+    /// Whether the request has changed anything. `None` if the answer does not tell.
+    fn applied(&self) -> Option<bool> {
+        self.extensions.get("applied").and_then(Value::as_bool).or(match self.kind() {
+            Some(ProblemKind::NotReplicated) => Some(true),
+            Some(ProblemKind::MemoryFull | ProblemKind::NoEmbeddings) => Some(false),
+            // A node answers 503 only before it changes anything. The 503 of a proxy has no code, and proves nothing.
+            _ => (self.status < 500 || (self.status == 503 && self.code().is_some())).then_some(false),
+        })
     }
 
     /// Parses an error answer. The body may have another format, such as the error page of a proxy. In that case,

@@ -1,5 +1,6 @@
 //! Sends requests about leases. It moves to the next node if a node hangs or reaches no quorum.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -13,17 +14,17 @@ pub const DECISION_TIME: Duration = Duration::from_secs(6);
 const PAUSE_MAX: Duration = Duration::from_millis(400);
 
 /// The nodes of a client. Use it only for requests that are safe to repeat at another node.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Failover {
     /// One client for each node. There is at least one.
-    clients: Vec<Client>,
-    current: AtomicUsize,
+    clients: Arc<[Client]>,
+    current: Arc<AtomicUsize>,
 }
 
 impl Client {
     /// The nodes of this client, for requests about leases.
     pub fn failover(&self) -> Failover {
-        Failover { clients: self.for_each_node(), current: AtomicUsize::new(0) }
+        Failover { clients: self.for_each_node().into(), current: Arc::default() }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use folkmoot_contract::base::keeper::{LeaseKeeper, NotRenewed, Renewer};
+use folkmoot_contract::base::keeper::{LeaseKeeper, Lost, NotRenewed, Renewer};
 use folkmoot_contract::base::lock::{Grant, LockError};
 use folkmoot_contract::boot_clock::{boot_time, sleep_until};
 use tokio::sync::watch;
@@ -65,6 +65,25 @@ impl<'n> Holding<'n> {
     /// Returns a keeper, which renews the lease while your work runs.
     pub fn keeper(&self) -> LeaseKeeper<&Self> {
         LeaseKeeper::of(self, &self.grant, self.lease)
+    }
+
+    /// Runs `work`, and renews the lease meanwhile. Drops its future if only a fifth of the lease is left and no
+    /// renewal has succeeded. That does not stop the tasks or threads that it has spawned.
+    pub async fn guard<F: Future>(&self, work: impl FnOnce() -> F) -> Result<F::Output, Lost> {
+        let mut keeper = self.keeper();
+        keeper.check()?;
+        let keeping = async {
+            loop {
+                if let Err(lost) = keeper.renewed().await {
+                    break lost;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            lost = keeping => Err(lost),
+            result = work() => Ok(result),
+        }
     }
 
     /// True if a renewal has reported that the task must be cancelled.

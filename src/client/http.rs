@@ -37,6 +37,7 @@ pub(super) const STREAM_SILENCE_MAX: Duration = Duration::from_secs(60);
 pub struct Client {
     connection: Connection,
     idempotency_key: Option<IdempotencyKey>,
+    wait_id: Option<String>,
     pub(super) rate_wait: Duration,
     /// The first warning of a node.
     warning: Arc<OnceLock<String>>,
@@ -135,10 +136,16 @@ impl Client {
         Self { idempotency_key: key.into(), ..self.clone() }
     }
 
+    /// Returns a client for one request that can be withdrawn under this id.
+    pub(super) fn with_wait_id(&self, id: &str) -> Self {
+        Self { wait_id: Some(id.to_owned()), ..self.clone() }
+    }
+
     /// A client of the nodes of `target`. It connects at its first request.
     pub fn of(target: &Target) -> Result<Self, Error> {
         let (connection, warning) = (Connection::new(target)?, Arc::default());
-        Ok(Self { connection, idempotency_key: None, rate_wait: Duration::ZERO, warning, on_warning: |_| () })
+        let rate_wait = Duration::ZERO;
+        Ok(Self { connection, idempotency_key: None, wait_id: None, rate_wait, warning, on_warning: |_| () })
     }
 
     /// One client for each address. Such a client sends each request once, and only to its node.
@@ -258,6 +265,9 @@ impl Client {
         }
         if let Some(number) = number {
             request = request.header("folkmoot-write", number);
+        }
+        if let Some(id) = &self.wait_id {
+            request = request.header("folkmoot-wait", id);
         }
         if let Some(tag) = &terms.if_match {
             request = request.header("if-match", tag);

@@ -34,7 +34,7 @@
 //! | connect to several nodes, with a token and TLS | [`Client::new`] with a client string, or a [`Target`] |
 //! | follow changes | [`Client::watch`] |
 //! | keep running while nodes fail | a [`Session`]: it queues writes, and resumes subscriptions at any node |
-//! | keep a lock or a task | [`Holding`] |
+//! | run under a lock, or work on a queue | [`Failover::lock`], [`Failover::work`]; for a loop of your own, [`Holding`] |
 //!
 //! Requests use HTTP. Watches and subscriptions use the WebSocket. Each variant of [`Error`] and [`SessionError`] says
 //! whether a write may have been applied. The types of the requests and answers are in `folkmoot::contract`.
@@ -53,6 +53,7 @@ mod history;
 mod holding;
 mod http;
 mod inbox;
+mod locks;
 mod nodes;
 mod resources;
 mod resync;
@@ -64,7 +65,9 @@ mod target;
 mod trust;
 #[doc(hidden)]
 pub mod view;
+mod waits;
 mod watch;
+mod worker;
 mod writes;
 
 pub use documents::{Pages, WriteOptions};
@@ -77,6 +80,7 @@ pub use folkmoot_contract::{Document, Event, ProblemKind};
 pub use holding::{Holding, Leased};
 pub use http::{API_DEFAULT, Answer, Body, Client, Terms};
 pub use inbox::Inbox;
+pub use locks::{LockOptions, LockRunError};
 #[doc(no_inline)]
 pub use reqwest::Method;
 pub use resources::{
@@ -91,4 +95,5 @@ pub use subscription::{Change, Subscription};
 pub use target::Target;
 pub use trust::Trust;
 pub use watch::{Watch, WatchError, WatchOptions};
+pub use worker::{AttemptFailed, WorkOptions};
 pub use writes::Pending;

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use super::http::is_read;
 use super::retry::{Retry, Seen, locked};
-use super::{Answer, Body, Client, SessionError, SessionOptions, Terms};
+use super::{Answer, Body, Client, Error, SessionError, SessionOptions, Terms};
 
 /// After this time without an answer, the session checks that the node still runs.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(1);
@@ -82,17 +82,16 @@ impl Nodes {
         request: &Request,
         clock: Option<String>,
         number: Option<&str>,
-    ) -> Result<Answer, SessionError> {
+    ) -> Result<Answer, Error> {
         let (client, terms) = (&self.clients[node], Terms { clock, ..request.terms.clone() });
         let sent = client.exchange(request.method.clone(), &request.path, request.body.clone(), &terms, number);
-        let late = |_| SessionError::OutcomeUnknown(format!("{} did not answer in time", client.api()));
-        tokio::select! {
+        let cause = tokio::select! {
             biased;
-            answer = tokio::time::timeout(self.options.timeout, sent) => Ok(answer.map_err(late)??),
-            () = self.until_hung(node), if self.clients.len() > 1 => {
-                Err(SessionError::OutcomeUnknown(format!("{} has stopped answering", client.api())))
-            }
-        }
+            answer = sent => return answer,
+            () = tokio::time::sleep(self.options.timeout) => "nothing came in time",
+            () = self.until_hung(node), if self.clients.len() > 1 => "it hangs, and another node runs",
+        };
+        Err(Error::NoAnswer { api: client.api().to_owned(), cause: cause.to_owned(), is_write: true })
     }
 
     /// Tries each node, without a pause. Only a read is repeated after a node may have received it.
@@ -100,27 +99,30 @@ impl Nodes {
         if *self.is_closed.borrow() {
             return Err(SessionError::Unavailable("the session is closed".to_owned()));
         }
-        // Allow one extra attempt, because the first may fail on an idle connection that is broken.
-        let (mut node, mut failures, mut is_any_behind) = (self.current(), 0, false);
+        let (mut node, mut failures) = (self.current(), Vec::new());
         loop {
-            let error = match self.send(node, request, self.clock(), None).await {
+            let error = match self.send(node, request, self.clock(), None).await.map_err(SessionError::from) {
                 Err(SessionError::OutcomeUnknown(cause)) if is_read(&request.method, &request.path) => {
                     SessionError::Unavailable(cause)
                 }
                 Err(error) if error.is_temporary() => error,
                 result => return result.inspect(|_| locked(&self.seen).succeeded(None)),
             };
-            (node, failures) = (self.leave(node), failures + 1);
-            is_any_behind |= error.is_behind();
+            node = self.leave(node);
             if matches!(error, SessionError::OutcomeUnknown(_)) {
                 return Err(error);
             }
-            if failures > self.clients.len() {
-                if !(is_any_behind && locked(&self.seen).forgets_clock(self.options.failover_wait)) {
-                    return Err(error);
-                }
-                (failures, is_any_behind) = (0, false);
+            failures.push(error);
+            // Allow one extra attempt if the first got no answer. It may have used an idle connection that was broken.
+            if failures.len() < self.clients.len() + usize::from(!matches!(failures[0], SessionError::Refused(_))) {
+                continue;
             }
+            let is_any_behind = failures.iter().any(SessionError::is_behind);
+            if !(is_any_behind && locked(&self.seen).forgets_clock(self.options.failover_wait)) {
+                let telling = failures.iter().position(SessionError::is_lasting).unwrap_or(failures.len() - 1);
+                return Err(failures.swap_remove(telling));
+            }
+            failures.clear();
         }
     }
 
@@ -177,6 +179,37 @@ mod tests {
             (StatusCode::SERVICE_UNAVAILABLE, format!(r#"{{"type":"urn:folkmoot:problem:{code}","title":"No"}}"#))
         };
         serve(Router::new().route("/x", any(answer)).route("/v1/ticket", any(async || r#"{"ticket":"t"}"#))).await
+    }
+
+    #[tokio::test]
+    async fn a_write_that_cannot_succeed_ends_without_a_pause() {
+        // The status, the code, the member `applied`, whether the write is refused, and its attempts at two nodes.
+        for (status, code, applied, is_refused, expected) in [
+            (507, "memory-full", None, true, 2),
+            (507, "storage-full", Some(false), true, 2),
+            (500, "storage", Some(false), true, 2),
+            (503, "fenced", None, true, 2),
+            (502, "no-embeddings", None, true, 2),
+            (422, "does-not-fit", None, true, 1),
+            (507, "storage-full", Some(true), false, 1),
+            (504, "not-replicated", None, false, 1),
+            (500, "internal", None, false, 2),
+        ] {
+            let kind = format!("urn:folkmoot:problem:{code}");
+            let problem = serde_json::json!({ "type": kind, "title": "No", "applied": applied }).to_string();
+            let attempts = Arc::new(AtomicUsize::new(0));
+            let counted = attempts.clone();
+            let refuse = move || async move {
+                counted.fetch_add(1, Ordering::Relaxed);
+                (StatusCode::from_u16(status).unwrap(), problem)
+            };
+            let routes = Router::new().route("/x", any(refuse)).route("/v1/ticket", any(async || r#"{"ticket":"t"}"#));
+            let nodes = Nodes::new(vec![serve(routes).await; 2], SessionOptions::default());
+            let request = Request { method: Method::PUT, ..Request::get("/x".to_owned()) };
+            let write = Writes::start(Arc::new(nodes)).add::<()>(request, Priority::Normal).unwrap();
+            let error = tokio::time::timeout(Duration::from_secs(30), write).await.expect(code).unwrap_err();
+            assert_eq!((error.code().is_some(), attempts.load(Ordering::Relaxed)), (is_refused, expected), "{code}");
+        }
     }
 
     #[tokio::test]

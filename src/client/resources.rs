@@ -149,8 +149,6 @@ resources! {
     CacheClient = cache {
         /// Reads a cached value.
         get[tool](key: &str) -> CacheHit = GET "/v1/cache/{tool}/entry" json!({ "key": key });
-        /// Returns the value, or a lease to compute it. It can wait for the computation of another caller.
-        lookup[tool](request: &CacheLookup) -> CacheAnswer = POST "/v1/cache/{tool}/lookup" request;
         /// Stores a value.
         put[tool](entry: &CacheEntry) -> CacheStored = PUT "/v1/cache/{tool}/entry" entry;
         /// Extends the lease to compute a value.
@@ -204,8 +202,6 @@ resources! {
         /// Returns a page of tasks. The page starts after the given id. `queue` and `state` are optional filters.
         list(queue: Option<String>, state: Option<String>, after: Option<String>) -> Tasks
             = GET "/v1/tasks" json!({ "queue": queue, "state": state, "after": after });
-        /// Gets the lease to work on a task.
-        claim[id](request: &TaskClaimRequest) -> TaskClaim = POST "/v1/tasks/{id}/claim" request;
         /// Extends a claim. The answer says whether the task must be cancelled.
         renew[id](token: u64) -> TaskRenewed = PUT "/v1/tasks/{id}/claim" FencingToken { token };
         /// Ends a claim, so that another worker can take the task.
@@ -228,8 +224,6 @@ resources! {
     QueueClient = queues {
         /// Adds a task to a queue.
         push[queue](spec: &TaskSpec) -> TaskPushed = POST "/v1/queues/{queue}" spec;
-        /// Claims the next task of a queue.
-        claim[queue](request: &QueueClaimRequest) -> QueueClaim = POST "/v1/queues/{queue}/claim" request;
         /// Sets how long a queue keeps finished tasks.
         set_retention[queue](change: &RetentionChange) -> Receipt = PATCH "/v1/queues/{queue}" change;
         /// Retries a page of the failed tasks of a queue. The page starts after the given id.
@@ -273,8 +267,6 @@ resources! {
 
     /// The locks of a cluster.
     LockClient = locks {
-        /// Takes a lock. The grant has the fencing token.
-        acquire[name](request: &LockRequest) -> LockGrant = POST "/v1/locks/{name}" request;
         /// Extends the lease of a lock.
         renew[name](token: u64) -> LockGrant = PUT "/v1/locks/{name}" FencingToken { token };
         /// Frees a lock.

@@ -5,6 +5,9 @@ use std::time::{Duration, Instant};
 
 use super::{SessionError, SessionOptions};
 
+/// One operation warns at most this often.
+const WARNING_INTERVAL: Duration = Duration::from_secs(30);
+
 /// The pauses between attempts. Each pause is shortened at random by up to a half.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {
@@ -18,7 +21,7 @@ pub struct Backoff {
 
 impl Default for Backoff {
     fn default() -> Self {
-        Self { first: Duration::from_secs(1), factor: 1.5, max: Duration::from_secs(60) }
+        Self { first: Duration::from_millis(100), factor: 1.5, max: Duration::from_secs(2) }
     }
 }
 
@@ -27,30 +30,36 @@ pub(super) struct Retry {
     options: SessionOptions,
     nodes: usize,
     pause: Duration,
-    /// The failures since the last pause, and how many of them were refused certificates.
-    failures: usize,
-    untrusted: usize,
-    is_any_behind: bool,
+    /// The failures since the last pause.
+    round: Vec<SessionError>,
+    warned: Option<Instant>,
 }
 
 impl Retry {
     pub(super) fn new(options: SessionOptions, nodes: usize) -> Self {
         let pause = options.backoff.first.min(options.backoff.max);
-        Self { options, nodes, pause, failures: 0, untrusted: 0, is_any_behind: false }
+        Self { options, nodes, pause, round: Vec::new(), warned: None }
     }
 
     /// Waits until the next attempt is due. Returns the error if waiting cannot help.
     pub(super) async fn after(&mut self, error: SessionError, seen: &Mutex<Seen>) -> Result<(), SessionError> {
-        self.failures += 1;
-        self.untrusted += usize::from(matches!(error, SessionError::Untrusted(_)));
-        self.is_any_behind |= error.is_behind();
-        if !error.is_temporary() || self.untrusted == self.nodes {
+        if !error.is_temporary() {
             return Err(error);
         }
-        if self.failures < self.nodes {
+        if self.round.len() + 1 < self.nodes {
+            self.round.push(error);
             return Ok(());
         }
-        if self.is_any_behind && locked(seen).forgets_clock(self.options.failover_wait) {
+        let mut round = std::mem::take(&mut self.round);
+        // All nodes have the same data. So do not wait for another node: the deletion that helps would wait too.
+        if let Some(full) = round.iter().position(SessionError::is_full) {
+            return Err(round.swap_remove(full));
+        }
+        if error.is_full() || (error.is_lasting() && round.iter().all(SessionError::is_lasting)) {
+            return Err(error);
+        }
+        let is_any_behind = error.is_behind() || round.iter().any(SessionError::is_behind);
+        if is_any_behind && locked(seen).forgets_clock(self.options.failover_wait) {
             *self = Self::new(self.options, self.nodes);
         } else {
             self.pause(&error).await;
@@ -63,8 +72,11 @@ impl Retry {
         let pause = self.pause.mul_f64(rand::random_range(0.5..=1.0));
         let Backoff { factor, max, .. } = self.options.backoff;
         self.pause = Duration::try_from_secs_f64(self.pause.as_secs_f64() * factor).unwrap_or(max).min(max);
-        (self.failures, self.untrusted, self.is_any_behind) = (0, 0, false);
-        tracing::warn!(%error, "trying again in {pause:.1?}");
+        self.round.clear();
+        if self.warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            self.warned = Some(Instant::now());
+            tracing::warn!(%error, "trying again");
+        }
         tokio::time::sleep(pause).await;
     }
 }

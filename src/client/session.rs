@@ -4,19 +4,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_contract::base::edit::Edit;
-use folkmoot_contract::{Document, Listing, NearestQuery, Neighbours, ProblemKind, Receipt, Search, Subscribe};
+use folkmoot_contract::base::tasks::{Task, TaskSpec};
+use folkmoot_contract::{
+    Document, Listing, NearestQuery, Neighbours, ProblemKind, Receipt, Search, Subscribe, TaskPushed,
+};
 use futures_util::stream::BoxStream;
 use reqwest::Method;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
-use super::address::{Address, encode, path, query};
+use super::address::{Address, encode, path, query, segment};
 use super::nodes::{Nodes, Request};
 use super::subscription::{changes, events};
 use super::writes::Writes;
 use super::{
     Answer, Backoff, Body, Change, Client, Pending, Priority, SessionError, Subscription, Terms, WriteOptions,
 };
+
+/// The first and the longest pause between two looks at a task.
+const LOOK_FIRST: Duration = Duration::from_millis(5);
+const LOOK_MAX: Duration = Duration::from_millis(250);
 
 /// The limits and timeouts of a [`Session`].
 #[derive(Debug, Clone, Copy)]
@@ -130,6 +137,31 @@ impl Session {
     /// Deletes a document.
     pub fn delete(&self, address: &Address, options: &WriteOptions) -> Result<Pending<Receipt>, SessionError> {
         self.change(Method::DELETE, address, None, options)
+    }
+
+    /// Adds a task to a queue. The write is queued like any other.
+    pub fn push(&self, queue: &str, spec: &TaskSpec) -> Result<Pending<TaskPushed>, SessionError> {
+        self.enqueue(Method::POST, &format!("/v1/queues/{}", segment(queue)?), Some(Body::json(json!(spec))))
+    }
+
+    /// Waits until a task is done, has failed for good, or is cancelled, also through an outage. Check its `state`.
+    pub async fn finished_task(&self, id: &str) -> Result<Task, SessionError> {
+        let request = Request::get(format!("/v1/tasks/{}", segment(id)?));
+        let (mut retry, mut pause) = (self.nodes.retry(), LOOK_FIRST);
+        loop {
+            match self.nodes.ask(&request).await.and_then(|answer| parse::<Task>(&answer)) {
+                Ok(task) if task.state.is_finished() => return Ok(task),
+                Ok(_) => tokio::time::sleep(pause).await,
+                Err(error) if *self.nodes.is_closed.borrow() => return Err(error),
+                Err(error) => retry.after(error, &self.nodes.seen).await?,
+            }
+            pause = pause.mul_f64(1.5).min(LOOK_MAX);
+        }
+    }
+
+    /// Cancels a pending task at once. A worker that has the task learns of it at its next renewal.
+    pub async fn cancel_task(&self, id: &str) -> Result<Task, SessionError> {
+        parse(&self.request(Method::POST, &format!("/v1/tasks/{}/cancel", segment(id)?), None).await?)
     }
 
     /// Yields `Enter` for each document under `prefix`, such as `vms` or `vms/eu-`, then `Synced`, then each change.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime};
 
-use folkmoot_contract::WriteTicket;
+use folkmoot_contract::{ProblemKind, WriteTicket};
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -18,7 +18,7 @@ use super::address::query;
 use super::backlog::{Backlog, WriteResult};
 use super::nodes::{Nodes, Request, SILENCE_MAX};
 use super::retry::locked;
-use super::{Priority, SessionError};
+use super::{Error, Priority, SessionError};
 
 /// A write is never repeated later than this. It may have an idempotency key of the caller, and by default, the nodes
 /// forget a key after twice this time.
@@ -148,8 +148,12 @@ impl Sender {
         let since = SystemTime::now();
         let outcome = self.nodes.send(node, &request, self.nodes.clock(), Some(&number)).await;
         self.confirmed = outcome.is_ok().then(|| (node, Instant::now()));
-        match outcome {
-            Err(SessionError::OutcomeUnknown(_)) => repeat(&self.nodes, node, &request, &number, since).await,
+        // A repeat of an applied write would only get the same problem.
+        let is_applied = outcome.as_ref().is_err_and(Error::is_applied);
+        match outcome.map_err(SessionError::from) {
+            Err(SessionError::OutcomeUnknown(_)) if !is_applied => {
+                repeat(&self.nodes, node, &request, &number, since).await
+            }
             outcome => outcome,
         }
     }
@@ -161,7 +165,8 @@ impl Sender {
         }
         let request = Request::get(format!("/v1/ticket{}", query(&json!({ "previous": self.ticket }))));
         let answer = self.nodes.send(node, &request, None, None).await;
-        match answer.and_then(|answer| Ok(self.nodes.clients[node].parse::<WriteTicket>(&answer)?)) {
+        let issued = answer.and_then(|answer| self.nodes.clients[node].parse::<WriteTicket>(&answer));
+        match issued.map_err(SessionError::from) {
             Err(SessionError::OutcomeUnknown(cause)) => Err(SessionError::Unavailable(cause)),
             issued => issued.map(|issued| self.ticket = Some(issued.ticket)),
         }
@@ -181,14 +186,20 @@ async fn repeat(nodes: &Nodes, node: usize, request: &Request, number: &str, sin
     while age() < REPEAT_AGE_MAX {
         // Send a clock, even an empty one. A restarted node then first fetches the writes that it lost.
         let error = match nodes.send(node, request, Some(nodes.clock().unwrap_or_default()), Some(number)).await {
-            Err(error) if error.is_temporary() => error,
-            // A refusal of the token or of the ticket says nothing about the first attempt. Nor does that of a proxy.
-            Err(SessionError::Refused(it)) if matches!(it.status, 401 | 403 | 410) || it.code().is_none() => {
-                cause = it.to_string();
-                break;
-            }
-            outcome => return outcome,
+            Ok(answer) => return Ok(answer),
+            Err(error) => error,
         };
+        use ProblemKind::{Internal, Storage, StorageFull};
+        let is_broken = error.is_applied() || matches!(error.kind(), Some(Internal | Storage | StorageFull));
+        let error = SessionError::from(error);
+        if covers_first_attempt(&error) {
+            return Err(error);
+        }
+        // The node would give each further repeat the same answer. The later writes must not wait for that.
+        if is_broken || !error.is_temporary() || (error.is_lasting() && error.code().is_some()) {
+            cause = error.cause();
+            break;
+        }
         // Giving up early helps only if the next write has another node to go to.
         let besides = (age() < nodes.options.timeout).then_some(node);
         if age() >= nodes.options.failover_wait && nodes.any_answers(besides).await {
@@ -199,4 +210,11 @@ async fn repeat(nodes: &Nodes, node: usize, request: &Request, number: &str, sin
     }
     nodes.leave(node);
     Err(SessionError::OutcomeUnknown(format!("{} has not confirmed it: {cause}", nodes.clients[node].api())))
+}
+
+/// A refusal of the token or of the ticket says nothing about the first attempt. Nor does that of a proxy.
+fn covers_first_attempt(error: &SessionError) -> bool {
+    let SessionError::Refused(problem) = error else { return false };
+    let is_about_write = error.is_full() || !(error.is_temporary() || matches!(problem.status, 401 | 403 | 410));
+    is_about_write && problem.code().is_some()
 }

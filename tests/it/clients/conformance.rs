@@ -8,14 +8,18 @@ use std::time::Duration;
 
 use folkmoot_client::address::Address;
 use folkmoot_client::{
-    Backoff, Body, Change, Client, Pending, Session, SessionError, SessionOptions, Target, Terms, Trust, WriteOptions,
+    AttemptFailed, Backoff, Body, Change, Client, LockOptions, Pending, Session, SessionError, SessionOptions, Target,
+    Terms, Trust, WorkOptions, WriteOptions,
 };
-use folkmoot_contract::{NewMessage, Search};
+use folkmoot_contract::base::task_state::TaskState;
+use folkmoot_contract::base::tasks::TaskSpec;
+use folkmoot_contract::{NewMessage, QueueClaim, QueueClaimRequest, Search, TaskClaim, TaskGivenBack, TaskProgress};
 use futures::future::{BoxFuture, ready};
 use futures::{FutureExt, TryFutureExt, TryStreamExt};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::sync::watch;
 
 use crate::harness::{Cluster, program};
 
@@ -41,30 +45,98 @@ async fn all_clients_lose_and_repeat_nothing_while_connections_and_nodes_fail() 
 #[tokio::test]
 #[ignore = "the conformance script starts it"]
 async fn adapter() {
-    let (mut lines, mut session) = (BufReader::new(tokio::io::stdin()).lines(), None);
+    let (mut lines, mut opened) = (BufReader::new(tokio::io::stdin()).lines(), None);
     while let Some(line) = lines.next_line().await.unwrap() {
         let command: Value = serde_json::from_str(&line).unwrap();
         if command["do"] == "open" {
-            session = Some(open(&command));
+            opened = Some(open(&command));
         }
-        let result = start(session.clone().unwrap(), command.clone());
-        tokio::spawn(async move { say(&command, result.await.map_or_else(failure, |value| json!({ "ok": value }))) });
+        let (session, leases) = opened.clone().unwrap();
+        let result = match text(&command, "do") {
+            "work" | "lock" | "claim" => leases.run(command.clone()).boxed(),
+            verb => {
+                leases.is_stopped.send_modify(|is_stopped| *is_stopped |= matches!(verb, "stop" | "close"));
+                start(session, command.clone())
+            }
+        };
+        tokio::spawn(async move { say(&command, result.await.map_or_else(failure, success)) });
     }
 }
 
-fn open(command: &Value) -> Session {
-    let time = |name: &str| Duration::from_millis(command[name].as_u64().unwrap());
+/// The commands about locks and tasks. They need no session.
+#[derive(Clone)]
+struct Leases {
+    client: Client,
+    is_stopped: watch::Sender<bool>,
+}
+
+impl Leases {
+    async fn run(self, command: Value) -> Result<Value, SessionError> {
+        let lease = Duration::from_millis(command["lease_ms"].as_u64().unwrap());
+        if command["do"] == "work" {
+            let mut is_stopped = self.is_stopped.subscribe();
+            let stop = async move { _ = is_stopped.wait_for(|is_stopped| *is_stopped).await };
+            let (nodes, options) = (self.client.failover(), WorkOptions { lease, ..WorkOptions::of("rust") });
+            nodes.work(text(&command, "queue"), &options, stop, |claim| self.handle(claim, &command)).await?;
+            return Ok(Value::Null);
+        }
+        let limit = Duration::from_secs_f64(command["cancel_after_ms"].as_f64().unwrap() / 1_000.0);
+        let name = text(&command, "name");
+        if command["do"] == "lock" {
+            let (nodes, options) = (self.client.failover(), LockOptions { lease, ..LockOptions::of("rust") });
+            let held = tokio::time::timeout(limit, nodes.lock(name, &options, ready)).await;
+            return Ok(held.map_or("cancelled", |held| held.map(|_| "got").unwrap()).into());
+        }
+        let lease_ms = lease.as_millis() as u64;
+        let request = QueueClaimRequest { worker: "rust".into(), lease_ms, wait_ms: 30_000, host: None };
+        let claimed = tokio::time::timeout(limit, self.client.queues().claim(name, &request)).await;
+        let Ok(QueueClaim::Claimed(claim)) = claimed.map(Result::unwrap) else { return Ok("cancelled".into()) };
+        self.client.tasks().give_back(&claim.task.id, &TaskGivenBack { token: claim.token, cancelled: false }).await?;
+        Ok("got".into())
+    }
+
+    async fn handle(&self, TaskClaim { task, .. }: TaskClaim, command: &Value) -> Result<Value, AttemptFailed> {
+        // The script may cut the network before the answer arrives.
+        let _ = self.client.tasks().progress(&task.id, &TaskProgress { progress: task.attempt.into() }).await;
+        match task.payload.as_str().unwrap() {
+            "raise" => return Err(AttemptFailed { error: "raised".into(), retry: true }),
+            "large" => return Ok("x".repeat(2 << 20).into()),
+            "slow" => tokio::time::sleep(Duration::from_secs(1)).await,
+            "hang" => {
+                let _stopped = Stopped(command);
+                std::future::pending::<()>().await;
+            }
+            _ => {}
+        }
+        Ok("returned".into())
+    }
+}
+
+/// Tells the script that the future of a handler was dropped.
+struct Stopped<'c>(&'c Value);
+
+impl Drop for Stopped<'_> {
+    fn drop(&mut self) {
+        say(self.0, json!({ "event": "stopped" }));
+    }
+}
+
+fn open(command: &Value) -> (Session, Leases) {
+    let time = |name: &str| command[name].as_u64().map(Duration::from_millis);
     let target = Target {
         addresses: serde_json::from_value(command["nodes"].clone()).unwrap(),
         token: command["token"].as_str().map(str::to_owned),
         trust: command["ca_file"].as_str().map_or(Trust::System, |file| Trust::File(file.into())),
     };
-    Client::of(&target).unwrap().session(SessionOptions {
+    let (client, usual) = (Client::of(&target).unwrap(), Backoff::default());
+    let (first, max) = (time("first_ms").unwrap_or(usual.first), time("max_ms").unwrap_or(usual.max));
+    let session = client.session(SessionOptions {
         queue_max: command["queue_max"].as_u64().unwrap() as usize,
-        failover_wait: time("failover_wait_ms"),
-        timeout: time("timeout_ms"),
-        backoff: Backoff { first: time("first_ms"), max: time("max_ms"), ..Backoff::default() },
-    })
+        failover_wait: time("failover_wait_ms").unwrap(),
+        timeout: time("timeout_ms").unwrap(),
+        backoff: Backoff { first, max, ..usual },
+    });
+    (session, Leases { client, is_stopped: watch::Sender::new(false) })
 }
 
 type Started = BoxFuture<'static, Result<Value, SessionError>>;
@@ -125,9 +197,19 @@ async fn run(session: Session, command: Value) -> Result<Value, SessionError> {
         "request" => {
             _ = session.request(text(&command, "method").parse().unwrap(), text(&command, "path"), None).await?
         }
+        "push" => {
+            let payload = command["payload"].clone();
+            let spec = TaskSpec { payload, max_attempts: 2, backoff_ms: 1, ..TaskSpec::default() };
+            return Ok(session.push(text(&command, "queue"), &spec)?.await?.id.into());
+        }
+        "result" => {
+            let task = session.finished_task(text(&command, "id")).await?;
+            return Ok(if task.state == TaskState::Done { json!(task.result) } else { TASK_FAILED.into() });
+        }
+        "cancel" => _ = session.cancel_task(text(&command, "id")).await?,
         "flush" => session.flush().await,
         "close" => session.close().await,
-        verb => assert_eq!(verb, "open"),
+        verb => assert!(matches!(verb, "open" | "stop"), "{verb}"),
     }
     Ok(Value::Null)
 }
@@ -147,6 +229,13 @@ fn event(change: Change) -> Value {
         Change::Leave { id } => json!({ "event": "leave", "id": id }),
         Change::Synced => json!({ "event": "synced" }),
     }
+}
+
+/// In Rust, a failed task is no error of the call.
+const TASK_FAILED: &str = "task-failed";
+
+fn success(value: Value) -> Value {
+    if value == TASK_FAILED { json!({ "error": value }) } else { json!({ "ok": value }) }
 }
 
 fn failure(error: SessionError) -> Value {

@@ -1,0 +1,97 @@
+//! Runs a function under a lock.
+
+use std::time::Duration;
+
+use folkmoot_contract::base::keeper::Lost;
+use folkmoot_contract::boot_clock::boot_time;
+use folkmoot_contract::{LockGrant, LockRequest, ProblemKind, WAIT_MS_MAX};
+use serde_json::json;
+
+use super::address::segment;
+use super::waits::{Caller, Undo, detached};
+use super::{Client, DECISION_TIME, Error, Failover, Holding, Leased};
+
+/// Who wants a lock, and for how long.
+#[derive(Debug, Clone)]
+pub struct LockOptions {
+    /// The name that other users see.
+    pub holder: String,
+    /// If the holder dies, others wait this long. The function survives an outage of about half of this time.
+    pub lease: Duration,
+    /// The longest wait for the lock, for a node, and for a quorum.
+    pub wait: Duration,
+}
+
+impl LockOptions {
+    /// A lease of 30 s, and a wait without a limit.
+    pub fn of(holder: &str) -> Self {
+        Self { holder: holder.to_owned(), lease: Duration::from_secs(30), wait: Duration::MAX }
+    }
+}
+
+/// The reason why [`Failover::lock`] has no result.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum LockRunError {
+    /// The function has not started.
+    #[error(transparent)]
+    NotAcquired(#[from] Error),
+    /// The future of the function was dropped. It may have done some or all of its work.
+    #[error(transparent)]
+    Lost(#[from] Lost),
+}
+
+impl Failover {
+    /// Acquires a lock, calls `work` with the fencing token, and releases the lock. It renews the lease meanwhile.
+    ///
+    /// If you drop the future, a task in the background withdraws the request, or releases the lock.
+    pub async fn lock<F: Future>(
+        &self,
+        name: &str,
+        options: &LockOptions,
+        work: impl FnOnce(u64) -> F,
+    ) -> Result<F::Output, LockRunError> {
+        let acquiring = detached(|caller| self.clone().acquire(name.to_owned(), options.clone(), caller));
+        let (token, asked, release) = acquiring.await?;
+        let mut holding = Holding::new(self, Leased::Lock, name, token, asked, options.lease);
+        let result = match holding.refresh().await {
+            Ok(()) => holding.guard(|| work(token)).await.map_err(LockRunError::Lost),
+            Err(error) => Err(error.into()),
+        };
+        release.run().await;
+        result
+    }
+
+    /// Returns the token, the time just before its request, and the release.
+    async fn acquire(self, name: String, options: LockOptions, caller: Caller) -> Result<(u64, Duration, Undo), Error> {
+        let (path, end) = (format!("/v1/locks/{}", segment(&name)?), boot_time().saturating_add(options.wait));
+        // With the request id, a repeat at any node keeps the place in the queue, or gets the same grant.
+        let (holder, request) = (options.holder, Some(format!("{:032x}", rand::random::<u128>())));
+        let mut request = LockRequest { holder, lease_ms: options.lease.as_millis() as u64, wait_ms: 0, request };
+        loop {
+            let asked = boot_time();
+            let wait = end.saturating_sub(asked).min(Duration::from_millis(WAIT_MS_MAX));
+            request.wait_ms = wait.as_millis() as u64;
+            let (path, body, caller) = (&path, &json!(request), &caller);
+            let ask = |client: Client| async move { client.wait_for::<LockGrant>(path, body, caller.clone()).await };
+            let answer = self.each(wait + DECISION_TIME, ask).await;
+            match answer {
+                Ok(LockGrant { token, .. }) => return Ok((token, asked, Undo::of(self.release(name, token)))),
+                Err(error) if caller.has_left() || boot_time() >= end => return Err(error),
+                Err(error) if error.is_temporary() => self.pause().await,
+                Err(error) if error.kind() == Some(ProblemKind::Held) => {}
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    async fn release(self, name: String, token: u64) -> Result<(), Error> {
+        let name = name.as_str();
+        let release = |client: Client| async move { client.locks().release(name, token).await };
+        match self.until(boot_time() + DECISION_TIME, DECISION_TIME, release).await {
+            // A repeat gets `not-holder` if the first attempt succeeded and the lock has a new holder.
+            Err(error) if error.kind() != Some(ProblemKind::NotHolder) => Err(error),
+            _ => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,188 @@
+//! Requests that may get a lease. If the caller drops the future, the request is withdrawn, and its lease is released.
+//!
+//! Closing the connection is not enough, because the grant may be on its way. So a task of its own reads the answer.
+
+use std::time::Duration;
+
+use folkmoot_contract::{
+    CacheAnswer, CacheLease, CacheLookup, LockGrant, LockRequest, QueueClaim, QueueClaimRequest, TaskClaim,
+    TaskClaimRequest, TaskGivenBack,
+};
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use reqwest::Method;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+use super::address::segment;
+use super::{CacheClient, Client, DECISION_TIME, Error, LockClient, QueueClient, TaskClient};
+
+/// A node of version 0.2 ends a wait only if its connection is closed. A grant that is on its way gets this time.
+const LAST_WAIT: Duration = Duration::from_millis(200);
+
+/// Releases a lease in the background when it is dropped.
+pub(super) struct Undo(Option<BoxFuture<'static, ()>>);
+
+impl Undo {
+    pub(super) const NOTHING: Self = Self(None);
+
+    pub(super) fn of<T>(release: impl Future<Output = Result<T, Error>> + Send + 'static) -> Self {
+        let warn = |error| tracing::warn!(%error, "could not release a lease: it is free when its time has ended");
+        Self(Some(release.map(move |released| released.map_or_else(warn, drop)).boxed()))
+    }
+
+    pub(super) fn forget(mut self) {
+        self.0 = None;
+    }
+
+    /// Waits for the release. It continues if this future is dropped.
+    pub(super) async fn run(mut self) {
+        if let Some(release) = self.0.take() {
+            let _ = tokio::spawn(release).await;
+        }
+    }
+}
+
+impl Drop for Undo {
+    fn drop(&mut self) {
+        if let (Some(release), Ok(runtime)) = (self.0.take(), Handle::try_current()) {
+            runtime.spawn(release);
+        }
+    }
+}
+
+/// The caller of [`detached`].
+#[derive(Clone)]
+pub(super) struct Caller(watch::Receiver<()>);
+
+impl Caller {
+    pub(super) fn has_left(&self) -> bool {
+        self.0.has_changed().is_err()
+    }
+
+    async fn left(mut self) {
+        let _ = self.0.changed().await;
+    }
+}
+
+/// Runs `work` to its end, also if this future is dropped. Its result is then dropped too.
+pub(super) async fn detached<T, F>(work: impl FnOnce(Caller) -> F) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>> + Send + 'static,
+    T: Send + 'static,
+{
+    let (_present, caller) = watch::channel(());
+    tokio::spawn(work(Caller(caller))).await.unwrap_or_else(|error| {
+        Err(Error::NoAnswer { api: "the node".to_owned(), cause: error.to_string(), is_write: true })
+    })
+}
+
+impl Client {
+    /// Sends a request that waits at the node. When `caller` leaves, asks the node to answer now.
+    pub(super) async fn wait_for<T>(&self, path: &str, request: &Value, caller: Caller) -> Result<T, Error>
+    where
+        T: DeserializeOwned,
+    {
+        let id = format!("{:032x}", rand::random::<u128>());
+        let named = self.with_wait_id(&id);
+        let withdrawn = async {
+            caller.left().await;
+            let _ = timeout(DECISION_TIME, self.withdraw(&id)).await;
+        };
+        tokio::select! {
+            biased;
+            answer = named.call(Method::POST, path, request) => answer,
+            () = withdrawn => {
+                let cause = "the request was withdrawn".to_owned();
+                Err(Error::NoAnswer { api: self.api().to_owned(), cause, is_write: true })
+            }
+        }
+    }
+
+    /// The withdrawal can overtake its request, so it is repeated. Returns only if the node refuses it.
+    async fn withdraw(&self, id: &str) {
+        let (path, mut pause) = (format!("/v1/waits/{id}"), Duration::from_millis(20));
+        while self.delete(&path).await.err().is_none_or(|error| error.is_temporary()) {
+            sleep(pause).await;
+            pause *= 2;
+        }
+        sleep(LAST_WAIT).await;
+    }
+
+    async fn revocably<T>(
+        &self,
+        path: String,
+        request: Value,
+        undo: impl FnOnce(Client, &T) -> Undo + Send + 'static,
+    ) -> Result<T, Error>
+    where
+        T: DeserializeOwned + Send + 'static,
+    {
+        let client = self.clone();
+        let asking = detached(|caller| async move {
+            let answer = client.wait_for(&path, &request, caller).await?;
+            Ok((undo(client, &answer), answer))
+        });
+        let (undo, answer) = asking.await?;
+        undo.forget();
+        Ok(answer)
+    }
+}
+
+impl LockClient<'_> {
+    /// Takes a lock. The grant has the fencing token.
+    ///
+    /// If you drop the future, the request is withdrawn, unless it has an id. Then you may repeat it, so it keeps its
+    /// place for 5 s, and its grant for the lease. [`Failover::lock`](super::Failover::lock) repeats and withdraws.
+    pub async fn acquire(self, name: &str, request: &LockRequest) -> Result<LockGrant, Error> {
+        let path = format!("/v1/locks/{}", segment(name)?);
+        if request.request.is_some() {
+            return self.0.call(Method::POST, &path, request).await;
+        }
+        let release = |client: Client, grant: &LockGrant| {
+            let (name, token) = (grant.name.clone(), grant.token);
+            Undo::of(async move { client.locks().release(&name, token).await })
+        };
+        self.0.revocably(path, json!(request), release).await
+    }
+}
+
+impl TaskClient<'_> {
+    /// Gets the lease to work on a task. If you drop the future, the task is given back.
+    pub async fn claim(self, id: &str, request: &TaskClaimRequest) -> Result<TaskClaim, Error> {
+        self.0.revocably(format!("/v1/tasks/{}/claim", segment(id)?), json!(request), give_back).await
+    }
+}
+
+impl QueueClient<'_> {
+    /// Claims the next task of a queue. If you drop the future, the request is withdrawn.
+    pub async fn claim(self, queue: &str, request: &QueueClaimRequest) -> Result<QueueClaim, Error> {
+        let undo = |client: Client, claimed: &QueueClaim| match claimed {
+            QueueClaim::Claimed(claim) => give_back(client, claim),
+            QueueClaim::Nothing { .. } => Undo::NOTHING,
+        };
+        self.0.revocably(format!("/v1/queues/{}/claim", segment(queue)?), json!(request), undo).await
+    }
+}
+
+impl CacheClient<'_> {
+    /// Returns the value, or a lease to compute it. It can wait for the computation of another caller. If you drop the
+    /// future, the request is withdrawn.
+    pub async fn lookup(self, tool: &str, request: &CacheLookup) -> Result<CacheAnswer, Error> {
+        let (path, tool, key) = (format!("/v1/cache/{}/lookup", segment(tool)?), tool.to_owned(), request.key.clone());
+        let undo = move |client: Client, answer: &CacheAnswer| {
+            let CacheAnswer::Fill { lease } = answer else { return Undo::NOTHING };
+            let lease = CacheLease { key, lease: lease.clone() };
+            Undo::of(async move { client.cache().release(&tool, &lease).await })
+        };
+        self.0.revocably(path, json!(request), undo).await
+    }
+}
+
+fn give_back(client: Client, claim: &TaskClaim) -> Undo {
+    let (id, request) = (claim.task.id.clone(), TaskGivenBack { token: claim.token, cancelled: false });
+    Undo::of(async move { client.tasks().give_back(&id, &request).await })
+}
