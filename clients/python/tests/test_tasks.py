@@ -208,3 +208,29 @@ def test_a_cancel_at_any_step_leaves_nothing_held(nodes: list[str], kind: str) -
                 assert (await observer.request("POST", f"/v1/cache/{name}/lookup", lookup))["state"] == "fill"
 
     asyncio.run(main())
+
+
+def test_a_node_answers_a_withdrawn_request_without_a_grant(nodes: list[str]) -> None:
+    bodies: dict[str, dict[str, Any]] = {
+        "/v1/locks/withdrawn": {"holder": "ada"},
+        "/v1/queues/withdrawn/claim": {"worker": "ada"},
+        "/v1/cache/withdrawn/lookup": {"key": "k"},
+    }
+
+    async def main() -> None:
+        # Each request would wait for 30 s.
+        async with AsyncClient(nodes[0]) as client, asyncio.timeout(25):
+            answers = list[Any]()
+            for path, body in bodies.items():
+                await client.request("POST", path, body := {**body, "lease_ms": 60_000})
+                asking = client.request("POST", path, {**body, "wait_ms": 30_000}, headers={"folkmoot-wait": "mine"})
+                waiting = asyncio.gather(asking, return_exceptions=True)
+                await client.request("DELETE", "/v1/waits/other")
+                assert not (await asyncio.wait([waiting], timeout=0.1))[0]
+                while not waiting.done():
+                    await client.request("DELETE", "/v1/waits/mine")
+                answers += waiting.result()
+            assert getattr(answers[0], "code") == "held" and answers[1:] == [{"task": None}, {"state": "busy"}]
+            assert (await client.request("GET", "/v1/locks/withdrawn"))["waiting"] == []
+
+    asyncio.run(main())
