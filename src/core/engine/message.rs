@@ -91,7 +91,7 @@ pub enum Message<'a> {
     /// The ops that became durable at the sender since its last report on this link.
     Report(Vec<(Slot, u64)>),
     /// Sent regularly. `report`: as in [`Message::Report`]. `voters`: the version of the voters that the sender knows.
-    /// `has_data`: see [`Replica::has_data`](super::|replica| replica.membership().has_data()).
+    /// `has_data`: see [`MembershipView::has_data`](super::members::MembershipView::has_data).
     Heartbeat {
         digests: Digests,
         report: Vec<(Slot, u64)>,

@@ -56,7 +56,7 @@ pub(crate) struct Runtime {
     pub stable: RwLock<Clock>,
     pub trouble: Mutex<Option<StorageTrouble>>,
     pub disk_is_full: AtomicBool,
-    /// A copy of [`Replica::has_data`]. Every request reads this copy, so that it does not need the replica's lock.
+    /// A copy of `MembershipView::has_data`. Every request reads this copy, so that it does not need the replica's lock.
     pub has_data: AtomicBool,
     pub stopping: watch::Sender<bool>,
     pub started: Instant,

@@ -125,8 +125,8 @@ mod tests {
         flood.group(Kind::Resolved, &Conflict::past("0", "vms/0", "f"), "write", 5);
         let (kind, detail) = flood.close(GROUP_MS + 5).unwrap();
         assert_eq!(kind, Kind::Detected);
-        let told: u64 = detail["by"].as_array().unwrap().iter().map(|by| by["conflicts"].as_u64().unwrap()).sum();
-        assert_eq!((&detail["grouped"], told + detail["others"].as_u64().unwrap()), (&json!(1_000), 1_000));
+        let listed: u64 = detail["by"].as_array().unwrap().iter().map(|by| by["conflicts"].as_u64().unwrap()).sum();
+        assert_eq!((&detail["grouped"], listed + detail["others"].as_u64().unwrap()), (&json!(1_000), 1_000));
         assert_eq!(detail["first"].as_array().unwrap().len(), NAMED_MAX);
         assert!(detail.to_string().len() < 8 << 10);
         let (kind, detail) = flood.close(u64::MAX).unwrap();

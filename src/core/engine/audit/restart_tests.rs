@@ -21,7 +21,7 @@ fn shared(world: &mut TestCluster, pairs: std::ops::Range<usize>) {
 const ADDRESS: &str = r#"{ "rules": [{ "name": "address", "exclusive": "ip" }] }"#;
 
 /// The number of conflicts in records of this kind, including those in groups.
-fn told(world: &TestCluster, node: usize, kind: Kind) -> u64 {
+fn recorded(world: &TestCluster, node: usize, kind: Kind) -> u64 {
     let records = records(world, node, &[kind]);
     records.iter().map(|record| record.detail["grouped"].as_u64().unwrap_or(1)).sum()
 }
@@ -32,11 +32,11 @@ fn a_restart_records_only_new_and_ended_conflicts_across_documents() {
     rules(&mut world, "vms", serde_json::from_str(ADDRESS).unwrap());
     shared(&mut world, 0..3);
     world.settle();
-    assert_eq!((told(&world, 0, Kind::Detected), told(&world, 0, Kind::Resolved)), (3, 0));
+    assert_eq!((recorded(&world, 0, Kind::Detected), recorded(&world, 0, Kind::Resolved)), (3, 0));
     world.restart(0, None);
     world.settle();
     assert_eq!(world.replica(0).conflicts().iter().count(), 3, "the conflicts still exist");
-    assert_eq!((told(&world, 0, Kind::Detected), told(&world, 0, Kind::Resolved)), (3, 0));
+    assert_eq!((recorded(&world, 0, Kind::Detected), recorded(&world, 0, Kind::Resolved)), (3, 0));
     assert!(world.replica(0).audit().counts().detected.is_empty(), "nothing was found since the start");
 
     // A conflict ends and another begins. The process dies before it checks either.
@@ -44,7 +44,7 @@ fn a_restart_records_only_new_and_ended_conflicts_across_documents() {
     shared(&mut world, 7..8);
     world.restart(0, None);
     world.settle();
-    assert_eq!((told(&world, 0, Kind::Detected), told(&world, 0, Kind::Resolved)), (4, 1));
+    assert_eq!((recorded(&world, 0, Kind::Detected), recorded(&world, 0, Kind::Resolved)), (4, 1));
     let over = &records(&world, 0, &[Kind::Resolved])[0];
     let first = &records(&world, 0, &[Kind::Detected])[1];
     assert_eq!((&over.conflict, over.document.as_deref()), (&first.conflict, Some("vms/a1")));
@@ -52,10 +52,10 @@ fn a_restart_records_only_new_and_ended_conflicts_across_documents() {
 
     // Removing the rule ends all its conflicts.
     rules(&mut world, "vms", json!({}));
-    assert_eq!((told(&world, 0, Kind::Detected), told(&world, 0, Kind::Resolved)), (4, 4));
+    assert_eq!((recorded(&world, 0, Kind::Detected), recorded(&world, 0, Kind::Resolved)), (4, 4));
     world.restart(0, None);
     world.settle();
-    assert_eq!((told(&world, 0, Kind::Detected), told(&world, 0, Kind::Resolved)), (4, 4));
+    assert_eq!((recorded(&world, 0, Kind::Detected), recorded(&world, 0, Kind::Resolved)), (4, 4));
     assert!(world.replica(0).audit().verify(&world.id(0)).unwrap().whole);
 }
 
@@ -67,20 +67,20 @@ fn the_next_process_records_changes_that_were_not_checked_before_a_crash() {
     world.put(0, "vms/1", json!({ "n": 20 }));
     world.put(0, "vms/2", json!({ "n": 5 }));
     world.settle();
-    assert_eq!((told(&world, 0, Kind::Detected), told(&world, 0, Kind::Resolved)), (1, 0));
+    assert_eq!((recorded(&world, 0, Kind::Detected), recorded(&world, 0, Kind::Resolved)), (1, 0));
     // With the new rule, the first document becomes valid and the second becomes invalid. After a schema change, the
     // node does not check the documents at once.
     world.put(0, "schemas/vms", json!({ "definition": rule("doc.n > 10") }));
-    assert_eq!(told(&world, 0, Kind::Detected), 1, "nothing was checked yet");
+    assert_eq!(recorded(&world, 0, Kind::Detected), 1, "nothing was checked yet");
     world.restart(0, None);
     world.settle();
-    assert_eq!((told(&world, 0, Kind::Detected), told(&world, 0, Kind::Resolved)), (2, 1));
+    assert_eq!((recorded(&world, 0, Kind::Detected), recorded(&world, 0, Kind::Resolved)), (2, 1));
     let over = &records(&world, 0, &[Kind::Resolved])[0];
     assert_eq!((over.document.as_deref(), &over.detail["missed"]), (Some("vms/1"), &json!(true)));
     world.restart(0, None);
     world.set(0, "vms/2", "n", 50);
     world.settle();
-    assert_eq!((told(&world, 0, Kind::Detected), told(&world, 0, Kind::Resolved)), (2, 2));
+    assert_eq!((recorded(&world, 0, Kind::Detected), recorded(&world, 0, Kind::Resolved)), (2, 2));
 }
 
 #[test]
@@ -92,13 +92,13 @@ fn thousands_of_conflicts_across_documents_are_recorded_once_in_groups() {
     world.settle();
     world.restart(0, None);
     world.settle();
-    assert_eq!((told(&world, 0, Kind::Detected), told(&world, 0, Kind::Resolved)), (2_000, 0));
+    assert_eq!((recorded(&world, 0, Kind::Detected), recorded(&world, 0, Kind::Resolved)), (2_000, 0));
     for n in 0..2_000 {
         world.set(0, &format!("vms/b{n}"), "ip", ());
     }
     world.restart(0, None);
     world.settle();
-    assert_eq!((told(&world, 0, Kind::Detected), told(&world, 0, Kind::Resolved)), (2_000, 2_000));
+    assert_eq!((recorded(&world, 0, Kind::Detected), recorded(&world, 0, Kind::Resolved)), (2_000, 2_000));
     let written = records(&world, 0, &[Kind::Detected, Kind::Resolved]).len();
     assert!(written < 700, "{written} records");
     let standing = world.disk(0).keys().filter(|(tree, key)| *tree == Tree::Audit && key[0] == 2).count();
@@ -126,7 +126,7 @@ fn a_rebuilt_store_records_its_loss_and_does_not_end_open_conflicts() {
     assert_eq!((&detail["alarm"], &detail["reason"]), (&json!("store_rebuilt"), &json!("a page is zeros")));
     assert_eq!(detail["read_back"]["audit"], json!({ "rows": 5, "bad": 1, "whole": false }));
     assert_eq!((&detail["set_aside"], &detail["audit"]["missing"]), (&json!("store.damaged-1"), &json!(1)));
-    assert_eq!((told(&world, 1, Kind::Detected), told(&world, 1, Kind::Resolved)), (3, 0));
+    assert_eq!((recorded(&world, 1, Kind::Detected), recorded(&world, 1, Kind::Resolved)), (3, 0));
 }
 
 #[test]
@@ -143,8 +143,8 @@ fn an_anchor_at_another_node_reveals_deleted_records() {
     world.restart(0, Some(disk));
     world.settle();
     let verified = world.replica(0).audit().verify(&own).unwrap();
-    let says: Vec<String> = verified.now.findings.iter().map(ToString::to_string).collect();
-    assert!(!verified.whole && says.iter().any(|text| text.contains("records 1 to 1 were deleted")), "{says:?}");
+    let texts: Vec<String> = verified.now.findings.iter().map(ToString::to_string).collect();
+    assert!(!verified.whole && texts.iter().any(|text| text.contains("records 1 to 1 were deleted")), "{texts:?}");
 }
 
 #[test]

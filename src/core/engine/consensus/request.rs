@@ -134,10 +134,10 @@ impl QuorumRequest {
 }
 
 impl<V> Applied<V> {
-    fn map<T>(self, told: impl FnOnce(V) -> T) -> Applied<T> {
+    fn map<T>(self, convert: impl FnOnce(V) -> T) -> Applied<T> {
         match self {
-            Self::Write(value, verdict) => Applied::Write(value, told(verdict)),
-            Self::Keep(verdict) => Applied::Keep(told(verdict)),
+            Self::Write(value, verdict) => Applied::Write(value, convert(verdict)),
+            Self::Keep(verdict) => Applied::Keep(convert(verdict)),
         }
     }
 }

@@ -58,7 +58,7 @@ impl TestCluster {
         self.ask(node, "l", QuorumRequest::Lock(change))
     }
 
-    fn told(&self, node: usize, asked: QuorumRequestId) -> Option<QuorumResult> {
+    fn answer(&self, node: usize, asked: QuorumRequestId) -> Option<QuorumResult> {
         self.nodes[node].events.iter().find_map(|event| match event {
             Event::Answered { id, outcome } if *id == asked => Some(outcome.clone()),
             _ => None,
@@ -66,10 +66,10 @@ impl TestCluster {
     }
 
     /// Sends a request and lets time pass until its result comes. Messages to `deaf` stay queued.
-    fn until_told(&mut self, node: usize, name: &str, ask: QuorumRequest, deaf: &[usize]) -> QuorumResult {
+    fn until_answered(&mut self, node: usize, name: &str, ask: QuorumRequest, deaf: &[usize]) -> QuorumResult {
         let id = self.ask(node, name, ask);
         for _ in 0..100 {
-            if let Some(outcome) = self.told(node, id) {
+            if let Some(outcome) = self.answer(node, id) {
                 return outcome;
             }
             self.drain_but(deaf);
@@ -87,16 +87,16 @@ impl TestCluster {
     }
 
     fn lock(&mut self, node: usize, change: LockChange) -> LockVerdict {
-        match self.until_told(node, "l", QuorumRequest::Lock(change), &[]) {
+        match self.until_answered(node, "l", QuorumRequest::Lock(change), &[]) {
             Ok(QuorumReply::Lock(verdict)) => verdict,
-            told => panic!("{told:?}"),
+            answer => panic!("{answer:?}"),
         }
     }
 
     pub(crate) fn decide(&mut self, node: usize, name: &str, change: FieldsChange, deaf: &[usize]) -> FieldsVerdict {
-        match self.until_told(node, name, QuorumRequest::Fields(change), deaf) {
+        match self.until_answered(node, name, QuorumRequest::Fields(change), deaf) {
             Ok(QuorumReply::Fields(verdict)) => verdict,
-            told => panic!("{told:?}"),
+            answer => panic!("{answer:?}"),
         }
     }
 
@@ -197,10 +197,11 @@ fn a_lock_has_one_holder_across_all_nodes_and_its_token_grows() {
     let asked: Vec<(usize, QuorumRequestId)> =
         (0..9).map(|n| (n % 3, world.ask_lock(n % 3, acquire(100 + n as u128)))).collect();
     world.settle();
-    let told: Vec<QuorumResult> = asked.iter().map(|(node, id)| world.told(*node, *id).expect("told")).collect();
+    let answers: Vec<QuorumResult> =
+        asked.iter().map(|(node, id)| world.answer(*node, *id).expect("answered")).collect();
     let granted = |outcome: &&QuorumResult| matches!(outcome, Ok(QuorumReply::Lock(LockVerdict::Granted(lock))) if lock.token == 3);
     let held = |outcome: &&QuorumResult| matches!(outcome, Ok(QuorumReply::Lock(LockVerdict::Held(_))));
-    assert_eq!((told.iter().filter(granted).count(), told.iter().filter(held).count()), (1, 8), "{told:?}");
+    assert_eq!((answers.iter().filter(granted).count(), answers.iter().filter(held).count()), (1, 8), "{answers:?}");
 }
 
 #[test]
@@ -210,7 +211,7 @@ fn the_minority_is_refused_at_once_and_the_majority_continues() {
     world.partition(&[0, 1], &[2, 3, 4]);
     let asked = world.ask_lock(0, LockChange::Renew { token: 1 });
     world.pass(0);
-    assert_eq!(world.told(0, asked), Some(Err(QuorumError::NoQuorum { reached: 2, voters: 5 })));
+    assert_eq!(world.answer(0, asked), Some(Err(QuorumError::NoQuorum { reached: 2, voters: 5 })));
     // The others wait until the lease ends, and take the lock.
     world.refused(3, acquire(2));
     world.live(25);
@@ -226,7 +227,7 @@ fn a_release_succeeds_if_the_ballot_of_a_waiter_completes_it() {
     world.granted(0, acquire(1));
     world.lock(0, queue(2));
     // Requests for other locks raise the ballots of node 1.
-    (10..30).for_each(|n| drop(world.until_told(1, &n.to_string(), QuorumRequest::Lock(acquire(n)), &[])));
+    (10..30).for_each(|n| drop(world.until_answered(1, &n.to_string(), QuorumRequest::Lock(acquire(n)), &[])));
     world.drain_wires();
     // Only node 0 accepts the release. The waiter's later ballot finds it there, and claims the lock.
     let release = world.ask_lock(0, LockChange::Release { token: 1 });
@@ -234,8 +235,8 @@ fn a_release_succeeds_if_the_ballot_of_a_waiter_completes_it() {
     world.deliver(1, 2);
     world.drain_but(&[2]);
     world.live(20);
-    let told = world.told(0, release);
-    let Some(Ok(QuorumReply::Lock(LockVerdict::Is(lock)))) = &told else { panic!("{told:?}") };
+    let answer = world.answer(0, release);
+    let Some(Ok(QuorumReply::Lock(LockVerdict::Is(lock)))) = &answer else { panic!("{answer:?}") };
     assert!(lock.token == 2 && lock.held.as_ref().is_some_and(|held| !held.unclaimed), "{lock:?}");
     assert!(matches!(world.lock(0, LockChange::Release { token: 1 }), LockVerdict::NotHolder(_)), "a new request");
 }
@@ -266,8 +267,8 @@ fn a_node_that_reads_a_lock_all_the_time_does_not_block_the_others() {
         world.ask_lock(0, LockChange::Read);
         world.drain_wires();
         world.pass(3);
-        if let Some(told) = world.told(2, asked) {
-            assert!(matches!(told, Ok(QuorumReply::Lock(LockVerdict::Waits { before: 0, .. }))), "{told:?}");
+        if let Some(answer) = world.answer(2, asked) {
+            assert!(matches!(answer, Ok(QuorumReply::Lock(LockVerdict::Waits { before: 0, .. }))), "{answer:?}");
             return;
         }
     }
@@ -283,7 +284,7 @@ fn a_voter_answers_only_after_its_disk_write() {
         world.drain_wires();
         world.pass(1);
     }
-    assert_eq!(world.told(0, asked), None);
+    assert_eq!(world.answer(0, asked), None);
     let accepted = |world: &TestCluster| {
         world.nodes.iter().filter(|node| node.replica.ballots().acceptor().get("guard/l").is_some()).count()
     };
@@ -292,7 +293,9 @@ fn a_voter_answers_only_after_its_disk_write() {
         (0..3).for_each(|node| world.sync(node));
         world.drain_wires();
     }
-    assert!(matches!(world.told(0, asked), Some(Ok(QuorumReply::Lock(LockVerdict::Granted(lock)))) if lock.token == 1));
+    assert!(
+        matches!(world.answer(0, asked), Some(Ok(QuorumReply::Lock(LockVerdict::Granted(lock)))) if lock.token == 1)
+    );
 }
 
 #[test]
@@ -363,7 +366,7 @@ fn a_returning_voter_receives_the_open_questions() {
     world.partition(&[0], &[1]);
     while world.deliver(0, 2) || world.deliver(2, 0) {}
     assert_eq!(world.now, now, "the request needed no timeout");
-    assert!(matches!(world.told(0, asked), Some(Ok(_))), "{:?}", world.nodes[0].events);
+    assert!(matches!(world.answer(0, asked), Some(Ok(_))), "{:?}", world.nodes[0].events);
 }
 
 #[test]
@@ -416,8 +419,8 @@ fn tokens_keep_growing_after_an_operator_recovers_from_a_lost_majority() {
     let mut world = settled(5);
     world.granted(0, acquire(1));
     world.partition(&[0, 1], &[2, 3, 4]);
-    let told = world.until_told(0, "l", QuorumRequest::Lock(LockChange::Read), &[]);
-    assert_eq!(told, Err(QuorumError::NoQuorum { reached: 2, voters: 5 }));
+    let answer = world.until_answered(0, "l", QuorumRequest::Lock(LockChange::Read), &[]);
+    assert_eq!(answer, Err(QuorumError::NoQuorum { reached: 2, voters: 5 }));
     let recovered = world.nodes[0].replica.recover_voters(world.now);
     world.carry_out(0);
     world.drain_wires();
@@ -472,10 +475,10 @@ fn a_request_times_out_if_linked_voters_do_not_answer() {
     world.granted(0, acquire(1));
     let asked = world.ask_lock(1, acquire(2));
     let since_us = world.now.mono_us;
-    while world.told(1, asked).is_none() {
+    while world.answer(1, asked).is_none() {
         world.wires.clear();
         world.pass(100);
         assert!(world.now.mono_us < since_us + 10_000_000);
     }
-    assert!(world.told(1, asked).unwrap().is_err());
+    assert!(world.answer(1, asked).unwrap().is_err());
 }

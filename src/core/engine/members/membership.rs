@@ -166,6 +166,10 @@ impl<'a> MembershipView<'a> {
         &self.membership.members
     }
 
+    pub(in crate::engine) fn cluster(&self) -> Option<ClusterId> {
+        self.membership.cluster()
+    }
+
     /// True if this node's own document says that it is a member.
     pub(in crate::engine) fn is_member(&self) -> bool {
         self.members().is_present(&self.own.id.node)

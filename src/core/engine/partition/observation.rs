@@ -61,22 +61,22 @@ impl Observation {
 
     /// Reads an observation from its document. The values are checked, because anybody may write such a document.
     pub fn of(fields: &Map<String, Json>) -> Option<Self> {
-        let told = Self::deserialize(fields.get(FIELD)?).ok()?;
+        let report = Self::deserialize(fields.get(FIELD)?).ok()?;
         let node = |id: &String| id.parse::<NodeId>().is_ok();
-        let members = || told.lost.iter().map(|lost| &lost.node).chain(&told.reached).chain(&told.away);
+        let members = || report.lost.iter().map(|lost| &lost.node).chain(&report.reached).chain(&report.away);
         let ordered = |from_ms: u64, until_ms: u64| from_ms <= until_ms;
         let short = |names: usize| names <= NAMES_MAX;
-        let fits = node(&told.observer)
+        let fits = node(&report.observer)
             && members().all(node)
             && members().count() <= MEMBERS_MAX
-            && ordered(told.from_ms, told.until_ms)
-            && told.lost.iter().all(|lost| ordered(lost.from_ms, lost.until_ms) && lost.node != told.observer)
-            && !told.lost.is_empty()
-            && short(told.diverged.len())
-            && short(told.work_names.len())
-            && short(told.locks.len())
-            && short(told.examples.len());
-        fits.then_some(told)
+            && ordered(report.from_ms, report.until_ms)
+            && report.lost.iter().all(|lost| ordered(lost.from_ms, lost.until_ms) && lost.node != report.observer)
+            && !report.lost.is_empty()
+            && short(report.diverged.len())
+            && short(report.work_names.len())
+            && short(report.locks.len())
+            && short(report.examples.len());
+        fits.then_some(report)
     }
 }
 
@@ -121,13 +121,13 @@ mod tests {
 
     #[test]
     fn a_valid_observation_round_trips_and_an_invalid_one_is_rejected() {
-        let told = observation();
-        assert_eq!(Observation::of(&told.fields()), Some(told.clone()));
+        let report = observation();
+        assert_eq!(Observation::of(&report.fields()), Some(report.clone()));
         let wrong = [
-            Observation { observer: "somebody".into(), ..told.clone() },
-            Observation { until_ms: 9, ..told.clone() },
-            Observation { lost: Vec::new(), ..told.clone() },
-            Observation { diverged: vec![String::new(); NAMES_MAX + 1], ..told.clone() },
+            Observation { observer: "somebody".into(), ..report.clone() },
+            Observation { until_ms: 9, ..report.clone() },
+            Observation { lost: Vec::new(), ..report.clone() },
+            Observation { diverged: vec![String::new(); NAMES_MAX + 1], ..report.clone() },
         ];
         assert!(wrong.iter().all(|wrong| Observation::of(&wrong.fields()).is_none()));
         assert_eq!(Observation::of(&Map::new()), None);

@@ -41,11 +41,8 @@ impl Cuts {
 
     /// Returns the id for this node's next partition report, or `None` if no report is due.
     pub(in crate::engine) fn observation_due(&self, cx: &Context<'_>) -> Option<String> {
-        let member = || cx.membership.is_member();
-        if !self.is_due(!cx.documents.conflicts.is_behind(), cx.now.mono_ms())
-            || cx.membership.membership.cluster().is_none()
-            || !member()
-        {
+        let may_write = || cx.membership.cluster().is_some() && cx.membership.is_member();
+        if !self.is_due(!cx.documents.conflicts.is_behind(), cx.now.mono_ms()) || !may_write() {
             return None;
         }
         let since_ms = self.back.values().map(|back| back.since_ms).min()?;

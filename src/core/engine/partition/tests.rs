@@ -7,14 +7,14 @@ use super::report::OBSERVATIONS_MAX;
 use crate::clock::NodeId;
 use crate::engine::test_cluster::TestCluster;
 
-fn told(world: &TestCluster, node: usize) -> Vec<Observation> {
-    world.replica(node).documents().observations().into_iter().map(|(_, told)| told).collect()
+fn observations(world: &TestCluster, node: usize) -> Vec<Observation> {
+    world.replica(node).documents().observations().into_iter().map(|(_, report)| report).collect()
 }
 
 /// The last observation that a node wrote itself.
 fn told_by(world: &TestCluster, node: usize) -> Observation {
     let id = world.id(node).to_string();
-    told(world, node).into_iter().rfind(|told| told.observer == id).unwrap()
+    observations(world, node).into_iter().rfind(|report| report.observer == id).unwrap()
 }
 
 fn ids(world: &TestCluster, nodes: &[usize]) -> Vec<String> {
@@ -23,8 +23,8 @@ fn ids(world: &TestCluster, nodes: &[usize]) -> Vec<String> {
     ids.iter().map(NodeId::to_string).collect()
 }
 
-fn lost(told: &Observation) -> Vec<String> {
-    told.lost.iter().map(|lost| lost.node.clone()).collect()
+fn lost(report: &Observation) -> Vec<String> {
+    report.lost.iter().map(|lost| lost.node.clone()).collect()
 }
 
 #[test]
@@ -41,11 +41,11 @@ fn each_node_reports_the_lost_members_and_the_changes_of_both_sides() {
     world.set(1, "tasks/2", "stage", "left");
     world.set(4, "tasks/3", "stage", "right");
     world.settle();
-    assert!(told(&world, 0).is_empty(), "the partition is not over");
+    assert!(observations(&world, 0).is_empty(), "the partition is not over");
     world.heal();
     world.settle();
     assert!(world.agree());
-    assert_eq!(told(&world, 0).len(), 5, "one report for each node: {:?}", told(&world, 0));
+    assert_eq!(observations(&world, 0).len(), 5, "one report for each node: {:?}", observations(&world, 0));
     for node in 0..5 {
         let own = told_by(&world, node);
         let (side, other) = if left.contains(&node) { (&left[..], &right[..]) } else { (&right[..], &left[..]) };
@@ -56,15 +56,16 @@ fn each_node_reports_the_lost_members_and_the_changes_of_both_sides() {
         assert!((8_000..8_500).contains(&span_ms), "{span_ms} ms");
     }
     // The first two nodes that meet see all changes.
-    let seen: Vec<_> = told(&world, 0).into_iter().map(|told| (told.here, told.there, told.both)).collect();
+    let seen: Vec<_> =
+        observations(&world, 0).into_iter().map(|report| (report.here, report.there, report.both)).collect();
     assert!(seen.contains(&(2, 2, 1)), "{seen:?}");
-    let first = told(&world, 0).into_iter().find(|told| told.both == 1).unwrap();
+    let first = observations(&world, 0).into_iter().find(|report| report.both == 1).unwrap();
     assert_eq!(
         (first.diverged, first.work_names),
         (vec!["tasks/1".into()], ["tasks/1", "tasks/2", "tasks/3"].map(String::from).into())
     );
     assert_eq!((first.conflicts, first.examples[0].document.as_str()), (1, "tasks/1"));
-    assert_eq!(told(&world, 0), told(&world, 4));
+    assert_eq!(observations(&world, 0), observations(&world, 4));
 }
 
 #[test]
@@ -82,11 +83,11 @@ fn the_report_includes_conflicts_that_are_already_resolved() {
         world.pass(50);
     }
     let conflict = world.replica(0).conflicts().of("notes/1")[0].id.clone();
-    assert!(told(&world, 0).is_empty(), "the conflict is settled before the partition is reported");
+    assert!(observations(&world, 0).is_empty(), "the conflict is settled before the partition is reported");
     world.set(0, "notes/1", "stage", "agreed");
     world.settle();
     assert!((0..3).all(|node| world.replica(node).conflicts().iter().next().is_none()));
-    let first = told(&world, 2).into_iter().find(|told| told.both == 1).unwrap();
+    let first = observations(&world, 2).into_iter().find(|report| report.both == 1).unwrap();
     assert_eq!((first.conflicts, first.examples[0].id.as_str()), (1, conflict.as_str()));
 }
 
@@ -101,7 +102,7 @@ fn a_member_that_was_only_down_causes_no_report() {
     world.settle();
     world.settle();
     assert!(world.agree());
-    assert_eq!(told(&world, 1), []);
+    assert_eq!(observations(&world, 1), []);
 }
 
 #[test]
@@ -113,10 +114,10 @@ fn a_restarted_member_is_reported_if_it_wrote_while_unreachable() {
     world.restart(0, None);
     world.heal();
     world.settle();
-    let told = told(&world, 1);
-    assert_eq!(told.len(), 2, "the restarted node writes no report: {told:?}");
-    assert!(told.iter().all(|told| told.lost[0].restarted && told.observer != world.id(0).to_string()));
-    assert!(told.iter().any(|told| told.there == 1));
+    let all = observations(&world, 1);
+    assert_eq!(all.len(), 2, "the restarted node writes no report: {all:?}");
+    assert!(all.iter().all(|report| report.lost[0].restarted && report.observer != world.id(0).to_string()));
+    assert!(all.iter().any(|report| report.there == 1));
 }
 
 #[test]
@@ -129,9 +130,9 @@ fn a_flapping_link_counts_as_one_long_partition() {
         world.run(500);
     }
     world.settle();
-    let told = told(&world, 0);
-    assert_eq!(told.len(), 2, "{told:?}");
-    assert!(told.iter().all(|told| told.until_ms - told.from_ms > 7_000), "{told:?}");
+    let all = observations(&world, 0);
+    assert_eq!(all.len(), 2, "{all:?}");
+    assert!(all.iter().all(|report| report.until_ms - report.from_ms > 7_000), "{all:?}");
 }
 
 #[test]
@@ -160,6 +161,6 @@ fn an_observer_deletes_its_oldest_reports() {
     assert!(world.agree());
     for node in [0, 1] {
         let id = world.id(node).to_string();
-        assert_eq!(told(&world, 0).iter().filter(|told| told.observer == id).count(), OBSERVATIONS_MAX);
+        assert_eq!(observations(&world, 0).iter().filter(|report| report.observer == id).count(), OBSERVATIONS_MAX);
     }
 }

@@ -63,8 +63,8 @@ impl State {
             // Entries that had siblings before are listed already.
             // A version of a JSON value is listed only if the merge lacks a part of it. Each new one can change that.
             let had = had && competes(old) && kind != FieldKind::Json;
-            let told = |dot: Dot| had && old.entries().any(|entry| entry.dot == dot);
-            let siblings = new.entries().filter(|entry| !told(entry.dot)).filter_map(|entry| {
+            let is_noted = |dot: Dot| had && old.entries().any(|entry| entry.dot == dot);
+            let siblings = new.entries().filter(|entry| !is_noted(entry.dot)).filter_map(|entry| {
                 let value = entry.value?.to_vec();
                 let (document, key) = (stored.name.clone(), new.key.into());
                 Some(NewSibling { document, key, dot: entry.dot, at: entry.at, value })

@@ -58,8 +58,8 @@ fn a_lost_entry_is_detected_within_a_heartbeat_and_restored_from_the_majority() 
     assert_eq!(world.get(1, "vms/7"), json!({"cpu": 4}));
     world.pass(400);
     world.drain_wires();
-    let told = |incident: &&Incident| matches!(incident, Incident::Diverged { .. });
-    assert!(incidents(&world, 1).iter().any(told), "found within one heartbeat");
+    let is_raised = |incident: &&Incident| matches!(incident, Incident::Diverged { .. });
+    assert!(incidents(&world, 1).iter().any(is_raised), "found within one heartbeat");
     world.settle();
     assert!(world.agree());
     assert_eq!(world.get(1, "vms/7"), json!({"cpu": 4, "state": 7}));
@@ -113,8 +113,8 @@ fn a_busy_cluster_checks_itself_although_its_clocks_never_agree() {
                 world.deliver(from, to);
             }
         }
-        let told = world.replica(1).incidents().any(|(_, incident)| matches!(incident, Incident::Mended { .. }));
-        found_ms = found_ms.or(told.then_some(step * 100));
+        let is_raised = world.replica(1).incidents().any(|(_, incident)| matches!(incident, Incident::Mended { .. }));
+        found_ms = found_ms.or(is_raised.then_some(step * 100));
     }
     assert!(found_ms.is_some_and(|ms| ms <= 35_000), "found after {found_ms:?} ms");
     assert_eq!(world.get(1, "vms/7"), json!({"cpu": 4, "state": 7}));

@@ -42,9 +42,9 @@ impl TestCluster {
     }
 
     fn done(&mut self, node: usize, n: usize, ask: QuorumRequest) -> FieldsVerdict {
-        match self.until_told(node, &format!("tasks/{n}"), ask, &[]) {
+        match self.until_answered(node, &format!("tasks/{n}"), ask, &[]) {
             Ok(QuorumReply::Fields(verdict)) if verdict.outcome == FieldsOutcome::Done => verdict,
-            told => panic!("task {n}: {told:?}"),
+            answer => panic!("task {n}: {answer:?}"),
         }
     }
 
@@ -104,9 +104,9 @@ fn completes_tasks_without(nodes: usize, is_voter: bool) {
     world.live_without_documents(|_, to| to == away, 10);
     world.settle();
     for (n, claim) in claims.into_iter().enumerate() {
-        match world.told(away, claim).unwrap() {
+        match world.answer(away, claim).unwrap() {
             Ok(QuorumReply::Fields(verdict)) => assert_eq!(verdict.outcome, FieldsOutcome::Differs("state".into())),
-            told => assert_eq!(told, Err(QuorumError::Behind), "task {n}"),
+            answer => assert_eq!(answer, Err(QuorumError::Behind), "task {n}"),
         }
     }
     for node in 0..nodes {
@@ -145,7 +145,7 @@ fn voters_keep_the_decisions_about_a_task_that_only_an_absent_member_has() {
     let claim = world.claim(away, 999);
     let claim = world.ask(away, "tasks/999", claim);
     world.live_without_documents(|from, _| from == away, 3);
-    assert!(world.told(away, claim).unwrap().is_ok() && world.task(voters[0], 999).is_none());
+    assert!(world.answer(away, claim).unwrap().is_ok() && world.task(voters[0], 999).is_none());
     world.partition(&[away], &voters);
     world.work(voters[0], 0..2 * REGISTERS_MAX);
     world.live(600);
@@ -158,7 +158,7 @@ fn three_voters_do_not_shrink_and_say_when_they_are_full() {
     world.lower_limits();
     world.partition(&[2], &[0, 1]);
     world.work(0, 1..REGISTERS_MAX);
-    assert_eq!(world.until_told(0, "l", QuorumRequest::Lock(acquire(1)), &[]), Err(QuorumError::Full));
+    assert_eq!(world.until_answered(0, "l", QuorumRequest::Lock(acquire(1)), &[]), Err(QuorumError::Full));
     assert_eq!(world.voters(0).len(), 3);
     let (member, eviction) =
         world.replica(0).membership().plan_eviction(&world.id(2), "ada", RequestId(1), world.now).unwrap();

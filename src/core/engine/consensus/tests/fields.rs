@@ -57,11 +57,14 @@ fn a_decision_is_visible_at_once_on_the_asking_node_and_later_everywhere() {
     let first = world.ask_fields(0, if_host(Some("ash"), set(2, "oak")));
     let second = world.ask_fields(2, if_host(Some("ash"), set(3, "elm")));
     world.settle();
-    let told = [(0, first), (2, second)].map(|(node, id)| match world.told(node, id) {
+    let answer = [(0, first), (2, second)].map(|(node, id)| match world.answer(node, id) {
         Some(Ok(QuorumReply::Fields(verdict))) => verdict.outcome,
-        told => panic!("{told:?}"),
+        answer => panic!("{answer:?}"),
     });
-    assert!(told.contains(&FieldsOutcome::Done) && told.contains(&FieldsOutcome::Differs("host".into())), "{told:?}");
+    assert!(
+        answer.contains(&FieldsOutcome::Done) && answer.contains(&FieldsOutcome::Differs("host".into())),
+        "{answer:?}"
+    );
     let host = world.host(0);
     assert!(host != "ash" && (1..3).all(|node| world.host(node) == host));
     // There are no siblings.
@@ -107,8 +110,8 @@ fn the_minority_decides_nothing_and_adopts_the_decisions_of_the_majority() {
     world.outcome(0, set(1, "ash"));
     world.settle();
     world.partition(&[0], &[1, 2]);
-    let told = world.until_told(0, VM, QuorumRequest::Fields(set(2, "oak")), &[]);
-    assert_eq!(told, Err(QuorumError::NoQuorum { reached: 1, voters: 3 }));
+    let answer = world.until_answered(0, VM, QuorumRequest::Fields(set(2, "oak")), &[]);
+    assert_eq!(answer, Err(QuorumError::NoQuorum { reached: 1, voters: 3 }));
     assert_eq!(world.outcome(1, set(3, "elm")), FieldsOutcome::Done);
     world.edit(0, VM, Edit::Set { field: "cores".into(), value: json!(9) });
     assert_eq!((world.host(0), world.host(1)), (json!("ash"), json!("elm")));
@@ -147,7 +150,7 @@ fn a_voter_publishes_a_decision_if_the_asking_node_dies() {
         world.deliver(pair.0, pair.1);
     }
     assert_eq!(accepted(&world, 1), 2);
-    assert_eq!(world.told(1, asked), None);
+    assert_eq!(world.answer(1, asked), None);
     world.restart(1, None);
     assert_eq!(world.host(0), "ash", "the decision is not published yet");
     let mut waited_ms = 0;

@@ -28,9 +28,9 @@ fn world_of(nodes: usize) -> TestCluster {
 
 impl TestCluster {
     fn change(&mut self, node: usize, name: &str, change: LockChange) -> LockVerdict {
-        match self.until_told(node, name, QuorumRequest::Lock(change), &[]) {
+        match self.until_answered(node, name, QuorumRequest::Lock(change), &[]) {
             Ok(QuorumReply::Lock(verdict)) => verdict,
-            told => panic!("{told:?}"),
+            answer => panic!("{answer:?}"),
         }
     }
 
@@ -264,10 +264,10 @@ fn an_attempt_starts_again_when_a_new_epoch_begins() {
     world.nodes[0].replica.drive(now, |consensus, cx| consensus.on_voters(epoch.clone(), cx));
     world.carry_out(0);
     world.live(20);
-    let told = world.told(0, asked);
+    let answer = world.answer(0, asked);
     assert!(
-        matches!(&told, Some(Ok(QuorumReply::Lock(LockVerdict::Granted(lock)))) if lock.token > epoch.floor()),
-        "{told:?}"
+        matches!(&answer, Some(Ok(QuorumReply::Lock(LockVerdict::Granted(lock)))) if lock.token > epoch.floor()),
+        "{answer:?}"
     );
 }
 
@@ -309,9 +309,10 @@ impl TestCluster {
     fn until_pass(&mut self) -> usize {
         for n in 0..100 {
             let name = format!("{n:04}");
-            let told = self.until_told(0, &name, QuorumRequest::Lock(acquire(1)), &[2]);
-            let Ok(QuorumReply::Lock(LockVerdict::Granted(lock))) = told else { panic!("{told:?}") };
-            self.until_told(0, &name, QuorumRequest::Lock(LockChange::Release { token: lock.token }), &[2]).unwrap();
+            let answer = self.until_answered(0, &name, QuorumRequest::Lock(acquire(1)), &[2]);
+            let Ok(QuorumReply::Lock(LockVerdict::Granted(lock))) = answer else { panic!("{answer:?}") };
+            self.until_answered(0, &name, QuorumRequest::Lock(LockChange::Release { token: lock.token }), &[2])
+                .unwrap();
         }
         for _ in 0..1_000 {
             self.live_but(&[2], 1);
@@ -393,7 +394,7 @@ fn a_member_catches_up_before_it_becomes_a_voter() {
     assert!(world.voters(0).len() == 3 && !world.is_voter(slow));
     let asked = world.ask(slow, "vms/7", QuorumRequest::Fields(moves(2, None, "oak")));
     world.live_without_documents(|_, to| to == slow, 100);
-    assert_eq!(world.told(slow, asked), Some(Err(QuorumError::Behind)));
+    assert_eq!(world.answer(slow, asked), Some(Err(QuorumError::Behind)));
     world.settle();
     let stale = world.decide(slow, "vms/7", moves(3, None, "oak"), &[]).outcome;
     assert_eq!(stale, FieldsOutcome::Differs("host".to_owned()));
