@@ -34,6 +34,9 @@ const LAYERS: [(&str, u8); 19] = [
 /// From this height on, the unit tests of the node start a whole node. So they may import every layer.
 const TESTED_WITH_A_NODE: u8 = 2;
 
+/// The files of the engine that are not parts of it.
+const KNOW_THE_REPLICA: [&str; 4] = ["engine/replica/", "engine/mod.rs", "engine/test_cluster.rs", "/tests/"];
+
 /// Names that the core must not use, and the alternatives.
 const FORBIDDEN: [(&str, &str); 9] = [
     ("SystemTime", "take `now` as an argument"),
@@ -184,6 +187,12 @@ impl Source {
     fn complaints(&self, names: &NodeNames) -> Vec<String> {
         let package = self.path.split(['/', '.']).next().unwrap_or_default();
         let mut complaints = self.layer_complaints(package, names);
+        let is_part =
+            self.path.starts_with("core/engine/") && !KNOW_THE_REPLICA.iter().any(|it| self.path.contains(it));
+        // `Replica(…)` is a record of the log.
+        if is_part && words(&self.without_tests().replace("Replica(", "")).contains(&"Replica") {
+            complaints.push(format!("src/{}: a part of the engine may not name `Replica`: use a context", self.path));
+        }
         if matches!(package, "cli" | "main") {
             let code = self.code.split("#[cfg(test)]").next().unwrap_or_default();
             for word in PAST_OUTPUT.iter().filter(|word| code.contains(**word)) {
@@ -293,6 +302,8 @@ fn a_planted_violation_is_seen() {
         ("node/fleet/tasks.rs", "\nimpl DataNode { fn tasks(&self) {} }"),
         ("node/cluster/lock.rs", "\nimpl Host for Runtime {}"),
         ("node/new/mod.rs", ""),
+        ("core/engine/sync/pull.rs", "impl Replica { fn start_pull(&mut self) {} }"),
+        ("core/engine/audit/log.rs", "fn record(replica: &mut super::Replica) {}"),
         ("core/engine/gossip/live.rs", "let now = std::time::SystemTime::now();"),
         ("core/engine/gossip/live.rs", "use std::time::{Duration, SystemTime};"),
         ("core/engine/queue.rs", "async fn claim() {}"),
