@@ -189,7 +189,7 @@ impl Node {
     /// nothing. It waits until the first write has reached `durability`, and returns its receipt.
     ///
     /// Another node recognises the repeat only if it has received the first write. Keys expire: see
-    /// [`KeyRetention`].
+    /// [`KeyRetention`](crate::KeyRetention).
     pub async fn write_once(
         &self,
         key: &IdempotencyKey,

@@ -4,8 +4,8 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use folkmoot_sim::Scenario;
 use folkmoot_sim::workload::Recording;
-use folkmoot_sim::{Scenario, ScenarioError};
 use folkmoot_terminal::exit::Error;
 
 /// A scenario and the path of its file.
@@ -45,19 +45,11 @@ pub fn read(path: &Path) -> Result<Vec<Read>, Error> {
     paths.iter().map(|path| read_simulated(path)).collect()
 }
 
-pub fn read_one(path: &Path) -> Result<Read, Error> {
-    read_with(path, Scenario::parse)
-}
-
 /// Reads a scenario that the simulator can run.
 pub(super) fn read_simulated(path: &Path) -> Result<Read, Error> {
-    read_with(path, Scenario::parse_simulated)
-}
-
-fn read_with(path: &Path, parse: fn(&str) -> Result<Scenario, ScenarioError>) -> Result<Read, Error> {
     let text = fs::read_to_string(path).map_err(|error| unreadable(path, &error))?;
-    let scenario =
-        parse(&text).map_err(|error| Error::Usage(format!("{}:{}: {}", path.display(), error.line, error.cause)))?;
+    let scenario = Scenario::parse_simulated(&text)
+        .map_err(|error| Error::Usage(format!("{}:{}: {}", path.display(), error.line, error.cause)))?;
     Ok(Read { path: path.to_owned(), scenario })
 }
 

@@ -91,7 +91,7 @@ impl Indexes {
         self.tables.get(collection).filter(is_ready).map_or(&[], |table| &table.indexes)
     }
 
-    /// True if the indexes of a collection lack only recent writes. [`Replica::index_recent`] then has work to do.
+    /// True if the indexes of a collection lack only recent writes. `Replica::index_recent` then has work to do.
     pub fn lacks_recent(&self, collection: &str, documents: Documents<'_>) -> bool {
         let few = documents.config.limits.indexed_at_once;
         let is_near = |table: &&Table| table.built_to.is_none() && table.pending.numbers.len() <= few;

@@ -91,7 +91,7 @@ pub struct WriteSnapshot {
     next_seq: u64,
     awaits_creation: bool,
     is_gate_open: bool,
-    /// See [`Schemas::rule_changes`].
+    /// See [`Schemas::rule_changes`](super::schemas::Schemas::rule_changes).
     rule_changes: u64,
 }
 

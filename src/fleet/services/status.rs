@@ -29,7 +29,7 @@ pub const SERVICES_MAX: usize = 1_000;
 pub(super) struct Report {
     /// Higher than the number of every report that the writer knew.
     pub n: u64,
-    /// See [`ServiceSpec::subject`].
+    /// See `subject_of`.
     pub subject: u32,
     pub at_ms: u64,
     pub took_ms: u64,

@@ -1,4 +1,4 @@
-//! Lets operators list replicas, and ask a quorum to fence one. See [`fence`](folkmoot_core::engine::members::fence).
+//! Lets operators list replicas, and ask a quorum to fence one. See [`fence`].
 
 use folkmoot_contract::{Aside, Replica};
 use folkmoot_core::clock::{Dot, ReplicaId};

@@ -1,5 +1,5 @@
 //! Enforces the [table of the built-in collections](folkmoot_core::document::collections) on plain writes, decisions and locks.
-//! The owners of these collections write with [`Node::write_as_owner`], or through [`Host`](folkmoot_fleet::Host).
+//! The owners of these collections write with `DataNode::write_as_owner`, or through [`Host`](folkmoot_fleet::Host).
 
 use folkmoot_core::conflict::advisor::TrainedModel;
 use folkmoot_core::conflict::policies::ENFORCED_MAX;

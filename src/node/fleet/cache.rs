@@ -95,7 +95,7 @@ impl Cache {
     /// computation fails or is cancelled, one of the waiting calls takes over. Errors are not cached.
     ///
     /// A cached value that is not a `T` counts as missing, and is replaced. The call computes a value without storing
-    /// it if it has waited for [`LEASE_MAX`], or if the replacement from another caller is not a `T` either.
+    /// it if it has waited for ten minutes, or if the replacement from another caller is not a `T` either.
     pub async fn get_or_compute<T, E, F>(
         &self,
         key: &Key,
@@ -120,7 +120,7 @@ impl Cache {
     }
 
     /// Returns the cached value, or a lease of the length `lease` to compute it. If another caller has the lease, this
-    /// call waits for at most `wait`. It takes over when that lease runs out. Both times are limited to [`LEASE_MAX`].
+    /// call waits for at most `wait`. It takes over when that lease runs out. Both times are limited to ten minutes.
     pub async fn lookup(&self, key: &Key, lease: Duration, wait: Duration) -> Lookup {
         self.0.lookup(key, lease, wait).await
     }

@@ -241,7 +241,7 @@ impl Tasks {
 
     /// Asks a quorum to give the task to this worker for the duration `lease`. Start the work only after this call
     /// returns. Before the lease ends, either renew the lease or stop the work. A
-    /// [`LeaseKeeper`](crate::leases::LeaseKeeper) warns you before the lease ends.
+    /// [`LeaseKeeper`](folkmoot_fleet::leases::LeaseKeeper) warns you before the lease ends.
     pub async fn claim(&self, id: &str, worker: &str, lease: Duration) -> Result<Claim, TaskError> {
         self.0.claim(id, worker, lease).await
     }

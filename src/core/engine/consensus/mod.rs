@@ -11,7 +11,6 @@
 //! | [`request`] | the kinds of requests |
 //! | [`decision`] | a change of decided fields, as programs request it |
 //! | [`lock`], [`fields`], [`guard`] | locks; decided fields of a document; the register that holds both |
-//! | [`lease`] | measures a lease at its holder |
 //! | [`message`] | messages between nodes |
 //! | `state` | [`Consensus`], the state at one node, and its interface to the replica |
 //! | `attempts`, `answers` | how this node sends and retries requests; how it answers as a voter |

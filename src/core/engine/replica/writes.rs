@@ -17,7 +17,7 @@ impl Replica {
         self.write_drafted(writes, &Drafts::inline(), awaited, now)
     }
 
-    /// Like [`Replica::write`], but uses the edits in `drafts`. Fails with [`PlanError::Undrafted`] if a slow edit is
+    /// Like [`Replica::write`], but uses the edits in `drafts`. Fails with `PlanError::Undrafted` if a slow edit is
     /// missing there. In that case, plan the write with a [`WriteSnapshot`].
     pub fn write_drafted(
         &mut self,

@@ -8,7 +8,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | [`record`], [`kind`], [`detail`] | a record, its limits and its encoding |
+//! | [`record`], [`detail`] | a record, its limits and its encoding |
 //! | [`chain`], [`row`] | appending to a chain, loading it, and its keys on disk |
 //! | [`anchor`], [`retention`] | signed chain heads, and removing old records so that the rest can still be verified |
 //! | [`verify`](mod@verify), [`walk`], [`finding`] | detecting deleted, edited, exchanged and cut-off records |

@@ -61,7 +61,7 @@ impl DataNode {
         self.write(writes.into_iter().map(DocumentWrite::of_upkeep).collect(), durability).await
     }
 
-    /// Like [`Node::keep_up`], for the code that owns a built-in collection. It asks no quorum.
+    /// Like `DataNode::keep_up`, for the code that owns a built-in collection. It asks no quorum.
     pub(crate) async fn write_as_owner(
         &self,
         writes: Vec<DocumentWrite>,
@@ -80,7 +80,7 @@ impl DataNode {
         self.finish_write(&writes, outcome, durability).await
     }
 
-    /// Like [`Node::write_as_owner`], for small writes that depend on the state. `plan` runs under the replica's lock,
+    /// Like `DataNode::write_as_owner`, for small writes that depend on the state. `plan` runs under the replica's lock,
     /// so nothing changes until its writes are applied.
     pub(crate) async fn write_planned<T, E: From<WriteError>>(
         &self,
