@@ -9,7 +9,7 @@ from itertools import chain, islice
 from typing import Any, Literal
 
 from . import batches
-from .errors import QueueFull
+from .errors import QueueFull, Refused
 from .request import Request
 
 Priority = Literal["low", "normal", "high", "urgent"]
@@ -59,6 +59,9 @@ class Backlog:
         """`others` is the number of further writes that count towards the limit."""
         if self.takes_first(write.request) and not others:
             return self.adopt(write)
+        if (size := len(write.request.body)) > BYTES_MAX:
+            detail = f"this write has {size} bytes, and a node accepts at most {BYTES_MAX // 2}: split the data"
+            raise Refused(413, {"type": "urn:folkmoot:problem:body-too-large", "detail": detail})
         self._make_room(write, others)
         # Earlier writes of the same document go first. Otherwise the older value would win.
         for lower in PRIORITIES[PRIORITIES.index(write.priority) + 1 :]:

@@ -2,11 +2,11 @@
 
 import asyncio
 import os
+import queue
 import threading
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
-from queue import SimpleQueue
 from typing import Any, Generic, TypeVar
 
 from . import leases
@@ -26,7 +26,7 @@ class Callbacks(Generic[T]):
     def __init__(self, work: Callable[[Handler], Awaitable[T]]) -> None:
         self._work, self._pid = work, os.getpid()
         # The arguments and the lease of each call of the handler. None follows when the work has ended.
-        self._calls = SimpleQueue[tuple[tuple[Any, ...], leases.Check | None] | None]()
+        self._calls: queue.SimpleQueue[tuple[tuple[Any, ...], leases.Check | None] | None] = queue.SimpleQueue()
         self._reply: asyncio.Future[Future[Any]] | None = None
         self._task: asyncio.Task[T]
         # It is locked until the work has ended. Ctrl-C could interrupt an `Event` while that holds its own lock.

@@ -32,6 +32,10 @@ class Untrusted(Unavailable):
     """The certificate of a node was refused. Nothing was sent."""
 
 
+class NodeGone(Unavailable):
+    """The node of `start` has ended, and does not start again. Nothing was sent."""
+
+
 class OutcomeUnknown(FolkmootError):
     """The request may have been applied, or may be applied later. Read the state before you repeat it."""
 
@@ -89,7 +93,7 @@ def is_full(error: FolkmootError) -> bool:
 def is_lasting(error: FolkmootError) -> bool:
     """True if another node may succeed, but this node will not until somebody repairs it."""
     if not isinstance(error, Refused):
-        return isinstance(error, Untrusted)
+        return isinstance(error, Untrusted | NodeGone)
     return error.code in ("fenced", "too-new", "no-history") or (error.status >= 500 and error.status != 503)
 
 

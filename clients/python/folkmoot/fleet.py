@@ -86,6 +86,12 @@ class AsyncWorkers(_Resource):
 
     _PATH = "/v1/workers"
 
+    def find(self, /, **filters: Any) -> AsyncGenerator[Object, None]:
+        """Yields the workers that match the filters, such as `status="active"` or `labels={"zone": "eu"}`."""
+        if isinstance(labels := filters.get("labels"), Mapping):
+            filters["labels"] = ",".join(f"{name}={value}" for name, value in labels.items()) or None
+        return super().find(**filters)
+
     def register(
         self, id: str, *, capacity: Mapping[str, int] | None = None, labels: Mapping[str, str] | None = None
     ) -> Future[Object]:

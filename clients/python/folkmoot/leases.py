@@ -102,6 +102,14 @@ class Lease:
         self._start = asked
         return bool(answer.get("cancel"))
 
+    async def keep_during(self, work: Awaitable[None]) -> None:
+        """Renews the lease until `work` has ended. A loss of the lease does not stop it."""
+        keeper = Restarting(lambda: self._keep(asyncio.Event()))
+        try:
+            await work
+        finally:
+            keeper.stop()
+
     async def release(self) -> None:
         await self._call("DELETE", min(self.until(1), RELEASE_MAX), self.members)
 

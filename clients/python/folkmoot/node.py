@@ -2,7 +2,6 @@
 
 import asyncio
 import os
-import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -11,9 +10,8 @@ from typing import Any
 
 from .blocking import Client
 from .client import AsyncClient
-from .errors import FolkmootError, StartError
-from .process import Process, Setting
-from .retry import log
+from .errors import FolkmootError, Refused, StartError, Unavailable
+from .process import LEFT_FILE, Process, Setting
 from .runner import PerProcess, blocking, loop
 from .target import Target
 
@@ -47,12 +45,31 @@ def start(
     return node
 
 
-class AsyncNode(AsyncClient):
+class _Attributes:
+    _process: Process
+
+    @property
+    def id(self) -> str:
+        """The id of the node in its cluster."""
+        return self._process.id
+
+    @property
+    def address(self) -> str:
+        """Other programs of this user can pass it to `connect`, or to `folkmoot --api`."""
+        return self._process.address
+
+    @property
+    def pid(self) -> int:
+        """The id of the node's process."""
+        return self._process.pid
+
+
+class AsyncNode(AsyncClient, _Attributes):
     """The result of `async with start(…)`. It has the attributes and methods of `Node`."""
 
-    def __init__(self, process: Process) -> None:
-        super().__init__(Target([process.address]))
-        self._process, self.id, self.address, self.pid = process, process.id, process.address, process.pid
+    def __init__(self, process: Process, clients: Clients) -> None:
+        super().__init__(Target([process.address], own=process))
+        self._process, self._clients = process, clients
 
     async def invite(self) -> str:
         """The join string for another node. It contains the cluster key, so keep it secret."""
@@ -61,25 +78,29 @@ class AsyncNode(AsyncClient):
     async def leave(self) -> None:
         """Leaves the cluster forever, and stops the node. Call this before you delete the data directory."""
         await self.flush()
-        await self.request("POST", "/v1/leave")
+        # The node stops at once, and no other user must start it again.
+        (mark := self._process.directory / LEFT_FILE).touch()
+        try:
+            await self.request("POST", "/v1/leave")
+        except (Refused, Unavailable):
+            mark.unlink(missing_ok=True)
+            raise
         await self.close()
 
     async def _close(self) -> None:
-        """Also stops the node if it has no other users."""
+        """Also closes the other form of this client, and stops the node if it has no other users."""
         await super()._close()
+        for client, its_loop in self._clients:
+            # The loop may be closed.
+            with suppress(RuntimeError):
+                its_loop.call_soon_threadsafe(_close, client)
         # After the main thread has ended, Python starts no more work on threads. The node then stops at the exit.
         with suppress(RuntimeError):
             await asyncio.to_thread(self._process.stop)
 
 
-class Node(Client):
-    """A running node, and its client. `start` returns one.
-
-    Attributes:
-        id: The id of the node in its cluster.
-        address: Other programs of this user can pass it to `connect`, or to `folkmoot --api`.
-        pid: The id of the node's process.
-    """
+class Node(Client, _Attributes):
+    """A running node, and its client. `start` returns one."""
 
     def __init__(self, process: Process) -> None:
         self._process, self._clients = process, PerProcess(self._use)
@@ -93,26 +114,13 @@ class Node(Client):
 
     def _new_client(self, its_loop: asyncio.AbstractEventLoop) -> AsyncNode:
         clients = self._clients()
-        clients.append((client := AsyncNode(self._process), its_loop))
+        clients.append((client := AsyncNode(self._process, clients), its_loop))
         return client
 
     def _use(self) -> Clients:
         """Runs once in each process."""
-        (process := self._process).use()
-        self.id, self.address, self.pid, clients = process.id, process.address, process.pid, Clients()
-        threading.Thread(target=_watch, args=(process, clients), name="folkmoot-node", daemon=True).start()
-        return clients
-
-
-def _watch(process: Process, clients: Clients) -> None:
-    """Closes the clients when the node has ended. Otherwise their writes would wait for it forever."""
-    if process.wait():
-        log.error("the node has ended: see %s, and call `start` again", process.log)
-    process.stop()
-    for client, its_loop in clients:
-        # The loop may be closed.
-        with suppress(RuntimeError):
-            its_loop.call_soon_threadsafe(_close, client)
+        self._process.use()
+        return []
 
 
 def _close(client: AsyncClient) -> None:
@@ -123,7 +131,7 @@ def _close(client: AsyncClient) -> None:
 def _await_ready(node: Node, process: Process, seconds: float) -> None:
     deadline, pause = time.monotonic() + seconds, 0.005
     while reasons := process.unready():
-        if process.is_stopping:
+        if not process.has_node():
             raise StartError(f"the node in {process.directory} has stopped: {process.last_error()}")
         if time.monotonic() > deadline:
             with suppress(FolkmootError):

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from websockets.asyncio.client import ClientConnection
 
@@ -22,6 +22,8 @@ from .shutdown import RELEASE_MAX, Holders
 from .target import Target
 from .trust import Trust
 from .wire import SILENCE_MAX, Broken
+
+T = TypeVar("T")
 
 CLOCK = "folkmoot-clock"
 # The time limit of the check whether a node still runs. Even a busy node answers it at once.
@@ -44,7 +46,7 @@ class _Check:
 
 class Nodes:
     def __init__(self, target: Target, backoff: Backoff, timeout: float) -> None:
-        self.target, self.urls = target, target.urls
+        self.target, self.urls = target, list(target.urls)
         self.current = 0
         self.timeout = timeout
         self.headers = {"authorization": f"Bearer {target.token}"} if target.token else {}
@@ -55,10 +57,39 @@ class Nodes:
         self._connections = Connections(self.trust.context)
         self._endpoints = [Endpoint(url, self.headers) for url in self.urls]
         self._checks = [_Check() for _ in self.urls]
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     @property
     def is_closed(self) -> bool:
         return self._closed.is_set()
+
+    def check_loop(self) -> None:
+        """Connections, queued writes and leases belong to the event loop of the first call."""
+        if not mode.is_direct and (running := asyncio.get_running_loop()) is not self._loop:
+            if self._loop:
+                raise RuntimeError(
+                    "this client belongs to another event loop, so nothing was sent: create an `AsyncClient` inside "
+                    "each `asyncio.run`, or use the blocking methods of `folkmoot.connect`"
+                )
+            self._loop = running
+
+    async def reach(self, node: int, call: Callable[[str], Awaitable[T]]) -> T:
+        """Passes the URL to `call`. If the node of `start` has died, this first starts it again."""
+        if not (own := self.target.own):
+            return await call(self.urls[node])
+        try:
+            # Its successor may have the same socket, but would not count this process as a user.
+            if own.has_node():
+                return await call(self.urls[node])
+        except Unavailable as error:
+            if self.is_closed or not isinstance(error.__cause__, OSError):
+                raise
+        try:
+            self.urls[node] = own.revive() if mode.is_direct else await asyncio.to_thread(own.revive)
+        except RuntimeError:
+            # After the main thread has ended, Python starts no more work on threads.
+            self.urls[node] = own.revive()
+        return await call(self.urls[node])
 
     def retry(self, session: Session | None = None, is_patient: bool = False) -> Retry:
         return Retry(self._backoff, len(self.urls), self._closed, session, is_patient)
@@ -84,6 +115,7 @@ class Nodes:
         """
         if self.is_closed:
             raise Unavailable("the client is closed")
+        self.check_loop()
         if request.undo:
             send = partial(self.send, node, clock=clock, timeout=timeout, is_urgent=is_urgent)
             return await self._send_revocably(node, request, send, request.undo)
@@ -94,7 +126,9 @@ class Nodes:
         watch = partial(self._until_hung, node) if len(self.urls) > 1 and request is not PROBE else None
         message = self._endpoints[node].message(request, clock)
         try:
-            status, headers, body = await self._connections.exchange(url, message, timeout, watch, is_urgent)
+            status, headers, body = await self.reach(
+                node, lambda url: self._connections.exchange(url, message, timeout, watch, is_urgent)
+            )
         except Broken as error:
             raise OutcomeUnknown(f"{url} did not answer: {error}") from error
         if not 200 <= status < 300:

@@ -9,6 +9,7 @@ import socket
 import subprocess
 import tempfile
 import threading
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from http.client import HTTPConnection, HTTPException
@@ -16,9 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from . import program
-from .errors import StartError
+from .errors import NodeGone, StartError
 from .retry import log
-from .users import User
+from .users import User, wait_for
 
 Setting = str | int | bool | os.PathLike[str] | Sequence[str] | None
 
@@ -27,6 +28,8 @@ KEPT_FILE = "python.json"
 KEPT = ("name", "vote", "trust_loopback")
 # The file that describes the running node to its other users.
 RUNNING_FILE = "running.json"
+# This file exists from a call of `leave` until the next call of `start`.
+LEFT_FILE = "left"
 # These flags take no value.
 SWITCHES = ("chaos", "insecure")
 # Linux limits the length of a socket's path.
@@ -35,8 +38,8 @@ SOCKET_BYTES_MAX = 107
 STOP_TIME_MAX = 15.0
 # A start reads the whole store, while the other users wait.
 START_TIME_MAX = 600.0
-# The users of a node notice its death after this many seconds.
-WATCH_EVERY = 0.2
+# After a failed restart, calls fail for this many seconds without another attempt.
+RESTART_PAUSE = 1.0
 
 _running: set["Process"] = set()
 
@@ -47,40 +50,43 @@ class Process:
         self.directory, self.log, self._log_start = directory, directory / "node.log", 0
         self._join = join
         self._given: dict[str, Any] = {name: value for name, value in settings.items() if value is not None}
-        self._user, self._stopping = User(directory), threading.Event()
+        self._user, self._is_stopped = User(directory), False
         self._child: subprocess.Popen[bytes] | None = None
+        # The time and the cause of the last failed restart.
+        self._failure: tuple[float, str] | None = None
         self.use()
-
-    @property
-    def is_stopping(self) -> bool:
-        return self._stopping.is_set()
+        (directory / LEFT_FILE).unlink(missing_ok=True)
 
     def use(self) -> None:
         """Makes this process a user of the node, and starts the node if none runs. A forked child calls it again."""
-        if self in _running or self.is_stopping:
+        if self in _running or self._is_stopped:
             return
-        self._lock, self._stopping, self._child = threading.RLock(), threading.Event(), None
+        self._lock, self._child = threading.RLock(), None
         _running.add(self)
         try:
-            self.directory.mkdir(0o700, parents=True, exist_ok=True)
-            with self._user.turn(START_TIME_MAX):
-                running = self._share() if self._user.join() else self._start()
-        except BaseException as error:
-            self.stop()
-            if isinstance(error, OSError | ValueError):
-                raise StartError(f"cannot start a node in {self.directory}: {error}") from None
+            self._attach()
+        except BaseException:
+            _running.discard(self)
             raise
-        self.id: str = running["node"]
-        self.pid: int = running["pid"]
-        self.address = f"unix:{running['socket']}"
 
-    def wait(self) -> bool:
-        """Returns True when the node fails, and False when it ends in good order or this process stops using it."""
-        while not self._stopping.wait(WATCH_EVERY):
-            with self._lock:
-                if not self._user.has_node():
-                    return not self.is_stopping and not (self._child and self._child.wait() == 0)
-        return False
+    def has_node(self) -> bool:
+        return self._user.has_node()
+
+    def revive(self) -> str:
+        """Starts the node again if it has died, or joins its successor. Returns the address."""
+        try:
+            self.use()
+            if self in _running:
+                with self._lock:
+                    # A node that stops closes its socket first.
+                    wait_for(lambda: not self.has_node() or self._listens(), STOP_TIME_MAX)
+                    if not (self._is_stopped or self.has_node()):
+                        self._restart()
+        except StartError as error:
+            raise NodeGone(f"the node has died or was stopped, and does not start again: {error}") from None
+        if self._is_stopped:
+            raise NodeGone("the program has closed this node: call `start` again")
+        return self.address
 
     def unready(self) -> list[str]:
         """The reasons why the node is not ready."""
@@ -102,31 +108,70 @@ class Process:
         return ""
 
     def stop(self) -> None:
-        """Stops using the node. Its last user waits until it has saved its writes."""
-        if self not in _running:
-            return
-        with self._lock:
-            if self.is_stopping:
-                return
-            self._stopping.set()
-            # The directory may be gone. The node ends anyway.
-            with suppress(OSError), self._user.turn(STOP_TIME_MAX):
-                if self._user.leave() and not self._clean_up():
-                    log.error("the node has not stopped within %d s: see %s", STOP_TIME_MAX, self.log)
-            self._user.close()
-            _running.discard(self)
-            if self._child and self._child.poll() is None:
-                # The node serves other users, and must not stay as a zombie. After the main thread, no thread starts.
-                with suppress(RuntimeError):
-                    threading.Thread(target=self._child.wait, name="folkmoot-node", daemon=True).start()
+        """Stops using the node for good. Its last user waits until it has saved its writes."""
+        if self in _running:
+            with self._lock:
+                if not self._is_stopped:
+                    self._is_stopped = True
+                    self._detach()
+                    _running.discard(self)
+
+    def _attach(self) -> None:
+        try:
+            self.directory.mkdir(0o700, parents=True, exist_ok=True)
+            with self._user.turn(START_TIME_MAX):
+                running = self._share() if self._user.join() else self._start()
+        except BaseException as error:
+            self._detach()
+            if isinstance(error, OSError | ValueError):
+                raise StartError(f"cannot start a node in {self.directory}: {error}") from None
+            raise
+        self.id: str = running["node"]
+        self.pid: int = running["pid"]
+        self.address = f"unix:{running['socket']}"
+
+    def _detach(self) -> None:
+        # The directory may be gone. The node ends anyway.
+        with suppress(OSError), self._user.turn(STOP_TIME_MAX):
+            if self._user.leave() and not self._clean_up():
+                log.error("the node has not stopped within %d s: see %s", STOP_TIME_MAX, self.log)
+        self._user.close()
+        child, self._child = self._child, None
+        if child and child.poll() is None:
+            # The node serves other users, and must not stay as a zombie. After the main thread, no thread starts.
+            with suppress(RuntimeError):
+                threading.Thread(target=child.wait, name="folkmoot-node", daemon=True).start()
+
+    def _restart(self) -> None:
+        if self._failure and time.monotonic() - self._failure[0] < RESTART_PAUSE:
+            raise StartError(self._failure[1])
+        self._user.close()
+        if self._child:
+            self._child.wait()
+        if (self.directory / LEFT_FILE).exists():
+            raise StartError("it has left its cluster: call `start` with a new directory")
+        # A start would create another cluster, without the data.
+        if not (self.directory / "lock").exists():
+            raise StartError(f"{self.directory} was deleted: call `start` for a new node")
+        try:
+            self._attach()
+        except StartError as error:
+            self._failure = (time.monotonic(), str(error))
+            raise
+        log.warning("the node had died or was stopped, and runs again: see %s", self.log)
+
+    def _listens(self) -> bool:
+        with socket.socket(socket.AF_UNIX) as probe:
+            probe.settimeout(STOP_TIME_MAX)
+            return probe.connect_ex(self.address.removeprefix("unix:")) == 0
 
     def _clean_up(self) -> bool:
         """Waits for the end of a node without users, and removes its files. Returns False if it does not end."""
-        if self._child:
-            with suppress(subprocess.TimeoutExpired):
-                self._child.wait(STOP_TIME_MAX)
-            self._child.kill()
-            self._child.wait()
+        if child := self._child:
+            # With gevent, `wait` can miss the end of the child until its timeout.
+            if not wait_for(lambda: child.poll() is not None, STOP_TIME_MAX):
+                child.kill()
+                child.wait()
         if not self._user.await_end(STOP_TIME_MAX):
             return False
         with suppress(OSError, ValueError):

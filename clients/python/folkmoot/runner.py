@@ -3,15 +3,17 @@
 A plain request runs `directly` on the caller's thread. All other code runs in an event loop on another thread, which
 starts at its first use. So leases are renewed while the caller works, and the caller may have an event loop of its own,
 as a notebook does.
+
+gevent may patch `queue` and `threading` after this package is imported. So look up their names only at their use.
 """
 
 import asyncio
 import functools
 import os
+import queue
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator
 from concurrent.futures import Future, ThreadPoolExecutor
-from queue import SimpleQueue
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 
 P = ParamSpec("P")
@@ -67,7 +69,8 @@ def submit(work: Callable[[], Awaitable[T]]) -> Future[T]:
 
 def run(work: Callable[[], Awaitable[T]]) -> T:
     """Waits for `work`. Ctrl-C cancels it, at any moment. It could interrupt a `Future` while that holds its lock."""
-    started, ended = list[asyncio.Task[T]](), SimpleQueue[asyncio.Task[T]]()
+    started = list[asyncio.Task[T]]()
+    ended: queue.SimpleQueue[asyncio.Task[T]] = queue.SimpleQueue()
 
     def start() -> None:
         started.append(task := asyncio.create_task(_call(work)))
@@ -89,24 +92,33 @@ async def arun(work: Callable[[], Awaitable[T]]) -> T:
     return await asyncio.wrap_future(submit(work))
 
 
-class _Mode(threading.local):
-    is_direct = False
+class _Mode:
+    def __init__(self) -> None:
+        # The threads that run `directly`. All greenlets would share a `threading.local` that is older than the patch.
+        self.threads = set[int]()
+
+    @property
+    def is_direct(self) -> bool:
+        return threading.get_ident() in self.threads
 
 
 mode = _Mode()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=mode.threads.clear)
 
 
 def directly(work: Callable[[], Awaitable[T]]) -> T:
     """Runs `work` on this thread. It may await only `Nodes.ask` and `Writes.add`, which then block instead."""
-    outer = mode.is_direct
+    thread, is_nested = threading.get_ident(), mode.is_direct
     try:
-        mode.is_direct = True
+        mode.threads.add(thread)
         work().__await__().send(None)
     except StopIteration as end:
         result: T = end.value
         return result
     finally:
-        mode.is_direct = outer
+        if not is_nested:
+            mode.threads.discard(thread)
     raise RuntimeError("a direct call needs an event loop: this is a bug")
 
 

@@ -6,6 +6,7 @@ import zlib
 from collections.abc import AsyncGenerator, Iterator, Mapping
 from contextlib import aclosing
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from websockets.asyncio.client import ClientConnection, connect
@@ -125,7 +126,8 @@ async def events(nodes: Nodes, session: Session, options: Mapping[str, Any]) -> 
 
 async def _frames(nodes: Nodes, node: int, subscribe: dict[str, Any]) -> AsyncGenerator[dict[str, Any], None]:
     """The frames of one connection. An event is acknowledged when the caller asks for the next frame."""
-    socket = await _open(nodes, nodes.urls[node])
+    nodes.check_loop()
+    socket = await nodes.reach(node, partial(_open, nodes))
     nodes.sockets.add(socket)
     texts: dict[str, bytes] = {}
     try:

@@ -8,11 +8,20 @@ import zlib
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import Protocol
 from urllib.parse import urlsplit
 
 from . import program
 
 DEFAULT = "http://127.0.0.1:7117"
+
+
+class OwnNode(Protocol):
+    """The node of `start`."""
+
+    def has_node(self) -> bool: ...
+
+    def revive(self) -> str: ...
 
 
 @dataclass(frozen=True)
@@ -22,6 +31,7 @@ class Target:
     ca_file: str | None = None
     # The SHA-256 of the public key of the cluster's CA. It has priority over `ca_file`.
     ca_hash: bytes | None = None
+    own: OwnNode | None = None
 
     @staticmethod
     def of(nodes: str | Sequence[str] | None, token: str | None, ca_file: str | None) -> "Target":

@@ -15,7 +15,7 @@ from .nodes import Nodes
 from .request import Request, encode, segment
 from .retry import log
 from .shutdown import RELEASE_MAX, fire, until
-from .signals import delaying_sigterm
+from .signals import await_other_workers, delaying_sigterm, is_signalled
 from .writes import Writes
 
 # The longest time that a node waits for a task, in seconds.
@@ -24,17 +24,19 @@ CLAIM_WAIT_MAX = 30.0
 ERROR_LEN_MAX = 1_000
 # After SIGTERM, a handler has this many seconds to finish. Docker kills a program after 10 s.
 FINISH_TIME = 5.0
+# A worker that stops waits this many seconds for the queued writes.
+FLUSH_TIME = 2.0
 
 
 class AsyncTask:
     """A task that this worker has claimed. Pass `token` to every system that the work writes to."""
 
-    def __init__(self, nodes: Nodes, claim: dict[str, Any], lease: float, asked: float) -> None:
+    def __init__(self, nodes: Nodes, writes: Writes, claim: dict[str, Any], lease: float, asked: float) -> None:
         self.id: str = claim["task"]["id"]
         self.payload: Any = claim["task"]["payload"]
         self.attempt: int = claim["task"]["attempt"]
         self.token: int = claim["token"]
-        self._nodes, self._path = nodes, f"/v1/tasks/{segment(self.id)}"
+        self._nodes, self._writes, self._path = nodes, writes, f"/v1/tasks/{segment(self.id)}"
         self._lease = leases.Lease(nodes, f"{self._path}/claim", self.token, lease, LeaseEnded, asked)
         self._is_reported = False
 
@@ -53,8 +55,9 @@ class AsyncTask:
         return await self._lease.renew()
 
     async def complete(self, result: Any = None) -> None:
-        """Reports that the task is done. Tries until a node accepts or refuses the report."""
-        await self._report("POST", "complete", {"token": self.token, "result": result})
+        """Waits for the queued writes, and reports that the task is done. Tries until a node accepts or refuses it."""
+        await self._await_writes()
+        await self._report_done(result)
 
     async def fail(self, error: str, *, retry: bool = True) -> None:
         """Ends this attempt. With `retry`, the task returns to its queue if it has attempts left."""
@@ -65,6 +68,16 @@ class AsyncTask:
     async def give_back(self, *, cancelled: bool = False) -> None:
         """Returns the task to its queue, and the attempt does not count. With `cancelled`, the task ends instead."""
         await self._report("DELETE", "claim", {"token": self.token, "cancelled": cancelled})
+
+    async def _await_writes(self) -> None:
+        """A report skips the write queue. A task that is done never runs again, so its writes must arrive first."""
+        if len(self._writes):
+            await self._lease.keep_during(self._writes.flush())
+        if self._writes.is_closed:
+            raise Unavailable("the client is closed")
+
+    async def _report_done(self, result: Any) -> None:
+        await self._report("POST", "complete", {"token": self.token, "result": result})
 
     async def _report(self, method: str, action: str, body: Any) -> None:
         await self._call(method, action, body)
@@ -120,7 +133,7 @@ class AsyncQueue:
 
         async def undo(claim: Any) -> None:
             if claim and claim["task"]:
-                await return_task(AsyncTask(self._nodes, claim, lease, asked))
+                await return_task(AsyncTask(self._nodes, self._writes, claim, lease, asked))
 
         request = Request.of("POST", f"{self._path}/claim", body)._replace(undo=undo)
         claim = await self._nodes.insist(request, wait + self._nodes.timeout)
@@ -129,7 +142,7 @@ class AsyncQueue:
         elif worker not in self._drained:
             self._drained.add(worker)
             log.warning("%s", claim["drained"])
-        return AsyncTask(self._nodes, claim, lease, asked) if claim["task"] else None
+        return AsyncTask(self._nodes, self._writes, claim, lease, asked) if claim["task"] else None
 
     async def work(self, handler: Handler, *, worker: str | None = None, lease: float = 30) -> None:
         """Runs `handler` for one task at a time, and renews the lease meanwhile.
@@ -157,6 +170,16 @@ class AsyncQueue:
                     if task := await self._claim_until(idle, worker, lease):
                         await _work_on(task, handler, stop)
                 await holders.settle(RELEASE_MAX)
+                if is_signalled():
+                    await self._flush_before_exit()
+        await await_other_workers()
+
+    async def _flush_before_exit(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FLUSH_TIME):
+                await self._writes.flush()
+        if count := len(self._writes):
+            log.warning("%d writes are still queued: the signal will drop them", count)
 
     async def _claim_until(self, end: asyncio.Future[None], worker: str | None, lease: float) -> AsyncTask | None:
         try:
@@ -203,37 +226,45 @@ async def _report(task: AsyncTask, loss: LeaseEnded | None, stop: asyncio.Future
     try:
         async with until(stop, lambda: min(max(task._lease.until(1), RELEASE_MAX), task._nodes.timeout)):
             if not task._is_reported:
-                await _report_outcome(task, loss, is_stopped)
+                await _report_outcome(task, loss, stop, is_stopped)
     except FolkmootError as error:
         log.warning("lost the task %s, so it may run again: %s", task.id, error)
 
 
-async def _report_outcome(task: AsyncTask, loss: LeaseEnded | None, is_stopped: bool) -> None:
+async def _report_outcome(
+    task: AsyncTask, loss: LeaseEnded | None, stop: asyncio.Future[None], is_stopped: bool
+) -> None:
     lease, working = task._lease, task._lease.working
     if not (working and working.done()):
         return await task.give_back(cancelled=lease.is_cancelled)
     error = asyncio.CancelledError() if working.cancelled() else working.exception()
     if isinstance(error, WrongHandler):
-        return await (_complete(task, *error.results) if error.results else task.give_back())
+        return await (_complete(task, stop, *error.results) if error.results else task.give_back())
     # A handler that was told to stop may have returned early. Only a result shows that it has finished.
     is_interrupted = lease.has_interrupted and (is_stopped or loss or lease.is_cancelled)
     if not error and (not is_interrupted or (working.result() is not None and not lease.is_cancelled)):
-        return await _complete(task, working.result())
+        return await _complete(task, stop, working.result())
     if lease.is_cancelled or is_stopped:
         return await task.give_back(cancelled=lease.is_cancelled)
     log.warning("attempt %d of the task %s failed", task.attempt, task.id, exc_info=loss or error)
     await task.fail(_describe(loss or error))
 
 
-async def _complete(task: AsyncTask, result: Any) -> None:
+async def _complete(task: AsyncTask, stop: asyncio.Future[None], result: Any) -> None:
     """If the result cannot be stored, the task fails for good. Another attempt would only repeat the work."""
+    try:
+        async with until(stop, lambda: FLUSH_TIME):
+            await task._await_writes()
+    except Unavailable:
+        log.warning("giving the task %s back, because the worker stops before its writes are sent", task.id)
+        return await task.give_back()
     try:
         encode(result)
     except Exception as error:
         cause = _describe(error)
     else:
         try:
-            return await task.complete(result)
+            return await task._report_done(result)
         except Refused as error:
             if error.status not in (400, 413, 422):
                 raise

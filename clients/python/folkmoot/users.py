@@ -31,7 +31,7 @@ class User:
         """Only one process at a time starts, joins or stops the node."""
         self._turn = turn = os.open(self._directory, os.O_RDONLY)
         try:
-            if not _wait_for(lambda: _try_lock(turn), seconds):
+            if not wait_for(lambda: _try_lock(turn), seconds):
                 raise TimeoutError(f"another program has locked it for {seconds:.0f} s: see node.log, and try again")
             yield
         finally:
@@ -68,9 +68,9 @@ class User:
 
     def has_node(self) -> bool:
         """False once the node of this user has ended."""
-        if self._pipe is None:
+        if (pipe := self._pipe) is None:
             return False
-        (poll := select.poll()).register(self._pipe, select.POLLERR)
+        (poll := select.poll()).register(pipe, select.POLLERR)
         return not poll.poll(0)
 
     def await_end(self, seconds: float) -> bool:
@@ -81,7 +81,7 @@ class User:
                 os.close(pipe)
             return pipe is None
 
-        if not _wait_for(has_ended, seconds):
+        if not wait_for(has_ended, seconds):
             return False
         self._path.unlink(missing_ok=True)
         return True
@@ -108,7 +108,7 @@ class User:
             raise
 
 
-def _wait_for(holds: Callable[[], bool], seconds: float) -> bool:
+def wait_for(holds: Callable[[], bool], seconds: float) -> bool:
     deadline = time.monotonic() + seconds
     while not holds():
         if time.monotonic() > deadline:

@@ -121,7 +121,10 @@ class AsyncConnection(_Reader, asyncio.BufferedProtocol):
         return connection
 
     def is_fresh(self) -> bool:
-        return self.is_reusable and monotonic() - self._used_at < IDLE_TIME_MAX
+        if not self.is_reusable or self._transport.is_closing() or monotonic() - self._used_at >= IDLE_TIME_MAX:
+            return False
+        # A busy event loop has not seen yet that the other side has closed the connection.
+        return not _is_ready(self._transport.get_extra_info("socket").fileno(), False, 0)
 
     async def exchange(self, message: bytes, timeout: float, watch: Watch | None = None) -> Response:
         if self._transport.is_closing():
@@ -138,7 +141,9 @@ class AsyncConnection(_Reader, asyncio.BufferedProtocol):
                 alarm.cancel()
 
     def close(self) -> None:
-        self._transport.abort()
+        # The event loop may be closed. The garbage collector then closes the socket.
+        with suppress(RuntimeError):
+            self._transport.abort()
 
     interrupt = close
 
@@ -201,11 +206,9 @@ class BlockingConnection(_Reader):
         except BaseException:
             self._socket.close()
             raise
-        # Windows has only `select`. Elsewhere, `select` fails in a program with more than 1,024 open files.
-        self._poll = select.poll() if hasattr(select, "poll") else None
 
     def is_fresh(self) -> bool:
-        return monotonic() - self._used_at < IDLE_TIME_MAX and not self._is_ready(False, 0)
+        return monotonic() - self._used_at < IDLE_TIME_MAX and not _is_ready(self._socket.fileno(), False, 0)
 
     def exchange(self, message: bytes, timeout: float, watch: Watch | None) -> Response:
         self._begin(message)
@@ -214,7 +217,7 @@ class BlockingConnection(_Reader):
             while not self._response:
                 if (left := self._used_at + timeout - monotonic()) <= 0:
                     raise Broken(_late(timeout))
-                if self._is_ready(bool(unsent), min(left, LOOK if watcher else SILENCE_MAX)):
+                if _is_ready(self._socket.fileno(), bool(unsent), min(left, LOOK if watcher else SILENCE_MAX)):
                     self._receive()
                     unsent = self._send(unsent) if unsent and not self._response else unsent
                 elif watcher and watcher.done():
@@ -258,14 +261,16 @@ class BlockingConnection(_Reader):
             raise Broken(str(error)) from error
         self._feed(data)
 
-    def _is_ready(self, sends: bool, seconds: float) -> bool:
-        if not self._poll:
-            return any(select.select([self._socket], [self._socket] * sends, [], seconds))
-        self._poll.register(self._socket.fileno(), select.POLLIN | select.POLLOUT * sends)
-        return bool(self._poll.poll(seconds * 1000))
-
 
 _HANGS = "it hangs, and another node runs"
+
+
+def _is_ready(file: int, sends: bool, seconds: float) -> bool:
+    # Windows has only `select`. Elsewhere, `select` fails in a program with more than 1,024 open files.
+    if not hasattr(select, "poll"):
+        return any(select.select([file], [file] * sends, [], seconds))
+    (poll := select.poll()).register(file, select.POLLIN | select.POLLOUT * sends)
+    return bool(poll.poll(seconds * 1000))
 
 
 def _late(timeout: float) -> str:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeVar, cast
 
 from . import batches
 from .backlog import PRIORITIES, Backlog, Priority, Write
-from .errors import FolkmootError, OutcomeUnknown, Refused, Unavailable, is_full, is_lasting, is_temporary
+from .errors import FolkmootError, NodeGone, OutcomeUnknown, Refused, Unavailable, is_full, is_lasting, is_temporary
 from .nodes import CLOCK, Nodes
 from .request import Answer, Request
 from .retry import Session
@@ -61,6 +61,10 @@ class Writes:
     def __len__(self) -> int:
         return len(self._backlog) + self._has_direct_write()
 
+    @property
+    def is_closed(self) -> bool:
+        return self._is_closed
+
     def add(
         self,
         request: Request,
@@ -76,6 +80,7 @@ class Writes:
         if mode.is_direct:
             # A direct caller only awaits the result.
             return cast("asyncio.Future[T]", self._add_directly(request, parse, priority, part))
+        self._nodes.check_loop()
         write = Write(request, parse, asyncio.get_running_loop().create_future(), priority, part)
         self._backlog.add(write, self._has_direct_write())
         self._start_sender()
@@ -87,6 +92,7 @@ class Writes:
             await asyncio.sleep(LOOK)
         # Do not wait for later writes. Otherwise a task that keeps writing would block this call forever.
         for write in list(self._backlog):
+            self._nodes.check_loop()
             await write.ended.wait()
 
     async def close(self) -> None:
@@ -285,7 +291,7 @@ def _covers_first_attempt(refusal: Refused) -> bool:
 
 def _ends_repeats(error: BaseException, is_repeat: bool) -> bool:
     """True if the node would give each further repeat the same answer. The later writes must not wait for that."""
-    if isinstance(error, Refused):
+    if isinstance(error, Refused | NodeGone):
         return is_repeat and (is_lasting(error) or not is_temporary(error))
     if not isinstance(error, OutcomeUnknown) or not isinstance(cause := error.__cause__, Refused):
         return False

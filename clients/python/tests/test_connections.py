@@ -145,3 +145,43 @@ def test_a_close_ends_the_blocking_write_of_another_thread() -> None:
         client = folkmoot.connect(f"http://127.0.0.1:{silent.getsockname()[1]}", timeout=600)
         threading.Timer(0.1, client.close).start()
         client.put("a/b", {})
+
+
+def test_a_second_event_loop_is_refused_before_anything_is_sent(nodes: list[str]) -> None:
+    async def push() -> str:
+        return await client.queue("loops").push(1)
+
+    client = folkmoot.AsyncClient(nodes[0])
+    asyncio.run(push())
+    for call in (push, lambda: client.request("POST", "/v1/queues/loops", {"payload": 1})):
+        with pytest.raises(RuntimeError, match="another event loop"):
+            asyncio.run(call())
+    asyncio.run(client.close())
+    assert len(list(folkmoot.connect(nodes[0]).tasks.find(queue="loops"))) == 1
+
+
+def test_a_connection_that_was_closed_while_the_loop_was_busy_is_not_used() -> None:
+    def serve() -> None:
+        for _ in range(2):
+            with server.accept()[0] as connection:
+                connection.recv(1 << 16)
+                connection.sendall(OK + b"content-length: 1\r\n\r\n1")
+                is_read.wait()
+            is_closed.set()
+
+    async def main() -> None:
+        async with folkmoot.connect(f"http://127.0.0.1:{server.getsockname()[1]}") as client:
+            await client.request("PUT", "/x")
+            is_read.set()
+            is_closed.wait()
+            assert await client.request("PUT", "/x") == 1
+
+    is_read, is_closed = threading.Event(), threading.Event()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=serve, daemon=True).start()
+        asyncio.run(main())
+
+
+def test_a_write_that_no_queue_can_hold_is_too_large() -> None:
+    with pytest.raises(folkmoot.Refused, match="body-too-large"):
+        folkmoot.connect("http://127.0.0.1:1").put("a/b", {"text": "x" * (17 << 20)})

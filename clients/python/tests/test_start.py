@@ -4,10 +4,12 @@ import asyncio
 import json
 import multiprocessing
 import os
+import shutil
 import signal
 import socket
 import subprocess
 import sys
+import time
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
@@ -34,6 +36,27 @@ import folkmoot, sys
 for _ in range(8):
     with folkmoot.start(sys.argv[1]) as node:
         node.patch("visits/all", [{"field": "n", "incr": 1}], upsert=True)
+"""
+WORKER = """
+import folkmoot, sys
+def handle(task):
+    print(node.pid, flush=True)
+    sys.stdin.readline()
+    return "finished"
+node = folkmoot.start(sys.argv[1])
+node.queue("q").work(handle)
+"""
+# As in `gunicorn -k gevent --preload`, the patch comes after the import.
+GREEN = """
+import folkmoot, sys, gevent.monkey
+gevent.monkey.patch_all()
+node = folkmoot.start(sys.argv[1])
+def visit(n):
+    node.put(f"notes/{n}", {})
+    with node.lock("l"):
+        assert node.get(f"notes/{n}")
+gevent.joinall([gevent.spawn(visit, n) for n in range(8)], raise_error=True)
+node.close()
 """
 WEB = """
 import folkmoot, json, os
@@ -175,13 +198,73 @@ def test_connect_finds_the_node_as_the_command_line_does(tmp_path: Path, monkeyp
             folkmoot.connect(string[:-9])
 
 
-def test_writes_do_not_wait_for_a_node_that_has_died(tmp_path: Path) -> None:
+def kill(node: folkmoot.Node, signal: int = signal.SIGKILL) -> None:
+    os.kill(pid := node.pid, signal)
+    until(lambda: not runs(pid))
+
+
+@pytest.mark.parametrize("name", ["short", "too-long-for-a-socket" * 6])
+def test_each_user_of_a_node_that_has_died_goes_on(tmp_path: Path, name: str) -> None:
     async def main() -> None:
-        async with (blocking := folkmoot.start(tmp_path)) as node, asyncio.timeout(60):
-            os.kill(node.pid, signal.SIGKILL)
-            with pytest.raises(folkmoot.Unavailable):
-                await node.put("notes/a", {})
-            with pytest.raises(folkmoot.Unavailable):
-                blocking.put("notes/a", {})
+        with folkmoot.start(tmp_path / name) as first:
+            async with folkmoot.start(tmp_path / name) as second, asyncio.timeout(120):
+                first.put("notes/a", {})
+                kill(first)
+                assert await second.get("notes/a")
+                first.put("notes/b", {})
+                assert first.pid == second.pid
+                kill(first, signal.SIGTERM)
+                assert isinstance(await anext(second.subscribe("notes")), folkmoot.Enter)
+        assert not runs(second.pid)
 
     asyncio.run(main())
+
+
+def test_a_child_that_is_forked_after_the_death_of_the_node_starts_it(tmp_path: Path) -> None:
+    with folkmoot.start(tmp_path) as node:
+        kill(node)
+        # The parent has time to notice the death.
+        time.sleep(0.5)
+        child = multiprocessing.get_context("fork").Process(target=node.put, args=("notes/a", {}), daemon=True)
+        child.start()
+        until(lambda: child.exitcode is not None)
+        assert node.get("notes/a")
+
+
+def test_sigterm_for_the_worker_and_its_node_fails_no_task(tmp_path: Path) -> None:
+    with python("-c", WORKER, tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+        with folkmoot.start(tmp_path) as web:
+            id = web.queue("q").push(None)
+            assert worker.stdout and int(worker.stdout.readline()) == web.pid
+            worker.terminate()
+            kill(web, signal.SIGTERM)
+            worker.communicate(timeout=60)
+            assert [web.tasks.get(id)[it] for it in ("state", "attempt", "result")] == ["done", 1, "finished"]
+
+
+@pytest.mark.parametrize("cause", ["was deleted", "has left"])
+def test_calls_do_not_wait_for_a_node_that_cannot_start_again(tmp_path: Path, cause: str) -> None:
+    async def main() -> None:
+        async with (blocking := folkmoot.start(tmp_path / "b", seed.invite())) as node, asyncio.timeout(60):
+            if cause == "has left":
+                folkmoot.start(tmp_path / "b").leave()
+                until(lambda: not runs(node.pid))
+            else:
+                kill(blocking)
+                shutil.rmtree(tmp_path / "b")
+            with pytest.raises(folkmoot.Unavailable, match=f"the node has died.*{cause}"):
+                await node.put("notes/a", {})
+            with pytest.raises(folkmoot.Unavailable, match=f"the node has died.*{cause}"):
+                blocking.put("notes/a", {})
+        until(lambda: blocking._inner()._nodes.is_closed)
+
+    with folkmoot.start(tmp_path / "a") as seed:
+        asyncio.run(main())
+
+
+def test_gevent_may_patch_after_the_import(tmp_path: Path) -> None:
+    with python("-c", GREEN, tmp_path) as program:
+        try:
+            assert program.wait(60) == 0
+        finally:
+            program.kill()

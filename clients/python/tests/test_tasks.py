@@ -5,7 +5,10 @@ import functools
 import inspect
 import itertools
 import os
+import signal
 import socket
+import subprocess
+import sys
 import time
 import uuid
 from collections.abc import Callable
@@ -234,3 +237,70 @@ def test_a_node_answers_a_withdrawn_request_without_a_grant(nodes: list[str]) ->
             assert (await client.request("GET", "/v1/locks/withdrawn"))["waiting"] == []
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize("by_hand", [False, True])
+def test_a_task_is_done_only_after_its_queued_writes(nodes: list[str], by_hand: bool) -> None:
+    async def main() -> None:
+        async with AsyncClient(nodes[0]) as client, asyncio.timeout(60):
+
+            async def handle(task: AsyncTask) -> None:
+                for _ in range(100):
+                    client.patch(f"counts/{name}", [{"field": "n", "incr": 1}], upsert=True)
+                if by_hand:
+                    await task.complete()
+
+            id = await client.queue(name := f"counted-{by_hand}").push(None)
+            worker = asyncio.create_task(client.queue(name).work(handle))
+            await client.tasks.result(id)
+            assert (count := await client.get(f"counts/{name}")) and count.fields == {"n": 100}
+        await worker
+
+    asyncio.run(main())
+
+
+def terminated(script: str, url: str, queue: str) -> tuple[dict[str, Any], str]:
+    """Runs a worker that sends itself SIGTERM. Returns its task and its log."""
+    with folkmoot.connect(url) as client:
+        id = client.queue(queue).push(None)
+        script = f"import asyncio, folkmoot, os, sys, threading, time{script}"
+        command = [sys.executable, "-B", "-c", script, url, queue]
+        worker = subprocess.run(command, cwd=f"{folkmoot.__path__[0]}/..", capture_output=True, text=True, timeout=60)
+        assert worker.returncode == -signal.SIGTERM, worker.stderr
+        return client.tasks.get(id), worker.stderr
+
+
+def test_a_worker_that_stops_before_its_writes_are_sent_gives_the_task_back(nodes: list[str]) -> None:
+    script = """
+folkmoot.writes.Writes._send = lambda *_: asyncio.Event().wait()
+async def handle(task):
+    os.kill(os.getpid(), 15)
+    client.put("stuck/a", {})
+    return 1
+client = folkmoot.AsyncClient(sys.argv[1])
+asyncio.run(client.queue(sys.argv[2]).work(handle))
+"""
+    task, log = terminated(script, nodes[0], "stuck")
+    assert (task["state"], task["attempt"]) == ("pending", 0) and "1 writes are still queued" in log
+
+
+def test_an_idle_worker_on_the_main_thread_leaves_the_others_their_time(nodes: list[str]) -> None:
+    script = """
+def handle(task):
+    while len(folkmoot.signals._listeners) < 4:
+        time.sleep(0.01)
+    os.kill(os.getpid(), 15)
+    time.sleep(1)
+    folkmoot.check_lease()
+with folkmoot.connect(sys.argv[1]) as client:
+    threading.Thread(target=client.queue(sys.argv[2]).work, args=[handle]).start()
+    client.queue("empty").work(handle)
+"""
+    assert terminated(script, nodes[0], "threaded")[0]["state"] == "done"
+
+
+def test_workers_are_found_by_the_labels_that_they_registered(nodes: list[str]) -> None:
+    with folkmoot.connect(nodes[0]) as client:
+        client.workers.register("near", labels=(labels := {"zone": "eu", "disk": "ssd"}))
+        client.workers.register("far", labels={"zone": "us", "disk": "ssd"})
+        assert [it["id"] for it in client.workers.find(labels=labels)] == ["near"]

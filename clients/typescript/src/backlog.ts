@@ -1,6 +1,6 @@
 // The writes that have no result yet, in the order in which they are sent.
 
-import { QueueFull } from "./errors.js";
+import { QueueFull, Refused } from "./errors.js";
 import type { Priority } from "./messages.js";
 import type { Request } from "./nodes.js";
 
@@ -51,6 +51,10 @@ export class Backlog {
     const rank = PRIORITIES.indexOf(priority);
     const lane = this.lanes[rank];
     if (!lane) throw new TypeError(`"${priority}" is not a priority: choose "low", "normal", "high" or "urgent"`);
+    if (write.bytes > BYTES_MAX) {
+      const detail = `this write has ${write.bytes} bytes, and a node accepts at most ${BYTES_MAX / 2}: split the data`;
+      throw new Refused(413, { type: "urn:folkmoot:problem:body-too-large", detail });
+    }
     this.makeRoom(write, priority);
     // Earlier writes of the same document go first. Otherwise the older value would win.
     for (const lower of this.lanes.slice(rank + 1)) {

@@ -100,6 +100,13 @@ export interface WorkerSpec {
 export class Workers extends Resource {
   protected path = "/v1/workers";
 
+  /** Yields the workers that match the filters, such as `{ status: "active", labels: { zone: "eu" } }`. */
+  override find(filters: ApiObject = {}): AsyncGenerator<ApiObject, void> {
+    if (typeof filters.labels !== "object" || !filters.labels) return super.find(filters);
+    const labels = Object.entries(filters.labels).map(([name, value]) => `${name}=${value}`);
+    return super.find({ ...filters, labels: labels.join(",") || undefined });
+  }
+
   /** Adds a worker, or brings it back. It must send a heartbeat at least every 15 s. */
   register(id: string, spec: WorkerSpec = {}): Promise<ApiObject> {
     return this.write("PUT", id, "", spec);

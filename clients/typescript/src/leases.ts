@@ -67,6 +67,13 @@ export class Lease {
     return Boolean(answer.cancel);
   }
 
+  /** Renews the lease until `work` has ended. A loss of the lease does not stop it. */
+  async keepDuring<T>(work: Promise<T>): Promise<T> {
+    const renewals = new AbortController();
+    this.keep(renewals.signal, () => {}).catch(() => {});
+    return work.finally(() => renewals.abort());
+  }
+
   release(): Promise<unknown> {
     return this.call("DELETE", Math.min(this.untilMs(1), RELEASE_MS_MAX), this.members);
   }

@@ -2,7 +2,7 @@
 
 import { now } from "./clock.js";
 import { FolkmootError, Refused, Unavailable, temporary } from "./errors.js";
-import { RELEASE_MS_MAX } from "./holders.js";
+import { RELEASE_MS_MAX, endsWithin } from "./holders.js";
 import { stringify } from "./json.js";
 import { Lease } from "./leases.js";
 import { type Nodes, request, segment } from "./nodes.js";
@@ -16,6 +16,8 @@ const CLAIM_WAIT_MS_MAX = 30_000;
 const ERROR_LENGTH_MAX = 1_000;
 /** After SIGTERM, a handler has this time to finish. Docker kills a program after 10 s. */
 const FINISH_MS = 5_000;
+/** A worker that stops waits this long for the queued writes. */
+const FLUSH_MS = 2_000;
 const WORK_OPTIONS = ["worker", "leaseMs", "signal"];
 /** A browser does not know its host, and must not import a module of Node. */
 export const HOST: string | undefined = globalThis.process?.getBuiltinModule?.("node:os").hostname();
@@ -48,22 +50,33 @@ export class Task<P = unknown> {
   readonly token: number;
   // These are hidden at run time too, so that a log of the task does not show the access token.
   #nodes: Nodes;
+  #writes: Writes;
   #path: string;
   #lease: Lease;
   #isReported = false;
 
-  constructor(nodes: Nodes, claim: any, leaseMs: number, asked: number) {
+  constructor(nodes: Nodes, writes: Writes, claim: any, leaseMs: number, asked: number) {
     ({ id: this.id, payload: this.payload, attempt: this.attempt } = claim.task);
     this.token = claim.token;
     this.#nodes = nodes;
+    this.#writes = writes;
     this.#path = `/v1/tasks/${segment(this.id)}`;
     const lost = (reason: string) => new Unavailable(reason);
     this.#lease = new Lease(nodes, `${this.#path}/claim`, this.token, leaseMs, lost, asked);
   }
 
-  /** Only `Queue` can call this: the package exports `Task` as a type. */
+  /** Only `Queue` can call the static methods: the package exports `Task` as a type. */
   static stateOf(task: Task): { lease: Lease; isReported: boolean } {
     return { lease: task.#lease, isReported: task.#isReported };
+  }
+
+  /** A report skips the write queue. A task that is done never runs again, so its writes must arrive first. */
+  static async awaitWrites(task: Task, signal?: AbortSignal): Promise<boolean> {
+    return !task.#writes.length || task.#lease.keepDuring(endsWithin(task.#writes.flush(), undefined, signal));
+  }
+
+  static reportDone(task: Task, result: unknown, signal?: AbortSignal): Promise<void> {
+    return task.#report("POST", "complete", { token: task.token, result }, signal);
   }
 
   /** Reports any JSON value. The client drops the report if no node accepts it within a third of the lease. */
@@ -81,10 +94,11 @@ export class Task<P = unknown> {
     return this.#lease.renew(signal);
   }
 
-  /** Reports that the task is done. Tries until a node accepts or refuses the report, or until `signal` aborts. */
+  /** Waits for the queued writes, and reports that the task is done. Tries until a node answers, or `signal` aborts. */
   async complete(result?: unknown, options: { signal?: AbortSignal } = {}): Promise<void> {
     checkOptions("complete", options, ["signal"]);
-    await this.#report("POST", "complete", { token: this.token, result }, options.signal);
+    if (!(await Task.awaitWrites(this, options.signal))) throw new Unavailable("stopped before the writes were sent");
+    await Task.reportDone(this, result, options.signal);
   }
 
   /** Ends this attempt. With `retry`, the task returns to its queue if it has attempts left. */
@@ -144,7 +158,8 @@ export class Queue<P = unknown> {
     const body = { worker, host: HOST, lease_ms: leaseMs, wait_ms: waitMs };
     const call = request("POST", `${this.#path}/claim`, { body });
     const asked = now();
-    call.undo = async (claim) => claim?.task && this.#return(new Task<P>(this.#nodes, claim, leaseMs, asked));
+    const taskOf = (claim: any) => new Task<P>(this.#nodes, this.#writes, claim, leaseMs, asked);
+    call.undo = async (claim) => claim?.task && this.#return(taskOf(claim));
     const stop = scope([this.#nodes.holders.stopping.signal, signal]);
     const claim = await this.#nodes.holders
       .hold(this.#nodes.insist(call, waitMs + this.#nodes.timeoutMs, stop.signal))
@@ -156,7 +171,7 @@ export class Queue<P = unknown> {
       this.#drained.add(worker);
       this.#nodes.warn(claim.drained);
     }
-    return claim.task ? new Task<P>(this.#nodes, claim, leaseMs, asked) : undefined;
+    return claim.task ? taskOf(claim) : undefined;
   }
 
   /**
@@ -173,16 +188,23 @@ export class Queue<P = unknown> {
     const stop = scope([this.#nodes.holders.stopping.signal, options.signal]);
     // The worker claims tasks until `idle` aborts. Its handler runs until `stop` aborts.
     const idle = scope([stop.signal]);
+    let isSignalled = false;
     const allowExit = this.#nodes.platform.delayExit?.((isUrgent) => {
+      isSignalled = true;
       void sleep(isUrgent || idle.signal.aborted ? 0 : FINISH_MS, stop.signal).then(() => stop.abort());
       idle.abort();
     });
     try {
       await this.#nodes.holders.hold(this.#serve(handler, { ...options, signal: idle.signal }, stop.signal));
+      if (isSignalled && !(await endsWithin(this.#writes.flush(), FLUSH_MS))) {
+        this.#nodes.warn(`${this.#writes.length} writes are still queued: the signal will drop them`);
+      }
     } finally {
       stop.abort();
       allowExit?.();
     }
+    // The program still runs, so other workers are busy. The caller must not go on, and close their client.
+    if (isSignalled) await sleep(FINISH_MS, this.#nodes.holders.stopping.signal);
   }
 
   async #serve(handler: Handler<P>, options: WorkOptions & { signal: AbortSignal }, stop: AbortSignal): Promise<void> {
@@ -205,7 +227,7 @@ export class Queue<P = unknown> {
     };
     stopped.signal.aborted ? limit() : stopped.signal.addEventListener("abort", limit);
     try {
-      if (!Task.stateOf(task).isReported) await this.#report(task, loss, stop.aborted, reporting.signal);
+      if (!Task.stateOf(task).isReported) await this.#report(task, loss, stop, reporting.signal);
     } catch (error) {
       if (!(error instanceof FolkmootError)) throw error;
       this.#nodes.warn(`lost the task ${task.id}, so it may run again: ${error.message}`);
@@ -215,14 +237,20 @@ export class Queue<P = unknown> {
     }
   }
 
-  async #report(task: Task<P>, loss: unknown, isStopped: boolean, signal: AbortSignal): Promise<void> {
+  async #report(task: Task<P>, loss: unknown, stop: AbortSignal, signal: AbortSignal): Promise<void> {
     const { outcome, hasInterrupted, isCancelled } = Task.stateOf(task).lease;
     // A handler that was told to stop may have returned early. Only a result shows that it has finished.
     if (outcome?.status === "fulfilled" && (!hasInterrupted || (outcome.value !== undefined && !isCancelled))) {
-      return this.#complete(task, outcome.value, signal);
+      if (await this.#awaitWrites(task, stop)) return this.#complete(task, outcome.value, signal);
+      this.#nodes.warn(`giving the task ${task.id} back, because the worker stops before its writes are sent`);
+      return task.giveBack({ signal });
     }
-    if (!outcome || isCancelled || isStopped) return task.giveBack({ cancelled: isCancelled, signal });
+    if (!outcome || isCancelled || stop.aborted) return task.giveBack({ cancelled: isCancelled, signal });
     await this.#fail(task, describe(loss ?? (outcome as PromiseRejectedResult).reason), true, signal);
+  }
+
+  async #awaitWrites(task: Task<P>, stop: AbortSignal): Promise<boolean> {
+    return (await Task.awaitWrites(task, stop)) || Task.awaitWrites(task, AbortSignal.timeout(FLUSH_MS));
   }
 
   /** If the result cannot be stored, the task fails for good. Another attempt would only repeat the work. */
@@ -230,7 +258,7 @@ export class Queue<P = unknown> {
     let isEncoded = false;
     try {
       isEncoded = Boolean(stringify({ result }));
-      await task.complete(result, { signal });
+      await Task.reportDone(task, result, signal);
     } catch (error) {
       if (isEncoded && !(error instanceof Refused && [400, 413, 422].includes(error.status))) throw error;
       await this.#fail(task, `the work is done, but its result cannot be stored: ${describe(error)}`, false, signal);

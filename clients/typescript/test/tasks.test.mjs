@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { hostname } from "node:os";
 import test from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import { Client } from "../dist/client.js";
 
@@ -72,4 +73,61 @@ test("a grant that crosses an abort is released", async () => {
     await client.close();
     assert.deepEqual(deleted, [`/v1/waits/${id}`, released]);
   }
+});
+
+/** A node with one task in the queue `q`. `write` answers each write. `signal` is a SIGTERM for all workers. */
+function fake(write) {
+  const [log, listeners] = [[], new Set()];
+  let claims = 0;
+  async function fetch(url, { method, signal }) {
+    if (url.includes("/ticket")) return Response.json({ ticket: "t" });
+    if (url.includes("/docs/")) return await write(signal), log.push("written"), Response.json({});
+    if (url.includes("/v1/tasks/")) log.push({ PUT: "renewed", POST: "done", DELETE: "given back" }[method]);
+    if (url.includes("/q/claim") && !claims++) return Response.json({ token: 7, task: { id: "t" } });
+    return await sleep(5), Response.json({});
+  }
+  const delayExit = (listener) => (listeners.add(listener), () => listeners.delete(listener));
+  const options = { nodes: "http://127.0.0.1:1", onWarning: (text) => log.push(text) };
+  const client = new Client(options, { fetch, delayExit, unsent: () => undefined });
+  return { client, log, signal: (isUrgent) => listeners.forEach((listener) => listener(isUrgent)) };
+}
+
+for (const byHand of [false, true]) {
+  test(`a task is done only after its writes, and keeps its lease meanwhile (by hand: ${byHand})`, async () => {
+    const { client, log } = fake(async () => {
+      while (!log.length) await sleep(5);
+    });
+    const handler = (task) => (void client.put("a/b", {}), byHand && task.complete());
+    void client.queue("q").work(handler, { leaseMs: 3_000 });
+    while (!log.includes("done")) await sleep(5);
+    await client.close();
+    assert.deepEqual([...new Set(log)], ["renewed", "written", "done"]);
+  });
+}
+
+test("a worker that stops before its writes are sent gives the task back, and warns", async () => {
+  const { client, log, signal } = fake(never);
+  const working = client.queue("q").work(() => (client.put("a/b", {}).catch(() => {}), signal(true), "result"));
+  while (!log.includes("done") && !log.includes("given back")) await sleep(5);
+  await Promise.all([client.close(), working]);
+  assert.match(log.join(), /giving the task t back.*given back/);
+});
+
+test("after SIGTERM, an idle worker leaves the others their time", async () => {
+  const { client, log, signal } = fake();
+  const idle = client.queue("empty").work(assert.fail).then(() => client.close());
+  void client.queue("q").work((_, stopped) => (signal(false), sleep(300, "result", { signal: stopped })));
+  while (!log.length) await sleep(5);
+  await Promise.all([client.close(), idle]);
+  assert.deepEqual(log, ["done"]);
+});
+
+test("a write that no queue can hold is too large", async () => {
+  await assert.rejects(fake().client.put("a/b", { text: "x".repeat(17 << 20) }), { code: "body-too-large" });
+});
+
+test("workers are found by an object of labels", async () => {
+  const fetch = async (url) => Response.json({ items: [new URL(url).searchParams.get("labels")] });
+  const found = new Client({ nodes: "http://127.0.0.1:1" }, { fetch }).workers.find({ labels: { a: "1", b: "2" } });
+  assert.equal((await found.next()).value, "a=1,b=2");
 });
