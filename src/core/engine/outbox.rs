@@ -111,6 +111,10 @@ impl Outbox {
         self.incidents.iter().any(|(_, incident)| same(incident))
     }
 
+    pub fn has_unrecorded(&self) -> bool {
+        !self.unrecorded.is_empty()
+    }
+
     pub fn take_unrecorded(&mut self) -> Vec<(u64, Incident)> {
         std::mem::take(&mut self.unrecorded)
     }

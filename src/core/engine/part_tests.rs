@@ -123,7 +123,7 @@ fn concurrent_values_become_a_conflict_and_a_finding() {
     let changed = b.state.take_changed();
     b.conflicts.detect_in_changed(&changed, &mut lend!(conflicts, b, b.now));
     assert!(matches!(&b.events()[..], [Event::ConflictDetected(conflict)] if conflict.siblings.len() == 2));
-    assert!(matches!(&b.conflicts.take_findings()[0], Finding::Within(difference) if difference.found.len() == 1));
+    assert!(matches!(b.conflicts.next_finding(), Some(Finding::Within(difference)) if difference.found.len() == 1));
 }
 
 #[test]

@@ -45,7 +45,7 @@ impl Conflicts {
             let found = found.into_iter().map(Arc::new).collect();
             let difference = self.put_across(collection.clone(), found);
             emit_difference(&difference, cx.out);
-            self.findings.push(Finding::Across(collection, difference));
+            self.findings.push_back(Finding::Across(collection, difference));
         }
         self.looks += 1;
         self.look_at_ms = cx.now.mono_ms() + ACROSS_MS.max(read as u64 / READ_A_MS);

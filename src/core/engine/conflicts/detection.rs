@@ -178,7 +178,7 @@ impl Conflicts {
         let difference = self.put_within(name, detection);
         if !difference.found.is_empty() || !difference.ended.is_empty() {
             emit_difference(&difference, cx.out);
-            self.findings.push(Finding::Within(difference));
+            self.findings.push_back(Finding::Within(difference));
         }
         if self.reader(cx).has_unnoted_siblings(name) {
             self.record_unnoted_siblings(name, cx);

@@ -1,6 +1,6 @@
 //! The list of conflicts, indexed by id, by status, by document and by collection.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ pub struct Conflicts {
     pub(super) escalated_ms: u64,
     pub(super) ledger: Ledger,
     pub(super) rows: Rows,
-    pub(super) findings: Vec<Finding>,
+    pub(super) findings: VecDeque<Finding>,
 }
 
 /// A check marks documents as checked, and emits events. It changes no cell.
@@ -112,9 +112,9 @@ impl Conflicts {
         Documents { config: cx.config, state: cx.state, schemas: cx.schemas, conflicts: self }
     }
 
-    /// The findings since the last call, in order.
-    pub(in crate::engine) fn take_findings(&mut self) -> Vec<Finding> {
-        std::mem::take(&mut self.findings)
+    /// Takes the oldest finding.
+    pub(in crate::engine) fn next_finding(&mut self) -> Option<Finding> {
+        self.findings.pop_front()
     }
 
     /// Adds the changed rows of the ledger.

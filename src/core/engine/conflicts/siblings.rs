@@ -41,7 +41,7 @@ impl Conflicts {
                 continue;
             }
             if let Some(kind) = CellKey::decode(&sibling.key).and_then(|key| FieldKind::from_tag(key.tag)) {
-                self.findings.push(Finding::Merged(kind));
+                self.findings.push_back(Finding::Merged(kind));
             }
             if let Some(entry) = self.reader(cx).entry_of(&sibling, cx.now) {
                 self.ledger.enter(entry, &mut self.rows);

@@ -42,6 +42,11 @@ impl Salvaged {
         self.is_due = true;
     }
 
+    /// True if [`Salvaged::offer`] has work to do.
+    pub fn is_due(&self) -> bool {
+        self.is_due && !self.queues.is_empty()
+    }
+
     /// True if the state still lacks some of the recovered batches.
     pub fn is_waiting(&self, state: &State) -> bool {
         self.queues.iter().any(|(replica, rows)| {
@@ -51,17 +56,13 @@ impl Salvaged {
     }
 
     /// Waits until the node has the data of its cluster, because that data contains the fences.
-    pub(in crate::engine) fn offer_if_due(
-        &mut self,
-        parked: &mut Parked,
-        sync: &mut Synchronizer,
-        cx: &mut Context<'_>,
-    ) {
-        if !cx.membership.has_current_data() || !std::mem::take(&mut self.is_due) {
+    pub(in crate::engine) fn offer(&mut self, parked: &mut Parked, sync: &mut Synchronizer, cx: &mut Context<'_>) {
+        if !cx.membership.has_current_data() {
             return;
         }
+        self.is_due = false;
         for (replica, rows) in &mut self.queues {
-            while rows.front().is_some_and(|row| offer(*replica, row, parked, sync, cx)) {
+            while rows.front().is_some_and(|row| offer_batch(*replica, row, parked, sync, cx)) {
                 rows.pop_front();
             }
         }
@@ -70,7 +71,13 @@ impl Salvaged {
 }
 
 /// Returns true if the node no longer needs the batch.
-fn offer(replica: ReplicaId, row: &[u8], parked: &mut Parked, sync: &mut Synchronizer, cx: &mut Context<'_>) -> bool {
+fn offer_batch(
+    replica: ReplicaId,
+    row: &[u8],
+    parked: &mut Parked,
+    sync: &mut Synchronizer,
+    cx: &mut Context<'_>,
+) -> bool {
     let (Ok(batch), Some(slot)) = (PortableBatch::decode(row), cx.state.intern(replica)) else { return true };
     if cx.fences.bars(slot, batch.last()) == Some(FenceState::Discarded) || cx.fences.is_frozen(slot) {
         return true;

@@ -121,7 +121,7 @@ impl Replica {
     /// Looks for conflicts, and passes on the findings.
     pub(super) fn detect(&mut self, now: Now, look: impl FnOnce(&mut Conflicts, &mut conflicts::Context<'_>)) {
         look(&mut self.conflicts, &mut lend!(conflicts, self, now));
-        for finding in self.conflicts.take_findings() {
+        while let Some(finding) = self.conflicts.next_finding() {
             self.audit.record_finding(&finding, &mut lend!(audit, self, now));
             self.cuts.note_finding(&finding);
         }

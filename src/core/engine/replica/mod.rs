@@ -259,13 +259,18 @@ impl Replica {
 
     /// Runs after every input. Emits changes, sends and stores what is due, and schedules the next tick.
     fn settle(&mut self, now: Now) {
-        self.salvaged.offer_if_due(&mut self.parked, &mut self.sync, &mut lend!(ops, self, now));
+        // This runs after each write, and a context costs more than the check whether it is needed.
+        if self.salvaged.is_due() {
+            self.salvaged.offer(&mut self.parked, &mut self.sync, &mut lend!(ops, self, now));
+        }
         self.emit_changes(now);
         self.indexes.index_if_due(&mut lend!(indexes, self));
         if self.group.is_due(&self.config.limits, now) {
             lend!(ops, self, now).seal_group(None);
         }
-        self.audit.record_incidents(&mut lend!(audit, self, now));
+        if self.out.has_unrecorded() {
+            self.audit.record_incidents(&mut lend!(audit, self, now));
+        }
         self.persist_if_due(now);
         self.schedule(now);
     }
@@ -299,16 +304,11 @@ impl Replica {
     fn schedule(&mut self, now: Now) {
         let has_work =
             self.conflicts.is_behind() || self.indexes.has_backlog(&self.config.hooks) || self.fences.has_released();
-        let due_us = [
-            if has_work { 0 } else { self.votes.due_us(&self.conflicts, self.membership()) },
-            self.conflicts.across_due_us(),
-            self.heartbeat_due_us,
-            self.collect_due_us,
-            self.consensus.due_us(),
-            self.group.due_us(&self.config.limits),
-            self.out.commit.due_us(),
-        ];
-        let at_us = due_us.into_iter().fold(u64::MAX, u64::min).max(now.mono_us + 1);
+        let votes_us = if has_work { 0 } else { self.votes.due_us(&self.conflicts, self.membership()) };
+        let conflicts_us = votes_us.min(self.conflicts.across_due_us());
+        let timers_us = self.heartbeat_due_us.min(self.collect_due_us).min(self.consensus.due_us());
+        let writes_us = self.group.due_us(&self.config.limits).min(self.out.commit.due_us());
+        let at_us = conflicts_us.min(timers_us).min(writes_us).max(now.mono_us + 1);
         if at_us != self.scheduled_us {
             self.scheduled_us = at_us;
             self.out.push(Output::Schedule { at_us });
