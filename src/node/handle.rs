@@ -30,9 +30,10 @@ use crate::{
 /// A running node. Cloning is cheap. The node runs until [`Node::shutdown`], or until its last clone is dropped.
 ///
 /// That drop blocks the thread until the accepted writes are on the disk and the data directory is free: usually some
-/// milliseconds, and at most 10 s. Tasks, threads and ports end a moment later. A new node can start on the same
-/// directory and port at once. Prefer [`Node::shutdown`]: it does not block, tells you whether everything was saved,
-/// and ships the last changes to the destination of the checkpoints.
+/// milliseconds, and at most 10 s. A new node can start on the same directory at once. Tasks, threads and ports end a
+/// moment later, if the tokio runtime still runs or has ended. A new node waits for these ports. Prefer
+/// [`Node::shutdown`]: it does not block, tells you whether everything was saved, and ships the last changes to the
+/// destination of the checkpoints.
 ///
 /// Handles, watches and lock guards do not keep the node running. After the drop, reads, writes and waits fail with
 /// [`Broken`], watches end, and a guard reports its lock as lost before the lease ends.

@@ -27,7 +27,14 @@ const SECRET_BYTES_MAX: u64 = 2 << 20;
 pub struct DataDir {
     path: PathBuf,
     cipher: Option<Cipher>,
-    _lock: File,
+    lock: File,
+}
+
+impl Drop for DataDir {
+    /// Closing the file is not enough: a child process has a copy of the descriptor until it calls `exec`.
+    fn drop(&mut self) {
+        let _ = self.lock.unlock();
+    }
 }
 
 impl DataDir {
@@ -54,7 +61,7 @@ impl DataDir {
         // The process id is only for the error message of a second process. The lock itself keeps that process out.
         lock.set_len(0).and_then(|()| lock.rewind()).map_err(io("write to"))?;
         writeln!(lock, "{}", std::process::id()).map_err(io("write to"))?;
-        Ok(Self { path: path.to_owned(), cipher: data_key::unlock(path, key)?, _lock: lock })
+        Ok(Self { path: path.to_owned(), cipher: data_key::unlock(path, key)?, lock })
     }
 
     /// Replaces the user's key of an encrypted directory that is not in use.
@@ -247,6 +254,15 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn a_copy_of_the_descriptor_does_not_keep_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let first = DataDir::lock(dir.path(), None).unwrap();
+        let _in_a_child = first.lock.try_clone().unwrap();
+        drop(first);
+        DataDir::lock(dir.path(), None).unwrap();
+    }
 
     #[test]
     fn a_second_lock_names_the_directory_and_the_holder() {
