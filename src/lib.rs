@@ -46,7 +46,8 @@
 //!
 //! A `Node` starts, stops, reads, writes and watches. Everything else has a handle, such as `node.tasks()`. A handle is
 //! cheap to create and to clone, and has one error type. The module of each handle has its types and an example. A
-//! `Client` has handles with the same names, and takes the same edits and specs.
+//! `Client` takes the same edits and specs, and its handles for tasks, VMs and workers have the same names. It reads
+//! and writes through `documents()`, and `failover()` holds a lock or works on a queue.
 //!
 //! Build a struct of options with `..Default::default()`, or from its constructor, because it may get more fields.
 //! Some examples also use the crates `serde_json` and `futures`.

@@ -109,8 +109,11 @@ pub enum QuorumError {
          answer: bring a lost voter back, add a member, or evict the lost one. Nothing was changed"
     )]
     Full,
-    /// The node has stopped because of a bug. The change may have been made.
-    #[error("this node has stopped because of a bug: restart it. The change may have been made")]
+    /// The node has stopped because of a bug, or because its last `Node` was dropped. The change may have been made.
+    #[error(
+        "this node has stopped because of a bug, or because its last `Node` was dropped: start it again. The change \
+         may have been made"
+    )]
     Broken,
 }
 

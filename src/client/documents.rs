@@ -64,7 +64,8 @@ impl DocumentClient<'_> {
         self.write(Method::PUT, address, Some(Body::json(Value::Object(fields))), options).await
     }
 
-    /// Applies edits, such as `Edit::incr("restarts", 1)`, in order.
+    /// Applies edits, such as `Edit::incr("restarts", 1)`, in order. Unlike the collection of an embedded node, this
+    /// creates a missing document only with [`WriteOptions::upsert`].
     pub async fn edit(self, address: &Address, edits: Vec<Edit>, options: &WriteOptions) -> Result<Receipt, Error> {
         self.patch(address, Body::edits(edits), options).await
     }

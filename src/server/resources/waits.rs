@@ -14,7 +14,7 @@ use crate::http::permission::Subject;
 /// A waiting request can miss a withdrawal if this many others follow at once. Its client then repeats it.
 pub(crate) const WITHDRAWALS_MAX: usize = 256;
 pub(crate) const WAIT: (&str, &str) =
-    ("Folkmoot-Wait", "A random id of this request. `DELETE /v1/waits/{id}` at the same node ends its wait.");
+    ("Folkmoot-Wait", "A random id of this request. The operation `withdrawWait` at the same node ends its wait.");
 
 /// Says nothing about the withdrawn request. Its own answer does.
 #[derive(Debug, serde::Serialize, schemars::JsonSchema)]

@@ -172,7 +172,8 @@ impl Source {
         }
         // The lower layer could call such methods without any import.
         for block in self.without_tests().split("\nimpl").skip(1).filter(|_| package == "node") {
-            let header = words(block.split('{').next().unwrap_or_default());
+            let header = block.split('{').next().unwrap_or_default();
+            let header = words(header.rsplit(" for ").next().unwrap_or_default());
             let layers = names.defined.iter().filter(|(_, name)| header.contains(&name.as_str()));
             let layers: Vec<_> = layers.map(|(layer, _)| *layer).collect();
             // `Node::builder` is the one exception: nothing below the builder may import `Node`.
