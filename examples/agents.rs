@@ -63,8 +63,8 @@ async fn lead(node: &Node) -> Result<SessionToken, Box<dyn Error>> {
         reports.insert(report["shard"].as_u64().ok_or("a report names its shard")?, report["passed"] == true);
     }
     let red: Vec<u64> = reports.into_iter().filter(|(_, passed)| !passed).map(|(shard, _)| shard).collect();
-    let says = AgentChange { state: Some("done".into()), data: [("red".into(), json!(red))].into(), role: None };
-    Ok(agents.change("ada", &says).await?.token)
+    let change = AgentChange { state: Some("done".into()), data: [("red".into(), json!(red))].into(), role: None };
+    Ok(agents.change("ada", &change).await?.token)
 }
 
 /// Bob tests the shards of one message, and leaves.

@@ -132,13 +132,13 @@ async fn a_node_whose_join_address_is_wrong_says_that_it_has_no_cluster() {
     let launch = cluster.next("memory").joining(&wrong);
     let alone = cluster.launch(launch).await;
     let api = cluster[alone].ready.api.clone();
-    let told = until("the reason", JOIN_TIMEOUT, async || {
-        let told = run(&["status", "--api", &api], JOIN_TIMEOUT).await.ok().to_owned();
-        if told.contains("cannot join at") { Ok(told) } else { Err(told) }
+    let answer = until("the reason", JOIN_TIMEOUT, async || {
+        let answer = run(&["status", "--api", &api], JOIN_TIMEOUT).await.ok().to_owned();
+        if answer.contains("cannot join at") { Ok(answer) } else { Err(answer) }
     })
     .await;
-    assert!(told.contains("NO CLUSTER") && !told.contains("reaches all"), "{told}");
-    assert!(told.contains(&wrong) && told.contains("refused"), "{told}");
+    assert!(answer.contains("NO CLUSTER") && !answer.contains("reaches all"), "{answer}");
+    assert!(answer.contains(&wrong) && answer.contains("refused"), "{answer}");
     let log = cluster[alone].stderr();
     assert!(log.lines().any(|line| line.contains("WARN") && line.contains("could not connect")), "{log}");
 

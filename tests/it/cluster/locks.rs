@@ -141,10 +141,10 @@ async fn the_minority_cannot_renew_and_the_majority_takes_the_lock_after_the_lea
         if reply.status == 503 { Ok(()) } else { Err(format!("{reply:?}")) }
     })
     .await;
-    let told = Instant::now();
+    let answer = Instant::now();
     let refused = renew(minority, "vm/7", held).await;
     assert!(refused.refused(503, "no-quorum").contains("2 of the 5 voters"), "{refused:?}");
-    assert!(told.elapsed() < Duration::from_millis(500), "{:?}", told.elapsed());
+    assert!(answer.elapsed() < Duration::from_millis(500), "{:?}", answer.elapsed());
     assert_eq!(minority.get("/v1/voters").await.ok()["quorum"], false);
     // Fields that merge can still be written.
     minority.put("vms/7", json!({ "seen": "west" })).await.ok();

@@ -79,8 +79,8 @@ async fn a_release_applies_the_quarantined_writes_of_a_fenced_replica() {
     assert!(refused.contains("releases or discards"), "{refused}");
     let direct = cluster[0].http.delete(&format!("replicas/{id}")).await.refused(422, "does-not-fit");
     assert!(direct.contains("folkmoot members replica"), "{direct}");
-    let told = cluster[1].cli(&["members", "replica", "release", &id]).await;
-    assert!(told.ok().contains("released"), "{told:?}");
+    let answer = cluster[1].cli(&["members", "replica", "release", &id]).await;
+    assert!(answer.ok().contains("released"), "{answer:?}");
     cluster.agree().await;
     let counted = count(&cluster[0]).await.as_i64().unwrap();
     assert!(counted >= 11, "{counted}");
@@ -96,8 +96,8 @@ async fn discarded_writes_are_gone_and_their_node_rebuilds_its_store() {
     others_do_not_count(&cluster).await;
     let asked = cluster[0].cli(&["members", "replica", "discard", &id]).await;
     assert!(asked.ok().is_empty() && asked.stderr.contains("--yes"), "{asked:?}");
-    let told = cluster[0].cli(&["members", "replica", "discard", &id, "--yes"]).await;
-    assert!(told.ok().contains("discarded after"), "{told:?}");
+    let answer = cluster[0].cli(&["members", "replica", "discard", &id, "--yes"]).await;
+    assert!(answer.ok().contains("discarded after"), "{answer:?}");
     assert!(cluster[0].cli(&["members", "replica", "release", &id]).await.failed(5).contains("permanently"));
     until("the node learns of the discard", LIMIT, async || {
         let refused = cluster[FENCED].http.put("fleet/more", json!({ "n": 1 })).await.refused(503, "fenced");

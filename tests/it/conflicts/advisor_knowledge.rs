@@ -84,9 +84,9 @@ async fn a_model_trained_at_one_node_advises_and_resolves_at_every_node() {
         }
     }
     let id = left[0]["id"].as_str().unwrap();
-    let told = there.cli(&["conflicts", "advisor", "explain", id, "--json"]).await.json();
-    assert_eq!((&told["advice"], &told["version"]), (&json!("max"), &json!(1)), "{told}");
-    assert_eq!(told["case"]["habit"], json!({ "max": 1.0 }), "the habit comes with the model: {told}");
+    let answer = there.cli(&["conflicts", "advisor", "explain", id, "--json"]).await.json();
+    assert_eq!((&answer["advice"], &answer["version"]), (&json!("max"), &json!(1)), "{answer}");
+    assert_eq!(answer["case"]["habit"], json!({ "max": 1.0 }), "the habit comes with the model: {answer}");
     assert!(there.cli(&["conflicts", "advisor", "explain", id]).await.ok().starts_with("max, "));
     there.cli(&["conflicts", "advisor", "explain", "nobody"]).await.failed(4);
 
@@ -140,8 +140,8 @@ async fn knowledge_items_are_compared_at_every_node_and_after_a_restart() {
         .await;
     let other = other.json();
     assert_eq!((&other["findings"][0]["class"], &other["findings"][0]["other"]), (&json!("contradiction"), &json!(id)));
-    let told = async || cluster[0].cli(&["conflicts", "ls", "--collection", "knowledge"]).await.rows();
-    until("the first node finds it too", LIMIT, async || is(told().await.contains("\tcontradiction\t"))).await;
+    let answer = async || cluster[0].cli(&["conflicts", "ls", "--collection", "knowledge"]).await.rows();
+    until("the first node finds it too", LIMIT, async || is(answer().await.contains("\tcontradiction\t"))).await;
 
     let text = json!({ "type": "fact", "content": "The gateway of rack A is 10.0.0.1" });
     let similar = cluster[0].http.post("/v1/knowledge/similar", text).await.ok();

@@ -55,16 +55,16 @@ async fn the_ledger_shows_undecided_values_and_the_current_value() {
     world.schema("things", MANUAL).await;
     world.http(WEST).put("things/1", json!({ "f": 1 })).await.ok();
     world.both(&[("things/1", json!({ "f": 9 }), json!({ "f": 3 }))]).await;
-    let told = async || {
+    let answer = async || {
         let items = world.http(0).get("/v1/ledger?document=things/1").await.ok()["items"].take();
         let of = |item: &Value| (item["outcome"].as_str().unwrap().to_owned(), item["now"].clone());
         items.as_array().unwrap().iter().map(of).collect::<Vec<_>>()
     };
     let read = world.reads("things/1", "f").await;
-    assert_eq!(told().await, vec![("waits".to_owned(), read); 2], "nobody has overruled anything yet");
+    assert_eq!(answer().await, vec![("waits".to_owned(), read); 2], "nobody has overruled anything yet");
     let conflict = world.conflict("things/1").await;
     world.post(0, &format!("/v1/conflicts/{}/resolve", id(&conflict)), json!({ "value": 5 })).await;
-    assert!(told().await.iter().all(|(outcome, now)| outcome != "waits" && *now == 5));
+    assert!(answer().await.iter().all(|(outcome, now)| outcome != "waits" && *now == 5));
 }
 
 #[tokio::test]

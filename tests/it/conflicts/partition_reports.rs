@@ -13,18 +13,18 @@ async fn set(cluster: &Cluster, node: usize, document: &str, value: &str) {
 async fn all_told(cluster: &Cluster) {
     for node in cluster.running() {
         until("a complete report", LIMIT, async || {
-            let told = node.http.get("/v1/partitions").await.ok();
-            match told["items"].as_array().unwrap().as_slice() {
+            let answer = node.http.get("/v1/partitions").await.ok();
+            match answer["items"].as_array().unwrap().as_slice() {
                 [one] if one["complete"] == true => Ok(()),
-                _ => Err(told.to_string()),
+                _ => Err(answer.to_string()),
             }
         })
         .await;
     }
     // A missing observation may still change the report.
     until("all observations", LIMIT, async || {
-        let told = cluster[0].http.list("partitions").await.len();
-        if told == cluster.nodes.len() { Ok(()) } else { Err(format!("{told:?}")) }
+        let answer = cluster[0].http.list("partitions").await.len();
+        if answer == cluster.nodes.len() { Ok(()) } else { Err(format!("{answer:?}")) }
     })
     .await;
     cluster.agree().await;

@@ -46,13 +46,13 @@ async fn every_resolver_gives_the_same_result_in_reads_and_lists_on_all_nodes() 
     ];
     let mut writes = Vec::new();
     let documents: Vec<String> = cases.iter().map(|(resolver, ..)| format!("{resolver}/1")).collect();
-    for ((resolver, told, before, west, east, ..), document) in cases.iter().zip(&documents) {
+    for ((resolver, answer, before, west, east, ..), document) in cases.iter().zip(&documents) {
         let rule = if *resolver == "rollback" {
             "[[rules]]\nname = \"small\"\nclass = \"invariant\"\ncheck = \"doc.f <= 10\"\n"
         } else {
             ""
         };
-        let text = format!("[fields.f]\ntype = \"contested\"\nresolver = \"{resolver}\"\n{told}\n{rule}");
+        let text = format!("[fields.f]\ntype = \"contested\"\nresolver = \"{resolver}\"\n{answer}\n{rule}");
         world.schema(resolver, &text).await;
         world.http(WEST).put(document, json!({ "f": before })).await.ok();
         writes.push((document.as_str(), json!({ "f": west }), json!({ "f": east })));

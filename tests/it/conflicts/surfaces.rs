@@ -59,20 +59,23 @@ async fn a_preview_lists_only_conflicts_that_would_change_and_has_pages() {
     assert!(same.stderr.starts_with("0 of 3 conflicts would change"), "{same:?}");
 
     let some = "[[rules]]\nname = \"latest\"\nwhen = \"id != '3'\"\nresolver = \"last_writer\"\n";
-    let told = world.cli(&["conflicts", "policy", "preview", &write(some)]).await;
-    assert!(told.stderr.contains("2 of 3 conflicts would change"), "{told:?}");
-    assert!(told.ok().lines().all(|line| line.contains("9 by max") && line.contains("3 by last_writer")), "{told:?}");
+    let answer = world.cli(&["conflicts", "policy", "preview", &write(some)]).await;
+    assert!(answer.stderr.contains("2 of 3 conflicts would change"), "{answer:?}");
+    assert!(
+        answer.ok().lines().all(|line| line.contains("9 by max") && line.contains("3 by last_writer")),
+        "{answer:?}"
+    );
     let mut after = String::new();
     for (page, last) in [(0, false), (1, true)] {
         let path = format!("/v1/policies/preview?limit=1{after}");
         let media = [("content-type", "application/toml")];
-        let told = world.http(0).send("POST", &path, &media, some.to_owned()).await.unwrap().ok();
-        assert_eq!((&told["count"], &told["of"]), (&json!(2), &json!(3)), "page {page}: {told}");
-        assert_eq!((told["changed"].as_array().unwrap().len(), told["next"].is_null()), (1, last), "{told}");
-        assert_ne!(told["changed"][0]["now"]["document"], "vms/3");
-        let named = told["changed"][0]["then"]["policy"].as_str().unwrap();
-        assert!(named.starts_with("previewed@") && named.ends_with("/latest"), "{told}");
-        after = format!("&after={}", told["next"].as_str().unwrap_or_default());
+        let answer = world.http(0).send("POST", &path, &media, some.to_owned()).await.unwrap().ok();
+        assert_eq!((&answer["count"], &answer["of"]), (&json!(2), &json!(3)), "page {page}: {answer}");
+        assert_eq!((answer["changed"].as_array().unwrap().len(), answer["next"].is_null()), (1, last), "{answer}");
+        assert_ne!(answer["changed"][0]["now"]["document"], "vms/3");
+        let named = answer["changed"][0]["then"]["policy"].as_str().unwrap();
+        assert!(named.starts_with("previewed@") && named.ends_with("/latest"), "{answer}");
+        after = format!("&after={}", answer["next"].as_str().unwrap_or_default());
     }
     let missing = world.cli(&["conflicts", "policy", "rm", "nothere"]).await;
     assert!(missing.failed(4).contains("folkmoot ls policies") && !missing.stderr.contains("PUT"), "{missing:?}");
@@ -128,14 +131,14 @@ async fn the_ledger_marks_a_value_as_overruled_only_if_readers_did_not_see_it() 
     world.both(&[("things/1", side(1), side(2))]).await;
     let items = world.http(0).get("/v1/ledger?document=things/1").await.ok()["items"].take();
     for item in items.as_array().unwrap() {
-        let (says, overruled) = (item["says"].as_str().unwrap(), item["overruled"].as_bool().unwrap());
+        let (message, overruled) = (item["says"].as_str().unwrap(), item["overruled"].as_bool().unwrap());
         let expected = match (item["field"].as_str().unwrap(), item["value"].as_u64()) {
-            ("all" | "many", Some(1)) => says == "kept with the other values",
-            ("each", _) => says == "merged with others",
-            ("last", Some(1)) => overruled && says.starts_with("overruled by "),
-            _ => says == "stood" || says == "kept with the other values",
+            ("all" | "many", Some(1)) => message == "kept with the other values",
+            ("each", _) => message == "merged with others",
+            ("last", Some(1)) => overruled && message.starts_with("overruled by "),
+            _ => message == "stood" || message == "kept with the other values",
         };
-        assert!(expected && (overruled == says.starts_with("overruled")), "{item}");
+        assert!(expected && (overruled == message.starts_with("overruled")), "{item}");
     }
     assert!(items.as_array().unwrap().iter().all(|item| item["field"] != "same"), "equal values overrule nothing");
     let table = world.cli(&["conflicts", "ledger", "things/1"]).await;
@@ -305,11 +308,11 @@ impl TwoNodes {
         let mut command = program();
         command.args(["--json", "cluster", "--nodes", "2"]).args(args);
         let mut child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let (told, lines) = tokio::sync::mpsc::channel::<Value>(64);
+        let (answer, lines) = tokio::sync::mpsc::channel::<Value>(64);
         let stdout = BufReader::new(child.stdout.take().unwrap());
         std::thread::spawn(move || {
             let lines = stdout.lines().map_while(Result::ok).filter_map(|line| serde_json::from_str(&line).ok());
-            lines.map_while(|line| told.blocking_send(line).ok()).for_each(drop);
+            lines.map_while(|line| answer.blocking_send(line).ok()).for_each(drop);
         });
         Self { child: Reaped(child), lines }
     }
@@ -347,8 +350,8 @@ async fn a_cluster_starts_again_after_its_first_node_left_it_or_lost_its_data() 
     let args = ["--dir", dir.path().to_str().unwrap()];
     for round in 0..3 {
         let mut cluster = TwoNodes::start(&args);
-        let met = |nodes: &[Value]| nodes.iter().all(|node| node["alive"] == 2);
-        let nodes = cluster.next("that both nodes met", met).await;
+        let is_met = |nodes: &[Value]| nodes.iter().all(|node| node["alive"] == 2);
+        let nodes = cluster.next("that both nodes met", is_met).await;
         if round == 0 {
             run(&["members", "leave", "--yes", "--api", nodes[0]["api"].as_str().unwrap()], LIMIT).await.ok();
             cluster.next("the end of one", |nodes| nodes[0]["pid"].is_null()).await;

@@ -55,7 +55,7 @@ async fn follow(node: &Node, alert: &Value) -> String {
 }
 
 #[track_caller]
-fn says(alert: &Value, words: &str) {
+fn message(alert: &Value, words: &str) {
     assert!(alert["text"].as_str().unwrap().contains(words), "{alert}");
 }
 
@@ -74,7 +74,7 @@ async fn a_split_vm_fires_on_each_node_until_somebody_follows_the_advice() {
     run(&cluster[0], "vm run split --worker y --lease 10m --wait 15s").await;
     firing(&cluster[0], &["vm_split split"], 86).await;
     let alerts = firing(&cluster[1], &["vm_split split"], 86).await;
-    says(&alerts[0], "y owns it, but x");
+    message(&alerts[0], "y owns it, but x");
     assert!(run(&cluster[1], "alerts").await.contains("vm stop split --worker x"));
     follow(&cluster[1], &alerts[0]).await;
     all_end(&cluster[0], 1).await;
@@ -126,7 +126,7 @@ async fn a_service_fires_while_it_is_down() {
     node.http.shows("/v1/services/db", |service| service["available"] == true).await;
     drop(listener);
     let alerts = firing(node, &["service_unavailable db"], 93).await;
-    says(&alerts[0], "connection refused");
+    message(&alerts[0], "connection refused");
     follow(node, &alerts[0]).await;
     let _listener = std::net::TcpListener::bind(address).unwrap();
     all_end(node, 1).await;
@@ -152,8 +152,8 @@ async fn a_job_fires_if_it_fails_or_its_holder_dies_but_not_while_it_runs() {
     // Neither the trial nor an older period hides the failure.
     run(node, "lock run failing --once 0 --again -- true").await;
     let alerts = firing(node, &["job_failed dying", "job_failed failing"], 93).await;
-    says(&alerts[0], "unknown");
-    says(&alerts[1], "exit code 7");
+    message(&alerts[0], "unknown");
+    message(&alerts[1], "exit code 7");
     follow(node, &alerts[0]).await;
     run(node, "lock run failing --once 2 -- true").await;
     all_end(node, 2).await;
@@ -183,10 +183,10 @@ async fn a_queue_fires_if_nobody_claims_and_later_if_its_workers_hang() {
         run(node, line).await;
     }
     let alerts = firing(node, &["queue_stuck q"], 93).await;
-    says(&alerts[0], "no worker claims");
+    message(&alerts[0], "no worker claims");
     run(node, "queue claim q --worker w --lease 10m").await;
     all_end(node, 1).await;
-    says(&firing(node, &["queue_stuck q"], 93).await[0], "finish nothing");
+    message(&firing(node, &["queue_stuck q"], 93).await[0], "finish nothing");
     run(node, "queue claim q --worker w --lease 10m").await;
     all_end(node, 2).await;
 }
@@ -220,12 +220,12 @@ async fn a_limit_fires_at_four_fifths_and_not_below() {
     for (vm, count) in [("vms/below", 51), ("vms/full", 52)] {
         node.http.put(vm, json!({ "snapshots": (0..count).map(|n| format!("s{n}")).collect::<Value>() })).await.ok();
     }
-    says(&firing(node, &["limit_near snapshots of vms/full"], 98).await[0], "52 of 64");
+    message(&firing(node, &["limit_near snapshots of vms/full"], 98).await[0], "52 of 64");
     assert_eq!(node.http.metric_where("folkmoot_limit_ratio", "idempotency_keys").await, 0.7);
     node.http.delete("vms/full").await.ok();
     all_end(node, 1).await;
     write(7).await;
-    says(&firing(node, &["limit_near idempotency_keys"], 98).await[0], "8 of 10");
+    message(&firing(node, &["limit_near idempotency_keys"], 98).await[0], "8 of 10");
 }
 
 #[tokio::test]

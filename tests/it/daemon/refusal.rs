@@ -12,7 +12,7 @@ const DENIED: i32 = 6;
 const USAGE: i32 = 2;
 
 #[track_caller]
-fn says(words: &str, parts: &[&str]) {
+fn assert_mentions(words: &str, parts: &[&str]) {
     for part in parts {
         assert!(words.contains(part), "`{part}` is missing in: {words}");
     }
@@ -24,7 +24,7 @@ async fn a_second_process_on_one_data_dir_is_refused_and_the_first_goes_on() {
     let mut second = cluster[0].launch.clone();
     (second.api, second.listen) = ("127.0.0.1:0".to_owned(), "/ip4/127.0.0.1/tcp/0".to_owned());
     let words = second.refused().await.failed(DENIED).to_owned();
-    says(&words, &["is in use by process", "node-0", "choose another data directory"]);
+    assert_mentions(&words, &["is in use by process", "node-0", "choose another data directory"]);
     cluster[0].http.put("vms/vm-1", json!({})).await.ok();
 }
 
@@ -37,7 +37,7 @@ async fn a_key_that_others_can_read_is_refused() {
     for open in [0o640, 0o604, 0o666] {
         mode(open);
         let words = cluster[0].launch.refused().await.failed(DENIED).to_owned();
-        says(&words, &["can be read by others", "chmod 600", "node.key"]);
+        assert_mentions(&words, &["can be read by others", "chmod 600", "node.key"]);
     }
     mode(0o600);
     cluster.restart(0).await;
@@ -60,7 +60,7 @@ async fn a_store_of_another_format_or_kind_is_refused_and_left_alone() {
     {
         std::fs::write(&format, format!("folkmoot-store {version} sled\n")).unwrap();
         for launch in [&cluster[0].launch, &joining] {
-            says(launch.refused().await.failed(DENIED), &words);
+            assert_mentions(launch.refused().await.failed(DENIED), &words);
         }
     }
     assert!(!lock.exists());
@@ -68,7 +68,7 @@ async fn a_store_of_another_format_or_kind_is_refused_and_left_alone() {
     let mut other = cluster[0].launch.clone();
     other.store = "redb".to_owned();
     let words = other.refused().await.failed(DENIED).to_owned();
-    says(&words, &["is a sled store", "--store sled"]);
+    assert_mentions(&words, &["is a sled store", "--store sled"]);
     assert_eq!(entries(&cluster[0].launch.data_dir), ["cluster.keys", "history", "lock", "node.key", "store"]);
     cluster.restart(0).await;
     assert_eq!(cluster[0].http.fields("vms/vm-1").await, json!({ "n": 1 }));
@@ -94,7 +94,7 @@ async fn a_node_with_the_data_of_another_cluster_is_refused() {
     let joining = cluster[other].launch.clone().joining(cluster[0].address());
     // The node serves its own data until it meets the wrong cluster. This may happen before or after its ready line.
     let ended = joining.refused().await;
-    says(ended.failed(DENIED), &["belongs to cluster", "another --data-dir"]);
+    assert_mentions(ended.failed(DENIED), &["belongs to cluster", "another --data-dir"]);
     cluster[0].http.get("/v1/docs/vms/theirs").await.refused(404, "not-found");
     assert_eq!(cluster[0].http.cluster().await["members"].as_array().unwrap().len(), 1);
     cluster.restart(other).await;
@@ -108,7 +108,7 @@ async fn a_node_cannot_take_the_name_of_a_live_node() {
     let mut twin = cluster.next("sled");
     twin.name = "node-1".to_owned();
     let words = twin.refused().await.failed(DENIED).to_owned();
-    says(&words, &["the name `node-1` is taken by the live node", "--name"]);
+    assert_mentions(&words, &["the name `node-1` is taken by the live node", "--name"]);
     assert_eq!(cluster[0].http.cluster().await["members"].as_array().unwrap().len(), 2);
 }
 
@@ -119,11 +119,11 @@ async fn a_public_listener_that_joins_needs_a_key_an_allow_list_or_the_insecure_
         |listen: &str| Launch { listen: listen.to_owned(), ..cluster.next("memory").joining("/ip4/127.0.0.1/tcp/1") };
     for listen in ["/ip4/0.0.0.0/tcp/0", "/ip6/::/tcp/0"] {
         let words = launch(listen).refused().await.failed(USAGE).to_owned();
-        says(&words, &[listen, "other hosts can reach", "`folkmoot invite`", "--allow", "--insecure"]);
+        assert_mentions(&words, &[listen, "other hosts can reach", "`folkmoot invite`", "--allow", "--insecure"]);
     }
     // A node is open if one of its listeners is open.
     let also = launch("/ip4/127.0.0.1/tcp/0").with("--listen=/ip4/0.0.0.0/tcp/0");
-    says(also.refused().await.failed(USAGE), &["/ip4/0.0.0.0/tcp/0"]);
+    assert_mentions(also.refused().await.failed(USAGE), &["/ip4/0.0.0.0/tcp/0"]);
 
     let nobody = "--allow=12D3KooWEyoppNCUx8Yx66oV9fJnriXwCcXwDDUA2kj6vnc6iDEp";
     for guarded in [nobody, "--insecure"] {
@@ -140,7 +140,7 @@ async fn a_swarm_key_that_others_can_read_is_refused() {
     let mode = |mode| std::fs::set_permissions(&key, std::fs::Permissions::from_mode(mode)).unwrap();
     for open in [0o644, 0o640, 0o604] {
         mode(open);
-        says(launch.refused().await.failed(DENIED), &["can be read by others", "chmod 600", "swarm.key"]);
+        assert_mentions(launch.refused().await.failed(DENIED), &["can be read by others", "chmod 600", "swarm.key"]);
     }
     mode(0o400);
     launch.start().await.stop().await;
@@ -151,17 +151,17 @@ async fn a_busy_port_or_a_bad_key_file_is_a_clear_usage_error() {
     let mut cluster = Cluster::start_on(&["memory"]).await;
     let mut taken = cluster.next("memory");
     taken.api = cluster[0].ready.api.trim_start_matches("http://").to_owned();
-    says(taken.refused().await.failed(USAGE), &["cannot serve the API", "(--api)", "`folkmoot status`"]);
+    assert_mentions(taken.refused().await.failed(USAGE), &["cannot serve the API", "(--api)", "`folkmoot status`"]);
     let mut taken = cluster.next("memory");
     taken.listen = format!("/ip4/127.0.0.1/tcp/{}", cluster[0].peer_port());
-    says(taken.refused().await.failed(USAGE), &["cannot listen on", "the port is free"]);
+    assert_mentions(taken.refused().await.failed(USAGE), &["cannot listen on", "the port is free"]);
     let key = cluster.dir().join("bad.key");
     std::fs::write(&key, "secret").unwrap();
     std::fs::set_permissions(&key, std::fs::Permissions::from_mode(0o600)).unwrap();
     let bad = cluster.next("memory").with(format!("--psk={}", key.display()));
-    says(bad.refused().await.failed(USAGE), &["bad.key", "line 1 of the swarm key"]);
+    assert_mentions(bad.refused().await.failed(USAGE), &["bad.key", "line 1 of the swarm key"]);
     let nowhere = cluster.next("memory").with("--psk=/nowhere/at.all");
-    says(nowhere.refused().await.failed(USAGE), &["cannot read the pre-shared key"]);
+    assert_mentions(nowhere.refused().await.failed(USAGE), &["cannot read the pre-shared key"]);
     cluster[0].stop().await;
 }
 
@@ -177,7 +177,7 @@ async fn invalid_settings_are_usage_errors() {
         (["run", "--frobnicate"], "--frobnicate"),
     ] {
         let ended = run(&args, Duration::from_secs(10)).await;
-        says(ended.failed(USAGE), &[word]);
+        assert_mentions(ended.failed(USAGE), &[word]);
         assert_eq!(ended.stdout, "", "{args:?}");
     }
 }

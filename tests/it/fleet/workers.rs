@@ -286,13 +286,13 @@ async fn the_command_line_manages_workers_and_agents() {
     let place = inbox.stderr.trim().strip_prefix("the position for `message ack` and --since is ").unwrap().to_owned();
     let later = at(&["message", "ls", "bob", "--task", "build/7", "--since", &place]).await;
     assert!(later.ok().is_empty() && !later.stderr.contains("no agent"), "{later:?}");
-    for (typed, told) in [
+    for (typed, answer) in [
         (&["send", "bbo", "hi", "--task", "build/7"][..], "no agent bbo has joined task build/7 yet"),
         (&["ls", "bob", "--task", "biuld/7"], "no agent bob has joined task biuld/7 yet"),
         (&["ls", "--task", "biuld/7"], "no agent has joined task biuld/7 yet"),
     ] {
         let ended = at(&[&["message"], typed].concat()).await;
-        assert!(ended.code == Some(0) && ended.stderr.contains(told), "{ended:?}");
+        assert!(ended.code == Some(0) && ended.stderr.contains(answer), "{ended:?}");
     }
     at(&["message", "send", "all", "[1,2]", "--from", "bob", "--task", "build/7"]).await.ok();
     at(&["message", "ls", "--task", "build/7", "--ack"]).await.failed(2);

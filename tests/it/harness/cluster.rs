@@ -169,8 +169,8 @@ impl Cluster {
     pub async fn all_joined_of(&self, nodes: usize) {
         until("all nodes see each other", JOIN_TIMEOUT, async || {
             let views = self.views().await;
-            let met = |view: &Value| alive(view) == nodes && view["partitioned"] == false;
-            match views.iter().all(met) {
+            let is_met = |view: &Value| alive(view) == nodes && view["partitioned"] == false;
+            match views.iter().all(is_met) {
                 true => Ok(()),
                 false => Err(views.iter().map(summary).collect::<Vec<_>>().join("; ")),
             }

@@ -58,7 +58,7 @@ impl Local {
         Http::new(self.nodes[node]["api"].as_str().unwrap())
     }
 
-    async fn says(&self, request: &str, line: &str) {
+    async fn prints(&self, request: &str, line: &str) {
         let ended = ask(&self.login, request).await;
         assert!(ended.ok().starts_with(line) && ended.ok().lines().count() == 1, "{request}: {}", ended.ok());
     }
@@ -100,7 +100,7 @@ async fn each_command_causes_its_fault() {
     let voters = local.http(2).get("/v1/voters").await.ok();
     assert!(voters["quorum"] == true && voters["voters"].as_array().unwrap().len() == 3, "{voters}");
 
-    local.says("cut node-3", "cut node-3 from node-1,node-2").await;
+    local.prints("cut node-3", "cut node-3 from node-1,node-2").await;
     local.http(0).put("notes/west", json!({ "n": 1 })).await.ok();
     local.http(2).put("notes/east", json!({ "n": 1 })).await.ok();
     local.gets(1, "notes/west").await;
@@ -109,39 +109,39 @@ async fn each_command_causes_its_fault() {
 
     // The cut holds when both of its ends start again.
     for request in ["kill node-1", "kill node-3"] {
-        local.says(request, "killed node-").await;
+        local.prints(request, "killed node-").await;
     }
     assert_eq!(process_state(&local.nodes[2]), None);
     assert!(ask(dir.path(), "pause node-3").await.failed(1).contains("cluster start node-3"));
     for request in ["start node-1", "start node-3"] {
-        local.says(request, "started node-").await;
+        local.prints(request, "started node-").await;
     }
     assert!(local.has(2, "notes/east").await, "the node has its port and its data");
     tokio::join!(local.never_gets(0, "notes/east"), local.never_gets(2, "notes/west"));
-    local.says("heal", "ended all cuts").await;
-    local.says("settle --within 80s", "settled after").await;
+    local.prints("heal", "ended all cuts").await;
+    local.prints("settle --within 80s", "settled after").await;
     assert!(local.has(0, "notes/east").await && local.has(2, "notes/west").await);
 
     // The cut begins while its only enforcing end is paused, and a write waits in that node's socket.
-    local.says("pause node-3", "paused node-3").await;
+    local.prints("pause node-3", "paused node-3").await;
     assert_eq!(process_state(&local.shows(|nodes| nodes[2]["state"] == "paused").await[2]), Some('T'));
     assert!(ask(dir.path(), "settle").await.failed(1).contains("node-3 is paused"));
-    local.says("cut node-1,node-2 node-3 --one-way", "cut the messages from node-1,node-2 to node-3").await;
+    local.prints("cut node-1,node-2 node-3 --one-way", "cut the messages from node-1,node-2 to node-3").await;
     local.http(0).put("notes/dropped", json!({ "n": 1 })).await.ok();
     local.gets(1, "notes/dropped").await;
-    local.says("start node-3", "resumed node-3").await;
+    local.prints("start node-3", "resumed node-3").await;
     local.never_gets(2, "notes/dropped").await;
-    local.says("heal", "ended all cuts").await;
-    local.says("settle --within 80s", "settled after").await;
+    local.prints("heal", "ended all cuts").await;
+    local.prints("settle --within 80s", "settled after").await;
     assert!(local.has(2, "notes/dropped").await);
 
-    local.says("cut node-1 --one-way", "cut the messages from node-1 to node-2,node-3").await;
+    local.prints("cut node-1 --one-way", "cut the messages from node-1 to node-2,node-3").await;
     local.http(1).put("notes/back", json!({ "n": 1 })).await.ok();
     local.gets(0, "notes/back").await;
-    local.says("heal", "ended all cuts").await;
-    local.says("settle --within 80s", "settled after").await;
+    local.prints("heal", "ended all cuts").await;
+    local.prints("settle --within 80s", "settled after").await;
 
-    local.says("slow node-2 400ms", "each message to and from node-2 is delayed by 400ms").await;
+    local.prints("slow node-2 400ms", "each message to and from node-2 is delayed by 400ms").await;
     for (from, to, document) in [(0, 1, "notes/in"), (1, 0, "notes/out")] {
         let start = Instant::now();
         local.http(from).put(document, json!({ "n": 1 })).await.ok();
@@ -149,8 +149,8 @@ async fn each_command_causes_its_fault() {
         assert!(start.elapsed() >= Duration::from_millis(400), "{document}");
     }
 
-    local.says("kill node-1", "killed node-1").await;
-    local.says("pause node-2", "paused node-2").await;
+    local.prints("kill node-1", "killed node-1").await;
+    local.prints("pause node-2", "paused node-2").await;
     assert_eq!(local.end(Signal::INT).await, Some(0), "a killed or paused node is no failure");
 }
 
@@ -175,6 +175,6 @@ async fn a_command_finds_its_cluster_and_kill_9_leaves_nothing() {
     second.end(Signal::KILL).await;
     until("the paused node ends", PATIENCE, async || process_state(&node).map_or(Ok(()), |it| Err(it.into()))).await;
     assert!(ask(login, &format!("heal {long}")).await.failed(1).contains("no cluster runs in"));
-    first.says("settle", "settled after").await;
+    first.prints("settle", "settled after").await;
     assert_eq!(first.end(Signal::INT).await, Some(0));
 }

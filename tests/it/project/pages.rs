@@ -156,9 +156,9 @@ impl Page {
         for (index, code) in text.lines().enumerate() {
             let (fails, failed) = (parted(code).1.contains("fails"), failed.contains(&(index + 1)));
             if fails != failed {
-                let says =
+                let message =
                     if failed { "fails, but the page does not say so" } else { "succeeds, but the page says `fails`" };
-                wrong.push(format!("{}:{}: {says}: {code}", self.name, line + index));
+                wrong.push(format!("{}:{}: {message}: {code}", self.name, line + index));
             }
         }
         if !wrong.is_empty() {

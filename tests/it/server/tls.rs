@@ -177,7 +177,7 @@ async fn a_secret_in_the_wrong_place_is_refused_and_not_printed() {
     let token = format!("fmt1_ci_{}", "s".repeat(43));
     let string = ClientString { addresses: vec!["https://a:1".to_owned()], token: token.clone(), ca: None }.encode();
     let key = "--tls-key=-----BEGIN PRIVATE KEY-----ssssssss";
-    for (args, variable, says) in [
+    for (args, variable, text) in [
         (&["status", "--api", &*string][..], ("A", ""), "FOLKMOOT_CONNECT"),
         (&["status", "--api", &token], ("A", ""), "FOLKMOOT_TOKEN"),
         (&["status", "--connect-file", &string], ("A", ""), "FOLKMOOT_CONNECT"),
@@ -193,7 +193,7 @@ async fn a_secret_in_the_wrong_place_is_refused_and_not_printed() {
     ] {
         let ended = cli(args, &[variable]).await;
         let words = ended.failed(USAGE);
-        assert!(words.contains(says) && !words.contains("ssssssss") && !words.contains(&string[20..40]), "{words}");
+        assert!(words.contains(text) && !words.contains("ssssssss") && !words.contains(&string[20..40]), "{words}");
     }
 }
 

@@ -202,15 +202,15 @@ async fn write_until_killed(
     let clients = (0..CLIENTS).map(|client| {
         let (http, acknowledged, first) = (&http, &acknowledged, first(client));
         async move {
-            let mut told = ClientWrites { overwritten: (0, first), ..ClientWrites::default() };
+            let mut reported = ClientWrites { overwritten: (0, first), ..ClientWrites::default() };
             for n in 0.. {
-                let sent = write(http, round, client, n, &mut told).await;
+                let sent = write(http, round, client, n, &mut reported).await;
                 match sent {
                     Some(()) => acknowledged.fetch_add(1, Ordering::Relaxed),
                     None => break,
                 };
             }
-            told
+            reported
         }
     });
     let clients = join_all(clients);
@@ -228,8 +228,8 @@ async fn write_until_killed(
         () = reached => {}
     }
     node.kill();
-    for (client, told) in clients.await.into_iter().enumerate() {
-        ledger.note(client, told);
+    for (client, reported) in clients.await.into_iter().enumerate() {
+        ledger.note(client, reported);
     }
 }
 
@@ -238,7 +238,7 @@ fn own_document(client: usize) -> String {
 }
 
 /// Makes one of three kinds of writes. `None` if the node was killed. Then the outcome is unknown.
-async fn write(http: &Http, round: usize, client: usize, n: u64, told: &mut ClientWrites) -> Option<()> {
+async fn write(http: &Http, round: usize, client: usize, n: u64, reported: &mut ClientWrites) -> Option<()> {
     let value = (round as u64) << 32 | n;
     let json = [("content-type", "application/json")];
     match n % 3 {
@@ -246,24 +246,24 @@ async fn write(http: &Http, round: usize, client: usize, n: u64, told: &mut Clie
             let id = format!("r{round}-c{client}-{n}");
             let path = format!("/v1/docs/tasks/{id}");
             let sent = http.send("PUT", &path, &json, json!({ "value": value }).to_string());
-            told.acknowledged(sent.await.ok()?.ok());
-            told.written.push((id, value));
+            reported.acknowledged(sent.await.ok()?.ok());
+            reported.written.push((id, value));
         }
         1 => {
-            let value = told.overwritten.1 + 1;
-            told.overwritten.1 = value;
+            let value = reported.overwritten.1 + 1;
+            reported.overwritten.1 = value;
             let path = format!("/v1/docs/agents/{}", own_document(client));
             let sent = http.send("PUT", &path, &json, json!({ "value": value }).to_string());
-            told.acknowledged(sent.await.ok()?.ok());
-            told.overwritten.0 = value;
+            reported.acknowledged(sent.await.ok()?.ok());
+            reported.overwritten.0 = value;
         }
         _ => {
-            told.tried_to_count += 1;
+            reported.tried_to_count += 1;
             let ops = [("content-type", "application/vnd.folkmoot.ops+json")];
             let body = json!([{ "field": "count", "incr": 1 }]).to_string();
             let sent = http.send("PATCH", "/v1/docs/fleet/totals?upsert=true", &ops, body);
-            told.acknowledged(sent.await.ok()?.ok());
-            told.counted += 1;
+            reported.acknowledged(sent.await.ok()?.ok());
+            reported.counted += 1;
         }
     }
     Some(())
@@ -277,13 +277,13 @@ impl ClientWrites {
 }
 
 impl Ledger {
-    fn note(&mut self, client: usize, told: ClientWrites) {
-        self.written.extend(told.written);
+    fn note(&mut self, client: usize, reported: ClientWrites) {
+        self.written.extend(reported.written);
         let own = self.overwritten.entry(own_document(client)).or_default();
-        *own = (own.0.max(told.overwritten.0), own.1.max(told.overwritten.1));
-        self.counted += told.counted;
-        self.tried_to_count += told.tried_to_count;
-        for dot in told.dots {
+        *own = (own.0.max(reported.overwritten.0), own.1.max(reported.overwritten.1));
+        self.counted += reported.counted;
+        self.tried_to_count += reported.tried_to_count;
+        for dot in reported.dots {
             assert!(self.dots.insert(dot.clone()), "the dot {dot} was given twice");
         }
     }

@@ -68,6 +68,6 @@ async fn a_second_host_joins_with_the_printed_command_and_a_third_reads_with_a_t
     fs::write(dir.join("ca.pem"), ask(first, &["keys", "ca"])).unwrap();
     let words = [PROGRAM, "get", "vms/0", "--api", &url, "--ca-file", "ca.pem"];
     let refused = on(third, dir, &words).output().unwrap();
-    let says = String::from_utf8(refused.stderr).unwrap();
-    assert!(refused.status.code() == Some(6) && says.contains("`folkmoot token create "), "{says}");
+    let message = String::from_utf8(refused.stderr).unwrap();
+    assert!(refused.status.code() == Some(6) && message.contains("`folkmoot token create "), "{message}");
 }

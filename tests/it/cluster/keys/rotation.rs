@@ -37,10 +37,10 @@ async fn a_rotation_under_load_refuses_no_write_and_an_away_node_is_told_how_to_
         is_done.set(true);
         both.0.ok().to_owned() + both.1.ok()
     };
-    let (told, (), ()) = tokio::join!(rotate, write(&cluster[0]), write(&cluster[1]));
-    assert!(told.contains("uses key 2") && told.contains("uses key 3"), "{told}");
-    assert!(told.contains("node-2 missed the rotation") && !told.contains("node-1 missed"), "{told}");
-    assert!(told.contains("write the output of `folkmoot invite` into it"), "{told}");
+    let (answer, (), ()) = tokio::join!(rotate, write(&cluster[0]), write(&cluster[1]));
+    assert!(answer.contains("uses key 2") && answer.contains("uses key 3"), "{answer}");
+    assert!(answer.contains("node-2 missed the rotation") && !answer.contains("node-1 missed"), "{answer}");
+    assert!(answer.contains("write the output of `folkmoot invite` into it"), "{answer}");
     assert_eq!((links_lost(&cluster[0]).await, links_lost(&cluster[1]).await), lost);
     assert!(written.get() > 10);
 

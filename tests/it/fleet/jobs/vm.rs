@@ -36,7 +36,7 @@ impl Site {
         let words = format!("vm run {} --lease 3s --worker {options}", self.id);
         let script = format!("exec 9> mutex; flock -n 9 || echo >> overlaps; {script}");
         let supervisor = Background::start(&self.cluster[0], self.cluster.dir(), &words, &script);
-        says(&supervisor, first).await;
+        text(&supervisor, first).await;
         supervisor
     }
 
@@ -57,7 +57,7 @@ impl Site {
     }
 }
 
-async fn says(supervisor: &Background, words: &str) {
+async fn text(supervisor: &Background, words: &str) {
     eventually(words, async || supervisor.stderr(), |said| said.contains(words)).await;
 }
 
@@ -104,7 +104,7 @@ async fn a_stop_waits_for_the_guest_and_lasts_until_a_start() {
     assert!(!site.has_guest());
     site.line("clean").await;
     ash.ended().await.ok();
-    says(&oak, "stays stopped").await;
+    text(&oak, "stays stopped").await;
     assert!(site.cli("vm run ID --worker elm").await.failed(5).contains("folkmoot vm start stops"));
 
     site.cli("vm start ID").await.ok();
@@ -126,8 +126,8 @@ async fn a_standby_takes_a_vm_that_its_target_leaves_free_unless_it_is_drained()
     assert!(site.cli("vm migrate ID --to typo").await.failed(2).contains("unknown or silent"));
     site.cli("vm migrate ID --to idle").await.ok();
     ash.ended().await.ok();
-    says(&oak, "moves to idle").await;
-    says(&oak, "is drained").await;
+    text(&oak, "moves to idle").await;
+    text(&oak, "is drained").await;
     assert!(!site.has_guest());
     site.cli("worker undrain oak").await.ok();
     site.line("oak.pids").await;
