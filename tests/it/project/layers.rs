@@ -173,12 +173,14 @@ impl Source {
         // The lower layer could call such methods without any import.
         for block in self.without_tests().split("\nimpl").skip(1).filter(|_| package == "node") {
             let header = block.split('{').next().unwrap_or_default();
-            let header = words(header.rsplit(" for ").next().unwrap_or_default());
-            let layers = names.defined.iter().filter(|(_, name)| header.contains(&name.as_str()));
-            let layers: Vec<_> = layers.map(|(layer, _)| *layer).collect();
+            let layers_of = |code: &str| {
+                let named = names.defined.iter().filter(|(_, name)| words(code).contains(&name.as_str()));
+                Vec::from_iter(named.map(|(layer, _)| *layer))
+            };
+            let layers = layers_of(header.rsplit(" for ").next().unwrap_or_default());
             // `Node::builder` is the one exception: nothing below the builder may import `Node`.
-            let is_builder = own == "node/builder/" && header == ["Node"];
-            if !layers.is_empty() && !layers.contains(&own) && !is_builder {
+            let is_builder = own == "node/builder/" && words(header) == ["Node"];
+            if !layers.is_empty() && !layers_of(header).contains(&own) && !is_builder {
                 complaints.push(format!("src/{}: `{own}` adds methods to a type of `{}`", self.path, layers[0]));
             }
         }
