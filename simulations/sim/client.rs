@@ -119,7 +119,7 @@ impl Clients {
     }
 }
 
-/// What each client has written and read.
+/// The writes and reads of each client.
 #[derive(Debug)]
 pub struct Sessions {
     by_client: Vec<Session>,

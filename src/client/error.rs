@@ -227,7 +227,7 @@ impl Problem {
         self.kind.strip_prefix("urn:folkmoot:problem:")
     }
 
-    /// Whether the request has changed anything. `None` if the answer does not tell.
+    /// True if the request has changed anything. `None` if the answer does not tell.
     fn applied(&self) -> Option<bool> {
         self.extensions.get("applied").and_then(Value::as_bool).or(match self.kind() {
             Some(ProblemKind::NotReplicated) => Some(true),

@@ -11,7 +11,7 @@ use super::address::segment;
 use super::waits::{Caller, Undo, detached};
 use super::{Client, DECISION_TIME, Error, Failover, Holding, Leased};
 
-/// Who wants a lock, and for how long.
+/// The holder and the times of a request for a lock.
 #[derive(Debug, Clone)]
 pub struct LockOptions {
     /// The name that other users see.

@@ -16,7 +16,7 @@ use super::{Config, Now};
 use crate::clock::{HybridClock, NodeId, ReplicaId, Slot};
 use crate::document::batch::OpRef;
 
-/// Who this replica is.
+/// The id and the keys of this replica.
 #[derive(Debug)]
 pub(super) struct Identity {
     pub id: ReplicaId,

@@ -1,4 +1,4 @@
-//! What the small words before a term say about it. Only the search for contradictions needs this.
+//! Reads the small words before a term. Only the search for contradictions needs this.
 
 use super::lexicon::{Trait, lexicon};
 

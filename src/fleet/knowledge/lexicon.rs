@@ -34,7 +34,7 @@ struct File {
     units: BTreeMap<String, BTreeMap<String, f64>>,
 }
 
-/// What a word means for a contradiction. Up to `Harmless`, only the listed form of a word has the trait.
+/// The role of a word in a contradiction. Up to `Harmless`, only the listed form of a word has the trait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Trait {

@@ -39,7 +39,7 @@ pub struct DataNode {
     pub(super) keyed: Option<Arc<KeyedRequest>>,
 }
 
-/// What this layer keeps in memory beside the replica.
+/// The state of this layer, beside the replica.
 pub(crate) struct DataState {
     pub drafting: Drafting,
     pub conflicts: Tracker,
@@ -55,7 +55,7 @@ pub(crate) struct DataState {
     pub(super) extensions: Extensions,
 }
 
-/// What the layers above add to this one.
+/// The callbacks that the layers above give to this one.
 pub(crate) struct Extensions {
     /// The id of a checkpoint can name a moment.
     pub find_checkpoint: FindCheckpoint,

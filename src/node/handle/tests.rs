@@ -1,4 +1,4 @@
-//! What happens when the last [`Node`] is dropped.
+//! Tests the drop of the last [`Node`].
 
 use std::time::Duration;
 

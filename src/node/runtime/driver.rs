@@ -30,7 +30,7 @@ use crate::store::{DataDir, Log, Store};
 /// The node refuses writes if the free disk space falls below this size. The store needs this space to finish its work.
 pub const FREE_BYTES_MIN: u64 = 48 << 20;
 
-/// What has happened to a conflict.
+/// A change of a conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ConflictEvent {
     Detected,

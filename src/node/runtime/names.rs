@@ -1,4 +1,4 @@
-//! What the name of a document says about it, and the names of members.
+//! Reads the names of documents, and finds the names of members.
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::address::collection_of;

@@ -60,7 +60,7 @@ struct Source {
     code: String,
 }
 
-/// What the files of the crate `node` say about each other.
+/// The names that the files of the crate `node` export and define.
 #[derive(Default)]
 struct NodeNames {
     /// The module behind each name that `lib.rs` re-exports. `None` for the names of other crates.

@@ -85,14 +85,14 @@ pub(in crate::engine) struct Context<'a> {
     pub out: &'a mut Outbox,
 }
 
-/// What a flush asks the other parts. Few commits have a flush, so this is computed on demand.
+/// The data of other parts that a flush needs. Few commits have a flush, so it is computed on demand.
 pub(in crate::engine) struct FlushInfo<'a> {
     /// Returns the stable clock, given the durable clock and the state.
     pub stable: &'a dyn Fn(&Clock, &State) -> Clock,
     pub acceptor: StoreId,
 }
 
-/// What other parts wait for. It comes back when its commit is durable.
+/// The work of other parts that waits for a commit. It is returned when the commit is durable.
 #[derive(Debug, Default)]
 pub(in crate::engine) struct Waiting {
     /// The commit has the id of the cluster.

@@ -1,4 +1,4 @@
-//! What each part may see and change.
+//! The context of each part: the fields that it may read and change.
 //!
 //! A method would borrow the whole replica, and the part could then not be borrowed beside its context. So this is a
 //! macro, which borrows single fields.

@@ -59,7 +59,7 @@ impl Replica {
         }
     }
 
-    /// What the upkeep of the archive needs to know.
+    /// The state, the trusted peers and the time, for the upkeep of the archive.
     pub fn surroundings(&self, now: Now) -> Surroundings {
         // A fenced replica is not trusted.
         let is_fenced =

@@ -82,7 +82,7 @@ struct Candidate {
     resting: Vec<(Role, Clock, u128)>,
 }
 
-/// What the search reads.
+/// The clocks and settings that the search reads.
 pub(in crate::engine) struct Context<'a> {
     pub config: &'a Config,
     pub state: &'a State,
