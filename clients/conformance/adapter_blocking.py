@@ -100,12 +100,16 @@ def run(n: int, do: str, **args: Any) -> Any:
             return result if isinstance(result, dict) else list(result)
 
 
-def answer(command: dict[str, Any], started: threading.Event) -> None:
-    command_state.started = started
+def answer(command: dict[str, Any]) -> None:
     try:
         say(command["n"], ok=run(**command))
     except Exception as error:
         say(command["n"], **failure(error))
+
+
+def answer_on_thread(command: dict[str, Any], started: threading.Event) -> None:
+    command_state.started = started
+    answer(command)
     started.set()
 
 
@@ -131,10 +135,11 @@ starts_command(wire.BlockingConnection, "exchange", is_before=True)
 starts_command(runner.loop(), "call_soon_threadsafe", is_before=False)
 signal.signal(signal.SIGALRM, interrupt)
 for line in sys.stdin:
-    command, has_started = json.loads(line), threading.Event()
-    # Only the main thread gets signals.
+    command = json.loads(line)
+    # Only the main thread gets signals. So it must not set an `Event`: an interrupt could leave that locked for ever.
     if command.get("is_main") or command.get("cancel_after_ms", 1000) < 1000:
-        answer(command, has_started)
+        answer(command)
     else:
-        threading.Thread(target=answer, args=(command, has_started), daemon=True).start()
-    has_started.wait()
+        has_started = threading.Event()
+        threading.Thread(target=answer_on_thread, args=(command, has_started), daemon=True).start()
+        has_started.wait()

@@ -56,6 +56,7 @@ impl Driver {
                 self.world.after(1_000_000, Next::Start { host });
                 self.world.after(1_001_000, Next::Dial { host });
             }
+            Due::Measure => self.measure(host),
             Due::History => self.run_history(host, None),
             Due::Archive { peer, message } => self.run_history(host, Some((peer, message))),
             Due::Workflows => self.continue_host(host),

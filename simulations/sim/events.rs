@@ -7,7 +7,7 @@ use folkmoot_core::crdt::Resolver;
 use folkmoot_core::engine::Event;
 use folkmoot_core::engine::incident::Incident;
 use folkmoot_core::engine::message::Refusal;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::driver::Driver;
 use super::expectations::Expectations;
@@ -64,7 +64,7 @@ impl World {
         }
         // Checking all open conflicts is slower than the step itself, so check only now and then.
         self.tally.conflict_checks += 1;
-        if self.tally.conflict_checks.is_multiple_of(32) {
+        if self.tally.conflict_checks.is_multiple_of(if self.is_large() { 4_096 } else { 32 }) {
             verdict = verdict.and_then(|()| conflicts::check_open(&process.replica));
         }
         self.record_verdict(host, verdict);
@@ -103,7 +103,12 @@ impl World {
 impl Driver {
     pub(super) fn on_event(&mut self, host: usize, event: Event) {
         let world = &mut self.world;
-        world.happened(host, None, What::Event, xxh3_64(format!("{event:?}").as_bytes()), || describe(&event));
+        let hash = match &event {
+            // In a large cluster, the text of this list would take longer than all other work.
+            Event::Partitioned(nodes) => nodes.iter().fold(0, |hash, node| xxh3_64_with_seed(&node.0, hash)),
+            event => xxh3_64(format!("{event:?}").as_bytes()),
+        };
+        world.happened(host, None, What::Event, hash, || describe(&event));
         let is_large = world.is_large();
         let probes = &mut world.probes;
         match event {

@@ -11,6 +11,7 @@ use folkmoot_core::engine::consensus::{QuorumError, QuorumResult};
 use super::evidence::has_op;
 use super::fault::{Fault, name_of};
 use super::names::node_name;
+use super::oracle::liveness::{LOOK_US, Mistakes};
 use super::probe::Probe;
 use super::scenario::{After, Expect, Expectation, Scenario};
 use super::story::seconds;
@@ -27,6 +28,7 @@ pub struct Expectations {
     not_joined: Vec<usize>,
     /// The number of requests that the voters answered.
     answers: u64,
+    mistakes: Mistakes,
     /// For each deadline that runs: the number of hosts, and the ops that were on their disks when it began.
     owed: BTreeMap<usize, (usize, BTreeMap<ReplicaId, u64>)>,
 }
@@ -68,6 +70,9 @@ fn list(items: impl Iterator<Item = String>) -> String {
 impl Expectations {
     /// Plans the deadlines that begin while faults or writes go on.
     pub(super) fn plan_deadlines(world: &mut World) {
+        if world.plan.scenario.expects(Expectation::Members) {
+            world.at(world.plan.scenario.cluster.start_within.us(), Next::LookAtMembers);
+        }
         for (expect, Expect { within, after, .. }) in world.plan.scenario.expects.clone().into_iter().enumerate() {
             let Some((within, after)) = within.zip(after) else { continue };
             let from = Millis(world.plan.scenario.time_of(after));
@@ -107,6 +112,11 @@ impl Expectations {
                 world.shown(first, differing(world, first).iter().map(String::as_str)),
             );
         }
+    }
+
+    pub(super) fn look_at_members(&mut self, world: &mut World) {
+        self.mistakes.look(world);
+        world.after(LOOK_US, Next::LookAtMembers);
     }
 
     /// Notes the nodes that lack the data of the cluster when the faults end.
@@ -184,7 +194,7 @@ impl Expectations {
         let not_joined = &self.not_joined;
         match expect.oracle {
             // These fail at the moment at which they are broken.
-            Expectation::Converged | Expectation::Voters | Expectation::NoConflicts => None,
+            Expectation::Converged | Expectation::Voters | Expectation::NoConflicts | Expectation::Members => None,
             Expectation::Alert => {
                 let raised: BTreeSet<&str> = world.incidents.iter().map(|(_, incident)| incident.kind()).collect();
                 let kind = expect.kind.as_deref().unwrap_or_default();

@@ -152,6 +152,7 @@ fn lie(replica: &Replica, rng: &mut Rng) -> Vec<Arc<[u8]>> {
             has_data: true,
             times: Default::default(),
             standing: Default::default(),
+            pulse: None,
         }
         .encode()
         .into(),

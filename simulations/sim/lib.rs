@@ -124,6 +124,7 @@ mod instances;
 pub mod invariant;
 mod keys;
 mod laws;
+mod leased;
 mod links;
 mod locks;
 mod merges;

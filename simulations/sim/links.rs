@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use folkmoot_core::engine::message::Message;
+use folkmoot_core::engine::limits::links_max;
+use folkmoot_core::engine::message::{Message, PROTOCOL};
 use folkmoot_core::engine::{Input, LinkId};
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -46,11 +47,24 @@ impl World {
         match self.hosts[host].replica() {
             Some(replica) if replica.membership().in_tree() || (large && replica.cluster().is_some()) => {
                 let wanted = replica.membership().wanted_links();
+                let is_linked =
+                    |node| self.host_of(node).is_some_and(|it| self.network.between.contains_key(&pair(host, it)));
+                if large && wanted.iter().all(is_linked) {
+                    return Vec::new();
+                }
                 (0..self.hosts.len()).filter(|peer| wanted.contains(&self.hosts[*peer].node)).collect()
             }
             _ if large => vec![0],
             _ => (0..self.hosts.len()).filter(|peer| *peer != host).collect(),
         }
+    }
+
+    /// True if the transport of a real node would refuse the connection of this peer.
+    fn is_full(&self, host: usize, peer: usize) -> bool {
+        self.hosts[host].replica().is_some_and(|replica| {
+            let is_stranger = !replica.members().is_present(&self.hosts[peer].node);
+            is_stranger && self.network.open_links(host).count() >= links_max(replica.members().present_len())
+        })
     }
 
     pub(super) fn send(&mut self, from: usize, link: u64, message: Arc<[u8]>) {
@@ -71,6 +85,10 @@ impl World {
             self.tally.payload_bytes += message.len() as u64;
         }
         self.probes.reached_if(Probe::LinkHalfOpen, !open.open[1 - side]);
+        // The simulator asks about the past all the time.
+        if kind != "archive" {
+            self.count_idle([from, to], message.len());
+        }
         let messages = self.tamper(from, to, message);
         for message in messages {
             self.enqueue(from, to, link, message);
@@ -134,6 +152,9 @@ impl Driver {
         if !world.network.can_meet(&world.hosts, a, b) || world.network.between.contains_key(&pair(a, b)) {
             return;
         }
+        if world.is_full(a, b) || world.is_full(b, a) {
+            return;
+        }
         // If one of the two hosts still has an older link to the other node, it closes the older link first.
         for (host, peer) in [(a, b), (b, a)] {
             let node = self.world.hosts[peer].node;
@@ -152,7 +173,7 @@ impl Driver {
         world.happened(a, Some(b), What::Link, link ^ (b as u64) << 32, || format!("link {link} opened"));
         for (host, peer) in [(a, b), (b, a)] {
             let peer = self.world.hosts[peer].node;
-            self.input(host, Input::LinkUp { peer, link: LinkId(link) });
+            self.input(host, Input::LinkUp { peer, link: LinkId(link), protocol: PROTOCOL });
         }
     }
 

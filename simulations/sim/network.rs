@@ -205,7 +205,8 @@ impl Network {
     /// Removes and returns the messages that a cut has held back on their way from `from` to `to`. Groups them by link.
     pub fn unstick(&mut self, from: usize, to: usize) -> Vec<(u64, Vec<Arc<[u8]>>)> {
         let mut freed = Vec::new();
-        for (id, link) in &mut self.links {
+        for id in self.open_at.get(&from).into_iter().flatten() {
+            let Some(link) = self.links.get_mut(id) else { continue };
             let side = link.side(from);
             if link.ends[side] == from && link.ends[1 - side] == to && !link.stuck[side].is_empty() {
                 freed.push((*id, std::mem::take(&mut link.stuck[side])));

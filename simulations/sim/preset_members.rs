@@ -2,21 +2,29 @@
 
 use folkmoot_core::document::Address;
 use folkmoot_core::document::plan::Write;
+use folkmoot_core::engine::consensus::Take;
+use folkmoot_core::engine::consensus::lock::RequestId;
 use folkmoot_core::engine::members::gate::{FEATURE_LEVEL, LEVEL, OPENED};
-use folkmoot_core::engine::{Awaited, Input, Output, Replica};
+use folkmoot_core::engine::{Awaited, Input, Now, Output, Replica};
+use folkmoot_fleet::vms::{self, Vm, VmSpec, fields_of};
 use serde_json::{Value as Json, json};
 
 use super::driver::Driver;
+use super::leased::{LEASE, hosts_of, vm_name};
+use super::names::node_name;
 use super::oracle::ledger::copies;
 use super::world::{Next, World};
 
 impl World {
-    /// Lets the first host record all members, and copies its disk to every host. The hosts then start as if they had
-    /// run before.
+    /// Lets the first host record all members, and copies its disk to the other hosts. The hosts then start as if they
+    /// had run before. The first host is the only voter, until the others have joined it.
     fn preset_members(&mut self) {
         self.record_members();
+        if self.plan.scenario.cluster.leased_vms > 0 {
+            self.run_earlier_with(Self::start_vms);
+        }
         let image = self.hosts[0].disk.image().shared();
-        for host in &mut self.hosts {
+        for host in self.hosts.iter_mut().skip(1) {
             host.disk.restore(image.clone());
         }
     }
@@ -40,22 +48,54 @@ impl World {
         self.run_earlier(vec![(format!("members/{}", self.node_id("bystander")), joined("bystander"))]);
     }
 
+    fn start_vms(&mut self, replica: &mut Replica) {
+        let Ok(fields) = fields_of(&VmSpec { cpus: 1, memory_mb: 64, ..VmSpec::default() }) else { return };
+        for vm in 0..self.plan.scenario.cluster.leased_vms {
+            let (name, worker) = (vm_name(vm), node_name(hosts_of(vm, self.hosts.len()).0));
+            self.write_recorded(replica, &name, Write::Put(fields.clone()));
+            let request = RequestId(u128::MAX - vm as u128);
+            let run = Vm::run(Take { holder: worker.clone(), lease: LEASE, request });
+            let Ok(change) = run.change(request, replica.schemas().of(vms::COLLECTION).0) else { continue };
+            self.record_change(replica, &name, |replica, now| _ = replica.ask_fields(&name, change, now));
+            let Some((guard, view)) = replica.ballots().acceptor().guard(&name).zip(replica.view(&name)) else {
+                continue;
+            };
+            let edits = vms::started(&Vm::of(&name, &view.fields, Vec::new()), &worker, guard.lock.token);
+            self.write_recorded(replica, &name, Write::Edits(edits));
+        }
+    }
+
     /// Starts the first node, lets it write these documents, and stops it.
     fn run_earlier(&mut self, documents: Vec<(String, Json)>) {
+        self.run_earlier_with(|world, replica| {
+            for (name, fields) in documents {
+                let Json::Object(fields) = fields else { continue };
+                world.write_recorded(replica, &name, Write::Put(fields));
+            }
+        });
+    }
+
+    fn run_earlier_with(&mut self, act: impl FnOnce(&mut Self, &mut Replica)) {
         let (loaded, now) = (self.load(0).unwrap_or_default(), self.now(0));
         let config = self.config(0, &loaded);
         let mut replica = Replica::new(config, self.hosts[0].keys.clone(), loaded, now);
         self.persist(0, &mut replica);
-        for (name, fields) in documents {
-            let (Ok(address), Json::Object(fields)) = (Address::parse(&name), fields) else { continue };
-            let (before, from) = (copies(&replica, &[name]), replica.own_seq());
-            let _ = replica.write(&[(address, Write::Put(fields))], Awaited::Here, now);
-            let verdict = self.ledger.record(&replica, from, &before, 0);
-            self.record_verdict(0, verdict);
-            self.persist(0, &mut replica);
-        }
+        act(self, &mut replica);
         replica.flush_store(now);
         self.persist(0, &mut replica);
+    }
+
+    fn write_recorded(&mut self, replica: &mut Replica, name: &str, write: Write) {
+        let Ok(address) = Address::parse(name) else { return };
+        self.record_change(replica, name, |replica, now| _ = replica.write(&[(address, write)], Awaited::Here, now));
+    }
+
+    fn record_change(&mut self, replica: &mut Replica, name: &str, change: impl FnOnce(&mut Replica, Now)) {
+        let (before, from) = (copies(replica, &[name.to_owned()]), replica.own_seq());
+        change(replica, self.now(0));
+        self.persist(0, replica);
+        let verdict = self.ledger.record(replica, from, &before, 0);
+        self.record_verdict(0, verdict);
     }
 
     pub(super) fn persist(&mut self, host: usize, replica: &mut Replica) {

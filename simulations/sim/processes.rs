@@ -66,7 +66,7 @@ impl World {
             region: self.network.region(host).to_owned(),
             software: "simulated".into(),
             limits: self.limits,
-            hooks: self.hooks().with_indexes(super::oracle::indexes::EXTRA),
+            hooks: self.hooks().with_indexes(if self.is_large() { &[] } else { super::oracle::indexes::EXTRA }),
             custom_resolvers: folkmoot_core::conflict::CustomResolvers::default(),
         }
     }
@@ -163,6 +163,7 @@ impl Driver {
         }
         world.hosts[host].generation += 1;
         world.tally.starts += 1;
+        world.started_on.insert(node, host);
         world.note_id(host);
         let now = world.now(host);
         let config = world.config(host, &loaded);

@@ -14,6 +14,7 @@ use super::decisions::Decisions;
 use super::evictions::Evictions;
 use super::fences::Fences;
 use super::instances::Instances;
+use super::leased::Leased;
 use super::locks::Locks;
 use super::oracle::Verdict;
 use super::oracle::decisions::Asked;
@@ -32,6 +33,7 @@ pub(super) struct Programs {
     pub evictions: Evictions,
     pub fences: Fences,
     pub instances: Instances,
+    pub leased: Leased,
     pub locks: Locks,
     pub placements: Placements,
     pub services: Services,
@@ -48,6 +50,7 @@ impl Programs {
             evictions: Evictions::new(seed),
             fences: Fences::new(seed),
             instances: Instances::new(seed),
+            leased: Leased::default(),
             locks: Locks::new(seed),
             placements: Placements::new(seed),
             services: Services::new(seed, nodes),
@@ -64,6 +67,7 @@ impl Programs {
         self.services.on_start(world, host);
         self.caches.on_start(world, host);
         self.instances.on_start(world, host);
+        self.leased.on_start(world, host);
     }
 
     /// Checks the documents that have changed at a host.

@@ -108,6 +108,7 @@ fn run_acts(plan: Plan, options: RunOptions) -> RunOutcome {
     simulation.run_until(hurt_us);
     let driver = &mut simulation.driver;
     driver.expectations.on_calm(&mut driver.world);
+    driver.programs.leased.check_on_calm(&mut driver.world);
     if driver.world.finding.is_some() {
         return simulation.driver.world.outcome(None);
     }

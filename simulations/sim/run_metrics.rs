@@ -1,6 +1,7 @@
 //! Measures how fast the writes of clients spread, and how many bytes that takes. Meant for large clusters.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use serde::Serialize;
 
@@ -16,6 +17,8 @@ pub struct Spread {
     began_us: u64,
     applied_before: u64,
     received_before: u64,
+    /// The bytes that each host has sent and received in the last third of the time before the workload.
+    idle_bytes: BTreeMap<usize, u64>,
 }
 
 /// The results of the measurements.
@@ -39,6 +42,8 @@ pub struct RunMetrics {
     pub bytes_by_kind: BTreeMap<&'static str, u64>,
     /// The control traffic of one node, in bytes per second.
     pub control_bytes_per_node_s: f64,
+    /// What the median node sent and received in the last third of the time before the workload, in bytes per second.
+    pub idle_bytes_per_node_s: f64,
 }
 
 impl Spread {
@@ -60,7 +65,19 @@ impl World {
     /// Starts the measurement at the first write of a client. Earlier traffic is left out.
     pub(super) fn spread_begins(&mut self) {
         let (applied_before, received_before) = self.batches();
-        self.spread = Spread { began_us: self.now_us, applied_before, received_before, ..Spread::default() };
+        let (began_us, idle_bytes) = (self.now_us, std::mem::take(&mut self.spread.idle_bytes));
+        self.spread = Spread { began_us, applied_before, received_before, idle_bytes, ..Spread::default() };
+    }
+
+    fn idle_us(&self) -> Range<u64> {
+        let from_us = self.plan.scenario.workload.from.us();
+        from_us / 3 * 2..from_us
+    }
+
+    pub(super) fn count_idle(&mut self, hosts: [usize; 2], bytes: usize) {
+        if self.idle_us().contains(&self.now_us) {
+            hosts.into_iter().for_each(|host| *self.spread.idle_bytes.entry(host).or_default() += bytes as u64);
+        }
     }
 
     pub fn metrics(&mut self) -> RunMetrics {
@@ -68,6 +85,9 @@ impl World {
         // A restarted node counts from zero again.
         let applied = applied.saturating_sub(self.spread.applied_before);
         let received = received.saturating_sub(self.spread.received_before);
+        let mut idle_bytes = Vec::from_iter(self.spread.idle_bytes.values().copied());
+        idle_bytes.sort_unstable();
+        let idle_s = (self.idle_us().end - self.idle_us().start).max(1) as f64 / 1e6;
         let delays = &mut self.spread.delays_us;
         delays.sort_unstable();
         let at = |share: f64| {
@@ -79,6 +99,7 @@ impl World {
             ["batch", "sync chunk"].iter().filter_map(|kind| self.spread.sent.get(kind)).map(|s| s.1).sum();
         let seconds = (self.now_us - self.spread.began_us) as f64 / 1e6;
         RunMetrics {
+            idle_bytes_per_node_s: idle_bytes.get(idle_bytes.len() / 2).map_or(0.0, |bytes| *bytes as f64 / idle_s),
             deliveries: delays.len() as u64,
             p50_ms: at(0.5),
             p99_ms: at(0.99),

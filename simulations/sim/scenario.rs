@@ -95,8 +95,12 @@ pub struct Cluster {
     pub start_within: Millis,
     /// The maximum error of each wall clock at the start.
     pub skew_ms: u64,
-    /// If true, all members know each other from the start. Use this in scenarios that do not test joining.
+    /// If true, all members know each other from the start, and report their hosts. Use this in scenarios that do not
+    /// test joining.
     pub acquainted: bool,
+    /// The number of VMs that run from the start. Their hosts renew the leases. It needs `acquainted`.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub leased_vms: usize,
     /// If true, the cluster has one more member, which is off during the whole run. It is no voter.
     pub bystander: bool,
     /// The number of times that the first node has started and written before the run.
@@ -233,6 +237,8 @@ pub enum Expectation {
     Joined,
     /// At the end, the most suitable members vote: those that all can dial and that may vote, from all regions.
     Voters,
+    /// No node is wrong for over 10 s about whether a member runs and can be reached, or is behind for so long.
+    Members,
 }
 
 /// The event from which a time limit counts. Each node must get all earlier writes within that time.
@@ -285,6 +291,7 @@ impl Default for Cluster {
             start_within: Millis(100),
             skew_ms: 50,
             acquainted: false,
+            leased_vms: 0,
             bystander: false,
             earlier_starts: 0,
             ageing: None,
@@ -333,6 +340,10 @@ impl Default for Workload {
             is_in_file: false,
         }
     }
+}
+
+fn is_zero(count: &usize) -> bool {
+    *count == 0
 }
 
 fn yes() -> bool {

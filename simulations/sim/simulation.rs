@@ -87,6 +87,7 @@ impl Simulation {
             Next::Client => self.clients.act(&mut self.driver),
             Next::Turn { copy } => self.driver.programs.acting.take_turn(&mut self.driver.world, copy),
             Next::Deadline { expect } => self.driver.expectations.on_deadline(&mut self.driver.world, expect),
+            Next::LookAtMembers => self.driver.expectations.look_at_members(&mut self.driver.world),
             Next::Fault { fault } => self.faults.begin(&mut self.driver, fault),
             Next::Heal { fault } => self.faults.end(&mut self.driver, fault),
             Next::Step { fault, step } => self.faults.step(&mut self.driver, fault, step),

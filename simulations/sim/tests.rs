@@ -336,6 +336,15 @@ fn planted_bugs_of_the_services_are_found() {
 
 #[test]
 #[ignore = "slow: tries many seeds"]
+fn planted_bugs_of_quiet_links_are_found() {
+    for mutant in [Mutant::DoubtKept, Mutant::NeverSwept, Mutant::OldAnswersCount] {
+        check_found("quiet-links", mutant, "members");
+    }
+    check_found("quiet-links", Mutant::OwnerGoesOn, "vms");
+}
+
+#[test]
+#[ignore = "slow: tries many seeds"]
 fn planted_bugs_about_absent_members_are_found() {
     check_found("relay-trees", Mutant::UnlinkedIsDown, "members");
     check_found("relay-trees", Mutant::StaleTimers, "timers");

@@ -137,6 +137,12 @@ impl Scenario {
         let cluster = &self.cluster;
         require((1..=4096).contains(&cluster.nodes), "cluster.nodes", "a cluster has 1 to 4096 nodes")?;
         require(cluster.ageing.is_none() || cluster.nodes > 1, "cluster.ageing", "`ageing` needs at least 2 nodes")?;
+        require(
+            cluster.leased_vms == 0 || cluster.acquainted,
+            "cluster.leased_vms",
+            "`leased_vms` needs `acquainted`",
+        )?;
+        require(cluster.leased_vms <= 100_000, "cluster.leased_vms", "a cluster has at most 100,000 leased VMs")?;
         check_nodes(&cluster.non_voting, self.nodes_ever(), "cluster.non_voting")?;
         require(is_range(self.disk.sync_ms), "disk.sync_ms", "`sync_ms` must be [least, most], and at most 60000")
     }

@@ -50,6 +50,8 @@ pub(super) enum Next {
     Turn { copy: usize },
     // The time limit of an expectation begins or ends.
     Deadline { expect: usize },
+    // The oracle looks at what each node knows about the members.
+    LookAtMembers,
     Fault { fault: usize },
     Heal { fault: usize },
     // The next step of a multi-step fault.
@@ -80,6 +82,8 @@ pub(super) enum Due {
     Refused,
     // Workflows and evictions continue.
     Workflows,
+    // The node measures its host.
+    Measure,
     // The archive does the work that is due.
     History,
     // The archive gets a message of a peer.
@@ -98,6 +102,8 @@ pub struct World {
     queue: BTreeMap<(u64, u64), Next>,
     order: u64,
     pub(super) hosts: Vec<Host>,
+    /// The host on which each node has started last.
+    pub(super) started_on: BTreeMap<NodeId, usize>,
     pub(super) network: Network,
     pub(super) ledger: Ledger,
     pub(super) promises: Promises,
@@ -190,6 +196,10 @@ impl World {
 
     pub(super) fn after(&mut self, us: u64, next: Next) {
         self.at(self.now_us.saturating_add(us), next);
+    }
+
+    pub(super) fn host_of(&self, node: &NodeId) -> Option<usize> {
+        self.started_on.get(node).copied().filter(|host| self.hosts[*host].node == *node)
     }
 
     /// The hosts that must be running at the end.

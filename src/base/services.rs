@@ -209,7 +209,7 @@ pub struct Service {
     pub last_check: Option<LastCheck>,
 }
 
-/// The latest check of a service.
+/// The latest reported check of a service.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, schemars::JsonSchema)]
 pub struct LastCheck {
     /// The node that ran the check.
@@ -222,6 +222,9 @@ pub struct LastCheck {
     pub took_ms: u64,
     /// How the check ended.
     pub answer: Answer,
+    /// True if the node has checked at each interval since then, with the same result. It reports only changes.
+    #[serde(default)]
+    pub repeats: bool,
 }
 
 impl Service {

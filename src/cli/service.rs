@@ -413,10 +413,13 @@ fn health(service: &Service) -> String {
 }
 
 fn last(check: Option<&LastCheck>) -> String {
-    let Some(LastCheck { node, age_ms, took_ms, answer, .. }) = check else { return "none yet".to_owned() };
+    let Some(LastCheck { node, age_ms, took_ms, answer, repeats, .. }) = check else { return "none yet".to_owned() };
     let has_run = !matches!(answer.outcome, CheckOutcome::Forbidden | CheckOutcome::UnknownCommand);
     let took = if has_run { format!(" after {took_ms} ms") } else { String::new() };
-    format!("{answer}{took}, {} s ago on {node}", age_ms / 1_000)
+    match repeats {
+        true => format!("{answer}{took} on {node}, unchanged for {} s", age_ms / 1_000),
+        false => format!("{answer}{took}, {} s ago on {node}", age_ms / 1_000),
+    }
 }
 
 fn details(ServiceStatus { service, available }: &ServiceStatus) -> Table {

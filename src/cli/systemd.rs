@@ -16,6 +16,8 @@ use tokio::task::JoinHandle;
 
 /// The time between two reports. `WatchdogSec` must be much longer.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
+/// While the status stays the same, the time doubles up to this, or up to a third of `WatchdogSec`.
+const REPORT_EVERY_MAX: Duration = Duration::from_secs(8);
 /// systemd drops a message of more than 4,096 bytes. A character has up to 4 bytes.
 const STATUS_CHARS_MAX: usize = 1_000;
 
@@ -50,10 +52,14 @@ impl Reporter {
 /// A report needs the runtime and the lock of the replica. So if one of them hangs, the watchdog restarts the node. A
 /// node without peers or without disk space still reports, because a restart would not help it.
 async fn report(node: Node) {
-    let has_watchdog = sd_notify::watchdog_enabled().is_some();
+    let watchdog = sd_notify::watchdog_enabled();
+    let pause_max = watchdog.map_or(REPORT_EVERY_MAX, |limit| (limit / 3).clamp(REPORT_EVERY, REPORT_EVERY_MAX));
+    let (has_watchdog, mut pause, mut last) = (watchdog.is_some(), REPORT_EVERY, String::new());
     loop {
-        tokio::time::sleep(REPORT_EVERY).await;
+        tokio::time::sleep(pause).await;
         let status = status(&node);
+        pause = if status == last { pause_max.min(2 * pause) } else { REPORT_EVERY };
+        last.clone_from(&status);
         // Sending blocks while systemd does not read its socket.
         let _ = tokio::task::spawn_blocking(move || send(&status, has_watchdog.then_some(NotifyState::Watchdog))).await;
     }

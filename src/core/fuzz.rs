@@ -14,7 +14,7 @@ use crate::engine::disk::persist::Tree;
 use crate::engine::disk::rows::POSITION;
 use crate::engine::hooks::Hooks;
 use crate::engine::keys::{Ed25519, Keys};
-use crate::engine::message::{Founding, Hello, Message};
+use crate::engine::message::{Founding, Hello, Message, PROTOCOL};
 use crate::engine::sync::chunk::read_cells;
 use crate::engine::{Config, Input, Limits, LinkId, Loaded, Loader, Now, Output, Replica};
 
@@ -46,7 +46,7 @@ pub fn conversation(bytes: &[u8]) {
         store: StoreId([7; 16]),
         evidence: None,
     };
-    replica.handle(Input::LinkUp { peer, link }, now);
+    replica.handle(Input::LinkUp { peer, link, protocol: PROTOCOL }, now);
     replica.handle(Input::Message { peer, link, bytes: Message::Hello(hello).encode() }, now);
     let mut rest = bytes;
     let mut mono_us = now.mono_us;

@@ -86,6 +86,16 @@ pub trait Host: Clone + Debug + Send + Sync + 'static {
     /// Waits until the number of document changes differs from the argument `changes`.
     fn changed_since(&self, changes: u64) -> impl Future<Output = ()> + Send;
 
+    /// Waits until a document whose name starts with `prefix` has changed after the position `changes`. Completes at
+    /// once if that position is lost. It may also complete early, as it does on a node that stops.
+    fn changed_in(&self, mut changes: u64, prefix: &str) -> impl Future<Output = ()> + Send {
+        async move {
+            while self.next_changed(&mut changes, prefix) == Ok(None) {
+                self.changed_since(changes).await;
+            }
+        }
+    }
+
     /// Returns the name of the next changed document. The search starts at the position `changes`, and skips names that
     /// do not start with `prefix`.
     fn next_changed(&self, changes: &mut u64, prefix: &str) -> Result<Option<Arc<str>>, FellBehind>;

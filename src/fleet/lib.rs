@@ -17,6 +17,7 @@ pub mod knowledge;
 pub mod leases;
 pub mod messages;
 pub mod partitions;
+pub mod presence;
 pub mod repeats;
 pub mod runs;
 pub mod services;

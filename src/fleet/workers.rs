@@ -3,12 +3,12 @@
 //! | field | merges | rule |
 //! |---|---|---|
 //! | `status` | `contested`, `gone` over `draining` over `active` | if two writes conflict, the one that gives the worker less work wins |
-//! | `heartbeat` | `lww`, with a time to live | a worker without a recent heartbeat gets no work |
+//! | `heartbeat`, `present_at` | `lww`, with a time to live; `map` | a silent worker gets no work: see [`presence`](crate::presence) |
 //! | `capacity` | `contested`, last writer wins | cores and memory change together |
 //! | `labels` | `map` | each label merges separately |
 //! | `running_tasks` | `orset` | reported by the worker itself |
 //! | `tasks_started`, `tasks_finished` | `pncounter` | increments on both sides of a partition add up |
-//! | [`HOST_METRICS`], `node` | `lww` | only the host's own node writes them |
+//! | [`HOST_METRICS`], `node` | `lww` | only the host's own node writes them: see [`measured`] |
 //! | `automatic` | `lww` | a claim added the worker: see [`automatic`] |
 //! | `left_drained` | `lww` | the worker is still drained when it returns |
 //! | `metrics` | `map` of `lww` | each metric merges separately: see [`metrics`] |
@@ -17,6 +17,7 @@
 
 pub mod automatic;
 mod drain;
+pub mod measured;
 pub mod metrics;
 
 use std::cmp::Reverse;
@@ -34,13 +35,14 @@ pub use self::automatic::AUTOMATIC_MAX;
 pub use self::drain::{Withheld, admit, check_takes_work};
 use super::name::{NameError, check_name};
 use crate::broken_as_write_error;
+use crate::presence::Presence;
 use crate::write::WriteError;
 
 /// The collection with one document for each worker.
 pub const COLLECTION: &str = "workers";
 /// The maximum number of resource kinds in one capacity.
 pub const RESOURCES_MAX: usize = 16;
-/// The fields that hold the measurements of a host. The node on this host writes them every two seconds.
+/// The names of the measurements of a host.
 pub const HOST_METRICS: [&str; 8] = [
     "cpu_count",
     "cpu_percent",
@@ -55,7 +57,8 @@ pub const HOST_METRICS: [&str; 8] = [
 /// True if only the worker itself or its node writes this field.
 pub fn is_own(field: &str) -> bool {
     HOST_METRICS.contains(&field)
-        || ["heartbeat", automatic::HOSTNAME, metrics::FIELD, "node", "running_tasks"].contains(&field)
+        || ["heartbeat", Presence::WORKER.nodes, automatic::HOSTNAME, metrics::FIELD, "node", "running_tasks"]
+            .contains(&field)
 }
 
 fn status_of(name: Option<&str>) -> Status {
@@ -130,7 +133,7 @@ pub fn worker_of(id: &str, fields: &Map<String, Json>, alive: bool) -> Worker {
         id: id.to_owned(),
         status: status_of(fields.get("status").and_then(Json::as_str)),
         alive,
-        heartbeat_ms: fields.get("heartbeat").and_then(Json::as_u64),
+        heartbeat_ms: Presence::WORKER.recorded_ms(fields),
         capacity: fields.get("capacity").and_then(|json| Resources::deserialize(json).ok()).unwrap_or_default(),
         labels: labels.filter_map(|(label, value)| Some((label.clone(), value.as_str()?.to_owned()))).collect(),
         automatic: automatic.is_some(),

@@ -603,11 +603,11 @@ impl Node {
             Ends::WithNode,
             crate::fleet::finished_tasks::delete_finished_tasks(node.clone()),
         );
+        supervisor.spawn("presence", Ends::WithNode, crate::fleet::presence::record_silences(node.clone()));
         supervisor.spawn("workers", Ends::WithNode, crate::fleet::silent_workers::remove_silent_workers(node.clone()));
         supervisor.spawn("cleanup", Ends::WithNode, crate::data::expiry::clean_up(node.clone()));
         supervisor.spawn("watches", Ends::WithNode, crate::data::filtered::forget_idle(node.clone()));
         supervisor.spawn("trends", Ends::WithNode, crate::monitoring::trends::sample(monitor.clone()));
-        supervisor.spawn("lag", Ends::WithNode, crate::cluster::lag::sample(members.clone()));
     }
 
     /// Waits for the addresses of the listeners, because other nodes need them. The addresses are known shortly after

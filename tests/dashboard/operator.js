@@ -17,7 +17,7 @@ const PAGES = {
   vms: '2 GiB',
   'vm?id=web': 'No host runs this VM',
   locks: 'deployer',
-  services: /passed, .* ago on node-1/,
+  services: /passed on node-1, unchanged for /,
   checkpoints: 'full',
   audit: 'member changed',
 };

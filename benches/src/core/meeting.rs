@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::document::{Edit, Write};
-use folkmoot_core::engine::message::Message;
+use folkmoot_core::engine::message::{Message, PROTOCOL};
 use folkmoot_core::engine::{Awaited, Input, LinkId, Now, Output, Replica};
 use folkmoot_lab::documents::address;
 use serde_json::json;
@@ -131,7 +131,7 @@ impl Pair {
     pub fn meet(&mut self) {
         self.links += 1;
         let now = now();
-        self.each(now, |peer, link| Input::LinkUp { peer, link });
+        self.each(now, |peer, link| Input::LinkUp { peer, link, protocol: PROTOCOL });
         while let Some(to) = (0..2).find(|to| !self.wires[*to].is_empty()) {
             let Some((link, message)) = self.wires[to].pop_front() else { continue };
             let peer = self.replicas[1 - to].id().node;

@@ -11,7 +11,7 @@ use folkmoot_core::document::draft::Drafts;
 use folkmoot_core::document::plan::{Edit, PlannedOp, Planner, Write, plan};
 use folkmoot_core::engine::consensus::StoreId;
 use folkmoot_core::engine::limits::GROUP_BYTES_MAX;
-use folkmoot_core::engine::message::{Founding, Hello, Message};
+use folkmoot_core::engine::message::{Founding, Hello, Message, PROTOCOL};
 use folkmoot_core::engine::state::State;
 use folkmoot_core::engine::{Input, LinkId, Replica};
 use folkmoot_sim::rng::Rng;
@@ -116,7 +116,7 @@ fn receiver(disk: &mut Disk) -> Replica {
         evidence: None,
     };
     let inputs = [
-        Input::LinkUp { peer, link: LINK },
+        Input::LinkUp { peer, link: LINK, protocol: PROTOCOL },
         Input::Message { peer, link: LINK, bytes: Message::Hello(hello).encode() },
         Input::Message {
             peer,

@@ -58,6 +58,8 @@ class Nodes:
         self._endpoints = [Endpoint(url, self.headers) for url in self.urls]
         self._checks = [_Check() for _ in self.urls]
         self._loop: asyncio.AbstractEventLoop | None = None
+        # The node of `start` has left a request without an answer. The next request first finds out whether it lives.
+        self._may_be_dying = False
 
     @property
     def is_closed(self) -> bool:
@@ -79,8 +81,11 @@ class Nodes:
             return await call(self.urls[node])
         try:
             # Its successor may have the same socket, but would not count this process as a user.
-            if own.has_node():
+            if own.has_node() and not self._may_be_dying:
                 return await call(self.urls[node])
+        except Broken:
+            self._may_be_dying = True
+            raise
         except Unavailable as error:
             if self.is_closed or not isinstance(error.__cause__, OSError):
                 raise
@@ -89,6 +94,7 @@ class Nodes:
         except RuntimeError:
             # After the main thread has ended, Python starts no more work on threads.
             self.urls[node] = own.revive()
+        self._may_be_dying = False
         return await call(self.urls[node])
 
     def retry(self, session: Session | None = None, is_patient: bool = False) -> Retry:

@@ -36,6 +36,8 @@ SWITCHES = ("chaos", "insecure")
 SOCKET_BYTES_MAX = 107
 # A node stops within 10 s.
 STOP_TIME_MAX = 15.0
+# A node that is silent for this many seconds hangs, and has not died.
+PROBE_TIME_MAX = 2.0
 # A start reads the whole store, while the other users wait.
 START_TIME_MAX = 600.0
 # After a failed restart, calls fail for this many seconds without another attempt.
@@ -78,8 +80,8 @@ class Process:
             self.use()
             if self in _running:
                 with self._lock:
-                    # A node that stops closes its socket first.
-                    wait_for(lambda: not self.has_node() or self._listens(), STOP_TIME_MAX)
+                    # A node that ends closes its connections and its socket first.
+                    wait_for(lambda: not self.has_node() or self._is_alive(), STOP_TIME_MAX)
                     if not (self._is_stopped or self.has_node()):
                         self._restart()
         except StartError as error:
@@ -160,10 +162,16 @@ class Process:
             raise
         log.warning("the node had died or was stopped, and runs again: see %s", self.log)
 
-    def _listens(self) -> bool:
+    def _is_alive(self) -> bool:
+        """The socket of a killed node still takes connections for a moment. So this needs an answer, or silence."""
         with socket.socket(socket.AF_UNIX) as probe:
-            probe.settimeout(STOP_TIME_MAX)
-            return probe.connect_ex(self.address.removeprefix("unix:")) == 0
+            probe.settimeout(PROBE_TIME_MAX)
+            try:
+                probe.connect(self.address.removeprefix("unix:"))
+                probe.sendall(b"GET /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n")
+                return bool(probe.recv(1 << 10))
+            except OSError as error:
+                return isinstance(error, TimeoutError)
 
     def _clean_up(self) -> bool:
         """Waits for the end of a node without users, and removes its files. Returns False if it does not end."""

@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
 from http.client import HTTPConnection
 from pathlib import Path
@@ -218,6 +219,23 @@ def test_each_user_of_a_node_that_has_died_goes_on(tmp_path: Path, name: str) ->
         assert not runs(second.pid)
 
     asyncio.run(main())
+
+
+def test_a_read_outlives_a_node_that_closes_its_connections_before_its_socket(tmp_path: Path) -> None:
+    def die() -> None:
+        """A killed process closes its files one after the other."""
+        with dying:
+            for _ in range(2):
+                with dying.accept()[0] as connection:
+                    connection.recv(1 << 16)
+        os.kill(pid, signal.SIGKILL)
+
+    with folkmoot.start(tmp_path) as node:
+        pid, path = node.pid, node.address.removeprefix("unix:")
+        os.unlink(path)
+        dying = socket.create_server(path, family=socket.AF_UNIX)
+        threading.Thread(target=die, daemon=True).start()
+        assert node.get("notes/a") is None and node.pid != pid
 
 
 def test_a_child_that_is_forked_after_the_death_of_the_node_starts_it(tmp_path: Path) -> None:

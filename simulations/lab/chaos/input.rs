@@ -129,6 +129,7 @@ fn refused_setting(scenario: &Scenario) -> Option<Refusal> {
         ("cluster.skew_ms", ![0, usual.skew_ms].contains(&cluster.skew_ms), "all nodes use the clock of this machine"),
         ("cluster.start_within", cluster.start_within != usual.start_within, new),
         ("cluster.bystander", cluster.bystander, new),
+        ("cluster.leased_vms", cluster.leased_vms > 0, new),
         ("cluster.earlier_starts", cluster.earlier_starts > 0, new),
         ("cluster.ageing", cluster.ageing.is_some(), new),
     ];
@@ -200,6 +201,7 @@ fn refused_expectation(scenario: &Scenario) -> Option<Refusal> {
             Converged | Alert | NoConflicts | Quorum | Joined | Voters => return None,
             Decided if has_kind(scenario, Kind::Lock) || has_kind(scenario, Kind::Decide) => return None,
             Decided => "it sees only the answers to `lock` and `decide` in the `mix` of a workload",
+            Members => "it cannot ask all nodes about all members twice a second",
             FullReconcile | Rebuilt => "it cannot see this step inside a real node",
         };
         let what = format!("the expectation `{}`", name_of(expect.oracle));

@@ -223,11 +223,12 @@ fn tell_figures(outcome: &RunOutcome, output: Output) {
     let RunMetrics { p50_ms, p99_ms, max_ms, deliveries, copies, control_bytes_per_node_s, .. } = metrics;
     // Continue if stdout is closed.
     let _ = output.either(&json!({"seed": seed, "figures": metrics}), || {
+        let idle = metrics.idle_bytes_per_node_s;
         let (megabytes, control) = (metrics.bytes as f64 / 1e6, metrics.control_share * 100.0);
         format!(
             "seed {seed}: visible after {p50_ms:.1} / {p99_ms:.1} / {max_ms:.1} ms (p50, p99, last of {deliveries}); \
              {copies:.2} copies; {megabytes:.1} MB, {control:.1} % control traffic, {control_bytes_per_node_s:.0} \
-             control bytes per node per second"
+             control bytes per node per second; {idle:.0} bytes per node per second before the writes"
         )
     });
 }

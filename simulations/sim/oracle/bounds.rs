@@ -12,7 +12,7 @@ pub fn check(replica: &Replica, limits: &Limits) -> Verdict {
         ("sessions served", replica.sync().server().len(), limits.serves),
         ("bytes staged", replica.sync().puller().current().map_or(0, |(_, bytes)| bytes), limits.staged_bytes),
         ("incidents", replica.incidents().count(), limits.incidents),
-        ("peers", replica.peers().iter().count(), limits.peers),
+        ("peers", replica.peers().iter().count(), limits.peers + replica.members().len()),
         ("bytes in the journal", replica.state().journal_bytes(), limits.record_bytes),
     ];
     if let Some((what, held, allowed)) = held.into_iter().find(|(_, held, allowed)| held > allowed) {

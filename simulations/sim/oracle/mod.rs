@@ -55,6 +55,7 @@ pub mod indexes;
 pub mod instances;
 pub mod laws;
 pub mod ledger;
+pub mod liveness;
 pub mod locks;
 pub mod members;
 pub mod merges;

@@ -76,6 +76,14 @@ impl Arrivals {
         self.of(dot).map(|arrival| arrival.at_us)
     }
 
+    /// The last op of a replica that this node had at this time of its monotonic clock. It can be too low by the ops of
+    /// 100 ms, or of an eighth of the time since then.
+    pub fn seq_at(&self, replica: Slot, at_ms: u64) -> u64 {
+        let arrivals = self.by_replica.get(&replica).map_or(&[][..], Vec::as_slice);
+        let until = arrivals.partition_point(|arrival| arrival.at_us / 1_000 <= at_ms);
+        arrivals[..until].last().map_or(0, |arrival| arrival.seq)
+    }
+
     /// Returns the age of a field's newest write in ms, as this node measures it. `None` if the field has no value.
     pub fn age_ms(&self, document: &Document, field: &str, now: Now) -> Option<u64> {
         let entries = document.cells_of(field).filter(|cell| !is_removed_shares(cell.key)).flat_map(|it| it.valued());

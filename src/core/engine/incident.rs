@@ -28,9 +28,9 @@ pub enum Incident {
     },
     /// This incident is stronger evidence of a rollback than [`Incident::RolledBack`]. A voter that raises it resigns.
     #[error(
-        "this node's disk was set back to an earlier state: it had {told} ops of replica {replica}, as reported to \
-         {peer}, and has {ours} now. The promises that this node made as a voter since then are lost, so it is no \
-         longer a voter. The other voters admit it again by themselves, if a majority of them is running"
+        "this node's disk was set back to an earlier state: it had {told} ops or votes of replica {replica}, as \
+         reported to {peer}, and has {ours} now. The promises that this node made as a voter since then are lost, so \
+         it is no longer a voter. The other voters admit it again by themselves, if a majority of them is running"
     )]
     SetBack {
         /// The replica whose ops are missing.

@@ -44,6 +44,8 @@ pub enum Input {
         peer: NodeId,
         /// Tells this connection from others to the same peer.
         link: LinkId,
+        /// The highest version of the protocol that both ends speak, up to [`PROTOCOL`](super::message::PROTOCOL).
+        protocol: u16,
     },
     /// A link is closed.
     LinkDown {

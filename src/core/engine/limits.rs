@@ -6,7 +6,7 @@
 
 use crate::document::batch::OPS_MAX;
 
-/// The interval between two heartbeats, ms. If a peer with regular heartbeats becomes silent, it counts as down within
+/// The interval between two heartbeats on a steady link, ms. If a peer with regular heartbeats becomes silent, it counts as down within
 /// five intervals, which is two seconds. A person needs about as long to notice a failure.
 pub const HEARTBEAT_MS: u64 = 400;
 
@@ -95,7 +95,7 @@ pub struct Limits {
     /// A new link sends a clock with up to this many rows whole, at about 50 bytes for each row. For a larger clock, it
     /// first spends one and a half round trips to find the rows that the peer knows.
     pub whole_clock_rows: usize,
-    /// The maximum number of members and linked nodes that the engine remembers.
+    /// With this many members and linked nodes, the engine accepts no further link from a stranger.
     pub peers: usize,
     /// The maximum number of replicas in a session token, up to [`TOKEN_REPLICAS_MAX`].
     pub token_replicas: usize,
@@ -174,4 +174,14 @@ impl Default for Limits {
             kept_log_bytes: 64 << 20,
         }
     }
+}
+
+/// A node accepts this many connections of nodes that it does not know as members. So a thousand new hosts can join
+/// through one seed at once.
+pub const STRANGERS_MAX: usize = 1_024;
+
+/// The maximum number of links of a node in a cluster of this size. A voter needs a link to each member, so a member
+/// always gets one. All other nodes share [`STRANGERS_MAX`].
+pub const fn links_max(members: usize) -> usize {
+    members + STRANGERS_MAX
 }

@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 
 mod lane;
+mod presence;
 mod rows;
 mod session;
 
@@ -18,7 +19,9 @@ pub use self::session::{Compared, Goal, Mode, Piece};
 use super::consensus::{BallotMessage, DurabilityEvidence, Freed, StoreId};
 use super::fingerprint::{SHARDS, Shards};
 pub use super::members::freshness::Timestamps;
+pub use super::members::host_metrics::HostMetrics;
 pub use super::members::overview::Overview;
+pub use super::members::probes::{Beat, Pulse};
 use super::members::standing::Standing;
 use super::past::ClockReport;
 use super::sync::iblt;
@@ -27,6 +30,10 @@ use super::wire::references::{References, Role};
 use crate::clock::{Clock, ClusterId, Dot, HybridTime, NodeId, ReplicaId, Slot};
 use crate::document::batch::{BATCH_BYTES_MAX, Batch, Naming, OPS_MAX, OwnSlots, PeerSlots};
 use crate::document::codec::{DecodeError, FORMAT_VERSION, Reader, Writer, decode_serde, encode_serde};
+
+/// The newest version of the protocol. Version 2 adds [`Pulse`], [`Message::Doubt`], the messages with the metrics of
+/// hosts, and [`Overview::unwritable`].
+pub const PROTOCOL: u16 = 2;
 
 /// The maximum size of a message. It is enough for the largest batch and its header. A chunk also fits, even though a
 /// cell is never split across chunks.
@@ -99,7 +106,14 @@ pub enum Message<'a> {
         has_data: bool,
         times: Timestamps,
         standing: Standing,
+        pulse: Option<Pulse>,
     },
+    /// These members have not answered the sender's probes.
+    Doubt(BTreeSet<NodeId>),
+    /// Asks for the metrics of the hosts that report to the receiver.
+    AskHostMetrics,
+    /// The sender's own metrics, or the answer to [`Message::AskHostMetrics`].
+    HostMetrics { answers: bool, hosts: Vec<HostMetrics> },
     /// Asks for a catch-up or a repair.
     SyncRequest { session: u64, goal: Goal, clock: AskedClock },
     /// Begins a catch-up. `clock`: the entries that differ from the request's clock. `floor`: the sender's whole
@@ -180,6 +194,9 @@ const SYNC_CANCEL: u8 = 40;
 const SYNC_PIECE: u8 = 41;
 const SYNC_SKIP: u8 = 42;
 const REACH: u8 = 60;
+const DOUBT: u8 = 61;
+const ASK_HOST_METRICS: u8 = 62;
+const HOST_METRICS: u8 = 63;
 
 impl Message<'_> {
     pub fn is_ballot(bytes: &[u8]) -> bool {
@@ -212,6 +229,9 @@ impl Message<'_> {
             Some(&ARCHIVE) => "archive",
             Some(&OVERVIEW) => "overview",
             Some(&REACH) => "reach",
+            Some(&DOUBT) => "doubt",
+            Some(&ASK_HOST_METRICS) => "ask host metrics",
+            Some(&HOST_METRICS) => "host metrics",
             Some(&COUNT_COPIES) => "count copies",
             Some(&COPIES) => "copies",
             Some(&BASE) => "base",
@@ -265,7 +285,7 @@ impl Message<'_> {
                 w.u8(REPORT);
                 write_pairs(&mut w, report);
             }
-            Message::Heartbeat { digests, report, voters, has_data, times, standing } => {
+            Message::Heartbeat { digests, report, voters, has_data, times, standing, pulse } => {
                 w.u8(HEARTBEAT);
                 w.raw(&digests.clock.to_le_bytes());
                 w.raw(&digests.state.to_le_bytes());
@@ -275,6 +295,17 @@ impl Message<'_> {
                 w.varint(times.sent_ms);
                 w.varint(times.echo_ms);
                 w.u8(standing.to_byte());
+                pulse.iter().for_each(|pulse| pulse.write(&mut w));
+            }
+            Message::Doubt(nodes) => {
+                w.u8(DOUBT);
+                write_nodes(&mut w, nodes);
+            }
+            Message::AskHostMetrics => w.u8(ASK_HOST_METRICS),
+            Message::HostMetrics { answers, hosts } => {
+                w.raw(&[HOST_METRICS, u8::from(*answers)]);
+                w.varint(hosts.len() as u64);
+                hosts.iter().for_each(|host| host.write(&mut w));
             }
             Message::SyncRequest { session, goal, clock } => {
                 begin(&mut w, SYNC_REQUEST, *session);
@@ -306,12 +337,15 @@ impl Message<'_> {
                     w.u64(heard.0);
                 }
             }
-            Message::Overview(Overview { stable, cleanup, reached, away }) => {
+            Message::Overview(Overview { stable, cleanup, reached, away, unwritable }) => {
                 w.u8(OVERVIEW);
                 references.write(&mut w, Role::Cleanup, cleanup, named);
                 references.write(&mut w, Role::Stable, stable, named);
                 references.write_reached(&mut w, reached);
                 write_nodes(&mut w, away);
+                if !unwritable.is_empty() {
+                    write_nodes(&mut w, unwritable);
+                }
             }
             Message::Reach(nodes) => {
                 w.u8(REACH);
@@ -425,7 +459,14 @@ impl Message<'_> {
                 let report = read_pairs(&mut r, names)?;
                 let (voters, has_data) = (r.varint()?, r.u8()? != 0);
                 let times = Timestamps { sent_ms: r.varint()?, echo_ms: r.varint()? };
-                Message::Heartbeat { digests, report, voters, has_data, times, standing: Standing::from_byte(r.u8()?)? }
+                let standing = Standing::from_byte(r.u8()?)?;
+                let pulse = if r.is_empty() { None } else { Some(Pulse::read(&mut r)?) };
+                Message::Heartbeat { digests, report, voters, has_data, times, standing, pulse }
+            }
+            DOUBT => Message::Doubt(read_nodes(&mut r)?),
+            ASK_HOST_METRICS => Message::AskHostMetrics,
+            HOST_METRICS => {
+                Message::HostMetrics { answers: r.u8()? != 0, hosts: read_all(&mut r, 34, HostMetrics::read)? }
             }
             SYNC_REQUEST => {
                 let session = r.u64()?;
@@ -498,7 +539,9 @@ impl Message<'_> {
                 let stable = references.read(&mut r, Role::Stable, names)?;
                 cleanup.join(&stable);
                 let reached = references.read_reached(&mut r)?;
-                Message::Overview(Overview { stable, cleanup, reached, away: read_nodes(&mut r)? })
+                let away = read_nodes(&mut r)?;
+                let unwritable = if r.is_empty() { BTreeSet::new() } else { read_nodes(&mut r)? };
+                Message::Overview(Overview { stable, cleanup, reached, away, unwritable })
             }
             REACH => Message::Reach(read_nodes(&mut r)?),
             COUNT_COPIES => Message::CountCopies(references.read(&mut r, Role::Counted, names)?),

@@ -14,7 +14,7 @@ use super::fixture::Fixture;
 use super::gossip::live::Parked;
 use super::members::detector::Liveness;
 use super::members::fence::{Fence, FenceState, Fences};
-use super::message::Message;
+use super::message::{Beat, Message};
 use super::partition::Cuts;
 use super::past::ClockReports;
 use super::replica::lend;
@@ -177,12 +177,12 @@ fn a_clock_report_counts_once_its_ops_are_durable() {
     let ((mut a, mut b), mut reports) = (pair(), ClockReports::default());
     a.put("c/1", json!({ "n": 1 }));
     let from = a.own.id.node;
-    ClockReports::default().send_if_due(false, &mut lend!(ops, a, a.now));
+    ClockReports::default().send_if_due(b.own.id.node, Beat::Steady, &a.consensus, &mut lend!(ops, a, a.now));
     let mut reported = Clock::new();
     receive(&mut b, &a.sent(), |b, message, _| {
         if let Message::ClockReport(report) = message {
             reported = report.clock.clone();
-            reports.on_report(from, report, false, &Clock::new(), &mut lend!(ops, b, b.now));
+            reports.on_report(from, report, &b.consensus, &Clock::new(), &mut lend!(ops, b, b.now));
         }
     });
     assert_eq!(reports.heard_until(&from).ms(), 0);

@@ -3,18 +3,27 @@
 //! The past can still change while a member has old ops that this node lacks. So each member regularly sends its
 //! *clock report*: its whole clock at one time. A time is *final* when every member has sent a clock report after that
 //! time, and this node has all ops of these clock reports.
+//!
+//! Clock reports travel with heartbeats. On a quiet link, they travel only to and from voters, so a time becomes final
+//! after about a minute. A node that cannot wait asks its neighbours, and the voters then ask all members.
 
 use std::collections::BTreeMap;
 
 use super::Event;
+use super::consensus::Consensus;
 use super::context::Context;
 use super::disk::journal::Change;
 use super::members::member::Members;
-use super::message::Message;
+use super::message::{Beat, Message};
 use crate::clock::{Clock, HybridTime, NodeId};
 use crate::history::archive::Archive;
 
-const REPORT_EVERY_MS: u64 = 5_000;
+/// The least time between two regular clock reports on a link, in ms.
+const REPORT_EVERY_MS: u64 = 4_800;
+/// A voter asks the members at most this often, in ms.
+const ASK_EVERY_MS: u64 = 1_000;
+/// A voter gives up on a request after this time, in ms.
+const REQUEST_MS: u64 = 10_000;
 
 /// A member had this clock at this time. Its later ops have later stamps.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +49,19 @@ pub struct ClockReports {
     final_until: HybridTime,
     /// The time by which each member's last clock report was ahead of this host's clock, in ms.
     ahead_ms: BTreeMap<NodeId, u64>,
-    due_ms: u64,
+    /// What this node tells others about the members, and when it must be computed again, in ms.
+    summary: (Summary, u64),
+    /// The members that wait until this voter has heard from all, each with the time that it asked for, and with the
+    /// end of its request, in ms.
+    requests: BTreeMap<NodeId, (HybridTime, u64)>,
+    next_ask_ms: u64,
+}
+
+/// See [`ClockReport`].
+#[derive(Debug, Default)]
+struct Summary {
+    final_until: HybridTime,
+    down: BTreeMap<NodeId, HybridTime>,
 }
 
 /// Passes the batches of a committed record to the archive.
@@ -73,31 +94,72 @@ impl ClockReports {
         self.ahead_ms.get(member).copied().unwrap_or_default()
     }
 
-    pub(super) fn send_if_due(&mut self, is_voter: bool, cx: &mut Context<'_>) {
-        if cx.now.mono_ms() >= self.due_ms {
-            self.due_ms = cx.now.mono_ms() + REPORT_EVERY_MS;
-            self.send(&Vec::from_iter(cx.peers.neighbours()), false, is_voter, cx);
+    /// Call this after each heartbeat.
+    pub(super) fn send_if_due(&mut self, peer: NodeId, beat: Beat, consensus: &Consensus, cx: &mut Context<'_>) {
+        let Some(link) = cx.peers.established(&peer) else { return };
+        let is_due = link.clock_reported_ms.is_none_or(|at_ms| cx.now.mono_ms() >= at_ms + REPORT_EVERY_MS);
+        if is_due && (beat == Beat::Steady || consensus.votes_here() || votes(&peer, consensus)) {
+            self.send(&[peer], false, consensus, cx);
+        } else if is_due && self.clock_ahead_ms(&peer) > cx.config.max_clock_skew_ms {
+            // Otherwise this node would never learn that the peer's clock was corrected.
+            self.ask(&[peer], consensus, cx);
         }
     }
 
-    pub(super) fn send(&self, to: &[NodeId], asks: bool, is_voter: bool, cx: &mut Context<'_>) {
-        cx.flush_group();
-        let at = cx.hybrid.stamp(cx.now.wall_ms);
+    /// Sends clock reports that these peers must answer.
+    pub(super) fn ask(&mut self, peers: &[NodeId], consensus: &Consensus, cx: &mut Context<'_>) {
+        self.send(peers, true, consensus, cx);
+    }
+
+    /// Call this once for each round of heartbeats. A voter asks the members for those that have no link to them.
+    pub(super) fn answer_requests(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
+        let Some(latest) = self.requests.values().map(|(at, _)| *at).max() else { return };
+        self.summarize(consensus, cx);
+        let (final_until, now_ms) = (self.summary.0.final_until, cx.now.mono_ms());
+        let done = self.requests.extract_if(.., |_, (at, until_ms)| final_until >= *at || now_ms >= *until_ms);
+        let done = Vec::from_iter(done.map(|(node, _)| node));
+        self.send(&done, false, consensus, cx);
+        if !self.requests.is_empty() && now_ms >= self.next_ask_ms {
+            self.next_ask_ms = now_ms + ASK_EVERY_MS;
+            let unheard = Vec::from_iter(cx.peers.neighbours().filter(|node| self.heard_until(node) < latest));
+            self.ask(&unheard, consensus, cx);
+        }
+    }
+
+    fn summarize(&mut self, consensus: &Consensus, cx: &Context<'_>) {
         // A node that has not caught up may not know all members.
         let heard = self.heard(cx.membership.members(), cx.own.id.node).filter(|_| cx.membership.has_current_data());
-        let is_down = |node: &NodeId| is_voter && !cx.membership.overview().reached.contains(node);
-        let (down, others): (BTreeMap<_, _>, BTreeMap<_, _>) = heard.partition(|(node, _)| is_down(node));
-        let final_until = others.into_values().min().unwrap_or_default().min(at);
-        let report = ClockReport { asks, at, final_until, clock: cx.state.clock.clone(), down };
-        let message = Message::ClockReport(report);
-        to.iter().for_each(|peer| cx.send(*peer, &message));
+        let (is_voter, mut down, mut until) = (consensus.votes_here(), BTreeMap::new(), None::<HybridTime>);
+        for (node, at) in heard {
+            match is_voter && !cx.membership.overview().reached.contains(&node) {
+                true => _ = down.insert(node, at),
+                false => until = Some(until.map_or(at, |until| until.min(at))),
+            }
+        }
+        self.summary = (Summary { final_until: until.unwrap_or_default(), down }, cx.now.mono_ms() + REPORT_EVERY_MS);
+    }
+
+    fn send(&mut self, to: &[NodeId], asks: bool, consensus: &Consensus, cx: &mut Context<'_>) {
+        // An earlier summary stays true. A voter of a large cluster sends too many reports to visit all members for
+        // each.
+        if cx.membership.tree().is_none() || cx.now.mono_ms() >= self.summary.1 {
+            self.summarize(consensus, cx);
+        }
+        cx.flush_group();
+        let (at, Summary { final_until, down }) = (cx.hybrid.stamp(cx.now.wall_ms), &self.summary.0);
+        let (final_until, clock, down) = (at.min(*final_until), cx.state.clock.clone(), down.clone());
+        let message = Message::ClockReport(ClockReport { asks, at, final_until, clock, down });
+        for peer in to {
+            cx.peers.link_mut(peer).into_iter().for_each(|link| link.clock_reported_ms = Some(cx.now.mono_ms()));
+            cx.send(*peer, &message);
+        }
     }
 
     pub(super) fn on_report(
         &mut self,
         peer: NodeId,
         mut report: ClockReport,
-        is_voter: bool,
+        consensus: &Consensus,
         durable: &Clock,
         cx: &mut Context<'_>,
     ) {
@@ -107,7 +169,11 @@ impl ClockReports {
             report.at = HybridTime::end_of_ms(cx.now.wall_ms);
         }
         if report.asks {
-            self.send(&[peer], false, is_voter, cx);
+            self.send(&[peer], false, consensus, cx);
+            // A voter has links to all members itself.
+            if consensus.votes_here() && cx.membership.tree().is_some() && !votes(&peer, consensus) {
+                self.requests.entry(peer).or_insert((report.at, cx.now.mono_ms() + REQUEST_MS));
+            }
         }
         if cx.membership.members().get(&peer).is_some() {
             self.ahead_ms.insert(peer, ahead_ms);
@@ -139,4 +205,8 @@ impl ClockReports {
         self.heard.remove(node);
         self.ahead_ms.remove(node);
     }
+}
+
+fn votes(node: &NodeId, consensus: &Consensus) -> bool {
+    consensus.voters().is_some_and(|voters| voters.at(node).next().is_some())
 }

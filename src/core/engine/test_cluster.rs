@@ -11,6 +11,8 @@ use serde_json::{Value as Json, json};
 use super::disk::persist::{DiskWrite, Tree};
 use super::hooks::Hooks;
 use super::keys::{Ed25519, Keys};
+use super::members::probes::SILENT;
+use super::message::PROTOCOL;
 use super::{Awaited, Config, Event, Input, Limits, LinkId, Loaded, Loader, Now, Output, Replica, Ticket};
 use crate::clock::{ClusterId, Incarnation, NodeId};
 use crate::document::{Address, Edit, Write};
@@ -194,9 +196,10 @@ impl TestCluster {
         self.next += 1;
         let link = LinkId(self.next);
         self.links.insert(pair, link);
+        let protocol = if self.old_nodes.contains(&a) || self.old_nodes.contains(&b) { 1 } else { PROTOCOL };
         for (from, to) in [(a, b), (b, a)] {
             let peer = self.id(to);
-            self.input(from, Input::LinkUp { peer, link });
+            self.input(from, Input::LinkUp { peer, link, protocol });
         }
     }
 
@@ -280,6 +283,8 @@ impl TestCluster {
                 Output::Disconnect { peer, .. } if !self.replica(node).membership().wants_link(&peer) => {
                     self.unlink(node, (0..self.nodes.len()).find(|n| self.id(*n) == peer).unwrap());
                 }
+                // A test may hold messages back for as long as it likes.
+                Output::Disconnect { reason, .. } if reason == SILENT => {}
                 Output::Disconnect { peer, reason, .. } => panic!("{node} hung up on {peer:?}: {reason}"),
                 Output::Persist { ticket, write } => {
                     self.nodes[node].pending.push_back((ticket, write));

@@ -139,10 +139,13 @@ impl Evaluator {
     }
 
     /// Takes conditions that cost too much to find for each evaluation. They hold until the next call for the same
-    /// `inspection`. An alert with `for` fires only if a later call confirms its condition.
-    pub fn set_findings(&mut self, inspection: &'static str, mut conditions: Vec<Condition>, now: Now) {
+    /// `inspection`. An alert with `for` fires only if a later call confirms its condition. Returns true if any
+    /// condition breaks its rule.
+    pub fn set_findings(&mut self, inspection: &'static str, mut conditions: Vec<Condition>, now: Now) -> bool {
         conditions.retain(|condition| rule_of(&self.rules, condition).is_some());
+        let has_findings = !conditions.is_empty();
         self.findings.insert(inspection, (now.mono_ms(), conditions));
+        has_findings
     }
 
     /// Takes all conditions of the built-in alerts that hold now. Returns the alerts that began to fire or were

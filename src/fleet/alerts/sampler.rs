@@ -38,7 +38,7 @@ pub struct HostFacts {
 /// The facts that tell whether a checkpoint is overdue.
 #[derive(Clone, Copy, Debug)]
 pub struct CheckpointAge {
-    /// The age of the last verified checkpoint. Without one, the time since the node started.
+    /// The time since the last verified checkpoint had the current state. Without one, the time since the start.
     pub age_ms: u64,
     /// The configured interval, in milliseconds.
     pub every_ms: u64,
@@ -130,7 +130,7 @@ impl Sampler {
             self.connected_ms.keys().filter_map(|node| Some((node, replica.peers().get(node)?))).collect();
         self.marks.advance(replica.disk().durable(), members.iter().map(|(_, peer)| &peer.durable), now.mono_ms());
         for (node, peer) in members {
-            let lag_ms = self.marks.lag_ms(&peer.durable, now.mono_ms());
+            let lag_ms = self.marks.lag_ms(&peer.durable, peer.durable_at_ms(now));
             sample.lag_ms = sample.lag_ms.max(lag_ms);
             if lag_ms >= 1_000 {
                 let (host, seconds) = (name_of(replica, node), lag_ms / 1_000);
@@ -143,9 +143,8 @@ impl Sampler {
 }
 
 /// The members that have sent a heartbeat on their current link, and are not down.
-fn connected(replica: &Replica) -> impl Iterator<Item = (&NodeId, &Peer)> + Clone {
-    let members = replica.members().current();
-    let peers = members.filter_map(|(node, _)| Some((node, replica.peers().get(node)?)));
+fn connected(replica: &Replica) -> impl Iterator<Item = (&NodeId, &Peer)> {
+    let peers = replica.peers().iter().filter(|(node, _)| replica.members().is_present(node));
     peers.filter(|(_, peer)| peer.liveness != Liveness::Down && peer.established().is_some_and(|link| link.contacted))
 }
 

@@ -108,6 +108,13 @@ impl<T> Accounts<T> {
         Some(held)
     }
 
+    /// True if work waits that no change of a document announces: a doubted reservation, or a right to give back.
+    pub fn has_work(&self) -> bool {
+        let all: Vec<Arc<WorkerAccount<T>>> = locked(&self.all).values().cloned().collect();
+        let has_doubts = !locked(&self.doubted).is_empty();
+        has_doubts || all.iter().any(|held| locked(&held.account).is_idle())
+    }
+
     /// The unused rights of this replica, over all workers.
     pub fn unspent(&self) -> Amounts {
         let all: Vec<Arc<WorkerAccount<T>>> = locked(&self.all).values().cloned().collect();

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use folkmoot_core::document::Address;
+use folkmoot_core::engine::Replica;
 
 use super::events::{EventKind, ServiceEvent, append};
 use super::jobs::yield_now;
@@ -14,8 +15,10 @@ use super::status::{COLLECTION, Record, Report, is_service, names};
 use super::watcher::Watcher;
 use crate::host::{FellBehind, Host, either};
 
-/// The node reads the changed services at this interval. Waking at every change would slow down a busy node.
+/// The least time between two looks at the services. Waking at every change would slow down a busy node.
 const LOOK_MS: u64 = 250;
+/// The longest such time.
+const IDLE_MS_MAX: u64 = 60_000;
 
 /// Checks the services that this node owns or has taken over, until the node stops.
 pub async fn monitor<H: Host, P: Prober>(host: H, prober: P) {
@@ -23,10 +26,19 @@ pub async fn monitor<H: Host, P: Prober>(host: H, prober: P) {
     let (changes, services, scheduler) = (host.changes(), BTreeMap::new(), Scheduler::new(host.clone()));
     let mut monitor = Monitor { host, prober, me, changes, services, scheduler };
     monitor.read_all();
+    let prefix = format!("{COLLECTION}/");
     while !monitor.host.is_stopping() {
         monitor.read_changes();
         let idle = Duration::from_millis(monitor.start_due());
-        if let Ok((name, done)) = either(monitor.scheduler.next_done(), monitor.host.sleep(idle)).await {
+        if monitor.retract_reports() {
+            yield_now().await;
+        }
+        let (host, changes) = (&monitor.host, monitor.changes);
+        let changed = async {
+            host.changed_in(changes, &prefix).await;
+            host.sleep(Duration::from_millis(LOOK_MS)).await;
+        };
+        if let Ok((name, done)) = either(monitor.scheduler.next_done(), either(host.sleep(idle), changed)).await {
             monitor.read_changes();
             monitor.finish(&name, done);
             yield_now().await;
@@ -111,7 +123,22 @@ impl<H: Host, P: Prober> Monitor<H, P> {
                 was_recovering: duty.as_ref()?.wants_recovery,
             })
         });
-        idle_ms.min(LOOK_MS)
+        let due_ms = self.services.values().flatten().map(Watcher::due_ms).min().unwrap_or(u64::MAX);
+        idle_ms.min(due_ms.saturating_sub(now.mono_ms()).clamp(LOOK_MS, IDLE_MS_MAX))
+    }
+
+    /// Returns true if there was one to retract.
+    fn retract_reports(&self) -> bool {
+        let now = self.host.now();
+        let watchers = self.services.values().flatten();
+        let due: Vec<_> = self.host.look(|replica| watchers.filter(|it| it.must_retract(replica, now)).collect());
+        for address in due.iter().map(|watcher| &watcher.record.address) {
+            let retract = |replica: &Replica| Record::read(replica, address, now).ok()?.retract(replica);
+            if let Err(error) = self.host.edit_by(address, |replica| Vec::from_iter(retract(replica))) {
+                tracing::debug!(service = address.id(), %error, "cannot retract the report of a check");
+            }
+        }
+        !due.is_empty()
     }
 
     /// Tells the scheduler which services this node checks, and starts their recovery commands.
@@ -152,11 +179,14 @@ impl<H: Host, P: Prober> Monitor<H, P> {
             let (address, recovery) = (&watcher.record.address, watcher.record.spec.recovery_at(&self.me));
             let lacks_recovery = recovery.is_some_and(|command| !self.prober.has_recovery(address.id(), command));
             publish(&self.host, &self.me, address, Report { lacks_recovery, ..report }, &events);
+            let standing = self.host.look(|replica| Record::read(replica, address, now).ok()?.own_standing(replica));
+            watcher.on_published(standing);
         }
     }
 }
 
-/// Writes a report and its events together. If the node cannot write, the status becomes stale, and a standby takes
+/// Writes a report and its events together, if anything has changed.
+/// If the node cannot write, the status becomes stale, and a standby takes
 /// over. The events are then only in the log.
 fn publish<H: Host>(host: &H, me: &str, address: &Address, report: Report, events: &[ServiceEvent]) {
     for event in events {

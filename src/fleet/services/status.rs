@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use folkmoot_base::services::{Health, LastCheck, Service};
+use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::crdt::{FieldKind, map};
 use folkmoot_core::document::{Address, CellKey, Document, Edit, FieldValue, builtin, exists};
 use folkmoot_core::engine::{Now, Replica};
@@ -21,7 +22,7 @@ pub const COLLECTION: &str = "services";
 /// The field that holds the [`ServiceSpec`]. A document without this field is not checked.
 pub const SPEC: &str = "health_check";
 const REPORTS: &str = "health_reports";
-/// The maximum number of services in a cluster. At the default interval, they cause 33 writes per second.
+/// The maximum number of services in a cluster. If all fail, they cause 33 writes per second at the default interval.
 pub const SERVICES_MAX: usize = 1_000;
 
 /// The latest result of one node.
@@ -41,6 +42,20 @@ pub(super) struct Report {
     pub is_new: bool,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_recovery: bool,
+    /// The writer reports only changes. So the report holds while the writer is at work.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stands: bool,
+}
+
+impl Report {
+    /// True if both say the same about the service.
+    fn is_like(&self, other: &Self) -> bool {
+        let content = |it: &Self| {
+            let Breaker { state, failures, openings, wait_ms, .. } = it.breaker;
+            (it.subject, it.answer, it.health, it.is_new, it.lacks_recovery, (state, failures, openings, wait_ms))
+        };
+        content(self) == content(other)
+    }
 }
 
 /// The definition of a service, and the reports that belong to this definition.
@@ -48,8 +63,10 @@ pub(super) struct Report {
 pub(super) struct Record {
     pub address: Address,
     pub spec: ServiceSpec,
-    /// Each node's report, and its age in ms.
+    /// Each node's report, and the time in ms since it was last known to hold.
     pub reports: BTreeMap<String, (Report, u64)>,
+    /// For the reports that stand: the process that wrote each, and its age in ms.
+    pub standing: BTreeMap<String, (ReplicaId, u64)>,
 }
 
 /// Reads a service from its document on this node.
@@ -66,12 +83,10 @@ pub fn read_service(replica: &Replica, address: &Address, now: Now) -> Result<Se
         lacks_recovery: shown.is_some_and(|(_, report, _)| report.lacks_recovery),
         failures: breaker.failures,
         backoff_ms: (breaker.state == BreakerState::Open).then_some(breaker.wait_ms),
-        last_check: shown.map(|(node, Report { at_ms, took_ms, answer, .. }, age_ms)| LastCheck {
-            node: node.to_owned(),
-            at_ms,
-            age_ms,
-            took_ms,
-            answer,
+        last_check: shown.map(|(node, Report { at_ms, took_ms, answer, .. }, age_ms)| {
+            let standing = record.standing.get(node).filter(|(writer, _)| replica.membership().is_at_work(writer));
+            let (age_ms, repeats) = standing.map_or((age_ms, false), |(_, age_ms)| (*age_ms, true));
+            LastCheck { node: node.to_owned(), at_ms, age_ms, took_ms, answer, repeats }
         }),
         spec: record.spec.clone(),
     })
@@ -86,18 +101,37 @@ impl Record {
             |cause: String| ServiceError::Unreadable { name: name(), cause: cause.chars().take(200).collect() };
         let spec = ServiceSpec::deserialize(spec).map_err(|error| unreadable(error.to_string()))?;
         validate(&spec).map_err(|error| unreadable(error.to_string()))?;
-        let subject = subject_of(&spec);
+        let (subject, mut standing) = (subject_of(&spec), BTreeMap::new());
         let reports = entries(replica, address, REPORTS).into_iter().filter_map(|(node, report)| {
             let report = Report::deserialize(report).ok().filter(|report| report.subject == subject)?;
             let sub = map::encode_key(FieldKind::Lww, &node);
             let cell = document.cell(&CellKey { field: REPORTS, tag: FieldKind::Map.tag(), sub: &sub }.encode())?;
             let age_ms = replica.arrivals().cell_age_ms(cell, now)?;
             // A copy of an old report would look fresh. So a report counts only if its own node wrote it.
-            let mut writers = cell.valued().map(|entry| &replica.state().replica_table.id(entry.dot.slot()).node);
-            let is_own = writers.all(|writer| replica.members().get(writer).is_none_or(|member| member.name == node));
-            is_own.then_some((node, (report, age_ms)))
+            let mut writers = cell.valued().map(|entry| replica.state().replica_table.id(entry.dot.slot()));
+            if !writers.all(|writer| replica.members().get(&writer.node).is_none_or(|member| member.name == node)) {
+                return None;
+            }
+            let newest = cell.valued().max_by_key(|entry| entry.at).filter(|_| report.stands);
+            let writer = newest.map(|entry| *replica.state().replica_table.id(entry.dot.slot()));
+            standing.extend(writer.map(|writer| (node.clone(), (writer, age_ms))));
+            let off_work_ms = writer.and_then(|writer| replica.membership().off_work_ms(&writer, now));
+            Some((node, (report, off_work_ms.map_or(age_ms, |ms| ms.min(age_ms)))))
         });
-        Ok(Self { address: address.clone(), reports: reports.collect(), spec })
+        Ok(Self { address: address.clone(), reports: reports.collect(), standing, spec })
+    }
+
+    /// The report of this process, if it stands.
+    pub fn own_standing(&self, replica: &Replica) -> Option<Report> {
+        let me = &replica.config().name;
+        self.standing.get(me).filter(|(writer, _)| *writer == replica.id())?;
+        self.reports.get(me).map(|(report, _)| *report)
+    }
+
+    /// The edit that lets the standing report of this process age like any other.
+    pub fn retract(&self, replica: &Replica) -> Option<Edit> {
+        let value = json!(Report { stands: false, ..self.own_standing(replica)? });
+        Some(Edit::SetKey { field: REPORTS.into(), key: replica.config().name.clone(), value })
     }
 
     /// Ranks the nodes that check a service at the same time: the lowest rank wins. A clear result comes before an
@@ -120,13 +154,16 @@ impl Record {
         })
     }
 
-    /// Returns the edits that replace the report of a node, and remove the stale reports of other nodes.
+    /// Returns the edits that replace the report of a node, and remove the stale reports of other nodes. A
+    /// report that still stands is not replaced.
     pub fn publish(&self, replica: &Replica, node: &str, report: Report) -> Vec<Edit> {
         let is_fresh = |other: &str| self.reports.get(other).is_some_and(|(_, age)| *age <= self.spec.stale_after_ms());
         let old = entries(replica, &self.address, REPORTS).into_iter().filter(|(key, _)| key != node && !is_fresh(key));
         let n = self.reports.values().map(|(report, _)| report.n).max().unwrap_or_default().saturating_add(1);
-        let own = Edit::SetKey { field: REPORTS.into(), key: node.to_owned(), value: json!(Report { n, ..report }) };
-        old.map(|(key, _)| Edit::UnsetKey { field: REPORTS.into(), key }).chain([own]).collect()
+        let report = Report { n, stands: replica.membership().may_stay_silent(), ..report };
+        let is_new = !report.stands || !self.own_standing(replica).is_some_and(|own| own.is_like(&report));
+        let own = is_new.then(|| Edit::SetKey { field: REPORTS.into(), key: node.to_owned(), value: json!(report) });
+        old.map(|(key, _)| Edit::UnsetKey { field: REPORTS.into(), key }).chain(own).collect()
     }
 }
 

@@ -23,7 +23,7 @@ use super::status::{Health, Record, Report};
 #[derive(Debug)]
 pub(super) struct Watcher {
     pub record: Record,
-    /// The time at which the last report of another node arrived.
+    /// The last time at which a report of another node arrived, or still stood.
     heard_ms: u64,
     /// The time at which this standby takes over. It is computed when the last report becomes stale.
     takeover_ms: Option<u64>,
@@ -42,8 +42,10 @@ pub(super) struct Duty {
     pub wants_recovery: bool,
     /// The events for the next report.
     pub events: Vec<ServiceEvent>,
-    /// The last report of this duty.
+    /// The last report of this duty that needed a write.
     published: Option<Report>,
+    /// The time of the last check that had a report.
+    reported_ms: u64,
     /// The earliest time at which this node may check early, to replace a report that a client has overwritten.
     repair_ms: u64,
     breaker: Breaker,
@@ -80,6 +82,7 @@ impl Watcher {
     /// Begins to check the service if this node is its owner, or if it is the turn of this standby.
     pub fn begin_if_due(&mut self, replica: &Replica, now: Now) {
         let config = replica.config();
+        self.follow_standing(replica, now);
         let is_owner = self.record.spec.is_owner(&config.name);
         if self.duty.is_some() || !is_owner && !self.has_turn(replica, now) {
             return;
@@ -95,12 +98,41 @@ impl Watcher {
             wants_recovery: false,
             events: Vec::new(),
             published: None,
+            reported_ms: now.mono_ms(),
             repair_ms: 0,
             breaker,
             health: shown.map_or(Health::Unknown, |(_, report, _)| report.health),
             has_passed: config.hooks.planted(Mutant::StandbyTrusted),
             takes_over: shown.map_or(!is_owner, |(node, _, _)| node != config.name),
         });
+    }
+
+    /// A report that stands counts as if it arrived all the time.
+    fn follow_standing(&mut self, replica: &Replica, now: Now) {
+        let (record, me) = (&self.record, &replica.config().name);
+        let own_rank = self.duty.as_ref().filter(|_| !record.spec.is_owner(me)).map(|it| record.rank(me, it.health));
+        for (node, (writer, _)) in record.standing.iter().filter(|(node, _)| *node != me) {
+            let Some(off_work_ms) = replica.membership().off_work_ms(writer, now) else { continue };
+            if now.mono_ms().saturating_sub(off_work_ms) > self.heard_ms {
+                (self.heard_ms, self.takeover_ms) = (now.mono_ms() - off_work_ms, None);
+            }
+            let rank = record.reports.get(node).map(|(report, _)| record.rank(node, report.health));
+            if off_work_ms == 0 && own_rank.zip(rank).is_some_and(|(own, other)| other < own) {
+                self.duty = None;
+            }
+        }
+    }
+
+    /// True if the report of this node stands, although no check has confirmed it lately.
+    pub fn must_retract(&self, replica: &Replica, now: Now) -> bool {
+        let is_confirmed = |duty: &Duty| now.mono_ms() < duty.reported_ms + self.record.spec.stale_after_ms();
+        !self.duty.as_ref().is_some_and(is_confirmed) && self.record.own_standing(replica).is_some()
+    }
+
+    /// The next time at which this node may have to take over, or to retract its report.
+    pub fn due_ms(&self) -> u64 {
+        let since_ms = self.duty.as_ref().map_or(self.heard_ms, |duty| duty.reported_ms);
+        self.takeover_ms.filter(|_| self.duty.is_none()).unwrap_or(since_ms + self.record.spec.stale_after_ms())
     }
 
     /// Applies the result of a check. Returns the report to publish, and the events.
@@ -142,9 +174,15 @@ impl Watcher {
         duty.events.extend(breaker_event(old_state, breaker.state).map(|kind| event(kind, None, backoff_ms)));
         let is_new = !duty.has_passed && self.record.reports.values().all(|(report, _)| report.is_new);
         let (subject, at_ms) = (subject_of(spec), now.wall_ms);
-        let report = Report { n: 0, subject, at_ms, took_ms, answer, health, breaker, is_new, lacks_recovery: false };
-        duty.published = Some(report);
+        let (lacks_recovery, stands) = (false, false);
+        let report = Report { n: 0, subject, at_ms, took_ms, answer, health, breaker, is_new, lacks_recovery, stands };
+        (duty.published, duty.reported_ms) = (Some(report), now.mono_ms());
         Some((report, std::mem::take(&mut duty.events)))
+    }
+
+    /// Call this after [`Watcher::on_checked`], with the report of this node that stands now.
+    pub fn on_published(&mut self, standing: Option<Report>) {
+        self.duty.iter_mut().for_each(|duty| duty.published = standing.or(duty.published));
     }
 
     /// Checks at once if a write, an import or a restore has replaced the report of this node. This happens at most

@@ -1,4 +1,4 @@
-//! A worker that asks for tasks needs no registration and no heartbeats: the node writes both for it. Such a worker is
+//! A worker that asks for tasks needs no registration and no heartbeats: its requests count as both. Such a worker is
 //! *automatic*. It often has a new name after each restart, so it is removed after a long silence.
 
 use folkmoot_core::document::{Address, Document, Edit};
@@ -6,6 +6,7 @@ use folkmoot_core::engine::{Now, Replica};
 use serde_json::json;
 
 use super::{COLLECTION, Status, beat, set_status};
+use crate::presence::Presence;
 use crate::workers::worker_of;
 
 pub(super) const FIELD: &str = "automatic";
@@ -30,19 +31,12 @@ pub struct Contact<'a> {
 }
 
 impl Contact<'_> {
-    /// The edits that add the worker or renew its heartbeat. `None` if no write is due.
+    /// The edits that add the worker or renew its heartbeat. `None` if the request does not count as a heartbeat.
     pub fn edits(&self, replica: &Replica, address: &Address, now: Now) -> Option<Vec<Edit>> {
         let (state, name) = (replica.state(), address.as_str());
         if !state.is_visible(name) {
             let has_room = state.visible_in(COLLECTION).nth(AUTOMATIC_MAX - 1).is_none();
             return has_room.then(|| vec![self.mark(replica), set_status(Status::Active), beat(now.wall_ms)]);
-        }
-        let is_due = replica
-            .arrivals()
-            .age_ms(state.document(name)?, "heartbeat", now)
-            .is_none_or(|ms| ms >= ttl_ms(replica) / 3);
-        if !is_due {
-            return None;
         }
         let worker = worker_of(self.worker, &replica.view(name)?.fields, true);
         // The heartbeat of a host shows that its node runs.
@@ -57,11 +51,16 @@ impl Contact<'_> {
     }
 }
 
-/// True if the document is that of an automatic worker which has been silent for too long.
-pub fn is_abandoned(replica: &Replica, name: &str, document: &Document, now: Now) -> bool {
-    let Some(added_ms) = replica.arrivals().age_ms(document, FIELD, now) else { return false };
-    let silent_ms = replica.arrivals().age_ms(document, "heartbeat", now).unwrap_or(added_ms);
-    silent_ms > ttl_ms(replica).saturating_mul(KEPT_TTLS)
+/// True if the document is that of an automatic worker which has been silent for too long. `uptime_ms` is the age of
+/// this process.
+pub fn is_abandoned(replica: &Replica, name: &str, document: &Document, uptime_ms: u64, now: Now) -> bool {
+    let (age_ms, presence) = (|field| replica.arrivals().age_ms(document, field, now), Presence::WORKER);
+    let Some(added_ms) = age_ms(FIELD) else { return false };
+    let written_ms = [presence.heartbeat, presence.nodes].into_iter().filter_map(age_ms).min().unwrap_or(added_ms);
+    // A node that has failed could not record the silence.
+    let off_work_ms = |holder| replica.membership().off_work_ms(&holder, now).unwrap_or(uptime_ms);
+    let silent_ms = presence.holders(replica, name).into_iter().map(off_work_ms).fold(written_ms, u64::min);
+    silent_ms > presence.ttl_ms(replica, name).saturating_mul(KEPT_TTLS)
         && replica.documents().show(name, document).is_some_and(|view| {
             let worker = worker_of(name, &view.fields, false);
             worker.automatic && (worker.status != Status::Draining || silent_ms > DRAINED_KEPT_MS)
@@ -79,8 +78,4 @@ fn node_on<'r>(replica: &'r Replica, host: &str) -> Option<&'r str> {
     });
     let (name, _) = nodes.next().filter(|_| nodes.next().is_none())?;
     name.split_once('/').map(|(_, id)| id)
-}
-
-fn ttl_ms(replica: &Replica) -> u64 {
-    replica.schemas().of(COLLECTION).0.field("heartbeat").and_then(|field| field.ttl_ms).unwrap_or(u64::MAX)
 }

@@ -35,8 +35,10 @@ const PRUNED_FROM: usize = 1_000;
 const LATER_TOKENS_MIN: usize = PRUNED_FROM / 2;
 /// A hundred years. A longer time is a mistake in the unit.
 const TTL_MS_MAX: u64 = 100 * 365 * 86_400_000;
-/// A change of tokens waits this long for the members that are alive. They report every 400 ms.
+/// A change of tokens waits this long for the members that are alive.
 const MEMBERS_WAIT: Duration = Duration::from_secs(2);
+/// Members on quiet links report only if they are asked.
+const ASK_EVERY: Duration = Duration::from_millis(250);
 
 /// The reason why a token was not created or revoked.
 #[derive(Debug, thiserror::Error)]
@@ -234,7 +236,12 @@ impl<'a> AccessTokens<'a> {
             let lacking = others.filter(|(id, _)| replica.membership().reported_of_us(id) < seq);
             lacking.map(|(id, member)| (member.name.clone(), state_of(&replica, id) == "alive")).collect()
         };
-        self.0.inner.wait_until(MEMBERS_WAIT, || !lacking().iter().any(|(_, is_alive)| *is_alive)).await;
+        for _ in 0..MEMBERS_WAIT.as_millis() / ASK_EVERY.as_millis() {
+            if self.0.inner.wait_until(ASK_EVERY, || !lacking().iter().any(|(_, is_alive)| *is_alive)).await {
+                break;
+            }
+            let _ = self.0.inner.with_replica(|it, now| it.ask_for_reports(&it.membership().own_ops(seq), now));
+        }
         lacking().into_iter().map(|(name, _)| name).collect()
     }
 }

@@ -7,7 +7,7 @@ use folkmoot_core::clock::NodeId;
 use parking_lot::Mutex;
 
 use super::keys::{Keeper, Keys};
-use super::lag::Samples;
+use super::lag::Totals;
 use super::membership::ApiUrl;
 use super::second_cluster::SecondCluster;
 use crate::data::DataNode;
@@ -28,7 +28,7 @@ pub(crate) struct Members {
 pub(super) struct MemberState {
     /// The address of the API in this node's member document. It is `None` before the first announcement.
     pub announced_api: Mutex<Option<ApiUrl>>,
-    pub lag_samples: Samples,
+    pub lag_totals: Mutex<Totals>,
     pub second_cluster: SecondCluster,
 }
 

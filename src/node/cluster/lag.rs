@@ -1,34 +1,23 @@
 //! Finds out which writes each member lacks, from the clocks that the members have reported to this node.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, VecDeque};
-use std::time::Duration;
+use std::collections::BTreeMap;
 
 use folkmoot_contract::{Lag, MemberLag};
 use folkmoot_core::clock::{Clock, NodeId, ReplicaTable};
 use folkmoot_core::engine::{Now, Replica};
-use parking_lot::Mutex;
 
 #[cfg(doc)]
 use crate::Cluster;
 use crate::cluster::handle::Members;
 use crate::cluster::membership::{is_unlinked, state_of};
 
-const SAMPLE_EVERY: Duration = Duration::from_secs(1);
-/// With this many samples, the oldest is 3 to 4 s old. Members report every 400 ms, so a healthy member has all
-/// writes of that sample.
-const SAMPLES_MAX: usize = 4;
-
-#[derive(Debug, Default)]
-pub(crate) struct Samples {
-    /// The writes that existed in each of the last seconds, the oldest sample first.
-    clocks: Mutex<VecDeque<Clock>>,
-    totals: Mutex<Totals>,
-}
+/// A member that lacks a write of this age is behind, in ms. Until then, the write may be on its way to the disk.
+const BEHIND_MS: u64 = 3_000;
 
 /// The number of writes in a clock. An update visits only the replicas that have changed.
 #[derive(Debug, Default)]
-struct Totals {
+pub(crate) struct Totals {
     clock: Clock,
     all: u64,
     by_node: BTreeMap<NodeId, u64>,
@@ -45,52 +34,28 @@ impl Totals {
     }
 }
 
-impl Samples {
-    fn push(&self, clock: Clock) {
-        let mut samples = self.clocks.lock();
-        if samples.len() == SAMPLES_MAX {
-            samples.pop_front();
-        }
-        samples.push_back(clock);
-    }
-
-    /// The writes that are at least 3 s old. Empty in the first seconds of the node.
-    fn old_writes(&self) -> Clock {
-        let samples = self.clocks.lock();
-        samples.front().filter(|_| samples.len() == SAMPLES_MAX).cloned().unwrap_or_else(Clock::new)
-    }
-}
-
-/// Takes the samples until the node stops.
-pub(crate) async fn sample(members: Members) {
-    let node = &members.node;
-    let mut due = tokio::time::interval(SAMPLE_EVERY);
-    while node.tick(&mut due).await {
-        let newest = newest(&node.inner.replica.read(), node.id());
-        members.state.lag_samples.push(newest);
-    }
-}
-
 impl Members {
     /// See [`Cluster::lag`].
     pub fn lag(&self) -> Lag {
-        let (old_writes, not_ready) = (self.state.lag_samples.old_writes(), self.readiness());
+        let not_ready = self.readiness();
         let replica = self.node.inner.replica.read();
         let members: Vec<_> = replica.members().current().collect();
         let newest = newest(&replica, self.node.id());
         // Each start of a node creates a replica. So several replicas can share the column of one member.
         let table = &replica.state().replica_table;
         let column_of = |slot| members.binary_search_by_key(&table.id(slot).node, |&(id, _)| *id).ok();
-        // Returns the writes after a clock: for each member, and for all former members together.
-        let after = |clock: &Clock| {
+        // Returns the writes after a clock: for each member, and for all former members together. An old report says
+        // nothing about the writes that came later.
+        let after = |clock: &Clock, reported_ms: Option<u64>| {
             let (mut counts, mut of_former) = (vec![0_u64; members.len()], 0);
             for (slot, seq) in newest.above(clock) {
+                let seq = reported_ms.map_or(seq, |at_ms| replica.arrivals().seq_at(slot, at_ms));
                 let count = column_of(slot).map_or(&mut of_former, |column| &mut counts[column]);
                 *count = u64::saturating_add(*count, seq.saturating_sub(clock.get(slot)));
             }
             (counts, of_former)
         };
-        let mut totals = self.state.lag_samples.totals.lock();
+        let mut totals = self.state.lag_totals.lock();
         totals.update(&newest, table);
         let written = members.iter().map(|(id, _)| totals.by_node.get(*id).copied().unwrap_or(0));
         let (voters, now) = (replica.ballots().voters(), self.node.now());
@@ -102,9 +67,14 @@ impl Members {
                 clock.raise(own, newest.get(own));
             }
             let clock = clock.as_ref();
-            let (lacks, of_former) = clock.map(&after).unzip();
+            let at_ms = replica.peers().get(id).map_or(now.mono_ms(), |peer| peer.durable_at_ms(now));
+            let (lacks, of_former) = clock.map(|it| after(it, Some(at_ms).filter(|ms| *ms < now.mono_ms()))).unzip();
             let lacks_of_former = of_former.unwrap_or(0);
-            let is_behind = |clock: &Clock| newest.above(clock).any(|(slot, _)| clock.get(slot) < old_writes.get(slot));
+            let old = |slot| at_ms.checked_sub(BEHIND_MS).map_or(0, |ms| replica.arrivals().seq_at(slot, ms));
+            let is_behind = |clock: &Clock| match *id == self.node.id() {
+                true => lacks_old_writes(&replica, now),
+                false => newest.above(clock).any(|(slot, _)| clock.get(slot) < old(slot)),
+            };
             MemberLag {
                 node: id.to_string(),
                 name: member.name.clone(),
@@ -140,6 +110,15 @@ impl Members {
         }
         Lag { writers, ..lag }
     }
+}
+
+/// True if this node lacks writes that a member has reported long ago.
+fn lacks_old_writes(replica: &Replica, now: Now) -> bool {
+    replica.peers().iter().filter(|(id, _)| replica.members().is_present(id)).any(|(_, peer)| {
+        let awaited = peer.established().and_then(|link| link.syncing.as_ref());
+        let (since_ms, clock) = awaited.map_or((peer.reported_ms, &peer.durable), |(at_ms, clock)| (*at_ms, clock));
+        now.mono_ms() >= since_ms + BEHIND_MS && !replica.state().clock.covers_all(clock)
+    })
 }
 
 /// The report of the voters counts only without a link, because it depends on the clocks of two hosts.

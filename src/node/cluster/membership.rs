@@ -42,15 +42,18 @@ pub(crate) async fn correct_announcement(members: Members) {
     const EVERY: Duration = Duration::from_secs(2);
     let node = &members.node;
     let (name, own) = (format!("members/{}", node.id()), node.replica().to_string());
+    let has_other_announcer = |replica: &Replica| {
+        let announcer = replica.view(&name).and_then(|mut view| view.fields.remove("replica"));
+        announcer.is_some_and(|announcer| announcer != own)
+    };
+    let is_foreign = |replica: &Replica| {
+        let may_announce =
+            !replica.membership().is_written_off() && replica.fences().check_write(1, replica.state()).is_ok();
+        may_announce && has_other_announcer(replica)
+    };
     let mut due = tokio::time::interval(EVERY);
-    while node.tick(&mut due).await {
-        let is_foreign = |replica: &Replica| {
-            let announcer = replica.view(&name).and_then(|mut view| view.fields.remove("replica"));
-            let may_announce =
-                !replica.membership().is_written_off() && replica.fences().check_write(1, replica.state()).is_ok();
-            may_announce && announcer.is_some_and(|announcer| announcer != own)
-        };
-        if is_foreign(&node.inner.replica.read()) {
+    while node.inner.until_members(has_other_announcer).await && node.tick(&mut due).await {
+        if node.look(is_foreign) {
             members.announce_again();
         }
     }
@@ -59,9 +62,10 @@ pub(crate) async fn correct_announcement(members: Members) {
 /// If this node was evicted but still runs, it announces itself and becomes a member again.
 pub(crate) async fn come_back(members: Members) {
     let node = &members.node;
-    loop {
+    let mut changes = node.inner.members_changed.subscribe();
+    while node.inner.until_members(|replica| replica.membership().is_written_off()).await {
         tokio::select! {
-            () = node.inner.members_changed.notified() => {}
+            _ = changes.changed() => {}
             // Try again if the announcement failed.
             () = tokio::time::sleep(Duration::from_secs(1)) => {}
             () = node.stopping() => return,

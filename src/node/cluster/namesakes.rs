@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::Replica;
 
 use super::membership::shared_names;
 use crate::cluster::handle::Members;
@@ -26,6 +27,13 @@ pub(crate) async fn replace_namesakes(members: Members, data_dir: Option<PathBuf
     let stored = path.as_ref().and_then(|path| std::fs::read_to_string(path).ok()).unwrap_or_default();
     let mut seen_alive: BTreeSet<NodeId> = stored.lines().filter_map(|line| line.parse().ok()).collect();
     while node.tick(&mut due).await {
+        if !has_namesake(&node.inner.replica.read()) {
+            seen.clear();
+            if !node.inner.until_members(has_namesake).await {
+                return;
+            }
+            due.reset();
+        }
         for other in members.live_namesakes() {
             if !seen_alive.insert(other) {
                 continue;
@@ -52,6 +60,10 @@ pub(crate) async fn replace_namesakes(members: Members, data_dir: Option<PathBuf
             }
         }
     }
+}
+
+fn has_namesake(replica: &Replica) -> bool {
+    replica.members().current().any(|(id, member)| member.name == replica.config().name && *id != replica.id().node)
 }
 
 async fn save(path: &Path, seen_alive: &BTreeSet<NodeId>) {

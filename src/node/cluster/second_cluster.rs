@@ -106,7 +106,7 @@ impl Members {
 
 async fn send_claims(node: DataNode) {
     let mut due = tokio::time::interval(CLAIM_EVERY);
-    while node.tick(&mut due).await {
+    while node.inner.until_members(|replica| !claims(replica).is_empty()).await && node.tick(&mut due).await {
         let mut claims = claims(&node.inner.replica.read());
         claims.shuffle(&mut rand::rng());
         claims.truncate(CLAIMS_MAX);

@@ -10,6 +10,7 @@ use folkmoot_core::clock::{NodeId, ReplicaId};
 use folkmoot_core::conflict::Conflict;
 use folkmoot_core::engine::Now;
 use folkmoot_fleet::capacity::Accounts;
+use folkmoot_fleet::presence::Contacts;
 use folkmoot_fleet::tasks::queue_index::QueueIndex;
 use futures::future::BoxFuture;
 use serde_json::Value as Json;
@@ -46,6 +47,7 @@ pub(crate) struct DataState {
     pub noted_ages: NotedAges,
     pub saving_ages: SavingAges,
     pub filtered: Sessions,
+    pub contacts: Contacts,
     pub(super) training: Training,
     pub(super) idempotency: KeyBudget,
     pub(super) searches: Searches,
@@ -72,6 +74,7 @@ impl DataState {
         let idempotency = KeyBudget::new(key_retention);
         Arc::new(Self {
             drafting,
+            contacts: Contacts::default(),
             conflicts,
             noted_ages,
             saving_ages,

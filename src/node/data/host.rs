@@ -68,6 +68,12 @@ impl Host for DataNode {
         let _ = self.inner.ring.moved().wait_for(|count| *count != changes).await;
     }
 
+    async fn changed_in(&self, changes: u64, prefix: &str) {
+        let prefix = prefix.to_owned();
+        let changed = self.inner.ring.changed_after(changes, move |name| name.starts_with(&prefix));
+        self.inner.unless_stopping(changed).await;
+    }
+
     fn next_changed(&self, changes: &mut u64, prefix: &str) -> Result<Option<Arc<str>>, FellBehind> {
         self.inner.ring.next_document(changes, prefix)
     }

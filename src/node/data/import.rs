@@ -11,6 +11,7 @@ use folkmoot_core::document::collections::Property;
 use folkmoot_core::document::{Address, PlanError, path};
 use folkmoot_fleet::capacity::CapacityError;
 use folkmoot_fleet::deciding::decide_ahead;
+use folkmoot_fleet::presence::Presence;
 use folkmoot_fleet::{Host, broken_as_write_error, cache, runs, tasks, vms, workers};
 use serde_json::{Map, Value as Json};
 
@@ -225,6 +226,7 @@ fn is_protected(address: &Address, field: &str, here: &Map<String, Json>) -> boo
         vms::COLLECTION => vms::OF_ITS_HOST.contains(&field) && vms::is_run(here),
         // A heartbeat or a metric from a backup would look fresh.
         workers::COLLECTION if ["heartbeat", workers::metrics::FIELD].contains(&field) => true,
+        _ if Presence::of(address.as_str()).is_some_and(|presence| presence.nodes == field) => true,
         workers::COLLECTION => !here.is_empty() && workers::is_own(field),
         _ => is_revocation(address, field, here),
     }

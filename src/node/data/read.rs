@@ -12,6 +12,7 @@ use folkmoot_core::document::cold::{is_cold, load};
 use folkmoot_core::document::{Address, Document, DocumentView, Schema, path};
 use folkmoot_core::engine::{Now, Replica};
 use folkmoot_fleet::Host;
+use folkmoot_fleet::presence::Presence;
 use serde_json::Value as Json;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -317,10 +318,12 @@ fn show_merged(replica: &Replica, name: &str, document: &Document, merged: Docum
     let view = replica.documents().settled(name, document, merged);
     let stale =
         if view.decided.is_empty() || replica.membership().has_quorum() { Vec::new() } else { view.decided.clone() };
-    let expired = view.expired(|field| {
+    let mut expired = view.expired(|field| {
         let names = replica.schemas().of(collection_of(name)).0.names(field);
         names.filter_map(|field| replica.arrivals().age_ms(document, field, now)).min()
     });
+    // The heartbeats of a worker or an agent are not written.
+    expired.retain(|field| !Presence::of(name).is_some_and(|it| it.heartbeat == field && it.is_held(replica, name)));
     Shown { expired, etag: tag(held, &view), view, stale }
 }
 

@@ -62,15 +62,21 @@ pub(crate) fn sweep_step(
     select: impl Fn(&Replica, Now) -> Step,
     remove: impl FnOnce(&mut Replica, &[Address], Now) -> Result<(), WriteError>,
 ) -> Option<String> {
-    let select =
-        |replica: &Replica, now| replica.membership().synced(now).map(|then| select(replica, then)).unwrap_or_default();
-    let step = select(&node.inner.replica.read(), node.now());
+    let step = {
+        let replica = node.inner.replica.read();
+        replica.membership().synced(node.now()).map(|then| select(&replica, then)).unwrap_or_default()
+    };
     if step.selected.is_empty() || node.check_writable().is_err() {
         return step.next;
     }
     let next = node.inner.with_replica(|replica, now| {
         // Select again under the write lock, because somebody may have written a document since the read.
-        let step = select(replica, now);
+        let estimated = step.selected.len();
+        let step = replica.membership().synced_with_all(now).map(|then| select(replica, then)).unwrap_or_default();
+        // Most quiet peers have not confirmed this time yet. The next sweep of the documents finds the rest.
+        if step.selected.len() < estimated {
+            replica.sweep_links();
+        }
         if let Err(error) = remove(replica, &step.selected, now) {
             tracing::debug!(%error, "expired documents stay for now");
         }

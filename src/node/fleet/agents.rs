@@ -9,10 +9,12 @@ use folkmoot_fleet::agents::{
     AGENTS_MAX, Agent, AgentChange, AgentError, COLLECTION, address, agent_of, join, leave, prefix,
 };
 use folkmoot_fleet::messages::sent_by;
+use folkmoot_fleet::presence::Presence;
 
 use crate::data::DataNode;
 use crate::data::read::{Shown, show};
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody, WriteError};
+use crate::fleet::presence::Heartbeat;
 
 /// The maximum number of agents to read for one task. Each side of a partition may have added [`AGENTS_MAX`] agents.
 const READ_MAX: usize = 2 * AGENTS_MAX;
@@ -32,24 +34,28 @@ impl Agents {
     /// Adds the agent to the task. The agent must write something before its heartbeat expires. Every write counts as a
     /// heartbeat.
     pub async fn join(&self, agent: &str, role: Option<&str>) -> Result<Receipt, AgentError> {
-        let now_ms = self.node.wall_ms();
+        let (address, now_ms) = (address(&self.task, agent)?, self.node.wall_ms());
+        let beat = Heartbeat::new(&self.node, Presence::AGENT, &address);
         let change = |_| {
             let others = self.list()?.iter().filter(|other| other.agent != agent).count();
-            Ok(WriteBody::Edits(join(role, others, now_ms)?))
+            Ok(WriteBody::Edits(beat.count(join(role, others, now_ms)?)))
         };
-        self.node.change(&address(&self.task, agent)?, Missing::Create, Durability::Local, change).await
+        self.node.change(&address, Missing::Create, Durability::Local, change).await
     }
 
     /// Changes the state and data of an agent. An empty change is only a heartbeat.
     pub async fn change(&self, agent: &str, change: &AgentChange) -> Result<Receipt, AgentError> {
-        let now_ms = self.node.wall_ms();
-        self.edit(agent, |now| agents::change(now, change, now_ms)).await
+        let (address, now_ms) = (address(&self.task, agent)?, self.node.wall_ms());
+        let beat = Heartbeat::new(&self.node, Presence::AGENT, &address);
+        self.edit(agent, |now| Ok(beat.count(agents::change(now, change, now_ms)?))).await
     }
 
-    /// The write that is a heartbeat of an agent. `None` if the agent has not joined, or has left.
+    /// Counts a heartbeat of an agent that has joined and not left. Returns its write, if it needs one.
     pub(crate) fn heartbeat(&self, agent: &str) -> Option<DocumentWrite> {
         let edits = agents::change(&self.get(agent).ok()?, &AgentChange::default(), self.node.wall_ms()).ok()?;
-        Some(DocumentWrite::edit(address(&self.task, agent).ok()?, edits))
+        let address = address(&self.task, agent).ok()?;
+        let edits = Heartbeat::new(&self.node, Presence::AGENT, &address).count(edits);
+        (!edits.is_empty()).then(|| DocumentWrite::edit(address, edits))
     }
 
     /// Records that the agent leaves. Its messages stay.
@@ -95,7 +101,11 @@ impl Agents {
     }
 
     fn read(&self, agent: &str, shown: &Shown) -> Agent {
-        Agent::of(&self.task, agent, &shown.view.fields, shown.is_current("agent_heartbeat"))
+        let (fields, presence) = (&shown.view.fields, Presence::AGENT);
+        let contact = address(&self.task, agent).ok().and_then(|address| self.node.state.contacts.last(&address));
+        let mut agent = Agent::of(&self.task, agent, fields, shown.is_current(presence.heartbeat));
+        agent.heartbeat_ms = presence.recorded_ms(fields).max(contact.map(|at| at.wall_ms));
+        agent
     }
 
     fn not_found(&self, agent: &str) -> AgentError {

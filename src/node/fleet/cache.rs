@@ -82,7 +82,9 @@ pub(crate) async fn sweep(cache: Cache) {
     let node = &cache.0.host;
     let mut due = tokio::time::interval(EVERY);
     while node.tick(&mut due).await {
-        let delay = 2 * EVERY * turn(&node.inner.replica.read()) as u32;
+        // Finding the turn visits the members. Only copies need it.
+        let turn = if node.inner.has_documents(&[cache::COLLECTION]) { turn(&node.inner.replica.read()) } else { 0 };
+        let delay = 2 * EVERY * turn as u32;
         if let Err(error) = cache.remove_expired(delay) {
             tracing::debug!(%error, "expired copies of the cache stay for now");
         }

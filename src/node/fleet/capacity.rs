@@ -2,13 +2,14 @@
 //! enforced.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::document::Address;
+use folkmoot_core::document::address::collection_of;
 use folkmoot_fleet::capacity::{Amounts, COLLECTION, Capacity, CapacityError, Escrow, Placed};
 pub use folkmoot_fleet::capacity::{Reclaimed, Released};
-use folkmoot_fleet::{Host, capacity};
+use folkmoot_fleet::{Host, capacity, vms};
 use serde_json::{Map, Value as Json};
 
 use crate::data::DataNode;
@@ -25,6 +26,8 @@ const EVERY: Duration = Duration::from_millis(500);
 /// The maximum number of workers to handle in one interval. The next interval continues with the next workers. So a
 /// thousand workers take less than ten seconds.
 const WORKERS_AT_ONCE: usize = 64;
+/// The pause between two rounds over all workers, while nothing changes and no work waits.
+const IDLE_PAUSE: Duration = Duration::from_secs(60);
 
 /// The capacity of the cluster's workers.
 #[derive(Clone, Debug)]
@@ -83,10 +86,24 @@ impl Capacities {
 /// Does the periodic work on all capacities until the node stops.
 pub(crate) async fn maintain(node: DataNode) {
     let mut due = tokio::time::interval(EVERY);
-    let mut after = None;
+    let mut after: Option<String> = None;
     // The last error for each worker. An error is logged once, not twice a second.
     let mut logged: BTreeMap<String, CapacityError> = BTreeMap::new();
-    while node.tick(&mut due).await {
+    let follower = node.inner.ring.follow(|name| [COLLECTION, vms::COLLECTION].contains(&collection_of(name)));
+    // The start of the last round, and the changes of the members until then. `None` if that round left work undone.
+    let (mut position, mut complete) = (None, None::<(Instant, u64)>);
+    while node.inner.until_documents(&[COLLECTION]).await && node.tick(&mut due).await {
+        if after.is_none() {
+            let (newest, changed) = node.inner.ring.documents_since(position, &follower);
+            position = Some(newest);
+            let members = node.inner.member_changes();
+            let is_recent = complete.is_some_and(|(at, before)| at.elapsed() < IDLE_PAUSE && before == members);
+            if is_recent && changed.is_some_and(|names| names.is_empty()) && !node.accounts().has_work() {
+                continue;
+            }
+            complete = Some((Instant::now(), members));
+        }
+        let could_decide = may_decide(&node);
         let capacities = Capacities::of(&node);
         let Ok((read, next)) = capacities.list(after.as_deref(), WORKERS_AT_ONCE) else { return };
         after = next;
@@ -95,6 +112,9 @@ pub(crate) async fn maintain(node: DataNode) {
                 Ok(()) => Vms::of(&node).0.leave_unused_room(&capacity).await,
                 failed => failed,
             };
+            if maintained.is_err() {
+                complete = None;
+            }
             match maintained {
                 Ok(()) => drop(logged.remove(&capacity.worker)),
                 Err(error) if logged.get(&capacity.worker) == Some(&error) => {}
@@ -105,7 +125,18 @@ pub(crate) async fn maintain(node: DataNode) {
                 }
             }
         }
+        if !could_decide || !may_decide(&node) {
+            complete = None;
+        }
     }
+}
+
+/// False while the periodic work leaves out its decisions.
+fn may_decide(node: &DataNode) -> bool {
+    node.look(|replica| {
+        let membership = replica.membership();
+        membership.has_quorum() && membership.has_caught_up() && membership.is_up_to_date(node.now())
+    })
 }
 
 /// The workflows that the simulator runs too.

@@ -12,6 +12,7 @@ use futures::future::join_all;
 use crate::data::DataNode;
 use crate::data::expiry::Ages;
 use crate::data::sweep::held_ms;
+use crate::fleet::leases::until_voter_with;
 use crate::fleet::tasks::{DECIDED_AT_ONCE, Tasks};
 
 const EVERY: Duration = Duration::from_secs(1);
@@ -23,10 +24,9 @@ const TURN: Duration = Duration::from_secs(5);
 /// Runs until the node stops.
 pub(crate) async fn delete_finished_tasks(node: DataNode) {
     let mut every = tokio::time::interval(EVERY);
-    every.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     // The first task that is due, and the time since which it is the first.
     let mut first: Option<(String, Instant)> = None;
-    while node.tick(&mut every).await {
+    while until_voter_with(&node, &[COLLECTION]).await && node.tick(&mut every).await {
         let Some(place) = node.look(|replica| replica.ballots().place(&node.id())) else { continue };
         first = next_due(&node, 1).pop().map(|task| match first {
             Some((id, since)) if id == task.id => (id, since),

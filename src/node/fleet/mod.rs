@@ -9,6 +9,7 @@ pub(crate) mod instances;
 pub mod knowledge;
 pub(crate) mod leases;
 pub(crate) mod messages;
+pub(crate) mod presence;
 pub(crate) mod services;
 pub(crate) mod silent_workers;
 pub(crate) mod tasks;

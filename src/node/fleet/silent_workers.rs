@@ -9,7 +9,7 @@ use folkmoot_fleet::workers::COLLECTION;
 use folkmoot_fleet::workers::automatic::is_abandoned;
 
 use crate::data::DataNode;
-use crate::data::sweep::{STEP_EVERY, Step, sweep_step, turn};
+use crate::data::sweep::{STEP_EVERY, Step, sweep_step};
 use crate::fleet::tasks::Tasks;
 
 /// The pause between two sweeps.
@@ -24,7 +24,7 @@ pub(crate) async fn remove_silent_workers(node: DataNode) {
             () = node.stopping() => return,
         }
         // A node that is cut off may have missed a drain.
-        let is_responsible = node.look(|replica| replica.membership().has_quorum() && turn(replica) == 0);
+        let is_responsible = node.look(|replica| replica.membership().has_quorum() && replica.membership().leads());
         after = if is_responsible { step(&node, after.as_deref()) } else { None };
     }
 }
@@ -34,7 +34,7 @@ fn step(node: &DataNode, after: Option<&str>) -> Option<String> {
         Tasks::of(node).with_index(|index| index.held_by().keys().map(|id| format!("{COLLECTION}/{id}")).collect());
     let select = |replica: &Replica, now| {
         Step::in_collection(replica, COLLECTION, after, |name, document| {
-            !busy.contains(name) && is_abandoned(replica, name, document, now)
+            !busy.contains(name) && is_abandoned(replica, name, document, node.now().mono_ms(), now)
         })
     };
     sweep_step(node, select, Replica::expire)

@@ -4,27 +4,33 @@
 //! then sends a heartbeat every few seconds. For a client that only claims tasks, the server does both.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use folkmoot_contract::WorkerWork;
 use folkmoot_core::document::{Address, AddressError, Edit, Write};
-use folkmoot_core::engine::Replica;
+use folkmoot_core::engine::{Now, Replica};
+use folkmoot_fleet::presence::Presence;
 use folkmoot_fleet::workers::automatic::Contact;
 use folkmoot_fleet::workers::metrics::{Ranking, Summary, rank};
 use folkmoot_fleet::workers::{
-    Assignment, COLLECTION, Needs, Resources, STATES, Selector, Status, Withheld, Worker, WorkerError, WorkerSpec,
-    assign, become_status, check_takes_work, heartbeat, leave, metrics, register, update, worker_of,
+    Assignment, COLLECTION, HOST_METRICS, Needs, Resources, STATES, Selector, Status, Withheld, Worker, WorkerError,
+    WorkerSpec, assign, become_status, check_takes_work, heartbeat, leave, measured, metrics, register, update,
+    worker_of,
 };
 use folkmoot_fleet::{Host, vms};
 
 use crate::data::DataNode;
 use crate::data::read::Shown;
 use crate::data::write::{DocumentWrite, Durability, Missing, Receipt, WriteBody};
+use crate::fleet::presence::Heartbeat;
 use crate::fleet::tasks::Tasks;
 use crate::fleet::vms::Vms;
 
 /// The maximum number of workers or VMs that one request reads. This is ten times the size of the largest cluster so
 /// far.
 pub const SCANNED_MAX: usize = 10_000;
+/// The longest wait for the measurements of the hosts.
+const MEASUREMENTS_WAIT: Duration = Duration::from_secs(1);
 
 /// The workers of the cluster.
 #[derive(Clone, Debug)]
@@ -59,12 +65,13 @@ impl Workers {
     /// Registers a worker with the capacity and labels in `spec`. The worker accepts work unless it is draining. It
     /// must send each heartbeat before the previous heartbeat expires.
     pub async fn register(&self, id: &str, spec: &WorkerSpec) -> Result<Receipt, WorkerError> {
-        let now_ms = self.node.wall_ms();
+        let (address, now_ms) = (address(id)?, self.node.wall_ms());
+        let beat = Heartbeat::new(&self.node, Presence::WORKER, &address);
         let change = |shown: Option<Shown>| {
             let worker = shown.map(|shown| self.worker(id, &shown));
-            Ok(WriteBody::Edits(register(worker.as_ref(), spec, now_ms)?))
+            Ok(WriteBody::Edits(beat.count(register(worker.as_ref(), spec, now_ms)?)))
         };
-        self.node.change(&address(id)?, Missing::Create, Durability::Local, change).await
+        self.node.change(&address, Missing::Create, Durability::Local, change).await
     }
 
     /// Changes the capacity and labels. Does not count as a heartbeat.
@@ -72,16 +79,32 @@ impl Workers {
         self.edit(id, |worker| update(Some(worker), spec)).await
     }
 
-    /// Records a heartbeat. If the worker lists its running tasks, this also updates the counters of started and
-    /// finished tasks, and waits for the disk. Without that list, the call does not wait, because the next heartbeat
-    /// replaces a lost one.
+    /// Records a heartbeat. Only the first one after a silence needs a write. If the worker lists its running tasks,
+    /// this also updates the counters of started and finished tasks, and waits for the disk.
     pub async fn heartbeat(&self, id: &str, running: Option<&BTreeSet<String>>) -> Result<Receipt, WorkerError> {
-        let now_ms = self.node.wall_ms();
+        let (address, now_ms) = (address(id)?, self.node.wall_ms());
+        let beat = Heartbeat::new(&self.node, Presence::WORKER, &address);
         if running.is_some() {
-            return self.edit(id, |worker| heartbeat(worker, running, now_ms)).await;
+            return self.edit(id, |worker| Ok(beat.count(heartbeat(worker, running, now_ms)?))).await;
         }
-        let edits = heartbeat(&self.get(id)?, None, now_ms)?;
-        Ok(self.node.write(vec![DocumentWrite::edit(address(id)?, edits)], Durability::Memory).await?)
+        let edits = beat.count(heartbeat(&self.get(id)?, None, now_ms)?);
+        Ok(self.node.write(vec![DocumentWrite::edit(address.clone(), edits)], Durability::Memory).await?)
+    }
+
+    /// Fetches the current measurements of all hosts, such as `cpu_percent`. Call this before you read them. In a
+    /// cluster of over five members, a node gets them only on request. It waits for a second at most, and each
+    /// measurement that you read afterwards says how old it is.
+    pub async fn fetch_measurements(&self) {
+        self.ask_for_measurements();
+        let has_all = || !self.node.look(|replica| replica.membership().awaits_host_metrics());
+        self.node.inner.wait_until(MEASUREMENTS_WAIT, has_all).await;
+    }
+
+    /// Like [`Workers::fetch_measurements`], for a caller that reads them again soon.
+    pub(crate) fn ask_for_measurements(&self) {
+        if self.node.look(|replica| replica.membership().may_ask_for_host_metrics(self.node.now())) {
+            let _ = self.node.inner.with_replica(Replica::ask_for_host_metrics);
+        }
     }
 
     /// Publishes metrics of a worker. `None` removes a metric, and all other metrics stay unchanged. This is not a
@@ -96,6 +119,7 @@ impl Workers {
     }
 
     /// Each metric of the workers that have these labels: the values with their ages, and their sum, mean and extremes.
+    /// For the measurements of hosts, call [`Workers::fetch_measurements`] first.
     pub fn metrics(&self, labels: &Selector) -> Result<BTreeMap<String, Summary>, WorkerError> {
         let filter = WorkerFilter { labels: labels.clone(), ..WorkerFilter::default() };
         Ok(metrics::summarize(&self.list(&filter, None, SCANNED_MAX)?.0))
@@ -165,7 +189,7 @@ impl Workers {
             .ok_or_else(|| WorkerError::NotFound(id.to_owned()))
     }
 
-    /// Reads a worker from its document. The worker is alive until its heartbeat expires.
+    /// Reads a worker from its document. The worker is alive while a node gets its heartbeats.
     fn worker(&self, id: &str, shown: &Shown) -> Worker {
         worker_of(id, &shown.view.fields, shown.is_current("heartbeat"))
     }
@@ -187,9 +211,14 @@ impl Workers {
     }
 
     /// Locks the replica, so a write must not call it while it plans its edits.
-    fn with_metrics(&self, worker: Worker, shown: &Shown) -> Worker {
-        let metrics = self.node.look(|replica| metrics::read(replica, &worker.id, &shown.view.fields, self.node.now()));
-        Worker { metrics, ..worker }
+    fn with_metrics(&self, mut worker: Worker, shown: &Shown) -> Worker {
+        let contact = address(&worker.id).ok().and_then(|address| self.node.state.contacts.last(&address));
+        worker.heartbeat_ms = worker.heartbeat_ms.max(contact.map(|at| at.wall_ms));
+        self.node.look(|replica| {
+            worker.metrics = metrics::read(replica, &worker.id, &shown.view.fields, self.node.now());
+            measured::add_to(&mut worker, replica, self.node.now());
+        });
+        worker
     }
 
     /// Lists the workers that `filter` selects, sorted by id. Starts after the id `after`, and also returns the value
@@ -215,8 +244,7 @@ impl Workers {
         })?)
     }
 
-    /// Lists the active workers that have these labels. A worker is active if it is alive and accepts work. This node
-    /// uses its own clock to decide whether a worker is alive.
+    /// Lists the active workers that have these labels. A worker is active if it is alive and accepts work.
     pub fn active(&self, labels: &Selector) -> Result<Vec<Worker>, WorkerError> {
         let filter = WorkerFilter { active: true, labels: labels.clone(), ..WorkerFilter::default() };
         Ok(self.list(&filter, None, SCANNED_MAX)?.0)
@@ -232,7 +260,10 @@ impl Workers {
 
     /// Like [`Workers::assign`], but ranks the workers by a metric. A worker without a fresh value gets no work. Give
     /// the work to the first candidate: it is chosen at random, with a preference for good values.
-    pub fn assign_by(&self, needs: &Needs, ranking: &Ranking, limit: usize) -> Result<Assignment, WorkerError> {
+    pub async fn assign_by(&self, needs: &Needs, ranking: &Ranking, limit: usize) -> Result<Assignment, WorkerError> {
+        if HOST_METRICS.contains(&ranking.metric.as_str()) {
+            self.fetch_measurements().await;
+        }
         let (workers, _) = self.list(&WorkerFilter::default(), None, SCANNED_MAX)?;
         let mut assignment = assign(&workers, &self.node.if_intact(|| self.taken_by_vms())?, needs, SCANNED_MAX)?;
         rank(ranking, &mut assignment, &workers, rand::random())?;
@@ -279,11 +310,20 @@ impl Workers {
 /// Adds the worker that sent a request, or renews its heartbeat. A failure does not stop its work.
 pub fn note_worker(node: &DataNode, contact: Contact<'_>) {
     let Ok(address) = address(contact.worker) else { return };
-    let plan = |replica: &Replica| contact.edits(replica, &address, node.now());
-    let writes = |replica: &Replica| Vec::from_iter(plan(replica).map(|edits| (address.clone(), Write::Upsert(edits))));
+    let (presence, now) = (Presence::WORKER, node.now());
+    let plan = |replica: &Replica| {
+        let (name, contacts) = (address.as_str(), &node.state.contacts);
+        let is_recent = |last: Now| now.mono_ms() < last.mono_ms() + presence.ttl_ms(replica, name) / 3;
+        if contacts.last(&address).is_some_and(is_recent) && replica.state().is_visible(name) {
+            return Vec::new();
+        }
+        let edits = contact.edits(replica, &address, now);
+        edits.map(|edits| contacts.note(&address, &presence.due(replica, name), edits, now)).unwrap_or_default()
+    };
     // Most requests need no write, and so no write lock.
-    if node.look(plan).is_some()
-        && let Err(error) = node.write_by(writes)
+    let edits = node.look(plan);
+    if !edits.is_empty()
+        && let Err(error) = node.write_by(|_| vec![(address.clone(), Write::Upsert(edits))])
     {
         tracing::debug!(worker = contact.worker, %error, "cannot write the heartbeat of a worker");
     }

@@ -1,5 +1,6 @@
 //! The metrics of the node in `/metrics`.
 
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -22,6 +23,22 @@ use crate::monitoring::Monitor;
 use crate::monitoring::alerts::Alerts;
 use crate::net;
 use crate::runtime::metrics::{Metric, MetricKind, counter, gauge, labelled};
+
+/// The name of the series with the values of workers and hosts.
+pub(super) const WORKER_METRIC: &str = "folkmoot_worker_metric";
+
+thread_local! {
+    /// The registry of the metrics calls [`Monitor::metrics`] on the thread that renders it, and passes no arguments.
+    static SKIPS_WORKERS: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Runs `render` without [`WORKER_METRIC`]. A node that reads these values gets the measurements of all hosts.
+pub(super) fn without_worker_metrics<T>(render: impl FnOnce() -> T) -> T {
+    SKIPS_WORKERS.set(true);
+    let rendered = render();
+    SKIPS_WORKERS.set(false);
+    rendered
+}
 
 impl Monitor {
     /// See [`Node::metrics`].
@@ -49,7 +66,9 @@ impl Monitor {
             let help = "Workers by their state, as this node knows them";
             labelled(gauge("folkmoot_workers", help, count as f64), [("state", state)])
         }));
-        metrics.extend(worker_metrics(self));
+        if !SKIPS_WORKERS.get() {
+            metrics.extend(worker_metrics(self));
+        }
         metrics.extend(crate::runtime::process::metrics());
         metrics.extend(Capacities::of(&self.node).metrics());
         metrics.extend(self.fleet.services.metrics());
@@ -75,11 +94,12 @@ fn queue_metrics(monitor: &Monitor) -> impl Iterator<Item = Metric> {
 
 /// Leaves out stale values, so that the last value of a dead worker keeps no alert firing.
 fn worker_metrics(monitor: &Monitor) -> impl Iterator<Item = Metric> {
+    Workers::of(&monitor.node).ask_for_measurements();
     Workers::of(&monitor.node).metrics(&Default::default()).unwrap_or_default().into_iter().flat_map(
         |(name, summary)| {
             summary.workers.into_iter().filter(|(_, metric)| !metric.stale).map(move |(worker, metric)| {
                 let help = "A value that a worker has published, or a measurement of its host";
-                labelled(gauge("folkmoot_worker_metric", help, metric.value), [("metric", &name), ("worker", &worker)])
+                labelled(gauge(WORKER_METRIC, help, metric.value), [("metric", &name), ("worker", &worker)])
             })
         },
     )

@@ -28,6 +28,10 @@ impl Cluster {
         let members = listed.map(|(id, member)| {
             let is_self = *id == self.monitor.node.id();
             let has = if is_self { own } else { replica.membership().reported_of_us(id) };
+            // A quiet member reports rarely. Its report says nothing about later writes.
+            let reported_ms = replica.peers().get(id).map(|it| it.durable_at_ms(now)).filter(|ms| *ms < now.mono_ms());
+            let slot = state.replica_table.slot(&replica.id());
+            let due = reported_ms.zip(slot).map_or(own, |(at_ms, slot)| replica.arrivals().seq_at(slot, at_ms));
             MemberView {
                 node: id.to_string(),
                 name: member.name.clone(),
@@ -37,7 +41,7 @@ impl Cluster {
                 api: member.api.clone(),
                 behind_nat: replica.membership().standing(id).is_behind_nat(),
                 has_of_us: has,
-                lacks_of_us: own.saturating_sub(has),
+                lacks_of_us: due.saturating_sub(has),
             }
         });
         let incompatible = self.monitor.node.inner.effects.net.iter().flat_map(net::Handle::incompatible_peers);

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::limits::STRANGERS_MAX;
 
 use super::network_keys::NetworkKeys;
 use super::protocol::Protocols;
@@ -75,38 +76,41 @@ impl fmt::Debug for Config {
     }
 }
 
-/// The maximum number of established connections, incoming and outgoing together. It is twice the usual number of
-/// neighbours, to allow for reconnects.
-pub(crate) const CONNECTIONS_MAX: u32 = 512;
 /// The maximum number of connections to one peer. It must be above 1, because a restarted peer can dial before this
 /// node notices that the old connection is dead.
 pub(super) const CONNECTIONS_PER_PEER_MAX: u32 = 4;
-/// The maximum number of concurrent handshakes in each direction. Each needs a file descriptor. A lower limit would
-/// cause delays when many members reconnect at once.
+/// The maximum number of concurrent outgoing handshakes. Each needs a file descriptor. At least as many incoming ones
+/// can run (see `handshakes`).
 pub(super) const PENDING_MAX: u32 = 128;
 /// The maximum number of events in the node's inbox. When the inbox is full, the links stop reading, and TCP slows the
 /// senders down.
 pub(super) const INBOX_EVENTS_MAX: usize = 4_096;
 /// The maximum number of peers that this node remembers. Members, seeds and strangers all count (see `dial`). At the
-/// limit, the node forgets strangers first.
-pub(super) const PEERS_KNOWN_MAX: usize = 4_096;
+/// limit, the node forgets strangers first. It is twice the number of peers that the engine remembers.
+pub(super) const PEERS_KNOWN_MAX: usize = 8_192;
 
-/// The configurable limits on memory and time for each link.
+/// The configurable limits on connections, memory and time.
 ///
-/// The memory of the transport is at most `CONNECTIONS_MAX × (queue_bytes_max + 6 × message_bytes_max) +
-/// inbox_bytes_max`, plus libp2p's own buffers. It reaches this maximum only if all peers stop reading and also flood
-/// this node. The largest of libp2p's buffers is yamux's receive window: 256 KiB per stream at first. The window grows
-/// with the measured bandwidth. libp2p allows up to 1 GiB per connection for this window, and the limit cannot be
-/// lowered. So a hostile peer could make the window grow and then fill it. The pre-shared key and the allow list
-/// restrict who can try this attack.
+/// The memory of the transport is at most `queues_bytes_max + inbox_bytes_max + links × 6 × message_bytes_max`, plus
+/// libp2p's own buffers. [`links_max`](folkmoot_core::engine::limits::links_max) bounds the links. The memory reaches
+/// this maximum only if all peers stop reading and also flood this node. The largest of libp2p's buffers is yamux's
+/// receive window: 256 KiB per stream at first. The window grows with the measured bandwidth. libp2p allows up to 1 GiB
+/// per connection for this window, and the limit cannot be lowered. So a hostile peer could make the window grow and
+/// then fill it. The pre-shared key and the allow list restrict who can try this attack.
 #[derive(Debug, Clone)]
 pub struct Limits {
+    /// With this many connections to peers that are neither in the book nor spared, further such peers are refused.
+    /// The transport lowers the limit to an eighth of the files that the process may open.
+    pub strangers_max: usize,
     /// The maximum size of a sent or received message. If a peer sends a larger one, its link is closed. Keep this
     /// below 1 GiB.
     pub message_bytes_max: usize,
     /// The maximum size of the send queue for one peer, in bytes. If the queue overflows, the link is closed, and the
     /// slow peer must catch up again.
     pub queue_bytes_max: usize,
+    /// The maximum total size of all send queues, in bytes. Above it, the link with the longest queue is closed. A
+    /// message counts once for each peer, so leave room for the largest message to all neighbours.
+    pub queues_bytes_max: usize,
     /// The maximum total size of the messages in the node's inbox, in bytes. An empty inbox also accepts a larger
     /// message.
     pub inbox_bytes_max: usize,
@@ -121,8 +125,10 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
+            strangers_max: STRANGERS_MAX,
             message_bytes_max: 16 << 20,
             queue_bytes_max: 32 << 20,
+            queues_bytes_max: 1 << 30,
             inbox_bytes_max: 64 << 20,
             write_stall_max: Duration::from_secs(20),
             backoff_ms_min: 200,

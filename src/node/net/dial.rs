@@ -221,8 +221,16 @@ impl Planner {
         self.linked().next().is_none()
     }
 
+    pub fn is_member(&self, id: &NodeId) -> bool {
+        self.peers.get(id).is_some_and(|peer| peer.book.is_some()) || self.spared.contains(id)
+    }
+
+    pub fn member_count(&self) -> usize {
+        self.peers.values().filter(|peer| peer.book.is_some()).count() + self.spared.len()
+    }
+
     pub fn is_linked_member(&self, id: &NodeId) -> bool {
-        self.peers.get(id).is_some_and(|peer| peer.is_linked() && (peer.book.is_some() || self.spared.contains(id)))
+        self.peers.get(id).is_some_and(Peer::is_linked) && self.is_member(id)
     }
 
     /// The peers of the book that lack a link. Each has a flag that is true if there is little hope for a direct one.
@@ -387,40 +395,46 @@ impl Planner {
 
     // Decisions.
 
-    /// Returns the dials that are due, and marks them as in progress.
+    /// Returns the dials that are due, and marks them as in progress. Those that have waited longest come first, so
+    /// that unreachable peers cannot take all turns.
     pub fn due(&mut self, now: u64) -> Vec<Dial> {
         self.forget(now);
-        let under_way = self.all_attempts().filter(|a| matches!(a.progress, Progress::Dialling { .. })).count();
-        let mut room = DIALS_MAX.saturating_sub(under_way);
-        let mut dials = Vec::new();
-        let alone = self.is_alone();
-        let due = |(id, peer): &(&NodeId, &Peer)| peer.attempts.is_due(now) && self.dialable(id, peer);
-        for id in self.peers.iter().filter(due).map(|(id, _)| *id).collect::<Vec<_>>() {
-            let addresses = self.addresses(&id);
-            let Some(peer) = self.peers.get_mut(&id).filter(|_| room > 0 && !addresses.is_empty()) else { continue };
-            peer.attempts.progress = Progress::Dialling { since: now };
-            dials.push(Dial { target: Target::Peer(id), addresses });
-            room -= 1;
-        }
-        for (index, seed) in self.seeds.iter_mut().enumerate() {
-            if room > 0 && seed.is_sought(alone) && seed.attempts.is_due(now) {
-                seed.attempts.progress = Progress::Dialling { since: now };
-                dials.push(Dial { target: Target::Seed(index), addresses: vec![seed.address.clone()] });
-                room -= 1;
+        let mut due: Vec<_> = self.waiting().filter(|(at, _)| *at <= now).collect();
+        due.sort_unstable();
+        due.truncate(self.free_dials());
+        due.into_iter().filter_map(|(_, target)| self.start(target, now)).collect()
+    }
+
+    fn start(&mut self, target: Target, now: u64) -> Option<Dial> {
+        let (addresses, attempts) = match &target {
+            Target::Peer(id) => (self.addresses(id), &mut self.peers.get_mut(id)?.attempts),
+            Target::Seed(index) => {
+                self.seeds.get_mut(*index).map(|seed| (vec![seed.address.clone()], &mut seed.attempts))?
             }
-        }
-        dials
+        };
+        attempts.progress = Progress::Dialling { since: now };
+        Some(Dial { target, addresses })
     }
 
     /// The time of the next call to [`due`](Self::due), if nothing else happens.
     pub fn next_at(&self) -> Option<u64> {
-        let peers = self.peers.iter().filter_map(|(id, peer)| {
+        self.waiting().map(|(at, _)| at).min().filter(|_| self.free_dials() > 0)
+    }
+
+    /// The targets that wait for an attempt, each with its time.
+    fn waiting(&self) -> impl Iterator<Item = (u64, Target)> {
+        let (dialable, alone) = (self.dialable(), self.is_alone());
+        let peers = self.peers.iter().filter_map(move |(id, peer)| {
             let at = peer.attempts.waits_until()?;
-            self.dialable(id, peer).then_some(at)
+            dialable(id, peer).then_some((at, Target::Peer(*id)))
         });
-        let alone = self.is_alone();
-        let seeds = self.seeds.iter().filter(|seed| seed.is_sought(alone));
-        peers.chain(seeds.filter_map(|seed| seed.attempts.waits_until())).min()
+        let seeds = self.seeds.iter().enumerate().filter(move |(_, seed)| seed.is_sought(alone));
+        peers.chain(seeds.filter_map(|(index, seed)| Some((seed.attempts.waits_until()?, Target::Seed(index)))))
+    }
+
+    fn free_dials(&self) -> usize {
+        let all = self.peers.values().map(|peer| &peer.attempts).chain(self.seeds.iter().map(|seed| &seed.attempts));
+        DIALS_MAX.saturating_sub(all.filter(|it| matches!(it.progress, Progress::Dialling { .. })).count())
     }
 
     /// The ids of all seeds except this node. Returns `None` until this node has a link to each of them.
@@ -453,12 +467,13 @@ impl Planner {
 
     /// The table of peers. The caller adds the versions, and the byte counts of the links.
     pub fn peers(&self) -> Vec<PeerInfo> {
+        let dialable = self.dialable();
         let rows = self.peers.iter().map(|(id, peer)| PeerInfo {
             peer: *id,
             state: match peer.attempts.progress {
                 Progress::Linked { .. } => PeerState::Linked,
                 Progress::Dialling { .. } | Progress::Connected { .. } => PeerState::Dialling,
-                Progress::Waiting { .. } if self.dialable(id, peer) => PeerState::Waiting,
+                Progress::Waiting { .. } if dialable(id, peer) => PeerState::Waiting,
                 Progress::Waiting { .. } => PeerState::Idle,
             },
             relay: peer.relay,
@@ -474,11 +489,15 @@ impl Planner {
         rows.collect()
     }
 
-    fn dialable(&self, id: &NodeId, peer: &Peer) -> bool {
-        let stranger_links = || self.linked().filter(|peer| peer.book.is_none()).count();
-        self.wants_link(id)
-            && (self.is_seed(id)
-                || !peer.addresses().is_empty() && (peer.book.is_some() || stranger_links() < STRANGER_LINKS_MAX))
+    /// Returns a test for the peers that this node dials. It counts the links once for all peers.
+    fn dialable(&self) -> impl Fn(&NodeId, &Peer) -> bool {
+        let alone = self.is_alone();
+        let wants_strangers = self.linked().filter(|peer| peer.book.is_none()).count() < STRANGER_LINKS_MAX;
+        move |id: &NodeId, peer: &Peer| {
+            self.admits(id)
+                && (alone || !self.spared.contains(id))
+                && (self.is_seed(id) || (peer.book.is_some() || wants_strangers) && !peer.addresses().is_empty())
+        }
     }
 
     fn linked(&self) -> impl Iterator<Item = &Peer> {
@@ -571,10 +590,6 @@ impl Attempts {
         if let Progress::Waiting { at } = &mut self.progress {
             *at = to.min(*at);
         }
-    }
-
-    fn is_due(&self, now: u64) -> bool {
-        self.waits_until().is_some_and(|at| at <= now)
     }
 }
 

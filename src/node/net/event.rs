@@ -19,6 +19,8 @@ pub enum Event {
         link: LinkId,
         /// The multiaddr of the peer's end.
         address: String,
+        /// The highest protocol version that both nodes speak.
+        protocol: u16,
     },
     /// Messages that were in flight are lost.
     LinkDown {

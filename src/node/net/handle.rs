@@ -13,7 +13,7 @@ use super::address;
 use super::claim::Claimed;
 use super::event::{LinkId, PeerInfo, PeerState};
 use super::faults::LinkFaults;
-use super::link_sender::{Closing, ask_to_close};
+use super::link_sender::{Closing, LinkSender, MESSAGE_BYTES, ask_to_close};
 use super::nat::routes::RelayRank;
 use super::network_keys::{NetworkKeys, SharedKeys};
 use super::protocol::ProtocolMismatch;
@@ -76,17 +76,48 @@ impl Handle {
         }
         let sender = self.shared.sender(&peer).filter(|sender| sender.link == link);
         let sender = sender.ok_or(SendError::UnknownLink { peer })?;
+        let bytes = message.len() + MESSAGE_BYTES;
         let sent = sender.push(peer, lane, message);
-        if let Err(SendError::QueueFull { queued, .. }) = sent {
-            self.shared.close(peer, link);
-            self.shared.counters.queue_overflows.add(1);
-            let reason = format!("{queued} bytes waited for the peer, which is too slow");
-            ask_to_close(&sender.closing, Closing::Now(reason));
+        match &sent {
+            Ok(()) => self.keep_budget(bytes),
+            Err(SendError::QueueFull { queued, .. }) => {
+                self.close_slow(peer, &sender, format!("{queued} bytes waited for the peer, which is too slow"));
+            }
+            Err(_) => {}
         }
         sent
     }
 
-    /// Closes a link. `LinkDown` follows, and the peer is dialled again later. Does nothing if the link has ended.
+    /// Closes the links with the longest queues until all queues fit into their budget. It counts them only when the
+    /// bytes that were added since the last count could exceed the budget.
+    fn keep_budget(&self, added: usize) {
+        let (max, mut total) = (self.shared.config.limits.queues_bytes_max, self.shared.queued_bytes_bound.lock());
+        *total += added;
+        if *total <= max {
+            return;
+        }
+        let senders = self.shared.senders().into_iter();
+        let mut queues: Vec<_> = senders.map(|(peer, sender)| (sender.queued_bytes(), peer, sender)).collect();
+        queues.sort_unstable_by_key(|(queued, ..)| *queued);
+        *total = queues.iter().map(|(queued, ..)| *queued).sum();
+        while *total > max
+            && let Some((queued, peer, sender)) = queues.pop()
+        {
+            let reason = format!("over {max} bytes waited for all peers, and the most for this one: {queued}");
+            tracing::warn!(peer = %peer.short(), reason, "closing the link");
+            self.close_slow(peer, &sender, reason);
+            *total -= queued;
+        }
+    }
+
+    fn close_slow(&self, peer: NodeId, sender: &LinkSender, reason: String) {
+        self.shared.close(peer, sender.link);
+        self.shared.counters.queue_overflows.add(1);
+        ask_to_close(&sender.closing, Closing::Now(reason));
+    }
+
+    /// Closes a link, and also its connection, which may be dead. `LinkDown` follows. A peer that this node wants is
+    /// dialled again at once, unless the link was new. Does nothing if the link has ended.
     pub fn close(&self, peer: NodeId, link: LinkId, reason: &str) {
         if let Some(sender) = self.shared.sender(&peer).filter(|sender| sender.link == link) {
             ask_to_close(&sender.closing, Closing::Now(reason.to_owned()));
@@ -197,8 +228,11 @@ impl Handle {
 
     /// Sets the members that this node may ask for circuits.
     pub fn set_relays(&self, relays: BTreeMap<NodeId, RelayRank>) {
-        *self.shared.relays.lock() = relays;
-        self.shared.wake.notify_one();
+        let mut known = self.shared.relays.lock();
+        if *known != relays {
+            *known = relays;
+            self.shared.wake.notify_one();
+        }
     }
 
     /// All known peers, in the order of their ids.
@@ -240,6 +274,11 @@ impl Handle {
     /// The `--join` addresses of other nodes. Returns `None` unless all of these nodes are incompatible.
     pub fn incompatible_seeds(&self) -> Option<Vec<(String, ProtocolMismatch)>> {
         self.shared.planner.lock().incompatible_seeds()
+    }
+
+    /// The number of connections to peers that are not members, and its limit.
+    pub(crate) fn strangers(&self) -> (usize, usize) {
+        (self.shared.strangers.load(Relaxed), self.shared.config.limits.strangers_max)
     }
 
     /// The counters since the transport started.

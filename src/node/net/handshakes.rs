@@ -1,11 +1,15 @@
 //! Limits the incoming handshakes. Anyone can start a handshake, so the limit must not let strangers keep members out.
 //!
-//! At the limit, a new connection is still accepted. It replaces the oldest handshake of the host that has the most.
+//! There is room for each node that may connect and has not yet. So the members of a restarted voter do not end each
+//! other's handshakes. At the limit, a new connection is still accepted. It replaces the oldest handshake of the host
+//! that has the most.
 
 use std::collections::HashMap;
 use std::io;
 use std::net::IpAddr;
 use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 
 use futures::FutureExt;
@@ -15,17 +19,18 @@ use libp2p::core::transport::{Boxed, DialOpts, ListenerId, Transport, TransportE
 use tokio::sync::oneshot;
 
 use super::address::ip;
-use super::config::PENDING_MAX;
+use super::shared::Shared;
 
-/// Passes everything on to `inner`, and ends the incoming handshakes that exceed [`PENDING_MAX`].
+/// Passes everything on to `inner`, and ends the incoming handshakes that exceed [`Shared::handshakes_max`].
 pub(super) struct Limited<O> {
     inner: Boxed<O>,
     running: Handshakes,
+    shared: Arc<Shared>,
 }
 
 impl<O> Limited<O> {
-    pub fn new(inner: Boxed<O>) -> Self {
-        Self { inner, running: Handshakes::default() }
+    pub fn new(inner: Boxed<O>, shared: Arc<Shared>) -> Self {
+        Self { inner, running: Handshakes::default(), shared }
     }
 }
 
@@ -53,7 +58,8 @@ impl<O: Send + 'static> Transport for Limited<O> {
     ) -> Poll<TransportEvent<Self::ListenerUpgrade, Self::Error>> {
         let event = ready!(Pin::new(&mut self.inner).poll(context));
         let host = if let TransportEvent::Incoming { send_back_addr, .. } = &event { ip(send_back_addr) } else { None };
-        Poll::Ready(event.map_upgrade(|handshake| until_replaced(handshake, self.running.add(host)).boxed()))
+        let max = self.shared.handshakes_max.load(Relaxed);
+        Poll::Ready(event.map_upgrade(|handshake| until_replaced(handshake, self.running.add(host, max)).boxed()))
     }
 }
 
@@ -72,11 +78,11 @@ async fn until_replaced<O>(
 struct Handshakes(Vec<(Option<IpAddr>, oneshot::Sender<()>)>);
 
 impl Handshakes {
-    fn add(&mut self, host: Option<IpAddr>) -> oneshot::Receiver<()> {
+    fn add(&mut self, host: Option<IpAddr>, max: usize) -> oneshot::Receiver<()> {
         let (sender, replaced) = oneshot::channel();
         self.0.retain(|(_, sender)| !sender.is_closed());
         self.0.push((host, sender));
-        if self.0.len() > PENDING_MAX as usize {
+        while self.0.len() > max {
             let mut counts: HashMap<_, usize> = HashMap::new();
             self.0.iter().for_each(|(host, _)| *counts.entry(*host).or_default() += 1);
             let most = counts.values().max();
@@ -95,9 +101,9 @@ mod tests {
     #[test]
     fn a_flood_from_one_host_ends_only_its_own_handshakes() {
         let (mut running, host) = (Handshakes::default(), |n: u8| Some(IpAddr::from([10, 0, 0, n])));
-        let mut member = running.add(host(1));
-        let mut flood: Vec<_> = (0..3 * PENDING_MAX).map(|_| running.add(host(2))).collect();
-        assert_eq!(running.0.len(), PENDING_MAX as usize);
+        let mut member = running.add(host(1), 100);
+        let mut flood: Vec<_> = (0..300).map(|_| running.add(host(2), 100)).collect();
+        assert_eq!(running.0.len(), 100);
         assert_eq!((member.try_recv(), flood[0].try_recv()), (Err(TryRecvError::Empty), Err(TryRecvError::Closed)));
     }
 }

@@ -54,6 +54,7 @@ pub(super) struct Start {
     pub peer: NodeId,
     pub address: String,
     pub stream: Stream,
+    pub protocol: u16,
     /// The answer that the acceptor still has to send.
     pub greeting: Option<Hello>,
     /// The task of the old link, if the new link replaces one. The old link must report `LinkDown` first.
@@ -106,7 +107,7 @@ async fn watch_over(start: Start, run: Run, sender: Arc<LinkSender>, queue: Queu
 }
 
 async fn live(start: Start, run: &Run, sender: &Arc<LinkSender>, queue: Queue) -> End {
-    let Start { peer, address, stream, greeting, after } = start;
+    let Start { peer, address, stream, protocol, greeting, after } = start;
     if let Some(after) = after {
         let _ = after.await;
     }
@@ -128,7 +129,7 @@ async fn live(start: Start, run: &Run, sender: &Arc<LinkSender>, queue: Queue) -
     let shared = &run.shared;
     let link = sender.link;
     shared.open(peer, sender.clone());
-    if run.inbox.push(Event::LinkUp { peer, link, address }).await.is_err() {
+    if run.inbox.push(Event::LinkUp { peer, link, address, protocol }).await.is_err() {
         shared.close(peer, link);
         return End::plain("the node no longer listens");
     }
@@ -213,7 +214,6 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
             Ok(header) => header,
             Err(error) => return lie(error),
         };
-        sender.has_heard.store(true, Ordering::Relaxed);
         let buffer = match header.kind {
             Kind::Plain | Kind::Compressed => &mut whole,
             Kind::Piece => &mut pieces,
@@ -230,7 +230,7 @@ async fn read(reader: ReadHalf<Stream>, peer: NodeId, sender: Arc<LinkSender>, r
                 continue;
             }
         };
-        if let Err(error) = read_body(&mut reader, buffer, header.body_bytes, &sender, on_backlog).await {
+        if let Err(error) = read_body(&mut reader, buffer, header.body_bytes, on_backlog).await {
             return broke(&error);
         }
         let (header, body) = match (header.kind == Kind::Piece).then(|| Header::of_pieces(buffer, max)) {
@@ -319,7 +319,6 @@ async fn read_body(
     reader: &mut BufReader<ReadHalf<Stream>>,
     body: &mut Vec<u8>,
     bytes: usize,
-    sender: &LinkSender,
     on_backlog: impl Fn(),
 ) -> std::io::Result<()> {
     let (bytes, mut since) = (body.len() + bytes, None);
@@ -331,7 +330,6 @@ async fn read_body(
         }
         body.extend_from_slice(&arrived[..count]);
         reader.consume_unpin(count);
-        sender.has_heard.store(true, Ordering::Relaxed);
         // A large control message holds up the heartbeats.
         if body.len() < bytes && since.get_or_insert_with(Instant::now).elapsed().as_millis() >= BACKLOG_MS.into() {
             since = Some(Instant::now());

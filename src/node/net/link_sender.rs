@@ -1,7 +1,7 @@
 //! The sending end of a link. It has a queue with a limit in bytes, and a signal that closes the link.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::AtomicUsize;
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::message::Lane;
@@ -12,7 +12,7 @@ use super::handle::SendError;
 use super::statistics::Counter;
 
 /// The overhead of a queued message: its pointer, its reference counts, its prefix on the wire.
-const MESSAGE_BYTES: usize = 64;
+pub(super) const MESSAGE_BYTES: usize = 64;
 
 /// A request to close a link. The variants are ordered from weakest to strongest. A request replaces only a weaker one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,8 +50,6 @@ pub(super) struct LinkSender {
     pub link: LinkId,
     pub closing: watch::Sender<Closing>,
     pub traffic: Arc<Traffic>,
-    /// The reader sets this flag when bytes arrive. The check for dead connections clears it.
-    pub has_heard: AtomicBool,
     pub signals: Signals,
     queue: mpsc::UnboundedSender<Queued>,
     free_bytes: Arc<Semaphore>,
@@ -79,8 +77,8 @@ impl LinkSender {
         let (queue, receiver) = mpsc::unbounded_channel();
         let queue_bytes_max = queue_bytes_max.min(u32::MAX as usize);
         let free_bytes = Arc::new(Semaphore::new(queue_bytes_max));
-        let (closing, has_heard, signals) = Default::default();
-        (Self { link, closing, traffic, has_heard, signals, queue, free_bytes, queue_bytes_max }, receiver)
+        let (closing, signals) = Default::default();
+        (Self { link, closing, traffic, signals, queue, free_bytes, queue_bytes_max }, receiver)
     }
 
     /// Queues a message if it fits into the free bytes. An empty queue accepts a message of any size. Because the bytes

@@ -9,6 +9,9 @@
 //! a lane arrive in order, after the `LinkUp` and before the `LinkDown`. When a link breaks, the messages in flight are
 //! lost. The layer above asks for them again. Control overtakes data ([`outbox`], [`window`]).
 //!
+//! An idle link sends almost nothing, so the transport does not notice that its connection is dead. The node must send
+//! something from time to time, and call [`Handle::close`] if the peer stays silent.
+//!
 //! Read in this order: [`event`] and [`handle`] (the interface for the node), [`frame`] (bytes on the wire), [`link`]
 //! (the life of one link), [`pairing`] (the connection that carries a link), [`dial`] (which peers to dial, and when),
 //! [`names`] (host names in addresses), [`private`] (the pre-shared key), [`handshakes`] (their limit), [`claim`] (a
@@ -49,13 +52,16 @@ mod transport;
 mod window;
 
 #[cfg(test)]
+mod limit_tests;
+#[cfg(test)]
+mod silence_tests;
+#[cfg(test)]
 mod tests;
 
 pub use address::{
     OWN_ADDRESSES_MAX, advertised_address, dialable, has_fixed_port, is_open, listen_address, peer_address,
 };
 pub use claim::{Claim, Claimed};
-pub(crate) use config::CONNECTIONS_MAX;
 pub use config::{Config, Error, Limits};
 pub use event::{Event, LinkId, PeerInfo, PeerState};
 pub use faults::{FAULTS_FILE_AGE_MAX, LinkFaults};

@@ -78,6 +78,11 @@ impl OwnAddresses {
         self.tell();
     }
 
+    /// True if the node knows the addresses in their final order.
+    pub fn is_settled(&self) -> bool {
+        !self.has_changed && !self.has_news
+    }
+
     pub fn on_stopped(&mut self) {
         self.listening.clear();
         self.reported.clear();

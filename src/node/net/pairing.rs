@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -38,14 +37,11 @@ use super::swarm::chain;
 
 /// A connection is closed if it has carried no link for this long.
 const LINKLESS_MAX: Duration = Duration::from_secs(10);
-/// A connection counts as dead if neither data nor the answer to a ping has arrived for this long. On a slow link,
-/// pings wait behind the data.
-const SILENT_MAX: Duration = Duration::from_secs(8);
 /// The time to wait for the answer to a greeting. After this time, the node may try another connection.
 const ATTEMPT_PATIENCE: Duration = Duration::from_millis(500);
-/// The minimum lifetime of a healthy link. When a healthy link ends, it is reopened on the same connection. If a link
-/// ends sooner, the connection is closed too, and the planner waits before it dials again.
-const REOPEN_AFTER: Duration = Duration::from_secs(1);
+/// The minimum lifetime of a healthy link. When a healthy link ends by itself, it is reopened on the same connection.
+/// If a link ends sooner, the connection is closed too, and the planner waits before it dials again.
+pub(super) const REOPEN_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 struct Connection {
@@ -57,8 +53,6 @@ struct Connection {
     is_outgoing: bool,
     /// The time when the connection was opened, or when it last lost its link.
     since: Instant,
-    heard: Instant,
-    answers_pings: bool,
     tried: bool,
 }
 
@@ -87,6 +81,9 @@ struct Attempt {
     nonce: Nonce,
     since: Instant,
 }
+
+/// A stream after the greeting, with its protocol version.
+type Greeted = (Stream, u16);
 
 /// Opens and accepts streams on one connection, and exchanges the greetings.
 type Handler = OneShotHandler<Greet, Greet, Greeting>;
@@ -127,7 +124,13 @@ impl NetworkBehaviour for Pairing {
         _: Endpoint,
     ) -> Result<Vec<Multiaddr>, ConnectionDenied> {
         self.on_pending(id);
-        peer.map_or(Ok(Vec::new()), |peer| self.admit(id, &peer).map(|_| Vec::new()))
+        let Some(peer) = peer else { return Ok(Vec::new()) };
+        self.admit(id, &peer)?;
+        // Kademlia dials by itself. After a start, it would connect to most members of a large cluster.
+        match key::node_id(&peer).is_some_and(|node| self.planner().wants_link(&node)) {
+            true => Ok(Vec::new()),
+            false => Err(ConnectionDenied::new("this node needs no link with it")),
+        }
     }
 
     fn handle_established_inbound_connection(
@@ -137,6 +140,11 @@ impl NetworkBehaviour for Pairing {
         _: &Multiaddr,
         _: &Multiaddr,
     ) -> Result<Handler, ConnectionDenied> {
+        let is_member = key::node_id(&peer).is_some_and(|node| self.planner().is_member(&node));
+        let max = self.run.shared.config.limits.strangers_max;
+        if !is_member && self.stranger_count() >= max {
+            return Err(ConnectionDenied::new(format!("{max} nodes that are not members are connected already")));
+        }
         self.admit(id, &peer)
     }
 
@@ -169,6 +177,7 @@ impl NetworkBehaviour for Pairing {
         match greeted {
             Ok(Greeting::Valid { stream, hello, protocol }) => {
                 self.planner().on_negotiated(peer, Ok(protocol), self.run.shared.now_ms());
+                let stream = (stream, protocol);
                 match hello {
                     Hello::Open { nonce, current } => self.on_asked(id, peer, stream, nonce, current),
                     Hello::Accept { nonce } => self.on_answered(id, peer, stream, nonce, false),
@@ -227,16 +236,15 @@ impl Pairing {
         self.links.iter().map(|(peer, link)| (*peer, link.sender.link)).collect()
     }
 
-    pub fn has_connection(&self, peer: &NodeId) -> bool {
-        self.connections.values().any(|connection| connection.peer == *peer)
+    pub fn connected_peers(&self) -> BTreeSet<NodeId> {
+        self.connections.values().map(|connection| connection.peer).collect()
     }
 
-    /// Closes the circuits of silent relays. They count as gone at once, because closing waits for the relay.
+    /// Closes the circuits of silent relays.
     pub fn close_circuits(&mut self, is_silent: impl Fn(&NodeId) -> bool) {
         let circuits = self.connections.iter().filter(|(_, one)| one.relay.as_ref().is_some_and(&is_silent));
         for id in circuits.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.close(id);
-            self.on_disconnected(id, "its relay is silent");
+            self.abandon(id, "its relay is silent");
         }
     }
 
@@ -246,6 +254,12 @@ impl Pairing {
 
     pub fn connection_count(&self) -> usize {
         self.connections.len()
+    }
+
+    /// The number of connections to peers that are not members.
+    pub fn stranger_count(&self) -> usize {
+        let planner = self.planner();
+        self.connections.values().filter(|connection| !planner.is_member(&connection.peer)).count()
     }
 
     pub fn link_count(&self) -> usize {
@@ -295,18 +309,21 @@ impl Pairing {
         }
     }
 
+    /// Closes a connection that may be dead. It counts as gone at once, because closing can wait for the peer.
+    fn abandon(&mut self, id: ConnectionId, reason: &str) {
+        self.close(id);
+        self.on_disconnected(id, reason);
+    }
+
     fn on_connected(&mut self, id: ConnectionId, peer_id: PeerId, endpoint: &ConnectedPoint) {
         let Some(peer) = key::node_id(&peer_id) else { return };
-        let now = Instant::now();
         let connection = Connection {
             peer,
             peer_id,
             address: without_peer(endpoint.get_remote_address()),
             relay: relay_of(endpoint.get_remote_address()),
             is_outgoing: endpoint.is_dialer(),
-            since: now,
-            heard: now,
-            answers_pings: true,
+            since: Instant::now(),
             tried: false,
         };
         self.connections.insert(id, connection);
@@ -327,16 +344,6 @@ impl Pairing {
 
     fn has_direct_connection(&self, peer: NodeId) -> bool {
         self.connections.values().any(|connection| connection.peer == peer && connection.relay.is_none())
-    }
-
-    /// Records the result of a ping. `answered` is `None` if the peer does not support pings.
-    pub fn on_ping(&mut self, id: &ConnectionId, answered: Option<bool>) {
-        let Some(connection) = self.connections.get_mut(id) else { return };
-        match answered {
-            Some(true) => connection.heard = Instant::now(),
-            Some(false) => {}
-            None => connection.answers_pings = false,
-        }
     }
 
     /// Opens links on connections that were not tried yet. This is needed because a peer may connect before this node
@@ -399,7 +406,7 @@ impl Pairing {
     }
 
     /// The peer wants to open a link.
-    fn on_asked(&mut self, id: ConnectionId, peer: NodeId, mut stream: Stream, nonce: Nonce, current: Nonce) {
+    fn on_asked(&mut self, id: ConnectionId, peer: NodeId, stream: Greeted, nonce: Nonce, current: Nonce) {
         if self.run.shared.local < peer {
             // Only the node with the smaller id opens links.
             return self.on_protocol_error(id);
@@ -411,6 +418,7 @@ impl Pairing {
         if answer != (Hello::Keep { nonce }) {
             return self.establish(id, peer, stream, nonce, Some(answer));
         }
+        let (mut stream, _) = stream;
         tokio::spawn(timeout(GREETING_MAX, async move {
             stream.write_all(&answer.to_bytes()).await?;
             stream.close().await
@@ -418,7 +426,7 @@ impl Pairing {
     }
 
     /// The peer answered an attempt.
-    fn on_answered(&mut self, id: ConnectionId, peer: NodeId, stream: Stream, nonce: Nonce, kept: bool) {
+    fn on_answered(&mut self, id: ConnectionId, peer: NodeId, stream: Greeted, nonce: Nonce, kept: bool) {
         if !self.attempts.get(&peer).is_some_and(|attempt| attempt.connection == id && attempt.nonce == nonce) {
             return;
         }
@@ -444,7 +452,7 @@ impl Pairing {
     }
 
     /// Starts a link on this stream. If this node is the acceptor, `greeting` is the answer that it must still send.
-    fn establish(&mut self, id: ConnectionId, peer: NodeId, stream: Stream, nonce: Nonce, greeting: Option<Hello>) {
+    fn establish(&mut self, id: ConnectionId, peer: NodeId, stream: Greeted, nonce: Nonce, greeting: Option<Hello>) {
         let address = self.address(&id).map(Multiaddr::to_string).unwrap_or_default();
         let now = self.run.shared.now_ms();
         let after = self.links.remove(&peer).map(|old| {
@@ -453,7 +461,8 @@ impl Pairing {
             self.planner().on_link_down(peer, true, reason, now);
             old.task
         });
-        let (sender, task) = link::spawn(Start { peer, address, stream, greeting, after }, self.run.clone());
+        let (stream, protocol) = stream;
+        let (sender, task) = link::spawn(Start { peer, address, stream, protocol, greeting, after }, self.run.clone());
         self.links.insert(peer, Link { nonce, connection: id, since: Instant::now(), sender, task });
         let relay = self.relay(&id);
         self.planner().set_relay(peer, relay, now);
@@ -467,9 +476,13 @@ impl Pairing {
     pub fn on_ended(&mut self, (peer, id, end): Ended) {
         let Some(link) = self.links.get(&peer).filter(|link| link.sender.link == id) else { return };
         let (carrier, lived) = (link.connection, link.since.elapsed());
+        let was_closed_here = matches!(*link.sender.closing.borrow(), Closing::Now(_));
         self.links.remove(&peer);
         self.planner().set_relay(peer, None, self.run.shared.now_ms());
         self.planner().on_link_down(peer, self.has_direct_connection(peer), &end.reason, self.run.shared.now_ms());
+        if was_closed_here {
+            return self.abandon(carrier, &end.reason);
+        }
         if let Some(connection) = self.connections.get_mut(&carrier) {
             connection.since = Instant::now();
             connection.tried = false;
@@ -484,21 +497,22 @@ impl Pairing {
         self.attempts.retain(|_, attempt| attempt.connection != id);
     }
 
-    /// Closes dead and unused connections. `paused` is true if the swarm loop did not run for a while. In that case,
-    /// missing ping answers do not prove that a connection is dead.
-    pub fn on_tick(&mut self, paused: bool) {
-        let mut useless = Vec::new();
-        for (id, connection) in &mut self.connections {
-            let link = self.links.get(&connection.peer).filter(|link| link.connection == *id);
-            if paused || link.is_some_and(|link| link.sender.has_heard.swap(false, Ordering::Relaxed)) {
-                connection.heard = Instant::now();
-            }
-            let silent = connection.answers_pings && connection.heard.elapsed() > SILENT_MAX;
-            if silent || link.is_none() && connection.since.elapsed() > LINKLESS_MAX {
-                useless.push(*id);
-            }
+    /// The connections that carry no link.
+    fn linkless(&self) -> impl Iterator<Item = (&ConnectionId, &Connection)> {
+        self.connections.iter().filter(|(id, one)| self.links.get(&one.peer).is_none_or(|link| link.connection != **id))
+    }
+
+    /// True if [`Self::on_tick`] has nothing to wait for.
+    pub fn is_settled(&self) -> bool {
+        self.attempts.is_empty() && self.linkless().next().is_none()
+    }
+
+    /// Closes unused connections, and tries other connections for the attempts without an answer.
+    pub fn on_tick(&mut self) {
+        let unused = self.linkless().filter(|(_, one)| one.since.elapsed() > LINKLESS_MAX);
+        for id in unused.map(|(id, _)| *id).collect::<Vec<_>>() {
+            self.abandon(id, "the connection carried no link");
         }
-        useless.into_iter().for_each(|id| self.close(id));
         let waiting: Vec<_> = self.attempts.keys().copied().collect();
         waiting.into_iter().for_each(|peer| self.next_attempt(peer));
     }

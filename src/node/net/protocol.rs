@@ -5,6 +5,8 @@
 
 use std::fmt;
 
+use folkmoot_core::engine::message::PROTOCOL;
+
 const MAGIC: [u8; 4] = *b"fkmv";
 pub(super) const OFFER_BYTES: usize = 8;
 
@@ -19,7 +21,7 @@ pub struct Protocols {
 
 impl Protocols {
     /// The versions that this program speaks.
-    pub const SUPPORTED: Self = Self { oldest: 1, newest: 1 };
+    pub const SUPPORTED: Self = Self { oldest: 1, newest: PROTOCOL };
 
     /// Returns the highest version in both ranges.
     pub(super) fn negotiate(self, theirs: Self) -> Result<u16, ProtocolMismatch> {

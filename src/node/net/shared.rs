@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::time::Instant;
 
 use folkmoot_core::clock::NodeId;
@@ -15,7 +15,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, watch};
 
 use super::claim::Claimed;
-use super::config::{Config, PEERS_KNOWN_MAX};
+use super::config::{Config, PEERS_KNOWN_MAX, PENDING_MAX};
 use super::dial::Planner;
 use super::event::LinkId;
 use super::faults::Injected;
@@ -46,6 +46,12 @@ pub(super) struct Shared {
     /// Publishes the conclusion of `reach`.
     pub reachability: watch::Sender<Reachability>,
     pub relays: Mutex<BTreeMap<NodeId, RelayRank>>,
+    /// The number of connections to peers that are not members. The loop updates it.
+    pub strangers: AtomicUsize,
+    /// The current limit of incoming handshakes. The loop updates it.
+    pub handshakes_max: AtomicUsize,
+    /// The send queues together hold at most this many bytes. Each message adds to it, and only a count lowers it.
+    pub queued_bytes_bound: Mutex<usize>,
     pub counters: Counters,
     pub faults: Injected,
     pub claimed: watch::Sender<Claimed>,
@@ -92,6 +98,9 @@ impl Shared {
             reach: Mutex::default(),
             reachability: watch::Sender::default(),
             relays: Mutex::default(),
+            strangers: AtomicUsize::new(0),
+            handshakes_max: AtomicUsize::new(PENDING_MAX as usize),
+            queued_bytes_bound: Mutex::new(0),
             counters: Counters::default(),
             claimed: watch::Sender::default(),
             wake: Notify::new(),
@@ -149,6 +158,11 @@ impl Shared {
 
     pub fn sender(&self, peer: &NodeId) -> Option<Arc<LinkSender>> {
         self.peers.read().get(peer)?.sender.clone()
+    }
+
+    /// The senders of all open links.
+    pub fn senders(&self) -> Vec<(NodeId, Arc<LinkSender>)> {
+        self.peers.read().iter().filter_map(|(id, peer)| Some((*id, peer.sender.clone()?))).collect()
     }
 
     /// Returns the traffic counters of `peer`, and the sender of its link if a link is open.

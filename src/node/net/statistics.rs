@@ -65,7 +65,7 @@ counters! {
     refused,
     /// The number of invalid frames and greetings. The node closed the connection in each case.
     malformed,
-    /// Links closed because the peer was too slow.
+    /// Links closed because their queue was full, or was the longest when all queues together were full.
     queue_overflows,
     /// Links closed because the peer read nothing.
     write_stalls,

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use rustix::process::{Resource, getrlimit};
 use tokio::sync::{mpsc, watch};
 
 use super::config::{Config, Error, INBOX_EVENTS_MAX};
@@ -29,8 +30,11 @@ const LAST_WORDS: Duration = Duration::from_millis(200);
 
 /// Starts the transport on the current tokio runtime. Returns an error if the configuration is wrong or a port is
 /// taken. Errors after the start are logged.
-pub fn start(config: Config) -> Result<(Handle, Events), Error> {
+pub fn start(mut config: Config) -> Result<(Handle, Events), Error> {
     tokio::runtime::Handle::try_current().map_err(|_| Error::NoRuntime)?;
+    // Strangers must not take the file descriptors of the members.
+    let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
+    config.limits.strangers_max = config.limits.strangers_max.min(files.unwrap_or(usize::MAX) / 8);
     let parse =
         |texts: &[String]| texts.iter().map(|text| Ok(address::parse(text)?.0)).collect::<Result<Vec<_>, Error>>();
     let (listen, advertised) = (parse(&config.listen)?, parse(&config.advertise)?);

@@ -11,11 +11,11 @@ use futures::StreamExt;
 use libp2p::core::transport::ListenerId;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
 use libp2p::swarm::{ConnectionId, DialError, Swarm, SwarmEvent};
-use libp2p::{Multiaddr, PeerId, identify, kad, mdns, ping};
+use libp2p::{Multiaddr, PeerId, identify, kad, mdns};
 use tokio::sync::{mpsc, watch};
 
 use super::address::{self, is_loopback, with_peer, without_peer, worth_dialling};
-use super::config::Error;
+use super::config::{Error, PENDING_MAX};
 use super::dial::{Dial, Target};
 use super::event::Event;
 use super::inbox::Inbox;
@@ -31,7 +31,12 @@ use super::private::RETIRED;
 use super::shared::Shared;
 use super::transport::{self, Behaviour, BehaviourEvent};
 
-const TICK: Duration = Duration::from_millis(500);
+/// The interval of the upkeep while something is unfinished, such as a connection without a link.
+const TICK_MS: u64 = 500;
+/// The interval of the upkeep at rest. It then only forgets old peers, and starts the searches of Kademlia.
+const RESTING_TICK_MS: u64 = 10_000;
+/// Planning visits all peers. So the loop pauses between two plans, for 1 ms per this many members and connections.
+const PEERS_PER_PAUSE_MS: usize = 50;
 /// The maximum time that `shutdown` spends on sending queued messages.
 const FLUSH_MAX: Duration = Duration::from_secs(2);
 /// The interval between two Kademlia searches for more peers.
@@ -49,7 +54,12 @@ pub(super) struct Loop {
     /// Maps each open listener to its index in [`Shared::listen`].
     listeners: HashMap<ListenerId, usize>,
     traversal: Traversal,
-    ticked: Instant,
+    /// The time of the last upkeep. All times in ms are those of [`Shared::now_ms`].
+    ticked_ms: u64,
+    /// The next plan is due at this time, if nothing happens.
+    plan_ms: u64,
+    /// After an event, the next plan is due at this time.
+    pause_end_ms: u64,
     walked: Instant,
     flushing_since: Option<Instant>,
 }
@@ -82,7 +92,9 @@ impl Loop {
             dials: HashMap::new(),
             listeners: HashMap::new(),
             traversal,
-            ticked: Instant::now(),
+            ticked_ms: 0,
+            plan_ms: 0,
+            pause_end_ms: 0,
             walked: Instant::now(),
             flushing_since: None,
         };
@@ -115,25 +127,64 @@ impl Loop {
     /// Returns after a shutdown, or when the node drops its event receiver. If the loop panics, the supervisor restarts
     /// it.
     pub async fn run(mut self) {
-        let mut ticker = tokio::time::interval(TICK);
-        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let inbox = self.inbox.clone();
         let shared = self.shared.clone();
         while !self.has_stopped() {
-            self.dial_due();
-            self.tell_news();
-            let idle = self.until_next_dial();
+            if shared.now_ms() >= self.plan_ms {
+                self.plan();
+            }
+            let idle = Duration::from_millis(self.plan_ms.saturating_sub(shared.now_ms()));
             tokio::select! {
-                event = self.swarm.select_next_some() => self.on_event(event),
+                event = self.swarm.select_next_some() => match event {
+                    SwarmEvent::Behaviour(BehaviourEvent::Ping(_)) => continue,
+                    event => self.on_event(event),
+                },
                 Some(ended) = self.ended.recv() => self.pairing().on_ended(ended),
                 Some((peer, open)) = self.traversal.opens.recv() => self.open_stream(&peer, open),
-                // The node may have changed the peers that it admits.
-                () = shared.wake.notified() => self.pairing().drop_unwanted(),
+                () = shared.wake.notified() => {}
                 () = tokio::time::sleep(idle) => {}
-                _ = ticker.tick() => self.on_tick(),
                 () = inbox.closed() => return,
             }
+            self.plan_ms = self.pause_end_ms;
         }
+    }
+
+    /// Does all that is due, and sets the time of the next plan.
+    fn plan(&mut self) {
+        let now = self.shared.now_ms();
+        // The node may have changed the peers that it admits.
+        self.pairing().drop_unwanted();
+        if now >= self.ticked_ms + TICK_MS {
+            self.ticked_ms = now;
+            self.on_tick();
+        }
+        let dial_ms = if self.flushing_since.is_none() { self.dial_due(now) } else { None };
+        self.tell_news();
+        let members = self.shared.planner.lock().member_count();
+        let connections = self.pairing().connection_count();
+        self.set_limits(members, connections);
+        let tick_ms = self.ticked_ms + if self.is_settled() { RESTING_TICK_MS } else { TICK_MS };
+        self.pause_end_ms = self.shared.now_ms() + ((members + connections) / PEERS_PER_PAUSE_MS) as u64;
+        self.plan_ms = dial_ms.unwrap_or(u64::MAX).min(tick_ms).max(self.pause_end_ms);
+    }
+
+    /// True if [`Self::on_tick`] has nothing to wait for.
+    fn is_settled(&self) -> bool {
+        let listens = self.listeners.len() == self.shared.listen.lock().len();
+        listens
+            && self.flushing_since.is_none()
+            && self.swarm.behaviour().pairing.is_settled()
+            && self.traversal.is_settled()
+            && self.shared.addresses.lock().is_settled()
+    }
+
+    /// Leaves a handshake for each node that may still connect.
+    fn set_limits(&mut self, members: usize, connections: usize) {
+        let free = (members + self.shared.config.limits.strangers_max).saturating_sub(connections);
+        let (handshakes_max, strangers) = (free.max(PENDING_MAX as usize), self.pairing().stranger_count());
+        self.shared.handshakes_max.store(handshakes_max, Relaxed);
+        self.shared.strangers.store(strangers, Relaxed);
+        *self.swarm.behaviour_mut().limits.limits_mut() = transport::limits(handshakes_max);
     }
 
     /// Tells the node at which addresses it can be dialled, and whether it can be dialled at all.
@@ -173,12 +224,9 @@ impl Loop {
         is_flushed && self.pairing().connection_count() == 0 || since.elapsed() >= FLUSH_MAX
     }
 
-    fn dial_due(&mut self) {
-        if self.flushing_since.is_some() {
-            return;
-        }
+    /// Starts the dials that are due. Returns the time of the next one.
+    fn dial_due(&mut self, now: u64) -> Option<u64> {
         self.pairing().try_wanted();
-        let now = self.shared.now_ms();
         self.traversal.start_due(&mut self.swarm, now);
         let due = self.shared.planner.lock().due(now);
         for dial in due {
@@ -204,12 +252,8 @@ impl Loop {
                 Err(error) => self.on_dial_error(dial, &error),
             }
         }
-    }
-
-    fn until_next_dial(&self) -> Duration {
         let next = self.shared.planner.lock().next_at();
-        let next = next.into_iter().chain(self.traversal.next_at(self.shared.now_ms())).min();
-        next.map_or(TICK, |at| Duration::from_millis(at.saturating_sub(self.shared.now_ms())).min(TICK))
+        next.into_iter().chain(self.traversal.next_at(now)).min()
     }
 
     fn on_event(&mut self, event: SwarmEvent<BehaviourEvent>) {
@@ -302,14 +346,6 @@ impl Loop {
 
     fn on_behaviour(&mut self, event: BehaviourEvent) {
         match event {
-            BehaviourEvent::Ping(ping::Event { connection, result, .. }) => {
-                let answered = match result {
-                    Ok(_) => Some(true),
-                    Err(ping::Failure::Unsupported) => None,
-                    Err(_) => Some(false),
-                };
-                self.pairing().on_ping(&connection, answered);
-            }
             BehaviourEvent::Identify(identify::Event::Received { peer_id, connection_id, info }) => {
                 if let Some((node, version)) = key::node_id(&peer_id).zip(info.agent_version.strip_prefix("folkmoot/"))
                 {
@@ -355,20 +391,30 @@ impl Loop {
     }
 
     fn on_tick(&mut self) {
-        let paused = self.ticked.elapsed() > 4 * TICK;
-        self.ticked = Instant::now();
-        self.pairing().on_tick(paused);
+        self.pairing().on_tick();
         if self.flushing_since.is_none() {
             // A listener that still fails is tried again at the next tick.
             let _ = self.listen();
             let interfaces = || if_addrs::get_if_addrs().unwrap_or_default().iter().map(|it| it.ip()).collect();
             self.shared.addresses.lock().settle(interfaces);
         }
-        if self.walked.elapsed() >= WALK_EVERY && self.pairing().link_count() < WALK_LINKS_MAX {
+        if self.walked.elapsed() >= WALK_EVERY {
             self.walked = Instant::now();
-            if let Some(kad) = self.swarm.behaviour_mut().kad.as_mut() {
-                kad.get_closest_peers(PeerId::random());
-            }
+            self.walk();
+        }
+    }
+
+    /// Asks Kademlia for more peers, unless this node has links to all members that it wants.
+    fn walk(&mut self) {
+        let misses_peers = {
+            let planner = self.shared.planner.lock();
+            planner.member_count() == 0 || !planner.unlinked_members().is_empty()
+        };
+        if misses_peers
+            && self.pairing().link_count() < WALK_LINKS_MAX
+            && let Some(kad) = self.swarm.behaviour_mut().kad.as_mut()
+        {
+            kad.get_closest_peers(PeerId::random());
         }
     }
 }

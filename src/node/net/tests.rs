@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::message::Lane;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use super::{
@@ -34,7 +33,7 @@ impl Node {
         node
     }
 
-    async fn until<T>(&mut self, what: &str, mut wanted: impl FnMut(Event) -> Option<T>) -> T {
+    pub async fn until<T>(&mut self, what: &str, mut wanted: impl FnMut(Event) -> Option<T>) -> T {
         let mut seen = Vec::new();
         let found = timeout(PATIENCE, async {
             loop {
@@ -100,7 +99,7 @@ impl Node {
         assert!(!events.iter().any(is_change), "{events:?}");
     }
 
-    fn socket(&self) -> std::net::SocketAddr {
+    pub fn socket(&self) -> std::net::SocketAddr {
         let port = self.address.split('/').nth(4).unwrap().parse().unwrap();
         ([127, 0, 0, 1], port).into()
     }
@@ -114,7 +113,7 @@ pub(super) fn key(byte: u8) -> NetworkKeys {
     NetworkKeys { current: Secret::new(&[byte; 32]), ..NetworkKeys::default() }
 }
 
-fn with_seed(seed: u8, of: &Node) -> Config {
+pub(super) fn with_seed(seed: u8, of: &Node) -> Config {
     Config { seeds: vec![of.address.clone()], ..config(seed) }
 }
 
@@ -298,7 +297,8 @@ async fn a_wrong_pre_shared_key_never_links() {
 
 #[tokio::test]
 async fn idle_connections_of_a_stranger_do_not_keep_a_peer_out() {
-    let alice = Node::start(Config { keys: Some(key(1)), ..config(1) }).await;
+    let limits = Limits { strangers_max: 1, ..Limits::default() };
+    let alice = Node::start(Config { keys: Some(key(1)), limits, ..config(1) }).await;
     let (started, mut idle) = (std::time::Instant::now(), Vec::new());
     for _ in 0..super::config::PENDING_MAX {
         let mut socket = tokio::net::TcpStream::connect(alice.socket()).await.unwrap();
@@ -442,41 +442,6 @@ async fn a_slow_receiver_uses_bounded_memory_and_delays_no_other_peer() {
     bob.link_up(alice.id).await;
     alice.link_up(bob.id).await;
     assert_eq!(alice.handle.statistics().queue_overflows, 1);
-}
-
-#[tokio::test]
-#[ignore = "slow"]
-async fn a_slow_link_stays_up_while_its_pings_wait_behind_data() {
-    let mut alice = Node::start(config(1)).await;
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let seeds = vec![format!("/ip4/127.0.0.1/tcp/{}", listener.local_addr().unwrap().port())];
-    let (mut from_alice, mut to_alice) = TcpStream::connect(alice.socket()).await.unwrap().into_split();
-    tokio::spawn(async move {
-        let (mut from_bob, mut to_bob) = listener.accept().await.unwrap().0.into_split();
-        tokio::spawn(async move { tokio::io::copy(&mut from_bob, &mut to_alice).await });
-        // 20 KB per second.
-        let mut bytes = [0; 2_000];
-        while let Ok(count @ 1..) = from_alice.read(&mut bytes).await {
-            to_bob.write_all(&bytes[..count]).await.unwrap();
-            tokio::time::sleep(Duration::from_micros(50 * count as u64)).await;
-        }
-    });
-    let mut bob = Node::start(Config { seeds, ..config(2) }).await;
-    let (of_alice, of_bob) = (alice.link_up(bob.id).await, bob.link_up(alice.id).await);
-    let mut message = vec![0; 240_000];
-    rand::fill(&mut message[..]);
-    alice.handle.send(bob.id, of_alice, message).unwrap();
-    let heartbeats = async {
-        loop {
-            bob.handle.send(alice.id, of_bob, vec![1]).unwrap();
-            tokio::time::sleep(Duration::from_millis(400)).await;
-        }
-    };
-    let arrived = async { while !matches!(bob.events.recv().await.unwrap(), Event::Message { .. }) {} };
-    tokio::select! {
-        () = heartbeats => {}
-        arrived = timeout(2 * PATIENCE, arrived) => arrived.unwrap(),
-    }
 }
 
 #[tokio::test]

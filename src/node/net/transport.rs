@@ -16,7 +16,7 @@ use libp2p::swarm::{self, NetworkBehaviour, Swarm};
 use libp2p::{PeerId, StreamProtocol, connection_limits, identify, kad, mdns, noise, ping, tcp, yamux};
 
 use super::address::is_loopback;
-use super::config::{CONNECTIONS_MAX, CONNECTIONS_PER_PEER_MAX, Error, PENDING_MAX};
+use super::config::{CONNECTIONS_PER_PEER_MAX, Error, PENDING_MAX};
 use super::handshakes::Limited;
 use super::link::Run;
 use super::names::Named;
@@ -37,8 +37,10 @@ pub(super) const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// Streams that are being closed also count. Each stream may buffer 256 KiB of unread data. Half of the streams may be
 /// new streams whose greeting is not complete. Each circuit is a stream too, also while it is being asked for.
 const STREAMS_MAX: usize = 128 + CIRCUITS_PER_MEMBER_MAX;
-const PING_EVERY: Duration = Duration::from_secs(2);
-const PING_MAX: Duration = Duration::from_secs(5);
+/// This node does not need its own pings. It has the protocol because version 0.2 finds dead connections with it.
+const PING_EVERY: Duration = Duration::from_secs(600);
+/// A peer reports its new addresses at once. So the regular question only repairs a lost report.
+const IDENTIFY_EVERY: Duration = Duration::from_secs(1_800);
 /// mDNS opens two sockets for each IPv4 address of the host, and each address answers the queries of all others. A host
 /// in Kubernetes can have thousands of addresses.
 const MDNS_ADDRESSES_MAX: usize = 64;
@@ -48,7 +50,7 @@ const MDNS_ADDRESSES_MAX: usize = 64;
 pub(super) struct Behaviour {
     // `limits` and `pairing` can refuse a connection. They come first, so that the other behaviours never see a refused
     // connection.
-    limits: connection_limits::Behaviour,
+    pub limits: connection_limits::Behaviour,
     pub pairing: Pairing,
     pub requests: Requests,
     ping: ping::Behaviour,
@@ -61,7 +63,7 @@ pub(super) fn build(run: Run, circuits: Circuits) -> Result<Swarm<Behaviour>, Er
     let keypair = key::keypair(&run.shared.config.secret_key).ok_or(Error::SecretKey)?;
     let setup = |error: io::Error| Error::Setup { reason: error.to_string() };
     let addressed = addressed(&keypair, &run.shared, circuits).map_err(setup)?;
-    let transport = Named::new(Limited::new(addressed).boxed()).boxed();
+    let transport = Named::new(Limited::new(addressed, run.shared.clone()).boxed()).boxed();
     let peer = keypair.public().to_peer_id();
     let swarm_config = swarm::Config::with_tokio_executor()
         .with_idle_connection_timeout(HANDSHAKE_MAX)
@@ -141,23 +143,27 @@ fn with_quic(
     quic.or_transport(tcp).map(|either, _| either.into_inner()).boxed()
 }
 
+/// The limits that do not depend on who the peer is. [`Pairing`] limits the strangers.
+pub(super) fn limits(handshakes_max: usize) -> connection_limits::ConnectionLimits {
+    connection_limits::ConnectionLimits::default()
+        .with_max_established_per_peer(Some(CONNECTIONS_PER_PEER_MAX))
+        // This also counts the handshakes that `Limited` has ended, until their tasks have closed the sockets.
+        .with_max_pending_incoming(u32::try_from(handshakes_max + PENDING_MAX as usize).ok())
+        .with_max_pending_outgoing(Some(PENDING_MAX))
+}
+
 fn behaviour(run: Run, keypair: &Keypair) -> Behaviour {
     let peer = keypair.public().to_peer_id();
     let config = &run.shared.config;
-    let limits = connection_limits::ConnectionLimits::default()
-        .with_max_established(Some(CONNECTIONS_MAX))
-        .with_max_established_per_peer(Some(CONNECTIONS_PER_PEER_MAX))
-        // This also counts the handshakes that `Limited` has ended, until their tasks have closed the sockets.
-        .with_max_pending_incoming(Some(2 * PENDING_MAX))
-        .with_max_pending_outgoing(Some(PENDING_MAX));
     let identify = identify::Config::new("/folkmoot/1".to_owned(), keypair.public())
         .with_agent_version(concat!("folkmoot/", env!("CARGO_PKG_VERSION")).to_owned())
+        .with_interval(IDENTIFY_EVERY)
         .with_push_listen_addr_updates(true)
         .with_cache_size(0);
     Behaviour {
-        limits: connection_limits::Behaviour::new(limits),
+        limits: connection_limits::Behaviour::new(limits(PENDING_MAX as usize)),
         requests: Requests::default(),
-        ping: ping::Behaviour::new(ping::Config::new().with_interval(PING_EVERY).with_timeout(PING_MAX)),
+        ping: ping::Behaviour::new(ping::Config::new().with_interval(PING_EVERY)),
         identify: identify::Behaviour::new(identify),
         mdns: mdns_behaviour(&run.shared, peer).into(),
         kad: config.kademlia.then(|| kademlia(peer)).into(),

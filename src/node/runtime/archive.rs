@@ -22,6 +22,10 @@ use crate::runtime::watchdog::{Operation, Watchdog};
 use crate::store::{DataDir, HistoryDir, LogDir};
 
 const TICK: Duration = Duration::from_secs(1);
+/// The interval once nothing has happened for [`IDLE_AFTER`]. Requests still wake the thread at once.
+const IDLE_TICK: Duration = Duration::from_secs(5);
+/// Longer than [`PATIENCE_MS`], so that a gap is closed before the thread slows down.
+const IDLE_AFTER: Duration = Duration::from_secs(15);
 /// A tick deletes the history up to one base. While space is short, the next one follows sooner.
 const SHRINKING_TICK: Duration = Duration::from_millis(50);
 /// The time limit for a reply of a peer, and for missing ops to arrive.
@@ -153,6 +157,7 @@ impl HistoryThread {
         let Archiver { archive, bytes, .. } = &node.effects.history;
         let mut exchange = Exchange::new(PATIENCE_MS, rand::random());
         let (mut queries, mut readers, mut due) = (VecDeque::new(), Vec::new(), Instant::now() + TICK);
+        let (mut activity, mut active_at) = (0, Instant::now());
         loop {
             let request = self.requests.recv_timeout(due.saturating_duration_since(Instant::now()));
             let Ok(now) = node.replica.read_intact().map(|replica| replica.surroundings(node.now())) else { return };
@@ -197,8 +202,13 @@ impl HistoryThread {
                     continue;
                 }
             }
-            node.disk_budget.shortage.send_replace(space.is_some_and(|space| space.spare_bytes < 0));
-            due = Instant::now() + TICK;
+            let is_short = space.is_some_and(|space| space.spare_bytes < 0);
+            node.disk_budget.shortage.send_replace(is_short);
+            let before = std::mem::replace(&mut activity, node.activity());
+            if before != activity || is_short || node.effects.history.health.lock().failure.is_some() {
+                active_at = Instant::now();
+            }
+            due = Instant::now() + if active_at.elapsed() < IDLE_AFTER { TICK } else { IDLE_TICK };
         }
     }
 }

@@ -23,6 +23,8 @@ use crate::store::{DataDir, FlushStep, Log, LogDir, Store, StoreError};
 
 /// While the store thread has no work, it returns free memory at this interval.
 const RELEASE_EVERY: Duration = Duration::from_secs(2);
+/// The same, while the whole process takes less than 1 % of a core.
+const IDLE_RELEASE_EVERY: Duration = Duration::from_secs(10);
 
 /// A queue has at most one job, because the replica waits for its result.
 struct Job<T> {
@@ -164,11 +166,15 @@ impl DiskThreads {
 }
 
 fn next_flush(flushes: &mpsc::Receiver<Job<Flush>>) -> Option<Job<Flush>> {
+    let mut pause = RELEASE_EVERY;
     loop {
-        match flushes.recv_timeout(RELEASE_EVERY) {
+        let before = super::process::cpu_time();
+        match flushes.recv_timeout(pause) {
             Err(mpsc::RecvTimeoutError::Timeout) => super::memory::release(),
             job => return job.ok(),
         }
+        let is_idle = super::process::cpu_time().saturating_sub(before) < pause / 100;
+        pause = if is_idle { IDLE_RELEASE_EVERY } else { RELEASE_EVERY };
     }
 }
 

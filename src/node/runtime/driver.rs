@@ -130,9 +130,10 @@ async fn run_timer(inner: std::sync::Weak<Runtime>, mut wake_us: watch::Receiver
 pub(crate) async fn run_network(inner: Arc<Runtime>, mut events: net::Events, listener: impl NetworkListener) {
     while let Some(event) = events.recv().await {
         match event {
-            net::Event::LinkUp { peer, link, address } => {
-                tracing::debug!(peer = %peer.short(), address, "link up");
-                inner.input(Input::LinkUp { peer, link });
+            net::Event::LinkUp { peer, link, address, protocol } => {
+                tracing::debug!(peer = %peer.short(), address, protocol, "link up");
+                inner.input(Input::LinkUp { peer, link, protocol });
+                inner.on_members_changed();
             }
             net::Event::LinkDown { peer, link, reason } => {
                 tracing::info!(peer = %peer.short(), reason, "link down");
@@ -199,11 +200,19 @@ impl Runtime {
     }
 
     fn on_event(&self, event: Event, replica: &Replica) {
+        if let Event::Liveness { .. }
+        | Event::Partitioned(_)
+        | Event::Neighbours
+        | Event::ClusterKnown(_)
+        | Event::VotersChanged(_) = event
+        {
+            self.on_members_changed();
+        }
         match event {
             Event::Changed(names) => {
                 if names.iter().any(|name| name.starts_with("members/")) {
                     self.write_book(replica);
-                    self.members_changed.notify_one();
+                    self.on_members_changed();
                 }
                 self.ring.push(&names);
                 self.ring.set_rule_changes(replica.schemas().rule_changes());

@@ -11,8 +11,7 @@ use folkmoot_core::engine::message::Refusal;
 use folkmoot_core::engine::{Now, Replica};
 pub use folkmoot_fleet::write::StorageTrouble;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{Notify, watch};
-use tokio::time::Interval;
+use tokio::sync::watch;
 
 use super::bottleneck::Bottleneck;
 use super::chaos::Faults;
@@ -65,8 +64,8 @@ pub(crate) struct Runtime {
     /// How far the list of conflicts has followed the writes and the rules.
     pub conflict_progress: watch::Sender<Progress>,
     pub(super) conflict_listeners: Vec<ConflictListener>,
-    /// Wakes one task when the document of a member has changed.
-    pub members_changed: Notify,
+    /// Counts the changes of the members: of their documents, their links, their liveness, and the voters.
+    pub members_changed: watch::Sender<u64>,
     /// The last reason for which this node was refused.
     pub refused: watch::Sender<Option<Refusal>>,
     /// The number of calls that are in the last step of leaving the cluster. Writes are refused meanwhile.
@@ -112,7 +111,7 @@ impl Runtime {
             faults,
             conflict_progress: watch::Sender::default(),
             conflict_listeners,
-            members_changed: Notify::new(),
+            members_changed: watch::Sender::new(0),
             refused: watch::Sender::default(),
             leave_calls: AtomicUsize::new(0),
         }
@@ -164,16 +163,6 @@ impl Runtime {
     /// Returns when the node was told to stop, has left, or is broken.
     pub async fn until_stopping(&self) {
         let _ = self.stopping.subscribe().wait_for(|stopping| *stopping).await;
-    }
-
-    /// Waits for the next tick. Returns false once the node stops.
-    pub async fn tick(&self, due: &mut Interval) -> bool {
-        // After a freeze, a burst of missed ticks would make a timer that counts them fire at once.
-        due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        tokio::select! {
-            _ = due.tick() => true,
-            () = self.until_stopping() => false,
-        }
     }
 
     pub fn moved(&self) {

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 const LARGE_KIB: u64 = 256 << 10;
 /// A node loads its data when it starts, so the first checks of the heap follow each other quickly.
 const CHECK_EVERY_MIN: Duration = Duration::from_millis(10);
-const CHECK_EVERY_MAX: Duration = Duration::from_secs(1);
+const CHECK_EVERY_MAX: Duration = Duration::from_secs(10);
 
 /// True while huge pages are off because of [`suspend`]. If the parent process has turned them off, they stay off.
 static IS_SUSPENDED: Mutex<bool> = Mutex::new(false);

@@ -19,6 +19,7 @@ pub(crate) mod open;
 pub(crate) mod pressure;
 pub mod process;
 pub(crate) mod requests;
+mod rest;
 pub mod ring;
 pub mod settings;
 pub(crate) mod shared;

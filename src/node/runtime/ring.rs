@@ -180,6 +180,15 @@ impl Ring {
         (count, Some(names.into_iter().collect()))
     }
 
+    /// Waits until a document that `is_wanted` accepts has changed after `position`. Returns at once if the ring has
+    /// dropped that position. Other changes do not wake the caller.
+    pub async fn changed_after(&self, position: u64, is_wanted: impl Fn(&str) -> bool + Send + Sync + 'static) {
+        let follower = self.follow(is_wanted);
+        if self.documents_since(Some(position), &follower).1.is_some_and(|names| names.is_empty()) {
+            follower.changed().await;
+        }
+    }
+
     /// The number of changes so far.
     pub fn count(&self) -> u64 {
         self.bounds().1

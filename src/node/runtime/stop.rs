@@ -130,5 +130,6 @@ impl Runtime {
         self.moved();
         self.wake_writers();
         self.ring.wake_all();
+        self.watchdog.wake_prober();
     }
 }

@@ -4,12 +4,12 @@
 //! finds a hung disk in the meantime, and also while the node is idle.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
+use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use tokio::time::MissedTickBehavior;
 
 use super::driver::FREE_BYTES_MIN;
 use crate::runtime::handle::Runtime;
@@ -22,6 +22,9 @@ const PATIENCE_S: u64 = 20;
 /// A large operation gets the time that it needs at this speed. The slowest cloud volumes are ten times as fast.
 const BYTES_PER_S_MIN: u64 = 256 << 10;
 const SPACE_EVERY: Duration = Duration::from_millis(500);
+/// The interval while the node writes nothing, has no disk budget, and its disk has [`AMPLE_BYTES`] free.
+const IDLE_SPACE_EVERY: Duration = Duration::from_secs(5);
+const AMPLE_BYTES: u64 = 2 << 30;
 const SYNC_EVERY: Duration = Duration::from_secs(10);
 
 /// The operations on the disk. One thread does all operations of a kind.
@@ -39,6 +42,7 @@ pub(crate) struct Watchdog {
     /// The total time of the finished operations of each kind.
     worked: Mutex<[Duration; 4]>,
     space: Mutex<Option<(u64, u64)>>,
+    prober: OnceLock<Thread>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -86,6 +90,11 @@ impl Watchdog {
         *self.space.lock()
     }
 
+    /// Ends the pause of the thread that probes the disk.
+    pub(super) fn wake_prober(&self) {
+        self.prober.get().into_iter().for_each(Thread::unpark);
+    }
+
     fn tick(&self) {
         self.running.lock().iter_mut().flatten().for_each(|running| running.waited_s += TICK_S);
     }
@@ -93,7 +102,6 @@ impl Watchdog {
 
 pub(crate) async fn count_ticks(node: Arc<Runtime>) {
     let mut due = tokio::time::interval(Duration::from_secs(TICK_S));
-    due.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while node.tick(&mut due).await {
         node.watchdog.tick();
         node.bottleneck.sample(&node);
@@ -102,7 +110,8 @@ pub(crate) async fn count_ticks(node: Arc<Runtime>) {
 
 /// Probes the disk until the node stops. It needs its own thread, because even the query of the free space can hang.
 pub(crate) fn probe(node: &Runtime, dir: &Path) {
-    let mut synced = Instant::now();
+    let _ = node.watchdog.prober.set(thread::current());
+    let (mut synced, mut worked) = (Instant::now(), None);
     while !node.is_stopping() {
         node.watchdog.watch(Operation::Probe, 0, || {
             check_space(node, dir);
@@ -112,7 +121,12 @@ pub(crate) fn probe(node: &Runtime, dir: &Path) {
                 synced = Instant::now();
             }
         });
-        std::thread::sleep(SPACE_EVERY);
+        let now_worked = [Operation::Commit, Operation::Flush].map(|operation| node.watchdog.worked(operation));
+        let is_idle = worked.replace(now_worked) == Some(now_worked)
+            && node.disk_budget.usage().is_none()
+            && node.watchdog.space().is_some_and(|(free, _)| free >= AMPLE_BYTES);
+        let until_sync = SYNC_EVERY.saturating_sub(synced.elapsed());
+        thread::park_timeout(if is_idle { IDLE_SPACE_EVERY.min(until_sync) } else { SPACE_EVERY });
     }
 }
 

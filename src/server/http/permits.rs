@@ -28,7 +28,8 @@ const CONSUL_CONNECTIONS_MAX: usize = 8_192;
 const SOCKETS_MAX: usize = 16_384;
 /// The node accepts this many WebSockets even if it may open few files.
 const SOCKETS_MIN: usize = 16;
-/// WebSockets leave at least this many file descriptors for 512 peers and the store.
+/// WebSockets leave a quarter of the file descriptors for the peers and the store, and at least this many. `doctor`
+/// checks that this share is enough for the members.
 const OWN_DESCRIPTORS_MIN: usize = 1_024;
 /// The maximum total size of the answers that are being sent. It is enough for four pages of the maximum size.
 const ANSWERS_BYTES_MAX: usize = 64 << 20;

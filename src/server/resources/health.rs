@@ -57,6 +57,7 @@ fn readiness(reasons: Vec<String>) -> Result<(), Problem> {
 }
 
 async fn metrics(req: ApiRequest) -> HandlerResult {
+    req.node.workers().fetch_measurements().await;
     let text = req.api.metrics.render();
     let text =
         text.map_err(|_| Problem::new(Kind::Internal, "the metrics cannot be written as text: this is a bug"))?;

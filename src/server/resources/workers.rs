@@ -114,11 +114,16 @@ async fn list(req: ApiRequest) -> HandlerResult<Workers> {
         active: req.params.flag(&ACTIVE),
         labels: req.params.text(&LABELS).unwrap_or_default().parse().map_err(WorkerError::Selector)?,
     };
+    req.node.workers().fetch_measurements().await;
     Ok(req.node.workers().list(&filter, req.params.after(), req.params.limit())?.into())
 }
 
 async fn read(req: ApiRequest) -> HandlerResult<Worker> {
-    Ok(Worker::from(req.node.workers().get(req.name())?))
+    let workers = req.node.workers();
+    if workers.get(req.name())?.node.is_some_and(|node| node != req.node.id().to_string()) {
+        workers.fetch_measurements().await;
+    }
+    Ok(Worker::from(workers.get(req.name())?))
 }
 
 async fn work(req: ApiRequest) -> HandlerResult<WorkerWork> {
@@ -147,6 +152,7 @@ async fn publish(req: ApiRequest, PublishedMetrics { metrics }: PublishedMetrics
 
 async fn metrics(req: ApiRequest) -> HandlerResult<WorkerMetrics> {
     let labels = req.params.text(&LABELS).unwrap_or_default().parse().map_err(WorkerError::Selector)?;
+    req.node.workers().fetch_measurements().await;
     let mut metrics = req.node.workers().metrics(&labels)?;
     metrics.retain(|name, _| req.params.text(&NAME).is_none_or(|wanted| wanted == name.as_str()));
     Ok(WorkerMetrics { metrics })
@@ -163,7 +169,7 @@ async fn undrain(req: ApiRequest) -> HandlerResult<Receipt> {
 async fn assign(req: ApiRequest, WorkNeeds { needs, labels, by, limit }: WorkNeeds) -> HandlerResult<Assignment> {
     let (workers, needs, limit) = (req.node.workers(), Needs { needs, labels }, limit.min(CANDIDATES_MAX));
     Ok(match by {
-        Some(ranking) => workers.assign_by(&needs, &ranking, limit)?,
+        Some(ranking) => workers.assign_by(&needs, &ranking, limit).await?,
         None => workers.assign(&needs, limit)?,
     })
 }

@@ -13,8 +13,8 @@ use folkmoot_core::engine::iblt;
 use folkmoot_core::engine::keys::{Ed25519, Keys};
 use folkmoot_core::engine::members::standing::Standing;
 use folkmoot_core::engine::message::{
-    AskedClock, ClockEntry, Compared, Digests, Founding, Goal, Hello, Message, Mode, Overview, Piece, Refusal, Round,
-    Timestamps,
+    AskedClock, Beat, ClockEntry, Compared, Digests, Founding, Goal, Hello, HostMetrics, Message, Mode, Overview,
+    Piece, Pulse, Refusal, Round, Timestamps,
 };
 use folkmoot_core::engine::past::ClockReport;
 use serde_json::json;
@@ -43,7 +43,16 @@ fn recorded_messages_keep_their_meaning() {
 
 #[test]
 fn this_version_sends_the_recorded_bytes() {
-    assert_eq!(lines(), fs::read_to_string(fixtures::current().join(FILE)).unwrap());
+    // The messages that are new since the last release may still change.
+    let (recorded, sent) = (fs::read_to_string(fixtures::current().join(FILE)).unwrap(), lines());
+    assert_eq!(sent.get(..recorded.len()), Some(&*recorded));
+}
+
+#[test]
+fn each_sample_decodes_to_itself() {
+    for sample in samples() {
+        assert_eq!(Message::decode(&sample.encode(), &PeerSlots::identity(2)), Ok(sample.clone()));
+    }
 }
 
 #[test]
@@ -88,6 +97,7 @@ fn samples() -> Vec<Message<'static>> {
             has_data: true,
             times: Timestamps { sent_ms: 900, echo_ms: 4 },
             standing: Standing { abstains: true, ..Standing::default() },
+            pulse: None,
         },
         Message::SyncRequest {
             session: 8,
@@ -113,6 +123,7 @@ fn samples() -> Vec<Message<'static>> {
             cleanup: Clock::from_iter([(Slot(0), 2), (Slot(1), 5)]),
             reached: std::sync::Arc::new([replica.node, NodeId([5; 32])].into()),
             away: [replica.node].into_iter().collect(),
+            unwritable: [].into(),
         }),
         Message::CountCopies(Clock::from_iter([(Slot(1), 5)])),
         Message::Reach([replica.node, NodeId([5; 32])].into()),
@@ -151,7 +162,23 @@ fn samples() -> Vec<Message<'static>> {
         },
         Message::SyncSkip { session: 8, cell: 7, have: 300 },
     ];
-    ballots(&replica).into_iter().map(Message::Ballot).chain(others).collect()
+    let host = HostMetrics { node: replica.node, age_ms: 300, values: (*b"[1]").into() };
+    let of_protocol_2 = [
+        Message::Heartbeat {
+            digests,
+            report: Vec::new(),
+            voters: 7,
+            has_data: true,
+            times: Timestamps::default(),
+            standing: Standing::default(),
+            pulse: Some(Pulse { beat: Beat::Answer, cannot_write: true, votes: 300 }),
+        },
+        Message::Overview(Overview { unwritable: [replica.node].into(), ..Overview::default() }),
+        Message::Doubt([replica.node].into()),
+        Message::AskHostMetrics,
+        Message::HostMetrics { answers: true, hosts: vec![host] },
+    ];
+    ballots(&replica).into_iter().map(Message::Ballot).chain(others).chain(of_protocol_2).collect()
 }
 
 fn ballots(replica: &ReplicaId) -> Vec<BallotMessage> {

@@ -7,8 +7,8 @@ use serde_json::json;
 use crate::harness::{Cluster, eventually};
 
 const FUTURE: Protocols = Protocols { oldest: 90, newest: 91 };
-const TOO_NEW: &str =
-    "it speaks protocol versions 90 to 91, but this node speaks protocol version 1: upgrade Folkmoot on this host";
+const TOO_NEW: &str = "it speaks protocol versions 90 to 91, but this node speaks protocol versions 1 to 2: upgrade \
+                       Folkmoot on this host";
 
 async fn transport(key: [u8; 32], protocols: Protocols, seeds: Vec<String>) -> (net::Handle, net::Events) {
     let started = net::start(net::Config { seeds, protocols, ..net::Config::loopback(Secret::new(&key)) }).unwrap();
@@ -33,6 +33,22 @@ async fn both_sides_choose_the_highest_common_version_or_name_the_older_host() {
                 eventually("the result", async || side.peers(), |peers| peers.iter().any(is_right)).await;
                 assert!(common.is_some() || side.statistics().links_up == 0);
             }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_link_with_version_0_2_has_protocol_1_and_both_ends_learn_that() {
+    for (theirs, expected) in [(Protocols { oldest: 1, newest: 1 }, 1), (Protocols::SUPPORTED, 2)] {
+        let (ours, our_events) = transport([1; 32], Protocols::SUPPORTED, Vec::new()).await;
+        let (_other, their_events) = transport([2; 32], theirs, ours.listen_addresses()).await;
+        for events in &mut [our_events, their_events] {
+            let protocol = loop {
+                if let net::Event::LinkUp { protocol, .. } = events.recv().await.unwrap() {
+                    break protocol;
+                }
+            };
+            assert_eq!(protocol, expected);
         }
     }
 }

@@ -4,6 +4,7 @@ pub mod cache;
 pub mod capacity;
 pub mod discovery;
 pub mod drain;
+pub mod idle;
 pub mod jobs;
 pub mod messages;
 pub mod retention;

@@ -97,6 +97,8 @@ async fn the_schedule_reports_failures_and_a_restarted_node_knows_its_last_check
     node.http.shows("/v1/cluster", |view| view["alerts"][0]["kind"] == "checkpoint_failed").await;
     assert!(node.http.metric("folkmoot_checkpoint_failures_total").await >= 1.0);
     fs::remove_file(place).unwrap();
+    node.http.shows("/v1/cluster", |view| view["checkpoints"]["last"].is_object()).await;
+    node.http.put("notes/a", json!({})).await.ok();
     node.http.shows("/v1/cluster", |view| view["checkpoints"]["last"]["parent"].is_string()).await;
     node.http.shows("/v1/cluster", |view| view["alerts"] == json!([])).await;
     node.kill();

@@ -44,7 +44,8 @@ fn of_node(facts: &NodeFacts, synchronized: Finding) -> Vec<Finding> {
     findings.extend(ports::loopback(settings, view));
     findings.extend(facts.seeds.iter().map(ports::seed));
     findings.extend(live.iter().flat_map(ports::members));
-    findings.extend([limits::open_files(process), limits::memory(process, presence, view.map(|view| view.bytes))]);
+    findings.push(limits::open_files(process, view.map_or(0, |view| view.members.len())));
+    findings.push(limits::memory(process, presence, view.map(|view| view.bytes)));
     findings.extend(view.map(|view| versions::node(&view.version)));
     findings.extend((!presence.is_absent()).then(|| versions::program(process)));
     findings.extend(live.iter().flat_map(versions::members));

@@ -4,8 +4,11 @@ use super::AS_NODE_USER;
 use crate::doctor::finding::{Check, Finding, size};
 use crate::doctor::gather::{Presence, Probe, Process};
 
-/// A node accepts 2,048 connections of clients and 512 of peers. It also needs files for its store.
+/// A node accepts 2,048 connections of clients. It also needs files for its peers and its store.
 const OPEN_FILES_MIN: u64 = 4_096;
+/// Clients can take three quarters of the files, and strangers an eighth. Half of the rest must be enough for a link to
+/// each member, because any node can become a voter.
+const OPEN_FILES_PER_MEMBER: u64 = 16;
 /// The program, its caches and its buffers take this much. The manual has the measurements, in `Plan the memory`.
 const BASE_BYTES: u64 = 128 << 20;
 
@@ -14,7 +17,8 @@ fn is_near(used: u64, limit: u64) -> bool {
     used >= limit - limit / 10
 }
 
-pub fn open_files(process: &Probe<Process>) -> Finding {
+/// `members` is 0 if the node does not answer.
+pub fn open_files(process: &Probe<Process>, members: usize) -> Finding {
     let check = Check("limits.files");
     let fix = "Raise the limit, and restart the node: LimitNOFILE=65536 for systemd, or `ulimit -n 65536` in a shell";
     let Process { pid, open_files: open, open_files_max: max, .. } = match process {
@@ -25,9 +29,10 @@ pub fn open_files(process: &Probe<Process>) -> Finding {
         Some(_) => format!("the node has {open} of at most {max} files open"),
         None => format!("a node that starts from this shell can open {max} files"),
     };
+    let needed = OPEN_FILES_MIN.max(OPEN_FILES_PER_MEMBER * members as u64);
     match *max {
         _ if pid.is_some() && is_near(*open, *max) => check.failure(text, fix),
-        0..OPEN_FILES_MIN => check.warning(format!("{text}. With many clients, it needs {OPEN_FILES_MIN}"), fix),
+        max if max < needed => check.warning(format!("{text}. With many clients, it needs {needed}"), fix),
         _ => check.ok(text),
     }
 }
@@ -68,13 +73,20 @@ mod tests {
     #[test]
     fn a_low_limit_of_files_is_a_warning_until_it_is_reached() {
         let diagnose = |pid, open, open_files_max| {
-            open_files(&Ok(Process { pid, open_files: open, open_files_max, ..Process::default() }))
+            open_files(&Ok(Process { pid, open_files: open, open_files_max, ..Process::default() }), 3)
         };
         diagnose(Some(7), 30, 4_096).assert(Level::Ok, &["30 of at most 4096"]);
         diagnose(Some(7), 30, 1_024).assert(Level::Warning, &["LimitNOFILE"]);
         diagnose(Some(7), 9_000, 10_000).assert(Level::Failure, &["LimitNOFILE"]);
         diagnose(None, 9, 1_024).assert(Level::Warning, &["this shell"]);
-        open_files(&Err("denied".to_owned())).assert(Level::Unknown, &["denied"]);
+        open_files(&Err("denied".to_owned()), 0).assert(Level::Unknown, &["denied"]);
+    }
+
+    #[test]
+    fn a_large_cluster_needs_more_files_and_the_advice_is_enough_for_it() {
+        let diagnose = |open_files_max| open_files(&Ok(Process { open_files_max, ..Process::default() }), 4_000);
+        diagnose(16_384).assert(Level::Warning, &["it needs 64000", "LimitNOFILE=65536"]);
+        diagnose(65_536).assert(Level::Ok, &["65536"]);
     }
 
     #[test]

@@ -3,11 +3,8 @@
 use std::time::Duration;
 
 use folkmoot_client::Client;
-use folkmoot_client::address::path;
 use folkmoot_client::view::ClusterView;
-use folkmoot_contract::{ClusterKey, Document, MemberView, PeerView, Voters};
-use folkmoot_core::document::Address;
-use folkmoot_fleet::workers::COLLECTION;
+use folkmoot_contract::{ClusterKey, MemberView, PeerView, Voters};
 use futures::future::join_all;
 use jiff::Timestamp;
 use tokio::time::{sleep, timeout};
@@ -16,12 +13,10 @@ use super::bounded::{Probe, STEP_TIME_MAX, answer, late};
 
 /// The doctor compares the clocks of at most this many members, to keep the load on the node low.
 const CLOCKS_MAX: usize = 32;
-/// The time between two reads of a heartbeat. A measured offset can be too small by this much.
-const POLL_EVERY: Duration = Duration::from_millis(100);
-/// A member writes a heartbeat every 2 s.
+/// The wait for the measurements of a member that has just started, and the time between two reads.
 const HEARTBEAT_WAIT: Duration = Duration::from_secs(4);
+const POLL_EVERY: Duration = Duration::from_millis(200);
 
-/// The answers of the node.
 #[derive(Debug)]
 pub struct Live {
     pub view: ClusterView,
@@ -47,7 +42,7 @@ pub enum Silence {
 #[derive(Debug)]
 pub struct Offset {
     pub member: String,
-    /// Positive if the member's clock is ahead of this host's clock. `None` if no new heartbeat has arrived.
+    /// Positive if the member's clock is ahead of this host's clock. `None` without recent measurements of it.
     pub ahead_ms: Option<i64>,
 }
 
@@ -92,31 +87,24 @@ async fn not_ready(client: &Client) -> Result<Option<String>, folkmoot_client::E
     }
 }
 
-/// Waits for the next heartbeat in the member's host report. The heartbeat has the time of the member's clock.
+/// The measurements of a host have the time of its clock, and an age that depends on no wall clock.
 async fn offset_ms(client: &Client, member: &MemberView) -> Option<i64> {
-    let path = path(&Address::new(COLLECTION, &member.name).ok()?);
     let heartbeat = async || {
-        let report: Document = client.read(&path).await.ok()?;
-        report
-            .fields
-            .get("heartbeat")?
-            .as_i64()
-            .filter(|_| report.fields.get("node") == Some(&member.node.as_str().into()))
+        let worker = client.workers().get(&member.name).await.ok()?.worker;
+        let at_ms = i64::try_from(worker.heartbeat_ms.filter(|_| worker.node.as_ref() == Some(&member.node))?).ok()?;
+        Some((at_ms, i64::try_from(worker.metrics.get("uptime_s").filter(|it| !it.stale)?.age_ms).ok()?))
     };
     let now_ms = || Timestamp::now().as_millisecond();
-    let mut earliest_ms = now_ms();
-    let first = heartbeat().await?;
     loop {
-        sleep(POLL_EVERY).await;
         let asked_ms = now_ms();
-        match heartbeat().await? {
-            same if same == first => earliest_ms = asked_ms,
-            next => return Some(least_offset_ms(next, earliest_ms, now_ms())),
+        if let Some((at_ms, age_ms)) = heartbeat().await {
+            return Some(least_offset_ms(at_ms.saturating_add(age_ms), asked_ms, now_ms()));
         }
+        sleep(POLL_EVERY).await;
     }
 }
 
-/// The heartbeat arrived between `earliest_ms` and `latest_ms`. Returns the smallest possible offset, so that a slow
+/// The member's clock showed `heartbeat_ms` between `earliest_ms` and `latest_ms`. Returns the smallest possible offset, so that a slow
 /// request does not look like a wrong clock.
 fn least_offset_ms(heartbeat_ms: i64, earliest_ms: i64, latest_ms: i64) -> i64 {
     heartbeat_ms.saturating_sub(heartbeat_ms.max(earliest_ms).min(latest_ms))

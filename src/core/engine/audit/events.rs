@@ -182,11 +182,14 @@ impl Audit {
         self.record(about(self.entry(Kind::Resolved, cx.now), conflict).detail(present(detail)), cx);
     }
 
+    /// Every member records this change. If each of them anchored its record, one join would cause a write at every
+    /// member. So only the voters do, the member itself, and the node that made the change.
     pub(in crate::engine) fn record_member(
         &mut self,
         node: &NodeId,
         before: Option<&Member>,
         after: Option<&Member>,
+        is_voter: bool,
         cx: &mut Context<'_>,
     ) {
         if !self.awake || before == after {
@@ -205,7 +208,12 @@ impl Audit {
         let called = after.or(before).map(|member| member.name.clone());
         let mut entry = self.entry(Kind::MemberChanged, cx.now).document(name);
         entry.actor = by.map_or(entry.actor, |node| node.to_string());
-        self.record(entry.detail(present(json!({ "change": change, "name": called }))), cx);
+        let (entry, own) = (entry.detail(present(json!({ "change": change, "name": called }))), self.chain.node());
+        if is_voter || *node == own || by == Some(own) {
+            self.record(entry, cx)
+        } else {
+            self.record_quietly(entry, cx)
+        }
     }
 
     /// Records that an operator used this node to replace lost voters.

@@ -62,6 +62,8 @@ pub struct Audit {
     pub(super) published: Option<Anchor>,
     /// The newest signed anchor, if it is not published yet.
     pub(super) marked: Option<Anchor>,
+    /// The index of the newest record that makes an anchor due. `None` once an anchor covers it.
+    pub(super) awaits_anchor: Option<u64>,
     /// The index of the newest record that has an anchor. An earlier process may have signed this anchor.
     signed: u64,
     /// The newest index that is known to be on disk. `None` if there is none.
@@ -110,6 +112,7 @@ impl Audit {
             stored: chain.head().map(|head| head.index),
             signed: own.last().map_or(0, |anchor| anchor.index).min(chain.head().map_or(0, |head| head.index)),
             marked: None,
+            awaits_anchor: None,
             bytes: records.values().map(Vec::len).sum(),
             imported_chains: ImportedChains::load(node, imported, check),
             recorded_conflicts,
@@ -162,6 +165,7 @@ impl Audit {
             self.index.insert(&record);
             self.counts.record(record.kind);
         }
+        self.awaits_anchor = Some(appended.head.index);
         self.bytes += appended.row.bytes.len();
         if !skipped {
             self.rows.put(appended.row.key.clone(), appended.row.bytes.clone());
@@ -219,6 +223,16 @@ impl Audit {
         self.append(&entry, cx);
     }
 
+    /// Like [`Audit::record`], but makes no anchor due. The next anchor covers the record.
+    pub(super) fn record_quietly(&mut self, entry: Entry, cx: &mut Context<'_>) {
+        self.record_incidents(cx);
+        let (awaits_anchor, reports_damage) = (self.awaits_anchor, self.left_out > 0);
+        self.record(entry, cx);
+        if !reports_damage {
+            self.awaits_anchor = awaits_anchor;
+        }
+    }
+
     fn append(&mut self, entry: &Entry, cx: &mut Context<'_>) {
         let appended = self.chain.append(entry);
         let skipped = cx.documents.config.planted(Mutant::AuditSkips) && appended.head.index % 5 == 4;
@@ -266,6 +280,7 @@ impl Audit {
         let anchor = self.chain.anchor(cx.now.wall_ms, &|message| self.keys.sign(message))?;
         self.anchors.hold(&anchor, true, &mut self.rows);
         (self.signed, self.marked) = (anchor.index, Some(anchor));
+        self.awaits_anchor.take_if(|index| *index <= anchor.index);
         cx.out.commit.touch();
         Some(anchor)
     }

@@ -58,12 +58,12 @@ impl Audit {
         self.published.as_ref()
     }
 
-    /// An anchor is due at most once a minute, and only if there are new records.
+    /// An anchor is due at most once a minute, and only if a new record needs it.
     pub(in crate::engine) fn is_anchor_due(&self, membership: &Membership, now: Now) -> bool {
         now.mono_ms() >= self.due_ms.saturating_add(self.spread_ms(membership))
             && membership.cluster().is_some()
             && membership.members().is_present(&self.chain.node())
-            && (self.chain.anchor_due(u64::MAX) || self.marked.is_some())
+            && (self.awaits_anchor.is_some() && self.chain.anchor_due(u64::MAX) || self.marked.is_some())
     }
 
     /// Signs the anchor that is due. Write it to this node's member document, and call [`Audit::on_published`].

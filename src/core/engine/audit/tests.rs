@@ -3,11 +3,11 @@
 use serde_json::{Value as Json, json};
 
 use crate::document::{Edit, Write};
-use crate::engine::Awaited;
 use crate::engine::disk::persist::Tree;
 use crate::engine::fixture::Fixture;
 use crate::engine::replica::lend;
 use crate::engine::test_cluster::TestCluster;
+use crate::engine::{Awaited, Limits};
 use crate::history::audit::retention::Retention;
 use crate::history::audit::{Kind, Query, Record};
 
@@ -136,6 +136,25 @@ fn a_node_anchors_once_a_minute_and_is_silent_when_nothing_is_new() {
     let more = anchors(&world, 0) - held;
     assert!((1..=2).contains(&more), "80 s of changes: {more} more anchors");
     assert!(world.agree());
+}
+
+#[test]
+fn only_a_voter_anchors_the_join_of_another_member_at_once() {
+    let mut world = TestCluster::with_limits(2, Limits { voters: 1, flush_ms: 0, ..Limits::default() });
+    let wait = |world: &mut TestCluster| (0..10).for_each(|_| world.settle());
+    // The number of a node's records after its last anchor at the other node.
+    let unproven = |world: &TestCluster, node: usize| {
+        let anchor = world.replica(1 - node).audit().anchors().of(&world.id(node)).last().unwrap().index;
+        world.replica(node).audit().bounds().unwrap().1 - anchor
+    };
+    wait(&mut world);
+    let voter = (0..2).find(|node| world.replica(*node).ballots().is_voter(&world.id(*node))).unwrap();
+    world.join_as("new");
+    wait(&mut world);
+    assert_eq!([unproven(&world, voter), unproven(&world, 1 - voter)], [0, 1]);
+    world.put(0, "policies/p", json!({ "definition": { "rules": [] } }));
+    wait(&mut world);
+    assert_eq!([unproven(&world, 0), unproven(&world, 1)], [0, 0]);
 }
 
 #[test]

@@ -42,7 +42,7 @@ pub struct Header {
     pub changed: u64,
     /// The digest of the whole state.
     pub digest: u128,
-    /// The number of the voters' registers. `None` if no majority answered, and in shipped changes.
+    /// The number of the voters' registers. `None` if the node did not ask for them, or no majority answered.
     pub registers: Option<u64>,
     /// True if the node reached a majority of the voters.
     pub quorum: bool,

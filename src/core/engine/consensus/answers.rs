@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::acceptor::RegisterRecord;
 use super::request::{GUARD, VOTERS};
 use super::state::Action;
 use super::sweep::Sweep;
@@ -16,6 +17,9 @@ const LOOK_US: u64 = 2_000_000;
 /// The maximum number of documents that wait for this check. Further documents are not checked. If they lack decided
 /// fields, the next quorum read publishes these fields.
 const PUBLISH_CHECKS_MAX: usize = 4_096;
+/// The renewal of a lease waits for this part of the lease, so that many renewals share one commit.
+const RENEWAL_WAIT_PART: u64 = 100;
+const RENEWAL_WAIT_US_MAX: u64 = 200_000;
 
 impl Consensus {
     pub(super) fn on_question(
@@ -60,14 +64,17 @@ impl Consensus {
         let is_kept = matches!(answer, Answer::Promised { .. } | Answer::Accepted);
         if is_kept && self.acceptor.get(&register) != before.as_ref() {
             self.keep_register(&register, before.as_ref());
-            self.sweep.used += usize::from(before.is_none_or(|before| before.promised.round <= floor));
+            self.sweep.used += usize::from(before.as_ref().is_none_or(|before| before.promised.round <= floor));
             if let Question::Accept { value, .. } = question {
                 self.watch_accepted(&register, value, cx.now);
             }
         }
         let message = BallotMessage::Answer { register, ballot: question.ballot(), store: self.store(), answer };
         if is_kept {
-            self.actions.push(Action::Persist);
+            let wait_us =
+                renewed_lease_ms(before.as_ref(), question).map(|ms| ms.saturating_mul(1_000) / RENEWAL_WAIT_PART);
+            let at_us = wait_us.map(|wait_us| cx.now.mono_us + wait_us.min(RENEWAL_WAIT_US_MAX));
+            self.actions.push(at_us.map_or(Action::Persist, |at_us| Action::PersistBy { at_us }));
         }
         match is_kept && !cx.planted(Mutant::PromiseNotSynced) {
             true => self.answer_later(peer, message),
@@ -132,4 +139,14 @@ impl Consensus {
     pub(super) fn next_look_us(&self, now: Now) -> u64 {
         now.mono_us + LOOK_US * (1 + self.place(&self.id.node).unwrap_or_default() as u64)
     }
+}
+
+/// The length of the lease, if the question only renews it.
+fn renewed_lease_ms(before: Option<&RegisterRecord>, question: &Question) -> Option<u64> {
+    let Question::Accept { value, .. } = question else { return None };
+    let mut renewed = before?.guard()?;
+    let held = renewed.lock.held.as_mut()?;
+    held.renewal = held.renewal.checked_add(1)?;
+    let lease_ms = held.lease_ms;
+    (renewed.encode() == *value).then_some(lease_ms)
 }

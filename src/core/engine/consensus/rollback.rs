@@ -6,6 +6,9 @@
 //! its ops before they are on its own disk, so a power cut may lose the last ones. Promises, however, are only sent
 //! once they are on the disk. If missing ops alone forced a resignation, a power cut on all nodes could leave the
 //! cluster without a quorum forever.
+//!
+//! An idle voter writes no ops, but it still makes promises. So it also counts its commits with votes, and reports this
+//! number. The peers keep whichever has risen last.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +19,9 @@ use crate::engine::hooks::Mutant;
 use crate::engine::incident::Incident;
 use crate::engine::members::peer::Peer;
 
+/// Marks a [`DurabilityEvidence::seq`] as a number of commits with votes. No op has such a seq.
+const VOTES: u64 = 1 << 63;
+
 /// The last report of a node: the number of its own ops that are durable. Reports from its earlier starts are not
 /// needed. A disk that was rolled back to an earlier start lacks all ops in the last report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,13 +30,22 @@ pub struct DurabilityEvidence {
     pub store: StoreId,
     /// Tells the replicas of one node apart.
     pub incarnation: Incarnation,
-    /// The last durable op of that incarnation.
+    /// The last durable op of that incarnation, or the number of commits with votes in that store.
     pub seq: u64,
 }
 
 impl Consensus {
-    fn durable_then(&self, incarnation: &Incarnation) -> u64 {
-        self.past.get(incarnation).copied().unwrap_or_default()
+    /// What the disk had at this start, in the terms of the evidence.
+    fn durable_then(&self, evidence: &DurabilityEvidence) -> u64 {
+        match evidence.seq & VOTES {
+            0 => self.past.get(&evidence.incarnation).copied().unwrap_or_default(),
+            _ => VOTES | self.storage.votes.at_start,
+        }
+    }
+
+    /// The number of commits with votes on this node's disk.
+    pub(in crate::engine) fn durable_votes(&self) -> u64 {
+        self.storage.votes.durable
     }
 
     /// True if this node's disk lacks ops that the evidence reports as durable. A store created at this start cannot
@@ -38,9 +53,7 @@ impl Consensus {
     fn was_set_back(&self, evidence: &DurabilityEvidence) -> bool {
         let incarnation = self.id.incarnation;
         let is_of_this_store = evidence.store == self.store() && evidence.store != StoreId(incarnation.0);
-        is_of_this_store
-            && evidence.incarnation != incarnation
-            && self.durable_then(&evidence.incarnation) < evidence.seq
+        is_of_this_store && evidence.incarnation != incarnation && self.durable_then(evidence) < evidence.seq
     }
 
     /// Resigns as a voter if this node's disk lacks ops that this node once reported as durable. Call this when a peer
@@ -53,9 +66,8 @@ impl Consensus {
         let proof = evidence.find(|(_, evidence)| self.was_set_back(evidence));
         if let Some((peer, evidence)) = proof.filter(|_| !cx.planted(Mutant::SetBackUnheeded)) {
             let replica = ReplicaId { node: self.id.node, incarnation: evidence.incarnation };
-            let ours = self.durable_then(&evidence.incarnation);
-            let incident =
-                Incident::SetBack { replica: (&replica).into(), ours, told: evidence.seq, peer: peer.into() };
+            let [ours, told] = [self.durable_then(&evidence), evidence.seq].map(|seq| seq & !VOTES);
+            let incident = Incident::SetBack { replica: (&replica).into(), ours, told, peer: peer.into() };
             self.start_new_store();
             self.actions.push(Action::Resigned(incident));
         }
@@ -69,10 +81,24 @@ impl Consensus {
         report: &[(Slot, u64)],
         table: &ReplicaTable,
     ) {
+        let own = report.iter().find(|(slot, _)| Some(*table.id(*slot)) == record.replica);
+        let new = own.map(|(_, seq)| *seq).filter(|seq| *seq > record.reported_own.0);
+        record.reported_own.0 = new.unwrap_or(record.reported_own.0);
+        self.update_evidence(peer, record, new);
+    }
+
+    /// Records the number of a peer's commits with votes. Call this after the report of the same heartbeat.
+    pub(in crate::engine) fn note_votes(&mut self, peer: NodeId, record: &mut Peer, votes: u64) {
+        if votes > record.reported_own.1 {
+            record.reported_own.1 = votes;
+            self.update_evidence(peer, record, Some(VOTES | votes));
+        }
+    }
+
+    fn update_evidence(&mut self, peer: NodeId, record: &mut Peer, seq: Option<u64>) {
         let (Some(replica), Some(store)) = (record.replica, record.store) else { return };
-        let own = report.iter().find(|(slot, _)| *table.id(*slot) == replica);
-        if let Some((_, seq)) = own {
-            record.evidence = Some(DurabilityEvidence { store, incarnation: replica.incarnation, seq: *seq });
+        if let Some(seq) = seq {
+            record.evidence = Some(DurabilityEvidence { store, incarnation: replica.incarnation, seq });
         }
         // Reports of voters are also kept on the disk.
         if let Some(evidence) = record.evidence
@@ -85,7 +111,8 @@ impl Consensus {
     /// The last report of a peer. This node sends it back to the peer. Prefers the last report that the peer made as a
     /// voter: a rollback can undo the peer's resignation, and the peer then returns with its old store id.
     pub(in crate::engine) fn evidence_of(&self, peer: &NodeId, record: &Peer) -> Option<DurabilityEvidence> {
-        self.evidence.get(peer).copied().or(record.evidence)
+        let is_old = record.link.as_ref().is_some_and(|link| link.is_old());
+        self.evidence.get(peer).copied().or(record.evidence).filter(|evidence| !is_old || evidence.seq & VOTES == 0)
     }
 }
 

@@ -72,6 +72,10 @@ pub(in crate::engine) enum Action {
     Emit(Event),
     /// Write the changed rows to the disk soon. Answers may wait for them.
     Persist,
+    /// Like `Persist`, but the write may wait for others until this time.
+    PersistBy {
+        at_us: u64,
+    },
     /// A request ended.
     Answered {
         register: Arc<str>,

@@ -41,6 +41,17 @@ pub(super) struct Storage {
     sum: u64,
     /// Rows to write; `None` removes one. Every write also updates [`STORE`].
     dirty: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
+    pub votes: VoteCount,
+}
+
+/// Counts the commits in which this voter changed a register. The number never falls. Its row is the evidence about
+/// this node itself, which version 0.2 can read too.
+#[derive(Debug, Default)]
+pub(super) struct VoteCount {
+    pub at_start: u64,
+    pub durable: u64,
+    /// True if the next commit has a vote.
+    is_due: bool,
 }
 
 impl Storage {
@@ -91,7 +102,13 @@ impl Consensus {
         let own = durable.into_iter().filter(|(replica, _)| replica.node == id.node);
         let mut consensus = Self {
             id,
-            storage: Storage { id: StoreId(id.incarnation.0), disk, sum: 0, dirty: BTreeMap::new() },
+            storage: Storage {
+                id: StoreId(id.incarnation.0),
+                disk,
+                sum: 0,
+                dirty: BTreeMap::new(),
+                votes: VoteCount::default(),
+            },
             acceptor: Acceptor::default(),
             voters: None,
             round: 0,
@@ -121,6 +138,8 @@ impl Consensus {
             consensus.storage.dirty = rows.into_keys().map(|key| (key, None)).collect();
             consensus.start_new_store();
         }
+        let votes = consensus.written_votes();
+        (consensus.storage.votes.at_start, consensus.storage.votes.durable) = (votes, votes);
         consensus
     }
 
@@ -181,6 +200,7 @@ impl Consensus {
     pub(super) fn keep_register(&mut self, register: &str, before: Option<&RegisterRecord>) {
         let Some(held) = self.acceptor.get(register) else { return };
         self.storage.put(register_key(register), before, held);
+        self.storage.votes.is_due = true;
     }
 
     /// Removes a register of this voter.
@@ -204,11 +224,11 @@ impl Consensus {
     pub(super) fn keep_voters(&mut self, voters: Voters) {
         self.acceptor.learn(voters.version);
         self.evidence.retain(|node, evidence| {
-            let is_voter = voters.has(&Voter { node: *node, store: evidence.store });
-            if !is_voter {
+            let stays = *node == self.id.node || voters.has(&Voter { node: *node, store: evidence.store });
+            if !stays {
                 self.storage.remove(evidence_key(node), evidence);
             }
-            is_voter
+            stays
         });
         self.storage.put(VOTERS.to_vec(), self.voters.as_ref(), &voters);
         self.voters = Some(voters);
@@ -255,8 +275,22 @@ impl Consensus {
     /// Adds the changed rows to a batch. Returns the answers that wait for these rows. Pass the answers to
     /// [`Consensus::handle_persisted`] when the batch is on the disk.
     pub(in crate::engine) fn take_rows(&mut self, rows: &mut WriteBatch) -> Vec<Due> {
+        if std::mem::take(&mut self.storage.votes.is_due) {
+            let (store, incarnation, seq) = (self.store(), self.id.incarnation, self.written_votes() + 1);
+            self.keep_evidence(self.id.node, DurabilityEvidence { store, incarnation, seq });
+        }
         self.storage.take_rows(rows);
         std::mem::take(&mut self.waiting)
+    }
+
+    /// The number of commits with votes, including those that are not durable yet.
+    pub(in crate::engine) fn written_votes(&self) -> u64 {
+        self.evidence.get(&self.id.node).map_or(0, |own| own.seq)
+    }
+
+    /// Call this when the commit with this result of [`Consensus::written_votes`] is durable.
+    pub(in crate::engine) fn on_votes_stored(&mut self, votes: u64) {
+        self.storage.votes.durable = self.storage.votes.durable.max(votes);
     }
 
     /// True if answers of this voter wait for the next commit.

@@ -329,6 +329,48 @@ fn a_voter_with_a_new_store_is_admitted_again_and_learns_earlier_decisions() {
 }
 
 #[test]
+fn an_idle_voter_with_a_rolled_back_disk_resigns_too() {
+    for restarted in [&[][..], &[0, 2]] {
+        let mut world = settled(3);
+        let (old, store, written) = (world.disk(1), world.store(1), world.replica(1).own_seq());
+        let token = world.granted(0, acquire(1));
+        world.run(1_000);
+        // The reports of the first vote go to the disks with the next one.
+        world.until_answered(0, "l", QuorumRequest::Lock(LockChange::Renew { token }), &[]).unwrap();
+        assert_eq!(world.replica(1).own_seq(), written);
+        restarted.iter().for_each(|node| world.restart(*node, None));
+        world.restart(1, Some(old));
+        world.settle();
+        assert_ne!(world.store(1), store, "a voter that forgot its promises needs a new store");
+    }
+}
+
+#[test]
+fn renewals_share_a_commit_and_wait_at_most_200_ms() {
+    let mut world = settled(3);
+    let names = Vec::from_iter((1..=20).map(|n| format!("l{n}")));
+    for (name, n) in names.iter().zip(1..) {
+        world.until_answered(0, name, QuorumRequest::Lock(acquire(n)), &[]).unwrap();
+    }
+    let mut commits_of = |names: &[String]| {
+        world.settle();
+        let (commits, mut asked) = (world.replica(1).tally().commits, Vec::new());
+        for step in 0..20 {
+            if let Some(name) = names.get(step) {
+                let token = world.replica(0).ballots().acceptor().guard(name).unwrap().lock.token;
+                asked.push(world.ask(0, name, QuorumRequest::Lock(LockChange::Renew { token })));
+            }
+            world.drain_wires();
+            world.pass(10);
+        }
+        world.drain_wires();
+        assert!(asked.iter().all(|id| matches!(world.answer(0, *id), Some(Ok(QuorumReply::Lock(LockVerdict::Is(_)))))));
+        world.replica(1).tally().commits - commits
+    };
+    assert_eq!(commits_of(&names), commits_of(&names[..1]));
+}
+
+#[test]
 fn a_voter_with_a_rolled_back_disk_resigns_and_is_admitted_again() {
     // The others remember the voter's reports, even after a restart.
     for restarted in [&[][..], &[0, 2]] {

@@ -101,6 +101,8 @@ pub(in crate::engine) struct Waiting {
     pub audit: Option<u64>,
     /// This node's answers as a voter.
     pub answers: Vec<Due>,
+    /// The number of its commits with votes.
+    pub votes: u64,
 }
 
 /// The consequences of a commit. They take effect when it is durable.

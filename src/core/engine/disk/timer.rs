@@ -14,6 +14,8 @@ pub(in crate::engine) struct CommitTimer {
     is_touched: bool,
     /// The time of the commit for the batches of peers that nobody waits for, in µs.
     lazy_due_us: Option<u64>,
+    /// The time of the commit for votes that may wait a moment, in µs.
+    votes_due_us: Option<u64>,
     /// The start of the last commit, in µs.
     committed_us: u64,
 }
@@ -22,6 +24,11 @@ impl CommitTimer {
     /// Call this after a change that the disk must store.
     pub fn touch(&mut self) {
         self.is_touched = true;
+    }
+
+    /// Call this after a change that the disk must begin to store at this time.
+    pub fn touch_by(&mut self, at_us: u64) {
+        self.votes_due_us = Some(self.votes_due_us.map_or(at_us, |due_us| due_us.min(at_us)));
     }
 
     /// Call this after a change that nobody waits for. Each member writes a little all the time. In a large cluster, a
@@ -38,13 +45,13 @@ impl CommitTimer {
 
     /// The time of the next commit that needs a tick, in µs.
     pub fn due_us(&self) -> u64 {
-        self.lazy_due_us.unwrap_or(u64::MAX)
+        self.lazy_due_us.unwrap_or(u64::MAX).min(self.votes_due_us.unwrap_or(u64::MAX))
     }
 
     /// True if a commit should start as soon as the disk is ready.
     pub(super) fn is_due(&mut self, now: Now) -> bool {
         if self.due_us() <= now.mono_us {
-            self.hurry();
+            (self.is_touched, self.lazy_due_us, self.votes_due_us) = (true, None, None);
         }
         self.is_touched
     }

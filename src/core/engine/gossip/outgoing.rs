@@ -168,6 +168,9 @@ fn send_live(
         let shed = config.hooks.rare();
         if let Some(link) = peers.link_mut(peer).filter(|link| link.established && !link.lagging && !shed) {
             link.sent(last, message.len());
+            if prompt {
+                link.probing.expect_answer();
+            }
             out.tally.windows_closed += u64::from(link.lagging);
             link.send_bytes(*peer, &named, message.clone(), &state.replica_table, out);
             sent += 1;

@@ -7,11 +7,17 @@
 //! So each heartbeat carries the sender's monotonic time, and repeats the last time that it got from the receiver, like
 //! a TCP timestamp (RFC 7323, section 3). When this node has all ops that a heartbeat reports, it is *synced* with the
 //! peer up to the repeated time.
+//!
+//! Most [quiet](super::probes) peers have not answered for many seconds. So the last answers stand in for all of them.
+//! That is enough to see that a timer is due. Before a timer deletes, the node asks all peers.
 
+use super::detector::Liveness;
 use super::membership::Context;
 use super::peer::Peer;
+use super::probes::{Beat, CLOSE_MS};
 use super::{Membership, MembershipView};
-use crate::clock::Clock;
+use crate::clock::{Clock, NodeId};
+use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::{Mutant, Now};
 
 /// A longer pause between two ticks means that the process was frozen, in ms.
@@ -38,7 +44,7 @@ pub struct Timestamps {
 pub(super) struct Freshness {
     ticked_ms: u64,
     /// The time of the start or of the end of a freeze, until the node has synced with all peers that it hears.
-    woke_ms: Option<u64>,
+    pub woke_ms: Option<u64>,
 }
 
 impl Freshness {
@@ -56,6 +62,20 @@ impl<'a> MembershipView<'a> {
     /// deletes or expires must measure ages at this time. So one slow peer stops no timer here, and both sides of a
     /// partition go on. `None` after a start or a freeze, until the node has caught up.
     pub fn synced(&self, now: Now) -> Option<Now> {
+        let has_answered = |id: &NodeId| self.membership.prober.answered.contains(id);
+        let counts = |id: &NodeId| has_answered(id) || self.config.planted(Mutant::OldAnswersCount);
+        let heard = self.peers.iter().filter(|(id, peer)| self.is_heard(peer, now) && (!peer.is_quiet() || counts(id)));
+        self.synced_with(heard.map(|(_, peer)| peer), now)
+    }
+
+    /// Like [`Self::synced`], but all quiet peers count. The time is old, unless
+    /// [`Replica::sweep_links`](crate::engine::Replica::sweep_links) has just asked them.
+    pub fn synced_with_all(&self, now: Now) -> Option<Now> {
+        let counts = |peer: &&Peer| self.is_heard(peer, now) || peer.is_quiet() && peer.liveness != Liveness::Down;
+        self.synced_with(self.peers.values().filter(counts), now)
+    }
+
+    fn synced_with(&self, peers: impl Iterator<Item = &'a Peer>, now: Now) -> Option<Now> {
         let is_alone = self.membership.members.present().all(|node| node == self.own.id.node);
         if is_alone || self.config.planted(Mutant::StaleTimers) {
             return Some(now);
@@ -63,7 +83,7 @@ impl<'a> MembershipView<'a> {
         if self.membership.freshness.woke_ms.is_some() || self.membership.freshness.was_frozen(now) {
             return None;
         }
-        let mut times: Vec<u64> = self.heard_peers(now).map(|peer| peer.synced_ms).collect();
+        let mut times: Vec<u64> = peers.map(|peer| peer.synced_ms).collect();
         times.sort_unstable();
         let behind_ms = times.get(times.len() / 2).map_or(0, |synced_ms| now.mono_ms().saturating_sub(*synced_ms));
         Some(Now { wall_ms: now.wall_ms.saturating_sub(behind_ms), mono_us: now.mono_us - behind_ms * 1_000 })
@@ -74,24 +94,35 @@ impl<'a> MembershipView<'a> {
         self.synced(now).is_some_and(|synced| now.mono_ms() <= synced.mono_ms() + UP_TO_DATE_MS)
     }
 
-    /// The peers that have sent something lately. After a link breaks, its peer counts while its ops are missing here.
+    /// True if the peer has sent something lately. After a link breaks, its peer counts while its ops are missing here.
+    fn is_heard(&self, peer: &Peer, now: Now) -> bool {
+        now.mono_ms() < peer.heard_ms + SILENT_MS
+            && (peer.established().is_some() || !self.state.clock.covers_all(&peer.durable))
+    }
+
     fn heard_peers(self, now: Now) -> impl Iterator<Item = &'a Peer> {
-        let heard = self.peers.values().filter(move |peer| now.mono_ms() < peer.heard_ms + SILENT_MS);
-        heard.filter(move |peer| peer.established().is_some() || !self.state.clock.covers_all(&peer.durable))
+        self.peers.values().filter(move |peer| self.is_heard(peer, now))
     }
 }
 
 impl Membership {
-    /// Call this on every tick, to notice a freeze.
-    pub fn on_tick(&mut self, now: Now) {
-        if self.freshness.was_frozen(now) {
-            self.freshness.woke_ms = Some(now.mono_ms());
+    /// Call this on every tick, to notice a freeze. If the freeze was so long that the peers have closed their links,
+    /// returns the time of its start, in ms.
+    pub fn on_tick(&mut self, cx: &mut Context<'_>) -> Option<u64> {
+        if self.freshness.was_frozen(cx.now) {
+            self.freshness.woke_ms = Some(cx.now.mono_ms());
         }
-        self.freshness.ticked_ms = now.mono_ms();
+        if cx.now.mono_ms() > self.freshness.ticked_ms + 2 * HEARTBEAT_MS {
+            self.on_stall(cx);
+        }
+        let ticked_ms = std::mem::replace(&mut self.freshness.ticked_ms, cx.now.mono_ms());
+        (cx.now.mono_ms() >= ticked_ms + CLOSE_MS).then_some(ticked_ms)
     }
 
     /// Ends the wait after a start or a freeze. Half of the peers are not enough here: they may have been frozen too.
-    pub fn finish_waking(&mut self, cx: &Context<'_>) {
+    pub fn finish_waking(&mut self, cx: &mut Context<'_>) {
+        // The ops that a quiet peer has reported can arrive long before its next heartbeat.
+        cx.peers.iter_mut().for_each(|(_, peer)| peer.finish_syncing(&cx.state.clock));
         let Some(woke_ms) = self.freshness.woke_ms else { return };
         let is_synced = |peer: &Peer| peer.synced_ms >= woke_ms;
         let wait_ms = if self.view(cx).heard_peers(cx.now).next().is_some() { DIAL_MS } else { ALONE_MS };
@@ -104,20 +135,23 @@ impl Membership {
 
 impl Peer {
     /// Call this after the report of the same heartbeat. `own` is this node's clock.
-    pub(in crate::engine) fn on_timestamps(&mut self, times: Timestamps, own: &Clock, now: Now) {
+    pub(in crate::engine) fn on_timestamps(&mut self, times: Timestamps, beat: Beat, own: &Clock, now: Now) {
+        self.finish_syncing(own);
         let Peer { link: Some(link), durable, synced_ms, .. } = self else { return };
         link.echo_ms = link.echo_ms.max(times.sent_ms);
         // The first heartbeat has no echo, but it follows this node's hello.
         let at_ms = times.echo_ms.max(link.since_ms).min(now.mono_ms());
-        let has = |clock: &Clock| own.covers_all(clock);
-        // While writes go on, the latest report can always be ahead. So keep an earlier one until it is covered.
-        if let Some((earlier_ms, _)) = link.syncing.take_if(|(_, clock)| has(clock)) {
-            *synced_ms = earlier_ms.max(*synced_ms);
-        }
-        if has(durable) {
+        if own.covers_all(durable) {
             *synced_ms = at_ms.max(*synced_ms);
-        } else {
+        } else if beat != Beat::Probe {
+            // While writes go on, the latest report can always be ahead. So keep an earlier one until it is covered. A
+            // probe repeats the time of the previous contact, which is too old to be worth that.
             link.syncing.get_or_insert_with(|| (at_ms, durable.clone()));
         }
+    }
+
+    fn finish_syncing(&mut self, own: &Clock) {
+        let covered = self.link.as_mut().and_then(|link| link.syncing.take_if(|(_, clock)| own.covers_all(clock)));
+        self.synced_ms = covered.map_or(0, |(at_ms, _)| at_ms).max(self.synced_ms);
     }
 }

@@ -4,6 +4,7 @@ use super::detector::Liveness;
 use super::freshness::Timestamps;
 use super::membership::Context;
 use super::peer::{Link, Peer};
+use super::probes::{Beat, Probing, Pulse};
 use super::{Membership, MembershipView};
 use crate::clock::{Clock, NodeId};
 use crate::engine::hooks::Mutant;
@@ -24,13 +25,15 @@ impl<'a> MembershipView<'a> {
 }
 
 impl Membership {
-    pub fn on_link_up(&self, peer: NodeId, link: LinkId, cx: &mut Context<'_>) {
+    pub fn on_link_up(&self, peer: NodeId, link: LinkId, protocol: u16, cx: &mut Context<'_>) {
         let away = |peer: &Peer| peer.replica.is_some() && cx.now.mono_ms() > peer.link_down_ms + 2_000;
         if cx.config.planted(Mutant::LostForGood) && cx.peers.get(&peer).is_some_and(away) {
             cx.out.push(Output::Disconnect { peer, link, reason: "a stranger".into() });
             return;
         }
-        cx.peers.open(peer, Link::new(link, cx.now.mono_ms(), cx.config.limits.live_window_bytes));
+        let mut link = Link::new(link, cx.now.mono_ms(), cx.config.limits.live_window_bytes);
+        (link.protocol, link.probing) = (protocol, Probing::new(&cx.own.id.node, &peer));
+        cx.peers.open(peer, link);
         self.greet(peer, cx);
     }
 
@@ -67,7 +70,7 @@ impl Membership {
         }
         record.store = Some(hello.store);
         // The peer may now have a different store.
-        record.voters = 0;
+        (record.voters, record.reported_own, record.cannot_write) = (0, (0, 0), false);
         record.evidence_of_us = hello.evidence;
         let again = record.link.as_mut().is_some_and(|link| {
             link.founding = hello.founding;
@@ -77,7 +80,7 @@ impl Membership {
             (Some(ours), Some(theirs)) if ours == theirs => {
                 // If the peer was evicted, another node may have taken its name.
                 let has_left = self.members.get(&peer).is_some_and(|member| member.left);
-                match self.refuses_member(peer, &hello.name, cx).filter(|_| has_left) {
+                match has_left.then(|| self.refuses_member(peer, &hello.name, cx)).flatten() {
                     Some(refusal) => refuse(peer, refusal, cx),
                     None => return true,
                 }
@@ -108,8 +111,8 @@ impl Membership {
     fn refuses_member(&self, peer: NodeId, name: &str, cx: &Context<'_>) -> Option<Refusal> {
         // The table may still contain dead members with this name. They do not count.
         let is_alive = |node: &NodeId| self.view(cx).liveness(node) != Liveness::Down;
-        let mut others = self.members.present().filter(|node| *node != peer && is_alive(node));
-        let by = others.find(|node| self.members.get(node).is_some_and(|member| member.name == name))?;
+        let namesakes = self.members.current().filter(|(node, member)| member.name == name && **node != peer);
+        let by = namesakes.map(|(node, _)| *node).find(is_alive)?;
         Some(Refusal::NameTaken { name: name.to_owned(), by })
     }
 
@@ -125,19 +128,43 @@ impl Membership {
             }
         }
         self.tree_due |= !changes.is_empty();
-        let wanted = self.view(cx).wanted_links();
-        changes.iter().for_each(|&(peer, liveness)| cx.out.emit(Event::Liveness { peer, liveness }));
-        let is_lost = |id: &NodeId| {
-            self.view(cx).link_liveness(id) == Liveness::Down
-                && (wanted.contains(id) || self.view(cx).voters_reach(id) == Some(false))
+        for &(peer, liveness) in &changes {
+            cx.out.emit(Event::Liveness { peer, liveness });
+            self.changed.insert(peer);
+            if liveness == Liveness::Down {
+                self.on_silent(peer, cx);
+            }
+        }
+        self.update_unreachable(cx);
+        changes.retain(|(peer, liveness)| *liveness == Liveness::Down && self.view(cx).is_wanted(peer));
+        changes.into_iter().map(|(peer, _)| peer).collect()
+    }
+
+    /// Visits all members only if the members, the voters or their overviews have changed.
+    fn update_unreachable(&mut self, cx: &mut Context<'_>) {
+        let basis = Some((cx.consensus.voters().map_or(0, |voters| voters.version), cx.consensus.votes_here()));
+        let is_complete = std::mem::replace(&mut self.unreachable_for, basis) != basis;
+        let changed = std::mem::take(&mut self.changed);
+        if !is_complete && changed.is_empty() {
+            return;
+        }
+        let mut unreachable = match is_complete {
+            true => Vec::from_iter(self.members.present()),
+            false => Vec::from_iter(changed),
         };
-        let unreachable: Vec<NodeId> = self.members.present().filter(is_lost).collect();
+        self.update_shifts(&unreachable, cx);
+        unreachable.extend(&self.unreachable);
+        let view = self.view(cx);
+        let is_lost = |id: &NodeId| {
+            view.link_liveness(id) == Liveness::Down && (view.is_wanted(id) || view.voters_reach(id) == Some(false))
+        };
+        unreachable.retain(|id| self.members.is_present(id) && is_lost(id));
+        unreachable.sort_unstable();
+        unreachable.dedup();
         if unreachable != self.unreachable {
             self.unreachable.clone_from(&unreachable);
             cx.out.emit(Event::Partitioned(unreachable));
         }
-        changes.retain(|(peer, liveness)| *liveness == Liveness::Down && wanted.contains(peer));
-        changes.into_iter().map(|(peer, _)| peer).collect()
     }
 
     /// True if this node should create the cluster for the hosts in its `--join` list. This node must be connected to
@@ -177,12 +204,17 @@ impl Membership {
     }
 
     /// `voters`: see `Consensus::version_to_report`.
-    pub fn send_heartbeat(&self, peer: NodeId, voters: u64, cx: &mut Context<'_>) {
-        let Some(link) = cx.peers.link_mut(&peer) else { return };
+    pub fn send_heartbeat(&self, peer: NodeId, beat: Beat, voters: u64, cx: &mut Context<'_>) {
+        let Some(link) = cx.peers.link_mut(&peer).filter(|link| link.established) else { return };
         let (digests, report) = (cx.state.digests(), link.next_report(cx.durable));
         let times = Timestamps { sent_ms: cx.now.mono_ms(), echo_ms: link.echo_ms };
-        let (has_data, standing) = (self.has_data(), self.standing);
-        cx.send(peer, &Message::Heartbeat { digests, report, voters, has_data, times, standing });
+        let (has_data, standing, cannot_write) = (self.has_data(), self.standing, self.cannot_write);
+        let pulse = (!link.is_old()).then(|| Pulse { beat, cannot_write, votes: cx.consensus.durable_votes() });
+        link.probing.on_sent(beat, cx.now);
+        cx.send(peer, &Message::Heartbeat { digests, report, voters, has_data, times, standing, pulse });
+        if beat == Beat::Steady || self.prober.home == Some(peer) {
+            self.send_host_metrics(peer, cx);
+        }
     }
 }
 

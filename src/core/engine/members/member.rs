@@ -36,6 +36,8 @@ pub struct Member {
     pub region: String,
     /// The version of Folkmoot that it runs.
     pub software: String,
+    /// The start of the node that wrote the document.
+    pub replica: Option<ReplicaId>,
     /// The store id of its acceptor. It is part of the member's identity as a voter.
     pub acceptor: Option<StoreId>,
     /// The feature level of its program. 0 for version 0.2.
@@ -119,6 +121,7 @@ impl Member {
             api: text("api"),
             region: text("region"),
             software: text("software"),
+            replica: text("replica").parse().ok(),
             acceptor: text("acceptor").parse().ok(),
             feature_level: number(gate::LEVEL),
             gate: number(gate::OPENED),
@@ -183,7 +186,15 @@ impl<'a> MembershipView<'a> {
 impl Membership {
     /// Follows a change of a member's document. `member` is what `document` now says.
     pub fn set_member(&mut self, node: NodeId, member: Option<Member>, document: Option<&Document>, config: &Config) {
-        self.tree_due |= self.members.get(&node) != member.as_ref();
+        let place = |member: Option<&Member>| member.map(|member| (member.left, member.region.clone()));
+        if place(self.members.get(&node)) != place(member.as_ref()) {
+            (self.tree_due, self.unreachable_for) = (true, None);
+        }
+        self.changed.insert(node);
+        if member.as_ref().is_none_or(|member| member.left) {
+            self.hosts.forget(&node);
+            self.shifts.forget(&node);
+        }
         if self.members.gate.note(node, member.as_ref()) {
             self.open_gate(config);
         }

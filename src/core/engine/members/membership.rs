@@ -1,12 +1,15 @@
 //! [`Membership`]: the state of this folder, and its interface to the replica.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use super::at_work::Shifts;
 use super::freshness::Freshness;
 use super::has_data::DataFlag;
+use super::host_metrics::Hosts;
 use super::member::Members;
 use super::overview::{Overview, Overviews};
 use super::peer::Peers;
+use super::probes::Prober;
 use super::reach::Reach;
 use super::standing::Standing;
 use crate::clock::{Clock, ClusterId, NodeId};
@@ -36,7 +39,17 @@ pub(in crate::engine) struct Membership {
     pub(super) reach: Reach,
     pub(super) freshness: Freshness,
     pub(super) standing: Standing,
+    /// True while this node refuses writes.
+    pub(super) cannot_write: bool,
+    pub(super) prober: Prober,
+    pub(super) hosts: Hosts,
+    pub(super) shifts: Shifts,
     pub(super) unreachable: Vec<NodeId>,
+    /// The version of the voters with which `unreachable` was computed, and whether this node voted. `None` after a
+    /// change of the members or of their overviews.
+    pub(super) unreachable_for: Option<(u64, bool)>,
+    /// The members whose document or link has changed since then.
+    pub(super) changed: BTreeSet<NodeId>,
     /// For a number of disks, the ops that a voter has counted on so many disks.
     pub(super) counted_copies: BTreeMap<usize, Clock>,
 }
@@ -87,7 +100,13 @@ impl Membership {
             reach: Reach::default(),
             freshness: Freshness::new(now),
             standing: Standing::ORDINARY,
+            cannot_write: false,
+            prober: Prober::default(),
+            hosts: Hosts::default(),
+            shifts: Shifts::default(),
             unreachable: Vec::new(),
+            unreachable_for: None,
+            changed: BTreeSet::new(),
             counted_copies: BTreeMap::new(),
         }
     }
@@ -158,7 +177,7 @@ impl<'a> MembershipView<'a> {
     }
 
     /// True if this node has the lowest id of all reachable members. Each side of a partition has such a node.
-    pub(in crate::engine) fn leads(&self) -> bool {
+    pub fn leads(&self) -> bool {
         self.members().leads(&self.own.id.node, |node| self.liveness(node))
     }
 

@@ -11,13 +11,16 @@
 //! | [`overview`] | the members that this node has no link to; the stable clock and the clean-up clock |
 //! | `reach` | the members without a link, while this node hears no voter |
 //! | [`freshness`] | the time up to which this node has the writes of its peers |
+//! | `at_work` | whether the silence of a node means that nothing has changed |
 //! | `copies` | the number of disks that have a write |
 //! | [`standing`] | whether others can dial a node, and whether it may vote |
-//! | [`detector`] | failure detection |
+//! | [`probes`], [`detector`] | which links get a heartbeat; failure detection |
+//! | [`host_metrics`] | the measurements of hosts, which are no documents |
 //! | [`eviction`] | removal of a lost member, by a quorum |
 //! | [`departed`] | what remains of a member that has left |
 //! | [`fence`] | replicas whose writes a quorum has stopped |
 
+mod at_work;
 mod copies;
 pub mod departed;
 pub mod detector;
@@ -27,12 +30,18 @@ pub mod fence;
 pub(crate) mod freshness;
 pub mod gate;
 pub(in crate::engine) mod has_data;
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub mod host_metrics;
 pub(crate) mod link;
 pub mod member;
 pub(in crate::engine) mod membership;
 #[allow(missing_docs, reason = "only our own crates use it")]
 pub(crate) mod overview;
 pub mod peer;
+#[allow(missing_docs, reason = "only our own crates use it")]
+pub mod probes;
+#[cfg(test)]
+mod quiet_tests;
 mod reach;
 pub mod standing;
 #[cfg(test)]

@@ -35,6 +35,8 @@ pub struct Overview {
     pub reached: Arc<BTreeSet<NodeId>>,
     /// The members that the clean-up clock skips.
     pub away: BTreeSet<NodeId>,
+    /// The reached nodes that refuse writes. Protocol 1 does not have them.
+    pub unwritable: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Default)]
@@ -47,6 +49,12 @@ pub(super) struct Overviews {
     received: BTreeMap<NodeId, Arc<Overview>>,
     /// For each member, the time in ms at which it will count as away, unless it reports this clock before.
     deadlines: BTreeMap<NodeId, (u64, Arc<Clock>)>,
+}
+
+impl Overviews {
+    pub fn is_unwritable(&self, node: &NodeId) -> bool {
+        self.received.values().any(|overview| overview.unwritable.contains(node))
+    }
 }
 
 impl<'a> MembershipView<'a> {
@@ -87,8 +95,9 @@ impl<'a> MembershipView<'a> {
             .get(node)
             .filter(|member| !member.left && !self.config.planted(Mutant::UnlinkedIsDown))?;
         let own = self.consensus.votes_here().then(|| self.link_liveness(node) != Liveness::Down);
-        let others = self.membership.overviews.received.values().map(|overview| overview.reached.contains(node));
-        others.chain(own).reduce(|a, b| a || b)
+        let received = &self.membership.overviews.received;
+        let is_reached = own == Some(true) || received.values().any(|overview| overview.reached.contains(node));
+        (own.is_some() || !received.is_empty()).then_some(is_reached)
     }
 
     /// The ops that are known to be on the disks of all current members and all linked nodes. A linked node can be a
@@ -166,22 +175,25 @@ impl Membership {
             self.overviews.own.reached = Arc::default();
             return cx.peers.iter_mut().flat_map(|(_, peer)| &mut peer.link).for_each(|link| link.has_overview = false);
         }
-        let peers = cx.peers.iter().filter(|(_, peer)| peer.liveness != Liveness::Down).map(|(node, _)| *node);
-        let reached = BTreeSet::from_iter(peers.chain([cx.own.id.node]));
+        let peers = || cx.peers.iter().filter(|(_, peer)| peer.liveness != Liveness::Down);
+        let (own, Overview { reached, unwritable, .. }) = (cx.own.id.node, &mut self.overviews.own);
         // The links share this set, and compare its address first.
-        if reached != *self.overviews.own.reached {
-            self.overviews.own.reached = Arc::new(reached);
+        if !reached.contains(&own) || !peers().map(|(node, _)| node).eq(reached.iter().filter(|node| **node != own)) {
+            *reached = Arc::new(peers().map(|(node, _)| *node).chain([own]).collect());
         }
+        let refusing = peers().filter(|(_, peer)| peer.cannot_write).map(|(node, _)| *node);
+        *unwritable = refusing.chain(self.cannot_write.then_some(own)).collect();
         let is_new = self.overviews.own != self.overviews.sent;
         let lacks = |(node, peer): (&NodeId, &mut Peer)| {
             let link = peer.link.as_mut().filter(|link| link.established)?;
-            (!std::mem::replace(&mut link.has_overview, true) || is_new).then_some(*node)
+            (!std::mem::replace(&mut link.has_overview, true) || is_new).then_some((*node, link.is_old()))
         };
-        let receivers: Vec<NodeId> = cx.peers.iter_mut().filter_map(lacks).collect();
+        let receivers: Vec<_> = cx.peers.iter_mut().filter_map(lacks).collect();
         if !receivers.is_empty() {
             self.overviews.sent = self.overviews.own.clone();
-            let message = Message::Overview(self.overviews.own.clone());
-            receivers.into_iter().for_each(|peer| cx.send(peer, &message));
+            let for_old = Overview { unwritable: BTreeSet::new(), ..self.overviews.own.clone() };
+            let messages = [self.overviews.own.clone(), for_old].map(Message::Overview);
+            receivers.into_iter().for_each(|(peer, is_old)| cx.send(peer, &messages[usize::from(is_old)]));
         }
     }
 
@@ -193,8 +205,8 @@ impl Membership {
         };
         let voters = cx.consensus.voters().map(Voters::nodes).unwrap_or_default();
         let received: BTreeMap<_, _> = voters.into_iter().filter_map(of).collect();
-        let before = self.overviews.received.values().map(|overview| &overview.reached);
-        self.tree_due |= !before.eq(received.values().map(|overview| &overview.reached));
+        let before = self.overviews.received.values().map(|overview| (&overview.reached, &overview.unwritable));
+        self.tree_due |= !before.eq(received.values().map(|overview| (&overview.reached, &overview.unwritable)));
         self.overviews.received = received;
     }
 }

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use super::detector::{Detector, Liveness};
 use super::member::Members;
 use super::overview::Overview;
+use super::probes::{PROBE_MS, Probing};
 use super::standing::Standing;
 use crate::clock::{Clock, Dot, NodeId, ReplicaId, ReplicaTable, Slot};
 use crate::engine::Now;
 use crate::engine::consensus::{DurabilityEvidence, StoreId};
 use crate::engine::io::LinkId;
 use crate::engine::limits::{HEARTBEAT_MS, LINK_DOWN_MS};
-use crate::engine::message::{Founding, Message};
+use crate::engine::message::{Founding, Message, PROTOCOL};
 use crate::engine::outbox::Outbox;
 use crate::engine::wire::messages::Wire;
 
@@ -82,9 +83,11 @@ impl Peers {
     /// Removes a link. Returns false if another one has replaced it.
     pub(in crate::engine) fn close(&mut self, peer: &NodeId, link: LinkId, now: Now) -> bool {
         let Some(record) = self.get_mut(peer) else { return false };
+        let seen_ms = record.seen_ms(now);
         if record.link.take_if(|open| open.id == link).is_none() {
             return false;
         }
+        record.seen_ms = seen_ms;
         // A peer that is already down must not become suspect again.
         if record.liveness != Liveness::Down {
             record.link_down_ms = now.mono_ms();
@@ -121,6 +124,10 @@ pub struct Peer {
     pub link_down_ms: u64,
     /// The arrival time of the peer's last message, in ms.
     pub heard_ms: u64,
+    /// The arrival time of the peer's last report of its durable ops, in ms.
+    pub reported_ms: u64,
+    /// The result of [`Peer::seen_ms`] when the last link broke.
+    seen_ms: u64,
     /// This node has all ops that the peer had stored at this time, in ms. See [`freshness`](super::freshness).
     pub synced_ms: u64,
     /// The readable name of the node.
@@ -133,6 +140,10 @@ pub struct Peer {
     pub voters: u64,
     /// The standing in the peer's last heartbeat.
     pub standing: Standing,
+    /// True if the peer refuses writes, according to its last heartbeat.
+    pub cannot_write: bool,
+    /// The last own op and the number of commits with votes that the peer has reported since its hello.
+    pub(in crate::engine) reported_own: (u64, u64),
     /// The peer's last report of its own ops.
     pub evidence: Option<DurabilityEvidence>,
     /// This node's last report of its own ops, as the peer remembers it.
@@ -150,12 +161,16 @@ impl Peer {
             missing: None,
             link_down_ms: now_ms.saturating_sub(LINK_DOWN_MS),
             heard_ms: now_ms,
+            reported_ms: now_ms,
+            seen_ms: now_ms,
             synced_ms: 0,
             name: String::new(),
             replica: None,
             store: None,
             voters: 0,
             standing: Standing::default(),
+            cannot_write: false,
+            reported_own: (0, 0),
             evidence: None,
             evidence_of_us: None,
         }
@@ -170,7 +185,36 @@ impl Peer {
     pub(in crate::engine) fn establish(&mut self, base: &Clock, now: Now) {
         self.link.iter_mut().for_each(|link| (link.established, link.reported) = (true, base.clone()));
         self.durable.join(base);
+        self.restart_detector(now);
+    }
+
+    pub(super) fn restart_detector(&mut self, now: Now) {
         self.detector = Detector::new(HEARTBEAT_MS, now.mono_ms());
+    }
+
+    /// Call this for each message of the peer.
+    pub(in crate::engine) fn on_heard(&mut self, now: Now) {
+        self.heard_ms = now.mono_ms();
+        self.link.iter_mut().for_each(|link| link.probing.on_heard());
+    }
+
+    /// The last time at which the peer could be reached, in ms. For a quiet peer this is an estimate: some node probes
+    /// it about once a second, and this node would have heard of a failure.
+    pub(in crate::engine) fn seen_ms(&self, now: Now) -> u64 {
+        match self.established() {
+            Some(link) if link.probing.is_quiet => {
+                let asked_ms = link.probing.asked_ms.unwrap_or(now.mono_ms());
+                asked_ms.saturating_sub(PROBE_MS).max(self.heard_ms)
+            }
+            Some(_) => self.detector.last_heard_ms(),
+            None => self.seen_ms,
+        }
+    }
+
+    /// The time at which [`Peer::durable`] was true, as far as one can expect. A quiet peer reports rarely, and is not
+    /// behind for that. Any other peer should have reported just now.
+    pub fn durable_at_ms(&self, now: Now) -> u64 {
+        if self.is_quiet() && self.liveness == Liveness::Alive { self.reported_ms } else { now.mono_ms() }
     }
 
     /// Returns true for the first heartbeat of the link.
@@ -185,6 +229,7 @@ impl Peer {
 
     /// Notes ops that are durable at the peer. `clock` is this node's clock.
     pub(in crate::engine) fn on_report(&mut self, report: impl Iterator<Item = (Slot, u64)>, clock: &Clock, now: Now) {
+        self.reported_ms = now.mono_ms();
         report.for_each(|(slot, seq)| self.durable.raise(slot, seq));
         self.link.iter_mut().for_each(|link| link.acknowledged(&self.durable));
         self.missing.take_if(|(_, mark)| clock.covers_all(mark));
@@ -196,6 +241,7 @@ impl Peer {
     /// The state of the peer at this monotonic time.
     pub fn liveness_at(&self, now_ms: u64) -> Liveness {
         match &self.link {
+            Some(link) if link.established && link.probing.is_quiet => link.probing.liveness(now_ms),
             Some(link) if link.established => self.detector.liveness(now_ms),
             _ if now_ms < self.link_down_ms + LINK_DOWN_MS => Liveness::Suspect,
             _ => Liveness::Down,
@@ -208,6 +254,13 @@ impl Peer {
 pub struct Link {
     /// Tells this connection from others to the same peer.
     pub id: LinkId,
+    /// The version of the protocol that both ends speak.
+    pub protocol: u16,
+    pub(in crate::engine) probing: Probing,
+    /// The time at which this host measured the metrics that the peer got last, in ms.
+    pub(super) host_metrics_ms: Option<u64>,
+    /// The time of the last clock report to the peer, in ms.
+    pub(in crate::engine) clock_reported_ms: Option<u64>,
     /// The time at which the link came up, in ms.
     pub since_ms: u64,
     /// Both sides said hello, are in one cluster, and have found the base for their clocks.
@@ -255,6 +308,10 @@ impl Link {
     pub fn new(id: LinkId, since_ms: u64, window_bytes_max: usize) -> Self {
         Self {
             id,
+            protocol: PROTOCOL,
+            probing: Probing::default(),
+            host_metrics_ms: None,
+            clock_reported_ms: None,
             since_ms,
             window_bytes_max,
             established: false,
@@ -278,6 +335,11 @@ impl Link {
             lagging: false,
             backlog_until_ms: 0,
         }
+    }
+
+    /// True if the peer knows only the messages of version 0.2.
+    pub fn is_old(&self) -> bool {
+        self.protocol < 2
     }
 
     /// Records a sent batch that ends at `last`.

@@ -71,6 +71,11 @@ impl Membership {
         self.standing = standing;
     }
 
+    /// Sets whether this node refuses writes.
+    pub fn set_cannot_write(&mut self, cannot_write: bool) {
+        (self.cannot_write, self.unreachable_for) = (cannot_write, None);
+    }
+
     pub fn on_standing(&self, peer: NodeId, standing: Standing, cx: &mut Context<'_>) {
         let before = cx.peers.get_mut(&peer).map(|peer| std::mem::replace(&mut peer.standing, standing));
         // A reachable node needs no relays.

@@ -146,8 +146,11 @@ fn the_voters_count_the_copies_that_a_writer_cannot_see() {
     world.run(3_000);
     assert!(world.replica(a).membership().replicated(seq) < NODES - 1);
     let ops = world.replica(a).membership().own_ops(seq);
-    world.nodes[a].replica.ask_for_copies(&ops, world.now);
-    world.run(200);
+    // A writer asks until it is satisfied. The first question makes the voters ask the members.
+    for _ in 0..2 {
+        world.nodes[a].replica.ask_for_copies(&ops, world.now);
+        world.run(300);
+    }
     assert_eq!(world.replica(a).membership().replicated(seq), NODES - 1);
     world.put(a, "c/x", json!({ "v": 2 }));
     assert!(

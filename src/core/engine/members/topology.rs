@@ -29,6 +29,13 @@ impl<'a> MembershipView<'a> {
         self.membership.tree.as_ref().is_none_or(|tree| tree.is_neighbour(member) || is_voter())
     }
 
+    /// Like [`Self::wants_link`], but false for nodes that are not members.
+    pub(super) fn is_wanted(&self, node: &NodeId) -> bool {
+        let is_known =
+            self.membership.tree.as_ref().map_or_else(|| self.members().is_present(node), |it| it.knows(node));
+        is_known && self.wants_link(node)
+    }
+
     /// The neighbours in the tree, and the voters. The voters are needed because this node asks each voter directly for
     /// decisions.
     fn needed(&self, tree: &Tree) -> BTreeSet<NodeId> {
@@ -50,6 +57,7 @@ impl Membership {
         if !std::mem::take(&mut self.tree_due) {
             return;
         }
+        self.unreachable_for = None;
         let own = cx.own.id.node;
         let before = self.tree.as_ref().map(Tree::neighbours);
         let large = self.members.present().count() > cx.config.limits.mesh_members;
@@ -86,10 +94,9 @@ impl Membership {
         if cx.consensus.is_voter(&cx.own.id.node) {
             return;
         }
-        let wanted = self.view(cx).needed(tree);
-        let spare = cx.peers.iter().filter(|(id, _)| tree.knows(id) && !wanted.contains(id));
-        let old = spare.filter_map(|(id, peer)| Some((*id, peer.established()?)));
-        let old = old.filter(|(_, link)| cx.now.mono_ms() >= link.since_ms + SPARE_LINK_MS);
+        let linked = cx.peers.iter().filter_map(|(id, peer)| Some((*id, peer.established()?)));
+        let spare = linked.filter(|(id, _)| !self.view(cx).wants_link(id) && tree.knows(id));
+        let old = spare.filter(|(_, link)| cx.now.mono_ms() >= link.since_ms + SPARE_LINK_MS);
         let old: Vec<_> = old.map(|(id, link)| (id, link.id)).collect();
         for (peer, link) in old {
             cx.out.push(Output::Disconnect { peer, link, reason: "not a neighbour in this cluster".into() });

@@ -75,6 +75,8 @@ pub(super) struct Back {
     pub since_ms: u64,
     pub until_ms: u64,
     pub restarted: bool,
+    /// True if the absence was too short to break the link.
+    pub kept_link: bool,
     /// The lower bound of the search for the other side's changes.
     pub low: Clock,
     /// The upper bound of the search: the clock that the member reported when it came back.
@@ -185,7 +187,8 @@ mod tests {
 
     fn back(since_ms: u64, until_ms: u64) -> Back {
         let (low, high) = (Clock::new(), Clock::new());
-        Back { since_ms, until_ms, restarted: false, low, high, has_arrived: true, changed: Changed::default() }
+        let changed = Changed::default();
+        Back { since_ms, until_ms, restarted: false, kept_link: false, low, high, has_arrived: true, changed }
     }
 
     #[test]

@@ -29,7 +29,7 @@ impl Cuts {
         if self.away.contains_key(&peer) {
             return;
         }
-        let since_ms = record.detector.last_heard_ms().min(cx.now.mono_ms());
+        let since_ms = record.seen_ms(cx.now).min(cx.now.mono_ms());
         let away = Away {
             since_ms,
             replica: record.replica,
@@ -42,11 +42,22 @@ impl Cuts {
         self.lose(peer, away);
     }
 
+    /// Notes that this node was frozen since `since_ms`. Its peers have lost it, and their reports need its side. It may
+    /// get new links so quickly that none of them is ever down here.
+    pub(in crate::engine) fn on_frozen(&mut self, since_ms: u64, cx: &Context<'_>) {
+        let is_quiet = |peer: &NodeId| cx.membership.peers.get(peer).is_some_and(|record| record.is_quiet());
+        for peer in cx.membership.wanted_links().into_iter().filter(is_quiet) {
+            self.on_lost(peer, cx);
+            self.away.entry(peer).and_modify(|away| away.since_ms = away.since_ms.min(since_ms));
+        }
+    }
+
     /// Notes a heartbeat. `contact` is true for the first heartbeat on its link.
     pub(in crate::engine) fn on_heard(&mut self, peer: NodeId, contact: bool, cx: &Context<'_>) {
         if self.is_empty() {
             return;
         }
+        self.back.entry(peer).and_modify(|back| back.kept_link &= !contact);
         if self.away.contains_key(&peer) {
             self.on_back(peer, contact, cx);
         } else if let Some((back, record)) = self.back.get_mut(&peer).zip(cx.membership.peers.get(&peer))
@@ -81,7 +92,8 @@ impl Cuts {
         let lacked = changed_between(&lacked, &cx.documents.state.clock, cx);
         let Some(Away { since_ms, mut changed, .. }) = self.away.remove(&peer) else { return };
         changed.here.extend(lacked.into_iter().take(self.room()));
-        let back = Back { since_ms, until_ms: cx.now.mono_ms(), restarted, low, high, has_arrived: false, changed };
+        let (until_ms, kept_link) = (cx.now.mono_ms(), !contact);
+        let back = Back { since_ms, until_ms, restarted, kept_link, low, high, has_arrived: false, changed };
         self.back.insert(peer, back);
     }
 

@@ -12,6 +12,7 @@ use crate::clock::NodeId;
 use crate::crdt::FieldKind;
 use crate::document::{Address, Document, Write};
 use crate::engine::conflicts::{Documents, collection_of};
+use crate::engine::limits::HEARTBEAT_MS;
 use crate::engine::members::detector::Liveness;
 use crate::engine::{Mutant, Now};
 
@@ -32,8 +33,13 @@ impl Cuts {
         self.away
             .retain(|node, _| cx.membership.members().is_present(node) && !cx.membership.is_reached_elsewhere(node));
         self.find_remote_changes(cx);
-        // If a member restarted and has no changes, it was only down. Do not report this as a partition.
-        self.back.retain(|_, back| !(back.restarted && back.has_arrived && back.changed.there.is_empty()));
+        // If a member has no changes, it was only down or paused. Do not report this as a partition: each of its peers
+        // would write a report. Wait a moment, because the first heartbeats after a pause are old.
+        self.back.retain(|node, back| {
+            let kept_link = back.kept_link && cx.membership.peers.established(node).is_some();
+            let was_paused = kept_link && cx.now.mono_ms() >= back.until_ms + HEARTBEAT_MS;
+            !((back.restarted || was_paused) && back.has_arrived && back.changed.there.is_empty())
+        });
         if self.is_empty() {
             self.found.clear();
         }

@@ -72,6 +72,9 @@ impl Replica {
         match action {
             Action::Send { to, message } => {
                 let Some(link) = self.peers.link_mut(&to) else { return };
+                if matches!(message, BallotMessage::Question { .. }) {
+                    link.probing.expect_answer();
+                }
                 let messages =
                     self.consensus.freed_for(link).map(Message::Freed).into_iter().chain([Message::Ballot(message)]);
                 messages.for_each(|message| link.send(to, &message, &self.state.replica_table, &mut self.out));
@@ -79,6 +82,7 @@ impl Replica {
             Action::Vote { peer, message } => self.on_vote(peer, message, now),
             Action::Emit(event) => self.out.emit(event),
             Action::Persist => self.out.commit.touch(),
+            Action::PersistBy { at_us } => self.out.commit.touch_by(at_us),
             Action::Answered { register, id, outcome } => {
                 if let (Some(name), Ok(QuorumReply::Fields(verdict))) = (register.strip_prefix(GUARD), &outcome) {
                     self.publish(name, &verdict.guard.fields, now);

@@ -113,7 +113,8 @@ impl Replica {
     fn reread_member(&mut self, node: NodeId, name: &str, now: Now) {
         let member = self.view(name).map(|view| Member::from_view(&view));
         let before = self.membership.members().get(&node);
-        self.audit.record_member(&node, before, member.as_ref(), &mut lend!(audit, self, now));
+        let is_voter = self.consensus.votes_here();
+        self.audit.record_member(&node, before, member.as_ref(), is_voter, &mut lend!(audit, self, now));
         self.membership.set_member(node, member, self.state.document(name), &self.config);
         self.audit.hold_anchor(&node, &mut lend!(audit, self, now));
     }

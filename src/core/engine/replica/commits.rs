@@ -45,8 +45,8 @@ impl Replica {
         self.membership.take_rows(&mut rows);
         self.inheritance.take_rows(&mut rows);
         let answers = self.consensus.take_rows(&mut rows);
-        let waiting =
-            Waiting { cluster: self.membership.chosen_cluster().is_some(), audit: self.audit.head(), answers };
+        let (cluster, votes) = (self.membership.chosen_cluster().is_some(), self.consensus.written_votes());
+        let waiting = Waiting { cluster, audit: self.audit.head(), answers, votes };
         let (membership, config, own) = (&self.membership, &self.config, &self.own);
         let (consensus, peers) = (&self.consensus, &self.peers);
         let stable = |durable: &Clock, state: &State| {
@@ -73,6 +73,7 @@ impl Replica {
                 }
             }
         }
+        self.consensus.on_votes_stored(waiting.votes);
         report_durable(&mut lend!(members, self, now));
         self.clock_reports.note_covered(self.disk.durable(), self.membership.members());
         self.drive(now, |consensus, cx| consensus.handle_persisted(waiting.answers, cx));

@@ -14,7 +14,7 @@ use crate::engine::members::fence::Fences;
 use crate::engine::members::member::Members;
 use crate::engine::members::peer::Peers;
 use crate::engine::members::standing::Standing;
-use crate::engine::message::Message;
+use crate::engine::message::{Beat, Message};
 use crate::engine::partition::Cuts;
 use crate::engine::sync::Synchronizer;
 use crate::engine::sync::asked::check_own_replica;
@@ -86,9 +86,37 @@ impl Replica {
         self.membership.founds_for(listed, &mut lend!(members, self, now))
     }
 
-    /// Asks the voters how many nodes have the ops in `clock`. [`Event::Reported`] follows each answer. Does nothing in
-    /// a full mesh.
+    /// Sets whether this node refuses writes. The other members then do not rely on what it wrote last.
+    pub fn set_cannot_write(&mut self, cannot_write: bool) {
+        self.membership.set_cannot_write(cannot_write);
+    }
+
+    /// Sets the measurements of this host, which other members can read. At most
+    /// [`HOST_METRICS_BYTES_MAX`](crate::engine::members::host_metrics::HOST_METRICS_BYTES_MAX) bytes.
+    pub fn set_host_metrics(&mut self, values: &[u8], now: Now) {
+        self.membership.set_host_metrics(values, &lend!(members, self, now));
+    }
+
+    /// Fetches the measurements of the hosts that do not send theirs to this node. [`Event::Reported`] follows each
+    /// answer.
+    pub fn ask_for_host_metrics(&mut self, now: Now) {
+        self.membership.ask_for_host_metrics(&mut lend!(members, self, now));
+    }
+
+    /// Probes all links within two seconds. See [`MembershipView::synced_with_all`].
+    pub fn sweep_links(&mut self) {
+        self.membership.want_sweep();
+    }
+
+    /// Asks the quiet peers that may lack ops of `clock` for a report. [`Event::Reported`] follows each answer.
+    pub fn ask_for_reports(&mut self, clock: &Clock, now: Now) {
+        let lacking = self.membership.lacking(clock, &lend!(members, self, now));
+        self.send_heartbeats(&lacking, Beat::Probe, now);
+    }
+
+    /// Like [`Replica::ask_for_reports`]. In a large cluster, also asks the voters how many nodes have these ops.
     pub fn ask_for_copies(&mut self, clock: &Clock, now: Now) {
+        self.ask_for_reports(clock, now);
         self.membership.ask_for_copies(clock, &mut lend!(members, self, now));
     }
 
@@ -107,16 +135,17 @@ impl Replica {
         call(&mut self.sync, &mut lend!(ops, self, now))
     }
 
-    pub(super) fn on_link_up(&mut self, peer: NodeId, link: LinkId, now: Now) {
+    pub(super) fn on_link_up(&mut self, peer: NodeId, link: LinkId, protocol: u16, now: Now) {
         let peers_max = self.config.limits.peers;
         if self.peers.iter().len() >= peers_max {
             self.forget_strangers(0, now);
         }
-        if self.peers.iter().len() >= peers_max && self.peers.get(&peer).is_none() {
+        let is_stranger = self.peers.get(&peer).is_none() && !self.members().is_present(&peer);
+        if self.peers.iter().len() >= peers_max && is_stranger {
             return self.out.push(Output::Disconnect { peer, link, reason: "too many peers".into() });
         }
         self.sync.on_unlinked(peer, &mut lend!(ops, self, now));
-        self.membership.on_link_up(peer, link, &mut lend!(members, self, now));
+        self.membership.on_link_up(peer, link, protocol, &mut lend!(members, self, now));
     }
 
     pub(super) fn on_link_down(&mut self, peer: NodeId, link: LinkId, now: Now) {
@@ -148,7 +177,7 @@ impl Replica {
         slots: &mut PeerSlots,
         now: Now,
     ) -> Result<(), DecodeError> {
-        self.peers.get_mut(&peer).into_iter().for_each(|record| record.heard_ms = now.mono_ms());
+        self.peers.get_mut(&peer).into_iter().for_each(|record| record.on_heard(now));
         match message {
             Message::Hello(hello) => {
                 if self.membership.on_hello(peer, hello, &mut lend!(members, self, now)) {
@@ -169,7 +198,9 @@ impl Replica {
                 }
             }
             Message::Report(report) => self.on_report(peer, &report, now),
-            Message::Heartbeat { digests, report, voters, has_data, times, standing } => {
+            Message::Heartbeat { digests, report, voters, has_data, times, standing, pulse } => {
+                let cx = &mut lend!(members, self, now);
+                let must_answer = pulse.is_some_and(|pulse| self.membership.on_pulse(peer, pulse, times.echo_ms, cx));
                 self.membership.on_standing(peer, standing, &mut lend!(members, self, now));
                 let is_first = self.peers.get_mut(&peer).is_some_and(|it| it.on_heartbeat(voters, has_data, now));
                 self.on_report(peer, &report, now);
@@ -181,12 +212,29 @@ impl Replica {
                 if self.membership().link_liveness(&peer) != Liveness::Alive {
                     self.update_liveness(now);
                 }
-                self.peers.get_mut(&peer).into_iter().for_each(|it| it.on_timestamps(times, &self.state.clock, now));
+                if let Some(record) = self.peers.get_mut(&peer) {
+                    record.on_timestamps(times, pulse.map_or(Beat::Steady, |it| it.beat), &self.state.clock, now);
+                    pulse.into_iter().for_each(|pulse| self.consensus.note_votes(peer, record, pulse.votes));
+                }
                 self.drive(now, |consensus, _| consensus.handle_version(peer, voters));
+                if must_answer {
+                    self.send_heartbeats(&[peer], Beat::Answer, now);
+                }
+            }
+            Message::Doubt(members) => {
+                let doubted = self.membership.on_doubt(&members, &mut lend!(members, self, now));
+                self.send_heartbeats(&doubted, Beat::Probe, now);
+            }
+            Message::AskHostMetrics => self.membership.on_ask_host_metrics(peer, &mut lend!(members, self, now)),
+            Message::HostMetrics { answers, hosts } => {
+                self.membership.on_host_metrics(peer, answers, hosts, &lend!(members, self, now));
+                if answers {
+                    self.out.emit(Event::Reported { peer });
+                }
             }
             Message::ClockReport(report) => {
-                let (is_voter, durable) = (self.consensus.votes_here(), self.disk.durable());
-                self.clock_reports.on_report(peer, report, is_voter, durable, &mut lend!(ops, self, now));
+                let durable = self.disk.durable();
+                self.clock_reports.on_report(peer, report, &self.consensus, durable, &mut lend!(ops, self, now));
             }
             Message::Reach(members) => self.membership.on_reach(peer, members, &mut lend!(members, self, now)),
             Message::Overview(overview) => {
@@ -194,7 +242,10 @@ impl Replica {
                     link.overview = Some(Arc::new(overview));
                 }
             }
-            Message::CountCopies(clock) => self.membership.on_count_copies(peer, clock, &mut lend!(members, self, now)),
+            Message::CountCopies(clock) => {
+                self.ask_for_reports(&clock, now);
+                self.membership.on_count_copies(peer, clock, &mut lend!(members, self, now));
+            }
             Message::Copies { copies, clock } => {
                 self.membership.on_copies(peer, copies, &clock, &mut lend!(members, self, now));
             }
@@ -240,7 +291,8 @@ impl Replica {
             let rows = self.fences.slots().chain(own).map(|slot| (slot, base.get(slot)));
             self.on_report(peer, &Vec::from_iter(rows.filter(|(_, seq)| *seq > 0)), now);
         }
-        self.send_heartbeats(&[peer], now);
+        self.send_heartbeats(&[peer], Beat::Probe, now);
+        self.update_liveness(now);
         self.drive(now, |consensus, cx| consensus.handle_peer_up(peer, cx));
     }
 
@@ -267,10 +319,15 @@ impl Replica {
         // The own ops go along the old tree.
         lend!(ops, self, now).flush_group();
         self.membership.update_links(&mut lend!(members, self, now));
-        self.send_heartbeats(&Vec::from_iter(self.peers.neighbours()), now);
+        self.update_liveness(now);
+        let voters = self.consensus.version_to_report(self.disk.durable());
+        let due = self.membership.due_heartbeats(voters, &mut lend!(members, self, now));
+        self.send_heartbeats(&due, Beat::Probe, now);
+        self.membership.report_losses(&mut lend!(members, self, now));
+        self.clock_reports.answer_requests(&self.consensus, &mut lend!(ops, self, now));
         self.forget_strangers(STRANGER_MS, now);
         self.membership.send_overview(&mut lend!(members, self, now));
-        self.membership.finish_waking(&lend!(members, self, now));
+        self.membership.finish_waking(&mut lend!(members, self, now));
         self.sync.ask_for_missing(&mut lend!(ops, self, now));
         self.salvaged.retry();
         if self.cluster().is_some() {
@@ -282,14 +339,17 @@ impl Replica {
         }
     }
 
-    fn send_heartbeats(&mut self, peers: &[NodeId], now: Now) {
-        // The digests in a heartbeat cover all earlier ops. Later ops are sent as live batches.
-        lend!(ops, self, now).flush_group();
+    /// `quiet` is the kind of the heartbeat on a quiet link.
+    fn send_heartbeats(&mut self, peers: &[NodeId], quiet: Beat, now: Now) {
         for peer in peers {
+            // The digests in a heartbeat cover all earlier ops. Later ops are sent as live batches.
+            lend!(ops, self, now).flush_group();
             let voters = self.consensus.version_to_report(self.disk.durable());
-            self.membership.send_heartbeat(*peer, voters, &mut lend!(members, self, now));
+            let cx = &mut lend!(members, self, now);
+            let beat = self.membership.beat_for(peer, quiet, cx);
+            self.membership.send_heartbeat(*peer, beat, voters, cx);
+            self.clock_reports.send_if_due(*peer, beat, &self.consensus, &mut lend!(ops, self, now));
         }
-        self.update_liveness(now);
     }
 
     fn update_liveness(&mut self, now: Now) {

@@ -166,7 +166,7 @@ impl Replica {
     /// Handles one input. Drain the outputs before you pass the next input.
     pub fn handle(&mut self, input: Input, now: Now) {
         match input {
-            Input::LinkUp { peer, link } => self.on_link_up(peer, link, now),
+            Input::LinkUp { peer, link, protocol } => self.on_link_up(peer, link, protocol, now),
             Input::LinkDown { peer, link } => self.on_link_down(peer, link, now),
             Input::Message { peer, link, bytes } => self.on_message(peer, link, &bytes, now),
             Input::Backlog { peer, link } => self.sync.on_backlog(peer, link, &mut lend!(ops, self, now)),
@@ -276,7 +276,9 @@ impl Replica {
     }
 
     fn on_tick(&mut self, now: Now) {
-        self.membership.on_tick(now);
+        if let Some(since_ms) = self.membership.on_tick(&mut lend!(members, self, now)) {
+            self.cuts.on_frozen(since_ms, &lend!(cuts, self, now));
+        }
         self.take_in_released(now);
         // Make these writes early, so that they do not depend on the results of the steps below.
         self.own_writes(now).iter().for_each(|own| self.write_own(own, now));
@@ -297,7 +299,6 @@ impl Replica {
         self.audit.on_tick(&mut lend!(audit, self, now));
         self.tick_ballots(now);
         self.cuts.on_tick(&lend!(cuts, self, now));
-        self.clock_reports.send_if_due(self.consensus.votes_here(), &mut lend!(ops, self, now));
         self.disk.retry_failed(&mut lend!(disk, self, now));
     }
 

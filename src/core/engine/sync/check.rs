@@ -3,7 +3,8 @@
 //! The *meet* of two clocks covers the ops that both nodes have. If a shard has no dots above the meet, its entries
 //! must be the same on both nodes, however busy the cluster is. Every `Limits::self_check_ms`, each node compares the
 //! digests of these shards with one peer. It chooses the peers in turn. If a digest differs, the node asks up to
-//! `ASKED_MAX` peers. It also asks them if a heartbeat shows the same clock but a different state.
+//! `ASKED_MAX` peers. It also asks them if a heartbeat shows the same clock but a different state. An idle node
+//! needs no such round, because each heartbeat compares the digests of the whole state.
 //!
 //! For each shard, a strict majority decides which entries are correct. The majority is computed over this node and the
 //! peers that it asked. A node in the minority takes the entries of the majority. Without a majority, the nodes keep
@@ -18,7 +19,7 @@ use super::puller::Puller;
 use crate::clock::{Clock, NodeId};
 use crate::engine::context::Context;
 use crate::engine::fingerprint::{SHARDS, Shards};
-use crate::engine::message::{AskedClock, Message};
+use crate::engine::message::{AskedClock, Digests, Message};
 use crate::engine::{Incident, Mutant, Now};
 
 /// The maximum number of peers to ask when a digest differs.
@@ -50,6 +51,8 @@ pub struct Checker {
     /// The number of consecutive rounds that started a repair on this node.
     repairs: u32,
     not_before_ms: u64,
+    /// The digests that a heartbeat has confirmed since the last check.
+    pub(super) confirmed: Option<Digests>,
 }
 
 #[derive(Debug, Default)]
@@ -83,6 +86,7 @@ impl Checker {
             round: None,
             repairs: 0,
             not_before_ms: now.mono_ms(),
+            confirmed: None,
         }
     }
 }
@@ -96,6 +100,9 @@ impl Checker {
             None if !cx.membership.has_data() && puller.is_running() => {}
             None if cx.now.mono_ms() >= self.due_ms => {
                 self.due_ms = cx.now.mono_ms() + cx.config.limits.self_check_ms;
+                if self.confirmed.take() == Some(cx.state.digests()) && self.repairs == 0 {
+                    return;
+                }
                 let peers: Vec<NodeId> = cx.peers.neighbours().collect();
                 let next = peers.iter().find(|peer| self.last.is_none_or(|last| **peer > last));
                 if let Some(peer) = next.or(peers.first()).copied() {

@@ -17,9 +17,12 @@ const FORWARDED_MS: u64 = 30_000;
 impl Puller {
     pub(super) fn on_backlog(&mut self, peer: NodeId, link: LinkId, cx: &mut Context<'_>) {
         let Some(record) = cx.peers.get_mut(&peer) else { return };
-        let Some(link) = record.link.as_mut().filter(|open| open.id == link && open.established) else { return };
+        let Some(link) = record.link.as_mut().filter(|open| open.id == link) else { return };
         link.backlog_until_ms = cx.now.mono_ms() + BUSY_MS;
-        record.heard_ms = cx.now.mono_ms();
+        record.on_heard(cx.now);
+        if record.established().is_none() {
+            return;
+        }
         // If a link suddenly gets slower, heartbeats wait behind the data that is already in the network.
         if cx.now.mono_ms() > record.detector.last_heard_ms() + HEARTBEAT_MS {
             record.detector.heartbeat(cx.now.mono_ms());

@@ -105,6 +105,9 @@ impl Synchronizer {
         cx: &mut Context<'_>,
     ) -> bool {
         let ours = cx.state.digests();
+        if ours == theirs {
+            self.checker.confirmed = Some(ours);
+        }
         if ours.clock == theirs.clock && ours.state != theirs.state {
             self.checker.on_diverged(peer, &self.puller, cx);
         }

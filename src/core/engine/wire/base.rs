@@ -101,6 +101,11 @@ pub(in crate::engine) struct Step {
 }
 
 impl Wire {
+    /// True while the search waits for the peer.
+    pub(in crate::engine) fn is_searching(&self) -> bool {
+        self.search.candidate.is_some()
+    }
+
     /// Call this with each round of the peer, and without a round when the peer is known to be in the same cluster.
     pub(in crate::engine) fn search_base(&mut self, theirs: Option<Round>, cx: &Context<'_>) -> Step {
         let mut step = Step::default();

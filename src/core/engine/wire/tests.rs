@@ -2,6 +2,7 @@ use serde_json::json;
 
 use crate::clock::{Incarnation, NodeId, ReplicaId};
 use crate::engine::members::departed::WHOLE_MS;
+use crate::engine::message::PROTOCOL;
 use crate::engine::test_cluster::{TestCluster, load};
 use crate::engine::{Input, Limits, LinkId};
 
@@ -77,7 +78,7 @@ fn nodes_that_came_and_went_leave_room_for_others() {
     world.partition(&[0], &[1]);
     for n in 0..20 {
         let (peer, link) = (NodeId([n; 32]), LinkId(1_000 + u64::from(n)));
-        world.input(0, Input::LinkUp { peer, link });
+        world.input(0, Input::LinkUp { peer, link, protocol: PROTOCOL });
         world.input(0, Input::LinkDown { peer, link });
     }
     world.run(61_000);

@@ -6,6 +6,7 @@ use folkmoot_core::clock::{ClusterId, Incarnation};
 use folkmoot_core::document::{Address, Write};
 use folkmoot_core::engine::hooks::Hooks;
 use folkmoot_core::engine::keys::Ed25519;
+use folkmoot_core::engine::message::PROTOCOL;
 use folkmoot_core::engine::{Awaited, Config, Input, Limits, LinkId, Loaded, Now, Output, Replica, Ticket};
 use serde_json::json;
 
@@ -113,8 +114,8 @@ impl Node {
     }
 
     pub fn connect(&mut self, other: &mut Self) {
-        self.handle(Input::LinkUp { peer: other.replica.id().node, link: LINK });
-        other.handle(Input::LinkUp { peer: self.replica.id().node, link: LINK });
+        self.handle(Input::LinkUp { peer: other.replica.id().node, link: LINK, protocol: PROTOCOL });
+        other.handle(Input::LinkUp { peer: self.replica.id().node, link: LINK, protocol: PROTOCOL });
         self.exchange(other);
     }
 

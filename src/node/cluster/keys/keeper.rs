@@ -1,7 +1,7 @@
 //! Keeps the keys of a running node. Every change goes to the disk first, then to the transport, then to the peers.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use folkmoot_core::clock::NodeId;
 use folkmoot_core::engine::Replica;
@@ -23,6 +23,10 @@ use crate::store::DataDir;
 
 /// The interval for finding new links, and for retrying a failed write.
 const EVERY: Duration = Duration::from_millis(250);
+/// The keeper looks for new links for this long after a change of the members. A link needs a greeting first.
+const GREETING_TIME: Duration = Duration::from_secs(2);
+/// The interval at other times.
+const IDLE_EVERY: Duration = Duration::from_secs(4);
 
 pub(crate) struct Keeper {
     /// The keys as they are on the disk.
@@ -54,6 +58,8 @@ impl Keeper {
 pub(crate) async fn keep(keys: Keys) {
     let node = &keys.node;
     let (mut was_failing, mut was_locked_out) = (false, false);
+    let (mut changes, mut changed_at) = (node.inner.members_changed.subscribe(), Instant::now());
+    let mut idle = tokio::time::interval(IDLE_EVERY);
     while keys.has_key() {
         let stored = keys.store_received_keys().await;
         if let (Err(error), false) = (&stored, was_failing) {
@@ -65,10 +71,12 @@ pub(crate) async fn keep(keys: Keys) {
             tracing::error!("{ROTATED}");
         }
         (was_failing, was_locked_out) = (stored.is_err(), is_locked_out);
+        let is_busy = was_failing || changed_at.elapsed() < GREETING_TIME;
         tokio::select! {
             () = keys.keeper.wake.notified() => {}
-            () = tokio::time::sleep(EVERY) => {}
-            () = node.stopping() => return,
+            () = tokio::time::sleep(EVERY), if is_busy => {}
+            _ = changes.changed(), if !is_busy => changed_at = Instant::now(),
+            runs = node.tick(&mut idle) => if !runs { return },
         }
     }
 }

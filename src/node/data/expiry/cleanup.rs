@@ -32,10 +32,17 @@ const ROUNDS_MAX: usize = 32;
 /// Runs until the node stops.
 pub(crate) async fn clean_up(node: DataNode) {
     let mut cleanup = Cleanup::default();
+    let mut due = tokio::time::interval(ROUND_MIN);
+    due.reset();
     loop {
-        tokio::select! {
-            () = tokio::time::sleep(if cleanup.is_sweeping() { STEP_EVERY } else { ROUND_MIN }) => {}
-            () = node.stopping() => return,
+        let runs = match (cleanup.is_sweeping(), cleanup.round.is_some()) {
+            (true, _) => node.inner.unless_stopping(tokio::time::sleep(STEP_EVERY)).await,
+            (false, true) => node.inner.unless_stopping(tokio::time::sleep(ROUND_MIN)).await,
+            // Without a round, the pause need not be exact. So it ends together with other timers.
+            (false, false) => node.tick(&mut due).await,
+        };
+        if !runs {
+            return;
         }
         cleanup.step(&node, node.now());
     }

@@ -58,13 +58,15 @@ pub(crate) async fn mark_expired(node: DataNode, dir: Weak<DataDir>) {
             wake = Instant::now() + STALL;
             continue;
         }
+        let activity = node.inner.activity();
         follow_schemas(&node.inner.replica.read(), &mut rule_changes, &mut sweeps);
         if !sweeps.contains_key(MAILBOXES) && node.inner.replica.read().state().visible_in(MAILBOXES).next().is_some() {
             sweeps.insert(MAILBOXES.to_owned(), Sweep { pause: messages::PAUSE, after: None, due: Instant::now() });
         }
         let has_tasks = || node.inner.replica.read().state().visible_in(tasks::COLLECTION).next().is_some();
         let has_leftovers = || node.inner.replica.read().state().leftovers_from(Bound::Unbounded).next().is_some();
-        if (!sweeps.is_empty() || has_tasks() || has_leftovers()) && noted.elapsed() >= note_pause(started.elapsed()) {
+        let needs_ages = !sweeps.is_empty() || has_tasks() || has_leftovers();
+        if needs_ages && noted.elapsed() >= note_pause(started.elapsed()) {
             noted = Instant::now();
             ages.note_and_save(&node, &dir).await;
         }
@@ -85,6 +87,11 @@ pub(crate) async fn mark_expired(node: DataNode, dir: Weak<DataDir>) {
             sweep.due = if sweep.after.is_some() { now } else { now + sweep.pause };
         }
         wake = sweeps.values().map(|sweep| sweep.due).fold(now + IDLE, Instant::min).max(Instant::now() + STEP_EVERY);
+        if !sweeps.keys().any(|collection| node.inner.has_documents(&[collection.as_str()])) {
+            let until_note = note_pause(started.elapsed()).saturating_sub(noted.elapsed());
+            node.inner.rest(activity, if needs_ages { until_note } else { PAUSE_MAX }).await;
+            wake = wake.max(Instant::now());
+        }
     }
 }
 

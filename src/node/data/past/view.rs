@@ -63,7 +63,8 @@ impl History {
             let replica = inner.replica.read();
             let can_answer = |node| {
                 replica.membership().liveness(&node) == Liveness::Alive
-                    && replica.peers().neighbours().any(|other| other == node)
+                    && (replica.peers().neighbours().any(|other| other == node)
+                        || replica.membership().voters_reached().0 > 0)
             };
             !replica.unheard(at).any(can_answer)
         };

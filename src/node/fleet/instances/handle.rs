@@ -24,8 +24,10 @@ use crate::fleet::services::{NodeProber, Services};
 use crate::runtime::metrics::{Metric, gauge, labelled};
 use crate::runtime::supervisor::run_blocking;
 
-/// The node looks at the liveness of the members at this interval.
+/// After a change of the members, the node looks at their liveness at this interval.
 const LOOK: Duration = Duration::from_millis(500);
+/// The interval once the hosts have settled.
+const IDLE_LOOK: Duration = Duration::from_secs(30);
 /// After a start, the node answers after this time at the latest, if it has the data of its cluster.
 const START_WAIT_MAX: Duration = Duration::from_secs(10);
 
@@ -205,11 +207,18 @@ impl Instances {
         catalog
     }
 
-    fn look_at_hosts(&self) {
+    /// Returns true if the next look will find the same, unless the members change.
+    fn look_at_hosts(&self) -> bool {
         let mut catalog = self.catalog();
         if self.node.look(|replica| catalog.hosts.look(replica)) {
             catalog.read_hosts(&self.node);
         }
+        // Without the voters, no event tells of a member to which this node has no link.
+        let is_settled =
+            self.node.look(|replica| replica.membership().has_quorum() && catalog.hosts.is_settled(replica));
+        drop(catalog);
+        // Readiness must not depend on the moment of the first request.
+        self.check_ready().is_ok() && is_settled
     }
 }
 
@@ -217,28 +226,36 @@ impl Instances {
 pub(crate) async fn follow(instances: Instances) {
     let checks = instances.discovery.catalog.lock().own.check(instances.node.clone(), instances.prober.clone());
     // The workflow yields by itself. With tokio's budget, it would poll thousands of due timers again and again.
-    let _ = either(update_catalog(&instances), unconstrained(checks)).await;
+    let _ = either(either(follow_documents(&instances), follow_hosts(&instances)), unconstrained(checks)).await;
 }
 
-async fn update_catalog(instances: &Instances) {
+async fn follow_documents(instances: &Instances) {
     // This fails only on a broken node.
     let Ok(mut changes) = watch_any(&instances.node, PREFIX, |_| true) else { return };
-    let mut due = tokio::time::interval(LOOK);
-    loop {
-        let is_due = tokio::select! {
-            runs = instances.node.tick(&mut due) => if runs { true } else { return },
-            Some(()) = changes.next() => false,
-        };
+    while changes.next().await.is_some() {
         let instances = instances.clone();
         // A start or a catch-up can bring thousands of documents.
-        run_blocking(move || {
-            if is_due {
-                instances.look_at_hosts();
-                // Readiness must not depend on the moment of the first request.
-                let _ = instances.check_ready();
-            }
+        run_blocking(move || drop(instances.catalog())).await;
+    }
+}
+
+/// Also keeps the catalog's positions in the ring current while other documents change.
+async fn follow_hosts(instances: &Instances) {
+    let (inner, mut due) = (&instances.node.inner, tokio::time::interval(LOOK));
+    // The time of the look at which the hosts had settled, and the changes of the members until then.
+    let mut settled: Option<(Instant, u64)> = None;
+    while inner.tick(&mut due).await {
+        let (activity, members, instances) = (inner.activity(), inner.member_changes(), instances.clone());
+        let known = settled.filter(|(at, before)| at.elapsed() < IDLE_LOOK && *before == members);
+        let look = move || {
+            let settled = known.or_else(|| instances.look_at_hosts().then(|| (Instant::now(), members)));
             drop(instances.catalog());
-        })
-        .await;
+            settled
+        };
+        settled = run_blocking(look).await;
+        if settled.is_some() && inner.rest(activity, IDLE_LOOK).await && inner.member_changes() != members {
+            // The tick after this one can come early, and a host must not count as lost too soon.
+            due.reset_after(LOOK / 2);
+        }
     }
 }

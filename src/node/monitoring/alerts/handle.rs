@@ -1,6 +1,8 @@
 //! Evaluates the rules: once a second, and whenever somebody asks for the alerts.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use folkmoot_contract::{AlertList, AlertNotification, AlertRules, AlertSeverity, AlertState, AlertView};
@@ -18,7 +20,9 @@ use super::views::{health, rule_view, view};
 use super::webhook::Outbox;
 use crate::Metric;
 use crate::cluster::membership::shared_names;
+use crate::fleet::workers::Workers;
 use crate::monitoring::Monitor;
+use crate::monitoring::measurements::{WORKER_METRIC, without_worker_metrics};
 use crate::monitoring::scrape::Scrape;
 use crate::runtime::driver::{ConflictEvent, ConflictListener};
 use crate::runtime::metrics::{Metrics, MetricsReader, counter, gauge, labelled};
@@ -43,6 +47,8 @@ pub(crate) struct Alerting {
     metrics: Mutex<MetricsReader>,
     pub(super) outbox: Outbox,
     pub(super) limits: Gauges,
+    /// How often somebody has listed the alerts or changed the rules. The inspections do not slow down meanwhile.
+    pub(super) requests: AtomicU64,
 }
 
 #[derive(Debug, Default)]
@@ -54,6 +60,8 @@ struct State {
     clock_ahead_ms: u64,
     /// The number in the id of the last notification.
     notifications: u64,
+    /// The number of changes of the members, and whether two of them had the same name after these.
+    namesakes: Option<(u64, bool)>,
 }
 
 impl Alerting {
@@ -105,6 +113,7 @@ impl Alerts {
 
     /// The firing, pending and resolved alerts, and the health score.
     pub fn list(&self) -> AlertList {
+        self.alerting().requests.fetch_add(1, Ordering::Relaxed);
         let state = self.evaluate();
         let (active, rules) = (state.evaluator.active(), state.evaluator.rules());
         AlertList {
@@ -137,6 +146,7 @@ impl Alerts {
     pub fn configure(&self, settings: AlertSettings) {
         let mut state = self.alerting().state.lock();
         state.evaluator.set_rules(settings.rules);
+        self.alerting().requests.fetch_add(1, Ordering::Relaxed);
         self.alerting().outbox.configure(settings.webhook);
     }
 
@@ -172,8 +182,9 @@ impl Alerts {
         metrics
     }
 
-    pub(super) fn set_findings(&self, inspection: &'static str, conditions: Vec<Condition>) {
-        self.alerting().state.lock().evaluator.set_findings(inspection, conditions, self.monitor.node.now());
+    /// Returns true if any condition breaks its rule.
+    pub(super) fn set_findings(&self, inspection: &'static str, conditions: Vec<Condition>) -> bool {
+        self.alerting().state.lock().evaluator.set_findings(inspection, conditions, self.monitor.node.now())
     }
 
     pub(super) fn alerting(&self) -> &Alerting {
@@ -186,7 +197,7 @@ impl Alerts {
         if self.monitor.node.inner.is_stopping() {
             return state;
         }
-        let (sample, cluster_id) = self.sample(&mut state.sampler);
+        let (sample, cluster_id) = self.sample(&mut state);
         (state.lag_ms, state.clock_ahead_ms) = (sample.lag_ms, sample.clock_ahead_ms);
         let changes = state.evaluator.evaluate(sample.conditions, self.monitor.node.now());
         changes.iter().for_each(log);
@@ -199,11 +210,11 @@ impl Alerts {
         state
     }
 
-    fn sample(&self, sampler: &mut Sampler) -> (Sample, Option<ClusterId>) {
+    fn sample(&self, state: &mut State) -> (Sample, Option<ClusterId>) {
         let (monitor, inner) = (&self.monitor, &self.monitor.node.inner);
         // `cluster_key` takes the replica's lock, so it must run before this function takes the lock.
-        let misses_members = !inner.replica.read().membership().unreachable().is_empty();
-        let key = misses_members.then(|| monitor.members.keys().status().ok()).flatten();
+        let misses_voters = !inner.replica.read().ballots().gone().is_empty();
+        let key = misses_voters.then(|| monitor.members.keys().status().ok()).flatten();
         let (storage_trouble, checkpoint) = (inner.storage_trouble(), monitor.checkpoints.age());
         let (replica, now) = (inner.replica.read(), monitor.node.now());
         let locked_out = monitor.members.keys().condition(&replica);
@@ -215,9 +226,14 @@ impl Alerts {
             is_locked_out: locked_out.is_some(),
             missed_rotation: missed.collect(),
         };
-        let mut sample = sampler.sample(&replica, &facts, now);
+        let mut sample = state.sampler.sample(&replica, &facts, now);
         let of_host = [locked_out, monitor.members.second_cluster_condition(now), monitor.checkpoints.condition()];
-        sample.conditions.extend(of_host.into_iter().flatten().chain(name_conditions(&replica)));
+        sample.conditions.extend(of_host.into_iter().flatten());
+        let changes = inner.member_changes();
+        state.namesakes.take_if(|(before, _)| *before != changes);
+        if state.namesakes.get_or_insert_with(|| (changes, has_namesakes(&replica))).1 {
+            sample.conditions.extend(name_conditions(&replica));
+        }
         sample.conditions.extend(inner.effects.history.conditions(&inner.watchdog));
         (sample, replica.cluster())
     }
@@ -241,10 +257,19 @@ impl Alerts {
         (rules.over_metrics().count() > 0).then(|| Duration::from_millis(rules.sample_every().0))
     }
 
+    fn has_rule_over(&self, name: &str) -> bool {
+        self.alerting().state.lock().evaluator.rules().over_metrics().any(|(_, _, metric)| metric.name == name)
+    }
+
     /// Renders the metrics without the lock of the state, because the metrics of the alerts need that lock.
-    fn sample_metrics(&self) {
+    async fn sample_metrics(&self) {
+        let needs_workers = self.has_rule_over(WORKER_METRIC);
+        if needs_workers {
+            Workers::of(&self.monitor.node).fetch_measurements().await;
+        }
         let (reader, monitor) = (self.alerting().metrics.lock().clone(), self.monitor.clone());
-        let text = block_in_place(|| reader.render().or_else(|| Metrics::new(move || monitor.metrics()).render().ok()));
+        let render = || reader.render().or_else(|| Metrics::new(move || monitor.metrics()).render().ok());
+        let text = block_in_place(|| if needs_workers { render() } else { without_worker_metrics(render) });
         let scrape = Scrape(text.unwrap_or_default());
         let values_of = |rule: &MetricRule| scrape.sums(&rule.name, &rule.labels, rule.by.as_deref());
         self.alerting().state.lock().evaluator.sample_metrics(values_of, self.monitor.node.now());
@@ -259,17 +284,18 @@ pub fn use_metrics(alerts: &Alerts, metrics: &Metrics) {
 /// Evaluates the rules until the node stops.
 pub(crate) async fn evaluate_regularly(monitor: Arc<Monitor>) {
     let (alerts, mut sampled) = (Alerts::of(&monitor), None::<Instant>);
+    let mut ticks = tokio::time::interval(EVALUATE_EVERY);
     loop {
         let every = alerts.sample_every();
         if every.is_some_and(|every| sampled.is_none_or(|at| at.elapsed() >= every)) {
             sampled = Some(Instant::now());
-            alerts.sample_metrics();
+            alerts.sample_metrics().await;
         }
         drop(alerts.evaluate());
         let until_sample = every.zip(sampled).map(|(every, at)| every.saturating_sub(at.elapsed()));
         tokio::select! {
-            () = tokio::time::sleep(until_sample.unwrap_or(EVALUATE_EVERY).min(EVALUATE_EVERY)) => {}
-            () = monitor.node.stopping() => return,
+            () = tokio::time::sleep(until_sample.unwrap_or_default()), if until_sample.is_some() => {}
+            runs = monitor.node.tick(&mut ticks) => if !runs { return },
         }
     }
 }
@@ -285,6 +311,11 @@ fn log(alert: &Alert) {
 
 fn title(kind: &str, subject: &str) -> String {
     if subject.is_empty() { kind.to_owned() } else { format!("{kind} ({subject})") }
+}
+
+fn has_namesakes(replica: &Replica) -> bool {
+    let mut names = BTreeSet::new();
+    !replica.members().current().all(|(_, member)| names.insert(&member.name))
 }
 
 /// A condition for each name that several live members have.

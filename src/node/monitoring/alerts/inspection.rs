@@ -1,8 +1,10 @@
 //! Finds the conditions that need documents. This runs in the background, so a request for the alerts reads none.
 //!
-//! Each inspection pauses in proportion to its cost. So many tokens do not delay the alert for a split VM.
+//! Each inspection pauses in proportion to its cost. So many tokens do not delay the alert for a split VM. An
+//! inspection that found nothing pauses longer, until something changes.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use folkmoot_fleet::alerts::Condition;
@@ -17,6 +19,9 @@ const EVERY: Duration = Duration::from_secs(1);
 /// An inspection takes at most 0.2 % of one core, unless it needs more than 60 ms.
 const PAUSE_PER_COST: u32 = 500;
 const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// While nothing changes, only the passing time can bring a finding. An inspection then takes at most 0.02 %.
+const QUIET_PAUSE_PER_COST: u32 = 5_000;
+const QUIET_PAUSE_MIN: Duration = Duration::from_secs(5);
 /// Slow voters delay the inspections by at most this time.
 const CONFIRM_TIME_MAX: Duration = Duration::from_secs(5);
 
@@ -42,18 +47,39 @@ struct Notes {
     counts: limits::Counts,
 }
 
+/// The time at which an inspection runs again.
+#[derive(Clone, Copy)]
+struct Due {
+    at: Instant,
+    /// Set if the inspection found nothing. It then waits until this time, unless the activity differs from this one.
+    quiet: Option<(Instant, u64)>,
+}
+
+impl Due {
+    fn has_come(&self, now: Instant, activity: u64) -> bool {
+        self.at <= now && self.quiet.is_none_or(|(until, before)| until <= now || before != activity)
+    }
+}
+
 /// Inspects the node until it stops.
 pub(crate) async fn inspect_regularly(monitor: Arc<Monitor>) {
-    let (mut notes, mut due) = (Notes::default(), [Instant::now(); INSPECTIONS.len()]);
+    let (mut notes, mut due) = (Notes::default(), [Due { at: Instant::now(), quiet: None }; INSPECTIONS.len()]);
     let mut ticks = tokio::time::interval(EVERY);
     while monitor.node.tick(&mut ticks).await {
+        let now = Instant::now();
+        let activity = monitor.node.inner.activity() + monitor.alerting.requests.load(Ordering::Relaxed);
+        if !due.iter().any(|due| due.has_come(now, activity)) {
+            continue;
+        }
         block_in_place(|| {
-            for ((name, inspect), due) in INSPECTIONS.iter().zip(&mut due).filter(|(_, due)| **due <= Instant::now()) {
+            for ((name, inspect), due) in INSPECTIONS.iter().zip(&mut due).filter(|(_, it)| it.has_come(now, activity))
+            {
                 let before = processor_time();
-                if let Some(conditions) = inspect(&monitor, &mut notes) {
-                    Alerts::of(&monitor).set_findings(name, conditions);
-                }
-                *due = Instant::now() + (processor_time().saturating_sub(before) * PAUSE_PER_COST).min(PAUSE_MAX);
+                let found = inspect(&monitor, &mut notes).map(|it| Alerts::of(&monitor).set_findings(name, it));
+                let cost = processor_time().saturating_sub(before);
+                let until = now + (cost * QUIET_PAUSE_PER_COST).clamp(QUIET_PAUSE_MIN, PAUSE_MAX);
+                let quiet = (found == Some(false) && !notes.jobs.has_doubts()).then_some((until, activity));
+                *due = Due { at: Instant::now() + (cost * PAUSE_PER_COST).min(PAUSE_MAX), quiet };
             }
         });
         tokio::select! {

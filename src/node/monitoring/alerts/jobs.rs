@@ -44,6 +44,11 @@ impl Jobs {
         Some(conditions)
     }
 
+    /// True if [`Jobs::confirm`] has a question for a quorum.
+    pub fn has_doubts(&self) -> bool {
+        self.lost.values().any(|is_lost| !is_lost)
+    }
+
     /// Asks a quorum, because this voter may have missed a grant or a renewal.
     pub async fn confirm(&mut self, monitor: &Monitor) {
         for ((name, token), is_lost) in self.lost.iter_mut().filter(|(_, is_lost)| !**is_lost) {

@@ -126,7 +126,7 @@ fn trouble(replica: &Replica, address: &Address, now: Now) -> Option<(String, &'
         Err(_) => return Some(("its definition is invalid".to_owned(), "Define it again with `folkmoot service add`")),
     };
     let defined_ms = || replica.arrivals().age_ms(replica.state().document(address.as_str())?, services::SPEC, now);
-    let silent_ms = service.last_check.as_ref().map(|check| check.age_ms).or_else(defined_ms)?;
+    let silent_ms = service.last_check.as_ref().map(|it| if it.repeats { 0 } else { it.age_ms }).or_else(defined_ms)?;
     if silent_ms > service.spec.takeover_ms(STANDBYS_OFF + 1) {
         return Some(("no node reports checks of it".to_owned(), "Start the node that owns it, or give it standbys"));
     }

@@ -68,6 +68,22 @@ fn the_backoff_counts_from_the_start_of_an_attempt() {
 }
 
 #[test]
+fn each_of_many_unreachable_members_gets_its_turn_and_a_full_planner_does_not_wake() {
+    let mut planner = with_book(&Vec::from_iter(1..=250));
+    planner.set_urgent(true, 0);
+    let mut dialled = BTreeSet::new();
+    for round in 0..250u64.div_ceil(DIALS_MAX as u64) {
+        let dials = targets(planner.due(round * 2_000));
+        assert_eq!((dials.len(), planner.next_at()), (DIALS_MAX, None));
+        for target in dials {
+            planner.on_failed(&target, "timed out", round * 2_000 + 1_500);
+            dialled.insert(target);
+        }
+    }
+    assert_eq!(dialled.len(), 250);
+}
+
+#[test]
 fn a_seed_is_dialled_every_second_even_without_a_partition() {
     for id in [None, Some(node(1))] {
         let mut planner = planner(vec![(addr(1), id)]);
@@ -145,7 +161,7 @@ fn the_id_of_a_seed_is_remembered_until_another_node_answers() {
     assert_eq!(dials, [Dial { target: Target::Peer(node(1)), addresses: vec![addr(7)] }]);
     planner.on_wrong_peer(node(1), &addr(7), node(2), 11_000);
     planner.on_failed(&Target::Peer(node(1)), "wrong peer", 11_000);
-    assert_eq!(targets(planner.due(12_000)), [Target::Peer(node(2)), Target::Seed(0)]);
+    assert_eq!(targets(planner.due(12_000)), [Target::Seed(0), Target::Peer(node(2))]);
 }
 
 /// A host that lost its disk has a new id at the old address. It may know no address of this node, so this node must

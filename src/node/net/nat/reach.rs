@@ -62,6 +62,11 @@ impl Reach {
         links.iter().filter_map(take).collect()
     }
 
+    /// The time of the next call to [`due`](Self::due), if nothing else happens.
+    pub fn next_at(&self, now: u64) -> Option<u64> {
+        self.peers.values().filter_map(|peer| peer.due_at).filter(|at| *at > now).min()
+    }
+
     /// `reached` is `None` if the peer gave no answer. That proves nothing.
     pub fn on_answer(&mut self, id: &NodeId, link: LinkId, reached: Option<bool>, now: u64) {
         let Some(peer) = self.peers.get_mut(id).filter(|peer| peer.link == Some(link)) else { return };

@@ -94,6 +94,12 @@ impl Routes {
         }
     }
 
+    /// False while a member needs a circuit, or has just got one. [`due`](Self::due) must then run more often than
+    /// every [`STABLE_MS`], or it forgets the failed attempts.
+    pub fn is_settled(&self) -> bool {
+        self.targets.is_empty()
+    }
+
     /// The time of the next call to [`due`](Self::due), if nothing else happens.
     pub fn next_at(&self, now: u64) -> Option<u64> {
         self.targets.values().map(|target| target.due_at).filter(|at| *at > now).min()

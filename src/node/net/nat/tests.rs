@@ -128,6 +128,7 @@ fn one_peer_that_fails_twice_means_nat_until_it_has_been_away_for_long() {
     {
         reach.on_answer(&far.0, far.1, answer, now);
         assert_eq!((reach.reachability(), reach.due(&both, now)), (expected, vec![]));
+        assert!(reach.next_at(now).is_some_and(|at| at <= now + 5_000));
         assert_eq!(reach.due(&both, now + 5_000), [far]);
     }
     for (now, expected) in [(100_000, BehindNat), (700_000, Reachable)] {

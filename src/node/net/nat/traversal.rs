@@ -77,7 +77,11 @@ impl Traversal {
     }
 
     pub fn next_at(&self, now: u64) -> Option<u64> {
-        self.routes.next_at(now)
+        self.routes.next_at(now).into_iter().chain(self.tasks.shared.reach.lock().next_at(now)).min()
+    }
+
+    pub fn is_settled(&self) -> bool {
+        self.routes.is_settled()
     }
 
     /// A dial has ended. If it was for a circuit, returns its target.
@@ -110,8 +114,9 @@ impl Traversal {
             return Vec::new();
         }
         let mut wanted = self.tasks.shared.planner.lock().unlinked_members();
+        let connected = pairing.connected_peers();
         wanted.retain(|(member, has_failed)| {
-            (*has_failed || reachability == Reachability::BehindNat) && !pairing.has_connection(member)
+            (*has_failed || reachability == Reachability::BehindNat) && !connected.contains(member)
         });
         wanted
     }

@@ -49,7 +49,7 @@ impl Checkpoints {
         if full {
             series.chain = None;
         }
-        self.node.to_end(async move { writer.create(&node, &mut series, wait).await }).await
+        self.node.to_end(async move { writer.create(&node, &mut series, Some(wait)).await }).await
     }
 
     /// Lists checkpoints, the newest first. The page starts after the id `after`.
@@ -184,7 +184,7 @@ impl Checkpoints {
         let health = writer.health.lock();
         let help = "Failed attempts to write, verify, list or delete this node's checkpoints";
         let mut all = vec![counter("folkmoot_checkpoint_failures", help, health.failures)];
-        let help = "Age of this node's last verified checkpoint";
+        let help = "Time since this node's last verified checkpoint was known to have the current state";
         all.extend(health.age().map(|age| gauge("folkmoot_checkpoint_age_seconds", help, age.as_secs_f64())));
         if writer.ships() {
             let ((waited, bytes), help) = (writer.shipping.progress(), "Age of the changes that this node must ship");

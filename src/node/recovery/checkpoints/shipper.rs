@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use folkmoot_core::clock::NodeId;
+use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::checkpoint::{Mark, Seen};
 use folkmoot_core::engine::members::detector::Liveness;
 use futures::StreamExt;
@@ -12,7 +13,7 @@ use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::capture::Answers;
+use super::capture::{Answers, has_quorum};
 use super::catalog::{CHANGES, file_name, ids_in, new_id, new_series, parse_id, series_of};
 use super::destination::Listing;
 use super::encode::{encode, encrypt};
@@ -175,8 +176,28 @@ struct Shipper<'a> {
 struct Observed {
     seen: Seen,
     quorum: bool,
+    at_ms: u64,
+    /// The number of changes of the members. `None` before the first look.
+    member_changes: Option<u64>,
+    alive: Vec<NodeId>,
     missing: Vec<String>,
+    /// `u64::MAX` for a member that was alive at `at_ms`.
     last_seen_ms: BTreeMap<String, u64>,
+}
+
+impl Observed {
+    fn read_members(&mut self, replica: &Replica) {
+        let earlier = std::mem::take(&mut self.last_seen_ms);
+        (self.alive, self.missing) = Default::default();
+        for (id, member) in replica.members().current() {
+            let is_alive = replica.membership().liveness(id) == Liveness::Alive;
+            self.alive.extend(is_alive.then_some(*id));
+            let seen_ms =
+                if is_alive { Some(u64::MAX) } else { earlier.get(&member.name).map(|ms| self.at_ms.min(*ms)) };
+            self.last_seen_ms.extend(seen_ms.map(|ms| (member.name.clone(), ms)));
+            self.missing.extend((!is_alive).then(|| member.name.clone()));
+        }
+    }
 }
 
 impl Shipper<'_> {
@@ -199,22 +220,19 @@ impl Shipper<'_> {
     }
 
     fn observe(&self, observed: &mut Observed) -> Result<()> {
-        let (ops, had_quorum, mut alive) = (observed.seen.ops, observed.quorum, Vec::new());
+        let (ops, had_quorum) = (observed.seen.ops, observed.quorum);
         let has_news = self.node.inner.with_replica(|replica, now| {
-            let earlier = std::mem::take(&mut observed.last_seen_ms);
-            observed.missing.clear();
-            for (id, member) in replica.members().current() {
-                let is_alive = replica.membership().liveness(id) == Liveness::Alive;
-                alive.extend(is_alive.then_some(*id));
-                let seen_ms = if is_alive { Some(now.wall_ms) } else { earlier.get(&member.name).copied() };
-                observed.last_seen_ms.extend(seen_ms.map(|ms| (member.name.clone(), ms)));
-                observed.missing.extend((!is_alive).then(|| member.name.clone()));
+            let changes = self.node.inner.member_changes();
+            observed.quorum = has_quorum(replica);
+            // Without the voters, no event tells of a member to which this node has no link.
+            if observed.member_changes.replace(changes) != Some(changes) || !observed.quorum || !had_quorum {
+                observed.read_members(replica);
             }
-            observed.quorum = replica.membership().has_quorum() && replica.membership().has_caught_up();
+            observed.at_ms = now.wall_ms;
             replica.has_news(&mut observed.seen)
         })?;
         let mut state = self.state.lock();
-        state.standby.on_members(&alive);
+        state.standby.on_members(&observed.alive);
         // A restore hesitates if the newest file has no quorum.
         state.has_news |= has_news || observed.quorum && !had_quorum;
         if has_news {
@@ -229,14 +247,14 @@ impl Shipper<'_> {
 
     async fn ship_once(&self, parent: &Mark, observed: &Observed) -> Result<()> {
         // A survey of the voters would take too long. The documents have the decided fields a moment later.
-        let answers = Answers { registers: None, missing: observed.missing.clone() };
+        let answers = Answers { registers: None, quorum: observed.quorum, missing: observed.missing.clone() };
         let mut snapshot = self.writer.take(self.node, answers, Some(parent))?;
         if snapshot.header.parent.is_none() {
             self.writer.shipping.on_lost_checkpoint();
             return Ok(());
         }
-        (snapshot.header.quorum, snapshot.header.last_seen_ms) = (observed.quorum, observed.last_seen_ms.clone());
-        snapshot.header.last_seen_ms.retain(|name, _| observed.missing.contains(name));
+        let last_seen = |name: &String| Some((name.clone(), observed.at_ms.min(*observed.last_seen_ms.get(name)?)));
+        snapshot.header.last_seen_ms = observed.missing.iter().filter_map(last_seen).collect();
         let ((mark, raw_bytes), mut start) = (block_in_place(|| (snapshot.mark(), snapshot.raw_bytes())), Vec::new());
         let content = encode(snapshot, None).inspect(|piece| {
             if start.len() <= SMALL_BYTES {

@@ -7,10 +7,11 @@ use std::time::{Duration, Instant};
 
 use folkmoot_contract::{CheckpointView, KeepCheckpoints};
 use folkmoot_core::engine::checkpoint::{self, Mark, Snapshot};
+use folkmoot_fleet::Host;
 use futures::StreamExt;
 use parking_lot::Mutex;
 
-use super::capture::{Answers, prepare};
+use super::capture::{Answers, Saved, has_quorum, prepare};
 use super::catalog::{
     CHAIN_FILES_MAX, CHANGES, PARTIAL, VERIFIED, file_name, ids_in, new_id, new_series, parse_id, series_of,
 };
@@ -33,6 +34,8 @@ const CHAIN_AGE_MAX: Duration = Duration::from_millis(DAY_MS);
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 /// A scheduled checkpoint waits this long for the writes of the members that it can reach.
 const MEMBERS_WAIT: Duration = Duration::from_secs(5);
+/// A pause is shorter by up to this share. So nodes that have started together do not write together.
+const JITTER: f64 = 0.2;
 /// New ids ignore foreign ids above this time (the year 2255), so that they keep their 13 digits and sort as text.
 const FOREIGN_MS_MAX: u64 = 9_000_000_000_000;
 
@@ -42,8 +45,9 @@ pub struct Schedule {
     /// A directory, or `s3://BUCKET/PREFIX`. Choose a place that survives the loss of this host. The default,
     /// `checkpoints` in the data directory, does not.
     pub destination: Option<String>,
-    /// The time between two checkpoints. If the destination is outside the data directory, the changes between them
-    /// are shipped there within a second. With `None`, the node writes checkpoints only on demand, and ships nothing.
+    /// The longest time between two checkpoints, if the state changes. If the destination is outside the data
+    /// directory, the changes between them are shipped there within a second. With `None`, the node writes checkpoints
+    /// only on demand, and ships nothing.
     pub every: Option<Duration>,
     /// The checkpoints that stay when the node deletes old ones.
     pub keep: KeepCheckpoints,
@@ -80,6 +84,8 @@ pub(super) struct Series {
     pub changes: Vec<String>,
     /// `None` if the next checkpoint must be full.
     pub chain: Option<Chain>,
+    /// `None` if the state has changed since the last checkpoint of this process.
+    saved: Option<Saved>,
 }
 
 /// The chain that the next checkpoint continues.
@@ -91,12 +97,15 @@ pub(super) struct Chain {
     files: Vec<(String, Listed)>,
     bytes_left: u64,
     began: Instant,
+    /// When to read the files again, if no new checkpoint comes first.
+    verify_at: Instant,
 }
 
 impl Chain {
     fn new(full: Mark, bytes: u64) -> Self {
         let (last, bytes_left) = (full.clone(), bytes + bytes.max(CHAIN_BYTES_MIN));
-        Self { full, last, files: Vec::new(), bytes_left, began: Instant::now() }
+        let began = Instant::now();
+        Self { full, last, files: Vec::new(), bytes_left, began, verify_at: began + CHAIN_AGE_MAX }
     }
 
     /// Returns `None` if the chain ends with this file.
@@ -134,7 +143,7 @@ pub(super) struct Health {
 }
 
 impl Health {
-    /// The age of the last verified checkpoint.
+    /// The time since the last verified checkpoint was known to have the current state.
     pub fn age(&self) -> Option<Duration> {
         self.measured.map(|(age, at)| age + at.elapsed())
     }
@@ -226,23 +235,68 @@ impl Writer {
         // The first pause counts from the last checkpoint, so that frequent restarts do not prevent checkpoints.
         let mut pause = every.saturating_sub(self.health.lock().age().unwrap_or_default());
         loop {
-            let _ = tokio::time::timeout(pause, self.shipping.needs_checkpoint()).await;
+            let shortened = pause.saturating_sub(pause.mul_f64(rand::random_range(0.0..JITTER)));
+            let is_needed = tokio::time::timeout(shortened, self.shipping.needs_checkpoint()).await.is_ok();
+            pause = every;
             node.inner.wait_until(RETRY_AFTER, || self.may_checkpoint(node).is_ok()).await;
             // After a start, the links to the voters can take a moment.
             node.inner
                 .wait_until(every.min(MEMBERS_WAIT), || node.inner.replica.read().membership().has_quorum())
                 .await;
-            let mut retry = Duration::from_secs(1);
-            while self.create(node, &mut *self.series.lock().await, MEMBERS_WAIT).await.is_err() {
+            if !is_needed && self.confirm_last(node, &mut *self.series.lock().await).await {
+                continue;
+            }
+            // If all members asked, each voter would send its registers to each of them, for ever.
+            let is_voter = node.look(|replica| replica.ballots().is_voter(&node.id()));
+            let (wait, mut retry) = ((is_voter || !self.is_local).then_some(MEMBERS_WAIT), Duration::from_secs(1));
+            while self.create(node, &mut *self.series.lock().await, wait).await.is_err() {
                 tokio::time::sleep(retry.min(every)).await;
                 retry = RETRY_AFTER.min(2 * retry);
             }
-            pause = every;
         }
     }
 
-    /// Writes and verifies a checkpoint, and then applies the retention rule.
-    pub(super) async fn create(&self, node: &DataNode, series: &mut Series, wait: Duration) -> Result<CheckpointView> {
+    /// Returns true if the last checkpoint is as good as a new one. Its age then starts again.
+    async fn confirm_last(&self, node: &DataNode, series: &mut Series) -> bool {
+        let started = Instant::now();
+        series.saved.take_if(|saved| saved.advance(node).unwrap_or(true));
+        // The survey ends the chain if it has lost a file.
+        let is_current = series.saved.is_some()
+            && self.may_checkpoint(node).is_ok()
+            && self.survey(node, series).await.is_ok()
+            && self.has_sound_chain(node, series).await;
+        let (quorum, mut health) = (node.look(has_quorum), self.health.lock());
+        // A restore hesitates if the newest file has no quorum.
+        let is_as_good = health.last.as_ref().is_some_and(|last| last.quorum || !quorum);
+        let is_confirmed = is_current && is_as_good && health.failure.is_none();
+        if is_confirmed {
+            health.measured = Some((Duration::ZERO, started));
+        }
+        is_confirmed
+    }
+
+    /// A chain that never ends is read once a day, because a disk can damage a file and keep its size and time.
+    async fn has_sound_chain(&self, node: &DataNode, series: &mut Series) -> bool {
+        if let Some(chain) = series.chain.as_mut().filter(|chain| chain.verify_at <= Instant::now()) {
+            chain.verify_at = Instant::now() + CHAIN_AGE_MAX;
+            let (name, id) = (format!("{}{VERIFIED}", chain.last.id), &chain.last.id);
+            let reading = Reading::new(&self.destination, &name, id).yielding_to(node);
+            if let Err(error) = reading.chain(checkpoint::Chain::verify).await {
+                tracing::warn!(%error, "the last checkpoint cannot be verified; the next one is full");
+                series.chain = None;
+            }
+        }
+        series.chain.is_some()
+    }
+
+    /// Writes and verifies a checkpoint, and then applies the retention rule. Waits up to `wait` for the writes of the
+    /// members. Without `wait`, it asks neither the members nor the voters.
+    pub(super) async fn create(
+        &self,
+        node: &DataNode,
+        series: &mut Series,
+        wait: Option<Duration>,
+    ) -> Result<CheckpointView> {
         let started = Instant::now();
         let mut written = self.write(node, series, wait).await;
         if matches!(written, Err(CheckpointsError::Full(_))) && self.make_room(node, series).await {
@@ -258,11 +312,18 @@ impl Writer {
         Ok(view)
     }
 
-    async fn write(&self, node: &DataNode, series: &mut Series, wait: Duration) -> Result<CheckpointView> {
+    async fn write(&self, node: &DataNode, series: &mut Series, wait: Option<Duration>) -> Result<CheckpointView> {
         let started = Instant::now();
         self.may_checkpoint(node)?;
         self.survey(node, series).await?;
-        let snapshot = self.take(node, prepare(node, wait).await?, series.chain.as_ref().map(|chain| &chain.last))?;
+        let answers = match wait {
+            Some(wait) => prepare(node, wait).await?,
+            None => node.look(Answers::known),
+        };
+        // This comes before the snapshot, so that no change in between is missed.
+        let mut saved = Saved::default();
+        saved.advance(node)?;
+        let snapshot = self.take(node, answers, series.chain.as_ref().map(|chain| &chain.last))?;
         self.may_checkpoint(node)?;
         let (mark, raw_bytes) = block_in_place(|| (snapshot.mark(), snapshot.raw_bytes() as u64));
         let stored = self.store(node, snapshot, started).await;
@@ -272,6 +333,7 @@ impl Writer {
             _ => {}
         }
         let view = stored?;
+        series.saved = Some(saved);
         let chain = series.chain.take().filter(|_| view.parent.is_some());
         series.chain = chain.unwrap_or_else(|| Chain::new(mark.clone(), view.bytes)).add(mark.clone(), view.bytes);
         self.shipping.on_checkpoint(mark, view.parent.is_none());
@@ -398,53 +460,4 @@ pub(super) fn checkpoint_series(node: &DataNode) -> Result<String> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::Node;
-
-    #[tokio::test]
-    async fn a_new_checkpoint_sorts_after_one_from_a_clock_that_was_ahead() {
-        let dir = tempfile::tempdir().unwrap();
-        let schedule = Schedule { destination: Some(dir.path().display().to_string()), ..Schedule::default() };
-        let node = Node::builder().checkpoints(schedule).start().await.unwrap();
-        let ahead = new_id(node.wall_ms() + DAY_MS, "a");
-        std::fs::write(dir.path().join(file_name(&ahead).unwrap()), "").unwrap();
-        assert!(node.checkpoints().create(true, Duration::ZERO).await.unwrap().id > ahead);
-    }
-
-    #[tokio::test]
-    async fn a_step_of_the_clock_does_not_age_a_checkpoint() {
-        let dir = tempfile::tempdir().unwrap();
-        let schedule = Schedule { destination: Some(dir.path().display().to_string()), ..Schedule::default() };
-        let node = Node::builder().checkpoints(schedule).start().await.unwrap();
-        node.checkpoints().create(true, Duration::ZERO).await.unwrap();
-        node.chaos().set_clock_offset(DAY_MS as i64);
-        let age = node.checkpoints().age().unwrap();
-        assert!(age.age_ms < age.every_ms, "{} ms", age.age_ms);
-    }
-
-    #[tokio::test]
-    async fn an_old_file_that_cannot_be_read_does_not_stop_checkpoints() {
-        let dir = tempfile::tempdir().unwrap();
-        let schedule =
-            Schedule { destination: Some(dir.path().display().to_string()), every: None, ..Schedule::default() };
-        let node = Node::builder().checkpoints(schedule).start().await.unwrap();
-        let old = new_id(1, &checkpoint_series(node.data()).unwrap());
-        std::fs::create_dir(dir.path().join(file_name(&old).unwrap())).unwrap();
-        node.checkpoints().create(true, Duration::ZERO).await.unwrap();
-        let listed = node.checkpoints().list(None, 9).await.unwrap().items;
-        assert_eq!(Vec::from_iter(listed.iter().map(|view| view.unreadable.is_some())), [false, true]);
-    }
-
-    #[tokio::test]
-    async fn a_chain_of_the_maximum_length_continues_from_its_full_checkpoint() {
-        let dir = tempfile::tempdir().unwrap();
-        let destination = Some(dir.path().display().to_string());
-        let schedule = Schedule { destination, every: None, keep: KeepCheckpoints::default() };
-        let node = Node::builder().checkpoints(schedule).start().await.unwrap();
-        for files in (1..=CHAIN_FILES_MAX).chain([2]) {
-            let view = node.checkpoints().create(false, Duration::ZERO).await.unwrap();
-            assert_eq!((view.parent.is_none(), dir.path().read_dir().unwrap().count()), (files == 1, files));
-        }
-    }
-}
+mod tests;

@@ -24,8 +24,11 @@ export function serviceCounts(services) {
   return Object.fromEntries(Object.keys(SERVICE_TONES).map((state) => [state, count(state)]));
 }
 
-export const lastCheck = ({ last_check: check }) =>
-  check ? `${answer(check.answer)}, ${duration(check.age_ms)} ago on ${check.node}` : 'never';
+export function lastCheck({ last_check: check }) {
+  if (!check) return 'never';
+  const [result, age] = [answer(check.answer), duration(check.age_ms)];
+  return check.repeats ? `${result} on ${check.node}, unchanged for ${age}` : `${result}, ${age} ago on ${check.node}`;
+}
 
 const COLUMNS = {
   Service: ({ name }) => documentLink(`services/${name}`, name),

@@ -13,7 +13,7 @@ const COLUMNS = {
     figures?.memory_total_bytes && `${bytes(figures.memory_used_bytes)} of ${bytes(figures.memory_total_bytes)}`,
   Tasks: (worker) => worker.running_tasks.length,
   Labels: ({ labels }) => pairs(labels),
-  Heartbeat: (worker) => (worker.heartbeat_ms ? time(worker.heartbeat_ms) : 'never'),
+  Heartbeat: ({ alive, heartbeat_ms: at }) => (alive ? 'regular' : at ? time(at) : 'never'),
 };
 
 export function Workers() {

@@ -54,9 +54,9 @@ limits! {
     Peers "peers": "remembered peers",
         "this node refuses new peers",
         "Evict lost members. Let short-lived workers be clients, not members";
-    Links "links": "links to other nodes",
-        "this node refuses further links",
-        "Remove members. Let workers be clients, not members";
+    Links "links": "connections to nodes that are not members",
+        "this node refuses further such nodes, but no member",
+        "Add fewer hosts at once, and stop the nodes that cannot join";
     IdempotencyKeys "idempotency_keys": "idempotency keys",
         "this node refuses writes with new keys",
         "Raise the setting `idempotency_keys`, or lower `idempotency_age`";

@@ -21,7 +21,6 @@ use crate::fleet::workers::SCANNED_MAX;
 use crate::monitoring::Monitor;
 use crate::monitoring::alerts::Alerts;
 use crate::monitoring::alerts::inspection::condition;
-use crate::net::CONNECTIONS_MAX;
 use crate::runtime::disk_budget::DISK_BYTES_MAX;
 use crate::runtime::driver::FREE_BYTES_MIN;
 use crate::runtime::metrics::{Metric, gauge, labelled};
@@ -112,6 +111,7 @@ pub(crate) fn inspect(monitor: &Monitor, counts: &mut Counts) -> Vec<Condition> 
     all.extend(of_host(monitor).chain(snapshots(monitor)).chain(capacities(monitor)));
     let [items, bytes] = monitor.fleet.knowledge.known().usage();
     let counted = [
+        (Limit::Links, monitor.node.inner.effects.net.as_ref().map(|net| net.strangers()).unwrap_or_default()),
         (Limit::Instances, monitor.fleet.instances.usage()),
         (Limit::IdempotencyKeys, idempotency::usage(&monitor.node)),
         (Limit::Watches, (monitor.node.inner.ring.watches(), WATCHES_MAX)),
@@ -150,13 +150,11 @@ fn of_replica(replica: &Replica, counts: &Counts) -> Vec<Usage> {
     let (state, limits) = (replica.state(), &replica.config().limits);
     let sizes: BTreeMap<&str, usize> = state.collections().collect();
     let size = |collection: &str| sizes.get(collection).copied().unwrap_or_default();
-    let links = replica.peers().iter().filter(|(_, peer)| peer.established().is_some()).count();
     let mut all = vec![
         Limit::CatchUp.at(replica.sync().puller().too_large_bytes().unwrap_or(0) as usize, limits.staged_bytes),
         Limit::Registers.at(replica.ballots().acceptor().len(), limits.registers_max),
         Limit::Replicas.at(state.replica_table.len(), folkmoot_core::engine::limits::JOIN_REPLICAS_MAX),
         Limit::Peers.at(replica.peers().iter().count(), limits.peers),
-        Limit::Links.at(links, CONNECTIONS_MAX as usize),
         Limit::Tokens.at(counts.tokens, TOKENS_MAX),
         Limit::Messages.at(size(messages::COLLECTION), messages::MESSAGES_MAX),
         Limit::Services.at(services::names(replica).len(), services::SERVICES_MAX),

@@ -1,0 +1,87 @@
+//! Tells whether the silence of a node means that nothing has changed.
+//!
+//! A node writes the state of a worker or of a check only when it changes. What it wrote last holds while this start of
+//! the node is *at work*: it runs, can be reached, and can write.
+
+use std::collections::BTreeMap;
+
+use super::detector::Liveness;
+use super::membership::Context;
+use super::{Membership, MembershipView};
+use crate::clock::{NodeId, ReplicaId};
+use crate::engine::Now;
+
+/// For each member, the start that is at work, and the last start that has stopped to be.
+#[derive(Debug, Default)]
+pub(super) struct Shifts(BTreeMap<NodeId, Shift>);
+
+#[derive(Debug, Default)]
+struct Shift {
+    current: Option<ReplicaId>,
+    /// With the time of its end, in ms.
+    ended: Option<(ReplicaId, u64)>,
+}
+
+impl Shifts {
+    pub fn forget(&mut self, node: &NodeId) {
+        self.0.remove(node);
+    }
+}
+
+impl MembershipView<'_> {
+    /// True while this start of a node runs, can be reached, and can write.
+    pub fn is_at_work(&self, replica: &ReplicaId) -> bool {
+        self.at_work(&replica.node) == Some(*replica)
+    }
+
+    /// The time since this start of a node was last at work, in ms. `None` if this process does not know.
+    pub fn off_work_ms(&self, replica: &ReplicaId, now: Now) -> Option<u64> {
+        let shift = self.membership.shifts.0.get(&replica.node);
+        if self.is_at_work(replica) || shift.is_some_and(|shift| shift.current == Some(*replica)) {
+            return Some(0);
+        }
+        let (_, end_ms) = shift?.ended.filter(|(ended, _)| ended == replica)?;
+        Some(now.mono_ms().saturating_sub(end_ms))
+    }
+
+    /// True unless a reachable member expects a write at regular intervals, as version 0.2 does.
+    pub fn may_stay_silent(&self) -> bool {
+        let members = &self.membership.members;
+        members.is_gate_open() && members.outdated().all(|node| !self.is_reached(&node))
+    }
+
+    /// True also if only the link from this node is broken. The member's writes then arrive through other nodes.
+    fn is_reached(&self, node: &NodeId) -> bool {
+        self.liveness(node) != Liveness::Down || self.voters_reach(node) == Some(true)
+    }
+
+    fn at_work(&self, node: &NodeId) -> Option<ReplicaId> {
+        let Membership { members, cannot_write, overviews, .. } = self.membership;
+        if *node == self.own.id.node {
+            return Some(self.own.id).filter(|_| !cannot_write);
+        }
+        let member = members.get(node).filter(|member| !member.left && self.is_reached(node))?;
+        match self.peers.get(node).filter(|peer| peer.liveness != Liveness::Down) {
+            Some(peer) => peer.replica.filter(|_| !peer.cannot_write),
+            None => member.replica.filter(|_| !overviews.is_unwritable(node)),
+        }
+    }
+}
+
+impl Membership {
+    /// Notes which of these members have stopped to be at work.
+    pub(super) fn update_shifts(&mut self, nodes: &[NodeId], cx: &Context<'_>) {
+        for node in nodes {
+            let (view, before) = (self.view(cx), self.shifts.0.get(node).and_then(|shift| shift.current));
+            let current = view.at_work(node);
+            if current == before || !self.members.is_present(node) {
+                continue;
+            }
+            // A failure is noticed late.
+            let lost = cx.peers.get(node).filter(|peer| peer.liveness == Liveness::Down && view.wants_link(node));
+            let end_ms = lost.map_or(cx.now.mono_ms(), |peer| peer.seen_ms(cx.now));
+            let shift = self.shifts.0.entry(*node).or_default();
+            *shift = Shift { current, ended: before.map(|before| (before, end_ms)).or(shift.ended) };
+        }
+    }
+}

@@ -1,0 +1,315 @@
+//! Decides which links get a heartbeat, and detects failures on the links that get hardly any.
+//!
+//! A *steady* link has a heartbeat in each round, in both directions, and the [`detector`](super::detector) judges it.
+//! The links between voters are steady. So are all links of a small cluster, and those to version 0.2. All other links
+//! are *quiet*: a heartbeat is a probe or its answer, as in SWIM (Das et al., 2002). So the cost of an idle member does
+//! not grow with the cluster.
+//!
+//! - Each [`PROBE_MS`], a node probes its next link, in an order of its own.
+//! - Only a probe without an answer makes a quiet link down. Any message of the peer counts as an answer.
+//! - A node that loses a link sends a [`Message::Doubt`] to its peers, unless it has heard this doubt. Each peer then
+//!   probes its own link to that member, and believes only its own probe.
+//! - A node that loses a link also *sweeps*: it probes all its links once.
+//! - A link is also probed if it was silent for [`SILENCE_MS`], or if a request on it gets no answer.
+//!
+//! Each heartbeat says which kind it is. So the two ends of a link need not agree on whether it is steady.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::Membership;
+use super::detector::Liveness;
+use super::membership::Context;
+use super::peer::{Link, Peer};
+use super::standing::Standing;
+use crate::clock::{Clock, NodeId};
+use crate::engine::consensus::Voters;
+use crate::engine::limits::HEARTBEAT_MS;
+use crate::engine::message::Message;
+use crate::engine::{Mutant, Now, Output};
+
+/// The interval between two regular probes of a node, in ms.
+pub const PROBE_MS: u64 = 1_000;
+/// The time for an answer, in ms. Three round trips of the link come on top. The probe is repeated twice meanwhile.
+const ANSWER_MS: u64 = 1_100;
+/// A longer round trip was a pause of one of the nodes, and says nothing about the link.
+const ROUND_TRIP_MS_MAX: u64 = 2_000;
+/// The least time between two sweeps, in ms.
+const SWEEP_PAUSE_MS: u64 = 2_000;
+/// No link is silent for longer, in ms. A voter would need a second for each member to come round to a link. This also
+/// keeps the mappings of a NAT.
+const SILENCE_MS: u64 = 45_000;
+/// The interval at which a member probes its home voter, in ms.
+const HOME_MS: u64 = 5_000;
+/// The link to a peer that is down is closed after this much silence, in ms. TCP resends at longer and longer
+/// intervals, so a new connection notices the end of an outage sooner.
+pub(super) const CLOSE_MS: u64 = 7_000;
+/// The reason for closing it.
+pub const SILENT: &str = "the peer does not answer";
+/// The number of answers from which a node concludes how far it is [synced](super::freshness).
+const ANSWERS_KEPT: usize = 3;
+
+/// The kind of a heartbeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Beat {
+    /// The sender sends one in each round. The receiver answers, unless it does the same.
+    Steady,
+    /// The receiver must answer.
+    Probe,
+    /// The answer to one of the others.
+    Answer,
+}
+
+/// The part of a heartbeat that protocol 2 adds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pulse {
+    pub beat: Beat,
+    /// True if the sender refuses writes, for example because its disk is full.
+    pub cannot_write: bool,
+    /// The number of commits with votes on the sender's disk. See [`rollback`](crate::engine::consensus).
+    pub votes: u64,
+}
+
+/// The probes of one link.
+#[derive(Debug, Default)]
+pub struct Probing {
+    /// True if the peer sends no regular heartbeats.
+    pub(super) is_quiet: bool,
+    /// True if the peer expects regular heartbeats.
+    was_steady: bool,
+    /// The time of the oldest probe that has no answer, in ms.
+    pub(super) asked_ms: Option<u64>,
+    /// The time of the last probe, in ms.
+    probed_ms: u64,
+    round_trip_ms: u64,
+    /// The number of rounds since a request that has no answer.
+    waited_rounds: Option<u8>,
+    /// True if another node has doubted the peer since its last message.
+    is_doubted: bool,
+    /// The place of the link in this node's order of probes.
+    turn: u64,
+}
+
+impl Probing {
+    pub(super) fn new(own: &NodeId, peer: &NodeId) -> Self {
+        Self { turn: xxh3_128(&[own.0, peer.0].concat()) as u64, ..Self::default() }
+    }
+
+    /// Call this after a message that the peer must answer. Without an answer, a probe follows.
+    pub(in crate::engine) fn expect_answer(&mut self) {
+        self.waited_rounds.get_or_insert(0);
+    }
+
+    pub(super) fn on_heard(&mut self) {
+        (self.asked_ms, self.waited_rounds, self.is_doubted) = (None, None, false);
+    }
+
+    pub(super) fn on_sent(&mut self, beat: Beat, now: Now) {
+        self.was_steady = beat == Beat::Steady;
+        if beat != Beat::Answer {
+            self.probed_ms = now.mono_ms();
+            self.asked_ms.get_or_insert(now.mono_ms());
+        }
+    }
+
+    /// The state of a quiet peer.
+    pub(super) fn liveness(&self, now_ms: u64) -> Liveness {
+        let waited_ms = self.asked_ms.map_or(0, |asked_ms| now_ms.saturating_sub(asked_ms));
+        match waited_ms.saturating_sub(3 * self.round_trip_ms) {
+            ANSWER_MS.. => Liveness::Down,
+            late_ms if late_ms >= ANSWER_MS / 2 => Liveness::Suspect,
+            _ => Liveness::Alive,
+        }
+    }
+}
+
+/// The probes of one node.
+#[derive(Debug, Default)]
+pub(super) struct Prober {
+    /// The time and the place of the next regular probe.
+    due_ms: u64,
+    turn: u64,
+    is_sweep_due: bool,
+    next_sweep_ms: u64,
+    /// The lost members that the peers have not been told of.
+    doubts: BTreeSet<NodeId>,
+    /// The peers that have answered last.
+    pub answered: VecDeque<NodeId>,
+    /// The voter that gets the metrics of this host. `None` if this node is a voter, or reaches none.
+    pub home: Option<NodeId>,
+    /// What this node last told all its peers about itself.
+    announced: Option<(u64, bool, Standing, bool)>,
+    /// The last time at which this process stalled, in ms.
+    stalled_ms: u64,
+}
+
+impl Peer {
+    /// True if the peer has a link on which it sends no regular heartbeats.
+    pub fn is_quiet(&self) -> bool {
+        self.established().is_some_and(|link| link.probing.is_quiet)
+    }
+
+    /// The time since which this node waits in vain for the peer, in ms.
+    fn silent_since_ms(&self) -> u64 {
+        let asked_ms = self.established().and_then(|link| link.probing.asked_ms);
+        let linked_ms = self.link.as_ref().map_or(0, |link| link.since_ms);
+        asked_ms.filter(|_| self.is_quiet()).unwrap_or(self.heard_ms).max(linked_ms)
+    }
+}
+
+impl Membership {
+    /// Probes all links in one of the next rounds.
+    pub fn want_sweep(&mut self) {
+        self.prober.is_sweep_due = true;
+    }
+
+    /// The kind of this node's next heartbeat to a peer. `quiet` is the kind for a quiet link.
+    pub fn beat_for(&self, peer: &NodeId, quiet: Beat, cx: &Context<'_>) -> Beat {
+        let is_old = cx.peers.established(peer).is_some_and(|link| link.is_old());
+        let votes = || cx.consensus.voters().is_some_and(|voters| voters.at(peer).next().is_some());
+        if is_old || self.is_all_steady(cx) || cx.consensus.votes_here() && votes() { Beat::Steady } else { quiet }
+    }
+
+    /// A node without the data learns from heartbeats who has it.
+    fn is_all_steady(&self, cx: &Context<'_>) -> bool {
+        self.members.present_len() <= cx.config.limits.voters || !self.has_data()
+    }
+
+    /// The peers that get a heartbeat in this round. `voters`: see `Consensus::version_to_report`.
+    pub fn due_heartbeats(&mut self, voters: u64, cx: &mut Context<'_>) -> Vec<NodeId> {
+        let now_ms = cx.now.mono_ms();
+        // The voters choose the next voters by these facts, so a change must not wait for its turn.
+        let facts = Some((voters, self.has_data(), self.standing, self.cannot_write));
+        let has_news = std::mem::replace(&mut self.prober.announced, facts) != facts;
+        let is_sweep = self.take_sweep(now_ms) | has_news;
+        let all_voters = cx.consensus.voters().map(Voters::nodes).unwrap_or_default();
+        let (is_all_steady, is_voter) = (self.is_all_steady(cx), cx.consensus.votes_here());
+        let is_steady =
+            |id: &NodeId, link: &Link| is_all_steady || link.is_old() || is_voter && all_voters.contains(id);
+        let live = |id: &NodeId| cx.peers.get(id).filter(|peer| peer.liveness == Liveness::Alive)?.established();
+        let homes = all_voters.iter().filter(|_| !is_voter).filter_map(|id| Some((live(id)?, *id)));
+        self.prober.home =
+            homes.filter(|(link, _)| !link.is_old()).min_by_key(|(link, _)| link.probing.turn).map(|it| it.1);
+        let next = self.take_turn(is_steady, cx);
+        let mut due = Vec::new();
+        for (id, peer) in cx.peers.iter_mut() {
+            let is_waking = self.freshness.woke_ms.is_some_and(|woke_ms| peer.synced_ms < woke_ms);
+            let Some(link) = peer.link.as_mut().filter(|link| link.established) else { continue };
+            // The last heartbeat of a steady link tells the peer that no more will come.
+            let is_regular = is_steady(id, link) || link.probing.was_steady;
+            let probing = &mut link.probing;
+            probing.waited_rounds = probing.waited_rounds.map(|rounds| rounds.saturating_add(1));
+            let is_unanswered = probing.asked_ms.is_some() || probing.waited_rounds > Some(1);
+            let has_turn = next == Some(*id) || self.prober.home == Some(*id) && now_ms >= probing.probed_ms + HOME_MS;
+            // The probes of a peer that fills its link may wait behind its data. So it must hear from this node.
+            let is_busy = now_ms < link.backlog_until_ms;
+            let is_in_doubt = is_unanswered || peer.liveness != Liveness::Alive || now_ms >= peer.heard_ms + SILENCE_MS;
+            if is_regular || is_sweep || has_turn || is_in_doubt || is_waking || is_busy {
+                due.push(*id);
+            }
+        }
+        due
+    }
+
+    fn take_sweep(&mut self, now_ms: u64) -> bool {
+        let is_due = self.prober.is_sweep_due && now_ms >= self.prober.next_sweep_ms;
+        if is_due {
+            (self.prober.is_sweep_due, self.prober.next_sweep_ms) = (false, now_ms + SWEEP_PAUSE_MS);
+        }
+        is_due
+    }
+
+    /// The link whose regular probe is due.
+    fn take_turn(&mut self, is_steady: impl Fn(&NodeId, &Link) -> bool, cx: &Context<'_>) -> Option<NodeId> {
+        let Prober { due_ms, turn, .. } = &mut self.prober;
+        if cx.now.mono_ms() < *due_ms {
+            return None;
+        }
+        *due_ms = (*due_ms + PROBE_MS).max(cx.now.mono_ms() + PROBE_MS - HEARTBEAT_MS);
+        let live = cx.peers.iter().filter(|(_, peer)| peer.liveness == Liveness::Alive);
+        let quiet = live.filter_map(|(id, peer)| Some((*id, peer.established().filter(|link| !is_steady(id, link))?)));
+        let (id, link) = quiet.min_by_key(|(_, link)| link.probing.turn.wrapping_sub(*turn))?;
+        *turn = link.probing.turn.wrapping_add(1);
+        Some(id)
+    }
+
+    /// Handles what protocol 2 adds to a heartbeat. Returns true if the peer needs an answer.
+    pub fn on_pulse(&mut self, peer: NodeId, pulse: Pulse, echo_ms: u64, cx: &mut Context<'_>) -> bool {
+        let is_steady_here = self.beat_for(&peer, Beat::Answer, cx) == Beat::Steady;
+        let Some(record) = cx.peers.get_mut(&peer) else { return false };
+        let Some(Link { probing, .. }) = &mut record.link else { return false };
+        if std::mem::replace(&mut record.cannot_write, pulse.cannot_write) != pulse.cannot_write {
+            self.changed.insert(peer);
+        }
+        let was_quiet = std::mem::replace(&mut probing.is_quiet, pulse.beat != Beat::Steady);
+        if pulse.beat == Beat::Answer && echo_ms > 0 {
+            let sample_ms = cx.now.mono_ms().saturating_sub(echo_ms).min(ROUND_TRIP_MS_MAX);
+            probing.round_trip_ms = (probing.round_trip_ms + sample_ms) / 2;
+            let answered = &mut self.prober.answered;
+            answered.retain(|node| *node != peer);
+            answered.push_front(peer);
+            answered.truncate(ANSWERS_KEPT);
+        }
+        if was_quiet && pulse.beat == Beat::Steady {
+            record.restart_detector(cx.now);
+        }
+        pulse.beat == Beat::Probe || pulse.beat == Beat::Steady && !is_steady_here
+    }
+
+    /// Call this when a peer with a link has just gone down. If the link itself was closed, all peers notice that.
+    pub(super) fn on_silent(&mut self, peer: NodeId, cx: &Context<'_>) {
+        let Some(link) = cx.peers.established(&peer) else { return };
+        self.prober.is_sweep_due |= !cx.config.planted(Mutant::NeverSwept);
+        // Only a voter reaches the peers of the member in other groups.
+        if (!link.probing.is_doubted || cx.consensus.votes_here()) && !cx.config.planted(Mutant::DoubtKept) {
+            self.prober.doubts.insert(peer);
+        }
+    }
+
+    /// Returns the peers to probe at once.
+    pub fn on_doubt(&self, members: &BTreeSet<NodeId>, cx: &mut Context<'_>) -> Vec<NodeId> {
+        let needs_probe = |member: &&NodeId| {
+            cx.peers.link_mut(member).is_some_and(|Link { probing, .. }| {
+                probing.is_doubted = true;
+                probing.is_quiet && probing.asked_ms.is_none()
+            })
+        };
+        members.iter().filter(needs_probe).copied().collect()
+    }
+
+    /// The peers to probe at once, because somebody waits until they have the ops in `clock`.
+    pub fn lacking(&self, clock: &Clock, cx: &Context<'_>) -> Vec<NodeId> {
+        let may_probe =
+            |link: &Link| link.probing.is_quiet && cx.now.mono_ms() >= link.probing.probed_ms + HEARTBEAT_MS / 2;
+        let lacks = |peer: &Peer| peer.established().is_some_and(may_probe) && !peer.durable.covers_all(clock);
+        cx.peers.iter().filter(|(_, peer)| lacks(peer)).map(|(id, _)| *id).collect()
+    }
+
+    /// Tells the peers of the lost members, and closes the links that have been silent for too long.
+    pub fn report_losses(&mut self, cx: &mut Context<'_>) {
+        let doubts = std::mem::take(&mut self.prober.doubts);
+        let doubt = (!doubts.is_empty()).then_some(Message::Doubt(doubts));
+        for (id, peer) in cx.peers.iter_mut() {
+            let is_over = cx.now.mono_ms() >= peer.silent_since_ms().max(self.prober.stalled_ms) + CLOSE_MS;
+            let Some(link) = &mut peer.link else { continue };
+            // A peer without a cluster, or with another one, has no reason to speak after its hello.
+            let is_awaited = link.established || !link.greeted || link.wire.is_searching();
+            if peer.liveness == Liveness::Down && is_over && is_awaited {
+                cx.out.push(Output::Disconnect { peer: *id, link: link.id, reason: SILENT.into() });
+            } else if let Some(doubt) = doubt.as_ref().filter(|_| peer.liveness != Liveness::Down && !link.is_old()) {
+                link.send(*id, doubt, &cx.state.replica_table, cx.out);
+            }
+        }
+    }
+
+    /// This process has not run for a while. The answers to its probes may wait in its sockets (Dadgar et al.,
+    /// "Lifeguard", 2018).
+    pub(super) fn on_stall(&mut self, cx: &mut Context<'_>) {
+        self.prober.stalled_ms = cx.now.mono_ms();
+        let awaited = cx.peers.iter_mut().filter(|(_, peer)| peer.liveness != Liveness::Down);
+        for link in awaited.flat_map(|(_, peer)| &mut peer.link) {
+            link.probing.asked_ms = link.probing.asked_ms.map(|_| cx.now.mono_ms());
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! Tests: quiet links, the metrics of hosts, and who is at work.
+
+use std::collections::BTreeSet;
+
+use serde_json::json;
+
+use super::detector::Liveness;
+use crate::clock::{Clock, HybridTime};
+use crate::engine::Limits;
+use crate::engine::message::Message;
+use crate::engine::test_cluster::TestCluster;
+
+/// Ten members in groups of about four, with three voters. Returns two other members that have no link.
+fn large() -> (TestCluster, usize, usize) {
+    let mut world =
+        TestCluster::with_limits(10, Limits { mesh_members: 4, group_members: 4, voters: 3, ..Limits::default() });
+    world.run(20_000);
+    let pairs = (0..10).flat_map(|a| (0..a).map(move |b| (a, b)));
+    let is_unlinked = |(a, b): &(usize, usize)| world.replica(*a).peers().established(&world.id(*b)).is_none();
+    let (a, b) = pairs.into_iter().find(is_unlinked).unwrap();
+    (world, a, b)
+}
+
+fn members(world: &TestCluster) -> Vec<usize> {
+    (0..world.nodes.len()).filter(|node| !world.replica(*node).ballots().is_voter(&world.id(*node))).collect()
+}
+
+/// Lets time pass, and returns the number of heartbeats that each node sent. A `frozen` node does nothing.
+fn run(world: &mut TestCluster, ms: u64, frozen: Option<usize>) -> Vec<usize> {
+    let mut heartbeats = vec![0; world.nodes.len()];
+    for _ in 0..ms / 100 {
+        let is_due = |((_, to), wire): (&(usize, usize), &std::collections::VecDeque<_>)| {
+            Some(*to) != frozen && !wire.is_empty()
+        };
+        while let Some((&(from, to), wire)) = world.wires.iter().find(|wire| is_due(*wire)) {
+            heartbeats[from] += usize::from(Message::kind(&wire[0].1) == "heartbeat");
+            world.deliver(from, to);
+        }
+        (world.now.wall_ms, world.now.mono_us) = (world.now.wall_ms + 100, world.now.mono_us + 100_000);
+        let running = (0..world.nodes.len()).filter(|node| Some(*node) != frozen);
+        running.for_each(|node| world.input(node, crate::engine::Input::Tick));
+    }
+    heartbeats
+}
+
+#[test]
+fn an_idle_member_sends_under_three_heartbeats_a_second_and_is_up_to_date() {
+    let mut world = TestCluster::new(12);
+    world.run(10_000);
+    for _ in 0..4 {
+        let heartbeats = run(&mut world, 10_000, None);
+        assert!(members(&world).iter().all(|node| (10..30).contains(&heartbeats[*node])), "{heartbeats:?}");
+        assert!(world.nodes.iter().all(|node| node.replica.membership().is_up_to_date(world.now)));
+    }
+}
+
+#[test]
+fn all_notice_a_pause_and_nobody_reports_it() {
+    let mut world = TestCluster::new(12);
+    world.run(10_000);
+    let (paused, written) =
+        (members(&world)[0], |world: &TestCluster| world.replica(0).documents().observations().len());
+    run(&mut world, 6_500, Some(paused));
+    let others = (0..12).filter(|node| *node != paused);
+    assert!(others.into_iter().all(|node| world.replica(node).membership().unreachable() == [world.id(paused)]));
+    world.put(0, "c/1", json!({ "n": 1 }));
+    world.settle();
+    assert!(world.nodes.iter().all(|node| node.replica.membership().unreachable().is_empty()));
+    assert_eq!(written(&world), 0);
+}
+
+#[test]
+fn a_member_that_was_frozen_for_long_reports_its_side() {
+    let mut world = TestCluster::new(8);
+    world.run(10_000);
+    let (frozen, from_ms) = (members(&world)[0], world.now.wall_ms);
+    run(&mut world, 20_000, Some(frozen));
+    world.input(frozen, crate::engine::Input::Tick);
+    // The peers have closed their links.
+    world.partition(&[frozen], &Vec::from_iter(0..8));
+    world.heal();
+    world.run(10_000);
+    let mut reports = world.replica(0).documents().observations().into_iter().map(|(_, report)| report);
+    let own = reports.find(|report| report.observer == world.id(frozen).to_string()).unwrap();
+    assert!(own.lost.len() == 7 && own.from_ms <= from_ms, "{own:?}");
+}
+
+#[test]
+fn a_doubt_alone_makes_nobody_down() {
+    let mut world = TestCluster::new(8);
+    world.run(10_000);
+    let (from, doubted) = (world.id(0), BTreeSet::from([world.id(2)]));
+    let link = world.replica(1).peers().established(&from).unwrap().id;
+    world.input(1, crate::engine::Input::Message { peer: from, link, bytes: Message::Doubt(doubted).encode() });
+    world.run(5_000);
+    assert_eq!(world.replica(1).membership().liveness(&world.id(2)), Liveness::Alive);
+}
+
+#[test]
+fn only_a_member_that_asks_gets_the_metrics_of_all_hosts() {
+    let (mut world, reader, host) = large();
+    let now = world.now;
+    world.nodes[host].replica.set_host_metrics(b"load", now);
+    world.run(6_000);
+    let read = |world: &TestCluster| world.replica(reader).membership().host_metrics(&world.id(host), world.now);
+    assert_eq!(read(&world), None);
+    let now = world.now;
+    world.nodes[reader].replica.ask_for_host_metrics(now);
+    world.carry_out(reader);
+    assert!(world.replica(reader).membership().awaits_host_metrics());
+    world.drain_wires();
+    let metrics = read(&world).unwrap();
+    assert_eq!(&*metrics.values, b"load");
+    // The age leaves out the time in the network, which is one step of this test.
+    assert!((5_900..=6_000).contains(&metrics.age_ms), "{metrics:?}");
+}
+
+#[test]
+fn a_start_is_at_work_until_it_cannot_write_or_ends() {
+    let (mut world, reader, writer) = large();
+    let first = world.replica(writer).id();
+    let at_work =
+        |world: &TestCluster| world.nodes.iter().filter(|it| it.replica.membership().is_at_work(&first)).count();
+    assert_eq!(at_work(&world), 10);
+    for (cannot_write, expected) in [(true, 0), (false, 10)] {
+        world.nodes[writer].replica.set_cannot_write(cannot_write);
+        world.run(2_000);
+        assert_eq!(at_work(&world), expected);
+    }
+    world.restart(writer, None);
+    world.announce(writer);
+    world.run(10_000);
+    assert_eq!(at_work(&world), 0);
+    let view = world.replica(reader).membership();
+    assert!(view.is_at_work(&world.replica(writer).id()));
+    assert!((8_000..=10_000).contains(&view.off_work_ms(&first, world.now).unwrap()));
+}
+
+#[test]
+fn a_start_stays_at_work_behind_one_broken_link() {
+    let mut world = TestCluster::new(8);
+    world.run(10_000);
+    let (reader, writer) = (members(&world)[0], members(&world)[1]);
+    let is_at_work = |world: &TestCluster| world.replica(reader).membership().is_at_work(&world.replica(writer).id());
+    world.partition(&[reader], &[writer]);
+    world.run(60_000);
+    assert!(is_at_work(&world));
+    world.partition(&[writer], &Vec::from_iter((0..8).filter(|node| *node != writer)));
+    world.run(10_000);
+    assert!(!is_at_work(&world));
+}
+
+#[test]
+fn who_waits_for_copies_or_for_a_final_time_does_not_wait_for_the_probes() {
+    let (mut world, asker, _) = large();
+    world.put(asker, "c/1", json!({ "n": 1 }));
+    world.run(500);
+    let (clock, at): (Clock, _) = (world.replica(asker).state().clock.clone(), HybridTime::from_ms(world.now.wall_ms));
+    let now = world.now;
+    world.nodes[asker].replica.request_clock_reports(at, now);
+    for _ in 0..6 {
+        let now = world.now;
+        world.nodes[asker].replica.ask_for_copies(&clock, now);
+        world.carry_out(asker);
+        world.run(300);
+    }
+    assert_eq!(world.replica(asker).membership().replicated_clock(&clock), 10);
+    assert_eq!(world.replica(asker).unheard(at).count(), 0);
+}
+
+#[test]
+fn a_member_of_version_0_2_gets_every_heartbeat_and_ends_the_silence() {
+    let mut world = TestCluster::new(7);
+    assert!(world.replica(0).membership().may_stay_silent());
+    world.old_nodes.insert(7);
+    let old = world.join_as("old");
+    world.settle();
+    assert!(world.replica(old).peers().iter().all(|(_, peer)| !peer.is_quiet() && peer.liveness == Liveness::Alive));
+    assert!(!world.replica(0).membership().may_stay_silent());
+    world.partition(&[old], &[0, 1, 2, 3, 4, 5, 6]);
+    world.settle();
+    assert!(world.replica(0).membership().may_stay_silent());
+}

@@ -1,0 +1,182 @@
+//! Tells whether a worker or an agent is alive, without a write for each heartbeat.
+//!
+//! The node that gets the heartbeats writes once when the worker appears, and once when it falls silent. In between,
+//! the worker is alive while that start of the node [is at work](folkmoot_core::engine::members::MembershipView::is_at_work).
+//! Each node has its own key in a map, so a worker can move between nodes:
+//!
+//! | value | meaning |
+//! |---|---|
+//! | `true` | the worker sends heartbeats to this node |
+//! | a number | it has stopped; the time of its last heartbeat, in ms since the Unix epoch |
+//!
+//! Version 0.2 knows only the time to live of the heartbeat's field. While it can be reached, each heartbeat is written.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use folkmoot_core::clock::{NodeId, ReplicaId};
+use folkmoot_core::crdt::FieldKind;
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::document::kinds::key_cell;
+use folkmoot_core::document::{Address, Edit, Write};
+use folkmoot_core::engine::{Now, Replica};
+use serde_json::{Map, Value as Json};
+
+use crate::host::locked;
+use crate::{agents, workers};
+
+/// The fields in which a kind of document has its presence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Presence {
+    /// The time of the last heartbeat that was written. Its time to live is the longest silence.
+    pub heartbeat: &'static str,
+    /// The map of the nodes.
+    pub nodes: &'static str,
+}
+
+/// What a heartbeat must write. [`Contacts::note`] turns it into edits.
+#[derive(Clone, Debug)]
+pub struct Due {
+    presence: Presence,
+    /// `None` if this node has recorded the presence already.
+    edits: Option<Vec<Edit>>,
+}
+
+impl Presence {
+    /// The fields of a worker.
+    pub const WORKER: Self = Self { heartbeat: "heartbeat", nodes: "present_at" };
+    /// The fields of an agent.
+    pub const AGENT: Self = Self { heartbeat: "agent_heartbeat", nodes: "agent_present_at" };
+
+    /// The fields of the document with this name, if it can have a presence.
+    pub fn of(name: &str) -> Option<Self> {
+        match collection_of(name) {
+            workers::COLLECTION => Some(Self::WORKER),
+            agents::COLLECTION => Some(Self::AGENT),
+            _ => None,
+        }
+    }
+
+    /// The longest silence of a worker that counts as alive, in ms.
+    pub fn ttl_ms(self, replica: &Replica, name: &str) -> u64 {
+        let schema = replica.schemas().of(collection_of(name)).0;
+        schema.field(self.heartbeat).and_then(|field| field.ttl_ms).unwrap_or(u64::MAX)
+    }
+
+    /// True if some node gets the heartbeats.
+    pub fn is_held(self, replica: &Replica, name: &str) -> bool {
+        self.holders(replica, name).iter().any(|holder| replica.membership().is_at_work(holder))
+    }
+
+    /// The starts of nodes that have recorded an appearance, and no silence since.
+    pub fn holders(self, replica: &Replica, name: &str) -> Vec<ReplicaId> {
+        let Some(document) = replica.state().document(name) else { return Vec::new() };
+        let (table, mut holders) = (&replica.state().replica_table, Vec::new());
+        for cell in document.cells_of(self.nodes) {
+            let writers = cell.valued().filter(|entry| is_true(entry.value)).map(|entry| *table.id(entry.dot.slot()));
+            // A copy of the key, for example in an import, says nothing about the present.
+            holders.extend(writers.filter(|writer| *cell.key == *self.key(&writer.node)));
+        }
+        holders
+    }
+
+    /// The time of the last heartbeat in these fields, in ms since the Unix epoch.
+    pub fn recorded_ms(self, fields: &Map<String, Json>) -> Option<u64> {
+        let ended = fields.get(self.nodes).and_then(Json::as_object).into_iter().flat_map(Map::values);
+        ended.chain(fields.get(self.heartbeat)).filter_map(Json::as_u64).max()
+    }
+
+    /// What a heartbeat at this node must write now.
+    pub fn due(self, replica: &Replica, name: &str) -> Due {
+        let edits = match replica.membership().may_stay_silent() {
+            false => Some(Vec::new()),
+            true if self.holders(replica, name).contains(&replica.id()) => None,
+            true => Some(self.appearance(replica, name)),
+        };
+        Due { presence: self, edits }
+    }
+
+    /// Also removes the keys that are needless now, so that the map stays small.
+    fn appearance(self, replica: &Replica, name: &str) -> Vec<Edit> {
+        let (field, own) = (self.nodes.to_owned(), replica.id().node.to_string());
+        let known = replica.view(name).and_then(|mut view| view.fields.remove(self.nodes));
+        let is_needless = |(node, value): &(&String, &Json)| {
+            **node != own && (**value != true || !node.parse().is_ok_and(|node| replica.members().is_present(&node)))
+        };
+        let needless = known.iter().filter_map(Json::as_object).flatten().filter(is_needless);
+        let mut edits =
+            Vec::from_iter(needless.map(|(key, _)| Edit::UnsetKey { field: field.clone(), key: key.clone() }));
+        edits.push(Edit::SetKey { field, key: own, value: true.into() });
+        edits
+    }
+
+    fn key(self, node: &NodeId) -> Vec<u8> {
+        key_cell(self.nodes, FieldKind::Lww, &node.to_string()).to_vec()
+    }
+}
+
+fn is_true(value: Option<&[u8]>) -> bool {
+    value
+        .and_then(|bytes| folkmoot_core::crdt::Value::decode(bytes).ok())
+        .is_some_and(|value| value.into_json() == true)
+}
+
+/// The last heartbeat of each worker and agent at this node, until it has fallen silent.
+#[derive(Debug, Default)]
+pub struct Contacts(Mutex<BTreeMap<Address, (Presence, Now)>>);
+
+impl Contacts {
+    /// Records a heartbeat. `edits` are those of its request, with the heartbeat's field. Returns the edits to write.
+    pub fn note(&self, address: &Address, due: &Due, mut edits: Vec<Edit>, now: Now) -> Vec<Edit> {
+        locked(&self.0).insert(address.clone(), (due.presence, now));
+        match &due.edits {
+            Some(further) => edits.extend(further.iter().cloned()),
+            None => edits.retain(|edit| !matches!(edit, Edit::Set { field, .. } if field == due.presence.heartbeat)),
+        }
+        edits
+    }
+
+    /// Counts a write that says that this node gets the heartbeats as one heartbeat, for example the `PUT` of a copied
+    /// document. Otherwise nobody would record its silence.
+    pub fn adopt(&self, replica: &Replica, name: &str, now: Now) {
+        let held = Presence::of(name).filter(|presence| presence.holders(replica, name).contains(&replica.id()));
+        if let (Some(presence), Ok(address)) = (held, name.parse()) {
+            locked(&self.0).entry(address).or_insert((presence, now));
+        }
+    }
+
+    /// The time of the last heartbeat at this node.
+    pub fn last(&self, address: &Address) -> Option<Now> {
+        locked(&self.0).get(address).map(|(_, at)| *at)
+    }
+
+    /// The monotonic time at which the next one falls silent, in ms.
+    pub fn due_ms(&self, replica: &Replica) -> Option<u64> {
+        locked(&self.0).iter().map(|(address, contact)| end_ms(replica, address, *contact)).min()
+    }
+
+    /// The writes that record up to `most` silences. Call it again afterwards, to forget those that were written.
+    pub fn silences(&self, replica: &Replica, most: usize, now: Now) -> Vec<(Address, Write)> {
+        let (own, mut writes) = (replica.id(), Vec::new());
+        locked(&self.0).retain(|address, &mut (presence, last)| {
+            if now.mono_ms() < end_ms(replica, address, (presence, last)) {
+                return true;
+            }
+            let name = address.as_str();
+            let is_recorded = replica.state().is_visible(name) && presence.holders(replica, name).contains(&own);
+            if is_recorded && writes.len() < most {
+                let (field, key) = (presence.nodes.to_owned(), own.node.to_string());
+                writes.push((
+                    address.clone(),
+                    Write::Edits(vec![Edit::SetKey { field, key, value: last.wall_ms.into() }]),
+                ));
+            }
+            is_recorded
+        });
+        writes
+    }
+}
+
+fn end_ms(replica: &Replica, address: &Address, (presence, last): (Presence, Now)) -> u64 {
+    last.mono_ms().saturating_add(presence.ttl_ms(replica, address.as_str()))
+}

@@ -1,0 +1,105 @@
+use serde_json::{Value as Json, json};
+
+use super::*;
+use crate::Node;
+
+#[tokio::test]
+async fn a_new_checkpoint_sorts_after_one_from_a_clock_that_was_ahead() {
+    let dir = tempfile::tempdir().unwrap();
+    let schedule = Schedule { destination: Some(dir.path().display().to_string()), ..Schedule::default() };
+    let node = Node::builder().checkpoints(schedule).start().await.unwrap();
+    let ahead = new_id(node.wall_ms() + DAY_MS, "a");
+    std::fs::write(dir.path().join(file_name(&ahead).unwrap()), "").unwrap();
+    assert!(node.checkpoints().create(true, Duration::ZERO).await.unwrap().id > ahead);
+}
+
+#[tokio::test]
+async fn a_step_of_the_clock_does_not_age_a_checkpoint() {
+    let dir = tempfile::tempdir().unwrap();
+    let schedule = Schedule { destination: Some(dir.path().display().to_string()), ..Schedule::default() };
+    let node = Node::builder().checkpoints(schedule).start().await.unwrap();
+    node.checkpoints().create(true, Duration::ZERO).await.unwrap();
+    node.chaos().set_clock_offset(DAY_MS as i64);
+    let age = node.checkpoints().age().unwrap();
+    assert!(age.age_ms < age.every_ms, "{} ms", age.age_ms);
+}
+
+#[tokio::test]
+async fn an_old_file_that_cannot_be_read_does_not_stop_checkpoints() {
+    let dir = tempfile::tempdir().unwrap();
+    let schedule = Schedule { destination: Some(dir.path().display().to_string()), every: None, ..Schedule::default() };
+    let node = Node::builder().checkpoints(schedule).start().await.unwrap();
+    let old = new_id(1, &checkpoint_series(node.data()).unwrap());
+    std::fs::create_dir(dir.path().join(file_name(&old).unwrap())).unwrap();
+    node.checkpoints().create(true, Duration::ZERO).await.unwrap();
+    let listed = node.checkpoints().list(None, 9).await.unwrap().items;
+    assert_eq!(Vec::from_iter(listed.iter().map(|view| view.unreadable.is_some())), [false, true]);
+}
+
+#[tokio::test]
+async fn a_chain_of_the_maximum_length_continues_from_its_full_checkpoint() {
+    let dir = tempfile::tempdir().unwrap();
+    let destination = Some(dir.path().display().to_string());
+    let schedule = Schedule { destination, every: None, keep: KeepCheckpoints::default() };
+    let node = Node::builder().checkpoints(schedule).start().await.unwrap();
+    for files in (1..=CHAIN_FILES_MAX).chain([2]) {
+        let view = node.checkpoints().create(false, Duration::ZERO).await.unwrap();
+        assert_eq!((view.parent.is_none(), dir.path().read_dir().unwrap().count()), (files == 1, files));
+    }
+}
+
+/// A node, and a writer for it that follows no schedule.
+async fn node_with_writer(dir: &Path) -> (Node, Writer) {
+    let node = Node::builder().start().await.unwrap();
+    let writer = Writer::new(&Schedule::default(), Some(dir), false).unwrap().unwrap();
+    node.lock("l").acquire("ada", CHAIN_AGE_MAX / 24, Duration::ZERO).await.unwrap();
+    (node, writer)
+}
+
+#[tokio::test]
+async fn only_a_changed_document_or_a_bad_file_needs_a_new_checkpoint() {
+    let dir = tempfile::tempdir().unwrap();
+    let ((node, writer), mut series) = (node_with_writer(dir.path()).await, Series::default());
+    let data = node.data();
+    assert!(!writer.confirm_last(data, &mut series).await, "there is no checkpoint yet");
+    // The node's own writes, such as the anchor of its audit, can come at any time.
+    let settle = async |series: &mut Series| {
+        for lock in 0..5 {
+            let view = writer.create(data, series, None).await.unwrap();
+            let name = format!("{}-{lock}", view.id);
+            node.lock(&name).acquire("ada", Duration::from_secs(60), Duration::ZERO).await.unwrap();
+            writer.health.lock().measured = Some((CHAIN_AGE_MAX, Instant::now()));
+            if writer.confirm_last(data, series).await {
+                assert!(writer.health.lock().age().unwrap() < CHAIN_AGE_MAX, "the checkpoint counts as stale");
+                return view;
+            }
+        }
+        panic!("a lock has made a checkpoint due each time");
+    };
+    settle(&mut series).await;
+    node.collection::<Json>("notes").unwrap().put("a", &json!({})).await.unwrap();
+    assert!(!writer.confirm_last(data, &mut series).await);
+    assert!(!writer.confirm_last(data, &mut series).await, "the change is still not saved");
+    std::fs::remove_file(settle(&mut series).await.file).unwrap();
+    assert!(!writer.confirm_last(data, &mut series).await);
+
+    let path = settle(&mut series).await.file;
+    series.chain.as_mut().unwrap().verify_at = Instant::now();
+    assert!(writer.has_sound_chain(data, &mut series).await);
+    let mut bytes = std::fs::read(&path).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    std::fs::write(&path, bytes).unwrap();
+    series.chain.as_mut().unwrap().verify_at = Instant::now();
+    assert!(!writer.has_sound_chain(data, &mut series).await);
+}
+
+#[tokio::test]
+async fn a_checkpoint_that_asks_nobody_has_no_registers_but_keeps_its_quorum() {
+    let dir = tempfile::tempdir().unwrap();
+    let ((node, writer), mut series) = (node_with_writer(dir.path()).await, Series::default());
+    for wait in [Some(Duration::ZERO), None, Some(Duration::ZERO)] {
+        let view = writer.create(node.data(), &mut series, wait).await.unwrap();
+        let header = writer.destination.reading(&view).await.unwrap().chain(checkpoint::Chain::verify).await.unwrap();
+        assert_eq!((header.registers.is_some(), header.quorum), (wait.is_some(), true));
+    }
+}

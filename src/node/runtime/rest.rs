@@ -1,0 +1,143 @@
+//! Lets background tasks sleep while they have no work.
+//!
+//! A node runs on every host, and waking a thread costs more than most checks. So a task waits for the event that gives
+//! it work. The timers that remain fire together.
+
+use std::time::Duration;
+
+use folkmoot_core::document::address::collection_of;
+use folkmoot_core::engine::Replica;
+use tokio::time::{Instant, Interval, MissedTickBehavior};
+
+use super::handle::Runtime;
+
+/// A faster timer runs only while there is work, and keeps its exact interval.
+const SHARED_PERIOD_MIN: Duration = Duration::from_millis(500);
+
+impl Runtime {
+    /// Waits for the next tick. Returns false once the node stops.
+    ///
+    /// Slow timers tick at multiples of their period since the start of the node, so they share their wake-ups. After
+    /// the first tick, or a late one, the next pause is between a half and one and a half periods.
+    pub async fn tick(&self, due: &mut Interval) -> bool {
+        // After a freeze, a burst of missed ticks would make a timer that counts them fire at once.
+        due.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let runs = self.unless_stopping(due.tick()).await;
+        if due.period() >= SHARED_PERIOD_MIN {
+            due.reset_at(Instant::from_std(self.started + next_tick(self.started.elapsed(), due.period())));
+        }
+        runs
+    }
+
+    /// Waits for `event`. Returns false once the node stops.
+    pub async fn unless_stopping(&self, event: impl Future) -> bool {
+        tokio::select! {
+            biased;
+            () = self.until_stopping() => false,
+            _ = event => true,
+        }
+    }
+
+    /// Call this after a change of a member's document, of a link, of the liveness of a member, or of the voters.
+    pub(super) fn on_members_changed(&self) {
+        self.members_changed.send_modify(|count| *count += 1);
+    }
+
+    /// The number of such changes so far.
+    pub fn member_changes(&self) -> u64 {
+        *self.members_changed.borrow()
+    }
+
+    /// Waits until `holds` is true. Checks it again only when the members change. Returns false once the node stops.
+    pub async fn until_members(&self, holds: impl Fn(&Replica) -> bool) -> bool {
+        let (mut changes, holds) = (self.members_changed.subscribe(), || holds(&self.replica.read()));
+        self.unless_stopping(async { while !holds() && changes.changed().await.is_ok() {} }).await
+    }
+
+    /// True if one of these collections has a document.
+    pub fn has_documents(&self, collections: &[&str]) -> bool {
+        let replica = self.replica.read();
+        collections.iter().any(|collection| replica.state().visible_in(collection).next().is_some())
+    }
+
+    /// Waits until one of these collections has a document. Returns false once the node stops.
+    pub async fn until_documents(&self, collections: &'static [&'static str]) -> bool {
+        let found = async {
+            loop {
+                let position = self.ring.count();
+                if self.has_documents(collections) {
+                    return;
+                }
+                self.ring.changed_after(position, move |name| collections.contains(&collection_of(name))).await;
+            }
+        };
+        self.unless_stopping(found).await
+    }
+
+    /// A number that rises with each change of a document, a conflict or the members.
+    pub fn activity(&self) -> u64 {
+        self.ring.count() + self.member_changes()
+    }
+
+    /// Waits until [`Runtime::activity`] differs from `activity`, but at most for `max`. Returns false once the node
+    /// stops. Pause between two calls: otherwise each write of a busy node wakes the caller.
+    pub async fn rest(&self, activity: u64, max: Duration) -> bool {
+        let (mut documents, mut members) = (self.ring.moved(), self.members_changed.subscribe());
+        let changed = async {
+            if self.activity() == activity {
+                tokio::select! {
+                    _ = documents.changed() => {}
+                    _ = members.changed() => {}
+                    () = tokio::time::sleep(max) => {}
+                }
+            }
+        };
+        self.unless_stopping(changed).await
+    }
+}
+
+/// The first multiple of `period` that is more than half a period after `now`.
+fn next_tick(now: Duration, period: Duration) -> Duration {
+    let later = now + period / 2;
+    later + period - Duration::from_nanos((later.as_nanos() % period.as_nanos()) as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use folkmoot_fleet::Host;
+    use futures::FutureExt;
+    use serde_json::{Value as Json, json};
+
+    use super::*;
+    use crate::Node;
+
+    #[test]
+    fn timers_that_start_at_different_times_tick_together() {
+        let next = |now_ms| next_tick(Duration::from_millis(now_ms), Duration::from_secs(2)).as_millis();
+        assert_eq!([0, 3, 999, 1_001, 2_000, 2_040].map(next), [2_000, 2_000, 2_000, 4_000, 4_000, 4_000]);
+    }
+
+    #[tokio::test]
+    async fn a_task_sleeps_until_its_own_documents_change_or_the_node_stops() {
+        let node = Node::builder().start().await.unwrap();
+        let (data, start) = (node.data().clone(), node.data().changes());
+        let put = async |collection: &str| {
+            node.collection::<Json>(collection).unwrap().put("a", &json!({})).await.unwrap();
+        };
+        let mut found = Box::pin(data.inner.until_documents(&["own"]));
+        let mut changed = Box::pin(data.changed_in(start, "own/"));
+        let mut never = Box::pin(data.changed_in(start, "none/"));
+        for _ in 0..2 {
+            assert!((&mut found).now_or_never().is_none() && (&mut changed).now_or_never().is_none());
+            put("other").await;
+        }
+        put("own").await;
+        assert!(found.await);
+        changed.await;
+        // The change is older than this call.
+        data.changed_in(start, "own/").await;
+        assert!((&mut never).now_or_never().is_none());
+        node.shutdown().await;
+        never.await;
+    }
+}
