@@ -1,4 +1,4 @@
-//! Reads files with secrets, and keeps join strings out of the process list and out of error messages.
+//! Reads files with secrets, and keeps secrets out of the process list and out of error messages.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -37,27 +37,26 @@ fn read_private(path: &Path, what: &str) -> Result<Zeroizing<String>, RunError> 
     private::read(path, what, Some("folkmoot keys rotate --ca"), FILE_BYTES_MAX)
 }
 
-/// Starts this program again in the same process, with the values of `--join` in `FOLKMOOT_JOIN`. All users can read
-/// the arguments of a process, but only its owner can read its variables. Returns only after an error.
-pub fn move_join_to_variable(join: &[String]) -> std::io::Error {
+/// Starts this program again in the same process, with the values of a setting in its variable. All users can read the
+/// arguments of a process, but only its owner can read its variables. Returns only after an error.
+pub fn move_to_variable(key: &str, values: &[String]) -> std::io::Error {
     let mut arguments = std::env::args_os();
     let name = arguments.next().unwrap_or_default();
+    let (kept, variable) = (without_flag(key, arguments), format!("FOLKMOOT_{}", key.to_uppercase()));
     // Otherwise the new program would assume that its parent has turned huge pages off.
     huge_pages::resume();
     match std::env::current_exe() {
-        Ok(path) => {
-            Command::new(path).arg0(name).args(without_join(arguments)).env("FOLKMOOT_JOIN", join.join(",")).exec()
-        }
+        Ok(path) => Command::new(path).arg0(name).args(kept).env(variable, values.join(",")).exec(),
         Err(error) => error,
     }
 }
 
-fn without_join(mut arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
-    let mut kept = Vec::new();
+fn without_flag(name: &str, mut arguments: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let (mut kept, flag, with_value) = (Vec::new(), format!("--{name}"), format!("--{name}="));
     while let Some(argument) = arguments.next() {
-        if argument == "--join" {
+        if argument == *flag {
             arguments.next();
-        } else if !argument.as_encoded_bytes().starts_with(b"--join=") {
+        } else if !argument.as_encoded_bytes().starts_with(with_value.as_bytes()) {
             kept.push(argument);
         }
     }

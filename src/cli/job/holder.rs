@@ -48,6 +48,7 @@ pub struct Job<'a> {
     pub variables: Vec<(&'static str, String)>,
     pub stdin: OwnedFd,
     pub stdout: Stdio,
+    pub stderr: Stdio,
     /// If true, the command stays in the process group of the holder. Only there can it use the terminal.
     pub uses_terminal: bool,
     /// See [`Assignment::report`].
@@ -138,7 +139,7 @@ impl Job<'_> {
             true => command.arg("--terminal"),
             false => command.process_group(0),
         };
-        command.stdout(self.stdout);
+        command.stdout(self.stdout).stderr(self.stderr);
         command.envs(self.variables).env(FENCING_TOKEN, holding.token().to_string());
         Ok((command.spawn()?, channel))
     }

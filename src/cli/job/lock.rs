@@ -199,8 +199,8 @@ impl<'a> Runner<'a> {
         let mut variables = vec![(LOCK, self.args.name.clone())];
         variables.extend(self.args.once.clone().map(|period| (PERIOD, period)));
         let stdin = std::io::stdin().as_fd().try_clone_to_owned().map_err(cannot_start)?;
-        let (command, stdout) = (self.args.command.as_slice(), Stdio::inherit());
-        let job = Job { command, variables, stdin, stdout, uses_terminal: has_terminal(), report: None };
+        let (command, stdout, stderr) = (self.args.command.as_slice(), Stdio::inherit(), Stdio::inherit());
+        let job = Job { command, variables, stdin, stdout, stderr, uses_terminal: has_terminal(), report: None };
         let orders = async_stream::stream! {
             loop {
                 let signal = signals.next().await;

@@ -2,6 +2,7 @@
 
 use std::cell::Cell;
 use std::ffi::OsString;
+use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
@@ -14,7 +15,7 @@ use folkmoot_terminal::exit::Error;
 use folkmoot_terminal::output::Output;
 use folkmoot_terminal::signals::Relay;
 use futures::TryFutureExt;
-use futures::future::join_all;
+use futures::future::{Either, join_all, select};
 use tokio::net::unix::pipe;
 use tokio::sync::watch;
 
@@ -228,12 +229,13 @@ impl Worker {
         holding: &Holding<'_>,
         captured: &mut Captured,
     ) -> Result<JobOutcome, Error> {
-        let (writer, mut reader) = pipe::pipe().map_err(cannot_start)?;
+        let (stdout, stderr) = (pipe::pipe().map_err(cannot_start)?, pipe::pipe().map_err(cannot_start)?);
         let job = Job {
             command: &self.args.command,
             variables: vec![(QUEUE, task.queue.clone()), (TASK, task.id.clone()), (ATTEMPT, task.attempt.to_string())],
             stdin: payload_file(&task.payload).map_err(cannot_start)?,
-            stdout: writer.into_blocking_fd().map_err(cannot_start)?.into(),
+            stdout: stdout.0.into_blocking_fd().map_err(cannot_start)?.into(),
+            stderr: stderr.0.into_blocking_fd().map_err(cannot_start)?.into(),
             uses_terminal: false,
             report: None,
         };
@@ -243,16 +245,14 @@ impl Worker {
                 () = self.stopping() => Order::Stop,
             }
         });
-        let read = async {
-            captured.read(&mut reader).await;
-            std::future::pending::<Result<JobOutcome, Error>>().await
-        };
-        let outcome = tokio::select! {
-            outcome = job.run(holding, stop, self.output) => outcome,
-            never = read => never,
-        };
-        let _ = tokio::time::timeout(OUTPUT_WAIT, captured.read(&mut reader)).await;
-        outcome
+        let (run, read) = (pin!(job.run(holding, stop, self.output)), pin!(captured.read(stdout.1, stderr.1)));
+        match select(run, read).await {
+            Either::Left((outcome, read)) => {
+                let _ = tokio::time::timeout(OUTPUT_WAIT, read).await;
+                outcome
+            }
+            Either::Right(((), run)) => run.await,
+        }
     }
 
     /// Returns the report for the task, and the error if the worker cannot go on.
@@ -262,9 +262,10 @@ impl Worker {
             Ending::Exited(0) => Ended::Done { result: captured.result() },
             _ if holding.is_cancelled() => Ended::Cancelled,
             Ending::Exited(code) => {
-                Ended::Failed { error: format!("exit code {code}"), retry: !self.args.no_retry_on.contains(code) }
+                let error = captured.error(format!("exit code {code}"));
+                Ended::Failed { error, retry: !self.args.no_retry_on.contains(code) }
             }
-            Ending::Signalled(signal) => failed(format!("ended by signal {signal}")),
+            Ending::Signalled(signal) => failed(captured.error(format!("ended by signal {signal}"))),
             Ending::Stopped if self.stage() == Stage::Stopping => Ended::GivenBack,
             Ending::Stopped => failed(format!("stopped: {}", outcome.loss())),
             Ending::NotStarted => {

@@ -1,21 +1,24 @@
-//! The stdin and the stdout of a task's command.
+//! The stdin, stdout and stderr of a task's command.
 
 use std::fs::File;
 use std::io::{self, Seek, Write};
 use std::os::fd::OwnedFd;
 
+use folkmoot_contract::redact;
 use folkmoot_core::crdt::value::LEVELS_MAX;
 use folkmoot_core::document::json::parse;
 use folkmoot_server::depth_of;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
-use tokio::io::AsyncReadExt;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::unix::pipe::Receiver;
 
 /// The longest output that becomes a result. A result has at most 64 KiB, and the stored form can be longer.
 const OUTPUT_BYTES_MAX: usize = 32 << 10;
 /// The part of a longer output that is kept. Each byte that is not UTF-8 takes three bytes in the result.
 const START_BYTES: usize = 4 << 10;
+/// The end of stderr that is kept. The error of a task has at most 4 KiB.
+const END_BYTES: usize = 1 << 10;
 
 /// A file in memory with one line of JSON. A pipe would block the worker if the command did not read it.
 pub fn payload_file(payload: &Value) -> io::Result<OwnedFd> {
@@ -25,20 +28,43 @@ pub fn payload_file(payload: &Value) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
-/// The start of a command's output.
+/// The start of a command's stdout, and the end of its stderr.
 #[derive(Debug, Default)]
 pub struct Captured {
     kept: Vec<u8>,
     total_bytes: u64,
+    errors: Vec<u8>,
 }
 
 impl Captured {
-    /// Reads until all writers have closed the pipe. If you drop the future, no output is lost.
-    pub async fn read(&mut self, pipe: &mut Receiver) {
-        let mut buffer = vec![0; 8 << 10];
-        while let Ok(len @ 1..) = pipe.read(&mut buffer).await {
-            self.kept.extend(&buffer[..len.min(OUTPUT_BYTES_MAX - self.kept.len())]);
-            self.total_bytes += len as u64;
+    /// Reads until all writers have closed the pipes. Passes `stderr` on to the stderr of this process.
+    pub async fn read(&mut self, mut stdout: Receiver, mut stderr: Receiver) {
+        let output = async {
+            let mut buffer = vec![0; 8 << 10];
+            while let Ok(len @ 1..) = stdout.read(&mut buffer).await {
+                self.kept.extend(&buffer[..len.min(OUTPUT_BYTES_MAX - self.kept.len())]);
+                self.total_bytes += len as u64;
+            }
+        };
+        let errors = async {
+            let (mut buffer, mut own) = (vec![0; 8 << 10], tokio::io::stderr());
+            while let Ok(len @ 1..) = stderr.read(&mut buffer).await {
+                self.errors.extend(&buffer[..len]);
+                self.errors.drain(..self.errors.len().saturating_sub(END_BYTES));
+                // The command must go on even if nobody reads the worker's stderr any more.
+                let _ = own.write_all(&buffer[..len]).await.and(own.flush().await);
+            }
+        };
+        tokio::join!(output, errors);
+    }
+
+    /// The way in which the command has ended, and then the last lines of its stderr.
+    pub fn error(&self, ending: String) -> String {
+        let text = String::from_utf8_lossy(&self.errors);
+        let (is_cut, text) = (self.errors.len() == END_BYTES, text.trim());
+        match text.split_once('\n').filter(|_| is_cut).map_or(text, |(_, whole_lines)| whole_lines) {
+            "" => ending,
+            lines => format!("{ending}: {}", redact(lines)),
         }
     }
 

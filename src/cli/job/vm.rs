@@ -199,6 +199,7 @@ impl Supervisor<'_> {
             variables: marks(&self.args.id, &self.worker, token).into(),
             stdin: std::io::stdin().as_fd().try_clone_to_owned().map_err(cannot_start)?,
             stdout: Stdio::inherit(),
+            stderr: Stdio::inherit(),
             uses_terminal: has_terminal(),
             report: Some(report),
         })

@@ -31,15 +31,18 @@ pub fn hide_most_settings(argument: Arg) -> Arg {
 }
 
 impl SettingArgs {
-    /// If an argument is a join string, starts the program again without this argument.
+    /// If an argument is a join string, or a URL that may have a key, starts the program again without this argument.
     pub fn hide_from_process_list(&self) -> Result<(), Error> {
-        if self.flags.get("join").iter().all(|join| peer_address(join).is_ok()) {
-            return Ok(());
-        }
+        let is_secret = |key: &str, text: &String| match key {
+            "join" => peer_address(text).is_err(),
+            _ => text.contains(['@', '?']),
+        };
+        let has_secret = |key: &&str| self.flags.get(key).iter().any(|text| is_secret(key, text));
+        let Some(key) = ["join", "embeddings"].into_iter().find(has_secret) else { return Ok(()) };
         // Check the settings first, so that an error names the flag and not the variable.
         self.load()?;
-        let error = secrets::move_join_to_variable(self.flags.get("join"));
-        Err(Error::Failed(format!("cannot remove the join string from the process list: {error}. Use --join-file")))
+        let error = secrets::move_to_variable(key, self.flags.get(key));
+        Err(Error::Failed(format!("cannot remove --{key} from the process list: {error}. Put it into a settings file")))
     }
 
     /// Uses the settings of the service, unless the user has named or runs another node. For commands that inspect a

@@ -116,7 +116,7 @@ pub static BUILT_INS: [BuiltIn; 39] = [
         .after(2)
         .advise("End the VM on the worker that does not own it, and report that with `folkmoot vm stop`"),
     // A standby gets some time to take over.
-    state("vm_down", Warning, Work, "The lease of a VM has ended, and no worker has taken over")
+    state("vm_down", Warning, Work, "A VM should run, but no worker has its lease")
         .after(10)
         .advise("Make sure that the VM has ended on its last worker. Then run it again"),
     state("service_unavailable", Warning, Work, "Clients should not use a service")

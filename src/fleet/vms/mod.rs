@@ -11,7 +11,7 @@
 //! | `snapshots`, `hidden_snapshots` | `gset` | added and hidden, never removed |
 //! | `running_on` | `orset`, of hosts | two hosts at once are a critical conflict |
 //! | `running_under` | `map` of `max`, by host | the token under which each host runs the VM |
-//! | `supervised_under` | `map` of `max`, by host | the same token, if a supervisor runs the VM |
+//! | `supervised_under` | `map` of `max`, by host | the same token, if a supervisor runs the VM or ran it last |
 //! | `restarts` | `pncounter` | increments on both sides of a partition add up |
 
 pub mod running;
@@ -119,6 +119,8 @@ pub struct Vm {
     pub running_under: BTreeMap<String, u64>,
     /// The hosts in `running_on` where a supervisor runs the VM.
     pub supervised_on: BTreeSet<String>,
+    /// The hosts where a supervisor has stopped the VM, if nobody has started it since.
+    pub last_supervised_on: BTreeSet<String>,
     /// The state of the host's lease, as the answering node knows it; `None` if there is no host.
     pub lease: Option<LeaseState>,
     /// Decided fields that may be outdated, because this node reaches no quorum.
@@ -247,7 +249,8 @@ impl Vm {
         let map = |field: &str| fields.get(field).and_then(Json::as_object).cloned().unwrap_or_default();
         let hidden: BTreeSet<String> = names("hidden_snapshots").map(str::to_owned).collect();
         let tokens = map("running_under");
-        let supervised = map("supervised_under").into_iter().filter(|(host, token)| tokens.get(host) == Some(token));
+        let (supervised, ended): (Vec<_>, Vec<_>) =
+            map("supervised_under").into_iter().partition(|(host, token)| tokens.get(host) == Some(token));
         Self {
             id: id.to_owned(),
             power: text("power_state").and_then(|name| name.parse().ok()).unwrap_or(Power::Stopped),
@@ -261,7 +264,8 @@ impl Vm {
             hidden_snapshots: hidden,
             restarts: fields.get("restarts").and_then(Json::as_i64).unwrap_or_default(),
             running_on: names("running_on").map(str::to_owned).collect(),
-            supervised_on: supervised.map(|(host, _)| host).collect(),
+            supervised_on: supervised.into_iter().map(|(host, _)| host).collect(),
+            last_supervised_on: ended.into_iter().map(|(host, _)| host).collect(),
             running_under: tokens.into_iter().filter_map(|(host, of)| Some((host, of.as_u64()?))).collect(),
             lease: None,
             stale,
@@ -279,6 +283,12 @@ impl Vm {
             Some(_) => self.lease == Some(LeaseState::Expired),
             None => !self.running_on.is_empty(),
         }
+    }
+
+    /// True if no worker has the VM, although it was supervised or migrating, and nobody has ordered a stop.
+    pub fn is_down(&self) -> bool {
+        let should_run = !self.keep_stopped && (!self.last_supervised_on.is_empty() || self.migration.is_some());
+        should_run && self.host.is_none() && self.running_on.is_empty()
     }
 
     /// The state in one word: `expired`, or the power state.
@@ -399,7 +409,8 @@ pub fn started(vm: &Vm, worker: &str, token: u64) -> Vec<Edit> {
         Edit::Add { field: "running_on".into(), value: worker.into() },
         Edit::SetKey { field: "running_under".into(), key: worker.to_owned(), value: token.into() },
     ];
-    anew.into_iter().chain(runs).collect()
+    let forget = |host: &String| Edit::UnsetKey { field: "supervised_under".into(), key: host.clone() };
+    anew.into_iter().chain(runs).chain(vm.last_supervised_on.iter().map(forget)).collect()
 }
 
 /// Returns the edits that mark the VM as stopped on a host. The power state stays unchanged if another host
@@ -408,9 +419,6 @@ pub fn stopped(vm: &Vm, worker: &str) -> Vec<Edit> {
     let mut edits = vec![Edit::Remove { field: "running_on".into(), value: worker.into() }];
     if vm.running_under.contains_key(worker) {
         edits.push(Edit::UnsetKey { field: "running_under".into(), key: worker.to_owned() });
-    }
-    if vm.supervised_on.contains(worker) {
-        edits.push(Edit::UnsetKey { field: "supervised_under".into(), key: worker.to_owned() });
     }
     if vm.running_on.iter().all(|host| host == worker) {
         edits.push(Edit::Set { field: "power_state".into(), value: Power::Stopped.name().into() });
@@ -513,6 +521,19 @@ mod tests {
         assert_eq!(of(Some("ash"), &["ash"], Some(LeaseState::Expired)), EXPIRED);
         assert_eq!(of(None, &["ash"], None), EXPIRED, "the voters took it back");
         assert_eq!(of(None, &[], None), "running", "a user wrote this state, not a worker");
+    }
+
+    #[test]
+    fn a_vm_is_down_if_it_was_supervised_or_migrating_and_nobody_has_ordered_a_stop() {
+        let ended = json!({ "supervised_under": { "ash": 3 } });
+        assert!(vm(ended.clone()).is_down() && vm(json!({ "migration": { "from": "ash", "to": "oak" } })).is_down());
+        for (field, value) in [("keep_stopped", json!(true)), ("host", json!("oak")), ("supervised_under", json!({}))] {
+            let mut fields = ended.clone();
+            fields[field] = value;
+            assert!(!vm(fields).is_down(), "{field}");
+        }
+        let forgotten = Edit::UnsetKey { field: "supervised_under".into(), key: "ash".into() };
+        assert!(started(&vm(ended), "oak", 4).contains(&forgotten), "the next worker may have no supervisor");
     }
 
     #[test]

@@ -26,7 +26,8 @@ pub struct Contact<'a> {
     pub worker: &'a str,
     /// The host that the worker names.
     pub host: Option<&'a str>,
-    /// True if the caller may write the worker's document. Others cannot keep a registered worker alive.
+    /// True if the caller may write the worker's document. Others cannot keep a registered worker alive, and cannot move
+    /// a worker to another host: that would lift a drain.
     pub may_write: bool,
 }
 
@@ -39,9 +40,9 @@ impl Contact<'_> {
             return has_room.then(|| vec![self.mark(replica), set_status(Status::Active), beat(now.wall_ms)]);
         }
         let worker = worker_of(self.worker, &replica.view(name)?.fields, true);
-        // The heartbeat of a host shows that its node runs.
-        let may_beat = worker.automatic || self.may_write && worker.node.is_none();
         let has_moved = worker.automatic && self.host.is_some() && self.host != worker.host.as_deref();
+        // The heartbeat of a host shows that its node runs.
+        let may_beat = worker.automatic && !has_moved || self.may_write && worker.node.is_none();
         may_beat.then(|| has_moved.then(|| self.mark(replica)).into_iter().chain([beat(now.wall_ms)]).collect())
     }
 

@@ -1,6 +1,6 @@
 //! Reads a DNS query, and writes its answer.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use hickory_server::net::xfer::Protocol;
 use hickory_server::proto::op::{Edns, Header, Message, MessageType, Metadata, OpCode, ResponseCode};
@@ -13,6 +13,9 @@ use super::zone::{Found, Zone};
 /// The size of an answer over UDP without EDNS (RFC 1035), and the largest one with it. HAProxy takes no more.
 const UDP_BYTES_MIN: u16 = 512;
 const UDP_BYTES_MAX: u16 = 8_192;
+/// The sender of a datagram can be forged. So a public address gets at most this many times the bytes of its query, as
+/// in QUIC (RFC 9000, section 8). A longer answer is truncated, and a real client asks again over TCP.
+const AMPLIFICATION_MAX: usize = 3;
 
 /// Returns `None` for a packet without a header. A response gets no answer either, or two servers could answer each
 /// other forever.
@@ -26,14 +29,27 @@ pub(super) fn answer(zone: &Zone, packet: &[u8], client: SocketAddr, protocol: P
         _ if metadata.op_code != OpCode::Query => error(ResponseCode::NotImp),
         _ if !is_plain => error(ResponseCode::FormErr),
         _ => match Request::from_bytes(packet.to_vec(), client, protocol) {
-            Ok(request) => respond(zone, &request).or_else(|| error(ResponseCode::ServFail)),
+            Ok(request) => respond(zone, &request, packet.len()).or_else(|| error(ResponseCode::ServFail)),
             Err(_) => error(ResponseCode::FormErr),
         },
     }
 }
 
-fn respond(zone: &Zone, request: &Request) -> Option<Vec<u8>> {
+/// False for the addresses that the internet does not route.
+fn is_public(address: IpAddr) -> bool {
+    match address.to_canonical() {
+        // Overlay networks use the shared space 100.64.0.0/10 (RFC 6598).
+        IpAddr::V4(ip) if matches!(ip.octets(), [100, 64..128, ..]) => false,
+        IpAddr::V4(ip) => !(ip.is_loopback() || ip.is_private() || ip.is_link_local()),
+        IpAddr::V6(ip) => !(ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()),
+    }
+}
+
+fn respond(zone: &Zone, request: &Request, query_bytes: usize) -> Option<Vec<u8>> {
     let bytes_max = match request.protocol() {
+        Protocol::Udp if is_public(request.src().ip()) => {
+            (AMPLIFICATION_MAX * query_bytes).min(UDP_BYTES_MIN.into()) as u16
+        }
         Protocol::Udp => request.edns.as_ref().map_or(0, Edns::max_payload).clamp(UDP_BYTES_MIN, UDP_BYTES_MAX),
         _ => u16::MAX,
     };
@@ -56,4 +72,32 @@ fn respond(zone: &Zone, request: &Request) -> Option<Vec<u8>> {
     let len = encoder.offset();
     bytes.truncate(len);
     Some(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::test_server::Server;
+
+    #[tokio::test]
+    async fn only_a_public_address_gets_a_short_answer_over_udp() {
+        let server = Server::start().await;
+        for n in 1..=40 {
+            let instance = json!({ "port": 80, "address": format!("10.0.0.{n}") });
+            assert_eq!(server.json("PUT", &format!("/v1/instances/web/w{n}"), instance).await.status, 200);
+        }
+        let zone = Zone { instances: server.node.instances(), domain: "folkmoot".parse().unwrap() };
+        let query = b"\0\x01\0\0\0\x01\0\0\0\0\0\0\x03web\x07service\x08folkmoot\0\0\x01\0\x01";
+        let ask = |client: &str, protocol| answer(&zone, query, client.parse().unwrap(), protocol).unwrap();
+        for public in ["203.0.113.7:53", "[2001:db8::1]:53", "[::ffff:100.128.0.1]:53"] {
+            let (short, long) = (ask(public, Protocol::Udp), ask(public, Protocol::Tcp));
+            assert!(short.len() <= 3 * query.len() && Message::from_vec(&short).unwrap().metadata.truncation);
+            assert_eq!(Message::from_vec(&long).unwrap().answers.len(), 40);
+        }
+        for private in ["127.0.0.1:53", "10.1.2.3:53", "100.64.0.1:53", "[fd00::1]:53", "[::ffff:192.168.0.1]:53"] {
+            assert!(ask(private, Protocol::Udp).len() > 400, "{private}");
+        }
+    }
 }

@@ -12,7 +12,7 @@ use folkmoot_fleet::messages::Recipient;
 use folkmoot_node::data::idempotency::Replay;
 use folkmoot_node::fleet::knowledge;
 use folkmoot_node::fleet::knowledge::added_knowledge;
-use folkmoot_node::{Added, KnowledgeError};
+use folkmoot_node::{Added, Knowledge, KnowledgeError};
 use serde_json::{Map, Value, json};
 
 use super::docs::DURABILITY;
@@ -63,6 +63,11 @@ pub(crate) fn operations(api: &mut Operations) {
         .body::<MemoryQuestion>();
 }
 
+/// The knowledge, as far as the caller may read it.
+pub(super) fn knowledge_of(req: &ApiRequest) -> Knowledge {
+    req.node.knowledge().within(req.caller.token().and_then(|token| token.collections.as_deref()))
+}
+
 /// Reads the body as untyped JSON, because `Item::from_json` gives better error messages than serde.
 async fn add(req: ApiRequest) -> HandlerResult {
     let mut fields: Map<String, Value> = req.json()?;
@@ -81,20 +86,19 @@ async fn add(req: ApiRequest) -> HandlerResult {
     let added = match broadcast.as_deref().map(Recipient::from) {
         Some(to) => {
             check_sender(&req.caller, None, &to)?;
-            req.node.knowledge().broadcast(id, &fields, to, token_name(&req), req.durability()).await?
+            knowledge_of(&req).broadcast(id, &fields, to, token_name(&req), req.durability()).await?
         }
-        None => req.node.knowledge().add(id, &fields, req.durability()).await?,
+        None => knowledge_of(&req).add(id, &fields, req.durability()).await?,
     };
     Ok(shown(&req, added))
 }
 
 /// Answers a repeat. The record has no findings, so the answer shows the current ones.
 async fn add_again(req: ApiRequest, first: Replay) -> HandlerResult {
-    Ok(shown(&req, added_knowledge(&req.node.knowledge(), first.into()).await?))
+    Ok(shown(&req, added_knowledge(&knowledge_of(&req), first.into()).await?))
 }
 
-fn shown(req: &ApiRequest, Added { id, receipt: written, mut findings, dropped }: Added) -> Raw {
-    findings.retain(|finding| req.caller.has_document(&finding.document));
+fn shown(req: &ApiRequest, Added { id, receipt: written, findings, dropped }: Added) -> Raw {
     req.written_with(written, |receipt| KnowledgeAdded { id, findings, dropped, receipt })
 }
 
@@ -114,7 +118,7 @@ async fn list(req: ApiRequest) -> HandlerResult<KnowledgeListing> {
         after: text(&AFTER),
     };
     let limit = req.params.limit();
-    Ok(req.node.knowledge().list(filter, limit).await?)
+    Ok(knowledge_of(&req).list(filter, limit).await?)
 }
 
 fn options(question: &KnowledgeQuestion) -> Result<Options, Problem> {
@@ -134,27 +138,24 @@ fn options(question: &KnowledgeQuestion) -> Result<Options, Problem> {
 }
 
 async fn similar(req: ApiRequest, question: KnowledgeQuestion) -> HandlerResult<KnowledgeSimilar> {
-    let (node, options) = (&req.node, options(&question)?);
+    let (knowledge, options) = (knowledge_of(&req), options(&question)?);
     let item = match question {
-        KnowledgeQuestion { id: Some(id), kind: None, content: None, embedding: None, .. } => {
-            node.knowledge().get(&id)?
-        }
+        KnowledgeQuestion { id: Some(id), kind: None, content: None, embedding: None, .. } => knowledge.get(&id)?,
         KnowledgeQuestion { id: None, kind: Some(kind), content: Some(content), embedding, .. } => {
             let fields = json!({ "type": kind, "content": content, "embedding": embedding });
             // Ids hold no control characters, so no item has this id.
-            Item::from_json("\u{1}", node.wall_ms(), &fields).map_err(KnowledgeError::from)?
+            Item::from_json("\u{1}", req.node.wall_ms(), &fields).map_err(KnowledgeError::from)?
         }
         _ => return Err(Problem::new(Kind::BadJson, "give `id`, or `type` and `content`")),
     };
-    let mut findings = node.knowledge().similar(item, options).await?;
-    findings.retain(|finding| req.caller.has_document(&finding.document));
-    Ok(KnowledgeSimilar { findings, index: node.knowledge().index_status().await })
+    let findings = knowledge.similar(item, options).await?;
+    Ok(KnowledgeSimilar { findings, index: knowledge.index_status().await })
 }
 
 async fn review(req: ApiRequest) -> HandlerResult<MemoryReview> {
     check_collection(req.name())?;
     req.caller.check_all(&format!("{}/{}", req.name(), knowledge::ENTITIES))?;
-    Ok(req.node.knowledge().review(req.name(), req.json()?).await?)
+    Ok(knowledge_of(&req).review(req.name(), req.json()?).await?)
 }
 
 impl From<KnowledgeError> for Problem {

@@ -10,6 +10,7 @@ use folkmoot_node::data::find::Nearest;
 use serde_json::{Map, Value};
 
 use super::find;
+use super::knowledge::knowledge_of;
 use crate::http::operation::{ApiRequest, HandlerResult, Operations, answer};
 use crate::http::permission::Subject;
 use crate::http::problem::{Kind, Problem};
@@ -39,7 +40,7 @@ async fn nearest(req: ApiRequest) -> HandlerResult {
 
     let lacks_data = req.node.lacks_data().map(str::to_owned);
     let _permit = find::enter(&req).await?;
-    let Nearest { items, warning } = req.node.nearest(req.name(), query).await?;
+    let Nearest { items, warning } = knowledge_of(&req).nearest(req.name(), query).await?;
     req.caller.check_current(&req.node)?;
     let items = items.into_iter().map(|(score, id, shown)| Neighbour { score, document: listed(&id, shown) });
     let mut answer = answer(&req.clock_now(), &Neighbours { items: items.collect(), warning: lacks_data.or(warning) });

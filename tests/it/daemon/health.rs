@@ -92,6 +92,9 @@ async fn a_vm_fires_while_its_lease_is_over_and_nobody_runs_it() {
     run(node, "vm run down --worker x --lease 1s").await;
     follow(node, &firing(node, &["vm_down down"], 93).await[0]).await;
     all_end(node, 1).await;
+    node.cli(&["vm", "run", "down", "--worker", "x", "--wait", "10s", "--", "false"]).await.failed(1);
+    follow(node, &firing(node, &["vm_down down"], 93).await[0]).await;
+    all_end(node, 2).await;
 }
 
 #[tokio::test]

@@ -129,6 +129,23 @@ async fn total_losses_under_load_restore_whole_batches_from_s3() {
 }
 
 #[tokio::test]
+async fn a_restore_at_a_time_skips_what_was_saved_with_a_clock_that_was_behind() {
+    let cluster = Cluster::empty().await;
+    let dir = cluster.dir().join("backups");
+    let mut node = shipping(cluster.next("sled"), &dir).start().await;
+    put_and_ship(&node, &dir, "notes/before").await;
+    let at = jiff::Timestamp::now();
+    node.http.post("/v1/chaos/clock", json!({ "offset_ms": -86_400_000 })).await.ok();
+    put_and_ship(&node, &dir, "notes/after").await;
+    node.stop().await;
+    let (newest, earlier) = tokio::join!(
+        restoring(&cluster, "newest", &dir).start(),
+        restoring(&cluster, "earlier", &dir).with(format!("--at={at}")).start()
+    );
+    assert_eq!([newest.http.list("notes").await.len(), earlier.http.list("notes").await.len()], [2, 1]);
+}
+
+#[tokio::test]
 async fn merged_changes_restore_each_time_and_a_torn_or_missing_file_is_named() {
     let cluster = Cluster::empty().await;
     let dir = cluster.dir().join("backups");

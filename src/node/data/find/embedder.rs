@@ -27,7 +27,7 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// The URL of an OpenAI-compatible API, `#`, and the name of a model: `http://127.0.0.1:11434/v1#all-minilm`. A
-/// password in the URL is sent as the API key, and is never printed.
+/// password in the URL is sent as the API key. Neither the password nor the query is ever printed.
 #[derive(Clone)]
 pub struct EmbeddingsEndpoint {
     url: Url,
@@ -71,7 +71,9 @@ impl FromStr for EmbeddingsEndpoint {
 
 impl fmt::Display for EmbeddingsEndpoint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}#{}", self.url, self.model)
+        // Some services take their key in the query.
+        let url = self.url.as_str().split('?').next().unwrap_or_default();
+        write!(f, "{url}#{}", self.model)
     }
 }
 
@@ -213,7 +215,7 @@ mod tests {
 
     #[test]
     fn an_endpoint_completes_its_path_and_hides_its_key() {
-        for url in ["http://h:1", "http://h:1/v1/", "http://:secret@h:1/v1/embeddings"] {
+        for url in ["http://h:1", "http://h:1/v1/", "http://:secret@h:1/v1/embeddings", "http://h:1?key=secret"] {
             let endpoint: EmbeddingsEndpoint = format!("{url}#a/b:c").parse().unwrap();
             assert_eq!(format!("{endpoint:?}"), "http://h:1/v1/embeddings#a/b:c");
         }

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use folkmoot_core::conflict::dispute::{self, Decision, Pair, Statement, statements};
 use serde_json::json;
 
+use super::Knowledge;
 use super::statement::{hash, replacement_name, replacement_prefix, texts};
 use crate::Shown;
 
@@ -47,6 +48,10 @@ impl Dispute {
         replacements.retain(|name| name.starts_with(&replacement_prefix(&pair)));
         let (is_decided, is_reopened) = (!view.siblings.contains_key(&class), dispute::is_reopened(name, &view));
         Some(Self { is_decided, is_reopened, class, pair, successor, text, replacements, etag })
+    }
+
+    pub fn is_visible_to(&self, caller: &Knowledge) -> bool {
+        self.pair.iter().all(|statement| caller.may_read(statement))
     }
 
     /// The pair and its replacements.

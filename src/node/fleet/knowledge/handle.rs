@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use folkmoot_contract::{KnowledgeIndex, NearestQuery};
+use folkmoot_contract::{KnowledgeIndex, NearestQuery, Scope};
+use folkmoot_core::conflict::dispute::Statement;
 use folkmoot_core::document::{Address, AddressError};
 use folkmoot_fleet::knowledge::{Finding, Invalid, Item, Options};
 use folkmoot_fleet::messages::{MessageError, OutgoingMessage, Recipient};
@@ -63,20 +64,32 @@ broken_as_write_error!(KnowledgeError);
 pub struct Knowledge {
     pub(super) node: DataNode,
     pub(super) known: Arc<Known>,
+    /// The documents that the caller may read. `None` stands for all.
+    scopes: Option<Arc<[Scope]>>,
 }
 
 impl Knowledge {
     pub(crate) fn new(node: &DataNode, endpoint: Option<EmbeddingsEndpoint>) -> Self {
-        Self { node: node.clone(), known: Arc::new(Known::new(endpoint)) }
+        Self { node: node.clone(), known: Arc::new(Known::new(endpoint)), scopes: None }
     }
 
     /// The same handle, for the request that `node` belongs to.
     pub(crate) fn with_node(&self, node: &DataNode) -> Self {
-        Self { node: node.clone(), known: self.known.clone() }
+        Self { node: node.clone(), ..self.clone() }
+    }
+
+    /// The same handle, for a caller that may read only these documents. Other statements have no influence on its
+    /// answers. Otherwise the caller could store guesses, and see which of them is disputed or superseded.
+    pub fn within(self, scopes: Option<&[Scope]>) -> Self {
+        Self { scopes: scopes.map(Arc::from), ..self }
+    }
+
+    pub(super) fn may_read(&self, statement: &Statement) -> bool {
+        self.scopes.as_ref().is_none_or(|scopes| scopes.iter().any(|scope| scope.has_document(&statement.document)))
     }
 
     /// See [`Node::nearest`].
-    pub(crate) async fn nearest(&self, collection: &str, query: NearestQuery) -> Result<Nearest, FindError> {
+    pub async fn nearest(&self, collection: &str, query: NearestQuery) -> Result<Nearest, FindError> {
         self.node.nearest(collection, query, self.known.embedder.as_ref(), self.superseded_in(collection)).await
     }
 
@@ -138,7 +151,10 @@ impl Knowledge {
             (item.embedding, item.model) = (Some(vector.embedding), vector.model);
         }
         item.id = format!("{COLLECTION}/{}", item.id);
-        self.read(move |knowledge, state| describe(knowledge, state, &item.id, state.similar(&item, &options))).await
+        self.read(move |knowledge, state| {
+            describe(knowledge, state, &item.id, state.similar(knowledge, &item, &options))
+        })
+        .await
     }
 
     /// Reads a stored item in the form that [`Knowledge::similar`] accepts.
@@ -174,9 +190,13 @@ pub async fn added_knowledge(
     Sent { id, dropped, receipt }: Sent,
 ) -> Result<Added, KnowledgeError> {
     let name = format!("{COLLECTION}/{id}");
-    let findings = check(knowledge, &name).await;
+    let findings = check(&knowledge.clone().within(None), &name).await;
     let findings = knowledge
         .read(move |knowledge, state| {
+            let findings = match state.index.get(&name).filter(|_| knowledge.scopes.is_some()) {
+                Some(item) => state.similar(knowledge, item, &Options::default()),
+                None => findings,
+            };
             // A policy may have superseded the other statement before this check.
             let others = state.disputes.of(&name).flat_map(|(_, dispute)| &dispute.pair);
             let missed = others.filter(|it| it.name() != name && findings.iter().all(|found| found.id != it.name()));
@@ -190,7 +210,7 @@ pub async fn added_knowledge(
 /// Adds the other statement and the conflict to each finding about the statement `name`.
 fn describe(knowledge: &Knowledge, state: &State, name: &str, findings: Vec<Finding>) -> Vec<Finding> {
     let describe = |finding: Finding| {
-        let other = state.statement(&finding.id)?;
+        let other = state.statement(&finding.id).filter(|other| knowledge.may_read(other))?;
         let dispute = state.statement(name).map(|own| Dispute::name_of([own, other]));
         let conflict =
             dispute.and_then(|it| Some(knowledge.node.inner.replica.read().conflicts().of(&it).first()?.id.clone()));

@@ -38,8 +38,8 @@ impl Knowledge {
             // The cursor of a ranking is a position. An id would be lost if its statement were deleted.
             let start = after.parse::<usize>().unwrap_or_default();
             let found: Box<dyn Iterator<Item = Match<'_>>> = match text.is_empty() {
-                true => Box::new(selected(state, &filter, after).map(|(it, _)| (it, None))),
-                false => Box::new(ranked(state, &filter, &text, vector).into_iter().skip(start)),
+                true => Box::new(selected(knowledge, state, &filter, after).map(|(it, _)| (it, None))),
+                false => Box::new(ranked(knowledge, state, &filter, &text, vector).into_iter().skip(start)),
             };
             let (mut items, mut last, mut bytes) = (Vec::new(), None::<&Statement>, 0);
             for (statement, cosine) in found {
@@ -63,12 +63,13 @@ impl Knowledge {
         let prefix = format!("{memory}/{ENTITIES}");
         for name in question.check.iter().take(CHECKED_MAX) {
             if name.starts_with(&prefix) {
-                check(self, name).await;
+                check(&self.clone().within(None), name).await;
             }
         }
         let vector = try_embed(self, question.text.as_deref().unwrap_or_default()).await;
         self.read(move |knowledge, state| {
-            let is_wanted = |it: &Statement| it.document.starts_with(&prefix) && state.is_current(it.name());
+            let is_wanted =
+                |it: &Statement| it.document.starts_with(&prefix) && state.is_current_for(knowledge, it.name());
             let similar = near(state, vector, is_wanted).into_iter().filter_map(|(_, it)| it.entity.clone()).collect();
             let mut review = MemoryReview { similar, ..MemoryReview::default() };
             let names: Vec<&String> = match question.check.is_empty() {
@@ -76,7 +77,7 @@ impl Knowledge {
                 false => question.check.iter().collect(),
             };
             for name in names.into_iter().filter(|name| name.starts_with(&prefix)) {
-                if let Some(next) = state.successor(name) {
+                if let Some(next) = state.successor_for(knowledge, name) {
                     review.superseded.insert(name.clone(), next.entity.as_ref().map(|_| next.id.clone()));
                 } else if let conflicts @ [_, ..] = &state.open_conflicts(knowledge, name)[..] {
                     review.disputed.insert(name.clone(), conflicts.to_vec());
@@ -92,8 +93,9 @@ impl Knowledge {
         if collection != COLLECTION {
             return BTreeSet::new();
         }
-        with_state(self, |_, state| {
-            state.disputes.by_statement.keys().filter(|name| state.successor(name).is_some()).cloned().collect()
+        with_state(self, |caller, state| {
+            let disputed = state.disputes.by_statement.keys();
+            disputed.filter(|name| state.successor_for(caller, name).is_some()).cloned().collect()
         })
         .await
     }
@@ -103,8 +105,14 @@ impl Knowledge {
 type Match<'a> = (&'a Statement, Option<f64>);
 
 /// The matches by words and by meaning take turns. Only the selected statements influence the order.
-fn ranked<'a>(state: &'a State, filter: &'a KnowledgeFilter, text: &str, vector: Option<Vector>) -> Vec<Match<'a>> {
-    let (statements, words): (Vec<&Statement>, Vec<&Words>) = selected(state, filter, "").unzip();
+fn ranked<'a>(
+    caller: &'a Knowledge,
+    state: &'a State,
+    filter: &'a KnowledgeFilter,
+    text: &str,
+    vector: Option<Vector>,
+) -> Vec<Match<'a>> {
+    let (statements, words): (Vec<&Statement>, Vec<&Words>) = selected(caller, state, filter, "").unzip();
     let mut found: Vec<Match<'_>> = match Query::of(text) {
         Some(query) => {
             let hits = query.rank(&words).into_iter().enumerate();
@@ -113,7 +121,8 @@ fn ranked<'a>(state: &'a State, filter: &'a KnowledgeFilter, text: &str, vector:
         }
         None => statements.into_iter().filter(|it| it.content.contains(text)).map(|it| (it, None)).collect(),
     };
-    for (rank, (cosine, statement)) in near(state, vector, |it| is_selected(state, filter, it)).into_iter().enumerate()
+    for (rank, (cosine, statement)) in
+        near(state, vector, |it| is_selected(caller, state, filter, it)).into_iter().enumerate()
     {
         let old = found.iter().position(|(it, _)| it.name() == statement.name());
         if let Some(old) = old {
@@ -126,6 +135,7 @@ fn ranked<'a>(state: &'a State, filter: &'a KnowledgeFilter, text: &str, vector:
 
 /// The statements that pass the filter, behind the one with the id `after`.
 fn selected<'a>(
+    caller: &'a Knowledge,
     state: &'a State,
     filter: &'a KnowledgeFilter,
     after: &str,
@@ -140,7 +150,9 @@ fn selected<'a>(
     parts.into_iter().flat_map(move |(prefix, after)| {
         let later = state.statements.range((Bound::Excluded(after), Bound::Unbounded));
         let later = later.take_while(move |(name, _)| name.starts_with(&prefix));
-        later.map(|(_, (statement, _, words))| (statement, words)).filter(move |(it, _)| is_selected(state, filter, it))
+        later
+            .map(|(_, (statement, _, words))| (statement, words))
+            .filter(move |(it, _)| is_selected(caller, state, filter, it))
     })
 }
 
@@ -148,11 +160,11 @@ fn is_in_scope(filter: &KnowledgeFilter, statement: &Statement) -> bool {
     statement.entity.is_none() || filter.memory.as_deref() == Some(collection_of(&statement.document))
 }
 
-fn is_selected(state: &State, filter: &KnowledgeFilter, statement: &Statement) -> bool {
+fn is_selected(caller: &Knowledge, state: &State, filter: &KnowledgeFilter, statement: &Statement) -> bool {
     is_in_scope(filter, statement)
         && filter.kind.as_ref().is_none_or(|kind| *kind == statement.kind)
         && filter.source.as_ref().is_none_or(|source| statement.sources.contains(source))
-        && (filter.superseded || state.successor(statement.name()).is_none())
+        && (filter.superseded || state.successor_for(caller, statement.name()).is_none())
 }
 
 fn near(state: &State, vector: Option<Vector>, is_wanted: impl Fn(&Statement) -> bool) -> Vec<(f64, &Statement)> {
@@ -168,9 +180,8 @@ fn shown(knowledge: &Knowledge, state: &State, filter: &KnowledgeFilter, stateme
     let stored = statement.entity.is_none().then(|| read(&knowledge.node, &statement.document)).flatten();
     let mut fields = stored.map(|shown| shown.view.fields).unwrap_or_default();
     fields.retain(|name, _| !EMBEDDING_FIELDS.contains(&name.as_str()));
-    // The caller may have no right to read the name of the successor's entity.
-    let successor =
-        state.successor(statement.name()).map(|it| if is_in_scope(filter, it) { it.id.as_str() } else { "memory" });
+    let successor = state.successor_for(knowledge, statement.name());
+    let successor = successor.map(|it| if is_in_scope(filter, it) { it.id.as_str() } else { "memory" });
     let conflicts = Some(state.open_conflicts(knowledge, statement.name())).filter(|all| !all.is_empty());
     let more = [
         ("id", json!(statement.id)),

@@ -118,7 +118,20 @@ impl State {
 
     /// The statement that supersedes this one. It always exists, so a deletion of the winner brings the loser back.
     pub fn successor(&self, name: &str) -> Option<&Statement> {
-        self.disputes.against(name).find_map(|dispute| {
+        self.successor_in(self.disputes.against(name), name)
+    }
+
+    /// Like [`State::successor`], but counts only the disputes that the caller may see.
+    pub fn successor_for(&self, caller: &Knowledge, name: &str) -> Option<&Statement> {
+        self.successor_in(self.disputes.against(name).filter(|dispute| dispute.is_visible_to(caller)), name)
+    }
+
+    fn successor_in<'a>(
+        &'a self,
+        mut disputes: impl Iterator<Item = &'a Dispute>,
+        name: &str,
+    ) -> Option<&'a Statement> {
+        disputes.find_map(|dispute| {
             if self.withdrawn(dispute).any(|it| it == name) {
                 return self.statement(dispute.pair[0].name());
             }
@@ -130,6 +143,11 @@ impl State {
 
     pub fn is_current(&self, name: &str) -> bool {
         self.statements.contains_key(name) && self.successor(name).is_none()
+    }
+
+    /// Like [`State::is_current`], as far as the caller may know.
+    pub fn is_current_for(&self, caller: &Knowledge, name: &str) -> bool {
+        self.statement(name).is_some_and(|it| caller.may_read(it)) && self.successor_for(caller, name).is_none()
     }
 
     /// The replacements whose decision no longer holds. If one of the pair is gone, they stay: they have its text.
@@ -144,7 +162,8 @@ impl State {
 
     /// The ids of the statement's conflicts that wait for a decision.
     pub fn open_conflicts(&self, knowledge: &Knowledge, name: &str) -> Vec<String> {
-        let matters = |dispute: &Dispute| dispute.pair.iter().all(|it| self.has(it) && self.is_current(it.name()));
+        let matters =
+            |dispute: &Dispute| dispute.pair.iter().all(|it| self.has(it) && self.is_current_for(knowledge, it.name()));
         let open = |(name, _): (&String, _)| {
             knowledge
                 .node
@@ -161,8 +180,8 @@ impl State {
     }
 
     /// Compares an item with the current statements. The ids of the item and of the findings are names.
-    pub fn similar(&self, item: &Item, options: &Options) -> Vec<Finding> {
-        let mut findings = self.index.similar_among(item, options, &|name| self.is_current(name));
+    pub fn similar(&self, caller: &Knowledge, item: &Item, options: &Options) -> Vec<Finding> {
+        let mut findings = self.index.similar_among(item, options, &|name| self.is_current_for(caller, name));
         if let Some(own) = self.statement(&item.id).filter(|own| own.entity.is_some()) {
             // Other entities are other subjects. Equal observations are shown as one.
             let counts =

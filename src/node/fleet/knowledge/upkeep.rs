@@ -96,7 +96,7 @@ fn plan(knowledge: &Knowledge, state: &State, name: &str) -> (Vec<Finding>, Vec<
             orphan.map(|_| Vec::from_iter(remove(name)))
         }
         _ => state.index.get(name).map(|item| {
-            findings = state.similar(item, &Options::default());
+            findings = state.similar(knowledge, item, &Options::default());
             if state.is_current(name) { plan_pairs(state, name, &findings) } else { Vec::new() }
         }),
     };

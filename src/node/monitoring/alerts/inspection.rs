@@ -31,7 +31,7 @@ type Inspection = fn(&Monitor, &mut Notes) -> Option<Vec<Condition>>;
 const INSPECTIONS: [(&str, Inspection); 9] = [
     ("conflicts", |monitor, _| Some(work::conflicts(monitor))),
     ("recurrences", |monitor, _| Some(monitor.node.state.conflicts.recurring(monitor.node.now()))),
-    ("vms", |monitor, _| work::expired_vms(monitor)),
+    ("vms", |monitor, _| work::vms_down(monitor)),
     ("services", |monitor, _| work::services(monitor)),
     ("queues", |monitor, _| work::queues(monitor)),
     ("jobs", |monitor, notes| notes.jobs.inspect(monitor)),

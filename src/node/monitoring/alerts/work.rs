@@ -65,19 +65,36 @@ fn split(vm: &Vm) -> Condition {
     condition("vm_split", id, text, format!("{}, and check the disk of the VM", report_stop(vm, extra)))
 }
 
-pub(super) fn expired_vms(monitor: &Monitor) -> Option<Vec<Condition>> {
+pub(super) fn vms_down(monitor: &Monitor) -> Option<Vec<Condition>> {
     monitor.node.look(|replica| replica.membership().synced(monitor.node.now()))?;
     let handle = Vms::of(&monitor.node);
     let all = monitor
         .node
         .documents(vms::COLLECTION, None)
         .map(|(id, shown)| handle.0.vm(&id, &shown.view.fields, shown.stale));
-    let down = |vm: Vm| {
+    let expired = |vm: Vm| {
         let (id, worker) = (&vm.id, vm.host.as_ref().or(vm.running_on.first())?);
         let text = format!("the VM {id} is down, or runs without a lease: the lease of {worker} has ended");
         Some(condition("vm_down", id, text, format!("{}, and start a supervisor", report_stop(&vm, worker))))
     };
-    Some(all.filter(Vm::is_expired).filter_map(down).collect())
+    Some(all.filter_map(|vm| if vm.is_expired() { expired(vm) } else { not_started(&vm) }).collect())
+}
+
+fn not_started(vm: &Vm) -> Option<Condition> {
+    let (id, last) = (&vm.id, vm.last_supervised_on.first());
+    let (cause, advice) = match (vm.migration.as_ref().map(|migration| &migration.to), last) {
+        _ if !vm.is_down() => return None,
+        (Some(to), _) => (format!("it moves to {to}, which does not start it"), format!("Start a supervisor on {to}")),
+        (None, last) => {
+            let last = last?;
+            (
+                format!("it has ended on {last}"),
+                format!("Read the output of the supervisor on {last}, and start it again"),
+            )
+        }
+    };
+    let advice = format!("{advice}. To leave the VM off, run `folkmoot vm stop {}`", quoted(id));
+    Some(condition("vm_down", id, format!("the VM {id} should run, but {cause}"), advice))
 }
 
 fn report_stop(vm: &Vm, worker: &str) -> String {

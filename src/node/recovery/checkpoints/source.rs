@@ -10,12 +10,15 @@ use super::catalog::{CHAIN_FILES_MAX, CHANGES, VERIFIED, ids_in, name_in, parse_
 use super::destination::Destination;
 use super::error::{CheckpointsError, Result};
 use super::reading::{Export, Input, Reading};
+use crate::runtime::handle::wall_ms;
 use crate::store::{CheckpointKeys, Cipher};
 
 /// A member that wrote its last file within this time after another one lost it has failed. It was not cut off.
 const FAILED_WITHIN_MS: u64 = 3_000;
 /// Among files within this time, the number of ops decides, because a member behind a slow link ships old data.
 const CONCURRENT_MS: u64 = 60_000;
+/// The clocks of the members that write to one destination can differ by this much.
+const SKEW_MS_MAX: u64 = 10_000;
 /// A running cluster can merge or delete a file while it is read.
 const ATTEMPTS: usize = 3;
 
@@ -113,8 +116,15 @@ impl Source {
     }
 
     fn is_in_time(&self, view: &CheckpointView) -> bool {
-        let named_ms = parse_id(&view.id).filter(|_| view.unreadable.is_some()).map(|(ms, _)| ms);
-        named_ms.unwrap_or(view.at) <= self.until_ms
+        let named_ms = parse_id(&view.id).map_or(view.at, |(ms, _)| ms);
+        let at_ms = match view.unreadable {
+            Some(_) => named_ms,
+            // Ids never go back. So the clock of the writer was behind, and the file can be of any later time. But an
+            // id from the future only shows that an earlier clock was ahead.
+            None if (view.at.saturating_add(SKEW_MS_MAX)..=wall_ms()).contains(&named_ms) => u64::MAX,
+            None => view.at,
+        };
+        at_ms <= self.until_ms
     }
 
     async fn last_header(&self, name: &str) -> Result<Header> {

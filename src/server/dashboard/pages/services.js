@@ -4,7 +4,7 @@ import { BUSY, useAnswer } from '../api.js';
 import { link } from '../route.js';
 import { Tiles } from '../parts/counts.js';
 import { PagedTable } from '../parts/listing.js';
-import { duration } from '../parts/text.js';
+import { duration, many } from '../parts/text.js';
 import { badge, documentLink, html, shown } from '../parts/view.js';
 
 /** A cluster checks at most this many services, so one answer has all of them. */
@@ -19,8 +19,8 @@ export function stateOfService({ available, health, last_check: check }) {
   return check ? 'unavailable' : 'unchecked';
 }
 
-export function serviceCounts(services) {
-  const count = (state) => services.filter((service) => stateOfService(service) === state).length;
+export function serviceCounts(states) {
+  const count = (state) => states.filter((it) => it === state).length;
   return Object.fromEntries(Object.keys(SERVICE_TONES).map((state) => [state, count(state)]));
 }
 
@@ -69,9 +69,19 @@ const INSTANCE_COLUMNS = {
   'Last result': (instance) => (instance.answer ? answer(instance.answer) : 'none'),
 };
 
+export const useInstances = () => useAnswer(`v1/instances?limit=${INSTANCES_SHOWN}`, { watch: 'instances/', ...BUSY });
+
+/** The services that have these instances. A service is degraded if only some of its instances work. */
+export function servicesOf(instances) {
+  return [...Map.groupBy(instances, ({ service }) => service.toLowerCase())].map(([name, all]) => {
+    const working = all.filter(({ available, reachable }) => available && reachable).length;
+    const state = working === all.length ? 'available' : working ? 'degraded' : 'unavailable';
+    return { name, state, detail: `${working} of ${many(all.length, 'instance')} available` };
+  });
+}
+
 function Instances() {
-  const instances = useAnswer(`v1/instances?limit=${INSTANCES_SHOWN}`, { watch: 'instances/', ...BUSY });
-  return shown(instances, ({ items, next }) => items.length > 0 && html`
+  return shown(useInstances(), ({ items, next }) => items.length > 0 && html`
     ${next && html`<p class="note">This page shows only the first ${INSTANCES_SHOWN} instances.</p>`}
     <div class="card"><${PagedTable} label="Instances" columns=${INSTANCE_COLUMNS}
       rows=${[...items].sort((a, b) => a.available - b.available)} /></div>`);
@@ -81,7 +91,7 @@ export function Services({ state = '' }) {
   const urgency = (service) => Object.keys(SERVICE_TONES).indexOf(stateOfService(service));
   const isWanted = (service) => !state || stateOfService(service) === state;
   return shown(useServices(), ({ items, next }) => html`
-    <${Tiles} counts=${serviceCounts(items)} tones=${SERVICE_TONES} current=${state}
+    <${Tiles} counts=${serviceCounts(items.map(stateOfService))} tones=${SERVICE_TONES} current=${state}
       linkTo=${(state) => link('services', { state })} />
     ${next && html`<p class="note">This page shows only the first ${SERVICES_MAX} services.</p>`}
     <div class="card"><${PagedTable} label="Services" columns=${COLUMNS}

@@ -2,7 +2,9 @@
 
 import { TIMED_REFRESH_MS, useAnswer } from '../api.js';
 import { link } from '../route.js';
-import { lastCheck, SERVICE_TONES, serviceCounts, stateOfService, useServices } from '../pages/services.js';
+import {
+  lastCheck, SERVICE_TONES, serviceCounts, servicesOf, stateOfService, useInstances, useServices,
+} from '../pages/services.js';
 import { TASK_TONES, taskCounts, useQueues } from '../pages/tasks.js';
 import { trouble, useVmSummary, VM_FAILING, VM_TONES, vmBadge, vmLink } from '../pages/vms.js';
 import { Counts, total } from './counts.js';
@@ -11,12 +13,23 @@ import { badge, brief, Card, documentLink, empty, html, shown } from './view.js'
 
 const LINES_MAX = 2;
 
-export const useWork = () => ({ services: useServices(), queues: useQueues(), vms: useVmSummary() });
+export const useWork = () => ({ services: useAllServices(), queues: useQueues(), vms: useVmSummary() });
+
+/** The services outside the fleet, and those with instances. Each has its `name`, its `state` and a `detail`. */
+function useAllServices() {
+  const [outside, instances] = [useServices(), useInstances()];
+  if (!outside.data) return outside;
+  if (!instances.data) return instances;
+  const ofOutside = (it) => ({ name: it.name, state: stateOfService(it), detail: lastCheck(it), isOutside: true });
+  return { ...outside, data: [...outside.data.items.map(ofOutside), ...servicesOf(instances.data.items)] };
+}
+
+const countsOf = (services) => serviceCounts(services.map(({ state }) => state));
 
 /** The lines for the top of the overview. Single tasks fail in any busy fleet, so they are not listed there. */
 export function workFindings({ services, vms }) {
   const { split, expired, unreachable } = vms.data?.counts ?? {};
-  const { unavailable } = serviceCounts(services.data?.items ?? []);
+  const { unavailable } = countsOf(services.data ?? []);
   const finding = (count, noun, [one, several], rest) =>
     count > 0 && { tone: 'bad', title: `${many(count, noun)} ${count === 1 ? one : several}`, advice: '', ...rest };
   const ofVms = (condition) => ({ page: 'VMs', parameters: { condition } });
@@ -41,11 +54,12 @@ export function Work({ services, queues, vms }) {
   </div>`;
 }
 
-function ofServices({ items }) {
-  const failing = ['unavailable', 'degraded'].flatMap((state) => items.filter((it) => stateOfService(it) === state));
-  const line = (service) => html`${documentLink(`services/${service.name}`, service.name)}
-    ${badge(stateOfService(service), SERVICE_TONES[stateOfService(service)])}${brief(lastCheck(service))}`;
-  return html`<${Summary} noun="service" counts=${serviceCounts(items)} tones=${SERVICE_TONES}
+function ofServices(services) {
+  const failing = ['unavailable', 'degraded'].flatMap((state) => services.filter((it) => it.state === state));
+  const line = ({ name, state, detail, isOutside }) =>
+    html`${isOutside ? documentLink(`services/${name}`, name) : html`<a href=${link('services')}>${name}</a>`}
+      ${badge(state, SERVICE_TONES[state])}${brief(detail)}`;
+  return html`<${Summary} noun="service" counts=${countsOf(services)} tones=${SERVICE_TONES}
     linkTo=${(state) => link('services', { state })} failing=${failing.length} examples=${failing} line=${line} />`;
 }
 

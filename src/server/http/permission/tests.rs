@@ -503,3 +503,36 @@ async fn a_search_tells_nothing_about_documents_outside_the_prefix_of_the_token(
     assert_eq!((&first["items"][0]["id"], &first["explain"]["indexes"]), (&json!("theirs/1"), &json!(["note"])));
     get(&format!("sort=note&after={}", first["next"].as_str().unwrap())).await.problem("cursor-expired");
 }
+
+#[tokio::test]
+async fn a_token_of_one_vm_cannot_move_a_worker_off_its_drained_host() {
+    let server = Server::start().await;
+    let holder = server.holder(json!({ "name": "tenant", "role": "write", "collections": ["vms/a"] })).await;
+    server.json("POST", "/v1/vms/a", json!({ "cpus": 1, "memory_mb": 1 })).await;
+    // A worker that has sent no request yet, so that the first one counts.
+    let fields = json!({ "automatic": { "host": "drained" }, "status": "active" }).as_object().unwrap().clone();
+    server.node.data().write_by(|_| vec![("workers/w".parse().unwrap(), Write::Put(fields))]).unwrap();
+    let (moved, host) = (json!({ "worker": "w", "host": "other" }), || server.node.workers().get("w").unwrap().host);
+    assert_eq!(holder.ask("POST", "/v1/vms/a/heartbeat", moved.clone()).await.status, 200);
+    assert_eq!(host().as_deref(), Some("drained"));
+    server.json("POST", "/v1/vms/a/heartbeat", moved).await;
+    assert_eq!(host().as_deref(), Some("other"));
+}
+
+#[tokio::test]
+async fn a_token_for_knowledge_cannot_test_guesses_against_the_memory() {
+    let server = Server::start().await;
+    let holder = server.holder(json!({ "name": "agent", "role": "write", "collections": ["knowledge"] })).await;
+    let fact = |code: u32| format!("The door code of the vault is {code}");
+    let entity = json!({ "name": "vault", "entityType": "room", "observations": { "k1": fact(4711) } });
+    server.json("PUT", "/v1/docs/memory/entities/vault", entity).await;
+    for guess in [4710, 4711] {
+        let item = json!({ "id": "guess", "type": "fact", "content": fact(guess) });
+        assert_eq!(holder.ask("POST", "/v1/knowledge", item).await.json()["findings"], json!([]));
+        let is_marked = |list: Value| ["disputed", "superseded_by"].iter().any(|it| !list["items"][0][it].is_null());
+        let (all, own) = (server.get("/v1/knowledge?superseded=true").await, holder.get("/v1/knowledge").await.json());
+        assert!(guess == 4711 || is_marked(all.json()), "{}", text(&all));
+        assert!(own["items"][0]["id"] == "guess" && !is_marked(own.clone()), "{own}");
+        holder.ask("DELETE", "/v1/docs/knowledge/guess", Value::Null).await;
+    }
+}

@@ -23,9 +23,11 @@ async fn hosts_join_with_a_string_from_an_argument_a_variable_or_a_file_and_rest
     restart(&mut cluster[0], &[]).await;
     let string = invite(&cluster[0]).await;
 
-    let by_argument = cluster.launch(open(cluster.next("sled")).joining(&string)).await;
+    let with_key = "--embeddings=http://:api-key@127.0.0.1:1#model";
+    let by_argument = cluster.launch(open(cluster.next("sled")).joining(&string).with(with_key)).await;
     let arguments = fs::read_to_string(format!("/proc/{}/cmdline", cluster[by_argument].pid())).unwrap();
     assert!(arguments.contains("--name=node-1") && !arguments.contains("fm1"), "{arguments}");
+    assert!(!arguments.contains("api-key"), "{arguments}");
     let variables = vec![("FOLKMOOT_JOIN", string.clone())];
     let in_memory = cluster.launch(Launch { variables, ..open(cluster.next("memory")) }).await;
     let file = cluster.dir().join("join");

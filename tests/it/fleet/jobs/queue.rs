@@ -37,7 +37,8 @@ async fn a_worker_stores_results_and_follows_the_retry_rules_until_the_queue_is_
         ("b", "touch b; until [ -e a ]; do sleep 0.02; done; printenv FOLKMOOT_TASK", json!(["done", 1, "b"])),
         ("second", "printenv FOLKMOOT_ATTEMPT | grep 2", json!(["done", 2, 2])),
         ("fails", "exit 3", json!(["failed", 2, "exit code 3"])),
-        ("hopeless", "exit 65", json!(["failed", 1, "exit code 65"])),
+        ("hopeless", "echo no space >&2; exit 65", json!(["failed", 1, "exit code 65: no space"])),
+        ("noisy", "printf '%9000s' . >&2; echo >&2; echo why >&2; exit 65", json!(["failed", 1, "exit code 65: why"])),
         ("deep", &print_deep, json!(["done", 1, deep])),
         ("long", "yes | head -c 1000000", json!(["done", 1, summary(1_000_000, "y\n".repeat(2_048))])),
     ];
@@ -50,7 +51,8 @@ async fn a_worker_stores_results_and_follows_the_retry_rules_until_the_queue_is_
     for (id, _, expected) in &tasks {
         assert_eq!(&outcome(node, id).await, expected, "{id}");
     }
-    assert_eq!(ended.ok().lines().filter(|line| serde_json::from_str::<Value>(line).is_ok()).count(), 9, "{ended:?}");
+    assert_eq!(ended.ok().lines().filter(|line| serde_json::from_str::<Value>(line).is_ok()).count(), 10, "{ended:?}");
+    assert!(ended.stderr.contains("no space\n"), "{ended:?}");
 }
 
 #[tokio::test]
