@@ -87,7 +87,7 @@ merges programs="1000000" seed="1":
     FOLKMOOT_PROGRAMS={{programs}} FOLKMOOT_SEED={{seed}} \
         cargo test --locked --profile checked --test laws -- --ignored --nocapture
 
-# Simulate a thousand nodes in 19 regions. Takes minutes, and 16 GB of memory.
+# Simulate a thousand nodes in 19 regions. Takes up to an hour, and 24 GB of memory.
 scale:
     cargo run --release -- sim run simulations/scale --seeds 1..1 --jobs 1 --figures
 

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use folkmoot_core::clock::ReplicaId;
 use folkmoot_core::crdt::Value;
 use folkmoot_core::document::plan::{Edit, Write};
+use folkmoot_core::engine::Replica;
 use folkmoot_core::engine::consensus::lock::RequestId;
 use folkmoot_core::engine::consensus::{FieldsChange, FieldsOutcome, QuorumReply, QuorumResult};
 use folkmoot_core::engine::members::fence;
 use folkmoot_core::engine::members::fence::{FIELD, Fence, FenceState};
-use folkmoot_core::engine::write::WriteError;
 use serde_json::json;
 
 use super::driver::Driver;
@@ -138,8 +138,10 @@ impl Fences {
 impl Driver {
     /// An operator restarts a node whose writes were discarded.
     pub(super) fn restart_discarded(&mut self, host: usize) {
-        let write = self.world.hosts[host].replica().map(|replica| replica.fences().check_write(1, replica.state()));
-        if let Some(Err(WriteError::Fenced { state: FenceState::Discarded, .. })) = write {
+        // The replica may not have reached its fence yet.
+        let fence =
+            |replica: &Replica| replica.fences().bars(replica.state().replica_table.slot(&replica.id())?, u64::MAX);
+        if self.world.hosts[host].replica().and_then(fence) == Some(FenceState::Discarded) {
             self.stop(host, false);
             self.world.after(0, Next::Start { host });
         }

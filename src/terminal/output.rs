@@ -10,6 +10,7 @@ use std::io::{self, IsTerminal, Write};
 use folkmoot_contract::{Page, redact};
 use serde::Serialize;
 use serde_json::Value;
+use tokio::io::AsyncWriteExt;
 
 use crate::escape;
 use crate::exit::Error;
@@ -80,6 +81,13 @@ impl Output {
         let mut out = io::stdout().lock();
         out.write_all(bytes)?;
         Ok(out.flush()?)
+    }
+
+    /// Passes on what the user's own command wrote to its stderr, unchanged. Errors are ignored, because the command
+    /// must go on even if nobody reads them.
+    pub async fn pass_on(&self, bytes: &[u8]) {
+        let mut stderr = tokio::io::stderr();
+        let _ = stderr.write_all(bytes).await.and(stderr.flush().await);
     }
 
     /// Prints a value on one line, as JSON.

@@ -41,7 +41,7 @@ await withFleet(3, async ({ nodes, page, proxy, open }) => {
   await see('1 VM is split');
   await see('1 service is unavailable');
   await see('connection refused', card('Services'));
-  await see('1 failing of 2', card('Services'));
+  await see('1 failing of 3', card('Services'));
   await see('3 failed of 31', card('Tasks'));
   await see('no space left on device', card('Tasks'));
   await see('1 failing of 7', card('VMs'));

@@ -245,7 +245,8 @@ impl Worker {
                 () = self.stopping() => Order::Stop,
             }
         });
-        let (run, read) = (pin!(job.run(holding, stop, self.output)), pin!(captured.read(stdout.1, stderr.1)));
+        let (run, read) =
+            (pin!(job.run(holding, stop, self.output)), pin!(captured.read(stdout.1, stderr.1, self.output)));
         match select(run, read).await {
             Either::Left((outcome, read)) => {
                 let _ = tokio::time::timeout(OUTPUT_WAIT, read).await;

@@ -8,9 +8,10 @@ use folkmoot_contract::redact;
 use folkmoot_core::crdt::value::LEVELS_MAX;
 use folkmoot_core::document::json::parse;
 use folkmoot_server::depth_of;
+use folkmoot_terminal::output::Output;
 use rustix::fs::{MemfdFlags, memfd_create};
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe::Receiver;
 
 /// The longest output that becomes a result. A result has at most 64 KiB, and the stored form can be longer.
@@ -38,7 +39,7 @@ pub struct Captured {
 
 impl Captured {
     /// Reads until all writers have closed the pipes. Passes `stderr` on to the stderr of this process.
-    pub async fn read(&mut self, mut stdout: Receiver, mut stderr: Receiver) {
+    pub async fn read(&mut self, mut stdout: Receiver, mut stderr: Receiver, own: Output) {
         let output = async {
             let mut buffer = vec![0; 8 << 10];
             while let Ok(len @ 1..) = stdout.read(&mut buffer).await {
@@ -47,12 +48,11 @@ impl Captured {
             }
         };
         let errors = async {
-            let (mut buffer, mut own) = (vec![0; 8 << 10], tokio::io::stderr());
+            let mut buffer = vec![0; 8 << 10];
             while let Ok(len @ 1..) = stderr.read(&mut buffer).await {
                 self.errors.extend(&buffer[..len]);
                 self.errors.drain(..self.errors.len().saturating_sub(END_BYTES));
-                // The command must go on even if nobody reads the worker's stderr any more.
-                let _ = own.write_all(&buffer[..len]).await.and(own.flush().await);
+                own.pass_on(&buffer[..len]).await;
             }
         };
         tokio::join!(output, errors);

@@ -29,8 +29,11 @@ const STABLE_MS: u64 = 2_000;
 const STRANGER_MS_MAX: u64 = 600_000;
 /// With this many links to strangers, the node dials no more strangers.
 const STRANGER_LINKS_MAX: usize = 32;
-/// The maximum number of concurrent attempts.
-const DIALS_MAX: usize = 64;
+/// With this many connections, the node no longer searches for peers. Its members tell it of the others.
+const SEARCH_CONNECTIONS_MAX: usize = 4;
+/// The maximum number of concurrent attempts. If a whole cluster starts at once, more handshakes would only time out
+/// together. A host that is off holds its attempt for a moment only.
+const DIALS_MAX: usize = 12;
 /// The minimum time between two logged failures of the same peer.
 const LOG_EVERY_MS: u64 = 10_000;
 
@@ -54,7 +57,8 @@ pub(super) struct Planner {
     /// The nodes that this node dials and accepts. `None` allows every node.
     pub allow: Option<BTreeSet<NodeId>>,
     blocked: BTreeSet<NodeId>,
-    /// Members that this node needs no link with. It dials them only while it has no link at all.
+    /// Members that this node needs no link with. It dials a few of them, if it has no link at all and the
+    /// members in the book do not answer.
     pub spared: BTreeSet<NodeId>,
     peers: BTreeMap<NodeId, Peer>,
     seeds: Vec<Seed>,
@@ -215,6 +219,18 @@ impl Planner {
     /// True if this node wants to open a link to the peer. A node without any link also dials the members in `spared`.
     pub fn wants_link(&self, peer: &NodeId) -> bool {
         self.admits(peer) && (!self.spared.contains(peer) || self.is_alone())
+    }
+
+    /// Like [`Self::wants_link`], but a peer outside the book needs an attempt of this planner, or a search for peers.
+    pub fn wants_connection(&self, id: &NodeId) -> bool {
+        let is_planned = self.peers.get(id).is_some_and(|it| it.book.is_some() || it.attempts.waits_until().is_none());
+        self.wants_link(id) && (is_planned || self.is_seed(id) || self.may_search())
+    }
+
+    /// Many nodes that join at once are strangers to each other. Each would connect to all the others.
+    pub fn may_search(&self) -> bool {
+        let is_open = |peer: &&Peer| peer.is_linked() || matches!(peer.attempts.progress, Progress::Connected { .. });
+        self.peers.values().filter(is_open).count() < SEARCH_CONNECTIONS_MAX
     }
 
     pub fn is_alone(&self) -> bool {
@@ -401,6 +417,10 @@ impl Planner {
         self.forget(now);
         let mut due: Vec<_> = self.waiting().filter(|(at, _)| *at <= now).collect();
         due.sort_unstable();
+        let mut spared = 0..self.free_spared_dials();
+        due.retain(|(_, target)| {
+            !matches!(target, Target::Peer(id) if self.spared.contains(id)) || spared.next().is_some()
+        });
         due.truncate(self.free_dials());
         due.into_iter().filter_map(|(_, target)| self.start(target, now)).collect()
     }
@@ -435,6 +455,11 @@ impl Planner {
     fn free_dials(&self) -> usize {
         let all = self.peers.values().map(|peer| &peer.attempts).chain(self.seeds.iter().map(|seed| &seed.attempts));
         DIALS_MAX.saturating_sub(all.filter(|it| matches!(it.progress, Progress::Dialling { .. })).count())
+    }
+
+    fn free_spared_dials(&self) -> usize {
+        let is_busy = |id: &&NodeId| self.peers.get(id).is_some_and(|peer| peer.attempts.waits_until().is_none());
+        SEARCH_CONNECTIONS_MAX.saturating_sub(self.spared.iter().filter(is_busy).count())
     }
 
     /// The ids of all seeds except this node. Returns `None` until this node has a link to each of them.
@@ -491,11 +516,15 @@ impl Planner {
 
     /// Returns a test for the peers that this node dials. It counts the links once for all peers.
     fn dialable(&self) -> impl Fn(&NodeId, &Peer) -> bool {
-        let alone = self.is_alone();
+        // After a power cut, all members are alone for a moment. Each would dial all the others.
+        let has_hope = |(id, peer): (&NodeId, &Peer)| {
+            peer.book.is_some() && peer.attempts.failures == 0 && self.admits(id) && !peer.addresses().is_empty()
+        };
+        let wants_spared = self.is_alone() && !self.peers.iter().any(has_hope) && self.free_spared_dials() > 0;
         let wants_strangers = self.linked().filter(|peer| peer.book.is_none()).count() < STRANGER_LINKS_MAX;
         move |id: &NodeId, peer: &Peer| {
             self.admits(id)
-                && (alone || !self.spared.contains(id))
+                && (wants_spared || !self.spared.contains(id))
                 && (self.is_seed(id) || (peer.book.is_some() || wants_strangers) && !peer.addresses().is_empty())
         }
     }

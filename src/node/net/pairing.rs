@@ -127,7 +127,7 @@ impl NetworkBehaviour for Pairing {
         let Some(peer) = peer else { return Ok(Vec::new()) };
         self.admit(id, &peer)?;
         // Kademlia dials by itself. After a start, it would connect to most members of a large cluster.
-        match key::node_id(&peer).is_some_and(|node| self.planner().wants_link(&node)) {
+        match key::node_id(&peer).is_some_and(|node| self.planner().wants_connection(&node)) {
             true => Ok(Vec::new()),
             false => Err(ConnectionDenied::new("this node needs no link with it")),
         }

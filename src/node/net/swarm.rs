@@ -41,8 +41,6 @@ const PEERS_PER_PAUSE_MS: usize = 50;
 const FLUSH_MAX: Duration = Duration::from_secs(2);
 /// The interval between two Kademlia searches for more peers.
 const WALK_EVERY: Duration = Duration::from_secs(60);
-/// Kademlia looks for more peers only while there are fewer links than this.
-const WALK_LINKS_MAX: usize = 16;
 
 pub(super) struct Loop {
     swarm: Swarm<Behaviour>,
@@ -408,12 +406,9 @@ impl Loop {
     fn walk(&mut self) {
         let misses_peers = {
             let planner = self.shared.planner.lock();
-            planner.member_count() == 0 || !planner.unlinked_members().is_empty()
+            (planner.member_count() == 0 || !planner.unlinked_members().is_empty()) && planner.may_search()
         };
-        if misses_peers
-            && self.pairing().link_count() < WALK_LINKS_MAX
-            && let Some(kad) = self.swarm.behaviour_mut().kad.as_mut()
-        {
+        if misses_peers && let Some(kad) = self.swarm.behaviour_mut().kad.as_mut() {
             kad.get_closest_peers(PeerId::random());
         }
     }

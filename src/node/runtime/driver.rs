@@ -293,6 +293,10 @@ impl Runtime {
     /// dialling them. The transport dials the other members only while this node has no link at all.
     pub fn write_book(&self, replica: &Replica) {
         let Some(net) = &self.effects.net else { return };
+        // After its first catch-up, a new member would dial the whole cluster. The tree follows with its own event.
+        if replica.membership().awaits_tree() {
+            return;
+        }
         // Every member needs a link to each voter. Only the node with the smaller id opens it, so both must want it.
         let (wanted, is_voter) = (replica.membership().wanted_links(), replica.ballots().is_voter(&self.id.node));
         let members = replica.members().current().filter(|(id, _)| **id != self.id.node);

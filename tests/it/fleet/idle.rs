@@ -58,6 +58,8 @@ async fn hosts_workers_agents_and_services_stay_alive_without_a_write() {
         }
         fields
     };
+    // Until the gate opens, hosts write their measurements.
+    there.shows("/v1/docs/workers/node-5", |worker| worker["fields"]["present_at"].is_object()).await;
     cluster.agree().await;
     let before = fields().await;
     stays(Duration::from_secs(16), async || {

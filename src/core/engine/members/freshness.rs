@@ -62,7 +62,7 @@ impl<'a> MembershipView<'a> {
     /// deletes or expires must measure ages at this time. So one slow peer stops no timer here, and both sides of a
     /// partition go on. `None` after a start or a freeze, until the node has caught up.
     pub fn synced(&self, now: Now) -> Option<Now> {
-        let has_answered = |id: &NodeId| self.membership.prober.answered.contains(id);
+        let has_answered = |id: &NodeId| self.membership.prober.answered.iter().any(|(node, _)| node == id);
         let counts = |id: &NodeId| has_answered(id) || self.config.planted(Mutant::OldAnswersCount);
         let heard = self.peers.iter().filter(|(id, peer)| self.is_heard(peer, now) && (!peer.is_quiet() || counts(id)));
         self.synced_with(heard.map(|(_, peer)| peer), now)

@@ -183,7 +183,10 @@ impl Peer {
 
     /// Establishes the link. `base` covers the ops that both sides have on their disks.
     pub(in crate::engine) fn establish(&mut self, base: &Clock, now: Now) {
-        self.link.iter_mut().for_each(|link| (link.established, link.reported) = (true, base.clone()));
+        if let Some(link) = &mut self.link {
+            (link.established, link.reported) = (true, base.clone());
+            link.probing.on_established(now.mono_ms().saturating_sub(link.since_ms));
+        }
         self.durable.join(base);
         self.restart_detector(now);
     }

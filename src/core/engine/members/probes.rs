@@ -11,6 +11,7 @@
 //!   probes its own link to that member, and believes only its own probe.
 //! - A node that loses a link also *sweeps*: it probes all its links once.
 //! - A link is also probed if it was silent for [`SILENCE_MS`], or if a request on it gets no answer.
+//! - A link rests for two round trips after each probe. Otherwise the probes of an overloaded cluster would keep it so.
 //!
 //! Each heartbeat says which kind it is. So the two ends of a link need not agree on whether it is steady.
 
@@ -37,6 +38,8 @@ const ANSWER_MS: u64 = 1_100;
 const ROUND_TRIP_MS_MAX: u64 = 2_000;
 /// The least time between two sweeps, in ms.
 const SWEEP_PAUSE_MS: u64 = 2_000;
+/// The least time between two sweeps or doubts, in usual round trips. An overloaded node loses links all the time.
+const PAUSE_ROUND_TRIPS: u64 = 10;
 /// No link is silent for longer, in ms. A voter would need a second for each member to come round to a link. This also
 /// keeps the mappings of a NAT.
 const SILENCE_MS: u64 = 45_000;
@@ -82,18 +85,36 @@ pub struct Probing {
     pub(super) asked_ms: Option<u64>,
     /// The time of the last probe, in ms.
     probed_ms: u64,
+    /// True if a probe is wanted, and waits for the end of the link's rest.
+    is_due: bool,
     round_trip_ms: u64,
+    /// The usual round trip of this node's latest probes on any link. It shows an overload sooner.
+    usual_ms: u64,
     /// The number of rounds since a request that has no answer.
     waited_rounds: Option<u8>,
     /// True if another node has doubted the peer since its last message.
     is_doubted: bool,
-    /// The place of the link in this node's order of probes.
-    turn: u64,
+    /// The place of the link in an order that differs from node to node.
+    pub(in crate::engine) turn: u64,
 }
 
 impl Probing {
     pub(super) fn new(own: &NodeId, peer: &NodeId) -> Self {
         Self { turn: xxh3_128(&[own.0, peer.0].concat()) as u64, ..Self::default() }
+    }
+
+    /// The time that an answer is expected to take. It includes the time that both nodes need to get to a message.
+    pub(in crate::engine) fn expected_ms(&self) -> u64 {
+        self.round_trip_ms.max(self.usual_ms)
+    }
+
+    fn has_rested(&self, now_ms: u64) -> bool {
+        now_ms >= self.probed_ms + 2 * self.expected_ms()
+    }
+
+    /// The greeting has taken this long, which is two round trips.
+    pub(super) fn on_established(&mut self, took_ms: u64) {
+        self.round_trip_ms = (took_ms / 2).min(ROUND_TRIP_MS_MAX);
     }
 
     /// Call this after a message that the peer must answer. Without an answer, a probe follows.
@@ -108,7 +129,7 @@ impl Probing {
     pub(super) fn on_sent(&mut self, beat: Beat, now: Now) {
         self.was_steady = beat == Beat::Steady;
         if beat != Beat::Answer {
-            self.probed_ms = now.mono_ms();
+            (self.probed_ms, self.is_due) = (now.mono_ms(), false);
             self.asked_ms.get_or_insert(now.mono_ms());
         }
     }
@@ -116,7 +137,7 @@ impl Probing {
     /// The state of a quiet peer.
     pub(super) fn liveness(&self, now_ms: u64) -> Liveness {
         let waited_ms = self.asked_ms.map_or(0, |asked_ms| now_ms.saturating_sub(asked_ms));
-        match waited_ms.saturating_sub(3 * self.round_trip_ms) {
+        match waited_ms.saturating_sub(3 * self.expected_ms()) {
             ANSWER_MS.. => Liveness::Down,
             late_ms if late_ms >= ANSWER_MS / 2 => Liveness::Suspect,
             _ => Liveness::Alive,
@@ -134,14 +155,24 @@ pub(super) struct Prober {
     next_sweep_ms: u64,
     /// The lost members that the peers have not been told of.
     doubts: BTreeSet<NodeId>,
-    /// The peers that have answered last.
-    pub answered: VecDeque<NodeId>,
+    next_doubt_ms: u64,
+    /// The peers that have answered last, and the time that each took, in ms.
+    pub answered: VecDeque<(NodeId, u64)>,
     /// The voter that gets the metrics of this host. `None` if this node is a voter, or reaches none.
     pub home: Option<NodeId>,
     /// What this node last told all its peers about itself.
     announced: Option<(u64, bool, Standing, bool)>,
     /// The last time at which this process stalled, in ms.
     stalled_ms: u64,
+}
+
+impl Prober {
+    /// The median of the last answers, so that one slow peer does not count.
+    fn usual_ms(&self) -> u64 {
+        let mut times: [u64; ANSWERS_KEPT] = std::array::from_fn(|n| self.answered.get(n).map_or(0, |(_, ms)| *ms));
+        times.sort_unstable();
+        times[ANSWERS_KEPT / 2]
+    }
 }
 
 impl Peer {
@@ -182,7 +213,8 @@ impl Membership {
         // The voters choose the next voters by these facts, so a change must not wait for its turn.
         let facts = Some((voters, self.has_data(), self.standing, self.cannot_write));
         let has_news = std::mem::replace(&mut self.prober.announced, facts) != facts;
-        let is_sweep = self.take_sweep(now_ms) | has_news;
+        let usual_ms = self.prober.usual_ms();
+        let is_sweep = self.take_sweep(now_ms);
         let all_voters = cx.consensus.voters().map(Voters::nodes).unwrap_or_default();
         let (is_all_steady, is_voter) = (self.is_all_steady(cx), cx.consensus.votes_here());
         let is_steady =
@@ -194,18 +226,22 @@ impl Membership {
         let next = self.take_turn(is_steady, cx);
         let mut due = Vec::new();
         for (id, peer) in cx.peers.iter_mut() {
-            let is_waking = self.freshness.woke_ms.is_some_and(|woke_ms| peer.synced_ms < woke_ms);
             let Some(link) = peer.link.as_mut().filter(|link| link.established) else { continue };
+            // While the ops of its last report are missing, a new report would not help.
+            let is_waking = link.syncing.is_none() && self.freshness.woke_ms.is_some_and(|ms| peer.synced_ms < ms);
             // The last heartbeat of a steady link tells the peer that no more will come.
             let is_regular = is_steady(id, link) || link.probing.was_steady;
             let probing = &mut link.probing;
+            probing.usual_ms = usual_ms;
             probing.waited_rounds = probing.waited_rounds.map(|rounds| rounds.saturating_add(1));
             let is_unanswered = probing.asked_ms.is_some() || probing.waited_rounds > Some(1);
             let has_turn = next == Some(*id) || self.prober.home == Some(*id) && now_ms >= probing.probed_ms + HOME_MS;
             // The probes of a peer that fills its link may wait behind its data. So it must hear from this node.
             let is_busy = now_ms < link.backlog_until_ms;
             let is_in_doubt = is_unanswered || peer.liveness != Liveness::Alive || now_ms >= peer.heard_ms + SILENCE_MS;
-            if is_regular || is_sweep || has_turn || is_in_doubt || is_waking || is_busy {
+            probing.is_due |= is_sweep || has_turn;
+            let has_rested = probing.has_rested(now_ms);
+            if is_regular || has_news || is_busy || has_rested && (probing.is_due || is_in_doubt || is_waking) {
                 due.push(*id);
             }
         }
@@ -215,7 +251,8 @@ impl Membership {
     fn take_sweep(&mut self, now_ms: u64) -> bool {
         let is_due = self.prober.is_sweep_due && now_ms >= self.prober.next_sweep_ms;
         if is_due {
-            (self.prober.is_sweep_due, self.prober.next_sweep_ms) = (false, now_ms + SWEEP_PAUSE_MS);
+            let pause_ms = SWEEP_PAUSE_MS.max(PAUSE_ROUND_TRIPS * self.prober.usual_ms());
+            (self.prober.is_sweep_due, self.prober.next_sweep_ms) = (false, now_ms + pause_ms);
         }
         is_due
     }
@@ -247,8 +284,8 @@ impl Membership {
             let sample_ms = cx.now.mono_ms().saturating_sub(echo_ms).min(ROUND_TRIP_MS_MAX);
             probing.round_trip_ms = (probing.round_trip_ms + sample_ms) / 2;
             let answered = &mut self.prober.answered;
-            answered.retain(|node| *node != peer);
-            answered.push_front(peer);
+            answered.retain(|(node, _)| *node != peer);
+            answered.push_front((peer, sample_ms));
             answered.truncate(ANSWERS_KEPT);
         }
         if was_quiet && pulse.beat == Beat::Steady {
@@ -272,7 +309,8 @@ impl Membership {
         let needs_probe = |member: &&NodeId| {
             cx.peers.link_mut(member).is_some_and(|Link { probing, .. }| {
                 probing.is_doubted = true;
-                probing.is_quiet && probing.asked_ms.is_none()
+                probing.is_due |= probing.is_quiet && probing.asked_ms.is_none();
+                probing.is_due && probing.has_rested(cx.now.mono_ms())
             })
         };
         members.iter().filter(needs_probe).copied().collect()
@@ -288,8 +326,12 @@ impl Membership {
 
     /// Tells the peers of the lost members, and closes the links that have been silent for too long.
     pub fn report_losses(&mut self, cx: &mut Context<'_>) {
-        let doubts = std::mem::take(&mut self.prober.doubts);
-        let doubt = (!doubts.is_empty()).then_some(Message::Doubt(doubts));
+        let (prober, now_ms) = (&mut self.prober, cx.now.mono_ms());
+        prober.doubts.retain(|peer| cx.peers.get(peer).is_some_and(|peer| peer.liveness == Liveness::Down));
+        let doubt = (!prober.doubts.is_empty() && now_ms >= prober.next_doubt_ms).then(|| {
+            prober.next_doubt_ms = now_ms + PAUSE_ROUND_TRIPS * prober.usual_ms();
+            Message::Doubt(std::mem::take(&mut prober.doubts))
+        });
         for (id, peer) in cx.peers.iter_mut() {
             let is_over = cx.now.mono_ms() >= peer.silent_since_ms().max(self.prober.stalled_ms) + CLOSE_MS;
             let Some(link) = &mut peer.link else { continue };

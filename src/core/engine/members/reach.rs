@@ -12,14 +12,18 @@ use super::membership::Context;
 use crate::clock::NodeId;
 use crate::engine::message::Message;
 
-/// After this time without a voter, the reports decide who is a gateway, in ms. A node that starts has dialed the
-/// voters three times by then.
+/// After this time without a voter, the reports decide who is a gateway, in ms.
 const VOTERLESS_MS: u64 = 3_000;
+/// A node that has not heard a voter since its start waits this much longer for each member, in ms. After a power cut,
+/// all members dial the voters at once. If each then took itself for the last gateway, it would dial all the others.
+const START_MS_PER_MEMBER: u64 = 300;
+const START_MS_MAX: u64 = 60_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Reach {
     /// The time since which this node hears no voter, in ms.
     since_ms: Option<u64>,
+    has_heard_voter: bool,
     /// True if that has lasted for [`VOTERLESS_MS`].
     pub is_voterless: bool,
     /// The members that the neighbours reach. Empty while this node hears a voter.
@@ -36,8 +40,10 @@ impl Membership {
 
     /// Collects the reports of the neighbours, and sends the own reports that have changed.
     pub(super) fn exchange_reach(&mut self, cx: &mut Context<'_>) {
-        let hears_none = || cx.consensus.voters().is_some() && !self.view(cx).hears_voter();
-        let tree = self.tree.as_ref().filter(|_| hears_none());
+        let has_voters = self.tree.is_some() && cx.consensus.voters().is_some();
+        let hears_voter = has_voters && self.view(cx).hears_voter();
+        self.reach.has_heard_voter |= hears_voter;
+        let tree = self.tree.as_ref().filter(|_| has_voters && !hears_voter);
         if tree.is_none() && self.reach.since_ms.is_none() {
             return;
         }
@@ -60,9 +66,11 @@ impl Membership {
             }
         }
         let since_ms = tree.map(|_| self.reach.since_ms.unwrap_or(cx.now.mono_ms()));
-        let is_voterless = since_ms.is_some_and(|since_ms| cx.now.mono_ms() >= since_ms + VOTERLESS_MS);
+        let start_ms = (START_MS_PER_MEMBER * self.members.present_len() as u64).min(START_MS_MAX);
+        let wait_ms = VOTERLESS_MS + if self.reach.has_heard_voter { 0 } else { start_ms };
+        let is_voterless = since_ms.is_some_and(|since_ms| cx.now.mono_ms() >= since_ms + wait_ms);
         self.tree_due |= is_voterless != self.reach.is_voterless || members != self.reach.members;
-        self.reach = Reach { since_ms, is_voterless, members };
+        self.reach = Reach { since_ms, is_voterless, members, ..self.reach };
         for (peer, report) in reports {
             cx.send(peer, &report);
         }

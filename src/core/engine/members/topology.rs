@@ -49,6 +49,15 @@ impl<'a> MembershipView<'a> {
     pub fn in_tree(&self) -> bool {
         self.membership.tree.is_some()
     }
+
+    /// True if the cluster has just become too large for a full mesh. The tree is built in the next round.
+    pub fn awaits_tree(&self) -> bool {
+        !self.in_tree() && self.needs_tree()
+    }
+
+    fn needs_tree(&self) -> bool {
+        self.members().present_len() > self.config.limits.mesh_members && self.members().is_present(&self.own.id.node)
+    }
 }
 
 impl Membership {
@@ -60,9 +69,7 @@ impl Membership {
         self.unreachable_for = None;
         let own = cx.own.id.node;
         let before = self.tree.as_ref().map(Tree::neighbours);
-        let large = self.members.present().count() > cx.config.limits.mesh_members;
-        let is_member = self.members.get(&own).is_some_and(|member| !member.left);
-        self.tree = (large && is_member).then(|| {
+        self.tree = self.view(cx).needs_tree().then(|| {
             let members = self.members.current();
             // All nodes have the same view through the voters. So they choose the same gateways.
             let is_down = |id: &NodeId| match self.view(cx).voters_reach(id) {

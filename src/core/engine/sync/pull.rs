@@ -141,7 +141,7 @@ impl Puller {
         if self.is_running() || cx.now.mono_ms() < self.paused_until_ms {
             return;
         }
-        while let Some((peer, aim)) = self.next() {
+        while let Some((peer, aim)) = self.next(cx) {
             let established = cx.peers.get(&peer).and_then(|peer| Some((peer.established()?.id, peer.replica)));
             let Some((link, replica)) = established else { continue };
             cx.flush_group();

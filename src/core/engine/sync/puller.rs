@@ -1,6 +1,5 @@
 //! Decides when this node catches up, and from which peer.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::compare::Repair;
@@ -11,6 +10,7 @@ use super::reuse::Kept;
 use crate::clock::{Incarnation, NodeId};
 use crate::engine::context::Context;
 use crate::engine::fingerprint::Shards;
+use crate::engine::members::peer::Peer;
 use crate::engine::message::Message;
 use crate::engine::{Limits, Mutant, Now};
 
@@ -158,12 +158,17 @@ impl Puller {
     }
 
     /// The next session to start. A repair comes first, because there is at most one, and it is small.
-    pub(super) fn next(&mut self) -> Option<(NodeId, Aim)> {
+    pub(super) fn next(&mut self, cx: &Context<'_>) -> Option<(NodeId, Aim)> {
         if let Some((peer, shards, how)) = self.repair.take() {
             return Some((peer, Aim::Repair(shards, how)));
         }
-        let fastest = self.wanted.iter().copied().min_by_key(|peer| Reverse(self.bytes_per_s(peer)))?;
-        self.wanted.take(&fastest).map(|peer| (peer, Aim::CatchUp))
+        // If many nodes have missed the ops of many others, each should fetch different ones, and then pass them on.
+        let rank = |id: &NodeId| {
+            let ahead = |peer: &Peer| peer.durable.above(&cx.state.clock).count();
+            (self.bytes_per_s(id), cx.peers.get(id).map(ahead), cx.peers.established(id).map(|link| link.probing.turn))
+        };
+        let best = self.wanted.iter().copied().max_by_key(rank)?;
+        self.wanted.take(&best).map(|peer| (peer, Aim::CatchUp))
     }
 
     /// True if a repair is waiting or running.
@@ -247,7 +252,8 @@ impl Puller {
     pub(super) fn check_pulls(&mut self, cx: &mut Context<'_>) {
         if let Some(pull) = &self.current {
             let Limits { session_stall_ms, session_resume_ms, .. } = cx.config.limits;
-            let stall_ms = session_stall_ms * self.stall_factor(&pull.peer);
+            let round_trip_ms = cx.peers.established(&pull.peer).map_or(0, |link| link.probing.expected_ms());
+            let stall_ms = session_stall_ms * self.stall_factor(&pull.peer) + 3 * round_trip_ms;
             let patience_ms = if pull.link.is_some() { stall_ms } else { session_resume_ms };
             if cx.now.mono_ms() >= pull.touched_ms + patience_ms {
                 if pull.link.is_some() {

@@ -241,14 +241,31 @@ fn the_logging_of_failures_is_rate_limited() {
 }
 
 #[test]
-fn only_a_node_without_links_dials_spared_members() {
+fn only_a_node_without_links_dials_spared_members_and_only_a_few_at_once() {
     let mut planner = with_book(&[1]);
-    planner.on_discovered(node(2), vec![addr(2)], 0);
-    planner.spared = [node(2)].into();
-    assert_eq!(targets(planner.due(1_000)).len(), 2, "a node without links dials all peers");
+    (2..10).for_each(|n| planner.on_discovered(node(n), vec![addr(n.into())], 0));
+    planner.spared = (2..10).map(node).collect();
+    assert_eq!(targets(planner.due(1_000)), [Target::Peer(node(1))]);
+    planner.on_failed(&Target::Peer(node(1)), "refused", 1_000);
+    let spared = targets(planner.due(1_001));
+    assert_eq!(spared.len(), 4);
+    assert!(planner.due(1_002).is_empty() && planner.next_at() > Some(1_002));
     planner.on_link_up(node(1), 1_100);
-    planner.on_failed(&Target::Peer(node(2)), "refused", 1_100);
+    spared.iter().for_each(|target| _ = planner.on_failed(target, "refused", 1_100));
     assert!(planner.due(100_000).is_empty());
     planner.spared = BTreeSet::new();
-    assert_eq!(targets(planner.due(100_000)), [Target::Peer(node(2))]);
+    assert_eq!(planner.due(100_000).len(), 8);
+}
+
+#[test]
+fn a_node_with_four_connections_lets_no_search_connect_to_a_stranger() {
+    let mut planner = with_book(&[1, 2, 3, 4, 5]);
+    for n in 1..=4 {
+        assert!(planner.wants_connection(&node(9)));
+        planner.on_connected(node(n), None, 0);
+    }
+    assert!(!planner.wants_connection(&node(9)) && planner.wants_connection(&node(5)));
+    planner.on_wrong_peer(node(5), &addr(5), node(9), 0);
+    planner.due(1_000);
+    assert!(planner.wants_connection(&node(9)), "a host that has lost its disk is still dialled");
 }

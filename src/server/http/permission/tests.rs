@@ -528,10 +528,10 @@ async fn a_token_for_knowledge_cannot_test_guesses_against_the_memory() {
     server.json("PUT", "/v1/docs/memory/entities/vault", entity).await;
     for guess in [4710, 4711] {
         let item = json!({ "id": "guess", "type": "fact", "content": fact(guess) });
-        assert_eq!(holder.ask("POST", "/v1/knowledge", item).await.json()["findings"], json!([]));
+        assert_eq!(holder.ask("POST", "/v1/knowledge", item).await.value()["findings"], json!([]));
         let is_marked = |list: Value| ["disputed", "superseded_by"].iter().any(|it| !list["items"][0][it].is_null());
-        let (all, own) = (server.get("/v1/knowledge?superseded=true").await, holder.get("/v1/knowledge").await.json());
-        assert!(guess == 4711 || is_marked(all.json()), "{}", text(&all));
+        let (all, own) = (server.get("/v1/knowledge?superseded=true").await, holder.get("/v1/knowledge").await.value());
+        assert!(guess == 4711 || is_marked(all.value()), "{}", text(&all));
         assert!(own["items"][0]["id"] == "guess" && !is_marked(own.clone()), "{own}");
         holder.ask("DELETE", "/v1/docs/knowledge/guess", Value::Null).await;
     }
